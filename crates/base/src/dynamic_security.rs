@@ -4,6 +4,9 @@
 //! roles and the rules of a role each go by descending priority.
 //!
 //! Invariant: an entry that could restrict access is applied, or the file is refused.
+//!
+//! In this file, a *client* is a user account. The types named `…Entry` mirror the JSON, and are
+//! resolved into [`Client`] and [`Rule`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +44,7 @@ pub struct DynamicSecurity {
 /// A user of the file. Its roles and groups are indexes, in the order in which they are tried.
 pub struct Client {
     pub password: Option<MosquittoHash>,
-    /// The only client identifier that it may use.
+    /// The only client identifier that this user may connect with, if it is restricted.
     pub client_id: Option<String>,
     pub is_disabled: bool,
     roles: Vec<usize>,
@@ -56,6 +59,7 @@ pub enum Operation {
     Unsubscribe,
 }
 
+/// An ACL rule, which allows or denies one operation on the matching topics.
 pub struct Rule {
     pub operation: Operation,
     pub topic: Topic,
@@ -65,7 +69,7 @@ pub struct Rule {
 /// What a rule applies to.
 pub enum Topic {
     Pattern(Pattern),
-    /// What follows [`SHARED`] in a pattern.
+    /// A pattern for shared subscriptions, without the prefix [`SHARED`].
     SharedPattern(Pattern),
     Literal(String),
     /// Every filter with a wildcard.
@@ -195,6 +199,7 @@ impl DynamicSecurity {
             None => (&[][..], self.anonymous_group.as_slice()),
         };
         let inherited = groups.iter().filter_map(|index| self.groups.get(*index));
+        // A role that the client has in several ways is tried only at its first position.
         let mut seen = BTreeSet::new();
         direct_roles
             .iter()
@@ -254,6 +259,7 @@ impl ClientEntry {
         if self.username.is_empty() {
             return Err("the user name is empty".to_owned());
         }
+        // The hash may be stored in three fields. Join them in the format of a password file.
         let pbkdf2_hash = match (self.iterations, self.salt, self.password) {
             (Some(rounds), Some(salt), Some(hash)) => Some(format!("$7${rounds}${salt}${hash}")),
             _ => None,
@@ -331,6 +337,7 @@ impl AclEntry {
 }
 
 impl Reference {
+    /// Returns a sort key that puts the highest priority first. The default priority is -1.
     fn rank(&self) -> Reverse<i64> {
         Reverse(self.priority.unwrap_or(-1))
     }

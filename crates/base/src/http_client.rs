@@ -37,7 +37,8 @@ const DOWNLOAD_SECONDS: u64 = 120;
 const REDIRECTS_MAX: usize = 5;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// Why a request failed. It is logged, so it never contains the request.
+/// The reason that a request failed. Failures are logged, so they never contain the request, which
+/// may hold credentials.
 pub type Failure = Box<dyn Error + Send + Sync>;
 
 /// Sends HTTP/1.1 requests, and reads each response into memory.
@@ -128,6 +129,8 @@ impl HttpClient {
             match Box::pin(pool.send(request.clone())).await {
                 Ok((response, release)) => {
                     let response = self.read_body(response).await?;
+                    // Wait until the connection is back in the pool, so that the next request can
+                    // reuse it.
                     release.wait().await;
                     return Ok(response);
                 }
@@ -137,6 +140,7 @@ impl HttpClient {
             }
         }
 
+        // A client that keeps no idle connections opens a new one for this request alone.
         let pending = Client::builder(TokioExecutor::new())
             .pool_max_idle_per_host(0)
             .build(self.connector.clone())

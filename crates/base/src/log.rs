@@ -106,7 +106,8 @@ impl Loggable for CheckpointError {}
 /// A second destination for lines, which gets the time since 1970, level, message and fields.
 pub type Sink = fn(Duration, LogLevel, &str, &[Field<'_>]);
 
-/// Installs our subscriber for the process, unless it already has one.
+/// Installs Menzil's subscriber, unless the process already has a subscriber. Then logs any
+/// destination that could not be opened, and the message of the day (`motd_file`).
 pub fn install(settings: &Settings, sink: Option<Sink>) {
     // Failures can be logged only after the subscriber is installed.
     let mut failures = Vec::new();
@@ -210,8 +211,9 @@ fn as_json(time: &str, level: LogLevel, message: &str, fields: &[Field<'_>]) -> 
 
 /// Formats milliseconds since 1970 as `2026-11-30T16:10:14.123Z`. Years may exceed four digits.
 pub fn timestamp(millis: u64) -> String {
-    // `humantime` fails after the year 9999, and clients choose delays. The calendar repeats every
-    // 400 years, so format the time within its cycle and add the whole cycles to the year.
+    // `humantime` fails after the year 9999, which a client can reach by choosing a long message
+    // delay. The calendar repeats every 400 years (146,097 days), so format the time within its
+    // cycle and add the whole cycles to the year.
     const CYCLE_MS: u64 = 146_097 * 86_400_000;
     let time = UNIX_EPOCH + Duration::from_millis(millis % CYCLE_MS);
     let text = humantime::format_rfc3339_millis(time).to_string();
@@ -225,6 +227,7 @@ struct Date<'a> {
     year: &'a str,
     month: &'static str,
     day: u64,
+    /// The time of day, as `HH:MM:SS`.
     clock: &'a str,
 }
 

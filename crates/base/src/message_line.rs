@@ -28,7 +28,7 @@ struct Table<'a>(Fields<'a>);
 struct Field<'a>(Value<'a>);
 
 impl MessageLine<'_> {
-    /// Writes all members except the payload and its encoding.
+    /// Writes the exchange, routing key and properties as members of the JSON object `line`.
     pub fn serialize_head<M: SerializeMap>(&self, line: &mut M) -> Result<(), M::Error> {
         line.serialize_entry("exchange", &Text(self.exchange))?;
         line.serialize_entry("routing_key", &Text(self.routing_key))?;
@@ -55,7 +55,8 @@ impl Serialize for PropertyList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let properties = self.0;
         let mut map = serializer.serialize_map(None)?;
-        // Written also as null, because a line without it is persistent.
+        // An unset delivery mode is written as null, because the reader treats a line without this
+        // member as a persistent message.
         map.serialize_entry("delivery_mode", &properties.delivery_mode)?;
         if let Some(priority) = properties.priority {
             map.serialize_entry("priority", &priority)?;
@@ -133,7 +134,7 @@ impl Serialize for Field<'_> {
             Value::I32(number) => tagged(serializer, "$i32", number),
             Value::U32(number) => tagged(serializer, "$u32", number),
             Value::F32(number) if number.is_finite() => tagged(serializer, "$f32", number),
-            // The bits keep the sign and the payload of a NaN.
+            // JSON has no NaN or infinity, so these values are written as their exact bits.
             Value::F32(number) => tagged(serializer, "$f32", format!("{:#x}", number.to_bits())),
             Value::F64(number) => tagged(serializer, "$f64", format!("{:#x}", number.to_bits())),
             Value::Decimal(places, number) => tagged(serializer, "$decimal", (places, number)),
@@ -143,6 +144,7 @@ impl Serialize for Field<'_> {
     }
 }
 
+/// Writes the object `{tag: value}`.
 fn tagged<S: Serializer>(
     serializer: S,
     tag: &str,

@@ -1,8 +1,8 @@
 //! Exports the log and the spans of traced messages to OpenTelemetry collectors (OTLP/HTTP with
 //! JSON), each from a dedicated thread.
 //!
-//! Invariant: nothing waits for an export. Nothing is retried, because standard error has every
-//! line, and the HTTP API every step.
+//! Invariant: logging and tracing never wait for an export. A failed export is not retried, because
+//! the log lines are also on standard error, and the traces are available from the HTTP API.
 
 use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -50,7 +50,10 @@ pub fn start_spans(settings: &Settings) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns a function that posts to a collector. `signal` is as in OpenTelemetry's variables.
+/// Returns a blocking function that posts a JSON body to the collector at `url`.
+///
+/// `setting` names the URL in errors. `signal` is `LOGS` or `TRACES`, and selects the variable
+/// `OTEL_EXPORTER_OTLP_{signal}_HEADERS`.
 fn connect(
     settings: &Settings,
     setting: &'static str,
@@ -82,8 +85,9 @@ fn thread_error(error: &std::io::Error) -> String {
     format!("cannot start threads: {error}")
 }
 
-/// The headers of OpenTelemetry's variables and of `log_otlp_headers`; the last of a name wins.
-/// Errors show no entry, because it may be an API key.
+/// Collects the request headers from OpenTelemetry's variables and `log_otlp_headers`. A later
+/// header replaces an earlier one of the same name. Errors omit the header, which may be an API
+/// key.
 fn headers(settings: &Settings, signal: &str) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
 
@@ -124,6 +128,7 @@ pub fn post(since_1970: Duration, level: LogLevel, message: &str, fields: &[Fiel
     let Some(queue) = LOG_QUEUE.get() else {
         return;
     };
+    // These are OpenTelemetry's severity numbers.
     let severity = match level {
         LogLevel::Debug => 5,
         LogLevel::Info => 9,
@@ -153,8 +158,10 @@ fn export(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), Failure>) 
     let resource = resource();
     let mut is_failing = false;
     for first in items {
+        // Let more lines arrive, so that they share one request.
         std::thread::sleep(BATCH_DELAY);
         let mut records = Vec::new();
+        // These senders are dropped after the request, which wakes the callers of `flush`.
         let mut flushes = Vec::new();
         for item in std::iter::once(first).chain(items.try_iter().take(QUEUED_ITEMS_MAX)) {
             match item {
@@ -226,6 +233,7 @@ fn span_json(span: &Span) -> Value {
     })
 }
 
+/// Returns the attributes that identify this process to the collector.
 fn resource() -> Value {
     attributes(&[
         ("service.name", &"menzil"),

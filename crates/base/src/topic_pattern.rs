@@ -23,10 +23,11 @@ enum Placeholder {
 /// The result of substituting a client's names into a pattern.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Substitution {
-    /// The filter with every placeholder replaced.
+    /// The filter, with every placeholder replaced by the client's name.
     Exact(Bytes),
-    /// A name cannot be part of a topic level, so the filter ends with `#` at that level. Use this
-    /// filter only to deny access, never to allow it.
+    /// A name contains `/`, `+` or `#`, or would make the filter start with `$`. That level and the
+    /// following ones are replaced by `#`. The result matches too much, so use it only to deny
+    /// access.
     Widened(Bytes),
     /// The pattern needs a user name, and the client has none.
     NoUser,
@@ -64,6 +65,7 @@ impl Pattern {
         Self::read(text, &[])
     }
 
+    /// Parses a filter. `spellings` lists the text that stands for each placeholder.
     fn read(text: &str, spellings: &[(&str, Placeholder)]) -> Result<Self, String> {
         if text.starts_with("$share/") {
             return Err(format!(
@@ -140,6 +142,7 @@ fn strip_placeholder<'a>(
 
 /// Whether `text` is a valid topic filter (MQTT 5.0 §4.7) of at most 65,535 levels.
 fn is_topic_filter(text: &str) -> bool {
+    // The levels are read from the end, because only the last one may be `#`.
     let mut levels = text.rsplit('/');
     let is_level = |level: &str| level == "+" || !level.contains(['+', '#', '\0']);
     (1..=usize::from(u16::MAX)).contains(&text.len())

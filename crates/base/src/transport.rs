@@ -2,6 +2,9 @@
 //! precede it.
 //!
 //! Invariant: bytes that a write did not accept must be offered again unchanged.
+//!
+//! A *trunk* is a connection between two cluster nodes. A node forwards a client's connection over
+//! it as a *substream*, which is also called a tunnel.
 
 pub mod proxy;
 
@@ -24,18 +27,21 @@ pub const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip
 /// A client's connection after the PROXY header and the TLS handshake, if it has them.
 pub enum Stream {
     Plain(TcpStream),
+    /// A TLS connection, and the certificate fields that identify its client.
     Tls(Box<TlsStream<TcpStream>>, LoginField),
-    /// A client of another node.
+    /// A client connection that another node forwards to this one.
     Tunnel(Substream),
 }
 
-/// The half of a stream that only its task reads. A substream is read through its [`Writer`].
+/// The reading half of a stream, which only the connection's task uses. It holds `None` for a
+/// substream, which is not split and is read through the [`Writer`].
 pub struct Reader(Option<OwnedReadHalf>);
 
 /// The half of a stream that any thread may write to.
 pub enum Writer {
     Socket {
         socket: OwnedWriteHalf,
+        /// The TLS record layer, which the reader also uses, or `None` for plain TCP.
         records: Option<Box<Records>>,
     },
     Tunnel(Substream),
@@ -78,8 +84,10 @@ fn split(socket: TcpStream, records: Option<Records>) -> (Reader, Writer) {
 }
 
 impl Reader {
-    /// Reads about `bytes_max` bytes into a buffer of [`crate::tls::READ_BYTES`]. Returns 0 at the
-    /// end of the stream. `writer` is the other half of the stream.
+    /// Reads into `buffer`, which must hold [`crate::tls::READ_BYTES`]. Returns 0 at the end of the
+    /// stream. `writer` is the other half of the stream.
+    ///
+    /// With TLS, the result can exceed `bytes_max` if the read completes an earlier record.
     #[inline]
     pub fn poll_read(
         &mut self,
@@ -109,13 +117,15 @@ impl Reader {
                 result.map_ok(|()| read.filled().len())
             }
             (None, Writer::Tunnel(substream)) => substream.poll_read(cx, buffer),
+            // Two halves of the same stream never have this combination.
             (None, Writer::Socket { .. }) => Poll::Ready(Ok(0)),
         }
     }
 }
 
 impl Writer {
-    /// Writes what the stream takes now. The rest must be offered again, unchanged.
+    /// Writes without blocking, and returns the number of bytes accepted. The rest must be offered
+    /// again unchanged, because TLS may already have encrypted it.
     #[inline]
     pub fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {

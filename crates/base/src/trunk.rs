@@ -1,8 +1,10 @@
-//! A trunk: one connection between two nodes that carries many [`Substream`]s (ADR 0037).
+//! A trunk is one connection between two nodes that carries many [`Substream`]s (ADR 0037).
 //!
-//! Any thread may write. A write to a quiet trunk goes to the socket at once, on that thread. Writes
-//! in quick succession are left to the trunk's task, so that they share TLS records and system
-//! calls. `window.rs` has the limits.
+//! Any thread may write. A write to an idle trunk goes to the socket at once, on that thread.
+//! Writes in quick succession are *deferred*: the trunk's task sends them together, so that they
+//! share TLS records and system calls. A caller can also *cork* the trunk, which holds back small
+//! writes until a guard is dropped. [`Mux`] holds the protocol state, and `window.rs` has the flow
+//! control.
 //!
 //! Lock order: `sending`, then `state`. Nothing outside this module is called under `state`.
 
@@ -31,8 +33,9 @@ pub use substream::{Corked, Ending, Substream};
 
 /// This much queued output is written at once, because waiting for more would save little.
 const BATCH_BYTES: usize = 32 << 10;
-/// After [`RAPID_WRITES_MAX`] writes with shorter pauses than this, writes are left to the task.
+/// A write is rapid if it follows the previous write within this time.
 const RAPID_INTERVAL: Duration = Duration::from_micros(50);
+/// The number of consecutive rapid writes at which writes are deferred.
 const RAPID_WRITES_MAX: u32 = 2;
 /// The capacity that each of the two output buffers keeps.
 const KEPT_BYTES: usize = 256 << 10;
@@ -54,8 +57,9 @@ trait Wire: Send + Sync {
 
 struct Shared {
     state: Mutex<State>,
-    /// Used by the thread that the combiner admits.
+    /// The output in progress, which belongs to the thread that is currently writing.
     sending: Mutex<Sending>,
+    /// Lets one thread write at a time. Other threads leave their output to it instead of waiting.
     combiner: Combiner,
     /// Wakes the trunk's task, which then writes.
     deferred: Notify,
@@ -84,10 +88,12 @@ struct Sending {
 }
 
 impl Trunk {
-    /// A trunk from a node to itself, and the task that it needs. Dropping the task fails the trunk.
+    /// Creates a trunk from a node to itself, and the task that the caller must run. `accept` gets
+    /// the other end of each substream. Dropping the task fails the trunk.
     pub fn in_process<A: Fn(Substream) + Send + Sync + 'static>(
         accept: A,
     ) -> (Self, impl Future<Output = ()> + Send + use<A>) {
+        // Only the near end opens substreams, so it accepts none. Each end is the other's wire.
         let near = Self::new(true, Box::new(drop));
         let far = Self::new(false, Box::new(accept));
         let near_task = near.attach(Arc::new(Arc::downgrade(&far.0)));
@@ -116,6 +122,8 @@ impl Trunk {
         let ping = self.update(Mux::ping);
         loop {
             let mut pong_received = pin!(self.0.pong_received.notified());
+            // Register before the check, so that a pong between the check and the wait is not
+            // missed.
             pong_received.as_mut().enable();
             if self.0.state.lock().mux.is_answered(ping) {
                 return;
@@ -149,7 +157,8 @@ impl Trunk {
         Task { trunk, wire }
     }
 
-    /// Runs `work`, then wakes the tasks that it has made ready, and has its output written.
+    /// Runs `work` on the multiplexer under the lock. After unlocking, it wakes the tasks that
+    /// became ready, and writes any new output unless that is deferred or corked.
     fn update<T>(&self, work: impl FnOnce(&mut Mux) -> T) -> T {
         let mut state = self.0.state.lock();
         let before = state.mux.output.queued();

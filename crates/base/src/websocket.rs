@@ -65,7 +65,8 @@ impl WebSocketReply {
             Self::Pong(payload) => (PONG, payload),
             Self::Close(status) => (CLOSE, status.to_be_bytes().to_vec()),
         };
-        // The decoder refuses a ping of more than 125 bytes.
+        // The length fits in the header's second byte: a pong repeats a ping's payload, which the
+        // decoder limits to 125 bytes.
         let length = u8::try_from(payload.len()).unwrap_or_default();
         [&[FIN | opcode, length], payload.as_slice()].concat()
     }
@@ -102,9 +103,9 @@ impl WebSocket {
         matches!(self.state, State::Frames(_))
     }
 
-    /// The evidence, if any, that the request came through a reverse proxy or from a page of
-    /// another machine. A loopback address then does not prove that the client is local. The result
-    /// may contain text from the client.
+    /// Describes the header, if any, which shows that the request came through a reverse proxy or
+    /// from a web page served by another machine. A loopback address then does not prove that the
+    /// client is local. The result may contain text from the client.
     pub fn non_local_reason(&self) -> Option<&str> {
         self.non_local_reason.as_deref()
     }
@@ -116,6 +117,7 @@ impl WebSocket {
                 Ok(accepted) => {
                     self.non_local_reason = accepted.non_local_reason.map(String::into_boxed_str);
                     self.credentials = accepted.credentials;
+                    // Only STOMP clients may send text frames.
                     self.state = State::Frames(Decoder::new(handshake.is_stomp()));
                     Some(WebSocketEvent::Reply(WebSocketReply::Response(
                         accepted.response,

@@ -1,6 +1,6 @@
-//! AMQP URLs, with the query parameters of RabbitMQ's.
+//! Parses AMQP URLs, including the query parameters that RabbitMQ defines.
 //!
-//! Invariant: no error quotes the URL. In a malformed one, any part may be the password.
+//! Invariant: no error quotes the URL, because any part of a malformed URL may be the password.
 
 use std::fmt;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(crate) struct Address {
 pub(crate) enum Mechanism {
     Plain,
     AmqPlain,
-    /// The client certificate is the login.
+    /// The broker identifies the user by the client certificate.
     External,
 }
 
@@ -44,8 +44,9 @@ impl Mechanism {
     }
 }
 
-const FORM: &str = "expected amqp://USER:PASSWORD@HOST:PORT/VHOST or amqps://...";
-const ESCAPE: &str = "write / ? # @ % in a password or virtual host as %2F %3F %23 %40 %25";
+const SYNTAX_ADVICE: &str = "expected amqp://USER:PASSWORD@HOST:PORT/VHOST or amqps://...";
+const ESCAPING_ADVICE: &str =
+    "write / ? # @ % in a password or virtual host as %2F %3F %23 %40 %25";
 
 impl Address {
     pub(crate) fn parse(url: &str) -> Result<Self, Error> {
@@ -83,7 +84,10 @@ impl Address {
         Ok(address)
     }
 
+    /// Applies one query parameter.
     fn set(&mut self, name: &str, value: String) -> Result<(), String> {
+        // The errors in `number` and `tls` are returned only by the parameters that need those
+        // values.
         let number = value.parse::<u32>().map(u64::from);
         let number = number.map_err(|_| format!("{name} must be a whole number"));
         let tls = self
@@ -120,12 +124,12 @@ impl Address {
 
 fn describe(error: UrlError) -> String {
     match error {
-        UrlError::MissingScheme | UrlError::UnknownScheme => FORM.to_owned(),
+        UrlError::MissingScheme | UrlError::UnknownScheme => SYNTAX_ADVICE.to_owned(),
         UrlError::MissingHost | UrlError::InvalidHost => {
             format!("the host is missing or malformed; {FORM}")
         }
         UrlError::InvalidPort => format!("the port must be from 1 to 65535; {FORM}"),
-        UrlError::InvalidEscape => ESCAPE.to_owned(),
+        UrlError::InvalidEscape => ESCAPING_ADVICE.to_owned(),
     }
 }
 

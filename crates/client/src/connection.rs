@@ -34,6 +34,7 @@ pub(crate) struct Connection {
     timeout: Duration,
     frame_bytes_max: u32,
     channel_max: u16,
+    /// The number of the current channel. It is 0 before the first channel and while closing.
     channel: u16,
     /// A message that has not arrived in full.
     content: Option<Content>,
@@ -45,13 +46,14 @@ pub(crate) struct Connection {
     server_properties: Vec<u8>,
     /// Receiving a body above this size is an error.
     pub(crate) body_bytes_max: usize,
-    /// A body above this size is discarded as it arrives.
+    /// A body above this size, but within `body_bytes_max`, is discarded as it arrives. The message
+    /// is still received, without its body.
     pub(crate) kept_body_bytes_max: usize,
 }
 
 impl Connection {
-    /// Opens a channel in place of one that the broker closed, declares the topology, and then
-    /// calls each of `requests`.
+    /// Opens a new channel, declares the topology, and then sends each of `requests` and awaits its
+    /// reply. Any previous channel must already be closed.
     pub(crate) async fn open_channel(
         &mut self,
         topology: &[Declaration],
@@ -73,8 +75,10 @@ impl Connection {
         Ok(())
     }
 
-    /// Opens a channel with `probe`, a subscription that only a stream accepts, or else with
-    /// `requests`. Returns whether the probe was accepted.
+    /// Opens a channel and subscribes, detecting whether the queue is a stream.
+    ///
+    /// `probe` holds requests that only a stream accepts. If the broker refuses them, it closes the
+    /// channel, and another is opened with `requests`. Returns whether the probe was accepted.
     pub(crate) async fn open_channel_with_probe(
         &mut self,
         topology: &[Declaration],
@@ -94,7 +98,8 @@ impl Connection {
         Ok(false)
     }
 
-    /// Whether the broker is known to refuse `x-stream-offset` for a queue. Others may ignore it.
+    /// Whether the broker is known to refuse `x-stream-offset` for a queue that is not a stream.
+    /// Other brokers may ignore the argument, so a probe would prove nothing.
     fn checks_stream_arguments(&self) -> bool {
         let product = self.server_property(b"product");
         let version = self.server_property(b"version");
@@ -110,7 +115,8 @@ impl Connection {
         matches!(platform, Some(Value::LongString(b"Rust")))
     }
 
-    /// Sends a request while no delivery or confirm can arrive, and waits for the reply.
+    /// Sends a request and waits for its reply. Use this only when no delivery or confirm can
+    /// arrive, because either would be treated as a protocol error.
     pub(crate) async fn call(&mut self, request: &Method<'_>) -> Result<Bytes, Error> {
         self.send(request);
         self.next_reply().await
@@ -143,6 +149,7 @@ impl Connection {
         frame::write_frame(out, frame::METHOD, channel, |out| out.put(method));
         frame::write_frame(out, frame::HEADER, channel, |out| {
             out.put_u16(BASIC_CLASS);
+            // The weight field is unused.
             out.put_u16(0);
             out.put_u64(body.len() as u64);
             out.put(properties);
@@ -188,6 +195,7 @@ impl Connection {
             method_id: 0,
         });
         self.socket.send(0, &close);
+        // From now on, frames of the old channel are discarded, so the next reply is `close-ok`.
         self.channel = 0;
         within(CLOSE_TIMEOUT, self.reply()).await?;
         Ok(())

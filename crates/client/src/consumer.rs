@@ -59,6 +59,7 @@ impl Consumer {
     where
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
+        // With `waits_for_broker` false, an unreachable broker is an error.
         let shared = worker::spawn(broker, false, options, handler::boxed(handler));
         let consumer = Self { shared };
         consumer.connected().await?;
@@ -79,6 +80,7 @@ impl Consumer {
     where
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
+        // With `waits_for_broker` true, the worker retries until a broker is reachable.
         let shared = worker::spawn(broker, true, options, handler::boxed(handler));
         Self { shared }
     }
@@ -115,6 +117,7 @@ impl Consumer {
         self.result().await
     }
 
+    /// Waits until the worker has stopped, and returns its result.
     async fn result(&self) -> Result<(), Error> {
         match self
             .wait_for_phase(|phase| matches!(phase, Phase::Stopped(_)))
@@ -136,6 +139,7 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
+        // Running handlers may finish without a time limit.
         self.shared.stop(Duration::MAX);
     }
 }

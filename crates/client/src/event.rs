@@ -35,7 +35,8 @@ pub enum Event {
     ConnectionLost {
         /// The reply code and the cause.
         error: Error,
-        /// The number of messages whose outcome became unknown, or of deliveries that became stale.
+        /// The number of published messages that were unconfirmed, or of deliveries that can no
+        /// longer be acknowledged.
         unknown: usize,
     },
     /// The broker closed the channel, or cancelled its consumer.
@@ -43,7 +44,8 @@ pub enum Event {
     ChannelLost {
         /// The reply code and the cause.
         error: Error,
-        /// The number of messages whose outcome became unknown, or of deliveries that became stale.
+        /// The number of published messages that were unconfirmed, or of deliveries that can no
+        /// longer be acknowledged.
         unknown: usize,
     },
     /// A message was sent again, after a loss or a nack.
@@ -53,7 +55,7 @@ pub enum Event {
         message_id: Option<ShortString>,
         /// Its sequence number in the previous attempt.
         old_sequence: u64,
-        /// Its sequence number now. Every channel starts at 1.
+        /// The message's sequence number in this attempt. The numbers start at 1 on each channel.
         new_sequence: u64,
     },
     /// A mandatory message reached no queue.
@@ -119,7 +121,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// The next event.
+    /// Waits for the next event. Returns `None` when the client has stopped.
     pub async fn recv(&mut self) -> Option<Event> {
         futures_util::StreamExt::next(self).await
     }
@@ -129,6 +131,8 @@ impl futures_util::Stream for Events {
     type Item = Event;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Event>> {
+        // The missed events came after the queued ones, so they are reported once the queue is
+        // empty.
         if self.receiver.is_empty() {
             let count = self.missed.swap(0, Ordering::Relaxed);
             if count > 0 {

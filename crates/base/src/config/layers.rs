@@ -2,6 +2,9 @@
 //! file, the `RABBITMQ_*` variables, the `MENZIL_*` variables and flags.
 //!
 //! Invariant: a layer overrides only the keys that it sets, and an error names the value's source.
+//!
+//! A *layer* is the settings from one of these sources. A *place* is where a value was set: a file
+//! and line, a variable or a flag.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,7 +37,7 @@ pub struct Flag {
     pub place: String,
     /// The setting.
     pub key: String,
-    /// Its value.
+    /// The setting's value, which has not been parsed yet.
     pub text: String,
 }
 
@@ -60,7 +63,8 @@ pub fn load(sources: &Sources) -> Result<Settings, ConfigError> {
     load_with_notices(sources).map(|(settings, _)| settings)
 }
 
-/// As [`load`], with the keys of RabbitMQ's or mosquitto's configuration that have no effect.
+/// Loads the settings like [`load`], and also returns a notice for each key of RabbitMQ's or
+/// mosquitto's configuration that has no effect or a different effect.
 pub fn load_with_notices(sources: &Sources) -> Result<(Settings, Vec<Notice>), ConfigError> {
     let environment = Environment(&sources.environment);
     let mut layers = Layers::default();
@@ -121,6 +125,7 @@ impl Layers {
             return Ok(Format::Toml);
         };
 
+        // RabbitMQ's file may be missing, in which case `conf.d` and the variables still apply.
         let is_missing = uses_rabbitmq_path && !path.exists();
         let bytes = if is_missing { Vec::new() } else { read(&path)? };
         let text = Text::decode(&bytes);
@@ -151,7 +156,10 @@ impl Layers {
         Ok(format)
     }
 
+    /// Merges a layer over the current settings. The layer's fallback values and plugin listeners
+    /// apply only to settings that no earlier layer has set explicitly.
     fn add(&mut self, layer: Translation) -> Result<(), ConfigError> {
+        // A conversion error has no place of its own, so it names one of the layer's places.
         let place = layer.places.values().next().cloned();
         let error = |what: String| ConfigError {
             place: place.clone().unwrap_or_else(|| "settings".to_owned()),
@@ -160,7 +168,8 @@ impl Layers {
         let mut table = Table::try_from(&self.settings).map_err(|e| error(e.to_string()))?;
 
         for (key, value) in layer.fallback {
-            // A variable must not take a server away from the data that it already has.
+            // A `RABBITMQ_*` variable must not switch the server from a directory with data to one
+            // without. Every initialised data directory contains the file `format`.
             let has_data = |directory: &Path| directory.join("format").exists();
             let abandons_data = key == "data_dir"
                 && has_data(&self.settings.data_dir)
@@ -186,6 +195,7 @@ impl Layers {
         self.settings = Settings::from_table(table).map_err(|e| error(e.message().to_owned()))?;
         self.places.extend(layer.places);
         self.notices.extend(layer.notices);
+        // Order the notices by file and then by line number.
         self.notices.sort_by_cached_key(|notice| {
             let (file, line) = notice.place.rsplit_once(':').unwrap_or((&notice.place, ""));
             (file.to_owned(), line.parse::<u64>().ok())

@@ -20,18 +20,18 @@ pub struct Listener {
     pub address: Address,
     pub protocol: Protocol,
     pub is_tls: bool,
-    /// The settings for this listener. They omit `users` and `mqtt_topics`, which all listeners
-    /// share.
+    /// The settings for this listener. They omit the settings that are read only at the top level,
+    /// such as `users` and `mqtt_topics`.
     pub settings: Settings,
-    /// The name of its table, if that has a mount point or files of its own. Otherwise it is empty,
-    /// and the top-level files apply.
+    /// The `NAME` of the listener's table, if that sets a mount point or a password, ACL or dynamic
+    /// security file. Otherwise the scope is empty, and the top-level files apply.
     pub scope: String,
-    /// The prefix of its clients' topics.
+    /// The prefix that is added to the topics of the listener's clients.
     pub mount_point: String,
 }
 
 impl Listener {
-    /// How a user changes its address, for error messages.
+    /// Returns the flag or setting that changes this listener's address, for error messages.
     pub fn address_option(&self) -> String {
         let name = &self.name;
         match built_in(name) {
@@ -49,6 +49,8 @@ impl Listener {
 impl Settings {
     /// All listeners, including those that are off.
     pub fn listeners(&self) -> Result<Vec<Listener>, String> {
+        // Each listener gets a copy of the settings. The copy has no listener tables, and none of
+        // the settings that depend on them, so that `overlay` can validate it alone.
         let common = Self {
             users: BTreeMap::new(),
             mqtt_listeners: BTreeMap::new(),
@@ -178,6 +180,7 @@ pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
     }
 }
 
+/// Returns the advice for a key that is not valid in a listener's table.
 fn unknown(key: &str) -> String {
     let bare = key.strip_prefix("mqtt_").unwrap_or(key);
     if OVERRIDABLE.contains(&bare) || FILES.contains(&bare) {

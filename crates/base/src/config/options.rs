@@ -43,7 +43,8 @@ pub fn pairs(list: &[String]) -> impl Iterator<Item = (&str, &str)> {
         .map(|(name, value)| (name.trim(), value.trim()))
 }
 
-/// A path with one slash before it and none after it. The root is empty.
+/// Normalises a URL path to one leading slash and no trailing slash. The root path becomes an empty
+/// string.
 pub fn url_path(text: &str) -> String {
     match text.trim_matches('/') {
         "" => String::new(),
@@ -103,6 +104,7 @@ impl Settings {
     }
 
     fn check_pair_lists(&self) -> Result<(), SettingError> {
+        // Tags can have any name and value, so only their form is checked.
         check_pairs("node_tags", &self.node_tags, "NAME=VALUE", |_, _| true)?;
         check_pairs("cluster_tags", &self.cluster_tags, "NAME=VALUE", |_, _| {
             true

@@ -2,6 +2,9 @@
 //!
 //! Validation of settings, binding, the ready line, health checks, statistics, login counters and
 //! metric labels all follow this table.
+//!
+//! The *ready line* is the line that the server prints when it has started, which lists its
+//! listeners.
 
 use self::Protocol::{Amqp, Http, Metrics, Mqtt, MqttWs, Resp, Stomp, StompWs, Stream};
 use super::{Address, Settings};
@@ -11,7 +14,7 @@ use super::{Address, Settings};
 pub enum Protocol {
     /// AMQP 0-9-1.
     Amqp,
-    /// MQTT over TCP. All MQTT logins count under it.
+    /// MQTT over TCP. The login counters also use this variant for MQTT over WebSocket.
     Mqtt,
     /// MQTT over WebSocket.
     MqttWs,
@@ -25,7 +28,7 @@ pub enum Protocol {
     Stream,
     /// AMQP 1.0. It has no listeners of its own, but shares those of [`Protocol::Amqp`].
     Amqp1,
-    /// STOMP over TCP. All STOMP logins count under it.
+    /// STOMP over TCP. The login counters also use this variant for STOMP over WebSocket.
     Stomp,
     /// STOMP over WebSocket.
     StompWs,
@@ -34,6 +37,7 @@ pub enum Protocol {
 /// A protocol's names in each interface, and its rules. In each array of two, the first element
 /// applies without TLS and the second with TLS.
 pub struct ProtocolNames {
+    /// The protocol's name in the log.
     pub log: &'static str,
     /// The value of the `protocol` label in metrics and login counters.
     pub label: &'static str,
@@ -43,9 +47,10 @@ pub struct ProtocolNames {
     api: [&'static str; 2],
     /// Other names that the `protocol-listener` health check accepts.
     aliases: [&'static [&'static str]; 2],
-    /// Whether the ready line lists its listener without TLS even while that is off.
+    /// Whether the ready line lists the protocol's non-TLS listener even when it is off.
     pub is_listed_when_off: bool,
-    /// Whether renewing a secret other than a token succeeds without a check.
+    /// Whether only tokens are checked when a connected client updates its secret. If so, an update
+    /// of any other secret succeeds without a check.
     pub renews_only_tokens: bool,
 }
 
@@ -141,13 +146,15 @@ impl Protocol {
 
     /// The protocols that have listeners, without duplicates.
     pub fn all() -> impl Iterator<Item = Self> {
+        // Each protocol has exactly one listener without TLS.
         LISTENERS
             .iter()
             .filter(|listener| !listener.is_tls)
             .map(|listener| listener.protocol)
     }
 
-    /// Whether its connections use MQTT sessions rather than channels.
+    /// Whether this protocol's connections use MQTT sessions rather than channels. This includes
+    /// Redis publish/subscribe, which is implemented with MQTT sessions.
     #[inline]
     pub fn is_mqtt(self) -> bool {
         matches!(self, Self::Mqtt | Self::MqttWs | Self::Resp)

@@ -22,21 +22,26 @@ pub(super) enum Rule {
     Number(u64, u64),
     /// A size, with its minimum and maximum in bytes.
     Bytes(u64, u64),
+    /// A memory or disk limit, as a size or a fraction.
     Watermark,
     Boolean,
     Text,
+    /// A list of strings.
     Names,
     /// A list of `NAME=VALUE`, such as HTTP headers. Errors do not show it, as it may hold secrets.
     Headers,
     OneOf(&'static [&'static str]),
+    /// A listener's addresses, or `off`.
     Listener,
+    /// A password hash.
     Hash,
+    /// A user's stored SCRAM keys.
     Scram,
     /// Text that an error must not show.
     Passphrase,
     /// A non-empty list of the given words.
     SomeOf(&'static [&'static str]),
-    /// A text that goes into a packet of MQTT.
+    /// Text that is sent in an MQTT packet, so its length and characters are limited.
     PacketText,
     /// A topic filter, which may contain placeholders.
     Filter,
@@ -44,7 +49,7 @@ pub(super) enum Rule {
     SubAckCode,
     /// A table for each listener.
     Listeners,
-    /// A table for each rule, under the setting of that name.
+    /// A list of tables, such as `[[ingest_rules]]`. The field is the setting's name, for errors.
     Rules(&'static str),
     /// A table for each user.
     Users,
@@ -121,6 +126,7 @@ impl Rule {
             | (Self::SubAckCode, Value::Integer(0x80 | 0x83 | 0x87 | 0x8F))
             | (Self::Rules(_), Value::Array(_))
             | (Self::Users | Self::Listeners | Self::Table, Value::Table(_)) => Ok(()),
+            // These values may be secret, so the error omits them.
             (Self::Headers | Self::Passphrase, _) => Err(format!("{key} must be {self}")),
             _ => invalid(),
         }

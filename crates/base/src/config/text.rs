@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Reads a boolean in any of its spellings.
+/// Parses a boolean in any of its spellings. Returns `None` for other text.
 pub(super) fn boolean(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "on" | "yes" | "1" => Some(true),
@@ -93,9 +93,9 @@ pub enum LogLevel {
     Error,
     /// A problem that does not stop the server.
     Warn,
-    /// Start, stop, recovery.
+    /// A normal event, such as a start, a stop or a recovery.
     Info,
-    /// Each connection.
+    /// A detail, such as an event of a single connection.
     Debug,
 }
 
@@ -139,12 +139,12 @@ impl FromStr for LogFormat {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Anonymous {
-    /// Nowhere.
+    /// Anonymous clients are refused.
     Never,
-    /// Loopback addresses.
+    /// Anonymous clients may connect only from loopback addresses.
     #[default]
     Loopback,
-    /// Anywhere.
+    /// Anonymous clients may connect from any address.
     Always,
 }
 

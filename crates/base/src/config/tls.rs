@@ -34,9 +34,11 @@ pub(crate) struct TlsOptions {
     pub(crate) key: PathBuf,
     pub(crate) key_password: String,
     pub(crate) client_ca: PathBuf,
+    /// The directory of individually trusted client certificates.
     pub(crate) client_certificates: PathBuf,
     pub(crate) client_crl: PathBuf,
     pub(crate) client_depth: u8,
+    /// Whether a client may connect without a certificate.
     pub(crate) is_client_optional: bool,
     pub(crate) allows_expired_ca: bool,
     /// The enabled TLS versions. An empty list enables all.
@@ -55,7 +57,8 @@ pub struct LoginField {
     pub(crate) client_id: Option<NameField>,
 }
 
-/// A field of a certificate, and the type and index that select among alternative names.
+/// Selects a name in a certificate. `san_type` and `san_index` apply only if `source` is the
+/// subject alternative name (SAN).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NameField {
     pub(crate) source: LoginFrom,
@@ -121,6 +124,8 @@ impl Settings {
                 &self.tls_client_certificates,
             )?,
             client_crl: resolve(table, "client_crl", &self.tls_client_crl)?,
+            // The default depth is unlimited, not 0. Resolving it as an `Option` makes an empty
+            // string give `None`.
             client_depth: resolve(table, "client_depth", &Some(self.tls_client_depth))?
                 .unwrap_or(u8::MAX),
             is_client_optional: self.tls_client_optional.iter().any(|name| name == listener),
@@ -179,7 +184,8 @@ impl Settings {
     }
 }
 
-/// The value of `key` in a listener's table, or `inherited` if the table does not set it.
+/// Returns the value of `key` in a listener's table, or `inherited` if the table does not set it.
+/// An empty string gives the type's default value.
 fn resolve<T>(table: Option<&Table>, key: &str, inherited: &T) -> Result<T, String>
 where
     T: Clone + Default + DeserializeOwned,

@@ -1,6 +1,9 @@
 //! A `tracing` subscriber that writes events to the log's destinations. It ignores spans.
 //!
 //! Invariant: each line is a single write, so lines from different threads do not interleave.
+//!
+//! A *follower* receives the lines inside the process, to publish them to the exchange
+//! `amq.rabbitmq.log`. Levels compare by verbosity, so `Error` is the smallest.
 
 use std::io::Write as _;
 use std::sync::OnceLock;
@@ -28,8 +31,9 @@ const CATEGORIES: [(&str, &[&str]); 4] = [
     ("queue", &["queue"]),
 ];
 
-/// How many lines a follower may lag behind, and where each is cut.
+/// The number of lines that a follower may lag behind before it misses some.
 const FOLLOWED_LINES_MAX: usize = 4096;
+/// The length to which lines are truncated for followers.
 const FOLLOWED_LINE_BYTES_MAX: usize = 8 << 10;
 
 static LEVELS: RwLock<Levels> = RwLock::new(Levels::only(LogLevel::Info));
@@ -65,6 +69,7 @@ impl Levels {
 
     fn install(self) {
         *LEVELS.write() = self;
+        // `tracing` caches the result of `enabled` for each call site.
         tracing::callsite::rebuild_interest_cache();
     }
 }
@@ -74,6 +79,7 @@ pub(super) struct LogSubscriber {
     format: LogFormat,
     file: Option<LogFile>,
     syslog: Option<Syslog>,
+    /// The least severe level that is sent to followers.
     exchange_level: LogLevel,
     sink: Option<super::Sink>,
 }
@@ -187,6 +193,7 @@ impl Subscriber for LogSubscriber {
     }
 
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        // Spans are ignored, but the trait requires a non-zero ID.
         span::Id::from_u64(1)
     }
 

@@ -5,6 +5,8 @@
 //! ```
 //!
 //! The last form is RabbitMQ's; its length identifies the digest.
+//!
+//! The catalog is the node's store of users and permissions.
 
 use std::fmt;
 
@@ -22,7 +24,7 @@ use crate::entropy::entropy;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Hashing {
-    /// Deliberately slow. RabbitMQ cannot verify it.
+    /// Argon2id, which is deliberately slow. RabbitMQ cannot verify these hashes.
     #[default]
     Argon2id,
     /// RabbitMQ's default.
@@ -97,7 +99,8 @@ impl StoredPassword {
         }
     }
 
-    /// The hash of the default password, `guest`.
+    /// Returns the hash of the default password, `guest`. That password is public, so a fixed salt
+    /// is sufficient.
     pub fn of_guest() -> Self {
         Self::Sha256(salted::<Sha256>(*b"salt", &Secret::new("guest")))
     }
@@ -112,6 +115,7 @@ impl StoredPassword {
         }
     }
 
+    /// Whether `password` is correct. `memory` is the reusable working memory of Argon2.
     pub fn matches(&self, password: &Secret, memory: &mut Memory) -> bool {
         match self {
             Self::None => false,
@@ -132,8 +136,11 @@ fn salted<D: Digest>(salt: [u8; 4], password: &Secret) -> Vec<u8> {
 }
 
 /// Whether `stored` is the salted digest of `password`. The comparison takes constant time.
+///
+/// An empty password never matches.
 fn matches_salted<D: Digest>(stored: &[u8], password: &Secret) -> bool {
     let computed = salted::<D>(stored.first_chunk().copied().unwrap_or_default(), password);
+    // `black_box` discourages the compiler from stopping at the first difference.
     let difference = computed
         .iter()
         .zip(stored)

@@ -66,12 +66,12 @@ struct Encrypted<'a> {
     data: &'a [u8],
 }
 
-/// Decrypts an encrypted section, and returns the key in DER.
+/// Decrypts a PEM section that holds an encrypted private key, and returns the key in DER.
 pub(super) fn decrypt(section: &Section, password: &[u8]) -> Result<Secret, Failure> {
     let der = section.der.reveal();
     let encrypted = match &section.dek_info {
-        Some(dek_info) => traditional(dek_info, der, password),
-        None => pbes2(der, password),
+        Some(dek_info) => parse_dek_info(dek_info, der, password),
+        None => parse_pbes2(der, password),
     };
     let encrypted = encrypted.ok_or(Failure::Unsupported)?;
     // One wrong password in 256 gives valid padding, so the result must also be DER.
@@ -87,20 +87,21 @@ pub(super) fn fields(der: &[u8]) -> Option<Vec<AnyRef<'_>>> {
 
 /// Parses a PKCS#8 `EncryptedPrivateKeyInfo`, and derives its key. Returns `None` if it is
 /// malformed or uses an unsupported algorithm.
-fn pbes2<'a>(der: &'a [u8], password: &[u8]) -> Option<Encrypted<'a>> {
+fn parse_pbes2<'a>(der: &'a [u8], password: &[u8]) -> Option<Encrypted<'a>> {
     let [scheme, data] = <[AnyRef<'a>; 2]>::try_from(fields(der)?).ok()?;
-    let scheme = algorithm(scheme)?;
+    let scheme = parse_algorithm(scheme)?;
     if scheme.oid != PBES2 {
         return None;
     }
 
+    // PBES2 has two parameters: the key derivation function and the encryption scheme.
     let parameters: Vec<AnyRef<'_>> = scheme.parameters?.decode_as().ok()?;
-    let derivation = algorithm(*parameters.first()?)?;
+    let derivation = parse_algorithm(*parameters.first()?)?;
     if derivation.oid != PBKDF2 {
         return None;
     }
 
-    let encryption = algorithm(*parameters.get(1)?)?;
+    let encryption = parse_algorithm(*parameters.get(1)?)?;
     let cipher = CIPHERS.iter().find(|cipher| cipher.oid == encryption.oid)?;
     Some(Encrypted {
         cipher,
@@ -116,9 +117,10 @@ fn derive(parameters: AnyRef<'_>, password: &[u8], key_bytes: usize) -> Option<S
     let parameters: Vec<AnyRef<'_>> = parameters.decode_as().ok()?;
     let iterations: u32 = parameters.get(1)?.decode_as().ok()?;
     let iterations = NonZeroU32::new(iterations).filter(|count| count.get() <= ITERATIONS_MAX)?;
+    // The hash function is the last parameter if it is present, and defaults to SHA-1.
     let hash = match parameters.last().filter(|last| last.tag() == Tag::Sequence) {
         None => pbkdf2::PBKDF2_HMAC_SHA1,
-        Some(function) => match algorithm(*function)?.oid.as_str() {
+        Some(function) => match parse_algorithm(*function)?.oid.as_str() {
             "1.2.840.113549.2.7" => pbkdf2::PBKDF2_HMAC_SHA1,
             "1.2.840.113549.2.9" => pbkdf2::PBKDF2_HMAC_SHA256,
             "1.2.840.113549.2.10" => pbkdf2::PBKDF2_HMAC_SHA384,
@@ -145,7 +147,7 @@ struct Algorithm<'a> {
     parameters: Option<AnyRef<'a>>,
 }
 
-fn algorithm(identifier: AnyRef<'_>) -> Option<Algorithm<'_>> {
+fn parse_algorithm(identifier: AnyRef<'_>) -> Option<Algorithm<'_>> {
     let fields: Vec<AnyRef<'_>> = identifier.decode_as().ok()?;
     let oid: ObjectIdentifier = fields.first()?.decode_as().ok()?;
     Some(Algorithm {
@@ -156,7 +158,7 @@ fn algorithm(identifier: AnyRef<'_>) -> Option<Algorithm<'_>> {
 
 /// Parses a `DEK-Info` header, and derives its key. The key is a chain of MD5 digests, each over
 /// the previous one, the password and the first 8 bytes of the IV.
-fn traditional<'a>(dek_info: &str, data: &'a [u8], password: &[u8]) -> Option<Encrypted<'a>> {
+fn parse_dek_info<'a>(dek_info: &str, data: &'a [u8], password: &[u8]) -> Option<Encrypted<'a>> {
     let (name, hex) = dek_info.split_once(',')?;
     let cipher = CIPHERS.iter().find(|cipher| cipher.name == name)?;
     let byte = |offset: usize| u8::from_str_radix(hex.get(offset..offset + 2)?, 16).ok();
@@ -164,6 +166,7 @@ fn traditional<'a>(dek_info: &str, data: &'a [u8], password: &[u8]) -> Option<En
 
     let salt = iv.get(..8)?;
     let digest = |previous: &[u8]| Md5::digest([previous, password, salt].concat()).to_vec();
+    // Two digests give 32 bytes, which is enough for every supported cipher.
     let mut key = digest(&[]);
     let second = digest(&key);
     key.extend(second);

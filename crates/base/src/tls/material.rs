@@ -1,4 +1,7 @@
 //! Builds the rustls configuration of each listener from its options and files.
+//!
+//! TLS *material* is the certificates, keys and revocation lists. A reload builds a new
+//! [`Material`], so an invalid file leaves the old one unchanged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +34,8 @@ struct Profile {
     certificates: Vec<Certificate>,
     /// The number of `certificates` that belong to the server's chain.
     chain_length: usize,
-    /// The subjects of the clients' CAs that may not issue certificates.
+    /// The subjects of the configured client CAs whose certificates do not permit them to issue
+    /// certificates.
     unusable_cas: Vec<String>,
 }
 
@@ -42,6 +46,7 @@ struct Files {
     key: PemFile,
     authorities: Option<PemFile>,
     revocations: Option<PemFile>,
+    /// The client certificates that are trusted individually, without a CA.
     clients: Option<Vec<CertificateDer<'static>>>,
 }
 
@@ -85,6 +90,8 @@ impl Material {
         Ok(has_changed.then_some(material))
     }
 
+    /// Returns a listener's acceptor and the certificate fields that identify its clients, or
+    /// `None` if there is no such TLS listener.
     pub(super) fn acceptor(&self, listener: &str) -> Option<(TlsAcceptor, LoginField)> {
         let profile = self.0.get(listener)?;
         Some((
@@ -103,6 +110,8 @@ impl Material {
         certificates
     }
 
+    /// Returns the subjects of the CAs that are not permitted to issue certificates, both those in
+    /// the configuration and those that were refused during handshakes.
     pub(super) fn unusable_cas(&self) -> Vec<String> {
         let mut subjects: Vec<_> = self
             .0
@@ -121,6 +130,8 @@ impl Material {
         subjects
     }
 
+    /// Whether the expiry of `certificate` is tolerated. That requires every listener that uses it
+    /// to use it as a client CA, with `allow_expired_ca` set.
     pub(super) fn allows_expiry_of(&self, certificate: &Certificate) -> bool {
         self.0.values().all(|profile| {
             let position = profile
@@ -284,6 +295,7 @@ impl Files {
         Ok(config)
     }
 
+    /// Builds the verifier of client certificates, or returns `None` if clients are not verified.
     fn verifier(&self, options: &TlsOptions) -> Result<Option<Arc<ClientVerifier>>, String> {
         if !self.verifies_clients() {
             return Ok(None);

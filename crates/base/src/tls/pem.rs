@@ -56,7 +56,8 @@ impl PemFile {
         Ok(Some(Self::new(place, bytes)))
     }
 
-    /// As [`Self::read`], but a directory counts as one file with the text of its certificates.
+    /// Reads a file like [`Self::read`]. If the path is a directory, its certificate files are
+    /// concatenated and treated as one file.
     pub(super) fn read_file_or_directory(
         setting: &str,
         path: &Path,
@@ -86,8 +87,11 @@ impl PemFile {
         Ok(Some(Self::new(place, text.into_bytes())))
     }
 
-    /// The certificates in all files of a directory, which may be empty or missing. A file without
-    /// a readable certificate is skipped, so that it cannot delay the removal of another.
+    /// Reads the certificates in all files of a directory, which may be empty or missing. Returns
+    /// `None` if the path is empty.
+    ///
+    /// A file without a readable certificate is skipped. An error would make a reload fail, so a
+    /// certificate that was deleted from the directory would remain trusted.
     pub(super) fn read_each(
         setting: &str,
         directory: &Path,
@@ -147,7 +151,8 @@ impl PemFile {
         Ok(certificate.tbs_certificate().clone())
     }
 
-    /// The sections with that label, of which there must be at least one.
+    /// Returns the sections with this label, or an error if there is none. `what` describes their
+    /// content in that error.
     pub(super) fn required_sections(
         &self,
         label: &str,
@@ -169,12 +174,14 @@ impl PemFile {
     ) -> Result<Vec<Section>, String> {
         let bytes = self.bytes.reveal();
         let has = |marker: &[u8]| bytes.windows(marker.len()).any(|window| window == marker);
+        // The second marker is `-BEGIN` in UTF-16.
         if has(b"-BEGIN") && has(b"-\0B\0E\0G\0I\0N") {
             return Err(self.error("the file mixes UTF-8 and UTF-16: save all of it as UTF-8"));
         }
 
         let text = Text::decode(bytes);
-        // Joining files that lack a final newline puts END and BEGIN on one line.
+        // Concatenating files that lack a final newline puts END and BEGIN on one line, so split
+        // such a line in two. Any other line gives an empty first part, which is ignored.
         let mut lines = (1_usize..)
             .zip(text.lossy().lines())
             .flat_map(|(number, line)| {

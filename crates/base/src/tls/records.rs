@@ -21,6 +21,7 @@ use crate::tls::READ_BYTES;
 
 /// Encrypts and decrypts the data of one connection.
 pub struct Records {
+    /// The results of the handshake, such as the peer's certificate.
     pub details: Details,
     state: Mutex<State>,
 }
@@ -60,6 +61,8 @@ impl Records {
         slices: &[IoSlice<'_>],
     ) -> io::Result<usize> {
         let mut state = self.state.lock();
+        // If bytes are pending, the caller is offering them again. They are already encrypted, so
+        // only their records are sent.
         if state.pending_bytes == 0 {
             state.pending_bytes = state.connection.writer().write_vectored(slices)?;
         }
@@ -72,6 +75,8 @@ impl Records {
 
     /// Reads from the socket until some data is decrypted into `plaintext`, which must have room
     /// for [`READ_BYTES`]. Returns 0 at the end of the stream.
+    ///
+    /// `read_bytes_max` limits the ciphertext of each socket read.
     pub fn poll_read(
         &self,
         cx: &mut Context<'_>,
@@ -141,6 +146,8 @@ impl State {
                     .read(plaintext.get_mut(count..).unwrap_or_default())?;
             }
             if io_state.peer_has_closed() {
+                // Answer the peer's `close_notify` only once its last data has been returned, so
+                // that the caller can still reply to that data.
                 if count == 0 {
                     self.connection.send_close_notify();
                 }

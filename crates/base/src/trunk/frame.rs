@@ -5,6 +5,8 @@
 //! kind: u8 | substream or ping number: u64 | value: u32 | payload       (big-endian)
 //! ```
 //! The value is the length of the payload of `Data` and `Control`, and the bytes of a `Credit`.
+//!
+//! A trunk is a connection between two nodes that carries many byte streams, called substreams.
 
 use std::io;
 
@@ -16,10 +18,12 @@ const HEADER_BYTES: usize = 13;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
+    /// The sender opens a substream.
     Open = 1,
     Data,
+    /// A message that belongs to a substream, but is read separately from its data.
     Control,
-    /// The receiver has read that many more bytes.
+    /// The sender of this frame has read `value` more bytes, so its peer may send more.
     Credit,
     /// The sender has written everything. It still reads.
     Close,
@@ -61,7 +65,7 @@ pub(super) struct Decoder {
 }
 
 impl Decoder {
-    /// Advances `input` past the next frame. `None` if all of the input is used up.
+    /// Decodes the next frame and advances `input` past it. Returns `None` if more input is needed.
     pub(super) fn next<'a>(&mut self, input: &mut &'a [u8]) -> io::Result<Option<Frame<'a>>> {
         let missing = HEADER_BYTES - self.header.len();
         self.header.extend_from_slice(take(input, missing));
@@ -69,6 +73,8 @@ impl Decoder {
             return Ok(None);
         }
 
+        // The header stays buffered until its payload is complete, and is decoded again for each
+        // part.
         let mut frame = decode_header(&self.header).ok_or_else(|| malformed("an invalid frame"))?;
         if matches!(frame.kind, Kind::Data | Kind::Control) {
             frame.data = take(input, frame.value - self.payload_bytes);
@@ -126,13 +132,15 @@ pub(super) fn malformed(what: &str) -> io::Error {
 #[derive(Default)]
 pub(super) struct Output {
     queue: Vec<u8>,
+    /// The position of the end of the queued output.
     queued: u64,
     /// The position up to which the socket has taken the output.
     pub(super) sent: u64,
 }
 
 impl Output {
-    /// Appends a header. The caller appends the payload. A value above `u32::MAX` is cut.
+    /// Appends a header, after which the caller appends the payload. `value` saturates at
+    /// `u32::MAX`.
     pub(super) fn put_header(&mut self, kind: Kind, id: u64, value: usize) {
         self.queue.put_u8(kind as u8);
         self.queue.put_u64(id);
@@ -150,7 +158,7 @@ impl Output {
         self.queued
     }
 
-    /// The bytes that no thread has begun to write.
+    /// Returns the number of queued bytes that have not been taken for writing by [`Self::swap`].
     pub(super) fn waiting_bytes(&self) -> usize {
         self.queue.len()
     }

@@ -2,6 +2,11 @@
 //!
 //! Invariant: a substream's state exists until its last handle is dropped, and identifiers are
 //! never reused, so a frame for an unknown substream is late and can be ignored.
+//!
+//! A trunk is a connection between two nodes that carries many *substreams*. Each has a byte stream
+//! and separate *control messages*. A substream's *window* limits the bytes that it may send until
+//! the receiver returns *credit*. An output *position* counts the bytes since the trunk was opened.
+//! Frames without a payload or credit have the value 0 in their header.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, ErrorKind, IoSlice, Read as _};
@@ -29,15 +34,16 @@ pub(super) struct Mux {
     next_id: u64,
     decoder: Decoder,
     pub(super) output: Output,
-    /// The number of bytes in use of [`window::SHARED_BYTES`].
+    /// How much is in use of [`window::SHARED_BYTES`], the send allowance that all substreams
+    /// share.
     shared_bytes: usize,
     /// The substreams that wait for the socket, as pairs of the awaited output position and the
     /// identifier.
     waiting: BTreeSet<(u64, u64)>,
     /// The tasks to wake once the lock is released.
     wakers: Vec<Waker>,
-    pings: u64,
-    pongs: u64,
+    last_ping_sent: u64,
+    last_ping_answered: u64,
     has_failed: bool,
 }
 
@@ -82,6 +88,7 @@ pub(super) struct Access<'a> {
 }
 
 impl Mux {
+    /// Creates one end. The end with `is_first` uses the odd substream identifiers.
     pub(super) fn new(is_first: bool) -> Self {
         Self {
             next_id: is_first.into(),
@@ -130,15 +137,17 @@ impl Mux {
 
     /// Queues a ping, and returns its number.
     pub(super) fn ping(&mut self) -> u64 {
-        self.pings += 1;
+        self.last_ping_sent += 1;
         if !self.has_failed {
-            self.output.put_header(Kind::Ping, self.pings, 0);
+            self.output.put_header(Kind::Ping, self.last_ping_sent, 0);
         }
-        self.pings
+        self.last_ping_sent
     }
 
+    /// Whether the wait for this ping is over, because its pong has arrived or the trunk has
+    /// failed.
     pub(super) fn is_answered(&self, ping: u64) -> bool {
-        self.has_failed || self.pongs >= ping
+        self.has_failed || self.last_ping_answered >= ping
     }
 
     /// Records that the socket has accepted `count` bytes, and wakes the writers that waited for
@@ -172,6 +181,7 @@ impl Mux {
             let id = frame.id;
             let is_known = self.substreams.contains_key(&frame.id);
             match frame.kind {
+                // The other end must not reuse an identifier, or use one with this end's parity.
                 Kind::Open if is_known || id % 2 == self.next_id % 2 => {
                     return Err(malformed("an invalid substream number"));
                 }
@@ -184,7 +194,7 @@ impl Mux {
                 }
                 Kind::Ping => self.output.put_header(Kind::Pong, id, 0),
                 Kind::Pong => {
-                    self.pongs = id;
+                    self.last_ping_answered = id;
                     received.has_pong = true;
                 }
                 Kind::Data | Kind::Control | Kind::Credit | Kind::Close | Kind::Reset => {
@@ -212,6 +222,7 @@ impl Access<'_> {
         Ok(count)
     }
 
+    /// Queues all of `bytes`, even if they exceed the window.
     pub(super) fn write_past_window(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.check_writable()?;
         for chunk in bytes.chunks(FRAME_BYTES_MAX) {
@@ -220,6 +231,7 @@ impl Access<'_> {
         Ok(())
     }
 
+    /// Turns off flow control for this substream's output.
     pub(super) fn lift_window(&mut self) {
         self.entry.window.is_lifted = true;
         self.wakers.extend(self.entry.writer.take());
@@ -229,6 +241,8 @@ impl Access<'_> {
         self.check_writable()?;
         match self.entry.window.room(*self.shared_bytes, self.output) {
             Ok(_) => return Poll::Ready(Ok(())),
+            // The writer must wait for the socket. Add it to `waiting`, unless it is still there
+            // for an earlier position.
             Err(Wait::Sent(position)) if self.entry.awaited_position <= self.output.sent => {
                 self.entry.awaited_position = position;
                 self.waiting.insert((position, self.id));
@@ -251,6 +265,7 @@ impl Access<'_> {
     pub(super) fn poll_control(&mut self, waker: &Waker) -> Poll<Option<Vec<u8>>> {
         let entry = &mut *self.entry;
         let Some(message) = entry.controls.pop_front() else {
+            // Free the empty queue's allocation.
             entry.controls = VecDeque::new();
             if entry.ending.is_some() {
                 return Poll::Ready(None);
@@ -362,9 +377,11 @@ impl Access<'_> {
         }
     }
 
-    /// Ends both directions. What has arrived can still be read.
+    /// Marks the substream as reset, without sending a frame. Input that has arrived can still be
+    /// read.
     fn end(&mut self) {
         self.entry.is_reset = true;
+        // Give back all of the shared allowance that this substream holds.
         self.entry.window.credit(usize::MAX, self.shared_bytes);
         self.wakers.extend(self.entry.writer.take());
         self.end_input(Ending::Reset);

@@ -1,4 +1,7 @@
-//! One of the byte streams of a trunk, with its control messages.
+//! A substream is one of the byte streams on a trunk, which is a connection between two nodes.
+//!
+//! It also carries *control messages*, which are read separately from the bytes. Flow control
+//! limits the bytes in flight to a *window*, and does not apply to control messages.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice};
@@ -14,12 +17,11 @@ use super::Trunk;
 use super::mux::Access;
 pub use super::mux::Ending;
 
-/// A handle that any thread may use without waiting. Dropping the last clone resets the substream.
+/// A handle to a substream, which any thread may use. Dropping the last clone resets the substream.
 ///
-/// Bytes, control messages and the ending arrive in the order in which they were sent, and what has
-/// arrived can be read even after a reset. Bytes and control messages are read separately, so the
-/// end of one says nothing about what is left of the other. One task at a time may wait for bytes,
-/// one for control messages, and one for room.
+/// Bytes, control messages and the [`Ending`] arrive in the order in which they were sent, and can
+/// be read even after a reset. Control messages may remain unread after the last byte, and the
+/// reverse. At most one task may wait for bytes, one for control messages, and one to write.
 #[derive(Clone)]
 pub struct Substream(pub(super) Arc<Handle>);
 
@@ -72,8 +74,8 @@ impl Substream {
         self.update(|access| access.send_control(message));
     }
 
-    /// The next control message; all bytes that were sent before it have arrived. `None` when there
-    /// are no more, because the substream has an [`Ending`].
+    /// Polls for the next control message. All bytes that were sent before it have already arrived.
+    /// Returns `None` when the substream has ended and no control message is left.
     pub fn poll_control(&self, cx: &mut Context<'_>) -> Poll<Option<Vec<u8>>> {
         self.update(|access| access.poll_control(cx.waker()))
     }
@@ -86,6 +88,8 @@ impl Substream {
     /// Reads into a buffer that is not empty. After the last byte, it returns 0 for
     /// [`Ending::Closed`], and fails for [`Ending::Reset`].
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        // Use Tokio's cooperative budget as a socket does, so that a busy reader cannot starve
+        // other tasks.
         let budget = ready!(coop::poll_proceed(cx));
         let read = ready!(self.update(|access| {
             access
@@ -122,7 +126,8 @@ impl Substream {
         self.update(|access| access.reset());
     }
 
-    /// `Some` when nothing more will arrive. Bytes and control messages may still be unread.
+    /// Returns how the input ended, or `None` if more can arrive. Received input may still be
+    /// unread.
     pub fn ending(&self) -> Option<Ending> {
         self.update(|access| access.entry.ending)
     }
@@ -158,7 +163,8 @@ impl Drop for Corked<'_> {
     fn drop(&mut self) {
         let shared = &self.trunk.0;
         let mut state = shared.state.lock();
-        // Other guards are ignored, because overlapping ones could hold the output back for ever.
+        // Decide as if no guard existed, and then restore the count. Otherwise, guards that keep
+        // overlapping could hold the output back indefinitely.
         let other_corks = state.corks - 1;
         state.corks = 0;
         let should_write =

@@ -73,6 +73,7 @@ impl Decoder {
 
             let expected = usize::try_from(frame.remaining).unwrap_or(usize::MAX);
             let count = expected.min(input.len());
+            // Taking the slice lets both halves keep the lifetime of the caller's buffer.
             let (payload, rest) = std::mem::take(input).split_at_mut(count);
             *input = rest;
             frame.unmask(payload);
@@ -103,6 +104,7 @@ impl Decoder {
             match opcode {
                 PING => return Some(Ok(Event::Ping(payload))),
                 PONG => {}
+                // `check_header` leaves `CLOSE` as the only other control opcode.
                 _ => return Some(parse_close(payload)),
             }
         }
@@ -128,6 +130,7 @@ impl Decoder {
         let [first, second, rest @ ..] = self.header.as_slice() else {
             return Ok(None);
         };
+        // The header grows by one byte per call, so this check runs once, as early as possible.
         if rest.is_empty() {
             check_header(*first, *second, self.in_message, self.accepts_text)?;
         }

@@ -73,8 +73,8 @@ impl Handshake {
     /// more input is needed.
     pub(super) fn take(&mut self, input: &mut &mut [u8]) -> Option<Result<Accepted, Refused>> {
         let buffered = self.request.len();
-        let room = REQUEST_BYTES_MAX - buffered.min(REQUEST_BYTES_MAX);
-        let count = input.len().min(room);
+        let free_bytes = REQUEST_BYTES_MAX - buffered.min(REQUEST_BYTES_MAX);
+        let count = input.len().min(free_bytes);
         self.request.extend_from_slice(input.get(..count)?);
 
         // The empty line that ends the request may have begun in the previous input.
@@ -90,6 +90,7 @@ impl Handshake {
             }
             return None;
         };
+        // Leave the bytes after the request in `input`, because they belong to the first frames.
         *input = std::mem::take(input).get_mut(end - buffered..)?;
         let request = std::mem::take(&mut self.request);
         Some(respond(
@@ -152,7 +153,8 @@ fn respond(request: &[u8], options: &Options) -> Result<Accepted, Refused> {
     })
 }
 
-/// Selects one of the client's subprotocols. Only STOMP can do without one.
+/// Selects one of the client's subprotocols. If none is supported, the result is `None` for STOMP
+/// and an error for MQTT.
 fn select_subprotocol(
     headers: &[httparse::Header<'_>],
     options: &Options,
@@ -203,6 +205,7 @@ fn check_path_and_origin(
             .iter()
             .any(|allowed| allowed.as_bytes() == *origin)
     };
+    // A request without `Origin` is allowed, because browsers always send that header.
     if !options.origins.is_empty() && !tokens(request.headers, "origin").iter().all(is_allowed) {
         return Err(refuse("403 Forbidden", wrong_origin));
     }
@@ -248,11 +251,13 @@ fn bad_request(reason: &'static str) -> Refused {
 }
 
 fn refuse(status: &str, reason: &'static str) -> Refused {
+    // A 426 response tells the client which protocol and version to use.
     let version = if status.starts_with("426") {
         "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
     } else {
         ""
     };
+    // The body is the reason and a newline.
     let length = reason.len() + 1;
     let response = format!(
         "HTTP/1.1 {status}\r\n{version}Connection: close\r\nContent-Type: text/plain\r\n\
@@ -334,6 +339,7 @@ fn is_local(origin: &[u8]) -> bool {
 }
 
 const REQUEST_END: &[u8] = b"\r\n\r\n";
+/// The constant that is appended to the client's key before hashing (RFC 6455 §1.3).
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const MQTT_PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
 /// The subprotocols of STOMP, in order of preference.
@@ -341,6 +347,7 @@ const STOMP_PROTOCOLS: [&str; 3] = ["v12.stomp", "v11.stomp", "v10.stomp"];
 const TOO_LONG: &str = "the request is larger than 8 KiB";
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
+/// The length to which a header's value is truncated in a message.
 const SHOWN_BYTES_MAX: usize = 128;
 
 #[cfg(test)]

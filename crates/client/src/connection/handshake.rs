@@ -88,6 +88,8 @@ impl Connection {
         self.call(&start_ok).await
     }
 
+    /// Answers `connection.tune` and starts heartbeats. A limit of 0 means that the broker sets
+    /// none.
     fn tune(
         &mut self,
         tune: &[u8],
@@ -171,6 +173,9 @@ async fn connect_tcp(address: &Address, options: &ConnectOptions) -> io::Result<
 
 /// Connects to the first IP address of the host that is allowed and reachable. Each resolved
 /// address is checked, so a host name cannot evade the restrictions.
+///
+/// The restrictions can also require a source address. If no attempt succeeds, a network error is
+/// reported in preference to a refusal by the restrictions.
 async fn connect_restricted(
     address: &Address,
     restrictions: &dyn Restrictions,
@@ -178,6 +183,7 @@ async fn connect_restricted(
     let mut failure = None;
     let mut refusal = None;
     for mut peer in lookup_host((address.host.as_str(), address.port)).await? {
+        // Convert an IPv4-mapped IPv6 address, so that the restrictions for IPv4 apply to it.
         peer.set_ip(peer.ip().to_canonical());
         let connected = match restrictions.source_for(peer.ip()) {
             Ok(None) => TcpStream::connect(peer).await,
@@ -204,6 +210,7 @@ async fn connect_restricted(
     Err(failure.unwrap_or_else(|| io::Error::other(refusal)))
 }
 
+/// Adds advice to an error in the broker's first reply, which suggests a wrong port or scheme.
 fn with_port_advice(mut error: Error) -> Error {
     if matches!(error.kind, ErrorKind::Protocol | ErrorKind::Network) {
         error

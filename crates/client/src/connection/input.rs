@@ -33,6 +33,7 @@ pub(crate) struct Content {
     pub(crate) properties: Bytes,
     /// The number of body bytes that have not arrived; `None` before the header frame.
     missing_bytes: Option<usize>,
+    /// Whether the body exceeded the connection's `kept_body_bytes_max`, so that `body` is empty.
     pub(crate) is_body_discarded: bool,
     pub(crate) body: Vec<u8>,
 }
@@ -52,6 +53,8 @@ impl Incoming {
 impl Connection {
     /// Takes the next complete item of the input. After an error of the kind `ChannelClosed` a new
     /// channel can be opened; after any other, the connection is lost.
+    ///
+    /// Returns `None` if more input is needed.
     pub(crate) fn receive(&mut self) -> Result<Option<Incoming>, Error> {
         let Some(incoming) = self.receive_raw()? else {
             return Ok(None);
@@ -86,11 +89,13 @@ impl Connection {
                     }
                 };
             let bytes = self.socket.input.split_to(length);
+            // The last byte is the frame-end marker.
             let payload = bytes
                 .get(FRAME_HEADER_BYTES..length - 1)
                 .unwrap_or_default();
             let incoming = match kind {
                 frame::HEARTBEAT => None,
+                // Discard late frames of an earlier channel.
                 _ if channel != 0 && channel != self.channel => None,
                 frame::METHOD => self.on_method(channel, payload)?,
                 _ => self.on_content(kind, payload)?,
@@ -101,6 +106,7 @@ impl Connection {
         }
     }
 
+    /// Handles a method frame. Returns `None` if there is nothing to pass on to the caller yet.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the owner reads the rest")]
     fn on_method(
         &mut self,
@@ -147,6 +153,7 @@ impl Connection {
             Method::ConnectionClose(close) => {
                 self.socket
                     .send(0, &Method::ConnectionCloseOk(ConnectionCloseOk {}));
+                // Write the reply now, because the caller drops the connection after this error.
                 self.socket.try_write();
                 return Err(Error::reply(
                     ErrorKind::ConnectionClosed,
@@ -169,6 +176,8 @@ impl Connection {
         });
     }
 
+    /// Adds a header or body frame to the current message, and returns the message once it is
+    /// complete.
     fn on_content(&mut self, kind: u8, payload: &[u8]) -> Result<Option<Incoming<Content>>, Error> {
         let unexpected = || Error::protocol(format!("unexpected frame of type {kind}"));
         let content = self.content.as_mut().ok_or_else(unexpected)?;
@@ -211,6 +220,8 @@ impl Content {
         Ok(message)
     }
 
+    /// Reads a content header. A body above `bytes_max` is an error, and a body above
+    /// `kept_bytes_max` is discarded.
     fn read_header(
         &mut self,
         payload: &[u8],
@@ -229,6 +240,7 @@ impl Content {
             }
         };
         self.properties = Bytes::copy_from_slice(reader.rest());
+        // The properties stay encoded, and are parsed here only to validate them.
         crate::properties::parse(&self.properties)?;
         self.is_body_discarded = size > kept_bytes_max;
         if !self.is_body_discarded {

@@ -18,6 +18,7 @@ use crate::{Error, ErrorKind};
 /// The read buffer starts small, and doubles whenever a read fills it.
 const READ_BYTES_MIN: usize = 2 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
+/// The amount of queued output at which the socket counts as full.
 const WRITE_BYTES: usize = 256 << 10;
 /// The heartbeat timer ticks twice per timeout, and a peer may be silent for two timeouts.
 const SILENT_TICKS_MAX: u32 = 4;
@@ -36,6 +37,7 @@ pub(crate) struct Socket {
     written: usize,
     /// The timer, and the frame to send.
     heartbeat: Option<(Interval, &'static [u8])>,
+    /// The number of ticks of the heartbeat timer since the last input.
     silent_ticks: u32,
     pub(crate) silent_ticks_max: u32,
 }
@@ -86,7 +88,8 @@ impl Socket {
         poll_fn(|context| {
             let heartbeat = self.poll_heartbeat(context);
             let write = self.poll_write(context);
-            // Input comes before any error: it may hold confirms, or the reason for the error.
+            // A read takes precedence over a write error or a timeout, because the input may
+            // contain confirms or the broker's reason for closing.
             match (self.poll_read(context), write) {
                 (Poll::Ready(result), _) | (_, Poll::Ready(result)) => {
                     Poll::Ready(result.map_err(|error| from_socket(&error)))
@@ -97,7 +100,8 @@ impl Socket {
         .await
     }
 
-    /// Writes and sends heartbeats. The broker's silence does not count, because nothing is read.
+    /// Writes output and heartbeats without reading, until a write fails. The heartbeat timeout is
+    /// suspended, because the broker's heartbeats are not read.
     pub(crate) async fn hold(&mut self) -> Error {
         poll_fn(|context| {
             self.silent_ticks = 0;
@@ -111,6 +115,7 @@ impl Socket {
     }
 
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // Reserve space only when little is left, so that small reads do not each reallocate.
         if self.input.capacity() - self.input.len() < self.read_bytes / 4 {
             self.input.reserve(self.read_bytes);
         }
@@ -155,6 +160,7 @@ impl Socket {
         };
         while timer.poll_tick(context).is_ready() {
             self.silent_ticks += 1;
+            // Any other output also shows the broker that the client is alive.
             if self.output.is_empty() {
                 self.output.extend(*frame);
             }

@@ -13,6 +13,7 @@ use crate::{
     Queue, ShortString, Table,
 };
 
+/// Publishes the failed messages of the queue `source` to the queue `destination`.
 pub(super) struct DeadLetters {
     broker: ConnectOptions,
     source: ShortString,
@@ -60,7 +61,8 @@ impl DeadLetters {
         headers.insert("x-consumer-attempts", attempts);
         self.add_origin(headers, original);
 
-        // The added headers can cause a refusal, for example if they exceed the frame size.
+        // The added headers can cause a refusal, for example if they exceed the frame size. The
+        // copy without them is then published instead.
         let result = match publisher.publish(copy).await {
             Err(error) if error.failure == Failure::Refused => publisher.publish(bare).await,
             result => result,
@@ -68,7 +70,8 @@ impl DeadLetters {
         if let Err(error) = &result
             && matches!(error.failure, Failure::Returned | Failure::Closed)
         {
-            // The next publisher declares the queue again.
+            // The queue was deleted, or the publisher has stopped. Drop the publisher, so that the
+            // next attempt starts a new one and declares the queue again.
             *self.publisher.lock() = None;
         }
         result.map(drop)
@@ -79,6 +82,8 @@ impl DeadLetters {
         *self.publisher.lock() = None;
     }
 
+    /// Returns the publisher, and starts one if necessary. It leaves message IDs unchanged, and
+    /// leaves retries to the consumer.
     fn publisher(&self) -> Publisher {
         let start = || {
             let options = PublisherOptions {
@@ -94,6 +99,7 @@ impl DeadLetters {
     /// Copies a message without anything that could make it expire, be refused or reach another
     /// queue.
     fn bare_copy(&self, original: &Message) -> Message {
+        // The default exchange routes the copy by the queue's name.
         let mut copy = Message::new("", self.destination.clone(), original.body.clone());
         copy.properties = original.properties.clone();
         copy.properties.expiration = None;
@@ -105,6 +111,7 @@ impl DeadLetters {
         copy
     }
 
+    /// Adds headers that record where the message came from, and its original user ID and `CC`.
     fn add_origin(&self, headers: &mut Table, original: &Message) {
         let properties = &original.properties;
         let earlier = match headers.get("x-death") {

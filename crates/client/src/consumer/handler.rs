@@ -56,6 +56,7 @@ pub struct HandlerError {
     pub(super) reason: String,
 }
 
+/// The kind of a handler's failure, which decides whether the message is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
     /// The failure counts toward the limit on attempts.
@@ -78,13 +79,15 @@ impl Attempt {
 }
 
 impl HandlerError {
-    /// The message can never be handled, for example because its body is malformed.
+    /// Creates an error for a message that can never be handled, for example because its body is
+    /// malformed. The message is dead-lettered at once.
     pub fn permanent(cause: impl Into<Cause>) -> Self {
         Self::new(Class::Permanent, &*cause.into())
     }
 
-    /// The message is not at fault: something that the handler needs is down. The failure does not
-    /// count towards [`attempts_max`](crate::ConsumerOptions::attempts_max).
+    /// Creates an error for an outage of a service that the handler needs. The message is retried,
+    /// and the failure does not count towards
+    /// [`attempts_max`](crate::ConsumerOptions::attempts_max).
     pub fn unavailable(cause: impl Into<Cause>) -> Self {
         Self::new(Class::Unavailable, &*cause.into())
     }
@@ -123,6 +126,7 @@ where
 
 /// Calls the handler, and turns a panic into a failure.
 pub(super) async fn call(handler: &Handler, attempt: Attempt) -> Result<(), HandlerError> {
+    // The handler is called inside the future, so a panic in the call itself is caught too.
     let mut work = pin!(async { handler(attempt).await });
     poll_fn(|context| {
         catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context)))

@@ -1,7 +1,12 @@
-//! The consumer's tasks: one takes deliveries, and one for each delivery handles and retries it.
+//! The consumer's tasks. The main task receives deliveries, and spawns a task for each of them that
+//! calls the handler and retries it.
 //!
-//! Invariants: a handler runs only while it holds a slot, whichever connection its message came
-//! from. A message is acknowledged only after its handler succeeded or its copy was confirmed.
+//! A *slot* is a permit of the semaphore that limits concurrent handlers. A delivery is *stale*
+//! once its channel is lost: it can no longer be settled, and the broker delivers the message
+//! again.
+//!
+//! Invariants: a handler runs only while it holds a slot, even after a reconnection. A message is
+//! acknowledged only after its handler succeeded or the broker confirmed its dead-letter copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +53,7 @@ enum Outcome {
     Reject,
 }
 
+/// Starts the main task. With `waits_for_broker`, it retries if no broker is reachable at first.
 pub(super) fn spawn(
     broker: ConnectOptions,
     waits_for_broker: bool,
@@ -78,6 +84,7 @@ pub(super) fn spawn(
     });
     let worker = Worker {
         shared: Arc::clone(&shared),
+        // This result remains only if the task is dropped before `run` finishes.
         result: Err(Error::new(ErrorKind::Closed, "the runtime has shut down")),
     };
     tokio::spawn(worker.run());
@@ -147,8 +154,11 @@ impl Shared {
             dead_letters.connect().await?;
         }
         self.phase.send_replace(Phase::Running);
-        // The slot is taken after the delivery, so that an idle queue leaves it to retries.
+        // Acquire a slot only after a delivery arrives. Otherwise this loop would occupy a slot
+        // while the queue is empty, and could block retries.
         while let Some(mut delivery) = self.subscription.recv().await? {
+            // If the delivery is dropped unsettled, it returns to the queue only when the channel
+            // closes.
             delivery.hold_until_close();
             let Some(slot) = self.slot().await else { break };
             // Free the tasks that have finished.
@@ -193,6 +203,7 @@ impl Shared {
             let Err(error) = handler::call(&self.handler, attempt.clone()).await else {
                 return Some(Outcome::Ack);
             };
+            // Other handlers may run while this message waits for a retry or is dead-lettered.
             drop(slot);
             let is_last = match error.class {
                 Class::Permanent => true,
@@ -226,6 +237,9 @@ impl Shared {
         None
     }
 
+    /// Dead-letters a message, and returns how to settle the original: `Ack` once the dead-letter
+    /// queue has a copy, or `Reject` if there is no such queue. Returns `None` if the delivery
+    /// becomes stale, or the consumer stops while publishing is being retried.
     async fn dead_letter(
         &self,
         message: &Message,

@@ -27,8 +27,11 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Parses newsyslog's notation, as far as RabbitMQ accepts it.
+    /// Parses the part of newsyslog's notation that RabbitMQ accepts, such as `$W0D23` for Sunday
+    /// at 23:00. `W` precedes the weekday, `M` the day of the month, `D` the hour and `H` the
+    /// minute. Returns `None` if the text is invalid.
     pub(crate) fn parse(text: &str) -> Option<Self> {
+        // `ML` means the last day of the month, which is also what day 31 means here.
         let text = text.replace("ML", "M31").replace("Ml", "M31");
         let mut rest = text.strip_prefix('$').filter(|rest| !rest.is_empty())?;
 
@@ -70,6 +73,7 @@ pub(crate) struct SyslogOptions {
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) identity: String,
+    /// The facility's code, which is its position in [`FACILITIES`].
     pub(crate) facility: usize,
     pub(crate) is_rfc5424: bool,
 }
