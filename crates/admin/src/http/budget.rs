@@ -1,6 +1,8 @@
-//! Runs a route that reads messages within the readers' budget ([`menzil_node::inspection::reader`]).
+//! Limits the memory of the responses that contain messages ([`menzil_node::inspection::reader`]).
 //!
-//! A turn is the budget's permission to load messages into memory.
+//! All such requests share one budget, in which each has an account that is called a reader. A turn
+//! is the budget's permission to load messages into memory. To charge a response is to count its
+//! size against the budget.
 //!
 //! Invariant: the handler starts in a turn, and its response is charged until it is sent or dropped.
 
@@ -30,7 +32,8 @@ tokio::task_local! {
     static READER: Arc<Reader>;
 }
 
-/// Marks a response that has the only copy of its messages. It is never ended to make room.
+/// Marks a response that has the only copy of its messages. Its connection is never closed to free
+/// memory for other requests.
 #[derive(Clone, Copy)]
 pub(crate) struct OnlyCopy;
 
@@ -77,10 +80,11 @@ async fn charge<F: Future<Output = Response>>(
     request: Request,
     handler: impl FnOnce(Request) -> F,
 ) -> Reply {
-    // A client that sends its body slowly must not do so during a turn.
+    // The body is read first, so that a client that sends it slowly does not hold a turn.
     let (parts, body) = request.into_parts();
     let unread = Request::from_parts(parts.clone(), body);
     let body = read_body(node, unread, JSON_BYTES_MAX).await?;
+    // Note the queue's state before the wait, so that a removal can be refused if it has changed.
     let removal = if matches!(effect, Effect::Destroys(_)) {
         Removal::of(node, &parts, &body)
     } else {
@@ -102,6 +106,7 @@ async fn charge<F: Future<Output = Response>>(
     let (head, body) = response.into_parts();
     let body = Charged::new(body, reader);
     if head.extensions.get::<OnlyCopy>().is_none() {
+        // The budget may close this connection, through its slot, to free the memory.
         body.allow_eviction(slot.unwrap_or_default());
     }
     Ok(Response::from_parts(head, axum::body::Body::new(body)))

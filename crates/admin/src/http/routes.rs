@@ -1,4 +1,8 @@
 //! Routes, and the guards that every request passes on the way to its handler (ADR 0046).
+//!
+//! The guards check the login, the user's tag, the cluster's feature level and the request's
+//! options, and write the audit record. The catalog is the store of users, permissions, virtual
+//! hosts and parameters.
 
 mod control;
 pub(super) mod effect;
@@ -26,19 +30,22 @@ use effect::{Effect, Recording};
 use options::{Check, Options};
 pub(crate) use table::ROUTES;
 
-/// A longer body is parsed away from the threads that serve connections.
+/// The largest body that is checked on an async thread. A larger one uses a blocking thread.
 const INLINE_BODY_BYTES_MAX: usize = 16 << 10;
 
 /// One row of [`ROUTES`].
 pub(crate) struct Route {
-    /// `GET` also serves `HEAD`.
+    /// The HTTP method. A route for `GET` also serves `HEAD`.
     pub(crate) method: MethodFilter,
     pub(crate) path: &'static str,
-    /// Private, so that no request reaches the handler without the guards.
+    /// The handler is private, so that no request reaches it without passing the guards.
     handler: Handler,
     access: Access,
+    /// Which nodes of a cluster answer the request.
     pub(crate) rule: Rule,
+    /// Whether the route reads, exports, changes or destroys data, and how it is audited.
     pub(crate) effect: Effect,
+    /// Which memory limits apply to the response.
     pub(crate) budget: Budget,
     /// The feature level that a cluster needs for this route.
     feature_level: u32,
@@ -98,6 +105,8 @@ impl Route {
             (Effect::Changes(action) | Effect::Destroys(action), Some(record)) => {
                 let before = admin.node.catalog.read();
                 let response = recorder::change(record, action, handler).await;
+                // If the request changed permissions, shovels and other links must obey them before
+                // the response is sent.
                 admin.links.apply_rights_since(&before).await;
                 response
             }
@@ -129,6 +138,7 @@ impl Route {
         }
 
         let bytes = body.size_hint().upper().unwrap_or(u64::MAX);
+        // The handler reads a large streamed body itself, so only the URL is checked here.
         if action.is_streamed() && bytes > INLINE_BODY_BYTES_MAX as u64 {
             parts.extensions.insert(check.run(&[])?);
             return Ok(body);
@@ -192,13 +202,15 @@ impl Route {
     }
 }
 
+/// Fails unless all nodes support `level`. The last two arguments word the error, as in "requests
+/// to PATH" or "requests with OPTION".
 fn check_feature_level(
     node: &Node,
     level: u32,
     preposition: &str,
     subject: &str,
 ) -> Result<(), ApiError> {
-    // A node that has not joined its cluster yet knows no level.
+    // Level 1 is not looked up, because a node that has not joined its cluster yet knows no level.
     if level == 1 || node.has_feature_level(level) {
         return Ok(());
     }

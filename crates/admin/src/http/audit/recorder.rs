@@ -1,7 +1,7 @@
 //! Records requests in the audit trail, as their rows in the route table say.
 //!
-//! Invariant: a record precedes the first effect of its request, which for an export is the response.
-//! It gets the outcome even if the client has left.
+//! Invariant: a record is written before the first effect of its request. For an export, that
+//! effect is sending the response. The outcome is added even if the client has disconnected.
 
 use axum::body::{Body as Content, HttpBody as _, to_bytes};
 use axum::response::{IntoResponse as _, Response};
@@ -16,7 +16,7 @@ use crate::http::routes::fields::{Field, Source, Usage};
 use crate::http::routes::options::Options;
 
 /// Prepares the record of a request, with the path's parameters and the options that its route
-/// lists.
+/// lists. Returns `None` if auditing is off.
 pub(crate) fn record_of(
     node: &Arc<Node>,
     caller: &Caller,
@@ -25,6 +25,7 @@ pub(crate) fn record_of(
 ) -> Option<PendingRecord> {
     let vhost = options.parameter("vhost");
     let mut names = options.path.iter().filter(|(name, _)| *name != "vhost");
+    // The first parameter besides the virtual host names the object, and the others are details.
     let object = names.next().map_or("", |(_, value)| value.as_str());
     let mut record = PendingRecord::new(node, caller, action.name, vhost, object.as_bytes())?;
     record.recording = action.recording;
@@ -63,6 +64,7 @@ pub(crate) async fn change(
     action: &'static Action,
     handler: impl Future<Output = Response> + Send + 'static,
 ) -> Response {
+    // A separate task is not cancelled when the client disconnects.
     tokio::spawn(async move {
         record.begin().await;
         add_outcome(record, action, handler.await).await
@@ -74,7 +76,8 @@ pub(crate) async fn change(
 
 async fn add_outcome(mut record: PendingRecord, action: &Action, response: Response) -> Reply {
     if !response.status().is_success() || response.extensions().get::<HadNoEffect>().is_some() {
-        // An appended action is one command, which is refused as a whole.
+        // An action with `Recording::Appended` is a single command, so a failure means that it had
+        // no effect.
         let may_have_acted = action.recording != Recording::Appended
             && response.extensions().get::<MayHaveActed>().is_some();
         if let Some(partial) = response.extensions().get::<PartialCount>() {

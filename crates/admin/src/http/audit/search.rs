@@ -10,15 +10,16 @@ use menzil_parse::time;
 use crate::http::prelude::*;
 use crate::http::response::list::Listed;
 
-/// A change, purge or deletion.
+/// The record of one change, purge or deletion.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct AuditRecord {
-    /// Unique, and the same on every node.
+    /// The unique ID of the record, which is the same on every node.
     id: u64,
     /// When the action happened, in UTC.
     time: String,
-    /// `access`, `configuration`, `operation` or `client`. Each has its own limit.
+    /// `access`, `configuration`, `operation` or `client`. Each category has its own limit on
+    /// records.
     category: &'static str,
     /// For example `user.created` or `queue.purged`.
     action: String,
@@ -96,6 +97,7 @@ impl Listed for Item<'_> {
 pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
     let since = time_of(&query, "since")?.unwrap_or(0);
     let times = since..time_of(&query, "until")?.unwrap_or(u64::MAX);
+    // Recent records are still in their virtual hosts. Move them to the audit trail first.
     menzil_node::audit::collector::collect(&node).await;
     blocking(move || {
         let catalog = node.catalog.read();
@@ -143,7 +145,8 @@ fn time_of(query: &Query, name: &str) -> Result<Option<u64>, ApiError> {
 struct AuditStatus {
     /// False if `audit_records_max` is 0, or the cluster's feature level is below 2.
     enabled: bool,
-    /// The most records of one user in one virtual host and category. A category holds three times as many.
+    /// The maximum number of records for one user in one virtual host and category. A whole
+    /// category holds three times as many.
     records_max: u64,
     categories: Vec<AuditCategory>,
 }

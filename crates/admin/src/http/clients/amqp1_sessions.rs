@@ -36,7 +36,7 @@ struct Link {
     link_name: String,
     /// The name under which `/api/channels` lists the link.
     channel_name: String,
-    /// In bytes; null is unlimited.
+    /// The maximum size of a message in bytes, or null if there is no limit.
     max_message_size: Option<u64>,
     delivery_count: u32,
     credit: u32,
@@ -47,7 +47,7 @@ struct Link {
 struct IncomingLink {
     #[serde(flatten)]
     link: Link,
-    /// Null if each message names its address.
+    /// The address that the client sends to, or null if each message names its own.
     target_address: Option<String>,
     snd_settle_mode: &'static str,
     unconfirmed_messages: u64,
@@ -59,7 +59,7 @@ struct OutgoingLink {
     #[serde(flatten)]
     link: Link,
     source_address: String,
-    /// Empty for a management link.
+    /// The queue that the link consumes from. It is empty for a management link.
     queue_name: String,
     send_settled: bool,
     /// The filters by name, each with its value if that is a text or a number.

@@ -1,4 +1,7 @@
 //! `/api/channels`: lists and shows channels.
+//!
+//! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
+//! covers.
 
 use std::borrow::Cow;
 
@@ -75,6 +78,7 @@ fn channel_reply(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply 
     request.query.object(object)
 }
 
+/// Lists the channels that belong to the given connections, ordered by name.
 fn list_channels(
     request: &ReadRequest,
     rates: &Rates<'_>,
@@ -104,6 +108,7 @@ fn list_channels(
     request.query.list(items)
 }
 
+/// A channel in a list, whose JSON fields are computed on demand.
 struct Item<'a> {
     name: String,
     connection: &'a ConnectionView,
@@ -145,6 +150,7 @@ impl Listed for Item<'_> {
 
 fn json(connection: &ConnectionView, channel: &ChannelView, rates: &Rates<'_>) -> Value {
     let id = channel.key.channel;
+    // These count the publishes and acknowledgements of the open transaction, if there is one.
     let (publishes, settles) = channel.uncommitted.unwrap_or_default();
     let mut object = json!({
         "name": connection.channel_name(id),

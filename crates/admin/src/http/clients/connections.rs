@@ -1,4 +1,7 @@
 //! `/api/connections`: lists, shows and closes client connections of every protocol.
+//!
+//! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
+//! covers.
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
@@ -92,7 +95,9 @@ pub(crate) async fn close_of_user(
     )?;
     request
         .answer(move |request, _| {
-            // Clients that wait for a leader are in no listing.
+            // This node relays some clients to the leader of their virtual host. Those that still
+            // wait for a leader are not among the listed connections, so they are closed
+            // separately.
             if let Some(cluster) = &request.node.cluster
                 && request.caller.has(Tag::Administrator)
             {
@@ -153,6 +158,7 @@ fn may_close(caller: &Caller, connection: &ConnectionView) -> bool {
     caller.has(Tag::Administrator) || caller.owns(connection)
 }
 
+/// Returns the connections that are visible to the caller.
 pub(crate) fn seen(request: &ReadRequest) -> impl Iterator<Item = ConnectionView> {
     views::connections(&request.node).filter(|connection| request.sees(connection))
 }
@@ -161,7 +167,10 @@ fn of_user(request: &ReadRequest, user: &str) -> impl Iterator<Item = Connection
     seen(request).filter(|connection| connection.opened.user.as_bytes() == user.as_bytes())
 }
 
+/// Returns the connection with this name. Fails with 404 if there is none, and with 401 if the
+/// caller may not see it.
 pub(crate) fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, ApiError> {
+    // A name begins with the peer's address. Comparing that first avoids formatting every name.
     let peer = name.split(' ').next().and_then(|peer| peer.parse().ok());
     let mut connections = views::connections(&request.node);
     let connection = found(
@@ -172,6 +181,7 @@ pub(crate) fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, 
     Ok(connection)
 }
 
+/// Responds with a list of the given connections, ordered by name.
 pub(crate) fn listed(
     request: &ReadRequest,
     rates: &Rates<'_>,
@@ -236,7 +246,9 @@ impl Listed for Item<'_> {
     }
 }
 
-/// Returns a client property if it is a string, null if it is absent, and otherwise `None`.
+/// Looks up a client property without building the connection's JSON. Returns the property if it is
+/// a string, and null if it is absent. For a nested path or another type it returns `None`, so that
+/// the list falls back to the complete JSON.
 fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
     match &connection.opened.handshake.client {
         ClientInfo::Id(id) => Some((key == "client_id").then(|| text_of(id)).into()),

@@ -1,4 +1,7 @@
 //! `/api/consumers`: lists consumers.
+//!
+//! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
+//! covers.
 
 use std::borrow::Cow;
 
@@ -37,11 +40,11 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 struct Selection {
     /// Only the consumers of this queue.
     queue: Option<String>,
-    /// Only those of the connection with this name.
+    /// Only the consumers of the connection with this name.
     connection: Option<String>,
-    /// Only those on channels with this number.
+    /// Only the consumers on channels with this number.
     channel: Option<u64>,
-    /// Only those in this state. `sort=state` lists stuck and rejecting consumers first.
+    /// Only the consumers in this state. `sort=state` lists stuck and rejecting consumers first.
     state: Option<String>,
 }
 
@@ -65,6 +68,7 @@ fn list_consumers(request: &ReadRequest) -> Reply {
             Some(queue) => views::consumers_of(shard, queue.as_bytes()).collect(),
             None => views::consumers_with_progress(shard).collect(),
         };
+        // As in RabbitMQ, the subscriptions of the stream protocol are listed as consumers too.
         let stream = selection.queue.as_deref().map(str::as_bytes);
         consumers.extend(streams::as_consumers(&request.node, shard, stream));
         consumers.retain(|(ConsumerView { channel: key, .. }, _)| {
@@ -96,11 +100,14 @@ pub(crate) fn json(
     Item::new(request, shard, consumer, progress).json()
 }
 
+/// A consumer in a list, whose JSON fields are computed on demand.
 struct Item<'a> {
     node: &'a Node,
     shard: &'a ShardDriver,
     consumer: ConsumerView,
     unacknowledged: u64,
+    /// The state that the broker's self-diagnosis, the doctor, derives from the consumer's
+    /// progress.
     activity: Activity,
 }
 
@@ -141,6 +148,7 @@ impl Listed for Item<'_> {
                 .connection()
                 .and_then(|connection| connection.client_name())
                 .into(),
+            // The number of the variant is the sort key, so that problems come first.
             "state" => (self.activity.state as u8).into(),
             "messages_unacknowledged" => self.unacknowledged.into(),
             "prefetch_count" => self.consumer.prefetch.into(),
@@ -167,6 +175,7 @@ impl Listed for Item<'_> {
                 "peer_port": connection.handle.peer.port(),
             })
         });
+        // `single_active` is `None` unless the queue has a single active consumer.
         let activity = match consumer.single_active {
             None if consumer.is_blocked => "blocked",
             None => "up",

@@ -1,7 +1,7 @@
-//! The caller of a request as an MQTT client.
+//! Lets the caller of an HTTP request publish and subscribe with the rights of an MQTT client.
 //!
-//! Invariant: it is authorized by the same code as a connection to a listener that has no access
-//! rules of its own.
+//! Invariant: the caller is authorized by the same code as an MQTT connection to a listener that
+//! has no access rules of its own. That is why the listener scopes in this file are empty.
 
 use bytes::Bytes;
 use menzil_base::config::Settings;
@@ -53,18 +53,21 @@ impl<'a> MqttClient<'a> {
                 .ok_or(LoginRefused::Unreachable)?,
             "the user has no permissions in this virtual host: grant them with set_permissions",
         )?;
-        let objection =
-            node.users
-                .table()
-                .refusal_reason(identity.name.as_bytes(), &[], &client_id);
+        // An account can have restrictions on MQTT logins, such as on the client identifier. They
+        // apply only to users of the broker's own database, who have a stamp.
+        let refusal = node
+            .users
+            .table()
+            .refusal_reason(identity.name.as_bytes(), &[], &client_id);
         if identity.stamp.is_some()
-            && let Some(reason) = objection
+            && let Some(reason) = refusal
         {
             return Err(ApiError::not_authorised(reason));
         }
 
         let rules = node.topic_rules.lock().clone();
         let context = AccessContext {
+            // Topic rules do not apply to a caller on the control socket.
             rules: if identity.is_owner {
                 None
             } else {
@@ -90,6 +93,7 @@ impl<'a> MqttClient<'a> {
 
     pub(super) async fn check_publish(&mut self, topic: &str) -> Result<(), ApiError> {
         let name = topic.as_bytes();
+        // Ask an external backend first, if there is one, so that the check below has its answer.
         self.access.look_up(Right::Write, name).await?;
         let is_reserved = topic.starts_with('$') && !is_bridge_state(name);
         let reason = if !self.access.may_publish(name) {
@@ -159,6 +163,7 @@ pub(super) fn new_client_id() -> Result<String, ApiError> {
     Ok(format!("menzil-http-{}", text_of(random)))
 }
 
+/// Returns whether the settings allow control characters in MQTT strings.
 pub(super) fn text_policy(settings: &Settings) -> TextPolicy {
     if settings.mqtt_control_characters {
         TextPolicy::Any

@@ -1,4 +1,6 @@
 //! `/api/mqtt/publish`: publishes one message as the caller's MQTT client would.
+//!
+//! The message is published from a temporary MQTT session, with the caller's permissions.
 
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
@@ -22,7 +24,8 @@ struct NewMqttMessage {
     payload_encoding: Option<PayloadEncoding>,
     /// 0, 1 or 2. Default: 1, or `mqtt_qos_max` if that is 0.
     qos: Option<u8>,
-    /// With an empty payload, true deletes the topic's retained message. Default: false.
+    /// Whether the message is retained. A retained message with an empty payload deletes the
+    /// topic's retained message. Default: false.
     retain: Option<bool>,
     user_properties: Option<Vec<UserProperty>>,
 }
@@ -57,6 +60,7 @@ pub(crate) async fn publish(change: Change, request: axum::extract::Request) -> 
     let mut client = MqttClient::of(&change, &new_client_id()?).await?;
     client.check_publish(&message.topic).await?;
     let publish = TopicPublish {
+        // QoS 0 has no packet identifier. Otherwise any nonzero one will do for a single message.
         packet_id: match message.qos {
             0 => 0,
             _ => 1,
@@ -72,6 +76,7 @@ pub(crate) async fn publish(change: Change, request: axum::extract::Request) -> 
             parts => menzil_core::Body::Parts(parts),
         },
     };
+    // The verdict is what a PUBACK would report. It is `None` for QoS 0.
     let verdict = client.open().await?.publish_and_commit(&publish).await?;
     if verdict == Some(Verdict::Full) {
         return Err(ApiError::bad_request(
@@ -157,5 +162,5 @@ fn properties(
     )))
 }
 
-/// The same limit as for a connection.
+/// The maximum size of a message's properties, which is the same as on an MQTT connection.
 const PROPERTIES_BYTES_MAX: usize = 1 << 20;

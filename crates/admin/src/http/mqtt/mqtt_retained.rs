@@ -61,6 +61,7 @@ pub(crate) async fn count(request: ReadRequest) -> Reply {
     request
         .answer(|request, _| {
             let filter = checked_filter(request.query.text("filter").unwrap_or("#"))?;
+            // The empty cursor starts at the first topic.
             let mut found = views::retained(request.shard()?, filter, b"");
             let count = found.by_ref().take(COUNTED_MAX).count();
             let more = found.next().is_some();
@@ -80,7 +81,8 @@ pub(crate) async fn delete(change: Change, query: Query) -> Reply {
         let filter = checked_filter(query.text("filter").unwrap_or_default())?;
         let bound = message_bound::of(&query)?;
         let count_max = usize::try_from(bound).unwrap_or(usize::MAX);
-        // The deletion runs in slices, so an excess that exists already must be found before it.
+        // Messages are deleted in batches that cannot be undone. They are therefore counted first,
+        // so that nothing is deleted if there are already too many.
         if count_max < usize::MAX
             && views::retained(&change.shard, filter, b"")
                 .nth(count_max)
@@ -101,6 +103,7 @@ pub(crate) async fn delete(change: Change, query: Query) -> Reply {
                 ("by", &change.caller.name()),
             ],
         );
+        // Messages that arrived during the deletion have exceeded the limit.
         if !is_complete {
             return Err(message_bound::exceeded(bound, count).after_acting());
         }
@@ -157,6 +160,7 @@ pub(super) fn checked_truncate(truncate: Option<u64>) -> Result<Option<u64>, Api
     Ok(truncate)
 }
 
+/// Validates a topic filter, which must not be that of a shared subscription.
 fn checked_filter(filter: &str) -> Result<&[u8], ApiError> {
     match TopicFilter::parse(filter.as_bytes(), TextPolicy::Any, LEVELS_MAX) {
         Ok(filter) if filter.group().is_none() => Ok(filter.as_bytes()),
@@ -182,9 +186,10 @@ pub(super) struct RetainedMessage {
     payload_bytes: u64,
     /// The size that counts towards the limit on retained messages.
     bytes: u64,
-    /// Milliseconds since 1970.
+    /// When the message expires, in milliseconds since 1970.
     expires_at: Option<u64>,
-    /// Only with `truncate`, and if the caller may read the topic.
+    /// The content of the message. It is present only if `truncate` is given and the caller may
+    /// read the topic.
     #[serde(skip_serializing_if = "Option::is_none")]
     content: Option<RetainedContent>,
 }
@@ -215,10 +220,11 @@ pub(super) fn retained_message(
 
 const PAGE_SIZE: u64 = 1000;
 const PAGE_SIZE_MAX: u64 = 10_000;
-/// A page of long topics or payloads ends early.
+/// The total size of topics and payloads after which a page ends early.
 pub(super) const PAGE_BYTES: u64 = 4 << 20;
+/// The maximum number of messages on a page that includes payloads.
 pub(super) const PAYLOADS_MAX: u64 = 100;
 pub(super) const TRUNCATE_MAX: u64 = 1 << 20;
 const COUNTED_MAX: usize = 100_000;
-/// The most that `mqtt_topic_levels_max` may be.
+/// The highest valid value of the setting `mqtt_topic_levels_max`.
 const LEVELS_MAX: u16 = 1000;

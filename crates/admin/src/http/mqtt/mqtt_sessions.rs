@@ -1,5 +1,9 @@
 //! `/api/mqtt/sessions`: lists, shows and deletes online and offline sessions, with the same access
 //! rules as connections.
+//!
+//! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
+//! covers. The extractor `Change` holds the caller and the shard, which is the state of the path's
+//! virtual host.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -62,6 +66,8 @@ pub(crate) async fn delete(
     let bound = message_bound::of(&query)?;
     blocking(move || {
         let logged_id = Name::cut(client_id.as_bytes());
+        // The limit of `if-messages-at-most` is checked while the shard is locked. This flag tells
+        // afterwards whether the limit prevented the deletion.
         let exceeds_bound = Cell::new(false);
         let is_within_bound = |shard: &Shard, session: &SessionSummary| {
             let shared = shard.shared_backlog_of(&session.client_id);
@@ -96,18 +102,20 @@ pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
         .now_ms(&change.node)
         .saturating_sub(seconds.saturating_mul(1000));
     blocking(move || {
-        // A bridge's session is offline while the bridge is paused or its broker is down.
-        let is_away = |session: &SessionSummary| {
+        // A bridge's session is kept, because it is offline whenever the bridge is paused or the
+        // remote broker is down.
+        let is_offline_long_enough = |session: &SessionSummary| {
             session.left_at.is_some_and(|at| at <= until)
                 && SessionOwner::decode(&session.user) != SessionOwner::bridge()
         };
         let clients = views::sessions(&change.shard)
-            .filter(is_away)
+            .filter(is_offline_long_enough)
             .map(|session| session.client_id);
         let count = delete_sessions(
             &change,
             clients,
-            |_, session| is_away(session),
+            // Check again under the lock, because the client may have reconnected meanwhile.
+            |_, session| is_offline_long_enough(session),
             ("away_seconds", &seconds),
         )?;
         ok(&DeletedCount { deleted: count })
@@ -115,7 +123,8 @@ pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
     .await
 }
 
-/// Deletes the selected sessions that the caller may delete, and returns their number.
+/// Deletes the sessions of `clients` that pass `is_selected` and that the caller may delete, and
+/// returns their number. `selection_field` describes the selection in the log.
 fn delete_sessions(
     change: &Change,
     clients: impl IntoIterator<Item = Bytes>,
@@ -143,8 +152,11 @@ fn delete_sessions(
 }
 
 /// Returns a predicate for the sessions that the caller may access: all of them if it has `tag`,
-/// and otherwise its own. A session that version 0.1.0 stored under the user name of anonymous
-/// clients has no owner until it is resumed.
+/// and otherwise its own.
+///
+/// Sessions stored by version 0.1.0 are `Unmarked`: they do not say whether their client was
+/// anonymous. If such a session has the user name that anonymous clients get, it belongs to no user
+/// until it is resumed.
 pub(crate) fn session_access(
     node: &Node,
     caller: &Caller,
@@ -211,7 +223,7 @@ impl Listed for Item<'_> {
             "vhost" => text(&self.shard.name).into(),
             "user" => text(SessionOwner::decode(&session.user).name()).into(),
             "connected" => session.connection.is_some().into(),
-            // Only the order matters, so times are not converted to the calendar.
+            // These values are used only for sorting, so they are not converted to calendar time.
             "disconnected_at" => session.left_at.into(),
             "expires_at" => session.ends_at.into(),
             "subscriptions" => session.subscriptions.into(),
@@ -235,7 +247,7 @@ fn session_reply(request: &ReadRequest, client_id: &[u8]) -> Reply {
         ))
     }))?;
     let mut object = json(&request.node, driver, &session);
-    let details: Vec<_> = subscriptions.iter().map(of_subscription).collect();
+    let details: Vec<_> = subscriptions.iter().map(describe_subscription).collect();
     let shared = driver.inspect(|shard| shard.shared_backlog_of(client_id));
     extend(
         &mut object,
@@ -258,11 +270,11 @@ struct MqttSession {
     durable: bool,
     /// How long the session outlives its connection; 4294967295 means that it does not expire.
     expiry_seconds: u32,
-    /// Milliseconds since 1970.
+    /// When the client disconnected, in milliseconds since 1970.
     disconnected_at: Option<u64>,
-    /// Milliseconds since 1970.
+    /// When the session expires, in milliseconds since 1970.
     expires_at: Option<u64>,
-    /// Whether a lost permission keeps it from expiring.
+    /// Whether the session's expiry is suspended because its user has lost a permission.
     on_hold: bool,
     /// Whether a will message is pending.
     will: bool,
@@ -276,10 +288,11 @@ struct MqttSession {
     dropped: u64,
     /// QoS 0 messages that were not queued because the client was offline.
     dropped_offline: u64,
-    /// Messages of shared subscriptions that end with the session, their last member. Not in lists.
+    /// The number of messages in the shared subscriptions of which this session is the last member.
+    /// They are deleted with the session. Lists of sessions omit this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     shared_queued: Option<u64>,
-    /// The first 1000 subscriptions. Not in lists.
+    /// The first 1000 subscriptions. Lists of sessions omit this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     subscription_details: Option<Vec<MqttSubscription>>,
 }
@@ -337,7 +350,7 @@ fn ages(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> MessageAg
     MessageAges::of(oldest.unwrap_or_default().resolve(), shard.now_ms(node))
 }
 
-fn of_subscription(subscription: &Subscription) -> MqttSubscription {
+fn describe_subscription(subscription: &Subscription) -> MqttSubscription {
     let options = Options(subscription.options);
     MqttSubscription {
         filter: text_of(&subscription.filter),

@@ -1,7 +1,10 @@
-//! `/api/mqtt/subscriptions`: viewers of MQTT topics that an HTTP client polls (ADR 0042).
+//! `/api/mqtt/subscriptions`: subscriptions to MQTT topics that an HTTP client polls (ADR 0042).
 //!
-//! Invariant: messages are returned only under the login and the permissions of the request that
-//! asks for them. No request stays open, so a subscription delays no move of a leader.
+//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! host.
+//!
+//! Invariant: every poll is checked against the caller's current login and permissions. No request
+//! stays open, so a subscription never delays a transfer of the leadership.
 
 mod message;
 mod retained;
@@ -35,14 +38,14 @@ pub(crate) struct NewMqttSubscription {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MqttSubscriptionId {
-    /// Also the client identifier for which its permissions are checked.
+    /// The ID of the subscription. Permission checks use it as the MQTT client identifier.
     id: String,
 }
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MqttMessages {
-    /// The oldest first.
+    /// The messages since the previous request, the oldest first.
     #[cfg_attr(test, schema(value_type = Vec<MqttMessage>))]
     messages: MessageList,
     /// The messages that did not fit in the buffer, since the subscription was created.
@@ -109,6 +112,7 @@ pub(crate) async fn get(change: Change, Path((_, id)): Path<(String, String)>) -
     utoipa::path(delete, path = "/api/mqtt/subscriptions/{vhost}/{id}", tag = "mqtt")
 )]
 pub(crate) async fn delete(change: Change, Path((_, id)): Path<(String, String)>) -> Reply {
+    // The lookup ensures that the subscription belongs to the caller.
     Subscription::find(&change, &id)?;
     Subscription::end(&id);
     no_content()

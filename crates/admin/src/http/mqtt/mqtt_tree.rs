@@ -13,7 +13,7 @@ use crate::http::request::read_request::ReadRequest;
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopicLevels {
-    /// Up to 100, ordered by name.
+    /// Up to 100 topic levels, ordered by name.
     items: Vec<TopicLevel>,
     /// The `after` value for the next page; null on the last page.
     next: Option<String>,
@@ -22,13 +22,13 @@ struct TopicLevels {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopicLevel {
-    /// It may be empty, as the first level of `/a` is.
+    /// The name of the level. It may be empty, like the first level of `/a`.
     name: String,
     /// The message of the topic that ends with this level.
     retained: Option<RetainedMessage>,
     /// The number of retained topics below this level.
     topics_below: usize,
-    /// Whether counting stopped at its limit.
+    /// Whether there are more topics than `topics_below`, because counting stopped at its limit.
     more: bool,
 }
 
@@ -72,7 +72,9 @@ fn page(request: &ReadRequest) -> Reply {
     ok(&TopicLevels { items, next })
 }
 
-/// Returns a page of levels, and the cursor of the next. The shard is released after each level.
+/// Returns a page of levels, and the cursor of the next page. The virtual host is locked for only
+/// one level at a time. `truncate` is the number of bytes of each payload that count towards the
+/// page's size.
 fn levels(
     request: &ReadRequest,
     truncate: u64,
@@ -88,7 +90,7 @@ fn levels(
             )));
         }
     }
-    // The slash distinguishes the level with the empty name from no cursor.
+    // A cursor ends with a slash, so that the cursor of a level with an empty name is not empty.
     let after = after.strip_suffix('/').map(str::as_bytes);
     let mut levels = Vec::<RetainedLevel>::new();
     let mut bytes = 0;

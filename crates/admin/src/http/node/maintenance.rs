@@ -1,4 +1,7 @@
 //! `/api/maintenance`: drains, resets and revives the node (a Menzil extension).
+//!
+//! A drained node refuses new connections, and by default also closes the existing ones and hands
+//! its leaderships to other nodes. Reviving it ends that state.
 
 use axum::Extension;
 use menzil_base::log;
@@ -88,8 +91,10 @@ pub(crate) async fn reset(
 ) -> Reply {
     require_socket(&peer, SOCKET_ONLY)?;
     let is_forced = query.flag("force");
+    // Save the audit records that are still in the virtual hosts, before those are deleted.
     menzil_node::audit::collector::collect(&node).await;
     blocking(move || {
+        // The definitions are read first, so that nothing is deleted if they are invalid.
         let definitions = at_start::read(&node.settings, &node.users)
             .map_err(|error| ApiError::bad_request(format_args!("nothing was deleted: {error}")))?;
         menzil_node::startup::reset(&node, &caller.actor(), is_forced)?;
@@ -123,6 +128,7 @@ pub(crate) async fn show_node(
     caller: Caller,
     Path(name): Path<String>,
 ) -> Reply {
+    // The request has already been forwarded to the named node, so any other name is unknown.
     check_node(&caller, &name)?;
     show(node).await
 }

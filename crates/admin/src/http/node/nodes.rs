@@ -1,5 +1,7 @@
-//! `/api/nodes`. Erlang runtime statistics are omitted, except the process limit, which typed
-//! clients require; it is 0. In a cluster, each node supplies its own figures.
+//! `/api/nodes`: the figures of each node, which are its resource usage, limits and alarms.
+//!
+//! In a cluster, each node supplies its own figures. RabbitMQ's Erlang statistics are omitted,
+//! except the process limit, which typed clients require and which is always 0.
 
 use menzil_base::host;
 use menzil_cluster::NodeId;
@@ -20,7 +22,7 @@ const MEMORY_SERVICE: &str = "status-memory";
 /// The options of a request that affect a node's figures.
 const OPTIONS: [&str; 3] = ["node_stats_age", "node_stats_incr", "disable_stats"];
 
-/// Answers the other nodes.
+/// Registers the services with which other nodes request this node's figures and memory use.
 pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
     answer(admin, cluster, FIGURES_SERVICE, |admin, options| {
         let query = Query::parse(options.as_str()?.as_bytes());
@@ -32,7 +34,7 @@ pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
     });
 }
 
-/// Serves [`ask`] with a function that may block.
+/// Registers a service that other nodes call with [`ask`]. `work` runs on a blocking thread.
 pub(crate) fn answer(
     admin: &Admin,
     cluster: &Cluster,
@@ -47,7 +49,8 @@ pub(crate) fn answer(
     });
 }
 
-/// Lists the nodes. One that is down, or does not answer within 3 seconds, has no figures.
+/// Lists the nodes. A node that is down, or does not answer within 3 seconds, is listed without
+/// statistics.
 #[cfg_attr(test, utoipa::path(get, path = "/api/nodes", tag = "node",
     responses((status = 200, body = Listing<schemas::AnyNode>))))]
 pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Reply {
@@ -93,6 +96,8 @@ fn others(node: &Node, only: Option<&str>) -> Vec<(NodeId, String)> {
         .collect()
 }
 
+/// Requests the figures of all other nodes, or of the node named `only`. A node that does not
+/// answer is described only by its name and state.
 async fn figures_of_others(request: &ReadRequest, only: Option<&str>) -> Vec<Value> {
     let Some(cluster) = &request.node.cluster else {
         return Vec::new();
@@ -111,6 +116,7 @@ async fn figures_of_others(request: &ReadRequest, only: Option<&str>) -> Vec<Val
     described.collect()
 }
 
+/// Encodes the [`OPTIONS`] of a request as a query string for the other nodes.
 fn options(query: &Query) -> String {
     let given = OPTIONS
         .into_iter()

@@ -72,6 +72,7 @@ struct RecentLog {
     responses((status = 200, body = RecentLog))))]
 pub(crate) async fn recent_lines(State(node): State<Arc<Node>>, query: Query) -> Reply {
     let recent = log::recent::after(query.number("after")?.unwrap_or(0));
+    // Without `log_file`, the log goes to standard error, which may be redirected to a file.
     let file = std::path::absolute(&node.settings.log_file)
         .or_else(|_| std::fs::read_link("/proc/self/fd/2"))
         .ok()
@@ -104,7 +105,8 @@ pub(crate) async fn environment(
     ok(&environment)
 }
 
-/// Hides text whose key or content suggests a secret, and URLs with a login or a query.
+/// Hides text whose key or content suggests a secret, and URLs with credentials or a query.
+/// `is_secret` says whether the key of an enclosing value suggests a secret.
 fn hide_secrets(value: &mut Value, is_secret: bool) {
     let suggests_secret = |text: &str| {
         let text = text.to_lowercase();
@@ -132,7 +134,7 @@ fn hide_secrets(value: &mut Value, is_secret: bool) {
     }
 }
 
-/// The usual reason for [`require_socket`].
+/// The default error text for [`require_socket`].
 pub(crate) const SOCKET_ONLY: &str =
     "this works only through the data directory; run `menzil ctl --data-dir DIR` on the server";
 

@@ -27,7 +27,7 @@ pub(crate) struct QueueSnapshot {
     queues: Vec<QueueView>,
     /// The concatenated names of all queues. One buffer makes sorting and filtering faster.
     names: String,
-    /// Ranges of `names` and indexes of `queues`, ordered by name.
+    //DEL
     /// For each queue, the range of its name in `names` and its index in `queues`, sorted by name.
     order: Vec<(Range<usize>, usize)>,
     /// For each field that a request has sorted by, the values of all queues, arranged as in

@@ -59,7 +59,8 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     };
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let parsed = serde_path_to_error::deserialize(&mut reader).map_err(|error| {
-        // serde_json reports `null` in place of an enum variant as a syntax error.
+        // serde_json reports `null` in place of an enum variant as a syntax error. A second parse
+        // therefore checks whether the body really is malformed.
         if error.inner().is_data() || serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok()
         {
             ApiError::bad_request(error)
@@ -87,13 +88,14 @@ pub(crate) async fn read_body(
         .extensions
         .get::<Caller>()
         .ok_or_else(ApiError::login_needed)?;
+    // The setting does not apply to a caller on the control socket.
     let limit = if caller.identity.is_owner {
         bytes_max
     } else {
         bytes_max.min(node.settings.http_body_bytes_max.as_usize())
     };
 
-    // The route's guards may already have read the body and reserved its memory.
+    // The check of the route's options may already have read the body and reserved its memory.
     if let Some(CachedBody(cached)) = parts.extensions.get()
         && let Some(bytes) = cached.get().filter(|bytes| bytes.len() <= limit)
     {
@@ -161,5 +163,6 @@ pub(crate) async fn read_bounded(
 }
 
 pub(crate) const JSON_BYTES_MAX: usize = 1 << 20;
+/// The longest pause that a client may make while it sends a body.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const BYTES_PER_SECOND_MIN: u64 = 8 << 10;

@@ -41,7 +41,8 @@ enum ScanState {
 }
 
 impl Reservation {
-    /// Creates an empty reservation. `bytes_max` is the route's limit, which selects the budget.
+    /// Creates an empty reservation. `bytes_max` is the route's limit on a body. The limit
+    /// `CONTENT_BYTES_MAX`, which imports of definitions have, selects their separate budget.
     pub(crate) fn new(quota: &Quota, bytes_max: usize) -> Self {
         let (user_budget, total_budget) = if bytes_max == CONTENT_BYTES_MAX {
             (None, &DEFINITIONS_BUDGET)
@@ -62,6 +63,7 @@ impl Reservation {
     /// complex, and with 503 if other requests have used up the budget.
     pub(crate) fn grow(&mut self, data: &[u8]) -> Result<(), ApiError> {
         self.estimate(data);
+        // A file of definitions may have more objects, in proportion to its length.
         let (budget_bytes, extra_tree_bytes) = if self.user_budget.is_none() {
             (
                 TOTAL_BYTES_MAX,
@@ -92,6 +94,8 @@ impl Reservation {
             .map(|budget| budget.try_acquire_many(additional))
             .transpose()
             .map_err(busy)?;
+        // Once both budgets have granted the memory, the permits are forgotten. `drop` returns
+        // them.
         self.total_budget
             .try_acquire_many(additional)
             .map_err(busy)?
@@ -103,12 +107,14 @@ impl Reservation {
         Ok(())
     }
 
+    /// Scans the next bytes of the body, and adds the memory that their JSON values will need.
     fn estimate(&mut self, data: &[u8]) {
         self.text_bytes += data.len();
         for byte in data {
             let (state, bytes) = match (self.state, byte) {
-                // A JSON string contains no line break. Resetting here keeps a quote in the headers
-                // of a form from hiding the structure of its file.
+                // A JSON string contains no line break, so one always ends the string. Otherwise an
+                // unpaired quote in the headers of a multipart form could hide the JSON of its
+                // file.
                 (_, b'\n') | (ScanState::Text, b'"') => (ScanState::Structure, 0),
                 (ScanState::Text, b'\\') => (ScanState::Escape, 0),
                 (ScanState::Text | ScanState::Escape, _) | (_, b'"') => (ScanState::Text, 0),
@@ -138,13 +144,15 @@ const OBJECT_BYTES: usize = 640;
 const VALUE_BYTES: usize = 64;
 /// Text is held in its received, parsed and decoded forms.
 const COPIES_OF_TEXT: usize = 3;
+/// The maximum estimated size of one body's parsed values.
 const TREE_BYTES_MAX: usize = 8 << 20;
-/// The estimate for a compact export is about 15 bytes per byte. The real use is lower, because
-/// most of it is parsed into structs.
+/// The further parsed size that each byte of a definitions file may have. The estimate for a
+/// compact export is about 15, and the real use is lower, because most of it is parsed into
+/// structs.
 const TREE_PER_BYTE_OF_DEFINITIONS: usize = 32;
 const TOTAL_BYTES_MAX: usize = 128 << 20;
-/// This leaves room for the largest publish of two users at once.
+/// One user's share of the budget, which lets two users make the largest publish at once.
 pub(crate) const USER_BYTES_MAX: usize = TOTAL_BYTES_MAX / 2;
-/// Small requests are never refused because of other requests. The connection limit bounds their
-/// memory.
+/// The part of each body that needs no reservation, so that small requests are never refused
+/// because of others. The connection limit bounds this memory.
 const UNCOUNTED_BYTES: usize = 32 << 10;

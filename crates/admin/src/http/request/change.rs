@@ -17,7 +17,8 @@ use super::read_request::{found, vhost_of};
 use crate::http::prelude::*;
 use crate::http::{Admin, budget};
 
-/// The context of a change: the caller, and the virtual host that the path names.
+/// The caller of a request and the shard, or state, of the virtual host that its path names. The
+/// extractor requires access to that virtual host, so routes that read messages use it too.
 #[derive(Clone)]
 pub(crate) struct Change {
     pub(crate) node: Arc<Node>,
@@ -31,6 +32,8 @@ impl FromRequestParts<Admin> for Change {
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
         let caller = Caller::from_request_parts(parts, admin).await?;
         let vhost = found(vhost_of(parts).await?)?;
+        // A `PUT` or `POST` says that the virtual host is missing. A read or a deletion gets the
+        // generic 404 below.
         if !parts.method.is_safe()
             && parts.method != "DELETE"
             && admin.node.shards.get(vhost.as_bytes()).is_none()
@@ -73,14 +76,19 @@ impl Change {
         self,
         work: impl FnOnce(Client) -> F + Send + 'static,
     ) -> Result<T, ApiError> {
+        // The request's account in the memory budget is task-local, so it is passed to the new
+        // task.
         let reader = budget::reader().ok();
         let task = tokio::spawn(async move {
             let node = Arc::clone(&self.node);
             let marks = self.shard.marks.clone();
             let mut client = Client::open(self.node, self.shard, &self.caller.identity).await?;
             client.set_reader(reader.clone());
+            // While this guard exists, the audit trail attributes the client's actions to the
+            // caller.
             let _attribution = client.attribute_to(self.caller.actor());
             let result = work(client).await;
+            // Other requests may load messages while this one waits for the commit.
             if let Some(reader) = reader {
                 reader.end_turn();
             }

@@ -138,6 +138,7 @@ const STATISTIC_PREFIXES: [&str; 7] = [
     "send_",
 ];
 
+/// Fields of a `GET` response that cannot be set. Clients send them back unchanged.
 const READ_ONLY_FIELDS: [&str; 21] = [
     "cluster_state",
     "created_by",
@@ -162,6 +163,7 @@ const READ_ONLY_FIELDS: [&str; 21] = [
     "usage",
 ];
 
+/// Fields that only repeat what the request's path identifies.
 const IDENTIFYING_FIELDS: [&str; 13] = [
     "user",
     "username",

@@ -18,12 +18,15 @@ use crate::http::response::rates::Rates;
 /// The context of a read: the caller, the query and the virtual hosts to read.
 pub(crate) struct ReadRequest {
     pub(crate) node: Arc<Node>,
+    /// The recorded samples from which rates are computed.
     pub(crate) history: Arc<crate::history::History>,
+    /// The broker's self-diagnosis, which also tracks the activity of consumers.
     pub(crate) doctor: Arc<crate::doctor::Doctor>,
     pub(crate) caller: Caller,
     pub(crate) query: Query,
     /// The virtual host that the path names, or else all that are visible to the caller.
     pub(crate) shards: Vec<Arc<ShardDriver>>,
+    /// Set if `/api/live` repeats the request, which may then use a shared snapshot of the queues.
     watched: Option<Watched>,
 }
 
@@ -65,6 +68,7 @@ impl ReadRequest {
         work: impl FnOnce(&Self, &Rates<'_>) -> Reply + Send + 'static,
     ) -> Reply {
         static PERMITS: Semaphore = Semaphore::const_new(2);
+        // The user's permit comes first, so that one user cannot hold both global permits.
         let user_permit = Arc::clone(&self.caller.quota.read_requests)
             .acquire_owned()
             .await;
@@ -100,6 +104,7 @@ impl ReadRequest {
     /// Returns whether the connection is visible to the caller. Users without the `monitoring` tag
     /// see only their own connections.
     pub(crate) fn sees(&self, connection: &ConnectionView) -> bool {
+        // The shards are sorted by name.
         let index = self
             .shards
             .binary_search_by(|shard| shard.name.cmp(&connection.shard.name));

@@ -18,8 +18,9 @@ pub(crate) struct ApiError {
     /// Whether to send `WWW-Authenticate`. Browsers and some libraries send a password only after
     /// that challenge.
     sends_challenge: bool,
-    /// See [`ErrorBody::lag`].
+    /// The number of messages that a query waited for in vain; see [`ErrorBody::lag`].
     lag: Option<u64>,
+    /// Whether the request may have had an effect before it failed.
     may_have_acted: bool,
 }
 
@@ -70,7 +71,8 @@ impl ApiError {
         Self::new(StatusCode::UNAUTHORIZED, "not_authorised", reason)
     }
 
-    /// 401: the credentials are wrong. RabbitMQ spells this one with a z.
+    /// 401: the credentials are wrong. RabbitMQ spells the code of this error `not_authorized`, but
+    /// that of a missing permission `not_authorised`.
     pub(crate) fn login_refused() -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized")
     }
@@ -145,7 +147,8 @@ pub(crate) struct ErrorBody {
     /// The kind of error, such as `bad_request` or `not_authorised`.
     error: &'static str,
     reason: String,
-    /// Only in the 503 of a query: the acknowledged messages that are not in the collection yet.
+    /// The number of acknowledged messages that are not in their collection yet. Only the 503 of a
+    /// document query has this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<u64>,
 }

@@ -40,7 +40,7 @@ pub(crate) trait Listed {
         value.unwrap_or_default()
     }
 
-    /// [`Listed::sort_key`] for the request's `sort` option, if it was computed earlier.
+    /// Returns the value of [`Listed::sort_key`] for the request's `sort` option, if it is cached.
     fn known_sort_key(&self) -> Option<&Value> {
         None
     }
@@ -108,12 +108,15 @@ impl Query {
         let columns = self.columns()?;
         let total_count = items.len();
         self.filter(&mut items, "search", T::SEARCHED)?;
+        // The option `name` applies only to paginated lists, and matches no other fields.
         if self.page()?.is_some() {
             self.filter(&mut items, "name", &[])?;
         }
         let filtered_count = items.len();
 
         let wanted = self.page_range()?;
+        // In a cluster, this list may be one part that another node merges. Any of its items up to
+        // the end of the page may belong on the merged page, so all are sent with their sort keys.
         if let Some(part) = self.part() {
             let mut rows = self.sorted(&items, 0..wanted.end).into_iter().map(|item| {
                 let keys = part.keys(self, &|path| item.sort_key(path));
@@ -209,6 +212,7 @@ impl Query {
             let is_over_limit = Cell::new(false);
             let is_too_expensive = || is_over_limit.get() || began.elapsed() > MATCHING_MAX;
             let is_match = |text: &str| {
+                // `None` means that the match exceeded its limit on work.
                 let found = pattern.try_match(text.as_bytes());
                 is_over_limit.set(is_over_limit.get() || found.is_none());
                 found == Some(true)
@@ -309,6 +313,7 @@ pub(crate) struct Page<I> {
     total_count: usize,
 }
 
+/// Serializes the items of a page one at a time, with only the selected columns.
 struct Items<'a, T> {
     columns: Columns<'a>,
     items: &'a [&'a T],
@@ -345,14 +350,14 @@ fn select_paths(value: Value, paths: &[&str]) -> Value {
     };
     let mut kept = Map::new();
     for (key, value) in fields {
-        let below: Vec<_> = paths
+        let nested_paths: Vec<_> = paths
             .iter()
             .filter_map(|path| path.strip_prefix(&key)?.strip_prefix('.'))
             .collect();
         if paths.contains(&key.as_str()) {
             kept.insert(key, value);
-        } else if !below.is_empty() {
-            kept.insert(key, select_paths(value, &below));
+        } else if !nested_paths.is_empty() {
+            kept.insert(key, select_paths(value, &nested_paths));
         }
     }
     kept.into()
@@ -361,6 +366,7 @@ fn select_paths(value: Value, paths: &[&str]) -> Value {
 /// Orders numbers before booleans, and booleans before strings. A missing value counts as 0.
 fn compare(a: &Value, b: &Value) -> Ordering {
     let number = |value: &Value| value.as_f64().unwrap_or(0.0);
+    // `None` sorts before `Some`, so these pairs order the types as well as their values.
     let by_kind = (a.as_str(), a.as_bool()).cmp(&(b.as_str(), b.as_bool()));
     by_kind.then_with(|| number(a).total_cmp(&number(b)))
 }

@@ -1,4 +1,7 @@
 //! The body of a message in a response, which shares its bytes with the message.
+//!
+//! A payload is encoded in small steps while the response is sent, so its encoded form is never in
+//! memory as a whole.
 
 use std::collections::VecDeque;
 
@@ -7,13 +10,15 @@ use bytes::Bytes;
 use menzil_model::Message;
 use serde::{Serialize, Serializer};
 
-/// The bytes that are encoded at once. It is a multiple of 3, so only the last step has padding.
+/// The number of bytes that one step encodes. It is a multiple of 3, so that only the last step
+/// needs base64 padding.
 const STEP_BYTES: usize = 6 << 10;
 
 /// The approximate memory overhead of a payload and its message.
 const OVERHEAD_BYTES: u64 = 128;
 
-/// Escapes of up to this size never turn a text into base64.
+/// The number of bytes by which [`Payload::compact`] lets escaped text exceed 1.5 times the body's
+/// size before it chooses base64.
 const ESCAPE_ALLOWANCE_BYTES: u64 = 64 << 10;
 
 /// Bytes that are not encoded yet. Only an [`Answer`](super::answer::Answer) can serialize it.
@@ -21,7 +26,9 @@ const ESCAPE_ALLOWANCE_BYTES: u64 = 64 << 10;
 pub(crate) struct Payload {
     parts: VecDeque<Bytes>,
     form: Form,
+    /// The memory that the payload keeps allocated, which can be that of the whole message.
     memory_bytes: u64,
+    /// The number of bytes that the payload takes in the response.
     encoded_bytes: u64,
 }
 
@@ -48,13 +55,15 @@ impl Payload {
 
     /// Returns the first `bytes_max` bytes of a body, as base64.
     pub(crate) fn base64(message: &Message, bytes_max: u64) -> Self {
-        // A slice would keep the whole message in memory.
+        // A small part of a message is copied, because a slice would keep all of it in memory.
         let mut payload = if bytes_max.min(message.body_bytes()) < message.total_bytes() / 2 {
-            Self::verbatim(start_of(message, bytes_max).map(|part| Bytes::copy_from_slice(&part)))
+            Self::verbatim(
+                body_prefix(message, bytes_max).map(|part| Bytes::copy_from_slice(&part)),
+            )
         } else {
             Self {
                 memory_bytes: message.total_bytes() + OVERHEAD_BYTES,
-                ..Self::verbatim(start_of(message, bytes_max))
+                ..Self::verbatim(body_prefix(message, bytes_max))
             }
         };
         payload.form = Form::Base64;
@@ -106,7 +115,7 @@ impl Payload {
         self.encoded_bytes
     }
 
-    /// Encodes one step. Returns false if nothing is left.
+    /// Appends one encoded step to `output`, and returns whether more bytes remain.
     pub(super) fn encode_next(&mut self, output: &mut Vec<u8>) -> bool {
         match self.form {
             Form::Verbatim => output.append(&mut self.take_step()),
@@ -130,6 +139,7 @@ impl Payload {
     /// Returns one step as the content of a JSON string, or `None` if it is not UTF-8.
     fn take_escaped(&mut self) -> Option<Vec<u8>> {
         let mut step = self.take_step();
+        // If the step ends inside a character, that character is left for the next step.
         if let Err(error) = std::str::from_utf8(&step)
             && error.error_len().is_none()
             && !self.parts.is_empty()
@@ -163,7 +173,7 @@ impl Serialize for Payload {
     }
 }
 
-fn start_of(message: &Message, bytes: u64) -> impl Iterator<Item = Bytes> {
+fn body_prefix(message: &Message, bytes: u64) -> impl Iterator<Item = Bytes> {
     let mut left = usize::try_from(bytes).unwrap_or(usize::MAX);
     message.body_parts().map_while(move |mut part| {
         part.truncate(left);

@@ -1,5 +1,9 @@
 //! Formats counters with their rates: `"ack": 7, "ack_details": {"rate": 0.2}`, with samples
 //! when options such as `lengths_age` and `lengths_incr` request them.
+//!
+//! A reading has the current counters of one object. Each counter, called a figure, belongs to a
+//! group, such as queue lengths or message counts. The history stores past values under the
+//! object's key and the figure's index.
 
 use std::cell::Cell;
 
@@ -18,6 +22,7 @@ pub(crate) struct Rates<'a> {
     node_ms: u64,
     /// For each group whose samples are requested, their maximum age and their interval in seconds.
     ranges: Vec<(Group, (u64, u64))>,
+    /// Whether the `_details` objects with rates are included.
     has_details: bool,
     /// Limits the samples in the response. A day of every counter of every queue would take
     /// gigabytes.
@@ -54,7 +59,8 @@ impl<'a> Rates<'a> {
         })
     }
 
-    /// Returns the time of the response by the shard's clock.
+    /// Returns the time of the response by the clock of a virtual host. In a cluster, that clock
+    /// can differ from the node's.
     pub(crate) fn now_ms(&self, shard: &ShardDriver) -> u64 {
         shard
             .marks
@@ -140,6 +146,8 @@ impl<'a> Rates<'a> {
         Some((*value).into())
     }
 
+    /// Returns the `_details` object of the figure at `index`, summed over the objects in `keys`.
+    /// It has samples only if they were requested and the response's limit is not used up.
     #[expect(clippy::cast_precision_loss, reason = "an average")]
     fn details(&self, keys: &[Key], index: usize, group: Group) -> Value {
         let history = self.history;
@@ -172,6 +180,7 @@ impl<'a> Rates<'a> {
     }
 }
 
+/// The prefix of the options `…_age` and `…_incr` that request the samples of each group.
 const OPTIONS: [(Group, &str); 5] = [
     (Group::Length, "lengths"),
     (Group::Messages, "msg_rates"),

@@ -1,7 +1,9 @@
 //! The fields of the routes that do more than read.
 //!
-//! A list names each dry run and selection that the handler obeys, because all others are refused,
-//! and each value that the audit record keeps. Never record a secret or a part of a message.
+//! Each constant is the list for one or more rows of the route table. It must name the dry run and
+//! every selection (an option that narrows the request) that the handler obeys, because all others
+//! are refused. It also names the values that the audit record keeps. Never record a secret or a
+//! part of a message.
 
 use Usage::{DryRun, Presence, Unrecorded, Value};
 
@@ -9,11 +11,13 @@ use menzil_node::feature_level;
 
 use crate::http::request::message_bound;
 
+/// A query option, or a field of a request's or response's body.
 pub(crate) struct Field {
     pub(crate) source: Source,
     pub(crate) name: &'static str,
     pub(crate) usage: Usage,
-    /// The feature level from which every node obeys this query option.
+    /// The feature level that a cluster needs before all of its nodes obey this query option. Every
+    /// release has level 1.
     pub(super) feature_level: u32,
 }
 
@@ -25,12 +29,14 @@ pub(crate) enum Source {
     Response,
 }
 
+/// What the audit record keeps of a field.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Usage {
     /// The value is recorded. For an array, its length is recorded.
     Value,
     /// Only `true` is recorded, if the field is given and not empty.
     Presence,
+    /// The handler obeys the field, but its value is not recorded.
     Unrecorded,
     /// If the field is true, the request changes nothing and is not recorded.
     DryRun,
@@ -63,6 +69,7 @@ const fn response(name: &'static str) -> Field {
     }
 }
 
+/// The option `if-messages-at-most`, which limits how many messages a deletion may remove.
 const MESSAGE_BOUND: Field = Field {
     feature_level: feature_level::RELEASE_0_4,
     ..query(message_bound::OPTION, Unrecorded)

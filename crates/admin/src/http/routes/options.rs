@@ -1,5 +1,10 @@
 //! Refuses the dry runs and selections that a route would ignore.
 //!
+//! A selection is an option that narrows a request, such as `count`. If a deletion ignored a
+//! selection or `dry_run`, it would remove more than the client intended. Each route therefore has
+//! a row in the route table, whose `Action` lists the fields that its handler obeys. The action's
+//! `Echo` says which description of the object a client may repeat in the body.
+//!
 //! Invariant: an option that narrows a request reaches the handler only in the spelling and the place
 //! that its row lists. Other unknown options are harmless, and tools send many.
 
@@ -54,6 +59,7 @@ pub(super) struct Check {
 }
 
 impl Check {
+    /// Checks every option in the query and the body, and returns the options of the request.
     pub(super) fn run(mut self, body: &[u8]) -> Result<Options, ApiError> {
         for (name, value) in self.options.query.pairs() {
             self.check_option(Source::Query, name, value)?;
@@ -67,6 +73,7 @@ impl Check {
     }
 
     fn check_json(&mut self, given: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
+        // The route `/api/control` takes different fields for each of its commands.
         super::control::check(&self.options, given)?;
         // A client may delete an object by sending what a `GET` returned for it.
         let is_object = matches!(self.action.echo, Echo::Object | Echo::IngestRule)
@@ -79,6 +86,7 @@ impl Check {
             if self.action.echo == Echo::IngestRule && RULE_SOURCE.contains(&name.as_str()) {
                 continue;
             }
+            // A string is compared without its quotes, and any other value as its JSON text.
             let text: Option<String> =
                 Kind::of(name).and_then(|_| serde_json::from_str(value.get()).ok());
             self.check_option(
@@ -87,6 +95,7 @@ impl Check {
                 text.as_deref().unwrap_or_else(|| value.get()),
             )?;
         }
+        // Keep the values that the audit record and the test for a dry run need.
         for field in self.action.fields {
             if field.source == Source::Body
                 && field.usage != Usage::Unrecorded
@@ -99,7 +108,8 @@ impl Check {
         Ok(())
     }
 
-    /// Checks a form or malformed JSON, which a handler that needs no body would never look at.
+    /// Checks a body that is a form or malformed JSON. A handler that needs no body would not
+    /// notice a selection in it, so the body is searched for the names of known options.
     fn check_other_body(&self, body: &[u8], error: &serde_json::Error) -> Result<(), ApiError> {
         let is_upload = self.action.body_bytes_max > JSON_BYTES_MAX;
         let found = if is_upload {
@@ -184,19 +194,22 @@ impl Check {
         })
     }
 
-    /// Returns whether the option names a part of a message. In an unbinding it describes the
-    /// binding.
+    /// Returns whether the option selects messages by their routing key, headers or properties. In
+    /// the deletion of a binding, the same names only describe the binding.
     fn selects_by_content(&self, name: &str) -> bool {
         ["routingkey", "headers", "properties"].contains(&normalized(name).as_str())
             && self.action.echo != Echo::Binding
     }
 
+    /// Returns whether the route destroys data and reads no field from the body.
     fn destroys_without_body(&self) -> bool {
         let mut fields = self.action.fields.iter();
         matches!(self.effect, Effect::Destroys(_))
             && fields.all(|field| field.source != Source::Body)
     }
 
+    /// Returns the error for an option that would be ignored, with its correct spelling and place
+    /// if the route has such an option.
     fn refusal(&self, name: &str) -> ApiError {
         let intended = self
             .action
@@ -215,6 +228,7 @@ impl Check {
         ))
     }
 
+    /// Describes the dry run and the selections that the route does take.
     fn alternatives(&self) -> String {
         let names: Vec<_> = self
             .action
@@ -238,6 +252,7 @@ enum Kind {
     Condition,
     /// Selects the objects that have this name or state.
     Attribute,
+    /// Selects one page of a list.
     Page,
 }
 
@@ -284,5 +299,6 @@ fn part_names(body: &[u8]) -> impl Iterator<Item = &str> {
     memmem::find_iter(body, START).filter_map(move |at| words(body.get(at + START.len()..)?).next())
 }
 
+/// The fields of an ingest rule that say which messages it stores. They do not narrow a request.
 const RULE_SOURCE: [&str; 3] = ["topic", "exchange", "routing_key"];
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();

@@ -26,7 +26,7 @@ pub(crate) struct ClientIo<'s> {
     write_timeout: Duration,
     /// The timer that runs while writes are blocked.
     stalled: Option<Pin<Box<Sleep>>>,
-    /// Whether the latest request is a query.
+    /// Whether the latest request is a query on a collection of documents.
     is_query: &'s AtomicBool,
     /// The byte that was read while checking for the end of the input.
     read_ahead: Option<u8>,
@@ -50,7 +50,8 @@ impl<'s> ClientIo<'s> {
         }
     }
 
-    /// Returns whether the client of a query counts as gone. hyper does not read during a request.
+    /// Returns whether the client of a query counts as gone. hyper does not read during a request,
+    /// so this reads one byte itself to detect the end of the input.
     fn has_disconnected(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.is_query.load(Ordering::Relaxed) || self.read_ahead.is_some() {
             return false;
@@ -117,7 +118,8 @@ impl AsyncWrite for ClientIo<'_> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let poll = Pin::new(&mut self.inner).poll_flush(cx);
-        // hyper flushes whenever it is polled and has nothing left to write.
+        // The check runs here because hyper flushes whenever it is polled and has nothing left to
+        // write.
         if poll.is_ready() && self.has_disconnected(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }

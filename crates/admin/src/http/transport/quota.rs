@@ -34,13 +34,19 @@ pub(crate) enum Party {
 
 /// The limits of one party. A quota exists while a request refers to it.
 pub(crate) struct Quota {
+    /// Limits the requests with a safe method, such as `GET`.
     reads: Arc<RequestLimiter>,
     /// Changes are limited separately, so that reads still work while changes wait for the disk.
     changes: Arc<RequestLimiter>,
+    /// Allows one request at a time to copy and sort the objects of virtual hosts.
     pub(crate) read_requests: Arc<Semaphore>,
+    /// The memory for request bodies, with one permit for each byte.
     pub(crate) body_bytes: Arc<Semaphore>,
+    /// Limits the open event streams of `/api/live`.
     pub(crate) streams: Arc<Semaphore>,
+    /// Limits the running queries on collections of documents.
     pub(crate) queries: Arc<Semaphore>,
+    /// Limits the running exports of documents.
     pub(crate) exports: Arc<Semaphore>,
 }
 
@@ -55,6 +61,7 @@ impl Quota {
             Duration::from_secs(node.settings.handshake_timeout_seconds) / 3
         };
         let mut quotas = QUOTAS.lock();
+        // Remove the quotas that only this map still refers to.
         quotas.retain(|_, quota| Arc::strong_count(quota) > 1);
         Arc::clone(quotas.entry(party).or_insert_with(|| {
             Arc::new(Self {
@@ -81,6 +88,7 @@ struct RequestLimiter {
 
 /// A client that is receiving a large response.
 struct Reader {
+    /// The connection's place among those of its listener. Evicting it closes the connection.
     slot: Arc<Slot>,
     last_read: Mutex<Instant>,
 }
@@ -94,6 +102,8 @@ impl RequestLimiter {
         })
     }
 
+    /// Waits for a permit, and closes stalled connections meanwhile so that theirs are released.
+    /// Returns `None` only if the semaphore is closed.
     async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         let mut permit = pin!(Arc::clone(&self.permits).acquire_owned());
         loop {
@@ -118,6 +128,7 @@ impl RequestLimiter {
         }
     }
 
+    /// Registers a client that receives a large response, so that it can be evicted if it stalls.
     fn watch(&self, reader: &Arc<Reader>) {
         let mut readers = self.readers.lock();
         readers.retain(|other| other.strong_count() > 0);
@@ -132,6 +143,7 @@ pub(crate) struct RequestPermit {
     admission: Arc<OnceLock<Admission>>,
 }
 
+/// What an admitted request holds until it ends.
 struct Admission {
     limiter: Arc<RequestLimiter>,
     _permit: OwnedSemaphorePermit,

@@ -40,8 +40,11 @@ pub enum Peer {
 /// What the connections of an HTTP listener have in common.
 #[derive(Clone)]
 pub struct Service {
+    //DEL
     router: Router,
+    /// Limits the number of open connections. Each holds one slot.
     slots: Arc<Slots>,
+    /// The path prefix, the added headers and the CORS origins of the listener.
     site: Arc<Site>,
     system_user: Option<Arc<SystemUser>>,
 }
@@ -80,9 +83,10 @@ impl Service {
 
     /// Answers requests until the client leaves or stalls, or the server stops.
     ///
-    /// If the listener `has_mqtt`, any request may ask for MQTT over WebSocket (RFC 9110 §7.8), as
-    /// a proxy's pooled connection does. That request is returned unanswered, followed by the input
-    /// that was read after it.
+    /// If `has_mqtt` is true, a request may ask for an upgrade to MQTT over WebSocket (RFC 9110
+    /// §7.8). It need not be the first request, because proxies reuse connections. The function
+    /// then returns the bytes of that unanswered request and of the input after it, and otherwise
+    /// `None`.
     pub async fn serve(
         &self,
         node: &Node,
@@ -113,13 +117,14 @@ impl Service {
         has_mqtt: bool,
         is_query: &AtomicBool,
     ) -> Option<Vec<u8>> {
+        // This subscription counts the connection as open until it is dropped.
         let _serving = node.http_connections.subscribe();
         let router = self.router.clone();
         let (upgrade, mut upgrades) = mpsc::channel(1);
         let has_request = &AtomicBool::new(false);
         let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
             has_request.store(true, Ordering::Relaxed);
-            let entry = match peer {
+            let log_entry = match peer {
                 Peer::Tcp(address) => AccessEntry::start(address.ip(), &mut request),
                 Peer::Owner => None,
             };
@@ -127,6 +132,7 @@ impl Service {
                 request.extensions_mut().insert(Arc::clone(user));
             }
             let site = Arc::clone(&self.site);
+            // Remove the path prefix, and note what the headers of the response will need.
             let visit = self.site.enter(&mut request);
             let router = router.clone();
             let permit = RequestPermit::new(&slot);
@@ -140,8 +146,8 @@ impl Service {
                     std::future::pending::<()>().await;
                 }
                 let answered = answer(router, &site, visit, peer, permit, request).await;
-                if let (Some(entry), Ok(response)) = (&entry, &answered) {
-                    entry.finish(response);
+                if let (Some(log_entry), Ok(response)) = (&log_entry, &answered) {
+                    log_entry.finish(response);
                 }
                 answered
             }
@@ -165,7 +171,8 @@ impl Service {
             _ = stopping.wait_for(|stopping| *stopping) => {}
         }
 
-        // A graceful shutdown would wait for the rest of the first request head.
+        // The server is stopping. A connection without a request is closed at once, because a
+        // graceful shutdown would wait for the rest of its first request head.
         if !has_request.load(Ordering::Relaxed) {
             return None;
         }
@@ -177,6 +184,7 @@ impl Service {
     }
 }
 
+/// Normalizes a request's path, routes the request, and completes the headers of its response.
 async fn answer(
     mut router: Router,
     site: &Site,
@@ -187,6 +195,7 @@ async fn answer(
 ) -> Result<Response, Infallible> {
     let intercepted = site.intercept(&visit, &request);
     request.extensions_mut().insert(peer);
+    // This handle keeps the body's memory reserved until the response is ready.
     let cached_body = CachedBody::default();
     request.extensions_mut().insert(permit.clone());
     request.extensions_mut().insert(cached_body.clone());
@@ -215,7 +224,8 @@ fn without_trailing_slash(uri: &Uri) -> Option<Uri> {
         .ok()
 }
 
-/// Corrects the path of a scrape of series. Returns `None` for any other request.
+/// Corrects the path with which Prometheus requests `/api/series/…/metrics`. Returns `None` for any
+/// other request.
 ///
 /// Prometheus escapes the path of a scrape again, so the virtual host `/` arrives as `%252F`.
 fn without_double_escaping(uri: &Uri) -> Option<Uri> {
@@ -230,8 +240,8 @@ fn without_double_escaping(uri: &Uri) -> Option<Uri> {
         .ok()
 }
 
-/// Returns whether the request is a query. A query changes nothing, so it can be cancelled when its
-/// client disconnects.
+/// Returns whether the request is a query on documents. A query changes nothing, so it can be
+/// cancelled when its client disconnects.
 fn queries_documents(request: &Request<Incoming>) -> bool {
     let path = request.uri().path();
     request.method() == Method::POST
@@ -261,4 +271,5 @@ fn handshake_timeout(node: &Node) -> Duration {
 /// The paths of MQTT over WebSocket. `/ws` is RabbitMQ's default.
 const MQTT_PATHS: [&str; 2] = ["/mqtt", "/ws"];
 const HEAD_BYTES_MAX: usize = 64 << 10;
+/// How long unread input is discarded before a connection is closed.
 const DISCARD_MAX: Duration = Duration::from_secs(1);

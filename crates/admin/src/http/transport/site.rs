@@ -1,4 +1,7 @@
 //! How the API is published on its listeners: the path prefix, added headers, and CORS.
+//!
+//! A request passes through [`Site::enter`] and [`Site::intercept`] before it is routed, and its
+//! response through [`Site::leave`].
 
 use axum::http::header::{self, HeaderName};
 use axum::http::uri::PathAndQuery;
@@ -62,6 +65,8 @@ impl Site {
         Visit { has_prefix, origin }
     }
 
+    /// Returns the value of `Access-Control-Allow-Origin`, or `None` if the request is not
+    /// cross-origin or its origin is not allowed.
     fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         let origin = headers.get(header::ORIGIN)?;
         if origin == "null" || origin == "*" || browser::is_same_origin(headers) {
@@ -74,8 +79,9 @@ impl Site {
         allows_any.then(|| HeaderValue::from_static("*"))
     }
 
-    /// Returns the response to a request that must not reach the router: a preflight, a forged
-    /// change, or the prefix without the slash that the console's relative links need.
+    /// Returns a response if the request must not reach the router. A request for the bare prefix
+    /// is redirected to add the slash that the console's relative links need. A CORS preflight is
+    /// answered, and a cross-site request forgery is refused.
     pub(super) fn intercept<B>(&self, visit: &Visit, request: &Request<B>) -> Option<Response> {
         let method = request.method();
         let headers = request.headers();
@@ -85,11 +91,13 @@ impl Site {
         if visit.origin.is_some() && method == Method::OPTIONS {
             return Some(preflight(headers));
         }
-        // A portal posts a token from its own origin. The route uses no remembered credentials.
+        // A single sign-on portal posts a token to this route from its own origin. That is safe,
+        // because the route uses no credentials that the browser remembers.
         if request.uri().path() == "/login" {
             return None;
         }
-        // A browser sends a form without a preflight, and adds the password that it remembers.
+        // A browser sends a form without a preflight, and adds the password that it remembers. The
+        // origin `*` therefore does not exempt a possible form from the forgery check.
         let kind = headers.get(header::CONTENT_TYPE);
         let is_json = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
         let may_be_form = method == Method::POST && !is_json;

@@ -82,6 +82,7 @@ impl Socket {
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                 continue;
             };
+            // Without a free slot, there are too many connections, and this one is dropped.
             let Some(slot) = api.slot(Ipv4Addr::LOCALHOST.into()) else {
                 continue;
             };
@@ -89,6 +90,7 @@ impl Socket {
             let api = api.clone();
             tokio::spawn(async move {
                 let api = api.for_system_user(system_user::of_peer(&stream).await);
+                // The last argument is `has_mqtt`: this socket does not serve MQTT over WebSocket.
                 let served = api.serve(&node, &mut stream, Peer::Owner, &slot, false);
                 slot.hold(async {
                     served.await;
@@ -106,8 +108,8 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Socket::remove(&unfinished)?;
     let listener = by_short_path(&unfinished, |path| net::UnixListener::bind(path))?;
     std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
-    // A permissive umask let anybody connect until now. Drop those connections, which would count
-    // as the owner's.
+    // Until the permissions were set, a permissive umask could let anybody connect. Those
+    // connections are dropped, because they would be treated as the owner's.
     listener.set_nonblocking(true)?;
     while listener.accept().is_ok() {}
     std::fs::rename(&unfinished, path)?;

@@ -152,9 +152,7 @@ impl Reader {
                     {
                         unchecked_limit = None;
                         match self.exceeds_limit(&body, limit, deadline) {
-                            Ok(exceeds_limit) => {
-                                truncation_flag.store(exceeds_limit, Ordering::SeqCst)
-                            }
+                            Ok(exceeds) => truncation_flag.store(exceeds, Ordering::SeqCst),
                             Err(error) => {
                                 failure = Some(error);
                                 return ControlFlow::Break(());

@@ -1,4 +1,7 @@
-//! The open subscriptions of the node. Each is a viewer of one virtual host.
+//! The node's table of MQTT subscriptions that HTTP clients poll.
+//!
+//! Each subscription has a viewer, which buffers copies of the matching messages of one virtual
+//! host without being an MQTT session.
 //!
 //! Invariant: a subscription leaves the table when this node no longer leads its virtual host, or
 //! when nobody has asked for its messages for [`IDLE_MAX`].
@@ -20,7 +23,8 @@ use crate::http::transport::quota::Quota;
 static SUBSCRIPTIONS: Mutex<BTreeMap<String, Arc<Subscription>>> = Mutex::new(BTreeMap::new());
 
 pub(super) struct Subscription {
-    /// Identifies the user, who has one quota for as long as anything refers to it.
+    /// The quota of the user who subscribed. All requests of a user share one quota, so comparing
+    /// pointers tells whether a request is from the same user.
     owner: Arc<Quota>,
     viewer: Viewer,
     pub(super) options: ViewerOptions,
@@ -28,8 +32,8 @@ pub(super) struct Subscription {
     polled_at: Mutex<Instant>,
 }
 
-/// The retained messages for the next poll. They are read one poll ahead, so that a later change of
-/// a topic follows its retained message.
+/// The retained messages for the next poll. They are read one poll in advance, so that a newer
+/// message on a topic is returned after the topic's retained message.
 #[derive(Default)]
 struct Retained {
     cursor: RetainedCursor,
@@ -49,6 +53,7 @@ impl Subscription {
         });
         subscription.register(id)?;
         tokio::spawn(expire(id.to_owned()));
+        // Read the retained messages for the first poll. There is no previous batch to return.
         subscription
             .advance_retained(&change.node, &subscription.options)
             .inspect_err(|_| Self::end(id))?;
@@ -62,7 +67,7 @@ impl Subscription {
         found
             .filter(|subscription| Arc::ptr_eq(&subscription.owner, &change.caller.quota))
             .filter(|subscription| Arc::ptr_eq(subscription.viewer.shard(), &change.shard))
-            .ok_or_else(ended)
+            .ok_or_else(ended_error)
     }
 
     /// Takes the messages that the caller's present topic rules allow. Blocks the thread.
@@ -72,13 +77,17 @@ impl Subscription {
         rights: Option<Arc<TopicRights>>,
     ) -> Result<ViewedMessages, ApiError> {
         *self.polled_at.lock() = Instant::now();
-        let live = self.viewer.take(node, rights.clone()).ok_or_else(ended)?;
+        let live = self
+            .viewer
+            .take(node, rights.clone())
+            .ok_or_else(ended_error)?;
         let options = ViewerOptions {
             rights,
             ..self.options.clone()
         };
         let mut messages = self.advance_retained(node, &options)?;
         messages.extend(live.messages);
+        // The permissions may have been narrowed since the messages were buffered.
         messages.retain(|message| options.may_read(message.notes().topic));
         Ok(ViewedMessages {
             messages,
@@ -128,6 +137,7 @@ impl Subscription {
     }
 }
 
+/// Waits until a subscription is idle or its virtual host is gone, and then ends it.
 async fn expire(id: String) {
     let is_active = || {
         SUBSCRIPTIONS
@@ -141,7 +151,7 @@ async fn expire(id: String) {
     Subscription::end(&id);
 }
 
-fn ended() -> ApiError {
+fn ended_error() -> ApiError {
     missing(
         "the subscription has ended, because it was idle or the virtual host's leader changed: \
          subscribe again",
