@@ -27,7 +27,6 @@ pub(crate) struct QueueSnapshot {
     queues: Vec<QueueView>,
     /// The concatenated names of all queues. One buffer makes sorting and filtering faster.
     names: String,
-    //DEL
     /// For each queue, the range of its name in `names` and its index in `queues`, sorted by name.
     order: Vec<(Range<usize>, usize)>,
     /// For each field that a request has sorted by, the values of all queues, arranged as in

@@ -40,7 +40,6 @@ pub enum Peer {
 /// What the connections of an HTTP listener have in common.
 #[derive(Clone)]
 pub struct Service {
-    //DEL
     router: Router,
     /// Limits the number of open connections. Each holds one slot.
     slots: Arc<Slots>,
