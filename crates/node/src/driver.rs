@@ -74,7 +74,7 @@ pub type LinkSources = HashMap<menzil_model::Name, SourceQueues>;
 /// The queues of one virtual host that links read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceQueues {
-    /// Their names.
+    /// The names of the queues.
     pub names: Arc<std::collections::BTreeSet<menzil_model::Name>>,
     /// For each source, the creator of one of its links.
     pub creators: Arc<std::collections::BTreeMap<menzil_model::Name, menzil_model::Name>>,

@@ -49,9 +49,10 @@ use crate::storage::stored_clock;
 pub struct Startup {
     pub settings: Settings,
     pub users: Arc<Users>,
-    /// What an empty data directory starts with.
+    /// The catalog with which an empty data directory starts.
     first_catalog: Option<Catalog>,
-    /// Set for a member of a cluster.
+    /// The connections to other nodes and the runtime for their tasks, if this node is a cluster
+    /// member.
     pub member: Option<(Arc<menzil_peers::Peers>, tokio::runtime::Handle)>,
     /// The MQTT topic rules. They are needed at the start, because a member may lead a virtual host
     /// and review its sessions before it has listeners.
@@ -68,7 +69,7 @@ impl Startup {
         let users = Arc::new(Users::new(&settings)?);
         let first_catalog = default_user::first_catalog(&settings, &users)?;
         if let Some(catalog) = &first_catalog {
-            // The definitions for an empty directory are checked against it.
+            // Imported definitions are validated before recovery, against this catalog.
             users.catalog.recovered(catalog.clone());
         }
         Ok(Self {
@@ -104,6 +105,7 @@ impl Startup {
         let shard_settings = shards::shard_settings(&settings, &pager)?;
 
         let (journal, shards, cluster) = if let Some((peers, runtime)) = member {
+            // A member starts without shards, and adds one whenever it becomes a leader.
             let shards = Shards::new(
                 Vec::new(),
                 std::collections::BTreeSet::new(),
@@ -188,6 +190,7 @@ impl Startup {
 
         monitor::watermarks::check_now(&node);
         let weak_node = Arc::downgrade(&node);
+        // When the journal has space again, wake the task that watches paused publishers.
         node.journal.on_room(move || {
             if let Some(node) = weak_node.upgrade() {
                 node.publisher_paused.notify_one();
@@ -204,7 +207,9 @@ impl Startup {
     }
 }
 
-/// The last step before clients connect, once the definitions file has been imported.
+/// Returns the memory used by recovery to the system, adjusts the watermarks, and rechecks the
+/// permissions of stored sessions. Call it after importing definitions and before accepting
+/// clients.
 pub fn finish(node: &Node, rules: Option<&TopicRules>) {
     menzil_heap::trim();
     monitor::watermarks::adjust(node);

@@ -60,6 +60,7 @@ async fn supervise_vhost_tasks(node: Arc<Node>) {
                 .unwrap_or_else(|| spawn_vhost_tasks(&node, shard));
             running.insert(instance, tasks);
         }
+        // The remaining tasks belong to removed virtual hosts, and dropping them aborts them.
         drop(before);
         tokio::select! {
             () = node.shards.changed.notified() => {}

@@ -1,4 +1,6 @@
-//! Incoming connections: authentication, and the handover to a lane or a service.
+//! Authenticates incoming connections. A member's connection then becomes a *lane*, which carries
+//! replication frames in one direction, or goes to a named *service*. A [`Link`] holds this node's
+//! state for one peer.
 
 use std::io;
 use std::sync::Arc;
@@ -27,6 +29,8 @@ impl Peers {
         if session.peer_certificates().is_none() {
             return self.accept_joiner(&mut stream, slot).await;
         }
+        // The peer is authenticated, so it no longer counts against the limit on pending
+        // connections.
         drop(slot);
 
         let (hello, purpose): (Hello, Purpose) =
@@ -63,7 +67,8 @@ impl Peers {
         }
     }
 
-    /// Screens the peer's process and sends it the verdict. Returns its link if it is accepted.
+    /// Checks that the peer is compatible, not removed and not a copy of another node, and sends it
+    /// the result. Returns its link if it is accepted.
     async fn give_verdict(
         &self,
         stream: &mut PeerStream,
@@ -89,6 +94,7 @@ impl Peers {
         stream: Box<PeerStream>,
     ) {
         let mut state = link.state.lock();
+        // A newer process of the peer may have been accepted meanwhile.
         if !state.runs(boot) {
             return;
         }

@@ -1,4 +1,5 @@
-//! The member's side of a join.
+//! The member's side of a join. The new node first proves that it has a join token or the cluster
+//! secret. It then sends an [`Application`], and receives an [`Admission`].
 
 use std::io;
 use std::time::Duration;
@@ -21,27 +22,28 @@ pub(crate) const WRONG_SECRET: &str = "it has a different cluster secret";
 /// An authenticated node's request to become a member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The node. Only the data directory that first used an ID can present it again.
+    /// The joining node. Only the data directory that first used its ID can present that ID again.
     pub peer: Peer,
-    /// How it authenticated.
+    /// How the node authenticated.
     pub proof: Proof,
 }
 
 /// How a joining node authenticated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proof {
-    /// With a token that the `on_token` hook accepted.
+    /// The node presented a token that the `on_token` hook accepted.
     Token {
         /// The token's digest.
         digest: String,
     },
-    /// With the shared secret, which has been verified.
+    /// The node proved that it knows the shared secret.
     Secret,
 }
 
 /// What a joining node sends about itself once it is authenticated.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Application {
+    /// The private random value from which the node's ID is derived.
     pub(crate) seed: Digest,
     pub(crate) name: String,
     pub(crate) address: String,
@@ -51,10 +53,12 @@ pub(crate) struct Application {
 /// The member's answer to an [`Application`].
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Admission {
-    /// The node creates its own key, and signs its certificate with the CA's.
+    /// The node is admitted, and gets the certificate authority and the list of members. It creates
+    /// its own key, and signs its certificate with the authority's key.
     Admitted(Authority, Vec<Peer>),
-    /// The `admit` hook's reason, which may be temporary.
+    /// The `admit` hook has rejected the node for this reason, which may be temporary.
     Declined(String),
+    /// The node is incompatible or was removed, so another attempt would not help.
     Refused(Refusal),
 }
 
@@ -66,6 +70,8 @@ impl Peers {
         slot: Slot,
     ) -> io::Result<()> {
         let proof = within(HANDSHAKE_TIMEOUT, self.check_proof(stream)).await?;
+        // The node is authenticated, so it no longer counts against the limit on pending
+        // connections.
         drop(slot);
         let application: Application = within(HANDSHAKE_TIMEOUT, read_json(stream)).await?;
         let admission = within(ADMIT_TIMEOUT, self.decide(&application, proof)).await?;

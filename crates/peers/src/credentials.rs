@@ -15,6 +15,7 @@ use crate::socket;
 use crate::token::Token;
 
 const NAME_BYTES_MAX: usize = 255;
+/// Node IDs have this many bits, so that they are exact as floating-point numbers in JSON.
 const NODE_ID_BITS: u32 = 53;
 
 /// A node of the cluster.
@@ -36,7 +37,8 @@ impl Peer {
             ));
         }
         socket::split(address)?;
-        // The ID is public and the seed is not, so a used token cannot claim its node's ID.
+        // The public ID is a hash of the private seed. Somebody who has only a used token therefore
+        // cannot repeat the join under the ID of the node that used it.
         let hash = sha256(seed).first_chunk().copied().unwrap_or_default();
         Ok(Self {
             id: (u64::from_be_bytes(hash) >> (u64::BITS - NODE_ID_BITS)).max(1),
@@ -74,19 +76,20 @@ impl Credentials {
         Authority::new()?.issue(Peer::new(&random(), name, address)?)
     }
 
-    /// The same node as the first member of a new cluster, for forced recovery. Nothing is stored.
+    /// Returns credentials for this node as the first member of a new cluster, for forced recovery.
+    /// Nothing is stored.
     pub fn refound(&self) -> Result<Self, String> {
         Authority::new()?.issue(self.peer())
     }
 
-    /// The same node at another address. Nothing is stored.
+    /// Validates and replaces the node's address. Nothing is stored.
     pub fn with_address(mut self, address: &str) -> Result<Self, String> {
         socket::split(address)?;
         address.clone_into(&mut self.peer.address);
         Ok(self)
     }
 
-    /// The same node under another name. Nothing is stored.
+    /// Replaces the node's name. Nothing is stored.
     #[must_use]
     pub fn with_name(mut self, name: &str) -> Self {
         name.clone_into(&mut self.peer.name);
@@ -120,6 +123,7 @@ impl Credentials {
 
     /// Whether a member of this cluster created the token.
     pub fn is_issuer_of(&self, token: &Token) -> bool {
+        // Every token of this cluster carries the same fingerprint of its CA.
         self.token().fingerprint == token.fingerprint
     }
 
@@ -183,6 +187,7 @@ fn authority_parameters(cluster_id: &str) -> CertificateParams {
     parameters
         .distinguished_name
         .push(DnType::CommonName, subject);
+    // A path length of 0 allows no intermediate CAs.
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters
 }

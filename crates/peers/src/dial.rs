@@ -1,4 +1,8 @@
 //! Outgoing connections to members.
+//!
+//! A *lane* is a lasting connection for replication frames. On every connection, each side
+//! *screens* the other: it refuses a node that is removed, is incompatible, or runs from a copy of
+//! a data directory.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -21,7 +25,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(1);
-/// A node that joins, or starts together with this one, needs a moment to open its port.
+/// How long failures to connect are not logged, because a new peer may still be opening its port.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Peers {
@@ -121,9 +125,11 @@ impl Peers {
         );
         match refusal {
             Refusal::Removed => {}
-            // Repeated starts would otherwise raise the copy's counter above the original's.
+            // Members recognize an old copy by its lower count of starts. The mark prevents further
+            // starts, which would raise that count above the original's.
             Refusal::Copy | Refusal::OldCopy => self.mark_as_copy(refusal),
-            // Incompatible nodes refuse each other. Only the newcomer must give way.
+            // Incompatible nodes refuse each other, but only one must stop. This node continues if
+            // a member has accepted it, or if it has run for longer.
             Refusal::Incompatible { .. } => {
                 if self.accepted.load(Ordering::Relaxed) || self.uptime_ms() > member_uptime_ms {
                     return;

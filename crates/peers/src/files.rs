@@ -12,7 +12,7 @@ pub(crate) const CREDENTIALS: &str = "credentials.json";
 pub(crate) const MEMBERS: &str = "members.json";
 /// The random value from which a joining node's ID is derived.
 pub(crate) const SEED: &str = "join-seed";
-/// Exists if a member has refused this directory as a copy.
+/// The marker file that exists if a member has refused this directory as a copy.
 pub(crate) const COPY: &str = "refused-as-copy";
 const STARTS: &str = "starts";
 

@@ -64,6 +64,7 @@ pub async fn form(
         secret,
         reporter: Arc::default(),
     };
+    // The port stays open for as long as this worker lives.
     let _listening = forming.listen(name, address)?;
     loop {
         if let Some(formed) = Box::pin(forming.round()).await? {
@@ -73,6 +74,7 @@ pub async fn form(
     }
 }
 
+/// The state of a node that repeatedly queries its peers until it can join or found a cluster.
 struct Forming {
     joiner: Joiner,
     others: Vec<String>,
@@ -83,7 +85,7 @@ struct Forming {
 }
 
 impl Forming {
-    /// Tells the other peers that this node is empty. The certificate is a temporary one.
+    /// Opens the cluster port with a temporary certificate, and answers the other peers' queries.
     fn listen(&self, name: &str, address: &str) -> Result<Worker, String> {
         let acceptor = tls::acceptor_for_joiners(&Credentials::found(name, address)?)?;
         let listener = socket::listen(address)?;
@@ -126,7 +128,8 @@ impl Forming {
                     self.report_wait(&peer, "it has not founded the cluster yet");
                 }
                 Ok(Answer::Empty) => empty_peers += 1,
-                // Another empty peer with a different secret may be the one that is wrong.
+                // A mismatch with a member or the founder is fatal. A mismatch with another empty
+                // peer is not, because that peer's secret may be the wrong one.
                 Ok(Answer::WrongSecret { is_member }) if is_member || is_founder => {
                     peer_with_other_secret = Some(peer);
                 }
@@ -146,6 +149,7 @@ impl Forming {
         if self.founder.is_some() || empty_peers < self.others.len() {
             return Ok(None);
         }
+        // The stored seed of the node ID is needed only for joining.
         self.joiner.remove_seed();
         Ok(Some(Formed::Found))
     }
@@ -175,7 +179,9 @@ impl Forming {
     }
 }
 
+/// Proves the secret to a peer, and returns whether it is a member.
 async fn query_peer(peer: &str, secret: &SharedSecret) -> io::Result<Answer> {
+    // No certificate fingerprint is known yet, so only the secret authenticates the peer.
     let mut stream = tls::connect_as_joiner(peer, None).await?;
     secret.prove(proof::SECRET, &mut stream).await?;
     let message = Message::read(&mut stream).await?;
@@ -189,6 +195,8 @@ async fn query_peer(peer: &str, secret: &SharedSecret) -> io::Result<Answer> {
     }
 }
 
+/// Tells a peer that proves the secret that this node is empty. `_slot` counts the connection as
+/// unauthenticated until it ends.
 async fn answer_query(
     acceptor: TlsAcceptor,
     secret: SharedSecret,
@@ -197,7 +205,8 @@ async fn answer_query(
 ) -> io::Result<()> {
     socket::tune(&socket)?;
     let mut stream = match acceptor.accept(socket).await {
-        // Members connect as soon as they have admitted this node, and try again.
+        // Members connect as soon as they have admitted this node. That is no error, and they retry
+        // until it has reopened the port as a member.
         Err(error) if tls::is_certificate_withheld(&error) => return Ok(()),
         accepted => accepted?.into(),
     };
@@ -211,7 +220,7 @@ async fn answer_query(
     Err(io::Error::other(WRONG_SECRET))
 }
 
-/// The position of `address` in `peers`, as written or else as resolved.
+/// Finds `address` in `peers`, first by its text and then by the IP addresses that both resolve to.
 async fn position_among_peers(address: &str, peers: &[String]) -> Result<usize, String> {
     for peer in peers {
         socket::split(peer)?;

@@ -69,15 +69,16 @@ impl fmt::Display for Version {
     }
 }
 
-/// One run of a node.
+/// Identifies one process of a node, to tell a restart from a copied data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Boot {
-    /// Random for each process.
+    /// A random number that each process chooses.
     pub(crate) id: u64,
     /// How often the data directory has been started.
     pub(crate) starts: u64,
 }
 
+/// A node's description of itself.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) peer: Peer,
@@ -91,10 +92,11 @@ pub(crate) struct Hello {
 pub(crate) enum Purpose {
     Lane(Lane),
     Service(String),
-    /// Only asks which process has this address.
+    /// The connection only asks which process listens at this address.
     Probe,
 }
 
+/// The accepting side's answer to a hello.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Verdict {
     Accepted(Hello),

@@ -1,5 +1,7 @@
 //! Lanes: ordered, lossy streams of frames, each on a connection that carries one direction.
 //!
+//! A lane is lossy because the sender drops frames while it is disconnected or its queue is full.
+//!
 //! An idle sender writes the length `0xFFFFFFFF` alone, so silence means that the peer is gone.
 
 use std::io::{self, BufRead as _};
@@ -53,6 +55,7 @@ pub(crate) async fn receive(
     reads: &AtomicU64,
     deliver: impl Fn(Vec<Bytes>),
 ) -> io::Result<()> {
+    // Lanes are read only on accepted connections.
     let PeerStream::Server(stream) = stream else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
@@ -66,6 +69,7 @@ pub(crate) async fn receive(
         if !frames.is_empty() {
             deliver(frames);
         }
+        // The frames before an error are delivered first.
         decoded?;
         encrypted.clear();
         let Ok(count) = timeout(SILENCE_MAX, socket.read_buf(&mut encrypted)).await else {
@@ -75,6 +79,7 @@ pub(crate) async fn receive(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         reads.fetch_add(1, Ordering::Relaxed);
+        // After a large read, let other tasks run.
         if encrypted.len() > COPY_BYTES_MAX {
             // The other lanes share this thread.
             tokio::task::yield_now().await;

@@ -1,4 +1,5 @@
-//! This node's connections to one peer, and what it knows about that peer's process.
+//! This node's connections to one peer, and what it knows about that peer's process. A *lane* is
+//! one of the two connections in each direction that carry replication frames.
 
 use std::sync::atomic::AtomicU64;
 
@@ -11,7 +12,8 @@ use crate::hello::{Boot, Version};
 use crate::lane::Lane;
 use crate::outbox::Outbox;
 
-/// Keeps a burst of new streams well below the peer's limit on pending connections.
+/// The most connections to services that are being opened at once. It keeps a burst well below the
+/// peer's limit on unauthenticated connections.
 const OPENING_MAX: usize = 48;
 
 pub(crate) struct Link {
@@ -21,7 +23,7 @@ pub(crate) struct Link {
     /// How many reads each incoming lane has made.
     pub(crate) reads: ByLane<AtomicU64>,
     pub(crate) opening: Semaphore,
-    /// Held while a new process of the peer is screened.
+    /// Held while checking whether a new process of the peer is a restart or a copy.
     pub(crate) screening: tokio::sync::Mutex<()>,
     removed: watch::Sender<bool>,
 }
@@ -30,6 +32,7 @@ pub(crate) struct State {
     pub(crate) peer: Peer,
     /// The process that is accepted as this peer.
     pub(crate) process: Option<(Boot, Version)>,
+    /// The tasks that read the incoming lanes.
     pub(crate) receivers: ByLane<Option<JoinHandle<()>>>,
 }
 

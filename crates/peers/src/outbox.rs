@@ -1,4 +1,4 @@
-//! The sending end of a lane.
+//! The sending end of a lane, which is a connection that carries frames to one peer.
 //!
 //! A small frame for an idle connection is written by the thread that sends it. Other frames, and
 //! what the socket does not take at once, are left to the lane's task.
@@ -29,6 +29,7 @@ const KEEPALIVE_EVERY: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub(crate) struct Outbox {
     queue: Mutex<Queue>,
+    /// Wakes the lane's task when it has something to write.
     filled: Notify,
 }
 
@@ -66,6 +67,7 @@ impl Outbox {
                 return;
             }
         } else {
+            // The overhead is counted too, so that the limit also bounds many tiny frames.
             queue.bytes += frame.len() + size_of::<Vec<u8>>();
             queue.frames.push(frame);
         }
@@ -133,6 +135,7 @@ impl Drop for Connected<'_> {
 
 impl Connection {
     fn new(stream: PeerStream) -> io::Result<Box<Self>> {
+        // Lanes are written only on connections that this node has opened.
         let PeerStream::Client(stream) = stream else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
@@ -142,7 +145,8 @@ impl Connection {
             &socket,
             u32::try_from(crate::lane::SILENCE_MAX.as_millis()).unwrap_or(u32::MAX),
         )?;
-        // `write` and `Outbox::push` limit what is encrypted and not yet sent.
+        // rustls needs no buffer limit, because `write` and `Outbox::push` already limit what is
+        // encrypted and not yet sent.
         tls.set_buffer_limit(None);
         let socket = Arc::new(socket);
         Ok(Box::new(Self { socket, tls }))
@@ -193,6 +197,8 @@ impl Connection {
         buffer: &mut Vec<u8>,
     ) -> io::Result<()> {
         for frame in frames.drain(..) {
+            // Only the start of a large frame is copied. The rest is encrypted from the frame
+            // itself.
             let (first, rest) = frame.split_at(frame.len().min(COPY_BYTES_MAX));
             buffer.extend_from_slice(&header(&frame)?);
             buffer.extend_from_slice(first);

@@ -1,4 +1,6 @@
-//! A member's end of the transport.
+//! A member's connections to the other members. A [`Link`] holds the state for one peer. Its two
+//! *lanes* are lasting connections for replication frames, while each use of a named *service*
+//! opens a connection of its own.
 //!
 //! One thread reads all lanes and writes their queued frames, and another accepts and authenticates
 //! connections. Services and the join hook run on the caller's runtime.
@@ -32,16 +34,19 @@ pub struct Peers {
     version: Mutex<Version>,
     pub(crate) acceptor: TlsAcceptor,
     pub(crate) connector: TlsConnector,
+    /// The stored list of members and removed nodes.
     pub(crate) roster: Arc<StoredRoster>,
     pub(crate) hooks: Mutex<Hooks>,
     pub(crate) reporter: Arc<Reporter>,
     /// Whether any member has accepted this process.
     pub(crate) accepted: AtomicBool,
+    /// The runtime of the thread that reads and writes the lanes.
     pub(crate) lanes: Handle,
     pub(crate) started: OnceLock<Started>,
+    /// The identity of this process, by which peers tell a restart from a copied data directory.
     boot: Boot,
     bound_at: Instant,
-    /// Locked before `roster`.
+    /// The links by node ID. This lock is taken before `roster`.
     links: RwLock<BTreeMap<u64, Arc<Link>>>,
     listener: Mutex<Option<TcpListener>>,
     workers: Mutex<Option<Workers>>,
@@ -53,6 +58,7 @@ struct Workers {
     _lanes: Worker,
 }
 
+/// The state that exists only after [`Peers::start`].
 pub(crate) struct Started {
     pub(crate) runtime: Handle,
     pub(crate) input: Box<dyn Fn(Vec<Input>) + Send + Sync>,
@@ -130,6 +136,7 @@ impl Peers {
         let Some(listener) = self.listener.lock().take() else {
             return;
         };
+        // The write lock ensures that each link is connected once, either here or by `link_to`.
         let links = self.links.write();
         let _ = self.started.set(started);
         for link in links.values() {
@@ -163,7 +170,7 @@ impl Peers {
         &self.credentials
     }
 
-    /// The last list that was set or stored. A new cluster's list has only this node.
+    /// Returns the members that were last set or stored. A new cluster has only this node.
     pub fn members(&self) -> Vec<Peer> {
         self.roster.lock().members.clone()
     }
@@ -249,6 +256,7 @@ impl Peers {
         u64::try_from(self.bound_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// Passes received frames and events to the callback given to [`Peers::start`].
     pub(crate) fn input(&self, inputs: Vec<Input>) {
         if let Some(started) = self.started.get() {
             (started.input)(inputs);
@@ -277,6 +285,7 @@ impl Peers {
         Some(link.clone())
     }
 
+    /// Spawns the tasks that keep a link's lanes connected. It does nothing before the start.
     fn connect_lanes(&self, link: &Arc<Link>) {
         if let Some(started) = self.started.get()
             && let Some(peers) = started.peers.upgrade()

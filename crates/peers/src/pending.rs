@@ -54,11 +54,12 @@ where
     let listener = TcpListener::from_std(listener)?;
     let pending = Arc::new(Mutex::new(Pending::new()));
     for number in 0..u64::MAX {
-        let (socket, from) = next(&listener, &reporter).await;
-        let evicted = make_room(&mut pending.lock());
+        let (socket, from) = accept_with_retry(&listener, &reporter).await;
+        let evicted = evict_if_full(&mut pending.lock());
         if let Some(PendingConnection { host, task }) = evicted {
             task.abort();
             let reason = format!("{PENDING_MAX} connections are waiting to authenticate");
+            // Only the host is logged, so the port is a placeholder.
             reporter.failed(SocketAddr::new(host, 0), &io::Error::other(reason));
         }
 
@@ -86,7 +87,7 @@ where
     Ok(())
 }
 
-async fn next(listener: &TcpListener, reporter: &Reporter) -> (TcpStream, SocketAddr) {
+async fn accept_with_retry(listener: &TcpListener, reporter: &Reporter) -> (TcpStream, SocketAddr) {
     loop {
         match listener.accept().await {
             Ok(accepted) => return accepted,
@@ -103,7 +104,7 @@ async fn next(listener: &TcpListener, reporter: &Reporter) -> (TcpStream, Socket
 }
 
 /// At the limit, removes and returns the oldest connection of the host that has the most.
-fn make_room(pending: &mut Pending) -> Option<PendingConnection> {
+fn evict_if_full(pending: &mut Pending) -> Option<PendingConnection> {
     struct HostConnections {
         count: usize,
         oldest: u64,

@@ -75,6 +75,7 @@ impl SharedSecret {
         Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())))
     }
 
+    /// Sends a message of this kind with the HMAC that proves knowledge of the secret.
     pub(crate) async fn prove(&self, kind: u8, stream: &mut PeerStream) -> io::Result<()> {
         let tag = hmac::sign(&self.0, &signed_bytes(kind, stream)?);
         let value = tag.as_ref().try_into().map_err(io::Error::other)?;
@@ -87,6 +88,7 @@ impl SharedSecret {
     }
 }
 
+/// Returns the input of the HMAC: the kind, and 32 bytes that are unique to the TLS session.
 fn signed_bytes(kind: u8, stream: &PeerStream) -> io::Result<Vec<u8>> {
     const LABEL: &[u8] = b"EXPERIMENTAL menzil cluster secret";
     let exported = match stream {

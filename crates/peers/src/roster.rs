@@ -16,7 +16,7 @@ pub(crate) struct Roster {
     pub(crate) members: Vec<Peer>,
     /// The IDs of removed nodes. The set only grows, because node IDs are never reused.
     pub(crate) removed: BTreeSet<u64>,
-    /// The last accepted run of each node.
+    /// The last process that was accepted for each node ID.
     pub(crate) boots: BTreeMap<u64, Boot>,
 }
 

@@ -1,5 +1,8 @@
 //! Decides whether an authenticated process may act as the node that its certificate names.
 //!
+//! A [`Boot`] identifies a process, and counts the starts of its data directory. A new process is a
+//! *copy* if the previous one still runs, and an *old copy* if its count has not increased.
+//!
 //! Both sides of a connection screen each other. Invariant: a refused process changes nothing
 //! here, so a copy that starts beside its original does not lock the original out.
 
@@ -110,6 +113,8 @@ impl Peers {
             was_receiving
         };
         if was_receiving {
+            // Report the end of the previous process, because closing its connections above does
+            // not.
             self.input(vec![Input::Lost(link.id)]);
         }
         let before = self.roster.lock().boots.insert(link.id, hello.boot);

@@ -1,4 +1,6 @@
-//! Named services, each use of which has its own connection, and the hooks of a member.
+//! Named services that members offer each other, and the callbacks for joins and refusals. Each use
+//! of a service opens its own connection. [`Peers::open`] and [`Peers::serve`] give both sides the
+//! raw stream, while [`Peers::call`] and [`Peers::answer`] exchange one JSON request and reply.
 
 use std::collections::HashMap;
 use std::io;
@@ -27,6 +29,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 type Service = Arc<dyn Fn(Arc<Link>, PeerStream) -> Task<()> + Send + Sync>;
+/// Takes the caller's node ID and request, and returns the task that produces the encoded answer.
+/// It fails at once if the request cannot be decoded.
 type CallHandler = Arc<dyn Fn(u64, &[u8]) -> io::Result<Task<io::Result<Vec<u8>>>> + Send + Sync>;
 type Admit = Arc<dyn Fn(JoinRequest) -> Task<Result<Vec<Peer>, String>> + Send + Sync>;
 type CheckToken = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
@@ -120,8 +124,9 @@ impl Peers {
         self.hooks.lock().services.insert(service, handler);
     }
 
-    /// Decides on nodes that ask to join, within 30 seconds. `admit` returns the members, or the
-    /// reason to show to the node. A node whose reply was lost asks again with the same ID.
+    /// Sets the callback that admits nodes, which has 30 seconds to decide. `admit` returns the
+    /// members, or the reason to show to the node. A node whose reply was lost asks again with the
+    /// same ID.
     pub fn on_join<F: Future<Output = Result<Vec<Peer>, String>> + Send + 'static>(
         &self,
         admit: impl Fn(JoinRequest) -> F + Send + Sync + 'static,

@@ -68,6 +68,7 @@ fn bind(address: &str, host: &str, port: u16) -> io::Result<TcpListener> {
         Ok(literal) => TcpListener::bind(literal),
         Err(_) => bind_name(host, port),
     }?;
+    // Calling `listen` again replaces the standard library's backlog.
     rustix::net::listen(&listener, BACKLOG)?;
     listener.set_nonblocking(true)?;
     Ok(listener)
@@ -78,6 +79,8 @@ fn bind_name(host: &str, port: u16) -> io::Result<TcpListener> {
     let resolved = (host, port).to_socket_addrs().into_iter().flatten();
     for address in resolved.filter(|address| host == "localhost" || !address.ip().is_loopback()) {
         match TcpListener::bind(address) {
+            // The address may belong to another host, so try the next one. A port in use is a real
+            // error.
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {}
             result => return result,
         }
@@ -130,6 +133,7 @@ pub(crate) fn tune(socket: &TcpStream) -> io::Result<()> {
 /// Moves the socket to the reactor of `runtime`.
 pub(crate) fn move_to(runtime: &Handle, stream: &mut PeerStream) -> io::Result<()> {
     let (socket, _) = stream.get_mut();
+    // A Tokio socket stays with its runtime, so it is replaced by a duplicate of its descriptor.
     let duplicate = socket.as_fd().try_clone_to_owned()?;
     let _entered = runtime.enter();
     *socket = TcpStream::from_std(duplicate.into())?;

@@ -24,9 +24,11 @@ use crate::{PeerStream, socket};
 
 /// The server name that a node without a certificate asks for.
 const JOINER_SERVER_NAME: &str = "join.menzil.invalid";
+/// How error messages name the source of the trusted certificate authority.
 const CA_SOURCE: &str = "the cluster's credentials";
 
-/// Accepts members, and nodes without a certificate, which must then present a proof.
+/// Returns a member's acceptor. It also accepts nodes without a certificate, which must then prove
+/// that they have a join token or the cluster secret.
 pub(crate) fn acceptor(credentials: &Credentials) -> Result<TlsAcceptor, String> {
     Ok(Arc::new(server_config(credentials)?).into())
 }
@@ -41,6 +43,7 @@ pub(crate) fn acceptor_for_joiners(temporary: &Credentials) -> Result<TlsAccepto
 
 /// Whether [`acceptor_for_joiners`] failed because it had no certificate for the client.
 pub(crate) fn is_certificate_withheld(error: &io::Error) -> bool {
+    // rustls reports a resolver that returns no certificate as a general error.
     matches!(cause(error), Some(Error::General(_)))
 }
 
@@ -53,6 +56,7 @@ fn cause(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
+/// Builds the server's settings. `damaged` reports each failure as a damaged credentials file.
 fn server_config(credentials: &Credentials) -> Result<ServerConfig, String> {
     let policy = ClientPolicy {
         authorities: authorities(credentials)?,
@@ -113,7 +117,8 @@ pub(crate) fn is_named(stream: &PeerStream, name: &ServerName<'_>) -> bool {
         .is_ok_and(|certificate| verify_server_name(&certificate, name).is_ok())
 }
 
-/// The reason in an operator's terms, if TLS caused the error.
+/// Describes a TLS error for the operator, with "it" standing for the other node. Returns `None`
+/// for other errors.
 pub(crate) fn explain(error: &io::Error) -> Option<String> {
     if has_not_joined(error) {
         return Some("it is waiting to join a cluster".to_owned());
@@ -164,7 +169,7 @@ fn authorities(credentials: &Credentials) -> Result<Authorities, String> {
     Ok(authorities)
 }
 
-/// A day in 2033. The certificates are valid from 1975 to 4096.
+/// A clock that always shows a day in 2033. The certificates are valid from 1975 to 4096.
 #[derive(Debug)]
 struct FixedDate;
 

@@ -23,7 +23,7 @@ pub struct Token {
 }
 
 impl Token {
-    /// What members store in place of the secret.
+    /// Returns the hash that members store in place of the secret.
     pub fn digest(&self) -> String {
         digest_of(&self.secret)
     }

@@ -1,5 +1,6 @@
-//! A shard and its mutex. Invariant: the mutex is taken once per batch of commands, by the thread
-//! that has the batch.
+//! The driver of a shard, which connects one virtual host's state to the journal and the clients.
+//! Commands run in a [`Batch`], which locks the shard once for all of them. Connections that get
+//! output are collected in a [`FlushList`], and are written after the shard is unlocked.
 
 mod access;
 mod audit;
@@ -51,9 +52,10 @@ pub struct ShardDriver {
     pub marks: CommitMarks,
     state: TimedMutex<State>,
     is_deleted: AtomicBool,
-    /// Each [`Admission`] holds it for reading.
+    /// Each [`Admission`] holds a read guard, so a change of leader can wait for the clients that
+    /// are entering the shard by taking the write lock.
     admissions: Arc<tokio::sync::RwLock<()>>,
-    /// HTTP requests that may change the shard hold it for reading.
+    /// The same mechanism as `admissions`, for HTTP requests that may change the shard.
     requests: Arc<tokio::sync::RwLock<()>>,
     /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
@@ -62,19 +64,23 @@ pub struct ShardDriver {
     /// Notified when the shard's next deadline is earlier than the one its timer is set to.
     pub(crate) timer: Notify,
     pub(crate) latencies: Mutex<Latencies>,
-    /// The mailboxes of in-process clients.
+    /// The output channels of in-process clients. Each item has the index whose commit it waits
+    /// for.
     pub(crate) clients: Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, Output)>>>,
+    /// The output channels of MQTT bridges, in the same form as `clients`.
     pub(crate) bridges:
         Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, menzil_core::SessionOutput)>>>,
-    /// Empty unless this is the `event_virtual_host`.
+    /// The latest broker events. The list is empty unless this is the `event_virtual_host`.
     pub recent_events: Mutex<crate::monitoring::events::recent::RecentEvents>,
     /// Traffic received from MQTT clients.
     pub mqtt_received: Mutex<Traffic>,
     /// Traffic sent to MQTT clients.
     pub mqtt_sent: Mutex<Traffic>,
+    /// This shard's part of the node's memory for queued QoS 0 messages.
     pub(crate) subscriber_share: crate::resources::subscriber_memory::ShardShare,
     /// How far the shard's body cache limit is reduced below `body_cache_bytes`.
     pub(crate) cache_cut_bytes: AtomicU64,
+    /// The state of message tracing.
     stories: stories::StoryState,
 }
 
@@ -101,6 +107,7 @@ struct State {
 
 impl ShardDriver {
     pub(crate) fn new(id: ShardId, name: Name, mut shard: Shard, marks: CommitMarks) -> Self {
+        // In a cluster, this feature depends on the feature level and is enabled separately.
         if marks.leadership().is_none() {
             shard.enable_durable_holds();
         }
@@ -173,6 +180,7 @@ impl ShardDriver {
         let now_ms = self.now_ms(node);
         state.shard.set_arrival_time(now_ms);
         state.shard.set_trace_time(now_ms);
+        // While clients are refused, their queues and sessions must not expire.
         let is_moving = self
             .marks
             .leadership()
@@ -184,6 +192,7 @@ impl ShardDriver {
         );
 
         let mut log = node.log.of(self.id, &self.marks);
+        // If clients can continue on another leader, a batch should stay within one Raft entry.
         if state.shard.is_resumable()
             && let Some(proposal) = log.proposal()
         {
@@ -294,7 +303,8 @@ impl ShardDriver {
         let (frozen, ()) = self.freeze_with(node, || leadership.propose().request_cut())?;
         let cut = node.log.wait_blocking(|| {
             let cut = leadership.take_cut();
-            // The wait also ends, without a cut, when the leadership is over.
+            // Returning `Some` ends the wait. It ends without a checkpoint position if the
+            // leadership is over.
             if cut.is_some() || leadership.is_over() {
                 Some(cut)
             } else {
@@ -304,7 +314,13 @@ impl ShardDriver {
         Some((frozen, cut?))
     }
 
-    fn freeze_with<T>(&self, node: &Node, mark: impl FnOnce() -> T) -> Option<(Frozen, T)> {
+    /// Copies the durable state, and calls `record_position` before the lock is released, so that
+    /// the position matches the copy.
+    fn freeze_with<T>(
+        &self,
+        node: &Node,
+        record_position: impl FnOnce() -> T,
+    ) -> Option<(Frozen, T)> {
         let mut draft = self.state.lock().shard.draft();
         loop {
             let mut state = self.state.lock();
@@ -320,7 +336,7 @@ impl ShardDriver {
         }
         state.shard.finish(&mut node.log.of(self.id, &self.marks));
         let frozen = state.shard.freeze_draft(draft);
-        Some((frozen, mark()))
+        Some((frozen, record_position()))
     }
 
     /// Estimates the size of the shard's checkpoint in bytes.
@@ -347,13 +363,16 @@ pub struct Batch<'a> {
     node: &'a Node,
     driver: &'a ShardDriver,
     now_ms: u64,
+    /// In a cluster, delays replies until a commit shows that this node still leads.
     barrier: Barrier,
     log: ShardLog<'a>,
+    /// The output encoders of the connections that this batch has locked.
     outbounds: LockedOutbounds,
     metrics: Option<observe::BatchMetrics<'a>>,
     /// The connection that was removed during this batch.
     removed_connection: Option<Arc<ConnectionHandle>>,
-    /// Dropped last: the thread that gets the shard may need the journal, which `log` holds.
+    /// The shard's lock. It is dropped last, because the next holder may need the journal, which
+    /// `log` has locked.
     state: YieldingGuard<'a, State>,
 }
 
@@ -361,7 +380,8 @@ pub struct Batch<'a> {
 pub type FlushList = Vec<Arc<ConnectionHandle>>;
 
 impl Batch<'_> {
-    /// Ends a slice of long work. A thread that waits for the shard gets it before the next slice.
+    /// Ends the batch, and lets a waiting thread have the shard first. Long operations call this
+    /// between their batches.
     pub fn yield_lock(mut self) {
         self.state.yields = true;
     }
@@ -616,6 +636,7 @@ impl Batch<'_> {
         }
     }
 
+    /// Resumes reading from the connections whose channels no longer wait for the journal.
     fn unpark(&mut self) {
         let State { shard, parked, .. } = &mut *self.state;
         parked.retain(|connection| {
@@ -642,6 +663,7 @@ impl Drop for Batch<'_> {
             }
         }
 
+        // Make sure that the commits for which this batch's output waits will happen.
         if self.outbounds.awaited > self.driver.marks.committed() {
             self.log.wait_for(self.outbounds.awaited);
         }

@@ -33,6 +33,7 @@ pub struct Shards {
     /// In a cluster, the same shards by group.
     groups: RwLock<BTreeMap<GroupId, Arc<ShardDriver>>>,
     pub(crate) settings: ShardSettings,
+    /// Notified when a shard is added or removed.
     pub(crate) changed: Notify,
 }
 
@@ -72,6 +73,7 @@ impl Shards {
         let mut sum = *deleted;
         for driver in self.all().filter(|driver| !driver.is_deleted()) {
             sum += driver.totals();
+            // Traffic is read in numbered parts, so that each lock of the shard is short.
             let slices = (0..).map_while(|slice| driver.inspect(|shard| shard.traffic(slice)));
             slices.for_each(|traffic| sum.traffic += traffic);
         }
@@ -113,6 +115,7 @@ impl Shards {
         let old_shard = self.vacate(node, driver);
         node.log.sync_journal(driver.id);
         self.remove(node, driver);
+        // Release every reference of the old state, so that the journal can free its records.
         old_shard.needs(&mut |first, count, references| {
             for _ in 0..references {
                 node.log
@@ -133,6 +136,8 @@ impl Shards {
         old_shard.discard();
     }
 
+    /// Empties a shard, adds its counters to those of deleted virtual hosts, and returns its old
+    /// state.
     fn vacate(&self, node: &Node, driver: &ShardDriver) -> Shard {
         let mut deleted = self.deleted.lock();
         let (old_shard, totals) = driver.vacate(node);
@@ -158,6 +163,7 @@ impl Shards {
         self.changed.notify_one();
         for connection in node.connections.lock().values() {
             if connection.shard().is_some_and(|shard| shard.is_deleted()) {
+                // The check makes the connection notice that its shard is gone.
                 connection.request_permission_check();
             }
         }

@@ -16,7 +16,9 @@ pub(super) struct Frames {
     sent: usize,
     /// The payload of the latest unanswered ping. Earlier pings need no pong (RFC 6455 §5.5.3).
     pong: Option<Vec<u8>>,
+    /// The status code of a close frame that follows the remaining output.
     close: Option<u16>,
+    /// Whether the last bytes, a close frame or a refused handshake, have been queued.
     is_closed: bool,
 }
 
@@ -71,18 +73,20 @@ impl Frames {
         self.bytes.clear();
         self.sent = 0;
         if let Some(payload) = self.pong.take() {
-            put(PONG, &payload, &mut self.bytes);
+            put_frame(PONG, &payload, &mut self.bytes);
         }
         if sending.pending_bytes() > 0 {
             return self.fill_from(sending);
         }
         if let Some(status) = self.close {
-            put(CLOSE, &status.to_be_bytes(), &mut self.bytes);
+            put_frame(CLOSE, &status.to_be_bytes(), &mut self.bytes);
             self.is_closed = true;
         }
         0
     }
 
+    /// Builds one binary frame from `sending`. Returns how many delivery bytes it has consumed,
+    /// which the shard gets back as credit for further deliveries.
     fn fill_from(&mut self, sending: &mut SendBuffer) -> u64 {
         let count = sending.pending_bytes().min(FRAME_BYTES_MAX);
         header(BINARY, count, &mut self.bytes);
@@ -110,7 +114,7 @@ impl Frames {
     }
 }
 
-fn put(opcode: u8, payload: &[u8], out: &mut Vec<u8>) {
+fn put_frame(opcode: u8, payload: &[u8], out: &mut Vec<u8>) {
     header(opcode, payload.len(), out);
     out.extend_from_slice(payload);
 }

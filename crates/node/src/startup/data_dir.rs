@@ -106,6 +106,7 @@ fn journal_options(settings: &Settings) -> Options {
         // Publishers are paused above `journal_pending_bytes_max`, so the journal never refuses
         // input that was already read.
         pending_bytes_max: u64::MAX,
+        // The reserves for a full disk scale with the segment size, up to a fixed maximum.
         checkpoint_reserve_bytes: (settings.segment_bytes.0 / 8).min(1 << 20),
         log_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
         evacuation_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
@@ -117,7 +118,7 @@ fn journal_options(settings: &Settings) -> Options {
 
 const RECORD_BYTES_MAX: u64 = 512 << 20;
 
-/// What to do about an error whose own text does not say so.
+/// Returns advice to append to the error, or an empty string if the error has its own.
 fn next_step(error: &OpenError) -> &'static str {
     if matches!(error, OpenError::NewerFormat { .. }) {
         "; start the newer Menzil that wrote it, or run `menzil restore` on a backup from before \
@@ -131,7 +132,8 @@ fn next_step(error: &OpenError) -> &'static str {
     }
 }
 
-/// Advice for a permission error: names the server's user and the owner of what is in its way.
+/// Returns advice for a permission error, which names the server's user and the owner of the
+/// inaccessible path. Returns `None` for other errors.
 fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
     if error.kind() != io::ErrorKind::PermissionDenied {
         return None;
@@ -140,6 +142,7 @@ fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
     let dir = data_dir.display();
 
     let owner_of = |path: &Path| Some((path.to_owned(), path.metadata().ok()?.uid()));
+    // The directory may not exist yet, so use its nearest ancestor that does.
     let nearest = std::path::absolute(data_dir)
         .ok()?
         .ancestors()
@@ -180,9 +183,10 @@ fn foreign_file(path: &Path) -> Option<String> {
     for entry in std::fs::read_dir(path).ok()?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name == "format" {
+            // Every journal has this file, so the directory is Menzil's.
             return None;
         }
-        // A first start that was cut off leaves some of these.
+        // An interrupted first start can leave Menzil's files without a `format` file.
         let is_ours =
             menzil_journal::is_own_name(&name) || name.starts_with("menzil") || name == "cluster";
         if !is_ours && name != "lost+found" && !name.starts_with('.') {

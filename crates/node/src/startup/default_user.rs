@@ -13,7 +13,8 @@ use crate::metadata::catalog::{Catalog, Expression, Permission};
 use crate::metadata::changes::{CatalogDraft, ChangeError, check_defaults, has_defaults};
 use crate::storage::commit_log::CommitLog;
 
-/// The catalog that an empty data directory starts with; `None` if that is the empty one.
+/// Builds the catalog with which an empty data directory starts. Returns `None` if the settings
+/// define no default user and no defaults.
 pub(super) fn first_catalog(settings: &Settings, users: &Users) -> Result<Option<Catalog>, String> {
     check_defaults(settings)?;
     if !settings.has_default_user() && !has_defaults(settings) {
@@ -54,6 +55,7 @@ fn add_default_user(draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
         &settings.default_vhost
     };
     draft.add_vhost(vhost)?;
+    // Remove the built-in guest user, unless the settings or the password file define it.
     if !draft.table.decides(GUEST.as_bytes()) {
         draft.delete_user(GUEST)?;
     }

@@ -95,6 +95,7 @@ pub(super) fn open(
 pub fn prepare_first_member(node: &Node, me: &Peer) -> Result<(), ChangeError> {
     change(node, &Name::from("menzil"), |draft| {
         let catalog = &mut draft.catalog;
+        // Discard any earlier membership, and the stored clock, which only a single node uses.
         catalog.members.remove_where(|_| true);
         catalog.groups.remove_where(|_| true);
         catalog.clock.remove_where(|_| true);
@@ -104,6 +105,8 @@ pub fn prepare_first_member(node: &Node, me: &Peer) -> Result<(), ChangeError> {
         for shard in node.shards.all() {
             let group = Group {
                 id: shard.id.0.into(),
+                // Founders would start with an empty log, but this group continues an existing
+                // shard.
                 founders: Vec::new(),
                 voters: vec![me.id],
             };
@@ -114,6 +117,7 @@ pub fn prepare_first_member(node: &Node, me: &Peer) -> Result<(), ChangeError> {
             next_group,
             feature_level: menzil_peers::Version::current().protocol_max,
         };
+        // The cluster's entry is the only one in its table, so its key is empty.
         catalog.cluster.set([], entry);
         Ok(())
     })

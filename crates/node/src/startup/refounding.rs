@@ -62,7 +62,8 @@ impl Refounding {
         catalog.add_member(me.clone());
 
         let mut entry = catalog.cluster_entry();
-        // A replica that the catalog does not know yet must not become a later virtual host's.
+        // This node may have a replica of a group that its catalog does not list yet. Skip that ID,
+        // so that no later virtual host inherits the replica.
         entry.next_group = entry
             .next_group
             .max(kept.last().map_or(0, |last| last.0 + 1));
@@ -71,6 +72,7 @@ impl Refounding {
             group.founders = Vec::new();
             group.voters = vec![me.id];
             if !kept.contains(&GroupId(group.id)) {
+                // The replica is lost, so this node creates a new, empty group in its place.
                 group.id = entry.next_group;
                 group.founders = vec![me.id];
                 entry.next_group += 1;

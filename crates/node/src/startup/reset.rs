@@ -1,7 +1,7 @@
 //! Returns a running single node to the state of an empty data directory.
 //!
-//! Invariant: the virtual hosts are emptied before the catalog is replaced, in one record. A crash
-//! therefore never leaves messages to the default user.
+//! Invariant: the virtual hosts are deleted first, and the catalog is then replaced in one record.
+//! A crash therefore never gives the restored default user access to old messages.
 
 use menzil_base::log;
 use menzil_core::Shard;
@@ -15,9 +15,9 @@ use crate::metadata::changes::{CatalogDraft, CatalogLock, ChangeError};
 
 /// Deletes all virtual hosts, users and parameters, and creates the defaults again. Only a forced
 /// reset deletes protected virtual hosts. Blocks the thread.
-pub fn reset(node: &Node, by: &Actor, is_forced: bool) -> Result<(), ChangeError> {
+pub fn reset(node: &Node, actor: &Actor, is_forced: bool) -> Result<(), ChangeError> {
     check_state(node)?;
-    let lock = CatalogLock::take(node, by);
+    let lock = CatalogLock::take(node, actor);
 
     // The first draft only marks the collections as deleted. The second replaces the catalog.
     let mut marked = lock.draft();
@@ -41,9 +41,13 @@ pub fn reset(node: &Node, by: &Actor, is_forced: bool) -> Result<(), ChangeError
         }
     }
     restore_defaults(&mut fresh)?;
+    // Check for disk space before anything is deleted.
     lock.check_room(0)?;
 
-    log::warn("resetting the node: deleting all data", &[("by", &by.user)]);
+    log::warn(
+        "resetting the node: deleting all data",
+        &[("by", &actor.user)],
+    );
     lock.commit(marked)?;
     for shard in node.shards.all() {
         node.shards.delete(node, &shard);
@@ -72,7 +76,7 @@ fn restore_defaults(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
     let names = draft.settings.virtual_hosts.iter();
     draft.vhosts = names.map(|name| Name::cut(name.as_bytes())).collect();
     add_first_entries(draft)?;
-    // The commit creates a shard for each changed entry.
+    // The commit creates shards only for changed entries, so each entry is set again.
     for name in &draft.vhosts {
         let entry = draft.catalog.vhost(name.as_bytes()).clone();
         draft.catalog.vhosts.set([name.clone()], entry);
@@ -80,8 +84,8 @@ fn restore_defaults(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Empties the catalog, except for the clock, the audit trail, and the collections that the sink
-/// has yet to delete.
+/// Empties the catalog, except for the clock, the audit trail, and the list of collections that
+/// have yet to be deleted from the ingest database.
 fn clear(catalog: &mut Catalog) {
     catalog.users.remove_where(|_| true);
     catalog.retired.remove_where(|_| true);

@@ -19,7 +19,8 @@ use crate::storage::commit_log::CommitLog;
 use crate::storage::pager::Pager;
 use crate::storage::pager::scratch::ScratchFile;
 
-/// Starts the recovered shards and logs what was recovered.
+/// Validates the recovered state against the settings, and starts a shard for each virtual host.
+/// `check` runs before any shard is started, and may refuse the start.
 pub(super) fn start_shards(
     rule_checker: &ingest_rules::Checker<'_>,
     clock: &Clock,
@@ -38,6 +39,7 @@ pub(super) fn start_shards(
 
     let quarantined = recovery.quarantined();
     let recovered = recovery.finish(&configured);
+    // The rules for names apply only to new virtual hosts, so that stored ones still start.
     for (text, name) in settings.virtual_hosts.iter().zip(&configured) {
         if recovered
             .iter()
@@ -62,6 +64,7 @@ pub(super) fn start_shards(
     for vhost in &recovered {
         register_references(journal, vhost);
     }
+    // All references are registered, so the journal may now free unused files.
     journal.needs_known();
 
     let mut shards = Vec::new();
@@ -106,6 +109,7 @@ fn register_references(journal: &Journal<OsDisk>, vhost: &Recovered) {
         found += journal.need(vhost.id, run.first, run.count, run.references);
     };
 
+    // Merge adjacent ranges, so that the journal is called less often.
     let mut run = Run::default();
     vhost.shard.needs(&mut |first, count, references| {
         if run.references == references && run.first + run.count == first {
@@ -192,6 +196,7 @@ fn log_damage(journal: &Journal<OsDisk>) {
     }
 }
 
+/// Builds the settings that all shards share from the node's settings.
 pub(super) fn shard_settings(
     settings: &Settings,
     pager: &Arc<Pager>,
@@ -231,6 +236,7 @@ pub(super) fn shard_settings(
     })
 }
 
+/// Returns the limits on queues and exchanges, or `None` if both are unlimited.
 fn object_limits(settings: &Settings) -> Option<Arc<ObjectLimits>> {
     if settings.queues_max == u32::MAX && settings.exchanges_max == u32::MAX {
         return None;
@@ -241,6 +247,8 @@ fn object_limits(settings: &Settings) -> Option<Arc<ObjectLimits>> {
     }))
 }
 
+/// Parses `message_stamps`, the list of values that the broker adds to published messages. Returns
+/// `None` if there are none.
 fn stamps(listed: &[String]) -> Option<Box<Stamps>> {
     let stamp = |if_missing: &str, overwrite: &str| {
         if listed.iter().any(|name| name == overwrite) {
@@ -259,6 +267,7 @@ fn stamps(listed: &[String]) -> Option<Box<Stamps>> {
         timestamp: stamp("timestamp", "timestamp_overwrite"),
         node: stamp("node", "node_overwrite"),
         node_name: menzil_base::host::node_name().to_owned(),
+        // This stamp has only one form, which always overwrites.
         mqtt_client_id: stamp("mqtt_client_id", "mqtt_client_id"),
     }))
 }

@@ -47,10 +47,12 @@ impl Node {
     }
 }
 
-/// Runs until the server stops, which closes the remaining clients at once.
+/// Disconnects clients whenever the node is drained. It ends when the server stops, which closes
+/// the remaining clients at once.
 pub(super) async fn run(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
     let shared_node = Arc::clone(&node);
+    // Report this node's listeners, so that a draining node can refer MQTT clients to them.
     cluster.peers.answer(SERVICE, move |_, ()| {
         let is_serving = !shared_node.maintenance.is_draining() && !*shared_node.stopping.borrow();
         std::future::ready(match &shared_node.cluster {
@@ -65,6 +67,8 @@ pub(super) async fn run(node: Arc<Node>) {
     }
 }
 
+/// Disconnects the current clients in the order of their IDs, some in each round. Each woken
+/// connection finds that [`Node::is_drained`] is true, and closes itself.
 async fn disconnect(node: &Node, cluster: &Cluster) {
     let last = &cluster.drain.last_connection;
     let mut clients = Vec::<ConnectionId>::new();

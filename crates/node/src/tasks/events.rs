@@ -19,8 +19,11 @@ pub(super) async fn announce_loop(node: Arc<Node>) {
         loop {
             match node.events.take_due() {
                 None => node.events.posted.notified().await,
+                // Notices are queued, but none may be published yet.
                 Some((_, due)) if due.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
                 Some((vhost, due)) => {
+                    // Events go to the leader. If that is this node, `admission` delays a change of
+                    // leader until they are published.
                     let (local, admission) = relay.forward(&node, &vhost, due).await;
                     announce(&node, &vhost, local);
                     drop(admission);
@@ -32,6 +35,7 @@ pub(super) async fn announce_loop(node: Arc<Node>) {
     node.until_stopped(rounds).await;
 }
 
+/// Publishes the notices in a local virtual host, and counts those that are dropped.
 fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
     let shard = node.shards.get(virtual_host.as_bytes());
     if let Some(shard) = &shard {

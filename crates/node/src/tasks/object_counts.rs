@@ -8,7 +8,7 @@ use crate::feature_level;
 
 const SERVICE: &str = "object-counts";
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
-/// A node that takes longer to answer is not counted.
+/// The objects of a node that does not answer in this time are left out of the totals.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Answers the other nodes, and keeps their counts up to date until the server stops.

@@ -124,6 +124,7 @@ impl Load {
         let rate = count.saturating_sub(self.count) as f64 / elapsed;
         self.count = count;
         for (minutes, average) in MINUTES.iter().zip(&mut self.per_minute) {
+            // This is an exponential moving average with a time constant of `minutes`.
             *average = rate + (*average - rate) * (-elapsed / minutes).exp();
         }
     }

@@ -19,6 +19,7 @@ const LOG_LINES_MAX: usize = 8;
 pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let mut stopping = node.stopping.subscribe();
     let mut logged_ms = 0;
+    // The `round` guard tells a test's manual clock that timed work is running.
     while let Some(round) = node.due_round().await {
         let due_ms = run_due_work(&node, &shard, &mut logged_ms);
         // With much work due, the next slice follows at once, so let other tasks run first.
@@ -28,6 +29,8 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
             if due_ms == u64::MAX {
                 std::future::pending::<()>().await;
             }
+            // The deadline is in the shard's time, which in a cluster differs from the node's
+            // clock.
             let offset_ms = shard
                 .marks
                 .leadership()

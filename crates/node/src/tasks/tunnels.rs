@@ -1,5 +1,8 @@
 //! Keeps the trunks connected, and wakes both ends of client tunnels when a node or a leader comes
 //! or goes, so that an idle tunnel need not watch the cluster itself.
+//!
+//! A *tunnel* carries one client's traffic to its leader, and a *trunk* is the connection between
+//! two nodes that tunnels share.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,6 +22,7 @@ pub(super) async fn watch(node: Arc<Node>) {
     let mut seen = Arc::default();
     loop {
         let view = cluster.view();
+        // Watchers are also notified of other changes, which leave the view as it is.
         if !Arc::ptr_eq(&seen, &view) {
             seen = view;
             wake(&node);

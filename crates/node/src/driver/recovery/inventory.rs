@@ -1,4 +1,5 @@
-//! Infers which virtual hosts are missing from a data directory that has no inventory.
+//! Infers which virtual hosts are missing from a data directory that has no inventory. The
+//! *inventory* is the journal's own list of its data files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,7 @@ use menzil_model::{Fact, Name, ShardId};
 /// The virtual hosts that the replayed facts mention.
 #[derive(Debug, Default)]
 pub struct InferredInventory {
-    /// `None` for a shard whose virtual host was deleted.
+    /// The virtual host of each shard, or `None` if it was deleted.
     shards: BTreeMap<ShardId, Option<Name>>,
     /// The virtual hosts in the catalog's checkpoint. One added by a later record may have no shard
     /// yet.
@@ -47,7 +48,9 @@ impl InferredInventory {
         let mut missing: Vec<ShardId> = expected
             .filter(|id| !self.shards.contains_key(id))
             .collect();
-        // A crash during a deletion leaves the name in the catalog and the shard vacant.
+        // A name in the catalog without a shard means that the last shard is missing. The check is
+        // skipped (`names` is `None`) if any virtual host was deleted, because a crash during a
+        // deletion also leaves such a name.
         let names: Option<BTreeSet<Name>> = self.shards.values().cloned().collect();
         if missing.is_empty() && names.is_some_and(|names| !self.catalogued.is_subset(&names)) {
             missing.push(ShardId(last + 1));

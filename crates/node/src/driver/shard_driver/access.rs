@@ -1,4 +1,7 @@
 //! Shard operations for the catalog, permission changes and exports.
+//!
+//! A *hold* keeps a queue from being deleted automatically while its user is prevented from using
+//! it. A *link* is a shovel, a federation link or an MQTT bridge.
 
 use std::sync::atomic::Ordering;
 
@@ -90,6 +93,7 @@ impl ShardDriver {
         while is_applying {
             is_applying = self.with_batch(node, |batch, touched| {
                 if batch.is_applying_policies() {
+                    // Policies are applied in steps, as part of the shard's timed work.
                     batch.expire(touched);
                 }
                 batch.is_applying_policies()
@@ -118,6 +122,7 @@ impl ShardDriver {
         self.clients.lock().clear();
         self.bridges.lock().clear();
         state.shard.clear_viewers();
+        // Reporting 0 bytes gives up this shard's share of the subscriber memory.
         node.subscriber_memory.limit_for(&self.subscriber_share, 0);
         state.null_log = Some(NullLog::default());
         let totals = self.totals_of(state);
@@ -129,6 +134,7 @@ impl ShardDriver {
         let mut state = self.state.lock();
         let mut outline = state.shard.begin_outline();
         while state.shard.outline_queues(&mut outline) {
+            // Let a waiting thread have the lock before the next step.
             state.bump();
         }
         state.unlock_fair();
@@ -187,8 +193,8 @@ impl Batch<'_> {
         shard.interrupt_all(log);
     }
 
-    /// Writes the facts that a successor needs if it gets no handoff, and therefore starts as after
-    /// a crash.
+    /// Writes the facts that the next leader needs if it gets only the log, and therefore starts as
+    /// after a crash.
     pub(crate) fn prepare_transfer(&mut self) {
         let mut touched = FlushList::new();
         let (shard, effects, log) = self.parts(&mut touched);

@@ -1,4 +1,5 @@
-//! Shard operations on the backlogs of collections.
+//! Shard operations for ingest, which stores messages in database collections. A collection's
+//! *backlog* is the queue of messages that are not stored yet.
 
 use menzil_core::CollectionRules;
 use menzil_model::{CollectionName, QueueId, Sequence};

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// A record holds microseconds in this many low bits and its minute above them, so a later minute
-/// compares greater.
+/// A measurement is packed into one `u64`: the duration in microseconds in this many low bits, and
+/// the minute in which it ended above them. A later minute therefore compares greater.
 const MICROSECOND_BITS: u32 = 36;
 const MICROSECONDS_MAX: u64 = (1 << MICROSECOND_BITS) - 1;
 
@@ -29,14 +29,14 @@ pub(super) struct TimedGuard<'a, T> {
     guard: MutexGuard<'a, T>,
 }
 
-/// A guard that can let a waiting thread have the lock before it is dropped. That must happen before
-/// an ordinary unlock, which only wakes the thread: a holder that locks again at once would win
-/// every time.
+/// A guard that, if `yields` is set, lets a waiting thread take the lock when it is dropped. An
+/// ordinary unlock only wakes that thread, so a holder that locks again at once would always win.
 pub(super) struct YieldingGuard<'a, T> {
     guard: TimedGuard<'a, T>,
     pub(super) yields: bool,
 }
 
+/// Measures one period of holding the lock, and records it when dropped.
 struct Hold<'a> {
     records: &'a Records,
     since: Instant,
@@ -115,6 +115,7 @@ impl Hold<'_> {
         let [even, odd] = &self.records.by_minute;
         let slot = if minute.is_multiple_of(2) { even } else { odd };
         let record = minute << MICROSECOND_BITS | microseconds;
+        // The mutex is still held, so no other thread can store in between.
         if record > slot.load(Relaxed) {
             slot.store(record, Relaxed);
         }

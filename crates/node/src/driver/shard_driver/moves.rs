@@ -1,4 +1,7 @@
 //! Shard operations for a planned change of leader.
+//!
+//! In such a *move*, the connections *quiesce*, which means that they stop executing input. The
+//! shard is then *exported*: its transient state is copied for the next leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +18,8 @@ use crate::driver::connection::ConnectionHandle;
 use crate::driver::move_request::{MoveRequest, Quiesced, RelaySeed};
 use crate::monitoring::meters::Totals;
 
-/// Held while a new client or a request is on its way into a shard. A move waits briefly for it.
+/// A guard that is held while a new client or a request enters a shard. A move waits briefly for
+/// these guards.
 pub struct Admission {
     _guard: OwnedRwLockReadGuard<()>,
     /// Held while an HTTP request may change the shard. Every transfer waits longer for this.
@@ -89,8 +93,8 @@ impl ShardDriver {
         has_any
     }
 
-    /// Asks the AMQP 0-9-1 and MQTT connections to quiesce. One that leaves the shard drops its
-    /// request.
+    /// Asks the AMQP 0-9-1 and MQTT connections to quiesce, and returns a receiver for each answer.
+    /// If a connection leaves the shard, its channel is closed without an answer.
     pub(crate) fn request_move(&self) -> Vec<(ConnectionId, oneshot::Receiver<Quiesced>)> {
         let state = self.state.lock();
         let mut answers = Vec::new();
@@ -106,8 +110,8 @@ impl ShardDriver {
         answers
     }
 
-    /// Exports the shard with those connections, closes its log, and empties it. `None` if the
-    /// leadership has ended.
+    /// Exports the shard with the given connections, closes its log, and empties it. Returns the
+    /// export and the shard's final counters, or `None` if the leadership has ended.
     pub(in crate::driver) fn export(
         &self,
         node: &Node,
@@ -115,15 +119,16 @@ impl ShardDriver {
     ) -> Option<(ShardExport, Totals)> {
         let cluster = node.cluster.as_ref()?;
         let leadership = self.marks.leadership()?;
-        // Only a batch tells the shard of the lockout, after which `x-expires` begins again.
+        // An empty batch tells the shard that clients are being refused. The `x-expires` periods
+        // then start again once clients are admitted.
         drop(self.batch(node));
         let mut state = self.state.lock();
         if leadership.is_over() {
             return None;
         }
 
-        // A client that is connected to this node gets a record, and the state from which its relay
-        // starts.
+        // A client of this node will need a tunnel to the next leader. Register it in the log, and
+        // collect the state with which this node starts to relay it.
         let mut log = node.log.of(self.id, &self.marks);
         let mut connections = BTreeMap::new();
         for &(id, client) in clients {
@@ -152,6 +157,7 @@ impl ShardDriver {
             "an exported shard can still append facts"
         );
 
+        // Keep only the connections that the export actually includes.
         let connections: BTreeMap<_, _> = export
             .connections()
             .into_iter()

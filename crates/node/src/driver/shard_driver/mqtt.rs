@@ -23,7 +23,8 @@ use crate::monitoring::meters::histogram::BYTES;
 const SESSIONS_PER_BATCH: usize = 16;
 
 impl ShardDriver {
-    /// Ends the sessions whose encoded owner `is_selected`. False if there are none.
+    /// Deletes the sessions whose encoded owner satisfies `is_selected`. Returns whether there were
+    /// any.
     pub(crate) fn revoke_sessions(&self, node: &Node, is_selected: impl Fn(&Name) -> bool) -> bool {
         let ended = Cell::new(0_u64);
         let has_any = self.change_sessions(node, is_selected, |client, batch, touched| {
@@ -48,7 +49,8 @@ impl ShardDriver {
         });
     }
 
-    /// Calls `change` for each session whose encoded owner `is_selected`. False if there are none.
+    /// Calls `change` for each session whose encoded owner satisfies `is_selected`. Returns whether
+    /// there were any.
     pub(crate) fn change_sessions(
         &self,
         node: &Node,
@@ -128,9 +130,9 @@ impl ShardDriver {
         Ok(count)
     }
 
-    /// Deletes the retained messages that match a filter, but no slice that would exceed `count_max`.
-    /// Once the deletion is on disk, returns their number and whether that was all of them. Returns
-    /// `None` if the server stops first.
+    /// Deletes the retained messages that match a filter, in steps. It stops before a step that
+    /// would exceed `count_max`. Once the deletion is on disk, it returns their number and whether
+    /// that was all of them. It returns `None` if the server stops first.
     pub fn delete_retained(
         &self,
         node: &Node,
@@ -233,7 +235,7 @@ impl Batch<'_> {
         self.state.shard.set_session_patterns(connection, patterns);
     }
 
-    /// [`Batch::publish_topic`] for a Redis client, whose reply is the number of subscribers.
+    /// Publishes for a Redis client, and records the number of subscribers for the reply.
     pub fn publish_counted(
         &mut self,
         connection: &Arc<ConnectionHandle>,
@@ -253,7 +255,7 @@ impl Batch<'_> {
         self.publish_topic(connection.id, publish, touched);
     }
 
-    /// [`Batch::publish_topic`] for a client that has a record.
+    /// Publishes for a client that can continue on another leader, and records its progress.
     pub fn publish_topic_with_progress(
         &mut self,
         connection: ConnectionId,
@@ -261,6 +263,8 @@ impl Batch<'_> {
         touched: &mut FlushList,
     ) {
         let waits = publish.qos > 0 || publish.retain;
+        // `after(0)` is the index whose commit shows that this node still leads. Plain 0 waits for
+        // nothing.
         let after = if waits { self.barrier.after(0) } else { 0 };
         let (shard, mut effects, log) = self.parts(touched);
         shard.publish_topic_with_progress(

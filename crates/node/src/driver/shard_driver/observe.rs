@@ -1,4 +1,7 @@
 //! Records the measurements, flow control charges and events of a batch.
+//!
+//! A connection's [`Turn`] accounts for what it has appended to the journal, so that a heavy
+//! publisher can be delayed in favour of other clients.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -20,6 +23,7 @@ use crate::storage::commit_log::{Appended, Turn};
 pub(super) struct BatchMetrics<'a> {
     pub(super) connection: &'a ConnectionHandle,
     since: Instant,
+    /// The shard's publish counters at the start of the batch.
     before: PublishCounters,
     declares: u64,
     binds: u64,
@@ -57,7 +61,8 @@ impl ShardDriver {
         self.state.lock().shard.set_tracing(is_tracing);
     }
 
-    /// The counters of the virtual host, without `traffic`, which is read in slices.
+    /// Returns the counters of the virtual host. The caller adds `traffic`, which takes several
+    /// locks of the shard to read.
     pub(in crate::driver) fn totals(&self) -> Totals {
         self.totals_of(&self.state.lock())
     }
@@ -88,6 +93,7 @@ impl Batch<'_> {
         shard.announce(effects.now_ms, notice, log, &mut effects)
     }
 
+    /// Counts a declaration or a binding, or records the size of a publish.
     pub(super) fn count(&mut self, command: &Command) {
         let Command::Request { request, .. } = command else {
             return;
@@ -130,6 +136,8 @@ impl Batch<'_> {
         self.node.log.turns.count(turn, appended);
     }
 
+    /// Charges the batch's memory and journal use to its connection, and starts to measure the
+    /// latency of its replies.
     pub(super) fn record_metrics(&mut self) {
         let growth_bytes = self.state.shard.take_growth_bytes();
         let Some(metrics) = self.metrics.take() else {
@@ -167,6 +175,7 @@ impl Batch<'_> {
             self.state.meters.amqp1 += outcomes;
             ReplyKind::Amqp1Confirm
         } else {
+            // AMQP 0-9-1 has no publish counters of its own here.
             ReplyKind::AmqpConfirm
         };
 
@@ -197,6 +206,7 @@ impl Batch<'_> {
         }
     }
 
+    /// Passes the shard's discards, warnings and events to the node.
     pub(super) fn forward_events(&mut self) {
         let discards = self.state.shard.take_discards();
         if !discards.is_empty() {

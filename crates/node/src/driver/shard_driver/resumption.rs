@@ -1,4 +1,7 @@
 //! Shard operations for the records of resumable clients (ADR 0037).
+//!
+//! A client is *resumable* if its connection can continue on the next leader. Its *record* is the
+//! state that the shard replicates for that, and its *ticket* describes its login.
 
 use std::sync::Arc;
 
@@ -26,7 +29,8 @@ impl ShardDriver {
         }
     }
 
-    /// Closes a connection that was imported from a handoff and gets no task, as if it was lost.
+    /// Closes, as if it was lost, a connection that came from the previous leader and cannot be
+    /// continued.
     pub fn close_imported(&self, node: &Node, connection: ConnectionId) {
         self.with_batch(node, |batch, touched| {
             batch.interrupt(connection);
@@ -88,8 +92,8 @@ impl Batch<'_> {
         )
     }
 
-    /// Marks the batch's connection, and the one that the batch has removed, if they no longer have
-    /// a record.
+    /// Detects the connections whose records this batch has removed, and stores the index at which
+    /// that is committed. Only the batch's own connection and the removed one are checked.
     pub(super) fn note_removed_records(&self) {
         let current = self.metrics.as_ref().map(|metrics| metrics.connection);
         let marks = &self.driver.marks;

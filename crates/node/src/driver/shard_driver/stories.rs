@@ -26,6 +26,7 @@ pub(super) struct StoryState {
     stored_traces: Mutex<Vec<MessageTrace>>,
 }
 
+/// A batch whose traced confirms get their `time` when `index` is committed.
 struct PendingCommit {
     index: u64,
     /// When the batch ended.
@@ -47,8 +48,8 @@ impl Default for StoryState {
 }
 
 impl ShardDriver {
-    /// Applies the catalog's traces. A trace that has not changed in the catalog keeps an earlier
-    /// end that is not stored yet.
+    /// Applies the catalog's traces. A running trace may have been ended early without that being
+    /// stored yet, so it keeps its end time unless its catalog entry has changed.
     pub(super) fn apply_stored_traces(&self, stored: &[MessageTrace]) {
         let mut previous = self.stories.stored_traces.lock();
         let shard = &mut self.state.lock().shard;
@@ -118,6 +119,8 @@ impl ShardDriver {
 }
 
 impl Batch<'_> {
+    /// Adds the connection details to this batch's traced steps, and arranges for their commit time
+    /// to be recorded.
     #[cold]
     pub(super) fn complete_traced_steps(&mut self) {
         let unfinished = self.state.shard.take_unfinished_steps();
@@ -144,6 +147,7 @@ impl Batch<'_> {
                 });
             }
             drop(commits);
+            // The commit may have happened already.
             driver.time_traced_commits(now);
         }
     }

@@ -1,4 +1,5 @@
-//! The handle of a viewer, which sees copies of messages and is never their destination (ADR 0042).
+//! The handle of a viewer, which receives copies of messages without affecting their routing (ADR
+//! 0042).
 
 use std::sync::Arc;
 
@@ -27,8 +28,9 @@ impl Viewer {
         &self.shard
     }
 
-    /// Takes the copies and replaces the topic rules. It blocks until the messages are committed.
-    /// `None` if the virtual host is deleted or has another leader.
+    /// Takes the copies collected so far, and sets `rights` as the viewer's topic rules. It blocks
+    /// until the messages are committed. Returns `None` if the virtual host is deleted or has
+    /// another leader.
     pub fn take(&self, node: &Node, rights: Option<Arc<TopicRights>>) -> Option<ViewedMessages> {
         let mut state = self.shard.state.lock();
         let taken = state.shard.take_viewed_messages(self.id, rights)?;

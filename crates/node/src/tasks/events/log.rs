@@ -58,6 +58,8 @@ pub(in crate::tasks) async fn publish_loop(node: Arc<Node>) {
     node.until_stopped(rounds).await;
 }
 
+/// Waits for a line, and returns it with others that are already queued. Returns `None` if the
+/// log's channel is closed.
 async fn next_lines(node: &Node, receiver: &mut Receiver<(LogLevel, String)>) -> Option<Lines> {
     let mut lines = Vec::new();
     while lines.is_empty() || lines.len() < LINES_AT_ONCE_MAX && !receiver.is_empty() {

@@ -23,16 +23,19 @@ use crate::driver::shard_driver::Admission;
 const SERVICE: &str = "events";
 /// How long events wait for a leader, and for its answer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// An older connection may have been closed, and events written to it would be lost.
+/// How long an idle connection is reused. After that it may have been closed, and events written to
+/// it would be lost.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// The function that publishes notices in a virtual host that this node leads.
 type Announce = fn(&Node, &Name, Vec<Notice>);
 
 #[derive(Default)]
 pub(super) struct Relay {
     stream: Option<LeaderStream>,
-    /// The last events found no leader. Later ones do not wait, so that traces keep moving.
+    /// Whether the last events could not be delivered. Later ones then do not wait for a leader,
+    /// because that would also hold up the firehose traces that the same task publishes.
     is_failing: bool,
 }
 
@@ -53,7 +56,7 @@ enum Outcome {
 }
 
 impl Relay {
-    /// Begins to publish the events of other nodes.
+    /// Registers the service that publishes other nodes' events, and returns the sending side.
     pub(super) fn start(node: &Arc<Node>, announce: Announce) -> Self {
         if let Some(cluster) = &node.cluster {
             let node = Arc::clone(node);
@@ -162,6 +165,8 @@ impl Relay {
     }
 }
 
+/// Publishes the events that another node sends, until the stream ends or is malformed. The result
+/// is always `None`, and only allows the use of `?`.
 async fn receive(node: &Node, mut stream: PeerStream, announce: Announce) -> Option<()> {
     let vhost = crate::monitoring::events::virtual_host(&node.settings)?;
     loop {
@@ -176,7 +181,8 @@ async fn receive(node: &Node, mut stream: PeerStream, announce: Announce) -> Opt
     }
 }
 
-/// `None` unless this node leads the virtual host, and is not moving it.
+/// Returns a guard that delays a change of leader, if this node leads the virtual host and is not
+/// transferring it.
 fn admit(node: &Node, vhost: &Name) -> Option<Admission> {
     node.shards.get(vhost.as_bytes())?.admit()
 }
