@@ -1,4 +1,4 @@
-//! The program called through a link that has the name of a RabbitMQ or mosquitto program.
+//! Imitates a RabbitMQ or mosquitto program when Menzil is started through a link with its name.
 
 mod daemon;
 mod launcher;
@@ -17,7 +17,7 @@ pub(crate) use launcher::Launcher;
 use crate::cli::ServerArguments;
 use crate::{Failure, ctl, print, server};
 
-/// Runs the program that the name stands for. `None` for any other name.
+/// Runs the imitation that the executable's name selects. Returns `None` if the name is no alias.
 pub(crate) fn run() -> Option<Result<(), Failure>> {
     let mut words = std::env::args_os();
     let program = words.next()?;
@@ -49,7 +49,7 @@ fn rabbitmqctl(name: &str, mut words: Vec<OsString>) -> Result<(), Failure> {
         print(&format!("{RABBITMQ_VERSION}\n"));
         return Ok(());
     }
-    // In `menzil ctl`, -P is the port and -u the user.
+    // Expand two short flags of rabbitmqctl that `menzil ctl` uses for the port and the user.
     for (verb, short, long) in [
         ("wait", "-P", "--pid"),
         ("delete_queue", "-u", "--if-unused"),
@@ -64,7 +64,7 @@ fn rabbitmqctl(name: &str, mut words: Vec<OsString>) -> Result<(), Failure> {
     ctl::run(arguments.with_rabbitmq_version(RABBITMQ_VERSION))
 }
 
-/// Ends the process with rabbitmqctl's exit code if the arguments are invalid.
+/// Parses the arguments of a tool. If they are invalid, it exits with rabbitmqctl's usage code.
 fn parse_tool<T: Parser>(name: &str, words: Vec<OsString>) -> T {
     T::try_parse_from([name.into()].into_iter().chain(words)).unwrap_or_else(|error| {
         if !error.use_stderr() {

@@ -1,4 +1,8 @@
 //! `menzil backup` and `menzil restore`.
+//!
+//! This file handles backups in a plain directory. The module `archive` handles backups that are in
+//! a bucket, encrypted or continuous. The server sends a backup in *rounds*: the first is a
+//! complete copy, and with `--follow` each later round adds the new writes.
 
 mod archive;
 
@@ -21,7 +25,8 @@ use crate::{Failure, journal, print};
 
 pub(crate) use archive::{Access, with_directory};
 
-/// With a client certificate, the flag keeps the meaning that it has in the other commands.
+/// The help for `--key-file`, which has two meanings in `menzil backup`. With `--cert-file` it
+/// names the TLS client key, and otherwise the encryption key of the backup.
 const KEY_FILE_HELP: &str = "The key of --cert-file, or else as --backup-key-file";
 
 #[derive(Debug, Args)]
@@ -71,7 +76,7 @@ pub(crate) struct RestoreArguments {
     /// Check the backup without restoring it
     #[arg(long, conflicts_with_all = ["data_dir", "list"])]
     verify: bool,
-    /// Restore what is complete of a damaged backup
+    /// Restore the intact part of a damaged backup
     #[arg(long, conflicts_with_all = ["list", "verify"])]
     partial: bool,
     #[command(flatten)]
@@ -118,7 +123,8 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         ));
     }
 
-    // A single node of release 0.1.0 lacks this route, and the next request reports other errors.
+    // Errors are ignored: a single node of release 0.1.0 lacks this route, and any other problem
+    // also fails the next request.
     let cluster = client.get(&["cluster"]).unwrap_or_default();
     if let Some(names) = journal::quoted_names(&vhosts_elsewhere(&cluster)) {
         let lack = format!("this node has no replica of the virtual hosts {names}");
@@ -127,7 +133,7 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
                 "{lack}: use --partial, and back those up on other nodes"
             )));
         }
-        // Otherwise the check of the finished backup names them.
+        // A finished backup in a plain directory is verified, which prints its own warning.
         if *follow || archive.is_some() {
             print(&format!("warning: {lack}\n"));
         }
@@ -195,7 +201,8 @@ fn copy_to_directory(
     Ok(())
 }
 
-/// The virtual hosts that the node of this status neither has nor is about to get.
+/// Returns the virtual hosts of which the server has no replica, given its cluster status. A
+/// virtual host that is not `settled` is left out, because the server may still get a replica.
 fn vhosts_elsewhere(cluster: &Value) -> Vec<Name> {
     let list = |object: &Value, name| object.get(name).and_then(Value::as_array).cloned();
     let is_elsewhere = |vhost: &&Value| {
@@ -214,7 +221,8 @@ fn vhosts_elsewhere(cluster: &Value) -> Vec<Name> {
         .collect()
 }
 
-/// Stores one round, and returns the size of its journal data.
+/// Stores one round, and returns the size of its journal data. The receiver of documents reads its
+/// part of the stream first, and passes the rest to the journal's receiver.
 fn round(
     stream: &mut impl io::Read,
     documents: &mut collections::Receiver,
@@ -242,6 +250,7 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     }
     arguments.access.refuse_for(folder)?;
     let source = OsDisk::to_read(folder).map_err(|error| failed(folder, error))?;
+    // `--data-dir` can be absent only with `--list` or `--verify`.
     let Some(data_dir) = &arguments.data_dir else {
         let span = backup::span(&source).map_err(|error| failed(folder, error))?;
         if arguments.verify {
@@ -250,12 +259,13 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         print(&format!(
             "{} can be restored to{}\n",
             folder.display(),
-            choices(&source, &span)
+            restore_points(&source, &span)
         ));
         return Ok(());
     };
 
     let until = arguments.until();
+    // `Logs` describes the Raft logs in the backup, which only a cluster member has.
     let logs = Logs::read(&source).unwrap_or_default();
     if logs.is_replicated() && arguments.to_position.is_some() {
         return Err(failed(
@@ -282,7 +292,7 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
                 folder,
                 format!(
                     "this backup can only be restored to{}",
-                    choices(&source, &span)
+                    restore_points(&source, &span)
                 ),
             ));
         }
@@ -313,6 +323,7 @@ fn print_cluster_step(data_dir: &Path) {
     ));
 }
 
+/// Describes the times and positions to which the backup can be restored, one range on each line.
 fn choices(backup: &OsDisk, span: &Span) -> String {
     let mut names = journal::Names::default();
     // An error is ignored: the backup was just read, and positions are valid without names.
@@ -369,6 +380,8 @@ fn parse_position(text: &str) -> Result<Position, &'static str> {
         .ok_or("expected SHARD:INDEX, such as 1:1042")
 }
 
+/// Builds the error for an interrupted backup. `is_gone` tests whether the server is unreachable,
+/// and `outcome` tells the user what state the copy is in.
 fn stream_failure(
     folder: &Path,
     error: &BackupError,

@@ -20,7 +20,8 @@ pub(crate) fn run(words: Vec<String>) -> Result<(), Failure> {
     })
 }
 
-/// The added flags come first, because the last occurrence of a flag wins.
+/// Replaces `--url` with the flags that name the server's listener and login. The added flags come
+/// first, so that the user's own flags override them. A request for help is returned unchanged.
 fn with_server(words: Vec<String>) -> Result<Vec<String>, Failure> {
     let command = menzil_bench::command();
     let has_url =
@@ -53,6 +54,8 @@ fn with_server(words: Vec<String>) -> Result<Vec<String>, Failure> {
     Ok(words)
 }
 
+/// Finds the listener for the subcommand's protocol, and returns the flags that select it. The
+/// result is empty if neither `--url` nor an environment variable names a server.
 fn server_flags(subcommand: &str, options: &Options) -> Result<Vec<String>, Failure> {
     let protocol = match subcommand {
         "amqp1" => "amqp",
@@ -107,6 +110,7 @@ fn uri(endpoint: &Endpoint) -> String {
 }
 
 impl Options {
+    /// Pairs each option with its value. It validates nothing, which is left to the load generator.
     fn parse(command: &clap::Command, mut words: impl Iterator<Item = String>) -> Self {
         let takes_value = |word: &str| {
             let long = word.strip_prefix("--");

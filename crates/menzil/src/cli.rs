@@ -140,10 +140,10 @@ pub(crate) struct ServerArguments {
     /// Follow a backup until `menzil ctl promote`
     #[arg(long, value_name = "URL")]
     pub(crate) standby: Option<String>,
-    /// error, warn, info or debug
+    /// Log level: error, warn, info or debug
     #[arg(long, value_name = "LEVEL")]
     pub(crate) log_level: Option<String>,
-    /// text or json
+    /// Log format: text or json
     #[arg(long, value_name = "FORMAT")]
     pub(crate) log_format: Option<String>,
     /// Any other setting; can be repeated
@@ -171,7 +171,7 @@ pub(crate) struct HashPasswordArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct BenchArguments {
-    /// Words for the load generator
+    /// Arguments for the load generator
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     pub(crate) words: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! `menzil cluster`.
+//! `menzil cluster`: creates a cluster, issues join tokens, and recovers from a lost majority.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -35,6 +35,7 @@ pub(crate) enum ClusterCommand {
 pub(crate) fn run(command: &ClusterCommand) -> Result<(), Failure> {
     match command {
         ClusterCommand::Init { data_dir, cluster } => {
+            // Every initialized data directory contains a file named `format`.
             let content = if data_dir.join("format").exists() {
                 "It keeps its data."
             } else {

@@ -15,7 +15,8 @@ pub(crate) fn parse() -> Cli {
     if words.get(1).is_some_and(|word| word == "ctl") {
         translate_help(&mut words, 2);
     }
-    // The definitions of all other commands would delay a server's start and stay in its memory.
+    // `menzil server` has its own small parser, because building the parser of all commands would
+    // delay the start and use memory. Errors and help fall through to the full parser.
     if words.get(1).is_some_and(|word| word == "server")
         && let Ok(ServerLine { arguments }) = ServerLine::try_parse_from(words.iter().skip(1))
     {
@@ -32,7 +33,7 @@ pub(crate) fn parse() -> Cli {
             .iter()
             .any(|word| word == "publish" || word == "consume" || word == "migrate")
         {
-            // The error may quote a misplaced URL.
+            // The error may quote a misplaced URL, so parse again with the passwords removed.
             let safe = words
                 .iter()
                 .map(|word| without_password(&word.to_string_lossy()));

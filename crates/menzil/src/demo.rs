@@ -41,7 +41,8 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<(), Failure> {
             "cannot create a temporary directory: {error}; set TMPDIR to a writable directory"
         ))
     })?;
-    // Another process can take a default port between the check and the start.
+    // Another process can take a default port between the check and the start. The second attempt
+    // therefore lets the system choose all ports.
     let (server, sources) = start(directory.path(), !arguments.free_ports)
         .or_else(|_| start(directory.path(), false))?;
     let served = server.run(&sources, |ready| {
@@ -60,8 +61,10 @@ fn create_directory() -> io::Result<tempfile::TempDir> {
     Ok(directory)
 }
 
-/// Catches the signals that would leave the directory behind: SIGHUP from a closed terminal, and
-/// any that arrives before the server is ready. The result waits for one and stops the server.
+/// Catches the signals that would end the process without deleting the temporary directory: SIGHUP,
+/// and SIGINT or SIGTERM before the server is ready.
+///
+/// The returned function waits for such a signal, and then stops the server with SIGTERM.
 fn catch_signals() -> io::Result<impl FnOnce() + Send> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
@@ -94,7 +97,7 @@ fn start(directory: &Path, tries_default_ports: bool) -> Result<(Server, Sources
     let mut flags = vec![
         flag("data_dir", path("data")),
         flag("definitions", path("definitions.json")),
-        // The built-in faults would fill the terminal with warnings.
+        // The example traffic has deliberate faults, whose warnings would fill the terminal.
         flag("log_level", "error".to_owned()),
     ];
     flags.extend(DEFAULT_PORTS.map(|(key, port)| {
@@ -121,7 +124,8 @@ fn begin(ready: &Ready) {
     };
     let client = menzil_ctl::of_folder(&ready.data_dir, Duration::from_mins(1));
     menzil_bench::demo::start(amqp, mqtt, move || {
-        // This fails if the user has declared a queue with other arguments; the client retries.
+        // Restore the objects that the traffic needs. This fails if the user has declared a queue
+        // with other arguments, and the traffic generator then tries again.
         let _ = client.control("import", None, DEFINITIONS.as_bytes());
     });
     print(&format!(

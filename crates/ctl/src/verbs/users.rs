@@ -88,7 +88,7 @@ pub(crate) enum Verb {
 #[derive(Debug, Args)]
 pub(crate) struct Login {
     user: String,
-    /// If omitted, prompted for or read from standard input
+    /// Password; prompted for or read from standard input if omitted
     #[arg(value_name = "PASSWORD")]
     secret: Option<String>,
 }
@@ -184,7 +184,8 @@ impl Login {
             "password"
         };
         let body = json!({key: self.password(context)?, "tags": ""});
-        // Look the user up first, because older servers ignore the condition of `create`.
+        // Look the user up first, because older servers ignore the `If-None-Match` header that
+        // `create` sends, and would overwrite the user.
         let client = &context.client;
         let names = ["users", user];
         if client.get(&names).found()?.is_some() || !client.create(&names, &body)? {
@@ -241,10 +242,14 @@ fn announce_and_check(
     context.virtual_host(vhost).map(drop)
 }
 
+/// Sets the user's `password` or `password_hash`, as named by `key`. An empty hash disables
+/// password logins.
 fn set_secret(context: &Context, user: &str, key: &str, secret: &str) -> Result<(), Error> {
     update(context, user, &json!({key: secret}), &["tags"])
 }
 
+/// Changes some fields of a user. RabbitMQ can only replace the whole user, so the fields in `kept`
+/// are read and sent back to it.
 fn update(context: &Context, user: &str, changes: &Value, kept: &[&str]) -> Result<(), Error> {
     let result = context.client.update(&["users", user], changes, kept);
     result.or_missing(Exit::NoUser, &format!("user {user:?}"))

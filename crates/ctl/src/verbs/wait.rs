@@ -33,8 +33,8 @@ pub(crate) fn wait(target: &Target, pid: Option<i32>, timeout: Duration) -> Resu
     Ok(())
 }
 
-/// Whether waiting may resolve the error. That includes a refusal by a server that was found
-/// by searching, because it may not be the one that is starting.
+/// Whether waiting may resolve the error. A denial without an HTTP status comes from the search for
+/// a local server, which may have reached another server than the one that is starting.
 fn is_worth_retrying(error: &Error) -> bool {
     matches!(error.exit, Exit::Unavailable | Exit::Timeout)
         || error.exit == Exit::Denied && error.status.is_none()

@@ -8,7 +8,8 @@ use std::process::{Child, Command, Stdio};
 
 use crate::{EXIT_FAILURE, Failure};
 
-/// Set for the background process, which gets the same arguments.
+/// The environment variable that marks the background process. That process gets the same
+/// arguments, and must not detach again.
 const MARKER: &str = "_MENZIL_DETACHED";
 
 pub(super) fn is_child() -> bool {
@@ -16,8 +17,8 @@ pub(super) fn is_child() -> bool {
 }
 
 /// Runs this command again in the background, and returns when the server is ready or has failed.
-/// The log goes to `menzil.log` in `log_directory`. Without that file, it is shown until the server
-/// is ready and then discarded.
+/// The log goes to `menzil.log` in `log_directory`. If that file cannot be opened, the log is shown
+/// until the server is ready, and discarded afterwards.
 pub(super) fn start(log_directory: &Path) -> Result<(), Failure> {
     let path = log_directory.join("menzil.log");
     let log = File::options().append(true).create(true).open(&path);
@@ -51,7 +52,8 @@ pub(super) fn start(log_directory: &Path) -> Result<(), Failure> {
     })
 }
 
-/// The child keeps none of this process's streams, so that a caller who reads them is not held up.
+/// Starts the background process in its own process group. It inherits no standard stream, because
+/// a script that reads this command's output would otherwise wait until the server exits.
 fn spawn(pipe: io::PipeWriter, log: Option<File>) -> io::Result<Child> {
     let mut words = std::env::args_os();
     let errors = match log {

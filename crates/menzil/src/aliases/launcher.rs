@@ -1,4 +1,4 @@
-//! What the name of the program changes about starting the server.
+//! The parts of the server's startup that depend on the name under which the program was invoked.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use menzil_server::config::Sources;
 use menzil_server::log;
 
-/// The default changes nothing.
+/// Additions to a normal start of the server. The default value adds nothing.
 #[derive(Default)]
 pub(crate) struct Launcher {
-    /// Environment variables that apply unless they are set.
+    /// Default values for environment variables that are unset or empty.
     pub(super) variables: Vec<(&'static str, String)>,
     pub(super) pid_file: Option<PathBuf>,
     /// The log line that scripts and Testcontainers wait for.
@@ -20,7 +20,8 @@ pub(crate) struct Launcher {
 pub(crate) struct PidFile(PathBuf);
 
 impl Launcher {
-    /// `menzil server`. The image's entrypoint sets the variable.
+    /// Returns the launcher for `menzil server`. The container image's entrypoint sets
+    /// `MENZIL_READY_LINE`.
     pub(crate) fn menzil() -> Self {
         let line = std::env::var("MENZIL_READY_LINE").ok();
         Self {
@@ -51,7 +52,8 @@ impl Launcher {
         sources
     }
 
-    /// Call it once the data directory is locked, so that a second start leaves the file alone.
+    /// Writes the PID file, if one is configured. Call this after the data directory is locked, so
+    /// that a second server cannot overwrite the file of a running one. A failure is only logged.
     pub(crate) fn write_pid_file(&self) -> Option<PidFile> {
         let path = self.pid_file.as_ref()?;
         let written = path
@@ -70,7 +72,7 @@ impl Launcher {
         Some(PidFile(path.clone()))
     }
 
-    /// Writes to standard error, whatever the log level and format.
+    /// Writes the ready line to standard error, regardless of the log level and format.
     pub(crate) fn announce(&self) {
         if let Some(line) = &self.ready_line {
             let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());

@@ -10,7 +10,7 @@ use super::{Launcher, daemon};
 use crate::cli::ServerArguments;
 use crate::{Failure, server};
 
-/// The release whose behaviour is followed.
+/// The mosquitto release that Menzil imitates.
 const MOSQUITTO_VERSION: &str = "2.1.2";
 
 /// Run the Menzil broker with mosquitto's flags
@@ -44,7 +44,7 @@ pub(super) fn run() -> Result<(), Failure> {
     }
     let version = env!("CARGO_PKG_VERSION");
     let mut launcher = Launcher {
-        // Some wait strategies match the whole line, so it has to end as mosquitto's does.
+        // Some test tools wait for a log line that ends exactly like mosquitto's.
         ready_line: Some(format!(
             "Menzil {version} in place of mosquitto version {MOSQUITTO_VERSION} running"
         )),
@@ -54,7 +54,8 @@ pub(super) fn run() -> Result<(), Failure> {
     if arguments.config_file.is_some() {
         return server::run(&server_arguments, &launcher);
     }
-    // Without a file, mosquitto keeps nothing and opens one port, so several can run at once.
+    // Without a configuration file, mosquitto stores no data and opens only its MQTT port. Menzil
+    // does the same, so that several instances can run at once.
     let data = tempfile::tempdir().map_err(Failure::new)?;
     launcher.variables = vec![
         ("MENZIL_DATA_DIR", data.path().display().to_string()),
@@ -84,6 +85,7 @@ impl Arguments {
         }
     }
 
+    /// Returns the MQTT address that `--port` selects, unless the configuration file overrides it.
     fn listener(&self) -> Option<String> {
         let port = self.port?;
         if self.config_file.as_deref().is_some_and(may_have_listener) {
@@ -95,7 +97,8 @@ impl Arguments {
     }
 }
 
-/// A file that cannot be read is reported when the settings are loaded.
+/// Whether the file defines a listener, or includes other files that might. A read error is ignored
+/// here, because loading the settings reports it.
 fn may_have_listener(file: &Path) -> bool {
     let bytes = std::fs::read(file).unwrap_or_default();
     let text = Text::decode(&bytes);

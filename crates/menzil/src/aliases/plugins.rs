@@ -1,4 +1,7 @@
-//! `rabbitmq-plugins`. It reads and writes the `enabled_plugins` file and never contacts a server.
+//! Imitates `rabbitmq-plugins`. It edits the `enabled_plugins` file, and never contacts a server.
+//!
+//! Menzil loads no plugins. The features of supported plugins are built in, and the file selects
+//! which of their listeners open. A plugin that works without being listed is *implicitly enabled*.
 
 mod enabled;
 
@@ -65,18 +68,18 @@ struct Ignored {
 enum Verb {
     /// List plugins and their state
     List(List),
-    /// Add plugins to the file
+    /// Enable plugins
     Enable(Selection),
-    /// Remove plugins from the file
+    /// Disable plugins
     Disable(Selection),
-    /// Replace the plugins in the file
+    /// Enable only the given plugins
     Set { plugins: Vec<String> },
     /// Fail unless all of these plugins are enabled
     IsEnabled {
         #[arg(required = true)]
         plugins: Vec<String>,
     },
-    /// Show the path of the file
+    /// Show the path of the file that lists the enabled plugins
     Directories,
     /// Show the RabbitMQ release that Menzil follows
     Version,
@@ -96,13 +99,13 @@ struct List {
     /// Regular expression for names
     #[arg(default_value = ".*")]
     pattern: String,
-    /// Only plugins in the file
+    /// List only explicitly enabled plugins
     #[arg(long, short = 'E')]
     enabled: bool,
-    /// Also plugins that work without being in the file
+    /// List explicitly and implicitly enabled plugins
     #[arg(long, short = 'e')]
     implicitly_enabled: bool,
-    /// Only names
+    /// Print only the names
     #[arg(long, short)]
     minimal: bool,
     /// Accepted for compatibility; ignored
@@ -112,7 +115,7 @@ struct List {
 
 pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let before = Enabled::read(arguments.enabled_plugins_file.as_deref())?;
-    let mut names = before.kept();
+    let mut names = before.baseline();
     match &arguments.verb {
         Verb::List(list) => return arguments.list(list, &before),
         Verb::IsEnabled { plugins } => return arguments.is_enabled(plugins, &before),
@@ -131,20 +134,21 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
             let built_in = known().filter(|name| plugins::support(name) == Support::BuiltIn);
             names.extend(built_in.map(str::to_owned));
         }
-        Verb::Enable(Selection { plugins, .. }) => names.extend(supported(plugins)?),
+        Verb::Enable(Selection { plugins, .. }) => names.extend(require_supported(plugins)?),
         Verb::Disable(Selection { all: true, .. }) => names.clear(),
         Verb::Disable(Selection { plugins, .. }) => names.retain(|name| !plugins.contains(name)),
-        Verb::Set { plugins } => names = supported(plugins)?,
+        Verb::Set { plugins } => names = require_supported(plugins)?,
     }
     arguments.change(&before, &names)
 }
 
 impl Arguments {
+    /// Writes the new set of plugins, prints the difference, and warns if a restart is needed.
     fn change(&self, before: &Enabled, names: &BTreeSet<String>) -> Result<(), Failure> {
         let after = before.write(names)?;
         let added: Vec<_> = names.difference(&before.names).collect();
-        let kept = before.kept();
-        let removed: Vec<_> = kept.difference(names).collect();
+        let baseline = before.baseline();
+        let removed: Vec<_> = baseline.difference(names).collect();
         let mut text = String::new();
         for (change, names) in [("enabled", &added), ("disabled", &removed)] {
             if !names.is_empty() {
@@ -227,7 +231,7 @@ impl Arguments {
 
     fn is_enabled(&self, names: &[String], enabled: &Enabled) -> Result<(), Failure> {
         let mut lines = Vec::new();
-        for name in supported(names).map_err(|error| failure(Exit::Unavailable, error.text))? {
+        for name in require_supported(names).map_err(|error| failure(Exit::Unavailable, error.text))? {
             if enabled.state(&name) == State::Off {
                 let text = format!("plugin {name} is not enabled");
                 return Err(failure(Exit::Unavailable, text));
@@ -238,6 +242,7 @@ impl Arguments {
         Ok(())
     }
 
+    /// Prints `value` if a formatter is selected, which can only be JSON, and otherwise `text`.
     fn result(&self, value: &Value, text: &str) {
         match self.formatter {
             Some(_) => print(&format!("{value}\n")),
@@ -252,7 +257,7 @@ fn known() -> impl Iterator<Item = &'static str> {
 }
 
 /// Fails if Menzil lacks one of the plugins, and warns about those that are inactive.
-fn supported(names: &[String]) -> Result<BTreeSet<String>, Failure> {
+fn require_supported(names: &[String]) -> Result<BTreeSet<String>, Failure> {
     for name in names {
         match plugins::support(name) {
             Support::BuiltIn => {}

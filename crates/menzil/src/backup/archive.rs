@@ -1,4 +1,5 @@
-//! The commands on a backup in a bucket, or in the directory that `backup_url` names.
+//! Backs up to and restores from an *archive*: a bucket or directory that holds several backups,
+//! each with an ID, and may be encrypted. The server's continuous backup (`backup_url`) is one.
 
 use std::io::{Read, Write as _};
 use std::path::{Path, PathBuf};
@@ -25,18 +26,20 @@ pub(crate) struct Access {
     /// File with the key of an encrypted backup
     #[arg(long, value_name = "FILE", alias = "backup-key-file")]
     key_file: Option<PathBuf>,
-    /// The backup with this ID instead of the newest
+    /// ID of the backup to use [default: the newest]
     #[arg(long, value_name = "ID")]
     from: Option<String>,
 }
 
 impl Access {
+    /// Whether to open `location` as an archive. A missing path counts as one if a key is given.
     pub(super) fn is_archive(&self, location: &Path) -> bool {
         menzil_backup::is_archive(location) || self.key_file.is_some() && !location.exists()
     }
 
-    /// Refuses the flags for a plain backup directory, which has neither a key nor several backups.
-    /// Also refuses a directory that is one backup of an archive.
+    /// Checks that `directory` can be used as a plain backup. It fails if the directory is one
+    /// backup inside an archive, or if `--key-file` or `--from` is given, which only archives
+    /// support.
     pub(super) fn refuse_for(&self, directory: &Path) -> Result<(), Failure> {
         if let Some((store, id)) = directory.parent().zip(directory.file_name())
             && let store = Path::new(".").join(store)
@@ -63,7 +66,7 @@ impl Access {
     }
 }
 
-/// `None` if the backup goes into a plain directory.
+/// Opens the archive for a new backup. Returns `None` if the backup goes into a plain directory.
 pub(super) fn destination(
     location: &Path,
     key_file: Option<&Path>,
@@ -80,7 +83,7 @@ pub(super) fn destination(
     open(location, key_file).map(Some)
 }
 
-/// Uploads a server's backup stream, and reads the objects back.
+/// Uploads a server's backup stream, and then downloads the backup to verify it.
 pub(super) fn backup(
     archive: &Archive,
     client: &Client,
@@ -88,6 +91,7 @@ pub(super) fn backup(
     cluster: &Value,
 ) -> Result<(), Failure> {
     if let Some(directory) = archive.directory() {
+        // Opening the disk creates the directory if it is missing.
         menzil_journal::OsDisk::new(directory).map_err(|error| failed(directory, error))?;
     }
     let overview = client.get(&["overview"]).unwrap_or_default();
@@ -106,7 +110,8 @@ pub(super) fn backup(
         key_file: None,
         from: Some(id),
     };
-    run(archive, Until::End, false, &|_| (), |restore| {
+    // Verify the whole backup, accept no partial result, and print no notes.
+    run_restore(archive, Until::End, false, &|_| (), |restore| {
         restore.verify(&access.select(restore)?)
     })?;
     if !damage.is_empty() {
@@ -125,7 +130,7 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     if arguments.list {
         print(&format!(
             "{archive} has these backups and restore points, newest first:\n{}\n",
-            choices(&archive)?
+            restore_points(&archive)?
         ));
         return Ok(());
     }
@@ -134,8 +139,9 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     let note = |line: Note| {
         print(&format!("{line}\n"));
     };
+    // Without `--data-dir` and `--list`, the command is `--verify`.
     let Some(data_dir) = &arguments.data_dir else {
-        run(&archive, until, arguments.partial, &note, |restore| {
+        run_restore(&archive, until, arguments.partial, &note, |restore| {
             restore.verify(&access.select(restore)?)
         })?;
         print("no damage was found\n");
@@ -144,7 +150,7 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     let mark = |directory: &Path| {
         menzil_server::refounding::mark_restored(directory).map_err(|reason| reason.to_string())
     };
-    let restored = run(&archive, until, arguments.partial, &note, |restore| {
+    let restored = run_restore(&archive, until, arguments.partial, &note, |restore| {
         restore.into_directory(&access.select(restore)?, data_dir, &mark)
     })?;
     print(&format!(
@@ -161,7 +167,8 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs `work` on a directory, or on a temporary download of a backup.
+/// Calls `work` with a directory. If `location` is an archive, the selected backup is first
+/// downloaded into a temporary directory.
 pub(crate) fn with_directory(
     location: &Path,
     access: &Access,
@@ -182,11 +189,12 @@ pub(crate) fn with_directory(
     let parent = tempfile::tempdir().map_err(|error| failed(&std::env::temp_dir(), error))?;
     let note = |line: Note| drop(writeln!(std::io::stderr(), "{line}"));
     let until = to_time.map_or(Until::End, Until::Time);
-    work(&run(&archive, until, false, &note, |restore| {
+    work(&run_restore(&archive, until, false, &note, |restore| {
         restore.into_backup(&access.select(restore)?, parent.path())
     })?)
 }
 
+/// Opens an archive. `Archive::open` takes an empty path to mean that there is no key.
 fn open(location: &Path, key_file: Option<&Path>) -> Result<Archive, Failure> {
     let archive = Archive::open(
         &location.to_string_lossy(),
@@ -195,7 +203,9 @@ fn open(location: &Path, key_file: Option<&Path>) -> Result<Archive, Failure> {
     Ok(archive.map_err(Failure::new)?.with_retries())
 }
 
-fn run<T>(
+/// Runs `work` on a restore from `archive`, with a progress bar. `is_partial` accepts the intact
+/// part of a damaged backup, and `note` receives the messages for the user.
+fn run_restore<T>(
     archive: &Archive,
     until: Until,
     is_partial: bool,
@@ -218,13 +228,13 @@ fn run<T>(
     match done {
         Err(Error::Outside) => Err(Failure::new(format!(
             "the selected backup does not cover that point: omit it to restore the end, or select another backup. {archive} has:\n{}",
-            choices(archive)?
+            restore_points(archive)?
         ))),
         done => done.map_err(Failure::new),
     }
 }
 
-fn choices(archive: &Archive) -> Result<String, Failure> {
+fn restore_points(archive: &Archive) -> Result<String, Failure> {
     let lines = menzil_backup::list(archive).map_err(Failure::new)?;
     if lines.is_empty() {
         return Err(Failure::new(no_backup(archive)));

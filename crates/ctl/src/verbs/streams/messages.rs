@@ -43,7 +43,7 @@ fn request_page(
 #[derive(Debug, Args)]
 pub(crate) struct Search {
     pub(super) stream: String,
-    /// An offset, age (2h) or time
+    /// Start offset, age or time
     #[arg(long, value_name = "START", default_value = "first", value_parser = Position::parse)]
     from: Position,
     /// Stop after this many matches
@@ -55,12 +55,14 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    /// Searches up to where the stream ended at the first request.
+    /// Searches the stream page by page, and prints the matches. Messages that arrive after the
+    /// first request do not extend the search.
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let mut start = self.from;
         let mut found = Vec::new();
         let mut first_end = None;
         let mut seen = SeenStream::default();
+        // The loop yields the offset at which to continue, if `--count` ended the search early.
         let unsearched = loop {
             let wanted = usize::from(self.count).saturating_sub(found.len());
             let count = wanted.min(PAGE_MESSAGES_MAX);
@@ -94,6 +96,7 @@ impl Search {
 
 /// Prints a line for each new message that matches, until standard output is closed.
 pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Result<(), Error> {
+    // A request for zero messages at `next` only finds the current end of the stream.
     let page = request_page(
         context,
         stream,
@@ -147,8 +150,9 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
 /// The stream that the previous page came from.
 #[derive(Default)]
 struct SeenStream {
-    /// Release 0.3.0 sends none.
+    /// The stream's ID, or `None` for a server of release 0.3.0, which does not send it.
     id: Option<String>,
+    /// The offset of the stream's end.
     end: u64,
 }
 
@@ -160,7 +164,8 @@ impl SeenStream {
         }
     }
 
-    /// Remembers the page's stream, and returns whether it is another one.
+    /// Returns whether the stream was deleted and recreated since the previous page, and remembers
+    /// this page for the next call. A changed ID or a lower end offset reveals the recreation.
     fn is_replaced_in(&mut self, page: &Value) -> bool {
         let previous = std::mem::replace(self, Self::of(page));
         self.end < previous.end

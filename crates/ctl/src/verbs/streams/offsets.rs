@@ -17,7 +17,7 @@ pub(super) enum Position {
     /// `first`, `last` or `next`.
     Named(String),
     Offset(u64),
-    /// In milliseconds since 1970.
+    /// A time, in milliseconds since 1970.
     Time(i64),
 }
 
@@ -44,7 +44,7 @@ impl Position {
 
 #[derive(Debug, Args)]
 pub(crate) struct Reset {
-    /// The stream
+    /// Name of the stream
     #[arg(long)]
     pub(super) stream: String,
     /// The consumer's name
@@ -66,6 +66,8 @@ pub(crate) struct Reset {
 }
 
 impl Reset {
+    /// Sets or deletes the stored offset. With `--resume-at` and without `--yes`, it first shows
+    /// the result of a dry run and asks for confirmation.
     pub(super) fn run(&self, context: &Context) -> Result<(), Error> {
         let client = &context.client;
         let vhost = context.vhost();
@@ -92,11 +94,12 @@ impl Reset {
             let plan = reset(&body, true)?;
             warn(&plan);
             confirm(&format!("{} Reset the offset?", summary(&plan)), false)?;
-            // `last` and `next` may have moved since the question.
+            // Request the exact offset that the user confirmed, because `last` and `next` may have
+            // moved since the dry run.
             let offset = field(&plan, "resume_offset");
             body = match plan.get("stream_id") {
                 Some(id) => json!({"offset": offset, "stream_id": id}),
-                // Release 0.3.0 refuses the field.
+                // Release 0.3.0 neither sends nor accepts `stream_id`.
                 None => json!({"offset": offset}),
             };
         }
@@ -125,7 +128,7 @@ pub(super) fn list(context: &Context, stream: Option<&str>) -> Result<(), Error>
     let client = &context.client;
     let vhost = context.vhost();
     if let Some(stream) = stream {
-        // A misspelt name must not look like a stream without lag.
+        // Check that the stream exists, so that a misspelled name does not give an empty list.
         client.get(&["queues", vhost, stream, "stream"])?;
     }
     let route = path(&["stream", "offsets", vhost]);

@@ -1,4 +1,7 @@
-//! The `enabled_plugins` file, and which plugins work with it.
+//! Reads and writes RabbitMQ's `enabled_plugins` file, and derives the state of each plugin.
+//!
+//! The features of supported plugins are built into Menzil. The file affects whether the listeners
+//! of plugins such as `rabbitmq_mqtt` are opened.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -42,9 +45,11 @@ const LISTENERS: [(&str, Addresses); 7] = [
     }),
 ];
 
+/// The content of the `enabled_plugins` file, and its effect on the listeners.
 pub(super) struct Enabled {
     pub(super) path: PathBuf,
-    /// The plugins in the file. Where there can be no file, those that work without one.
+    /// The plugins that the file lists. If the file's directory does not exist, these are the
+    /// implicitly enabled plugins instead.
     pub(super) names: BTreeSet<String>,
     /// The plugins for which `rabbitmq-server` would open a listener.
     listeners: BTreeSet<&'static str>,
@@ -53,9 +58,9 @@ pub(super) struct Enabled {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// It is in the file.
+    /// The plugin is listed in the file.
     Explicit,
-    /// It works without being in the file.
+    /// The plugin works without being listed in the file.
     Implicit,
     Off,
 }
@@ -68,7 +73,8 @@ impl Enabled {
             .or_else(|| variable.map(PathBuf::from))
             .unwrap_or_else(|| "/etc/rabbitmq/enabled_plugins".into());
         let names = plugins::read(&path).map_err(|error| failure(Exit::Data, error.to_string()))?;
-        // The image has no file, but stands in for one of RabbitMQ's that has these plugins.
+        // `MENZIL_DEFAULTS` identifies the container image. The image has no such file, but
+        // replaces a RabbitMQ image in which these plugins are enabled.
         let of_image = || {
             ["rabbitmq_management", "rabbitmq_prometheus"]
                 .map(str::to_owned)
@@ -89,9 +95,10 @@ impl Enabled {
         Ok(enabled)
     }
 
-    /// The names that a change starts from. A file closes the listeners of the plugins that it does
-    /// not list, so a new one lists those that are open.
-    pub(super) fn kept(&self) -> BTreeSet<String> {
+    /// Returns the set of plugins to which a change is applied. If there is no file yet, the set
+    /// includes the plugins with open listeners, because a new file that omitted them would close
+    /// those listeners.
+    pub(super) fn baseline(&self) -> BTreeSet<String> {
         let mut names = self.names.clone();
         if !self.has_file {
             names.extend(self.listeners.iter().map(|name| (*name).to_owned()));
@@ -120,10 +127,11 @@ impl Enabled {
         })
     }
 
-    /// Writes in place, since the file may be a mount point, and only if something changes.
+    /// Writes `names` as an Erlang list if they have changed, and returns the new state. The file
+    /// is written in place, because it may be a mount point.
     pub(super) fn write(&self, names: &BTreeSet<String>) -> Result<Self, Failure> {
         let path = self.path.display();
-        let is_changed = *names != self.kept();
+        let is_changed = *names != self.baseline();
         if (is_changed || *names != self.names) && self.has_directory() {
             let atoms: Vec<_> = names.iter().map(String::as_str).collect();
             std::fs::write(&self.path, format!("[{}].\n", atoms.join(","))).map_err(|error| {
@@ -143,8 +151,10 @@ impl Enabled {
     }
 }
 
-/// The settings may not load, as when an image is built before its secrets exist. Without a file,
-/// the default listeners are then assumed to be open.
+/// Returns the plugins whose listeners the server would open with the plugins file at `path`.
+///
+/// Loading the settings can fail, for example while an image is built before its secrets exist. The
+/// result is then empty if the file exists, and otherwise has the default listeners.
 fn listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str> {
     let sources = crate::server::sources(&ServerArguments::default());
     let settings = sources.ok().and_then(|mut sources| {
