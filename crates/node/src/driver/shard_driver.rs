@@ -279,7 +279,8 @@ impl ShardDriver {
         self.state.lock().shard.delays()
     }
 
-    /// See [`Shard::list_delays`].
+    /// Lists up to `count` delayed messages with a sequence above `after`. Returns `None` if the
+    /// exchange does not delay messages.
     pub fn list_delays(
         &self,
         exchange: &[u8],
@@ -465,7 +466,9 @@ impl Batch<'_> {
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
     }
 
-    /// See [`Shard::replay_ready_entry`].
+    /// Replays a dead-lettered message. Returns `None` if its entry is not ready or has expired,
+    /// and otherwise the targets that were left out or may discard it; see
+    /// [`Shard::replay_ready_entry`].
     pub(crate) fn replay_ready_entry(
         &mut self,
         entry: menzil_core::ReplayedEntry<'_>,
@@ -476,13 +479,14 @@ impl Batch<'_> {
         shard.replay_ready_entry(effects.now_ms, entry, message, log, &mut effects)
     }
 
-    /// See [`Shard::publish_sys_topic`].
+    /// Publishes the current value of an MQTT `$SYS` topic.
     pub(crate) fn publish_sys_topic(&mut self, topic: &str, value: &str, touched: &mut FlushList) {
         let (shard, mut effects, log) = self.parts(touched);
         shard.set_system_topic(effects.now_ms, (topic, value), log, &mut effects);
     }
 
-    /// See [`Shard::define`]. The caller has reserved the disk space, so a full disk refuses nothing.
+    /// Applies one imported definition, and returns whether it changed anything. The caller has
+    /// reserved the disk space, so a full disk refuses nothing.
     pub fn define(
         &mut self,
         definition: Definition<'_>,
@@ -493,7 +497,7 @@ impl Batch<'_> {
         shard.define(effects.now_ms, definition, log, &mut effects)
     }
 
-    /// See [`Shard::set_policy`].
+    /// Sets a policy, and replaces any policy of the same name.
     pub fn set_policy(
         &mut self,
         policy: PolicyDefinition,
@@ -504,7 +508,7 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// See [`Shard::clear_policy`]. Returns false if there is no such policy.
+    /// Removes a policy or an operator policy. Returns false if there is no such policy.
     pub fn clear_policy(
         &mut self,
         name: &Name,
@@ -517,7 +521,7 @@ impl Batch<'_> {
             .is_some()
     }
 
-    /// See [`Shard::cancel_delay`]. Returns false if there is no such message.
+    /// Cancels a delayed message. Returns false if there is no such message.
     pub fn cancel_delay(
         &mut self,
         exchange: &[u8],
@@ -528,17 +532,18 @@ impl Batch<'_> {
         shard.cancel_delay(effects.now_ms, exchange, number, log, &mut effects)
     }
 
-    /// See [`Shard::is_applying_policies`].
+    /// Whether a policy change is still being applied to existing objects.
     pub fn is_applying_policies(&self) -> bool {
         self.state.shard.is_applying_policies()
     }
 
-    /// See [`Shard::can_prefetch_routes`].
+    /// Whether calling [`Batch::prefetch_routes`] is worthwhile for this shard.
     pub fn can_prefetch_routes(&self) -> bool {
         self.state.shard.should_prefetch()
     }
 
-    /// See [`Shard::prefetch_routes`].
+    /// Loads the routes of upcoming publishes into the CPU cache. Each pair is an exchange name and
+    /// a routing key.
     pub fn prefetch_routes(&self, keys: &[(&[u8], &[u8])]) {
         self.state.shard.prefetch_routes(keys);
     }

@@ -27,6 +27,7 @@ pub(crate) async fn system_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
 struct Tree {
     uptime: Duration,
     connected_max: u64,
+    /// The moving averages of each `load/` topic.
     loads: BTreeMap<&'static str, Load>,
 }
 

@@ -32,12 +32,12 @@ impl ShardDriver {
         self.apply_stored_traces(&entry.message_traces);
     }
 
-    /// See [`Shard::set_quorum_priorities`].
+    /// Makes quorum queues order new messages by priority.
     pub(crate) fn enable_quorum_priorities(&self) {
         self.state.lock().shard.set_quorum_priorities(true);
     }
 
-    /// See [`Shard::upgrade_to_durable_holds`].
+    /// Starts to store holds in the journal, including those that are only in memory so far.
     pub(crate) fn enable_durable_holds(&self, node: &Node) {
         self.with_batch(node, |batch, touched| {
             let (shard, _, log) = batch.parts(touched);
@@ -45,7 +45,7 @@ impl ShardDriver {
         });
     }
 
-    /// Applies [`Node::link_sources`]; see [`Shard::set_link_sources`].
+    /// Tells the shard which queues links read, and who created those links.
     pub fn apply_link_sources(&self, node: &Node) {
         let sources = node
             .link_sources
@@ -61,7 +61,7 @@ impl ShardDriver {
         });
     }
 
-    /// See [`Shard::hold_queue_for`].
+    /// Puts a queue on hold if `user`, who has lost access, has used it.
     pub(crate) fn hold_queue_for(&self, node: &Node, queue: &Name, user: &Name) {
         self.with_batch(node, |batch, touched| {
             let (shard, _, log) = batch.parts(touched);
@@ -69,7 +69,7 @@ impl ShardDriver {
         });
     }
 
-    /// See [`Shard::forget_user`].
+    /// Removes `user` from the users of a queue, without putting the queue on hold.
     pub(crate) fn forget_user(&self, node: &Node, queue: &Name, user: &Name) {
         self.with_batch(node, |batch, touched| {
             let (shard, _, log) = batch.parts(touched);
@@ -77,7 +77,7 @@ impl ShardDriver {
         });
     }
 
-    /// See [`Shard::hold_queue`].
+    /// Puts the named queue on hold, if it is durable and could expire or be auto-deleted.
     pub fn hold_queue(&self, node: &Node, queue: &Name) {
         self.with_batch(node, |batch, touched| {
             if let Some(id) = batch.shard().topology().queue(queue.as_bytes()) {
@@ -144,12 +144,13 @@ impl ShardDriver {
 }
 
 impl Batch<'_> {
-    /// See [`Shard::interrupt`].
+    /// Marks a connection as about to be closed by the broker. Closing it then destroys nothing
+    /// that a crash would keep; see [`Shard::interrupt`].
     pub fn interrupt(&mut self, connection: ConnectionId) {
         self.state.shard.interrupt(connection);
     }
 
-    /// See [`Shard::hold_queues_of`].
+    /// Puts a connection's session, and the queues that it consumes from, on hold.
     pub fn hold_queues_of(&mut self, connection: ConnectionId) {
         let mut touched = FlushList::new();
         let (shard, _, log) = self.parts(&mut touched);
@@ -166,19 +167,19 @@ impl Batch<'_> {
         }
     }
 
-    /// See [`Shard::hold_queue`].
+    /// Puts a queue on hold, if it is durable and could expire or be auto-deleted.
     pub fn hold_queue_by_id(&mut self, id: QueueId, touched: &mut FlushList) {
         let (shard, _, log) = self.parts(touched);
         shard.hold_queue(id, log);
     }
 
-    /// See [`Shard::end_session_hold`].
+    /// Ends the hold of an MQTT session whose client may read it again.
     pub fn end_session_hold(&mut self, connection: ConnectionId, touched: &mut FlushList) {
         let (shard, _, log) = self.parts(touched);
         shard.end_session_hold(connection, log);
     }
 
-    /// See [`Shard::note_user`].
+    /// Records that the channel's user reads a queue.
     pub(crate) fn note_reader(&mut self, key: ChannelKey, queue: &Name, touched: &mut FlushList) {
         let (shard, _, log) = self.parts(touched);
         if let Some(id) = shard.topology().queue(queue.as_bytes()) {
@@ -186,7 +187,7 @@ impl Batch<'_> {
         }
     }
 
-    /// See [`Shard::interrupt_all`].
+    /// Applies [`Batch::interrupt`] to all connections, before a planned shutdown.
     pub(crate) fn interrupt_all(&mut self) {
         let mut touched = FlushList::new();
         let (shard, _, log) = self.parts(&mut touched);
@@ -207,12 +208,13 @@ impl Batch<'_> {
         &self.state.shard
     }
 
-    /// See [`Shard::set_connection_node`].
+    /// Records the cluster node to which a client is connected.
     pub fn set_connection_node(&mut self, connection: ConnectionId, node: u64) {
         self.state.shard.set_connection_node(connection, node);
     }
 
-    /// See [`Shard::deny`].
+    /// Refuses a request that is not permitted, and closes its channel. `request` is `None` for a
+    /// publish.
     pub fn deny(
         &mut self,
         channel: ChannelKey,
@@ -230,19 +232,21 @@ impl Batch<'_> {
         );
     }
 
-    /// See [`Shard::defer_discards`].
+    /// Sets what happens to a session's message that is no longer permitted. If `defers` is true,
+    /// delivery stops at that message. Otherwise the message is discarded.
     pub(crate) fn defer_discards(&mut self, id: QueueId, defers: bool, touched: &mut FlushList) {
         let (shard, mut effects, log) = self.parts(touched);
         shard.defer_discards(effects.now_ms, id, defers, log, &mut effects);
     }
 
-    /// See [`Shard::pause_deliveries`].
+    /// Stops or resumes all deliveries to a connection.
     pub fn pause_deliveries(&mut self, id: ConnectionId, is_paused: bool, touched: &mut FlushList) {
         let (shard, mut effects, log) = self.parts(touched);
         shard.pause_deliveries(effects.now_ms, id, is_paused, log, &mut effects);
     }
 
-    /// See [`Shard::review_connection`].
+    /// Applies changed permissions to a connection, and cancels the consumers of queues that its
+    /// user may no longer read.
     pub fn review_connection(
         &mut self,
         connection: ConnectionId,

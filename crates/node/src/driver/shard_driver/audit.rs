@@ -5,15 +5,15 @@ use bytes::Bytes;
 use super::{Batch, FlushList};
 
 impl Batch<'_> {
-    /// See [`menzil_core::Shard::add_audit_record`]. Also returns false if the shard is no longer
-    /// served.
+    /// Stores an audit record in the shard until the catalog takes it. Returns false if there is no
+    /// space for it, or the shard is no longer served.
     pub(crate) fn add_audit_record(&mut self, record: &Bytes, touched: &mut FlushList) -> bool {
         let is_served = !self.driver.is_deleted();
         let (shard, effects, log) = self.parts(touched);
         is_served && shard.add_audit_record(effects.now_ms, record, log)
     }
 
-    /// See [`menzil_core::Shard::remove_audit_records`].
+    /// Removes the audit records up to `number`, which the catalog has committed.
     pub(crate) fn remove_audit_records(&mut self, number: u64, touched: &mut FlushList) {
         let (shard, _, log) = self.parts(touched);
         shard.remove_audit_records(number, log);

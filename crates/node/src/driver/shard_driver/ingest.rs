@@ -9,7 +9,7 @@ use crate::driver::Node;
 use crate::metadata::ingest_rules::InEffect;
 
 impl ShardDriver {
-    /// See [`menzil_core::Shard::set_ingest_rules`].
+    /// Replaces all ingest rules, and declares the missing backlog queues.
     pub(crate) fn set_ingest_rules(&self, node: &Node, rules: InEffect) {
         self.with_batch(node, |batch, touched| {
             let (shard, effects, log) = batch.parts(touched);
@@ -17,7 +17,7 @@ impl ShardDriver {
         });
     }
 
-    /// See [`menzil_core::Shard::add_ingest_rule`].
+    /// Adds one ingest rule. `backlog_max` is its limit on waiting messages, if it has one.
     pub(crate) fn add_ingest_rule(
         &self,
         node: &Node,
@@ -30,7 +30,8 @@ impl ShardDriver {
         });
     }
 
-    /// See [`menzil_core::Shard::settle_backlog`].
+    /// Removes the messages up to `last` from a backlog, once they are in the database. Those in
+    /// `damaged` could not be read, and count as dropped.
     pub fn settle_backlog(
         &self,
         node: &Node,
@@ -44,7 +45,7 @@ impl ShardDriver {
         });
     }
 
-    /// See [`menzil_core::Shard::delete_backlog`].
+    /// Deletes a collection's backlog, unless an ingest rule still names the collection.
     pub fn delete_backlog(&self, node: &Node, collection: &CollectionName) {
         self.with_batch(node, |batch, touched| {
             let (shard, effects, log) = batch.parts(touched);

@@ -6,7 +6,7 @@ use super::{Batch, FlushList, ShardDriver};
 use crate::driver::Node;
 
 impl ShardDriver {
-    /// See [`menzil_core::Shard::set_configured_users`].
+    /// Tells the shard which users the settings define.
     pub(crate) fn apply_configured_users(&self, node: &Node) {
         let names = node.users.table().configured_names();
         self.batch(node).state.shard.set_configured_users(names);
@@ -14,7 +14,7 @@ impl ShardDriver {
 }
 
 impl Batch<'_> {
-    /// See [`menzil_core::Shard::set_logins_outdated`].
+    /// Sets whether the logins of the selected users' open connections are outdated.
     pub(crate) fn set_logins_outdated(
         &mut self,
         is_selected: impl Fn(&Name) -> bool,
@@ -25,18 +25,19 @@ impl Batch<'_> {
             .set_logins_outdated(is_selected, is_outdated);
     }
 
-    /// See [`menzil_core::Shard::mark_login_outdated`].
+    /// Marks the login of a connection from the previous leader as outdated. Call it before the
+    /// connection's consumers are restored.
     pub(crate) fn mark_login_outdated(&mut self, connection: ConnectionId) {
         self.state.shard.mark_login_outdated(connection);
     }
 
-    /// See [`menzil_core::Shard::renew_session`].
+    /// Restarts the expiry interval of an offline MQTT session.
     pub fn renew_session(&mut self, id: QueueId, touched: &mut FlushList) {
         let (shard, mut effects, log) = self.parts(touched);
         shard.renew_session(effects.now_ms, id, log, &mut effects);
     }
 
-    /// See [`menzil_core::Shard::renew_queues_of`].
+    /// Restarts the expiry periods of the queues that a refused user has read.
     pub fn renew_queues_of(&mut self, user: Name) {
         self.state.shard.renew_queues_of(self.now_ms, user);
     }

@@ -176,7 +176,7 @@ impl ShardDriver {
         Some((export, totals))
     }
 
-    /// See [`Shard::set_resumable`].
+    /// Makes the shard replicate the state that lets its clients continue on the next leader.
     pub(crate) fn set_resumable(&self, node: &Node) {
         self.with_batch(node, |batch, _| batch.state.shard.set_resumable(true));
     }

@@ -41,7 +41,7 @@ impl ShardDriver {
         has_any
     }
 
-    /// See [`menzil_core::Shard::set_users_deleted_through`].
+    /// Records the number of the last user deletion whose sessions this shard has ended.
     pub(crate) fn set_users_deleted_through(&self, node: &Node, number: u64) {
         self.with_batch(node, |batch, touched| {
             let (shard, mut effects, log) = batch.parts(touched);
@@ -70,7 +70,7 @@ impl ShardDriver {
         !sessions.is_empty()
     }
 
-    /// See [`menzil_core::Shard::compact_idle_sessions`].
+    /// Reduces the memory of the sessions that have no messages.
     pub(crate) fn compact_idle_sessions(&self, node: &Node) {
         if self.inspect(|shard| shard.session_count() == 0) {
             return;
@@ -83,7 +83,7 @@ impl ShardDriver {
         }
     }
 
-    /// See [`menzil_core::Shard::set_session_credit`].
+    /// Limits the bytes that may wait in the send buffer of each MQTT connection.
     pub(crate) fn set_session_credit(&self, node: &Node, credit_bytes: u64) {
         self.with_batch(node, |batch, touched| {
             let (shard, mut effects, log) = batch.parts(touched);
@@ -181,7 +181,8 @@ impl ShardDriver {
 }
 
 impl Batch<'_> {
-    /// See [`menzil_core::Shard::review_permissions`].
+    /// Rechecks a session's permissions. This suspends or resumes its subscriptions, and drops a
+    /// forbidden will.
     pub fn review_permissions(
         &mut self,
         id: QueueId,
@@ -192,7 +193,7 @@ impl Batch<'_> {
         shard.review_permissions(effects.now_ms, (id, permitted), log, &mut effects);
     }
 
-    /// See [`menzil_core::Shard::review_rules`].
+    /// Sets a session's topic permissions. With `None`, it may read and write every topic.
     pub fn review_rules(
         &mut self,
         id: QueueId,
@@ -203,7 +204,7 @@ impl Batch<'_> {
         shard.review_rules(effects.now_ms, (id, rights), log, &mut effects);
     }
 
-    /// See [`menzil_core::Shard::set_session_owner`].
+    /// Records a new owner for a session.
     pub fn set_session_owner(
         &mut self,
         id: QueueId,
@@ -214,13 +215,14 @@ impl Batch<'_> {
         shard.set_session_owner(effects.now_ms, (id, owner), log, &mut effects);
     }
 
-    /// See [`menzil_core::Shard::set_session_user`].
+    /// Records a new owner, which is already encoded as a name, for a session.
     pub fn set_session_user(&mut self, id: QueueId, user: Name, touched: &mut FlushList) {
         let (shard, mut effects, log) = self.parts(touched);
         shard.set_session_user(effects.now_ms, id, user, log, &mut effects);
     }
 
-    /// See [`menzil_core::Shard::import_mqtt`].
+    /// Carries out one step of an import of MQTT state. Returns the session, if the step created
+    /// one.
     pub(crate) fn import_mqtt(
         &mut self,
         step: Step<'_>,
@@ -230,7 +232,7 @@ impl Batch<'_> {
         shard.import_mqtt(effects.now_ms, step, log, &mut effects)
     }
 
-    /// See [`menzil_core::Shard::set_session_patterns`].
+    /// Limits a connection's wildcard subscriptions to the topics that match one of the patterns.
     pub fn set_session_patterns(&mut self, connection: ConnectionId, patterns: Arc<[Arc<Glob>]>) {
         self.state.shard.set_session_patterns(connection, patterns);
     }
@@ -280,14 +282,14 @@ impl Batch<'_> {
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
     }
 
-    /// See [`menzil_core::Shard::count_discarded_publish`]. Returns the index that the answer waits
-    /// for.
+    /// Counts a PUBLISH that was discarded with the reason code `code` in the client's progress.
+    /// Returns the index whose commit the answer must wait for.
     pub fn count_discarded_publish(&mut self, connection: ConnectionId, code: u8) -> u64 {
         self.state.shard.count_discarded_publish(connection, code);
         self.barrier.after(0)
     }
 
-    /// Adds a connection with [`menzil_core::Shard::resume_session_client`].
+    /// Adds an MQTT connection that continues from the previous leader.
     pub fn resume_session_client(
         &mut self,
         connection: &Arc<ConnectionHandle>,

@@ -82,12 +82,12 @@ impl ShardDriver {
 }
 
 impl Batch<'_> {
-    /// See [`menzil_core::Shard::set_content_bytes_max`].
+    /// Sets the size limit of the shard's body cache, and frees what exceeds it.
     pub(crate) fn set_content_bytes_max(&mut self, bytes_max: u64) {
         self.state.shard.set_content_bytes_max(bytes_max);
     }
 
-    /// See [`menzil_core::Shard::announce`].
+    /// Publishes an event or a trace. Returns false if that failed, or a queue refused the message.
     pub(crate) fn announce(&mut self, notice: Notice, touched: &mut FlushList) -> bool {
         let (shard, mut effects, log) = self.parts(touched);
         shard.announce(effects.now_ms, notice, log, &mut effects)

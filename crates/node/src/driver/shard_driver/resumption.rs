@@ -17,7 +17,7 @@ use crate::driver::connection::ConnectionHandle;
 const CLIENTS_PER_BATCH: usize = 16;
 
 impl ShardDriver {
-    /// See [`menzil_core::Shard::abandon_client`].
+    /// Stops waiting for these clients to resume, and treats their connections as lost.
     pub fn abandon_clients(&self, node: &Node, clients: &[ClientId]) {
         for chunk in clients.chunks(CLIENTS_PER_BATCH) {
             self.with_batch(node, |batch, touched| {
@@ -70,7 +70,7 @@ impl Batch<'_> {
         }
     }
 
-    /// Adds an AMQP 0-9-1 connection with [`menzil_core::Shard::resume_client`].
+    /// Adds an AMQP 0-9-1 connection that continues from the previous leader.
     pub fn resume_client(
         &mut self,
         connection: &Arc<ConnectionHandle>,

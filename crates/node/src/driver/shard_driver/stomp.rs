@@ -20,12 +20,14 @@ impl Batch<'_> {
         sizes.observe(&BYTES, publish.body_bytes(), 1);
     }
 
-    /// See [`menzil_core::Shard::expect_transfer`], which works on any channel.
+    /// Sets whether the channel's next publish is confirmed. If `number` is given, the confirm has
+    /// the sequence `number + 1`. This uses the mechanism of AMQP 1.0 transfers.
     pub fn set_confirm(&mut self, channel: ChannelKey, number: Option<u32>) {
         self.state.shard.expect_transfer(channel, number);
     }
 
-    /// See [`menzil_core::Shard::set_next_prefetch`].
+    /// Sets the prefetch limit of the consumers that the channel starts later. The value 0 means no
+    /// limit.
     pub fn set_next_prefetch(&mut self, channel: ChannelKey, prefetch: u64) {
         self.state.shard.set_next_prefetch(channel, prefetch);
     }

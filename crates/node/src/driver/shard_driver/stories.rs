@@ -91,7 +91,8 @@ impl ShardDriver {
         self.system_time_ms(node).saturating_sub(elapsed)
     }
 
-    /// See [`menzil_core::Shard::trim_stories`].
+    /// Removes some of the stories that are too old or exceed `bytes_max`. Returns true if more
+    /// must be removed.
     pub(crate) fn trim_stories(&self, node: &Node, bytes_max: usize) -> bool {
         let mut state = self.state.lock();
         let has_more = state.shard.trim_stories(self.now_ms(node), bytes_max);

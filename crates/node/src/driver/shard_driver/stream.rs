@@ -10,7 +10,7 @@ use super::{Batch, FlushList};
 use crate::driver::connection::ConnectionHandle;
 
 impl Batch<'_> {
-    /// See [`menzil_core::Shard::open_stream_client`].
+    /// Adds a stream protocol connection, whose delivered chunks are limited to `chunk_bytes`.
     pub fn open_stream_client(
         &mut self,
         connection: &Arc<ConnectionHandle>,
@@ -28,7 +28,7 @@ impl Batch<'_> {
         self.state.shard.is_stream(queue)
     }
 
-    /// See [`menzil_core::Shard::stream_request`].
+    /// Executes a stream protocol request. Its reply, if it has one, carries the same `tag`.
     pub fn stream_request(
         &mut self,
         connection: ConnectionId,
@@ -47,7 +47,8 @@ impl Batch<'_> {
         )
     }
 
-    /// See [`menzil_core::Shard::publish_to_stream`].
+    /// Appends a publisher's messages to its stream, and confirms or refuses each. Returns the last
+    /// error, for logging.
     pub fn publish_to_stream(
         &mut self,
         connection: ConnectionId,
@@ -65,7 +66,8 @@ impl Batch<'_> {
         )
     }
 
-    /// See [`menzil_core::Shard::truncate_stream`].
+    /// Removes the messages before the offset `before`. Returns their number, or `None` if there is
+    /// no such stream.
     pub fn truncate_stream(
         &mut self,
         name: &[u8],
@@ -76,14 +78,15 @@ impl Batch<'_> {
         shard.truncate_stream(effects.now_ms, (name, before), log, &mut effects)
     }
 
-    /// See [`menzil_core::Shard::stream_identity`]. It has the same form as in a consumer tag.
+    /// Returns the ID that distinguishes a stream from earlier and later streams of the same name,
+    /// in the form that consumer tags use. The caller must wait for the commit before revealing it.
     pub fn stream_identity(&mut self, name: &[u8], touched: &mut FlushList) -> Option<String> {
         let (shard, mut effects, log) = self.parts(touched);
         let identity = shard.stream_identity(effects.now_ms, name, entropy(), log, &mut effects)?;
         Some(format!("{identity:016x}"))
     }
 
-    /// See [`menzil_core::Shard::store_offset`].
+    /// Sets or removes the stored offset of a named consumer. Returns false if the disk is full.
     pub fn store_offset(
         &mut self,
         stream: QueueId,

@@ -10,7 +10,7 @@ use menzil_model::{ConnectionId, QueueId, Sequence};
 use super::{Batch, FlushList};
 
 impl Batch<'_> {
-    /// See [`menzil_core::Shard::move_message`].
+    /// Moves a ready message to the target.
     pub(crate) fn move_message(
         &mut self,
         source: TransferSource<'_>,
@@ -22,7 +22,7 @@ impl Batch<'_> {
         shard.move_message(effects.now_ms, source, target, log, &mut effects)
     }
 
-    /// See [`menzil_core::Shard::copy_message`].
+    /// Adds a copy of a message to the target.
     pub(crate) fn copy_message(
         &mut self,
         source: TransferSource<'_>,
@@ -34,7 +34,8 @@ impl Batch<'_> {
         shard.copy_message(effects.now_ms, source, target, log, &mut effects)
     }
 
-    /// See [`menzil_core::Shard::check_transfer`].
+    /// Checks a move or copy for a dry run, and adds the message to `totals`. Returns the targets
+    /// that may discard a message.
     pub(crate) fn check_transfer(
         &mut self,
         source: TransferSource<'_>,
@@ -47,12 +48,12 @@ impl Batch<'_> {
         shard.check_transfer(effects.now_ms, source, target, totals, log, &mut effects)
     }
 
-    /// See [`menzil_core::Shard::set_receive_limits`].
+    /// Records the limits on what an MQTT session's client can receive.
     pub fn set_receive_limits(&mut self, connection: ConnectionId, limits: ReceiveLimits) {
         self.state.shard.set_receive_limits(connection, limits);
     }
 
-    /// See [`menzil_core::Shard::execute_import`].
+    /// Imports one message whose permissions have been checked. A refusal leaves the channel open.
     pub(crate) fn execute_import(
         &mut self,
         key: ChannelKey,
@@ -65,7 +66,8 @@ impl Batch<'_> {
         shard.execute_import(effects.now_ms, key, publish, target, log, &mut effects)
     }
 
-    /// See [`menzil_core::Shard::delete_messages`].
+    /// Deletes the ready messages among `sequences`, which must be ascending, and returns their
+    /// number.
     pub(crate) fn delete_messages(
         &mut self,
         queue: QueueId,
