@@ -209,19 +209,19 @@ impl Node {
 
     /// Flushes every connection in the list and returns delivery credit to the shards, until no
     /// connection has output left.
-    pub fn flush(&self, to_flush: &mut FlushList) {
+    pub fn flush(&self, flush_list: &mut FlushList) {
         let mut rounds = 0;
-        while let Some(connection) = to_flush.pop() {
+        while let Some(connection) = flush_list.pop() {
             connection.flush(self);
             if connection.take_has_requests() {
-                self.execute_outbound_requests(&connection, to_flush);
+                self.execute_outbound_requests(&connection, flush_list);
             }
             if !connection.has_drained(self.credit_return_threshold(&connection)) {
                 continue;
             }
             if rounds < CREDIT_ROUNDS_MAX {
                 rounds += 1;
-                self.return_credit(&connection, to_flush);
+                self.return_credit(&connection, flush_list);
             } else {
                 // A fast consumer with a long backlog would occupy this thread indefinitely. Its
                 // own task continues from here, and yields between rounds.
@@ -266,7 +266,7 @@ impl Node {
     }
 
     /// Returns how many bytes of deliveries must be sent before credit is returned. That is half of
-    /// the credit, or less for MQTT while the memory of subscribers is limited.
+    /// the credit, or less for MQTT once the credit of subscribers has been reduced.
     fn credit_return_threshold(&self, connection: &ConnectionHandle) -> u64 {
         let usual = self.settings.delivery_credit_bytes.0 / 2;
         match self.subscriber_memory.credit_step() {
@@ -276,7 +276,7 @@ impl Node {
     }
 
     /// Returns a connection's delivery credit to its shard once half of it is used.
-    fn return_credit(&self, connection: &ConnectionHandle, to_flush: &mut FlushList) {
+    fn return_credit(&self, connection: &ConnectionHandle, flush_list: &mut FlushList) {
         let bytes = connection.take_drained(self.credit_return_threshold(connection));
         if bytes == 0 {
             return;
@@ -286,7 +286,7 @@ impl Node {
                 connection: connection.id,
                 bytes,
             };
-            shard.batch(self).execute(drained, to_flush);
+            shard.batch(self).execute(drained, flush_list);
         }
     }
 
@@ -294,7 +294,7 @@ impl Node {
     fn execute_outbound_requests(
         &self,
         connection: &Arc<ConnectionHandle>,
-        to_flush: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
         let Some(shard) = connection.shard() else {
             return;
@@ -305,14 +305,14 @@ impl Node {
             return;
         }
         let requests = batch
-            .outbound(connection, to_flush)
+            .outbound(connection, flush_list)
             .map(|outbound| outbound.take_requests());
         for request in requests.unwrap_or_default() {
             let command = Command::Session {
                 connection: connection.id,
                 request,
             };
-            batch.execute(command, to_flush);
+            batch.execute(command, flush_list);
         }
     }
 

@@ -33,7 +33,7 @@ pub(crate) struct EffectDispatcher<'a> {
     pub(crate) barrier: &'a mut menzil_cluster::Barrier,
     pub(crate) outbounds: &'a mut LockedOutbounds,
     /// The connections that have new output, and must be flushed after the batch.
-    pub(crate) touched: &'a mut FlushList,
+    pub(crate) flush_list: &'a mut FlushList,
 }
 
 impl EffectDispatcher<'_> {
@@ -87,7 +87,7 @@ impl EffectDispatcher<'_> {
 
     fn lock_outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
         let connection = self.connections.get(&to)?;
-        self.outbounds.outbound(connection, self.touched)
+        self.outbounds.outbound(connection, self.flush_list)
     }
 }
 
@@ -302,7 +302,7 @@ impl LockedOutbounds {
     pub(crate) fn outbound(
         &mut self,
         connection: &Arc<ConnectionHandle>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Option<&mut OutboundGuard> {
         // The stored index may be from an earlier batch, so check that it still names this
         // connection.
@@ -324,7 +324,7 @@ impl LockedOutbounds {
             // Mark it only after locking: a thread that already has to flush it then waits for the
             // lock, and sends this output too.
             if connection.mark_for_flush() {
-                touched.push(Arc::clone(connection));
+                flush_list.push(Arc::clone(connection));
             }
         }
         self.get(self.recent)

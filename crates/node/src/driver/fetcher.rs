@@ -198,7 +198,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Serves queued reads until the server stops.
 pub(crate) fn fetch_loop(node: &Arc<Node>) {
-    let mut to_flush = FlushList::new();
+    let mut flush_list = FlushList::new();
     while let Some(mut fetch) = node.fetches.next(node) {
         let Some(shard) = node
             .shards
@@ -230,14 +230,14 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         let mut batch = shard.batch(node);
         let damaged_before = batch.damaged();
         let is_stream = batch.is_stream(queue);
-        batch.execute(fetched, &mut to_flush);
+        batch.execute(fetched, &mut flush_list);
         // The record of a message that was settled meanwhile may be gone, which is not a loss.
         let is_lost = batch.damaged() > damaged_before;
         drop(batch);
         if is_lost {
             log_unreadable(&shard, &unread);
         }
-        node.flush(&mut to_flush);
+        node.flush(&mut flush_list);
 
         // Read ahead last, so that no delivery waits for it.
         if let Some(last) = last

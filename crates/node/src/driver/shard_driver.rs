@@ -402,7 +402,7 @@ impl Batch<'_> {
     }
 
     /// Returns credit to the shard for the deliveries that the connection has sent.
-    pub fn return_credit(&mut self, connection: &ConnectionHandle, touched: &mut FlushList) {
+    pub fn return_credit(&mut self, connection: &ConnectionHandle, flush_list: &mut FlushList) {
         let bytes = connection.take_drained(1);
         if bytes > 0 {
             self.execute(
@@ -410,15 +410,15 @@ impl Batch<'_> {
                     connection: connection.id,
                     bytes,
                 },
-                touched,
+                flush_list,
             );
         }
     }
 
     /// Executes one command and dispatches its effects.
-    pub fn execute(&mut self, command: Command, touched: &mut FlushList) {
+    pub fn execute(&mut self, command: Command, flush_list: &mut FlushList) {
         self.count(&command);
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.execute(effects.now_ms, command, log, &mut effects);
     }
 
@@ -427,9 +427,9 @@ impl Batch<'_> {
         &mut self,
         channel: ChannelKey,
         publish: &PublishRef<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.publish_in_place(effects.now_ms, channel, publish, log, &mut effects);
         drop(effects);
         let sizes = &mut self.state.meters.amqp_sizes;
@@ -437,8 +437,8 @@ impl Batch<'_> {
     }
 
     /// As [`Batch::publish`], on a link of AMQP 1.0.
-    pub fn transfer(&mut self, transfer: &menzil_amqp1::Transfer<'_>, touched: &mut FlushList) {
-        let (shard, mut effects, log) = self.parts(touched);
+    pub fn transfer(&mut self, transfer: &menzil_amqp1::Transfer<'_>, flush_list: &mut FlushList) {
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.expect_transfer(transfer.channel, transfer.delivery);
         shard.publish_in_place(
             effects.now_ms,
@@ -457,9 +457,9 @@ impl Batch<'_> {
         &mut self,
         connection: ConnectionId,
         publish: &TopicPublish<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.publish_topic(effects.now_ms, connection, publish, log, &mut effects);
         drop(effects);
         let sizes = &mut self.state.meters.mqtt_sizes;
@@ -473,15 +473,20 @@ impl Batch<'_> {
         &mut self,
         entry: menzil_core::ReplayedEntry<'_>,
         message: menzil_core::ReplayedMessage<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Option<Result<Vec<menzil_core::TargetName>, ReplayError>> {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.replay_ready_entry(effects.now_ms, entry, message, log, &mut effects)
     }
 
     /// Publishes the current value of an MQTT `$SYS` topic.
-    pub(crate) fn publish_sys_topic(&mut self, topic: &str, value: &str, touched: &mut FlushList) {
-        let (shard, mut effects, log) = self.parts(touched);
+    pub(crate) fn publish_sys_topic(
+        &mut self,
+        topic: &str,
+        value: &str,
+        flush_list: &mut FlushList,
+    ) {
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.set_system_topic(effects.now_ms, (topic, value), log, &mut effects);
     }
 
@@ -490,10 +495,10 @@ impl Batch<'_> {
     pub fn define(
         &mut self,
         definition: Definition<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Result<bool, Refusal> {
         self.log.is_reserved = true;
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.define(effects.now_ms, definition, log, &mut effects)
     }
 
@@ -501,9 +506,9 @@ impl Batch<'_> {
     pub fn set_policy(
         &mut self,
         policy: PolicyDefinition,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Result<(), Refusal> {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.set_policy(effects.now_ms, policy, log, &mut effects)?;
         Ok(())
     }
@@ -513,9 +518,9 @@ impl Batch<'_> {
         &mut self,
         name: &Name,
         is_operator: bool,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> bool {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard
             .clear_policy(effects.now_ms, name, is_operator, log, &mut effects)
             .is_some()
@@ -526,9 +531,9 @@ impl Batch<'_> {
         &mut self,
         exchange: &[u8],
         number: Sequence,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> bool {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.cancel_delay(effects.now_ms, exchange, number, log, &mut effects)
     }
 
@@ -553,15 +558,15 @@ impl Batch<'_> {
         &mut self,
         channel: ChannelKey,
         delivery_tags: &[DeliveryTag],
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.acknowledge_each(effects.now_ms, channel, delivery_tags, log, &mut effects);
     }
 
     /// Runs the shard's timed work that is due, such as message expiry.
-    pub fn expire(&mut self, touched: &mut FlushList) {
-        let (shard, mut effects, log) = self.parts(touched);
+    pub fn expire(&mut self, flush_list: &mut FlushList) {
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.expire(effects.now_ms, log, &mut effects);
         drop(effects);
         // The calling timer sleeps until this deadline.
@@ -584,7 +589,7 @@ impl Batch<'_> {
     /// Borrows what a command needs: the shard, the dispatcher of its effects, and its log.
     fn parts<'b>(
         &'b mut self,
-        touched: &'b mut FlushList,
+        flush_list: &'b mut FlushList,
     ) -> (
         &'b mut Shard,
         EffectDispatcher<'b>,
@@ -603,7 +608,7 @@ impl Batch<'_> {
             connections,
             barrier: &mut self.barrier,
             outbounds: &mut self.outbounds,
-            touched,
+            flush_list,
         };
         match null_log {
             None => (shard, effects, &mut self.log),
@@ -616,9 +621,9 @@ impl Batch<'_> {
     pub fn outbound(
         &mut self,
         connection: &Arc<ConnectionHandle>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Option<&mut OutboundGuard> {
-        self.outbounds.outbound(connection, touched)
+        self.outbounds.outbound(connection, flush_list)
     }
 
     /// The number of entries lost so far because their record could not be read.

@@ -55,7 +55,7 @@ fn add_default_user(draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
         &settings.default_vhost
     };
     draft.add_vhost(vhost)?;
-    // Remove the built-in guest user, unless the settings or the password file define it.
+    // Remove the built-in guest user, unless the settings already define or disable it.
     if !draft.table.decides(GUEST.as_bytes()) {
         draft.delete_user(GUEST)?;
     }

@@ -49,13 +49,13 @@ fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
     }
 
     let mut batch = shard.as_ref().map(|shard| shard.batch(node));
-    let mut touched = FlushList::new();
+    let mut flush_list = FlushList::new();
     for notice in notices {
         let kind = notice.kind;
         // Drop traces during an alarm: consumers could not clear it if each delivery added a copy.
         let has_room = kind == NoticeKind::Event || !node.alarms.is_past_watermark();
         let is_published = match &mut batch {
-            Some(batch) if has_room => batch.announce(notice, &mut touched),
+            Some(batch) if has_room => batch.announce(notice, &mut flush_list),
             _ => false,
         };
         if !is_published {
@@ -63,7 +63,7 @@ fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
         }
     }
     drop(batch);
-    node.flush(&mut touched);
+    node.flush(&mut flush_list);
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -98,13 +98,13 @@ impl Tree {
             }
         }
 
-        let mut touched = FlushList::new();
+        let mut flush_list = FlushList::new();
         for (topic, value) in &topics {
             shard
                 .batch(node)
-                .publish_sys_topic(topic, value, &mut touched);
+                .publish_sys_topic(topic, value, &mut flush_list);
         }
-        node.flush(&mut touched);
+        node.flush(&mut flush_list);
     }
 }
 

@@ -49,9 +49,9 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
 
 /// Runs one slice of the shard's timed work, and returns the next deadline.
 fn run_due_work(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
-    let mut touched = FlushList::new();
+    let mut flush_list = FlushList::new();
     let mut batch = shard.batch(node);
-    batch.expire(&mut touched);
+    batch.expire(&mut flush_list);
     let due_ms = batch.deadline();
     let now_ms = shard.now_ms(node);
     let undelivered = if now_ms >= logged_ms.saturating_add(LOG_INTERVAL_MS) {
@@ -64,7 +64,7 @@ fn run_due_work(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
     } else {
         drop(batch);
     }
-    node.flush(&mut touched);
+    node.flush(&mut flush_list);
     if !undelivered.is_empty() {
         *logged_ms = now_ms;
     }

@@ -39,8 +39,8 @@ impl ShardDriver {
 
     /// Starts to store holds in the journal, including those that are only in memory so far.
     pub(crate) fn enable_durable_holds(&self, node: &Node) {
-        self.with_batch(node, |batch, touched| {
-            let (shard, _, log) = batch.parts(touched);
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, _, log) = batch.parts(flush_list);
             shard.upgrade_to_durable_holds(log);
         });
     }
@@ -53,8 +53,8 @@ impl ShardDriver {
             .get(&self.name)
             .cloned()
             .unwrap_or_default();
-        self.with_batch(node, |batch, touched| {
-            let (shard, mut effects, log) = batch.parts(touched);
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, mut effects, log) = batch.parts(flush_list);
             shard.set_link_sources(sources.names);
             shard.set_link_creators(&sources.creators, log);
             shard.release_kept_sources(effects.now_ms, log, &mut effects);
@@ -63,25 +63,25 @@ impl ShardDriver {
 
     /// Puts a queue on hold if `user`, who has lost access, has used it.
     pub(crate) fn hold_queue_for(&self, node: &Node, queue: &Name, user: &Name) {
-        self.with_batch(node, |batch, touched| {
-            let (shard, _, log) = batch.parts(touched);
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, _, log) = batch.parts(flush_list);
             shard.hold_queue_for(queue, user, log);
         });
     }
 
     /// Removes `user` from the users of a queue, without putting the queue on hold.
     pub(crate) fn forget_user(&self, node: &Node, queue: &Name, user: &Name) {
-        self.with_batch(node, |batch, touched| {
-            let (shard, _, log) = batch.parts(touched);
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, _, log) = batch.parts(flush_list);
             shard.forget_user(queue, user, log);
         });
     }
 
     /// Puts the named queue on hold, if it is durable and could expire or be auto-deleted.
     pub fn hold_queue(&self, node: &Node, queue: &Name) {
-        self.with_batch(node, |batch, touched| {
+        self.with_batch(node, |batch, flush_list| {
             if let Some(id) = batch.shard().topology().queue(queue.as_bytes()) {
-                batch.hold_queue_by_id(id, touched);
+                batch.hold_queue_by_id(id, flush_list);
             }
         });
     }
@@ -91,10 +91,10 @@ impl ShardDriver {
     pub fn finish_policies(&self, node: &Node) {
         let mut is_applying = true;
         while is_applying {
-            is_applying = self.with_batch(node, |batch, touched| {
+            is_applying = self.with_batch(node, |batch, flush_list| {
                 if batch.is_applying_policies() {
                     // Policies are applied in steps, as part of the shard's timed work.
-                    batch.expire(touched);
+                    batch.expire(flush_list);
                 }
                 batch.is_applying_policies()
             });
@@ -152,15 +152,15 @@ impl Batch<'_> {
 
     /// Puts a connection's session, and the queues that it consumes from, on hold.
     pub fn hold_queues_of(&mut self, connection: ConnectionId) {
-        let mut touched = FlushList::new();
-        let (shard, _, log) = self.parts(&mut touched);
+        let mut flush_list = FlushList::new();
+        let (shard, _, log) = self.parts(&mut flush_list);
         shard.hold_queues_of(connection, log);
     }
 
     /// Puts a hold on a queue; see [`Shard::hold_queue`]. Call it before the channel's consumer of
     /// that queue is cancelled for lack of a permission.
-    pub fn hold_queue(&mut self, channel: ChannelKey, name: &[u8], touched: &mut FlushList) {
-        let (shard, _, log) = self.parts(touched);
+    pub fn hold_queue(&mut self, channel: ChannelKey, name: &[u8], flush_list: &mut FlushList) {
+        let (shard, _, log) = self.parts(flush_list);
         shard.excuse_deliveries(channel);
         if let Some(id) = shard.topology().queue(name) {
             shard.hold_queue(id, log);
@@ -168,20 +168,25 @@ impl Batch<'_> {
     }
 
     /// Puts a queue on hold, if it is durable and could expire or be auto-deleted.
-    pub fn hold_queue_by_id(&mut self, id: QueueId, touched: &mut FlushList) {
-        let (shard, _, log) = self.parts(touched);
+    pub fn hold_queue_by_id(&mut self, id: QueueId, flush_list: &mut FlushList) {
+        let (shard, _, log) = self.parts(flush_list);
         shard.hold_queue(id, log);
     }
 
     /// Ends the hold of an MQTT session whose client may read it again.
-    pub fn end_session_hold(&mut self, connection: ConnectionId, touched: &mut FlushList) {
-        let (shard, _, log) = self.parts(touched);
+    pub fn end_session_hold(&mut self, connection: ConnectionId, flush_list: &mut FlushList) {
+        let (shard, _, log) = self.parts(flush_list);
         shard.end_session_hold(connection, log);
     }
 
     /// Records that the channel's user reads a queue.
-    pub(crate) fn note_reader(&mut self, key: ChannelKey, queue: &Name, touched: &mut FlushList) {
-        let (shard, _, log) = self.parts(touched);
+    pub(crate) fn note_reader(
+        &mut self,
+        key: ChannelKey,
+        queue: &Name,
+        flush_list: &mut FlushList,
+    ) {
+        let (shard, _, log) = self.parts(flush_list);
         if let Some(id) = shard.topology().queue(queue.as_bytes()) {
             shard.note_user(key, id, true, log);
         }
@@ -189,16 +194,16 @@ impl Batch<'_> {
 
     /// Applies [`Batch::interrupt`] to all connections, before a planned shutdown.
     pub(crate) fn interrupt_all(&mut self) {
-        let mut touched = FlushList::new();
-        let (shard, _, log) = self.parts(&mut touched);
+        let mut flush_list = FlushList::new();
+        let (shard, _, log) = self.parts(&mut flush_list);
         shard.interrupt_all(log);
     }
 
     /// Writes the facts that the next leader needs if it gets only the log, and therefore starts as
     /// after a crash.
     pub(crate) fn prepare_transfer(&mut self) {
-        let mut touched = FlushList::new();
-        let (shard, effects, log) = self.parts(&mut touched);
+        let mut flush_list = FlushList::new();
+        let (shard, effects, log) = self.parts(&mut flush_list);
         shard.renew_due_sessions(effects.now_ms, log);
         shard.record_undelivered(log);
     }
@@ -220,9 +225,9 @@ impl Batch<'_> {
         channel: ChannelKey,
         request: Option<&Request>,
         refusal: Refusal,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.deny(
             effects.now_ms,
             (channel, request),
@@ -234,14 +239,19 @@ impl Batch<'_> {
 
     /// Sets what happens to a session's message that is no longer permitted. If `defers` is true,
     /// delivery stops at that message. Otherwise the message is discarded.
-    pub(crate) fn defer_discards(&mut self, id: QueueId, defers: bool, touched: &mut FlushList) {
-        let (shard, mut effects, log) = self.parts(touched);
+    pub(crate) fn defer_discards(&mut self, id: QueueId, defers: bool, flush_list: &mut FlushList) {
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.defer_discards(effects.now_ms, id, defers, log, &mut effects);
     }
 
     /// Stops or resumes all deliveries to a connection.
-    pub fn pause_deliveries(&mut self, id: ConnectionId, is_paused: bool, touched: &mut FlushList) {
-        let (shard, mut effects, log) = self.parts(touched);
+    pub fn pause_deliveries(
+        &mut self,
+        id: ConnectionId,
+        is_paused: bool,
+        flush_list: &mut FlushList,
+    ) {
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.pause_deliveries(effects.now_ms, id, is_paused, log, &mut effects);
     }
 
@@ -252,9 +262,9 @@ impl Batch<'_> {
         connection: ConnectionId,
         is_impersonator: bool,
         is_permitted: &mut dyn FnMut(Subject<'_>) -> bool,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.review_connection(
             effects.now_ms,
             (connection, is_impersonator),

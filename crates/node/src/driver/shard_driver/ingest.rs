@@ -11,8 +11,8 @@ use crate::metadata::ingest_rules::InEffect;
 impl ShardDriver {
     /// Replaces all ingest rules, and declares the missing backlog queues.
     pub(crate) fn set_ingest_rules(&self, node: &Node, rules: InEffect) {
-        self.with_batch(node, |batch, touched| {
-            let (shard, effects, log) = batch.parts(touched);
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, effects, log) = batch.parts(flush_list);
             rules.apply(effects.now_ms, shard, log);
         });
     }
@@ -24,8 +24,8 @@ impl ShardDriver {
         rule: CollectionRules,
         backlog_max: Option<u64>,
     ) {
-        self.with_batch(node, |batch, touched| {
-            let (shard, effects, log) = batch.parts(touched);
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, effects, log) = batch.parts(flush_list);
             shard.add_ingest_rule(effects.now_ms, rule, backlog_max, log);
         });
     }
@@ -39,16 +39,16 @@ impl ShardDriver {
         last: Sequence,
         damaged: &[Sequence],
     ) {
-        self.with_batch(node, |batch, touched| {
-            let (shard, mut effects, log) = batch.parts(touched);
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, mut effects, log) = batch.parts(flush_list);
             shard.settle_backlog(effects.now_ms, (queue, last), damaged, log, &mut effects);
         });
     }
 
     /// Deletes a collection's backlog, unless an ingest rule still names the collection.
     pub fn delete_backlog(&self, node: &Node, collection: &CollectionName) {
-        self.with_batch(node, |batch, touched| {
-            let (shard, effects, log) = batch.parts(touched);
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, effects, log) = batch.parts(flush_list);
             shard.delete_backlog(effects.now_ms, collection, log);
         });
     }

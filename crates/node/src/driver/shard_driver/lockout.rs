@@ -32,8 +32,8 @@ impl Batch<'_> {
     }
 
     /// Restarts the expiry interval of an offline MQTT session.
-    pub fn renew_session(&mut self, id: QueueId, touched: &mut FlushList) {
-        let (shard, mut effects, log) = self.parts(touched);
+    pub fn renew_session(&mut self, id: QueueId, flush_list: &mut FlushList) {
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.renew_session(effects.now_ms, id, log, &mut effects);
     }
 

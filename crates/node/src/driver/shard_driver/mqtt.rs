@@ -27,8 +27,8 @@ impl ShardDriver {
     /// any.
     pub(crate) fn revoke_sessions(&self, node: &Node, is_selected: impl Fn(&Name) -> bool) -> bool {
         let ended = Cell::new(0_u64);
-        let has_any = self.change_sessions(node, is_selected, |client, batch, touched| {
-            let (shard, mut effects, log) = batch.parts(touched);
+        let has_any = self.change_sessions(node, is_selected, |client, batch, flush_list| {
+            let (shard, mut effects, log) = batch.parts(flush_list);
             shard.revoke_session(effects.now_ms, client.session, log, &mut effects);
             ended.set(ended.get() + 1);
         });
@@ -43,8 +43,8 @@ impl ShardDriver {
 
     /// Records the number of the last user deletion whose sessions this shard has ended.
     pub(crate) fn set_users_deleted_through(&self, node: &Node, number: u64) {
-        self.with_batch(node, |batch, touched| {
-            let (shard, mut effects, log) = batch.parts(touched);
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, mut effects, log) = batch.parts(flush_list);
             shard.set_users_deleted_through(effects.now_ms, number, log, &mut effects);
         });
     }
@@ -59,10 +59,10 @@ impl ShardDriver {
     ) -> bool {
         let sessions = self.inspect(|shard| shard.sessions_of(is_selected));
         for chunk in sessions.chunks(SESSIONS_PER_BATCH) {
-            self.with_batch(node, |batch, touched| {
+            self.with_batch(node, |batch, flush_list| {
                 for id in chunk {
                     if let Some(client) = batch.shard().session_client(*id) {
-                        change(&client, batch, touched);
+                        change(&client, batch, flush_list);
                     }
                 }
             });
@@ -85,8 +85,8 @@ impl ShardDriver {
 
     /// Limits the bytes that may wait in the send buffer of each MQTT connection.
     pub(crate) fn set_session_credit(&self, node: &Node, credit_bytes: u64) {
-        self.with_batch(node, |batch, touched| {
-            let (shard, mut effects, log) = batch.parts(touched);
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, mut effects, log) = batch.parts(flush_list);
             shard.set_session_credit(effects.now_ms, credit_bytes, log, &mut effects);
         });
     }
@@ -115,8 +115,8 @@ impl ShardDriver {
     ) -> Result<usize, NotLeader> {
         let mut count = 0;
         for client_id in clients {
-            self.with_batch(node, |batch, touched| {
-                let (shard, mut effects, log) = batch.parts(touched);
+            self.with_batch(node, |batch, flush_list| {
+                let (shard, mut effects, log) = batch.parts(flush_list);
                 if shard
                     .view_session(&client_id)
                     .is_some_and(|session| is_selected(shard, &session))
@@ -142,8 +142,8 @@ impl ShardDriver {
         let mut count = 0;
         let mut cursor = None::<Vec<u8>>;
         while !*node.stopping.borrow() {
-            let slice = self.with_batch(node, |batch, touched| {
-                let (shard, mut effects, log) = batch.parts(touched);
+            let slice = self.with_batch(node, |batch, flush_list| {
+                let (shard, mut effects, log) = batch.parts(flush_list);
                 let after = cursor.as_deref();
                 let fits = count_max == usize::MAX
                     || count + shard.view_retained(filter, after).found.len() <= count_max;
@@ -171,11 +171,11 @@ impl ShardDriver {
         node: &Node,
         work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T,
     ) -> T {
-        let mut touched = FlushList::new();
+        let mut flush_list = FlushList::new();
         let mut batch = self.batch(node);
-        let result = work(&mut batch, &mut touched);
+        let result = work(&mut batch, &mut flush_list);
         batch.yield_lock();
-        node.flush(&mut touched);
+        node.flush(&mut flush_list);
         result
     }
 }
@@ -187,9 +187,9 @@ impl Batch<'_> {
         &mut self,
         id: QueueId,
         permitted: Permitted<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.review_permissions(effects.now_ms, (id, permitted), log, &mut effects);
     }
 
@@ -198,9 +198,9 @@ impl Batch<'_> {
         &mut self,
         id: QueueId,
         rights: Option<Arc<TopicRights>>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.review_rules(effects.now_ms, (id, rights), log, &mut effects);
     }
 
@@ -209,15 +209,15 @@ impl Batch<'_> {
         &mut self,
         id: QueueId,
         owner: &SessionOwner,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.set_session_owner(effects.now_ms, (id, owner), log, &mut effects);
     }
 
     /// Records a new owner, which is already encoded as a name, for a session.
-    pub fn set_session_user(&mut self, id: QueueId, user: Name, touched: &mut FlushList) {
-        let (shard, mut effects, log) = self.parts(touched);
+    pub fn set_session_user(&mut self, id: QueueId, user: Name, flush_list: &mut FlushList) {
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.set_session_user(effects.now_ms, id, user, log, &mut effects);
     }
 
@@ -226,9 +226,9 @@ impl Batch<'_> {
     pub(crate) fn import_mqtt(
         &mut self,
         step: Step<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Result<Option<QueueId>, Refusal> {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.import_mqtt(effects.now_ms, step, log, &mut effects)
     }
 
@@ -242,19 +242,19 @@ impl Batch<'_> {
         &mut self,
         connection: &Arc<ConnectionHandle>,
         publish: &TopicPublish<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
         // Dropping the dispatcher stops the node if the shard panics.
-        let (shard, effects, _) = self.parts(touched);
+        let (shard, effects, _) = self.parts(flush_list);
         let subscribers = shard.count_subscribers(connection.id, publish);
         drop(effects);
         if let Some(outbound) = self
-            .outbound(connection, touched)
+            .outbound(connection, flush_list)
             .and_then(|outbound| outbound.resp())
         {
             outbound.subscribers = subscribers as u64;
         }
-        self.publish_topic(connection.id, publish, touched);
+        self.publish_topic(connection.id, publish, flush_list);
     }
 
     /// Publishes for a client that can continue on another leader, and records its progress.
@@ -262,13 +262,13 @@ impl Batch<'_> {
         &mut self,
         connection: ConnectionId,
         publish: &TopicPublish<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
         let waits = publish.qos > 0 || publish.retain;
         // `after(0)` is the index whose commit shows that this node still leads. Plain 0 waits for
         // nothing.
         let after = if waits { self.barrier.after(0) } else { 0 };
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.publish_topic_with_progress(
             effects.now_ms,
             connection,
@@ -294,13 +294,13 @@ impl Batch<'_> {
         &mut self,
         connection: &Arc<ConnectionHandle>,
         resumed: ResumedSessionClient<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Result<(), &'static str> {
         let resumption = connection
             .resumption()
             .ok_or("the connection has no record")?;
         self.add_connection(connection);
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.resume_session_client(
             effects.now_ms,
             connection.id,

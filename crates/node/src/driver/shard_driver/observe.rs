@@ -88,8 +88,8 @@ impl Batch<'_> {
     }
 
     /// Publishes an event or a trace. Returns false if that failed, or a queue refused the message.
-    pub(crate) fn announce(&mut self, notice: Notice, touched: &mut FlushList) -> bool {
-        let (shard, mut effects, log) = self.parts(touched);
+    pub(crate) fn announce(&mut self, notice: Notice, flush_list: &mut FlushList) -> bool {
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.announce(effects.now_ms, notice, log, &mut effects)
     }
 

@@ -20,8 +20,8 @@ impl ShardDriver {
     /// Stops waiting for these clients to resume, and treats their connections as lost.
     pub fn abandon_clients(&self, node: &Node, clients: &[ClientId]) {
         for chunk in clients.chunks(CLIENTS_PER_BATCH) {
-            self.with_batch(node, |batch, touched| {
-                let (shard, mut effects, log) = batch.parts(touched);
+            self.with_batch(node, |batch, flush_list| {
+                let (shard, mut effects, log) = batch.parts(flush_list);
                 for client in chunk {
                     shard.abandon_client(effects.now_ms, *client, log, &mut effects);
                 }
@@ -32,7 +32,7 @@ impl ShardDriver {
     /// Closes, as if it was lost, a connection that came from the previous leader and cannot be
     /// continued.
     pub fn close_imported(&self, node: &Node, connection: ConnectionId) {
-        self.with_batch(node, |batch, touched| {
+        self.with_batch(node, |batch, flush_list| {
             batch.interrupt(connection);
             let command = if batch.shard().session_of_connection(connection).is_some() {
                 let request = SessionRequest::Leave {
@@ -46,7 +46,7 @@ impl ShardDriver {
             } else {
                 Command::ConnectionClosed { connection }
             };
-            batch.execute(command, touched);
+            batch.execute(command, flush_list);
         });
     }
 }
@@ -60,8 +60,8 @@ impl Batch<'_> {
         else {
             return;
         };
-        let mut touched = FlushList::new();
-        let (shard, _effects, log) = self.parts(&mut touched);
+        let mut flush_list = FlushList::new();
+        let (shard, _effects, log) = self.parts(&mut flush_list);
         if shard
             .register_client(connection.id, resumption.client, log)
             .is_some()
@@ -75,13 +75,13 @@ impl Batch<'_> {
         &mut self,
         connection: &Arc<ConnectionHandle>,
         resumed: ResumedClient<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Result<(), &'static str> {
         let resumption = connection
             .resumption()
             .ok_or("the connection has no record")?;
         self.add_connection(connection);
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.resume_client(
             effects.now_ms,
             connection.id,

@@ -11,9 +11,9 @@ impl Batch<'_> {
         &mut self,
         channel: ChannelKey,
         publish: &PublishRef<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.publish_in_place(effects.now_ms, channel, publish, log, &mut effects);
         drop(effects);
         let sizes = &mut self.state.meters.stomp_sizes;

@@ -35,9 +35,9 @@ impl Batch<'_> {
         tag: u64,
         action: &StreamAction<'_>,
         is_permitted: &mut dyn FnMut(Subject<'_>) -> Option<bool>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> StreamOutcome {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.stream_request(
             effects.now_ms,
             (connection, tag, action),
@@ -54,9 +54,9 @@ impl Batch<'_> {
         connection: ConnectionId,
         publisher: u8,
         publishes: &[StreamPublish<'_>],
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Option<StreamError> {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.publish_to_stream(
             effects.now_ms,
             (connection, publisher),
@@ -72,16 +72,16 @@ impl Batch<'_> {
         &mut self,
         name: &[u8],
         before: u64,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Option<u64> {
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.truncate_stream(effects.now_ms, (name, before), log, &mut effects)
     }
 
     /// Returns the ID that distinguishes a stream from earlier and later streams of the same name,
     /// in the form that consumer tags use. The caller must wait for the commit before revealing it.
-    pub fn stream_identity(&mut self, name: &[u8], touched: &mut FlushList) -> Option<String> {
-        let (shard, mut effects, log) = self.parts(touched);
+    pub fn stream_identity(&mut self, name: &[u8], flush_list: &mut FlushList) -> Option<String> {
+        let (shard, mut effects, log) = self.parts(flush_list);
         let identity = shard.stream_identity(effects.now_ms, name, entropy(), log, &mut effects)?;
         Some(format!("{identity:016x}"))
     }
@@ -92,9 +92,9 @@ impl Batch<'_> {
         stream: QueueId,
         name: Name,
         offset: Option<u64>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> bool {
-        let (shard, _, log) = self.parts(touched);
+        let (shard, _, log) = self.parts(flush_list);
         shard.store_offset(stream, name, offset, log)
     }
 }

@@ -15,10 +15,10 @@ impl Batch<'_> {
         &mut self,
         source: TransferSource<'_>,
         target: TransferTarget,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Result<TransferOutcome, TransferError> {
         self.state.yields = true;
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.move_message(effects.now_ms, source, target, log, &mut effects)
     }
 
@@ -27,10 +27,10 @@ impl Batch<'_> {
         &mut self,
         source: TransferSource<'_>,
         target: TransferTarget,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Result<TransferOutcome, TransferError> {
         self.state.yields = true;
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.copy_message(effects.now_ms, source, target, log, &mut effects)
     }
 
@@ -41,10 +41,10 @@ impl Batch<'_> {
         source: TransferSource<'_>,
         target: TransferTarget,
         totals: &mut DryRunTotals,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Result<Vec<TargetName>, TransferError> {
         self.state.yields = true;
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.check_transfer(effects.now_ms, source, target, totals, log, &mut effects)
     }
 
@@ -59,10 +59,10 @@ impl Batch<'_> {
         key: ChannelKey,
         publish: &PublishRef<'_>,
         target: ImportTarget,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> Result<ImportedLine, Refusal> {
         self.state.yields = true;
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.execute_import(effects.now_ms, key, publish, target, log, &mut effects)
     }
 
@@ -72,10 +72,10 @@ impl Batch<'_> {
         &mut self,
         queue: QueueId,
         sequences: Vec<Sequence>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) -> usize {
         self.state.yields = true;
-        let (shard, mut effects, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(flush_list);
         shard.delete_messages(effects.now_ms, queue, sequences, log, &mut effects)
     }
 }
