@@ -27,6 +27,7 @@ pub(crate) fn run(command: &ExplainCommand) -> Result<(), Failure> {
         .map_or(Ok(()), |reason| Err(Failure::new(reason)))
 }
 
+/// Evaluates the routing against a definitions file if one is given, and otherwise on a server.
 fn ask(arguments: &RouteArguments, question: &Question) -> Result<Answer, Failure> {
     if let Some(file) = &arguments.definitions {
         let answer = of_definitions(&read(file)?, question);
@@ -47,7 +48,7 @@ fn text(file: &Path) -> Result<String, Failure> {
         .map_err(|reason| Failure::new(format!("{}: {reason}", file.display())))
 }
 
-/// The message that the command line describes.
+/// Builds the routing request for the message that the command line describes.
 fn question(arguments: &RouteArguments) -> Result<Question, String> {
     let mut question = Question {
         vhost: arguments.vhost.clone(),

@@ -1,4 +1,4 @@
-//! `menzil hash-password`.
+//! `menzil hash-password`: prints a user entry, with a hashed password, for the configuration file.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
@@ -52,7 +52,7 @@ fn ask(prompt: &str) -> Result<Secret, Failure> {
     let line = runtime.block_on(async {
         // Signals are caught first, so that none can end the process while echo is off.
         let mut interruption = Interruption::new().map_err(Failure::new)?;
-        // A prompt on stderr leaves stdout for the entry.
+        // The prompt goes to standard error, so that the output can be redirected to a file.
         let _ = write!(std::io::stderr(), "{prompt}");
         tcsetattr(&terminal, OptionalActions::Flush, &without_echo).map_err(Failure::new)?;
         let (done, line) = tokio::sync::oneshot::channel();

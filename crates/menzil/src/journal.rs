@@ -1,4 +1,8 @@
 //! `menzil journal`: inspects and repairs the data directory of a stopped server.
+//!
+//! In a verification report, `refusals` are the problems that prevent the server from starting. A
+//! *member* is a node of a cluster. Its records are never dropped by a repair, because a quorum may
+//! depend on them.
 
 mod collections;
 mod fact_line;
@@ -48,13 +52,13 @@ pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
 fn dump(dir: &Path) -> Result<(), Failure> {
     let disk = disk(dir)?;
     let mut names = Names::default();
-    // The dump reports what makes this fail.
+    // An error is ignored here, because the dump below reports the same damage.
     let logs = Logs::read(&disk).unwrap_or_default();
     menzil_journal::dump(&disk, &mut |dumped| print(&line(dumped, &mut names, &logs)))
         .map_err(|error| failed(dir, &error))
 }
 
-/// Reads everything, and says what is damaged or missing.
+/// Verifies the journal and the document collections, and prints what is damaged or missing.
 pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
     let disk = disk(dir)?;
     let (report, needed) = verify(dir, &disk)?;
@@ -75,6 +79,8 @@ pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
     require_intact(dir, &report, missing.len())
 }
 
+/// Reads the whole journal. Returns its report, and the replayed state, which tells which records
+/// the queues still need.
 fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, Needed), Failure> {
     let verified = Needed::read(|needed| menzil_journal::verify_with(disk, needed));
     let (mut report, needed) = verified.map_err(|error| failed(dir, &error))?;
@@ -110,9 +116,11 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
         refusals = before.refusals;
     }
 
+    // A repair changes the journal's history, so the directory must start a new continuous backup.
     menzil_backup::forget_identity(dir)
         .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
     let mut summaries = Vec::new();
+    // The callback salvages a virtual host that has lost its checkpoint.
     let repaired = menzil_journal::repair_with(disk, &mut |shard| {
         let salvaged = menzil_server::salvage(dir, shard)?;
         summaries.push(salvaged.summary);
@@ -120,7 +128,7 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     });
     let mut report = repaired.map_err(|error| failed(dir, &error))?;
     if !refusals.is_empty() {
-        // Only these include what the contents of the records reveal.
+        // Prefer the problems that the verification found, because only it decoded the records.
         report.refusals = refusals;
     }
 
@@ -210,6 +218,8 @@ fn require_intact(dir: &Path, report: &Report, missing: usize) -> Result<(), Fai
     }))
 }
 
+/// Formats one item of a dump. `names` collects the names of objects as the dump proceeds, so that
+/// a deletion can be shown with the name of what it deleted.
 fn line(dumped: &Dumped<'_>, names: &mut Names, logs: &Logs) -> String {
     let deleted = names.follow(dumped).concat();
     match dumped {

@@ -1,4 +1,5 @@
-//! `menzil publish` and `menzil consume`, which exchange lines for messages.
+//! `menzil publish`, which turns lines of text into messages, and `menzil consume`, which prints
+//! messages as lines.
 
 pub(crate) mod broker;
 pub(crate) mod consume;
@@ -33,7 +34,7 @@ enum Format {
     Json,
 }
 
-/// SIGINT and SIGTERM.
+/// Listens for SIGINT and SIGTERM.
 pub(crate) struct Signals([Signal; 2]);
 
 impl Signals {
@@ -54,7 +55,8 @@ impl Signals {
     }
 }
 
-/// An argument as an error may quote it, in case it is a misplaced URL.
+/// Returns an argument in a form that an error may quote. If it looks like a URL or a login, the
+/// text after the first colon is hidden.
 pub(crate) fn without_password(word: &str) -> String {
     let is_login = word.contains('@') && word.contains(':');
     match word.split_once(':') {
@@ -79,12 +81,13 @@ fn queue_name(text: &str) -> Result<String, &'static str> {
     short_string(text)
 }
 
-/// `1 line` or `2 lines`.
+/// Formats a count with its noun, such as `1 line` or `2 lines`.
 fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Runs a command without waiting for a blocked write afterwards.
+/// Runs a command on a new runtime. The shutdown does not wait for blocking tasks, because a write
+/// to a full pipe might never finish.
 fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build().map_err(Failure::new)?;

@@ -10,8 +10,9 @@ use menzil_journal::backup::MANIFEST;
 use super::needed::Needed;
 use crate::{Failure, print};
 
-/// Prints what is damaged or missing, and fails if there is something.
+/// Prints which collections are damaged or missing, and fails if any of that damage is certain.
 pub(super) fn verify(dir: &Path, needed: &Needed) -> Result<(), Failure> {
+    // Only a backup has a manifest.
     if dir.join(MANIFEST).exists() {
         return verify_backup(dir);
     }
@@ -44,7 +45,8 @@ pub(super) fn verify(dir: &Path, needed: &Needed) -> Result<(), Failure> {
     ))
 }
 
-/// Returns whether anything was damaged or missing.
+/// Repairs the collections, and returns whether any was damaged or missing. A backup is not
+/// changed.
 pub(super) fn repair(dir: &Path, needed: &Needed) -> Result<bool, Failure> {
     if dir.join(MANIFEST).exists() {
         return Ok(false);

@@ -1,4 +1,5 @@
-//! Formats a fact as one readable line, with escaped names.
+//! Formats a *fact*, the content of a journal record, as one line for `menzil journal dump`. Names
+//! are escaped. A *backlog* is the internal queue of a document collection.
 //!
 //! Message bodies are left out, because they may be large or confidential.
 
@@ -12,7 +13,7 @@ use menzil_model::fact::{
 use menzil_model::table::{Fields, Value};
 use menzil_model::{Class, Escaped, Fact, QueueId, Table};
 
-/// The word for a class.
+/// Returns the name of a record class, as the output shows it.
 pub(crate) fn class_word(class: Class) -> &'static str {
     match class {
         Class::Topology => "topology",
@@ -21,7 +22,8 @@ pub(crate) fn class_word(class: Class) -> &'static str {
     }
 }
 
-/// Class, size and content of an encoded fact.
+/// Formats the class, size and content of an encoded fact. If `class` is `None`, it is taken from
+/// the decoded fact.
 pub(crate) fn fact_line(class: Option<Class>, payload: &[u8]) -> String {
     if let Some(text) = menzil_cluster::describe_record(payload) {
         return format!("replication {} bytes {text}", payload.len());
@@ -71,8 +73,8 @@ pub(crate) fn describe(fact: &Fact) -> String {
             arguments(&queue.arguments)
         ),
         Fact::QueueDeleted { id } => format!("QueueDeleted queue={id}"),
-        Fact::Bound(binding) => format!("Bound {}", route(binding)),
-        Fact::Unbound(binding) => format!("Unbound {}", route(binding)),
+        Fact::Bound(binding) => format!("Bound {}", binding_fields(binding)),
+        Fact::Unbound(binding) => format!("Unbound {}", binding_fields(binding)),
         Fact::PolicySet(policy) => format!(
             "PolicySet name={}{} pattern={} apply-to={} priority={}{}",
             quoted(policy.name.as_bytes()),
@@ -124,15 +126,15 @@ pub(crate) fn describe(fact: &Fact) -> String {
                 "Settled {} {}={}",
                 queue_field(*queue),
                 reason(*why),
-                spans(ranges)
+                range_list(ranges)
             )
         }
         Fact::Delivering { queue, below } => format!("Delivering queue={queue} below={below}"),
         Fact::Returned { queue, entries } => {
-            format!("Returned queue={queue} {}", returns(entries))
+            format!("Returned queue={queue} {}", returned_entries(entries))
         }
         Fact::Dying { queue, why, ranges } => {
-            format!("Dying queue={queue} {}={}", reason(*why), spans(ranges))
+            format!("Dying queue={queue} {}={}", reason(*why), range_list(ranges))
         }
         Fact::Annotated {
             queue,
@@ -167,8 +169,8 @@ pub(crate) fn describe(fact: &Fact) -> String {
                 queue_field(*queue)
             )
         }
-        Fact::Page { queue, entries } => format!("Page {}", packed(*queue, entries)),
-        Fact::Copied { queue, entries } => format!("Copied {}", packed(*queue, entries)),
+        Fact::Page { queue, entries } => format!("Page {}", entries_summary(*queue, entries)),
+        Fact::Copied { queue, entries } => format!("Copied {}", entries_summary(*queue, entries)),
         Fact::Stream { queue, change } => format!("Stream queue={queue} {}", stream_change(change)),
         Fact::Identity(identity) => format!("Identity {identity:016x}"),
         Fact::Forwarded { link, keep, ids } => {
@@ -208,7 +210,7 @@ fn stream_change(change: &StreamChange) -> String {
     }
 }
 
-/// What happened to a session.
+/// Describes a change to an MQTT session.
 fn session_change(change: &SessionChange) -> String {
     match change {
         SessionChange::Opened {
@@ -275,7 +277,8 @@ fn session_change(change: &SessionChange) -> String {
     }
 }
 
-fn returns(entries: &[Returned]) -> String {
+/// Lists requeued entries, each with its failed and total delivery attempts and any retry time.
+fn returned_entries(entries: &[Returned]) -> String {
     comma_separated(entries.iter().map(|returned| {
         let until = returned.ready_at.map(|at| format!(" until {at}"));
         format!(
@@ -288,7 +291,7 @@ fn returns(entries: &[Returned]) -> String {
     }))
 }
 
-fn packed(queue: QueueId, entries: &Packed) -> String {
+fn entries_summary(queue: QueueId, entries: &Packed) -> String {
     let summary = entries.summary();
     format!(
         "{} entries={} sequences={}..{} body-bytes={}",
@@ -300,7 +303,7 @@ fn packed(queue: QueueId, entries: &Packed) -> String {
     )
 }
 
-/// A queue or a collection's backlog, as a field.
+/// Formats an ID as `queue=ID`, or as `backlog=NUMBER` for a collection's backlog.
 fn queue_field(queue: QueueId) -> String {
     if queue.is_backlog() {
         return format!("backlog={}", queue.number());
@@ -312,7 +315,7 @@ fn flag(set: bool, word: &'static str) -> &'static str {
     if set { word } else { "" }
 }
 
-fn route(binding: &Binding) -> String {
+fn binding_fields(binding: &Binding) -> String {
     let target = match binding.destination {
         Destination::Queue(id) => format!("to-queue={id}"),
         Destination::Exchange(id) => format!("to-exchange={id}"),
@@ -325,6 +328,7 @@ fn route(binding: &Binding) -> String {
     )
 }
 
+/// Formats the size of a message body and, if it is split into chunks, the records that hold them.
 fn size(extent: &Extent) -> String {
     let mut text = format!(" body-bytes={}", extent.body_bytes);
     let chunks = extent.chunks;
@@ -338,6 +342,7 @@ fn size(extent: &Extent) -> String {
 fn entry_list(entries: &Entries) -> String {
     comma_separated(entries.iter().map(|entry| {
         if entry.queue.is_backlog() {
+            // A backlog entry stores its arrival time in the field `expires_at`.
             let at = Receipt::decode(entry.expires_at.unwrap_or_default()).received_at;
             let backlog = entry.queue.number();
             let sequence = entry.sequence;
@@ -353,14 +358,14 @@ fn entry_list(entries: &Entries) -> String {
     }))
 }
 
-/// Lists each `queue:key`, followed by the time of the keys.
+/// Lists a message's deduplication keys as `queue:key`, followed by the time they were recorded.
 fn key_list(keys: &Keys) -> String {
     let of = keys.of.iter();
     let of = comma_separated(of.map(|(queue, key)| format!("{queue}:{:032x}", key.0)));
     format!(" keys={of} at={}", keys.at)
 }
 
-fn spans(ranges: &Ranges) -> String {
+fn range_list(ranges: &Ranges) -> String {
     comma_separated(ranges.iter().map(|range| {
         if range.first == range.last {
             range.first.to_string()

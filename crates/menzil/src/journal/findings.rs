@@ -7,7 +7,10 @@ use super::fact_line::class_word;
 use super::lost::Lost;
 use super::needed::VirtualHosts;
 
-/// What was found, one line each, and what it means.
+/// Formats a report: first the totals, then one line for each finding and for its effect.
+///
+/// `missing` lists the needed records that are in no file. `lost` describes what the damaged
+/// records appear to have contained.
 pub(crate) fn describe(
     report: &Report,
     missing: &[Position],
@@ -55,7 +58,7 @@ pub(crate) fn describe(
             add_line(format!("effect: {}", effect(class)));
         }
     }
-    for (first, last) in runs(missing) {
+    for (first, last) in consecutive_ranges(missing) {
         add_line(missing_range(first, last, names));
     }
     if !missing.is_empty() {
@@ -111,7 +114,7 @@ fn missing_range(first: Position, last: Position, names: &VirtualHosts) -> Strin
     format!("message records {first} to {last} of {host} are missing")
 }
 
-/// Consecutive positions, each run by its first and last.
+/// Groups consecutive positions into ranges, and returns the first and last position of each.
 fn runs(positions: &[Position]) -> Vec<(Position, Position)> {
     let mut runs: Vec<(Position, Position)> = Vec::new();
     for position in positions {
@@ -132,6 +135,7 @@ fn host(shard: ShardId, names: &VirtualHosts) -> String {
     )
 }
 
+/// Explains what the operator loses with a damaged record of this class.
 fn effect(class: Class) -> &'static str {
     match class {
         Class::Topology => {

@@ -21,9 +21,11 @@ pub(crate) type Lost = BTreeMap<Position, String>;
 pub(crate) struct Names {
     queues: BTreeMap<(ShardId, QueueId), Name>,
     exchanges: BTreeMap<(ShardId, ExchangeId), Name>,
-    /// A shard may have had several, one after the other.
+    /// The names of each shard's virtual hosts. A shard can be reused after its virtual host is
+    /// deleted, so it may have had several.
     virtual_hosts: BTreeMap<ShardId, BTreeSet<Name>>,
-    /// Whether the dump has had a replication record. A member stores every fact as a message.
+    /// Whether the dump contains replication records, and so belongs to a cluster member. A member
+    /// stores all facts in the class `Message`, so declarations cannot be found by their class.
     pub(crate) is_member: bool,
 }
 
@@ -107,6 +109,7 @@ impl Names {
         Vec::new()
     }
 
+    /// Returns a suffix such as ` (queue 3 was "orders")` if the fact deletes a known object.
     fn deleted(&self, shard: ShardId, fact: &Fact) -> Option<String> {
         let text = if let Fact::QueueDeleted { id } = fact {
             self.queue(shard, *id, "was")?
@@ -119,7 +122,8 @@ impl Names {
         Some(format!(" ({text})"))
     }
 
-    /// Says what a queue or a collection's backlog `is` or `was`.
+    /// Names a queue or a collection's backlog, as in `queue 3 is "orders"`. `verb` is `is` or
+    /// `was`.
     fn queue(&self, shard: ShardId, id: QueueId, verb: &str) -> Option<String> {
         let name = quoted(self.queues.get(&(shard, id))?.as_bytes());
         Some(if id.is_backlog() {
@@ -141,7 +145,7 @@ impl Names {
         }
     }
 
-    /// What every damaged record of the report was.
+    /// Describes the likely content of each damaged record in the report that is partly readable.
     pub(crate) fn lost(&self, disk: &impl Disk, report: &Report) -> Lost {
         report
             .quarantined
@@ -154,6 +158,8 @@ impl Names {
             .collect()
     }
 
+    /// Describes a damaged payload. Returns `None` if nothing useful can be shown, or if the
+    /// payload decodes to a fact of another class than its record has.
     fn guess(&self, shard: ShardId, class: Class, payload: &[u8]) -> Option<String> {
         let Ok(fact) = Fact::decode(payload, Content::Keep) else {
             // Other records may contain message bodies, which must not be shown.
@@ -187,7 +193,7 @@ impl Names {
     }
 }
 
-/// What a fact refers to by number.
+/// The IDs of the queues and exchanges to which a fact refers.
 #[derive(Default)]
 struct Ids {
     queues: BTreeSet<QueueId>,
@@ -242,7 +248,7 @@ impl Ids {
     }
 }
 
-/// Runs of bytes that look like a name.
+/// Extracts and quotes the sequences of printable ASCII characters, which may be names.
 fn texts(payload: &[u8]) -> Vec<String> {
     let runs = payload.split(|byte| !byte.is_ascii_graphic());
     let long = runs.filter(|run| run.len() >= TEXT_BYTES_MIN);
@@ -254,6 +260,7 @@ fn quoted(bytes: &[u8]) -> String {
 }
 
 const TEXT_BYTES_MIN: usize = 3;
+/// The maximum number of names in one description.
 const NAMED_MAX: usize = 10;
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! What `menzil journal` says about the directory of a cluster member.
+//! The reports of `menzil journal` for the data directory of a cluster member.
 //!
-//! Invariant: a repair never drops a member's records. It has acknowledged them, and a quorum may
-//! count on that.
+//! A repair never drops a member's records, because the member has acknowledged them and a quorum
+//! may depend on its copy.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use super::lost::Lost;
 use super::needed::Needed;
 use crate::Failure;
 
-/// The findings, without their effects on a single node.
+/// Formats the findings without the lines about their effects, which apply only to a single node.
 pub(super) fn describe(report: &Report, missing: &[Position], needed: &Needed) -> String {
     let text = findings::describe(report, missing, &needed.virtual_hosts(), &Lost::new());
     let lines = text.split_inclusive('\n');
@@ -42,7 +42,7 @@ pub(super) fn damaged(dir: &Path) -> Failure {
     ))
 }
 
-/// Such as `"a", "b"`. `None` if there are none.
+/// Formats names as a list, such as `"a", "b"`. Returns `None` if there are no names.
 pub(crate) fn quoted_names(names: &[Name]) -> Option<String> {
     let quoted = |name: &Name| format!("\"{}\"", Escaped(name.as_bytes()));
     let names: Vec<String> = names.iter().map(quoted).collect();

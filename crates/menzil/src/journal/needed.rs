@@ -1,4 +1,5 @@
-//! Finds the records that each virtual host still needs, by replaying a data directory.
+//! Finds the records that each virtual host still needs, by replaying a data directory. A *shard*
+//! is the state of one virtual host, and a *fact* is the content of a record.
 //!
 //! Message content is skipped, and the journal checks the bytes. Invariant: facts are applied as a
 //! starting server applies them, so both find the same records missing.
@@ -18,23 +19,26 @@ use super::lost::Names;
 /// The virtual host of each shard whose creation can still be read.
 pub(crate) type VirtualHosts = BTreeMap<ShardId, Name>;
 
-/// The shards as a server would have them.
+/// The state that a server would recover from the directory.
 #[derive(Default)]
 pub(crate) struct Needed {
     shards: BTreeMap<ShardId, Shard>,
     names: Names,
+    /// Tracks which shards should exist, to detect those that are missing entirely.
     census: Census,
     /// Whether the directory has replication records.
     pub(crate) is_member: bool,
-    /// Takes the records of a member's directory.
+    /// Replays the Raft logs of a cluster member. It is set only during the second pass of `read`.
     recovery: Option<Recovery>,
+    /// For a cluster member, each shard's mapping from fact indexes to record indexes.
     offsets: BTreeMap<ShardId, Offsets>,
     /// The virtual hosts of a member's cluster that it has no replica of.
     pub(crate) elsewhere: Vec<Name>,
 }
 
 impl Needed {
-    /// Calls `replay` to read a directory, and a second time if that turns out to be a member's.
+    /// Calls `replay` to read a directory. The first pass assumes a single node. If it finds
+    /// replication records, a second pass reads the directory as that of a cluster member.
     pub(crate) fn read<T>(
         replay: impl Fn(&mut Self) -> Result<T, OpenError>,
     ) -> Result<(T, Self), OpenError> {
@@ -60,6 +64,7 @@ impl Needed {
         Ok((second, needed))
     }
 
+    /// Finishes the recovery of a cluster member, and takes over its shards.
     fn take_replicas(&mut self) -> Result<(), String> {
         let Some(recovery) = self.recovery.take() else {
             return Ok(());
@@ -71,6 +76,7 @@ impl Needed {
             self.offsets.insert(id, offsets);
         }
         let here: BTreeSet<Name> = self.virtual_hosts().into_values().collect();
+        // The catalog's section `group` lists every virtual host of the cluster.
         for fact in catalog {
             if let Fact::Catalogued { section, key, .. } = fact
                 && section.as_bytes() == b"group"
@@ -102,7 +108,7 @@ impl Needed {
         &self.names
     }
 
-    /// Records of messages in queues, and of their bodies, that are in no segment.
+    /// Returns the positions of the records that queued messages need, but that are in no segment.
     pub(crate) fn missing(&self, report: &Report) -> Vec<Position> {
         let of_shard = |id: &ShardId| {
             let shard = *id;
@@ -114,7 +120,8 @@ impl Needed {
         self.shards.keys().flat_map(of_shard).collect()
     }
 
-    /// A damaged record that a queue needs is a message, even if its header is gone.
+    /// Corrects the class of damaged records. A record without a readable header is reported as
+    /// topology, but it must be a message if a queue needs it.
     pub(crate) fn classify(&self, damaged: &mut [Quarantined]) {
         let mut of_shards = BTreeMap::new();
         for record in damaged
@@ -129,7 +136,8 @@ impl Needed {
         }
     }
 
-    /// What each shard needs, as [`Shard::needs`] tells it, but by journal index.
+    /// Calls `each` for every range of needed records, with the shard, the first record index, the
+    /// number of records and their reference count.
     pub(crate) fn needs(&self, each: &mut dyn FnMut(ShardId, u64, u64, u32)) {
         for id in self.shards.keys() {
             self.needs_of(*id, &mut |first, count, references| {
@@ -146,7 +154,7 @@ impl Needed {
         }
     }
 
-    /// Records that the shard needs, ascending.
+    /// Returns the indexes of the records that the shard needs, in ascending order.
     fn needed(&self, shard: ShardId) -> Vec<u64> {
         let mut needed = Vec::new();
         self.needs_of(shard, &mut |first: u64, count, _| {
@@ -165,6 +173,7 @@ impl Needed {
         is_checkpoint: bool,
     ) -> Result<(), String> {
         self.is_member |= is_replica_record(bytes);
+        // The first pass skips a member's records, which the second pass replays.
         if self.is_member {
             return Ok(());
         }

@@ -8,11 +8,12 @@ use super::fact_line::class_word;
 use super::findings::counted;
 use super::needed::Needed;
 
-/// A table of files, then sums.
+/// Formats a table of the journal's files, followed by the totals.
 pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
     let (mut inspection, needed) = Needed::read(|needed| Inspection::new(disk, needed))?;
     let mut records = 0;
     let mut found = 0;
+    // Attribute each needed record to its file. `need` returns how many of the records exist.
     needed.needs(&mut |shard, first, count, references| {
         records += count;
         found += inspection.need(shard, first, count, references);

@@ -8,12 +8,14 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::Failure;
 
-/// A connection by which the management API recognises its own AMQP listener.
+/// A temporary connection that verifies an AMQP address. If the management API lists the
+/// connection, the address belongs to the same broker as the API.
 pub(crate) struct Probe {
     channel: Option<Channel>,
     runtime: Runtime,
 }
 
+/// Finds the broker, and returns the options for a connection with the name `name`.
 pub(super) fn options(server: &AmqpTarget, name: &str) -> Result<ConnectOptions, Failure> {
     options_of(&urls(server)?, name)
 }
@@ -30,6 +32,7 @@ pub(crate) fn selection_failure(error: menzil_ctl::Error) -> Failure {
     }
 }
 
+/// Returns options that connect to the first URL, and fail over to the others.
 pub(super) fn options_of(urls: &[String], name: &str) -> Result<ConnectOptions, Failure> {
     let mut urls = urls.iter().map(String::as_str);
     let first = ConnectOptions::new(urls.next().unwrap_or_default());
@@ -40,8 +43,8 @@ pub(super) fn options_of(urls: &[String], name: &str) -> Result<ConnectOptions, 
     Ok(options)
 }
 
-/// Fails if the first reachable broker lacks the queue. Any other refusal proves nothing, because
-/// a publisher needs no permission on the queue.
+/// Checks with a passive declaration that the queue exists on the first reachable broker. Errors
+/// other than 404 are ignored, because a publisher needs no permission on the queue.
 pub(super) async fn require_queue(urls: &[String], queue: &str) -> Result<(), String> {
     const NOT_FOUND: u16 = 404;
     let declare = Method::QueueDeclare(QueueDeclare {

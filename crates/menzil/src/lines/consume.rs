@@ -1,4 +1,4 @@
-//! `menzil consume`.
+//! `menzil consume`: prints the messages of a queue or stream, one on each line.
 //!
 //! Invariant: a message is acknowledged only after its whole line has been written.
 
@@ -20,9 +20,9 @@ use super::output::Output;
 use super::{AFTER_HELP, Format, Signals, block_on, broker, queue_name};
 use crate::Failure;
 
-/// It also limits a batch, and so the messages that share one sync of a file.
+/// The prefetch count. It also limits how many messages are written and synced in one batch.
 const PREFETCH: u16 = 1024;
-/// How long an interrupted run waits for a write that has begun.
+/// How long the command waits after a signal for a write that has already begun.
 const GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
@@ -49,6 +49,7 @@ pub(crate) struct Arguments {
     server: AmqpTarget,
 }
 
+/// Writes deliveries to standard output, and then acknowledges them.
 struct Printer {
     subscription: Subscription,
     output: Output,
@@ -65,8 +66,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let output = Output::new(arguments.format).map_err(|error| write_failure(&error))?;
     let mut options = SubscriptionOptions::new(&arguments.queue);
     options.prefetch = PREFETCH;
-    // A kill or a lost connection must not use up the attempts of unwritten messages. The
-    // argument also makes a leader's crash cancel the consumer, so that lost acks are noticed.
+    // With this argument, messages that return after a kill or a lost connection do not count
+    // towards the delivery limit. It also makes the crash of a cluster leader cancel the consumer,
+    // so that the command notices lost acknowledgements.
     options.arguments.insert("x-menzil-nack-on-close", true);
     if let Some(start) = &arguments.offset {
         options.arguments.insert("x-stream-offset", start.clone());
@@ -75,7 +77,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     options.on_stream_gap = Some(|gap| note(&format!("warning: {gap}")));
     block_on(async {
         let mut signals = Signals::new()?;
-        // With a handler, a file size limit is a write error, not a kill in the middle of a line.
+        // While SIGXFSZ has a handler, exceeding the file size limit fails the write instead of
+        // killing the process in the middle of a line.
         let _size_limit =
             signal(SignalKind::from_raw(Signal::XFSZ.as_raw())).map_err(Failure::new)?;
         let subscription = tokio::select! {
@@ -139,7 +142,8 @@ impl Printer {
             result = self.output.write() => result,
             () = give_up => Ok(()),
         };
-        // The others return to the queue when the subscription closes.
+        // Acknowledge only the written messages. The rest are requeued when the subscription
+        // closes.
         let written = acknowledgers.into_iter().take(self.output.take_written());
         for acknowledger in written {
             self.may_have_duplicates |= acknowledger.ack().is_err();
@@ -147,15 +151,17 @@ impl Printer {
         result
     }
 
+    /// Reads the pending connection events, and returns whether a channel has ever been lost.
     fn has_lost_channel(&mut self) -> bool {
+        // `unconstrained` keeps Tokio's cooperative scheduling from hiding an event that is ready.
         while let Some(Some(event)) = unconstrained(self.events.recv()).now_or_never() {
             self.has_lost_channel |= is_loss(&event);
         }
         self.has_lost_channel
     }
 
-    /// Fails if a part of a stream may be missing, or if a run that ended by itself may have
-    /// removed fewer messages than it printed.
+    /// Closes the subscription. It fails if messages of a stream may have been skipped, or if
+    /// printed messages may be delivered again. After a signal, the second case is only a warning.
     async fn close(&self) -> Result<(), Failure> {
         let problem = match (self.subscription.close().await, self.may_have_duplicates) {
             _ if self.subscription.has_stream_gap() => {

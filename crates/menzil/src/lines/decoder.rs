@@ -1,4 +1,7 @@
 //! Turns a line or a JSON object of the input of `publish` into a message.
+//!
+//! A line that Menzil has exported is *marked*: it has an additional field with the metadata that
+//! is needed to restore the message.
 
 use menzil_admin::message_lines::{self, MARKED_LINE_START, ParsedLine};
 use menzil_client::{Bytes, Message, ShortString};
@@ -6,8 +9,10 @@ use menzil_client::{Bytes, Message, ShortString};
 use super::Format;
 use super::restore::{Content, Restore};
 
-/// The limits without `--line-bytes-max`. An export has messages of any size that a broker takes.
+/// The maximum length of a line, unless `--line-bytes-max` is given.
 const LINE_BYTES_MAX: u64 = 32 << 20;
+/// The default maximum for a marked line. It is higher, because an export can contain messages of
+/// any size that the broker accepts.
 const MARKED_LINE_BYTES_MAX: u64 = 1 << 30;
 
 pub(super) struct Decoder {
@@ -16,12 +21,12 @@ pub(super) struct Decoder {
     pub(super) key: Option<ShortString>,
     pub(super) skips_empty: bool,
     pub(super) line_bytes_max: Option<u64>,
-    /// `None` without `--queue`.
+    /// Restores marked lines into the queue of `--queue`. It is `None` without that flag.
     pub(super) restore: Option<Restore>,
 }
 
 impl Decoder {
-    /// The limit of a line that begins with `start`.
+    /// Returns the maximum length of a line that begins with `start`.
     pub(super) fn bytes_max(&self, start: &[u8]) -> u64 {
         match self.line_bytes_max {
             Some(given) => given,
@@ -32,7 +37,8 @@ impl Decoder {
         }
     }
 
-    /// Returns `None` for a blank line of JSON.
+    /// Parses a line, or returns the reason why it is invalid. In the JSON format, a blank line
+    /// gives `None` and is skipped. A line of text gets an empty exchange and routing key.
     pub(super) fn decode(&self, text: &[u8]) -> Option<Result<ParsedLine, String>> {
         let bytes_max = self.bytes_max(text);
         Some(match self.format {
@@ -48,7 +54,8 @@ impl Decoder {
         })
     }
 
-    /// Addresses the message of a decoded line.
+    /// Prepares a parsed line for sending. A marked line is restored if the broker supports that.
+    /// Otherwise the exchange and routing key from the flags replace those of the line.
     pub(super) fn content_of(
         &self,
         number: u64,
@@ -65,6 +72,7 @@ impl Decoder {
         }
         let mut message = parsed.message;
         if parsed.mark.is_some_and(|mark| mark.durable) {
+            // Delivery mode 2 is persistent.
             message.properties.delivery_mode = Some(2);
         }
         if let Some(exchange) = &self.exchange {

@@ -36,9 +36,9 @@ pub(super) struct Input {
 
 /// A line, or an object of indented JSON or of an array.
 pub(super) struct Line {
-    /// Counted from 1.
+    /// The number of the line or object, counted from 1.
     pub(super) number: u64,
-    /// Its size in the input.
+    /// The number of input bytes that the line occupies, for the progress bar.
     pub(super) bytes: u64,
     pub(super) content: Result<Content, String>,
 }
@@ -46,13 +46,17 @@ pub(super) struct Line {
 /// What the thread has learned about the input.
 #[derive(Default)]
 pub(super) struct Tally {
-    /// Whether it is indented JSON or an array, whose messages are numbered instead of its lines.
+    /// Whether the input is indented JSON or an array. Its messages are then numbered instead of
+    /// its lines.
     has_objects: AtomicBool,
+    /// The number of empty lines that became empty messages.
     empty: AtomicU64,
+    /// The number of empty messages that `--skip-empty` left out.
     skipped: AtomicU64,
 }
 
-/// The bytes of the input, and the messages that wait to be handed over.
+/// A reader of the input that sends the pending batch to the publisher before each read. A read can
+/// block, and must not hold back lines that are already complete.
 struct Source {
     bytes: Box<dyn Read>,
     batch: Vec<Line>,
@@ -118,7 +122,7 @@ impl Input {
 }
 
 impl Tally {
-    /// What the numbers in a report count.
+    /// Returns the word for an item of the input in reports: `line` or `message`.
     pub(super) fn noun(&self) -> &'static str {
         if self.has_objects.load(Relaxed) {
             "message"
@@ -140,7 +144,7 @@ impl Tally {
 }
 
 impl Source {
-    /// Fails if the run has ended.
+    /// Sends the pending batch to the publisher. It fails if the publisher has stopped.
     fn hand_over(&mut self) -> io::Result<()> {
         if self.batch.is_empty() {
             return Ok(());
@@ -163,6 +167,7 @@ impl Splitter {
         let head = self.read_head()?;
         let has_objects = self.decoder.format == Format::Json && starts_objects(&head);
         let is_cr = !head.contains(&b'\n') && head.contains(&b'\r');
+        // Put the inspected bytes back in front of the remaining input.
         let source = self.reader.get_mut();
         let rest = std::mem::replace(&mut source.bytes, Box::new(io::empty()));
         source.bytes = Box::new(Cursor::new(head).chain(rest));
@@ -174,16 +179,19 @@ impl Splitter {
         }
     }
 
-    /// Reads at least the first line that counts, which shows how the input is divided.
+    /// Reads the start of the input, to detect its line ending and JSON layout. It reads at least
+    /// the first line, or in JSON the first line that is not blank.
     fn read_head(&mut self) -> io::Result<Vec<u8>> {
         let mut head = Vec::new();
         let mut chunk = vec![0; BUFFER_BYTES];
+        // The five extra bytes allow for a byte order mark and a CRLF.
         let limit = LOOKAHEAD_BYTES.max(self.decoder.bytes_max(&[]).saturating_add(5));
         while (head.len() as u64) < limit {
             let source = self.reader.get_mut();
             let count = source.read(&mut chunk)?;
             let Some(new @ [_, ..]) = chunk.get(..count) else {
-                // A terminal would wait for a second end of input.
+                // The input has ended. Do not read it again, because a terminal would wait for a
+                // second Ctrl-D.
                 source.bytes = Box::new(io::empty());
                 break;
             };
@@ -213,23 +221,25 @@ impl Splitter {
         Ok(())
     }
 
-    /// Returns the line's size in the input. Of a line that is too long, only the start is kept.
+    /// Reads a line that ends with the byte `end`, and returns its size in the input. If the line
+    /// is too long, `buffer` keeps only its start.
     fn read_line(&mut self, end: u8, buffer: &mut Vec<u8>) -> io::Result<u64> {
         buffer.clear();
         loop {
             // CRLF does not count towards the limit, which depends on how the line begins.
-            let room = self.decoder.bytes_max(buffer).saturating_add(2) - buffer.len() as u64;
-            if room == 0 {
+            let bytes_allowed = self.decoder.bytes_max(buffer).saturating_add(2) - buffer.len() as u64;
+            if bytes_allowed == 0 {
                 return Ok((buffer.len() + self.reader.skip_until(end)?) as u64);
             }
-            let bytes = self.reader.by_ref().take(room).read_until(end, buffer)? as u64;
-            if bytes < room || buffer.ends_with(&[end]) {
+            let bytes = self.reader.by_ref().take(bytes_allowed).read_until(end, buffer)? as u64;
+            if bytes < bytes_allowed || buffer.ends_with(&[end]) {
                 return Ok(buffer.len() as u64);
             }
         }
     }
 
-    /// Reads objects and arrays of objects. After a syntax error, the next object cannot be found.
+    /// Reads objects and arrays of objects. A syntax error ends the input, because the start of the
+    /// next object cannot be found.
     fn split_objects(&mut self) -> io::Result<()> {
         let mut number = 1;
         let mut bytes = 0;
@@ -266,7 +276,8 @@ impl Splitter {
     }
 
     fn read_object(&mut self, number: u64) -> io::Result<Box<RawValue>> {
-        // An object that is only slightly too long fails alone.
+        // Read somewhat beyond the limit, so that a slightly oversized object is rejected by the
+        // decoder without ending the input.
         let bytes_max = self.decoder.bytes_max(&[]);
         let limit = bytes_max.saturating_add(BUFFER_BYTES as u64);
         let mut limited = self.reader.by_ref().take(limit);

@@ -16,10 +16,12 @@ struct LocalImport {
     importer: Importer,
     batch: ImportBatch,
     report: Report,
-    /// Why a line that no export has marked cannot be published.
+    /// The error of the AMQP login, which is reported for a line that is not from an export.
     login_error: String,
 }
 
+/// Imports the whole input, and prints the number of confirmed lines. An empty input fails with
+/// `login_error`.
 pub(super) async fn run(
     mut input: Input,
     importer: Importer,
@@ -65,13 +67,14 @@ impl LocalImport {
             }
             self.send_batch()?;
             self.report.draw();
-            // Requests block the thread, so `signals` is polled only here.
+            // The requests block this thread, so yield to let `run` check for signals.
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
     fn add(&mut self, line: Line) -> Result<(), Failure> {
+        // Send the batch before a line that cannot join it, so that results are reported in order.
         if !self.batch.accepts(line.number) || !matches!(line.content, Ok(Content::Export(_))) {
             self.send_batch()?;
         }

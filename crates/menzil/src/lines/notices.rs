@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use menzil_client::{ErrorKind, Event, Events};
 
-/// The limit for one `PERIOD`.
+/// The maximum number of notices that are printed in one `PERIOD`.
 const NOTICES_MAX: u32 = 10;
 const PERIOD: Duration = Duration::from_mins(1);
-/// The reply code of an import that waits for room.
+/// The AMQP reply code with which the broker refuses an imported message while the queue is full.
 const NO_ROOM: u16 = 405;
 
 /// Reports events above `bar` until they end.
@@ -47,6 +47,7 @@ struct Outage {
 }
 
 impl Outage {
+    /// Returns the notice for an event, or `None` if it needs none or repeats a reported cause.
     fn describe(&mut self, event: Event) -> Option<String> {
         #[expect(
             clippy::wildcard_enum_match_arm,
@@ -61,7 +62,8 @@ impl Outage {
                 return Some(format!("the broker blocks publishers: {reason}; waiting"));
             }
             Event::Unblocked => return Some("the broker accepts messages again".to_owned()),
-            // A publisher's channel is closed for a refused message, which its line reports.
+            // Only these two channel errors get a notice. Others result from a refused message, and
+            // are reported with its line number.
             Event::ChannelLost { error, .. } if error.kind == ErrorKind::Cancelled => {
                 return Some(format!("{error}; subscribing again"));
             }

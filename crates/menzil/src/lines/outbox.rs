@@ -1,5 +1,9 @@
 //! Publishes lines through a SQLite outbox.
 //!
+//! The `Writer` stores each line of the input as a row. The client library's *relay* publishes the
+//! rows, and removes them once they are confirmed. A *run* is one invocation of the command, and
+//! sends the rows that earlier runs have left before its own.
+//!
 //! Invariant: every line before the report's `next_line` is in the outbox, was confirmed, or is
 //! named as invalid. This also holds after a signal.
 
@@ -27,14 +31,17 @@ struct Writer<'a> {
     run: &'a Run,
     outbox: &'a SqliteOutbox,
     totals: &'a Totals,
-    /// A transaction, which completes even if the run is interrupted.
-    adding: Option<Adding>,
+    /// The insertion in progress. It runs as a task, so it completes even after an interrupt.
+    adding: Option<PendingInsert>,
 }
 
-struct Adding {
+/// A batch of lines that is being inserted into the outbox.
+struct PendingInsert {
+    /// The insertion, which returns the IDs of the new rows.
     task: JoinHandle<Result<std::ops::Range<i64>, Error>>,
     next_line: u64,
     bytes: u64,
+    /// The numbers of the lines that could not become rows, each with the reason.
     invalid: Vec<(u64, String)>,
 }
 
@@ -43,7 +50,7 @@ struct Adding {
 pub(super) struct Totals {
     rows: Cell<u64>,
     input_bytes: Cell<u64>,
-    /// Lower row IDs are from earlier runs.
+    /// The ID of the first row that this run added. Rows with lower IDs are from earlier runs.
     pub(super) first_row: Cell<Option<i64>>,
 }
 
@@ -64,7 +71,8 @@ pub(super) async fn publish(
     totals.rows.set(earlier);
 
     let (sender, receiver) = mpsc::unbounded_channel();
-    // The relay shares this thread, so the channel holds the events of about one batch.
+    // The channel is unbounded, but the relay runs on this thread, so only the events of about one
+    // batch can accumulate.
     let relay = outbox
         .relay(
             run.publisher.clone(),
@@ -92,7 +100,7 @@ pub(super) async fn publish(
 
     let added = writer.finish_adding().await;
     run.close(&result).await;
-    // After an early end, the relay's error is only that its publisher has stopped.
+    // The error is ignored: after an early end, it only says that the publisher has stopped.
     let _ = relay.stop(Duration::MAX).await;
     run.report.borrow_mut().delivered = relay.counts().confirmed;
     let listed = rows.report_kept(&outbox, path).await;
@@ -110,6 +118,7 @@ pub(super) async fn publish(
 async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Error> {
     let mut discarded = 0;
     loop {
+        // Always read the first page, because the handled rows leave the list of failed rows.
         let failed = outbox.failed(0, PAGE_ROWS).await?;
         let row_ids: Vec<_> = failed.iter().map(|row| row.row_id).collect();
         if row_ids.is_empty() {
@@ -142,6 +151,8 @@ async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Err
 }
 
 impl Writer<'_> {
+    /// Stores the input, and waits until the outbox is empty. If reading or storing fails, the rows
+    /// that are already stored are still sent before the error is returned.
     async fn send_all(
         &mut self,
         input: Input,
@@ -159,7 +170,9 @@ impl Writer<'_> {
         self.run.check_destination().await
     }
 
-    /// Stores nothing if the login is refused, so that the corrected command sends no line twice.
+    /// Waits briefly for the first connection attempt. A refused login fails the command before any
+    /// line is stored, so that repeating the command sends no duplicates. An unreachable broker is
+    /// not an error.
     async fn await_login(&self, mut events: Events) -> Result<(), String> {
         tokio::select! {
             biased;
@@ -174,6 +187,8 @@ impl Writer<'_> {
             self.start_adding(lines);
             self.finish_adding().await?;
         }
+        // The whole input is stored, so remove the line number at which to resume. An empty input
+        // leaves the number of an earlier run in place.
         let first_unread = self.run.report.borrow_mut().next_line.take();
         if first_unread > Some(1) {
             self.outbox
@@ -247,7 +262,7 @@ fn row_of(content: Content) -> Result<NewRow, String> {
 }
 
 impl Totals {
-    /// Keeps the progress bar current.
+    /// Updates the progress bar forever. It estimates the finished bytes from the finished rows.
     async fn show(&self, run: &Run, relay: &Relay) -> std::convert::Infallible {
         loop {
             tokio::time::sleep(TICK).await;
