@@ -6,6 +6,10 @@
 //!
 //! Each connection fills the internal exchange that was not in use, and then deletes the other. So
 //! bindings that were removed meanwhile disappear, and no message falls between the two.
+//!
+//! The *upstream* is the broker that messages come from, and the *downstream* is this one. A *hop*
+//! is one passage over a link. A *namesake* is another broker with the same default cluster name as
+//! this one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,6 +23,8 @@ use crate::headers::{Headers, field};
 use crate::rewrite::Peer;
 use crate::spec::Upstream;
 
+/// The binding argument that lists the brokers through which a binding has passed, the latest
+/// first.
 const BOUND_FROM: &str = "x-bound-from";
 const PRECONDITION_FAILED: u16 = 406;
 const COMMAND_INVALID: u16 = 503;
@@ -31,6 +37,7 @@ pub(crate) type Bindings = Arc<BTreeSet<(Name, Vec<u8>)>>;
 
 /// The bindings that a link has made on its upstream.
 pub(crate) struct Bound {
+    /// The internal exchange that is in use. Its name ends with `suffix`.
     internal: Name,
     suffix: &'static str,
     bindings: BTreeSet<(Name, Vec<u8>)>,
@@ -75,6 +82,7 @@ impl Bound {
         }
 
         let [mut suffix, mut old] = SUFFIXES;
+        // A passive declaration shows whether the first internal exchange is in use.
         let check = declare_internal(upstream, internal_name(queue, suffix), true);
         if end.try_call(check, NOT_FOUND).await?.is_some() {
             std::mem::swap(&mut suffix, &mut old);
@@ -98,8 +106,9 @@ impl Bound {
         Ok(bound)
     }
 
-    /// Makes the bindings again, which are lost if somebody has deleted the upstream's exchange. The
-    /// first request fails if the internal exchange is gone.
+    /// Returns the requests that create the bindings again, because they are lost if somebody
+    /// deletes the upstream's exchange. The first request is a passive declaration, which fails if
+    /// the internal exchange is gone.
     pub(crate) fn repair(&self, upstream: &Upstream) -> Vec<Request> {
         let binds = self
             .bindings
@@ -126,7 +135,8 @@ impl Bound {
         })
     }
 
-    /// The requests that make the upstream have these bindings. Additions come first.
+    /// Records the new set of bindings, and returns the requests that apply it on the upstream.
+    /// Additions precede removals, so that no message is missed in between.
     pub(crate) fn update(
         &mut self,
         upstream: &Upstream,
@@ -136,7 +146,10 @@ impl Bound {
         let wanted: BTreeSet<_> = bindings
             .iter()
             .filter_map(|(key, arguments)| {
-                Some((key.clone(), self.forwarded(upstream, peer, arguments)?))
+                Some((
+                    key.clone(),
+                    self.forwarded_arguments(upstream, peer, arguments)?,
+                ))
             })
             .collect();
         let bind = |binding| self.bind(upstream, binding);
@@ -154,14 +167,21 @@ impl Bound {
         requests
     }
 
-    /// The arguments of a binding on the upstream, unless it has used its hops or comes from there.
-    fn forwarded(&self, upstream: &Upstream, peer: &Peer, arguments: &[u8]) -> Option<Vec<u8>> {
+    /// Returns a binding's arguments for the upstream, with this broker added to `x-bound-from`.
+    /// Returns `None` if the binding has no hops left, or has already passed through the upstream.
+    fn forwarded_arguments(
+        &self,
+        upstream: &Upstream,
+        peer: &Peer,
+        arguments: &[u8],
+    ) -> Option<Vec<u8>> {
         let downstream = &upstream.downstream;
         let mut arguments = Headers(arguments.to_vec());
         let path = arguments.items(BOUND_FROM);
         let mut hops = i128::from(downstream.hops_max);
         if let Some(last) = path.first() {
-            // A namesake's bindings have one hop, so the path names this broker.
+            // The loop check is skipped for a namesake. Its bindings travel only one hop, so an
+            // entry with the shared name refers to this broker.
             if !peer.is_namesake
                 && let Some(cluster) = &peer.cluster
                 && has_visited(
@@ -190,13 +210,15 @@ impl Bound {
             .field("vhost", Value::LongString(downstream.vhost.as_bytes()))
             .field("exchange", Value::LongString(&exchange))
             .field("hops", Value::I16(hops));
+        // The closure keeps all earlier entries of the list.
         arguments.prepend(BOUND_FROM, &entry.build(), |_| true);
         Some(arguments.0)
     }
 }
 
-/// Declares the internal exchange, in place of one with other arguments. RabbitMQ without its
-/// federation plugin gets a fanout exchange, and only the link then applies the hop limit.
+/// Declares the internal exchange, and replaces an existing one that has other arguments. RabbitMQ
+/// without its federation plugin lacks the exchange type, and gets a fanout exchange. The hop limit
+/// is then applied only by the link.
 async fn create_internal(
     end: &mut End,
     opener: &Opener,
@@ -235,7 +257,8 @@ async fn create_internal(
 
 pub(crate) fn declare_internal(upstream: &Upstream, exchange: Name, passive: bool) -> Request {
     let downstream = &upstream.downstream;
-    // The exchange would take a namesake for this broker, so the link itself cuts such loops.
+    // The exchange drops messages that have visited the named cluster, and would mistake a namesake
+    // for this broker. In that case it gets no name, and the link detects loops itself.
     let name = if downstream.is_named || downstream.hops_max == 1 {
         downstream.cluster.as_bytes()
     } else {

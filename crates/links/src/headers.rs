@@ -4,7 +4,7 @@ use menzil_model::table::{Fields, write_value};
 use menzil_model::wire::Writer as _;
 use menzil_model::{Table, Value};
 
-/// The content of a table.
+/// The encoded fields of an AMQP 0-9-1 table, without the table's length.
 pub(crate) struct Headers(pub(crate) Vec<u8>);
 
 impl Headers {
@@ -12,7 +12,7 @@ impl Headers {
         find(Fields::of(&self.0), name)
     }
 
-    /// The items of a list, or none.
+    /// Returns the items of the array field `name`. They are empty if there is no such array.
     pub(crate) fn items(&self, name: &str) -> Vec<Value<'_>> {
         match self.get(name) {
             Some(Value::Array(items)) => items.collect(),
@@ -46,10 +46,12 @@ impl Headers {
             write_value(&mut list, item);
         }
         self.begin(name);
+        // `A` is the type tag of an array.
         self.0.put_u8(b'A');
         self.0.put_long_string(&list);
     }
 
+    /// Removes the field and appends its name. The caller must then append the new value.
     fn begin(&mut self, name: &str) {
         self.remove(name);
         self.0.put_short_string(name.as_bytes());
@@ -71,7 +73,7 @@ pub(crate) fn find<'a>(mut fields: Fields<'a>, name: &str) -> Option<Value<'a>> 
         .map(|(_, value)| value)
 }
 
-/// A field of a list's item that is a table.
+/// Returns the field `name` of an array item, if that item is a table.
 pub(crate) fn field<'a>(item: &Value<'a>, name: &str) -> Option<Value<'a>> {
     let Value::Table(fields) = item else {
         return None;

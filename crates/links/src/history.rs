@@ -20,13 +20,14 @@ pub struct Change {
     pub count: u64,
 }
 
-/// The newest change is first.
+/// The recent changes of one link, with the newest first.
 #[derive(Default)]
 pub(crate) struct History(VecDeque<Change>);
 
 impl History {
-    /// An error that repeats within one state is counted, so that retries do not fill the history.
-    /// Of the errors of a link that keeps running, such as dropped messages, only the latest is kept.
+    /// Records a state, or an error in that state. An error that repeats within one state is
+    /// counted, so that retries do not fill the history. Unless the link has failed, all errors of
+    /// one state share an entry, which shows the latest text.
     pub(crate) fn record(&mut self, state: State, error: Option<&str>) {
         let error = error.and_then(|text| text.get(..text.floor_char_boundary(ERROR_BYTES_MAX)));
         let now_ms = clock::system_ms();

@@ -1,4 +1,6 @@
-//! Reads the keys of a definition. Every error begins with its key.
+//! Reads the keys of the JSON definition of a shovel, a federation upstream or an MQTT bridge.
+//! Reading a key removes it, so that unknown keys remain at the end. Every error begins with the
+//! name of its key.
 
 use std::time::Duration;
 
@@ -31,6 +33,8 @@ impl Keys {
         self.0.get(key).is_some_and(|value| !value.is_null())
     }
 
+    /// Removes a key and converts its value with `read`. Returns `None` if the key is absent or
+    /// null.
     pub(crate) fn take<T>(
         &mut self,
         key: &str,
@@ -53,7 +57,8 @@ impl Keys {
         })
     }
 
-    /// As [`Keys::name`]. An empty name counts as none, because forms and templates write it so.
+    /// Like [`Keys::name`], but an empty name counts as absent, because forms and templates write
+    /// an unset name as an empty string.
     pub(crate) fn filled_name(&mut self, key: &str) -> Result<Option<Name>, String> {
         Ok(self.name(key)?.filter(|name| !name.is_empty()))
     }
@@ -96,7 +101,7 @@ impl Keys {
         })
     }
 
-    /// A number of seconds, which may have a fraction.
+    /// Reads a duration as a number of seconds, which may have a fraction.
     pub(crate) fn seconds(&mut self, key: &str) -> Result<Option<Duration>, String> {
         self.take(key, |value| {
             let seconds = value
@@ -109,6 +114,7 @@ impl Keys {
         })
     }
 
+    /// Reads a string that must be one of the names in `choices`, and returns the associated value.
     pub(crate) fn choice<T: Copy>(
         &mut self,
         key: &str,
@@ -133,6 +139,7 @@ impl Keys {
         Ok(table?.unwrap_or_default())
     }
 
+    /// Reads a required URI or list of URIs. `vhost` is the default virtual host.
     pub(crate) fn uris(
         &mut self,
         key: &str,
@@ -155,7 +162,8 @@ impl Keys {
         uris?.ok_or_else(|| self.missing(key, "it is required; amqp:// names this broker"))
     }
 
-    /// The error for a required key, which may be there in another spelling.
+    /// Returns the error for a missing required key. If an unread key is within two edits of it,
+    /// the error points out the likely misspelling instead of giving `advice`.
     pub(crate) fn missing(&self, key: &str, advice: &str) -> String {
         let similar = self
             .0
@@ -169,7 +177,7 @@ impl Keys {
         }
     }
 
-    /// Refuses the keys that are left.
+    /// Fails if a key has not been read. `what` names the kind of definition in the error.
     pub(crate) fn finish(self, what: &str) -> Result<(), String> {
         let mut left = self.0.iter().filter(|(_, value)| !value.is_null());
         match left.next() {
@@ -195,7 +203,7 @@ pub(crate) fn boolean(value: &Value) -> Option<bool> {
 pub(crate) fn whole_number(value: &Value) -> Option<u64> {
     match value {
         Value::String(text) => text.trim().parse().ok(),
-        // A float is displayed without a fraction of zero.
+        // Rust formats 5.0 as "5", so only a float without a fraction parses as an integer.
         _ => value
             .as_u64()
             .or_else(|| value.as_f64()?.to_string().parse().ok()),

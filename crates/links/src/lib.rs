@@ -53,11 +53,12 @@ pub use status::{Family, Key, Kind, Link, State, Status};
 pub use supervisor::Links;
 pub use upstream::upstream_uri;
 
-/// Checks the value of a parameter for which [`menzil_node::metadata::catalog::link::is_link`] holds.
+/// Validates the runtime parameter that defines a shovel, a federation upstream or an upstream set.
 pub fn check([vhost, component, name]: [&str; 3], value: &Value) -> Result<(), String> {
     match component {
         SHOVEL => shovel::read(value, &shovel::Origin::default()).map(drop),
         UPSTREAM => upstream::Upstream::read(value, vhost).map(drop),
+        // The only remaining component is that of upstream sets.
         _ if name == "all" => {
             Err("name: the set all is predefined: choose another name".to_owned())
         }

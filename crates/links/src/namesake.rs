@@ -1,8 +1,9 @@
 //! Distinguishes this broker from a namesake: another broker with the same default cluster name.
 //!
-//! The name of a link's internal exchanges has the upstream's random identifier, which is in the
-//! catalog, and every connection replaces one of them. So the link's URI leads back to this broker
-//! exactly if they change here. The upstream needs no support for that.
+//! An exchange federation link has two internal exchanges on its upstream, whose names contain a
+//! random identifier. Each time the link connects, it creates one and deletes the other. The link
+//! therefore looks for these exchanges on this broker before and after it connects. If they have
+//! changed, its URI leads back to this broker. The upstream needs no support for this check.
 
 use menzil_model::Name;
 
@@ -12,7 +13,7 @@ use crate::rewrite::Peer;
 use crate::spec::Upstream;
 use crate::uri::Protocol;
 
-/// The field that marks an entry of `x-received-from` as that of such a broker.
+/// The field that marks an entry of the header `x-received-from` as that of a namesake.
 pub(crate) const OTHER_BROKER: &str = "other-broker";
 
 /// Whether the peer could be taken for another virtual host of this broker.
@@ -24,16 +25,17 @@ pub(crate) fn is_ambiguous(upstream: &Upstream, peer: &Peer) -> bool {
         && peer.uri.vhost != downstream.vhost
 }
 
-/// Which of the link's internal exchanges exist in this broker's virtual host of the peer's name.
-/// `None` if it is missing or unavailable. The peer then counts as another broker, which at worst
-/// causes a duplicate.
+/// Returns whether each of the link's two internal exchanges exists on this broker, in the virtual
+/// host that the peer's URI names. Returns `None` if that virtual host is missing or unavailable.
+/// The peer then counts as another broker, which at worst causes a duplicate.
 pub(crate) async fn local_exchanges(
     opener: &Opener,
     upstream: &Upstream,
     peer: &Peer,
     queue: &Name,
 ) -> Option<Vec<bool>> {
-    // The link's creator need not have access here, and the result is not shown.
+    // The check runs without the creator's restrictions, because the creator may have no access to
+    // this virtual host. Its result is never shown to a user.
     let opener = Opener {
         creator: None,
         ..opener.clone()
@@ -43,6 +45,7 @@ pub(crate) async fn local_exchanges(
     let mut end = End::open(&uri, &opener).await.ok()?;
     let mut found = Vec::new();
     for suffix in SUFFIXES {
+        // The declaration is passive, so it creates nothing.
         let check = declare_internal(upstream, internal_name(queue, suffix), true);
         found.push(end.try_call(check, NOT_FOUND).await.ok()?.is_some());
     }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// This share of a second's messages may go at once.
+/// One batch may contain as many messages as the rate allows in this time.
 const BURST: Duration = Duration::from_millis(50);
 
 pub(crate) struct Pace {
-    /// Messages per second.
+    /// The limit in messages per second, or `None` if there is no limit.
     rate: Option<u32>,
-    /// The limit has been used up to this time.
+    /// The time until which the messages already sent have used up the allowed rate.
     used_until: Instant,
 }
 
@@ -20,7 +20,7 @@ impl Pace {
         Self { rate, used_until }
     }
 
-    /// When the next message may go, if that is not now.
+    /// Returns when the next message may be sent, or `None` if it may be sent now.
     pub(crate) fn pause(&self) -> Option<Instant> {
         if self.rate.is_some() && self.used_until > Instant::now() {
             Some(self.used_until)
@@ -37,6 +37,7 @@ impl Pace {
         usize::try_from(burst).unwrap_or(usize::MAX).max(1)
     }
 
+    /// Counts sent messages against the limit.
     pub(crate) fn spend(&mut self, messages: usize) {
         let Some(rate) = self.rate else { return };
         let now = Instant::now();

@@ -1,5 +1,9 @@
-//! What the creator of a link must be allowed, when the link is defined and while it runs. Its
-//! local ends also check each request, as any client does.
+//! Checks the permissions of the user who defines a shovel or a federation link, both when it is
+//! defined and while it runs. A source or destination on this broker also checks each request, as
+//! for any client.
+//!
+//! A federation upstream *set* may override keys of its upstreams. The set and the upstream can
+//! have different creators, so overrides are checked against the set's creator.
 
 use menzil_base::config::Settings;
 use menzil_core::{Right, Subject};
@@ -18,8 +22,8 @@ use crate::spec::{Source, Spec};
 use crate::upstream::{Upstream, read_set};
 use crate::uri::{Protocol, Uri};
 
-/// The keys that a set may replace with the rights of the upstream's creator: they change neither
-/// which messages are taken nor whether they are kept.
+/// The keys that a set may override without a check of its creator's permissions. They change
+/// neither which messages are taken nor whether they are kept.
 const TUNING_KEYS: [&str; 6] = [
     "prefetch-count",
     "reconnect-delay",
@@ -52,6 +56,7 @@ pub fn permit(
         let upstream = Upstream::read(value, vhost).map_err(Denial::Refused)?;
         return check_uris(owner, upstream.uris(), settings);
     }
+    // The definition is that of an upstream set.
     let catalog = node.catalog.read();
     for (name, overrides) in read_set(value).map_err(Denial::Refused)? {
         let upstream = catalog.parameters.get([vhost, UPSTREAM, &name]);
@@ -103,10 +108,13 @@ pub(crate) fn admit_member(
             Source::Queue(queue) => {
                 let name = queue.name.as_bytes();
                 owner.check(vhost, Subject::Queue(name, Right::Read))?;
-                let declares = owner.check(vhost, Subject::Queue(name, Right::Configure));
-                queue.is_predeclared |= declares.is_err();
+                let configure_check = owner.check(vhost, Subject::Queue(name, Right::Configure));
+                // Without the configure permission, the link may use the queue but must not create
+                // it.
+                queue.is_predeclared |= configure_check.is_err();
             }
             Source::Upstream(upstream) => {
+                // Federation may bind with any key, so the wildcard `#` must be permitted.
                 owner.check_binds(vhost, upstream.exchange.name.as_bytes(), b"#")?;
             }
             Source::Exchange { exchange, key, .. } => {
@@ -117,6 +125,7 @@ pub(crate) fn admit_member(
     Ok(())
 }
 
+/// Whether the overrides must be checked against the permissions of the set's creator.
 fn needs_own_rights(owner: &Owner, overrides: &Map<String, Value>) -> bool {
     !owner.is_administrator()
         && overrides
@@ -124,6 +133,7 @@ fn needs_own_rights(owner: &Owner, overrides: &Map<String, Value>) -> bool {
             .any(|key| !TUNING_KEYS.contains(&key.as_str()))
 }
 
+/// Checks that the set's creator may use the upstream's URIs and the objects that the set names.
 fn check_overrides(
     owner: &Owner,
     uris: &[Uri],
@@ -151,6 +161,7 @@ fn check_overrides(
     Ok(())
 }
 
+/// Checks that the user has access to the local virtual hosts and the TLS files that the URIs name.
 fn check_uris(owner: &Owner, uris: &[Uri], settings: &Settings) -> Result<(), Denial> {
     if owner.is_administrator() {
         return Ok(());

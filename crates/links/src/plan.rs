@@ -1,4 +1,9 @@
-//! Which links a virtual host has: its shovels, and each pair of a federated object and an upstream.
+//! Derives the links of a virtual host from its definitions. There is one link for each shovel, for
+//! each MQTT bridge, and for each pair of a federated exchange or queue and an upstream.
+//!
+//! A *plan* describes one link. Dynamic definitions are runtime parameters in the *catalog*, the
+//! broker's store of metadata, and static ones are in the settings file. A *set* is a named list of
+//! upstreams, which may override their keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,15 +35,17 @@ const SUSPENDED: &str = "it is suspended";
 /// Everything that a link's task starts from. A link restarts when its plan changes.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Plan {
-    /// An import or an earlier release may have stored a definition that is not valid.
+    /// What the task does, or why the definition is not valid. An import or an earlier release may
+    /// have stored an invalid definition.
     pub(crate) work: Result<Work, String>,
     /// The parameter's value, for a dynamic shovel.
     pub(crate) definition: Value,
+    /// The names of the link's queues and exchanges, as its status shows them.
     pub(crate) route: Map<String, Value>,
     pub(crate) creator: Option<Name>,
     /// An encoding of the creator's rights, as far as a change to them needs a restart.
     rights: String,
-    /// Why it must not connect.
+    /// The reason that the link must not connect, if its creator lacks a permission.
     pub(crate) suspension: Option<String>,
     pub(crate) is_paused: bool,
     pub(crate) has_run: bool,
@@ -47,9 +54,11 @@ pub(crate) struct Plan {
 
 #[derive(Clone, PartialEq)]
 pub(crate) enum Work {
+    /// A shovel or a federation link moves messages.
     Pump(Arc<Spec>),
     Bridge(Arc<Bridge>),
-    /// A new shovel of the settings stores its state, and so gets an identifier and another plan.
+    /// A new shovel of the settings file must first store its state in the catalog. That gives it
+    /// an identifier, after which it is planned again.
     Register,
 }
 
@@ -72,16 +81,17 @@ impl PartialEq for Leadership {
     }
 }
 
+/// The plan of each link, with the bindings that an exchange federation link copies upstream.
 pub(crate) type Plans = BTreeMap<Key, (Plan, Bindings)>;
 
 /// An upstream as a policy selects it.
-struct Selected<'a> {
+struct SelectedUpstream<'a> {
     name: &'a Name,
     /// The keys that a set replaces.
     overrides: Map<String, Value>,
-    /// A set that is paused pauses its members.
+    /// Whether the upstream was selected through a set that is paused.
     is_paused: bool,
-    /// The set, and its creator.
+    /// The name and the creator of the set that selected the upstream, if that set has a creator.
     set: Option<(Name, &'a str)>,
 }
 
@@ -151,6 +161,7 @@ impl Planner<'_> {
         self.catalog.links.get(self.key(component, name))
     }
 
+    /// Builds the parts of a plan that all links share, and checks the creator's permissions.
     fn plan(
         &self,
         mut spec: Result<Spec, String>,
@@ -183,14 +194,16 @@ impl Planner<'_> {
         }
     }
 
+    /// Encodes the user's tags and permissions as text that changes whenever the link must restart.
     fn rights(&self, user: &[u8], spec: Option<&Spec>) -> String {
         let tags = self.node.users.look(|users| {
             users
                 .account(user)
                 .map(menzil_node::auth::users::Account::tags)
         });
-        // A restart returns messages to the source, whose delivery limit could discard them.
-        // The only local end of such a shovel reads the permissions again for each batch.
+        // A shovel that imports from another broker does not restart when permissions change. A
+        // restart returns messages to the source, whose delivery limit could discard them. Its
+        // destination reloads the permissions for each batch instead.
         if spec.is_some_and(Spec::imports_from_remote_source) {
             return json!(tags).to_string();
         }
@@ -214,6 +227,7 @@ impl Planner<'_> {
         let state = self.state(BRIDGE, &link.name);
         let host = menzil_node::auth::sessions::bridges::host_name(self.node);
         let bridge = Bridge::read(&link.definition, &text_of(link.name.as_bytes()), host);
+        // A bridge has no `Spec`. The empty error below is a placeholder, which `work` replaces.
         let plan = Plan {
             work: bridge.map(|bridge| Work::Bridge(Arc::new(bridge))),
             is_paused: state.is_some_and(|state| state.is_paused),
@@ -276,6 +290,7 @@ impl Planner<'_> {
 
     fn add_federation(&self, plans: &mut Plans) {
         let policies = self.shard.inspect(Shard::view_policies);
+        // The outline has the definitions of the virtual host's exchanges and queues.
         let outline = self.shard.outline();
         for exchange in &outline.exchanges {
             // RabbitMQ does not federate internal exchanges either.
@@ -321,7 +336,8 @@ impl Planner<'_> {
         Arc::new(bindings.collect::<BTreeSet<_>>())
     }
 
-    fn select(&self, policy: &Applied) -> Vec<Selected<'_>> {
+    /// Returns the upstreams that a policy selects by name, by pattern or by set.
+    fn select(&self, policy: &Applied) -> Vec<SelectedUpstream<'_>> {
         let key = |name: &str| match policy.definition.find(name.as_bytes()) {
             Some(Field::LongString(text)) => Some(text),
             _ => None,
@@ -343,10 +359,10 @@ impl Planner<'_> {
         }
     }
 
-    fn select_by_name(&self, wanted: &dyn Fn(&[u8]) -> bool) -> Vec<Selected<'_>> {
+    fn select_by_name(&self, wanted: &dyn Fn(&[u8]) -> bool) -> Vec<SelectedUpstream<'_>> {
         self.parameters(UPSTREAM)
             .filter(|(name, _)| wanted(name.as_bytes()))
-            .map(|(name, _)| Selected {
+            .map(|(name, _)| SelectedUpstream {
                 name,
                 overrides: Map::new(),
                 is_paused: false,
@@ -355,7 +371,7 @@ impl Planner<'_> {
             .collect()
     }
 
-    fn select_set(&self, set: &Name) -> Vec<Selected<'_>> {
+    fn select_set(&self, set: &Name) -> Vec<SelectedUpstream<'_>> {
         let is_paused = self
             .state(UPSTREAM_SET, set)
             .is_some_and(|state| state.is_paused);
@@ -370,7 +386,7 @@ impl Planner<'_> {
             let plain = self
                 .select_by_name(&|name| name == wanted.as_bytes())
                 .pop()?;
-            Some(Selected {
+            Some(SelectedUpstream {
                 overrides,
                 is_paused,
                 set: creator.map(|creator| (set.clone(), creator)),
@@ -380,11 +396,12 @@ impl Planner<'_> {
         members.into_iter().filter_map(select).collect()
     }
 
+    /// Plans the federation link between the exchange or queue `name` and one upstream.
     fn link(
         &self,
         kind: Kind,
         name: &Name,
-        selected: &Selected<'_>,
+        selected: &SelectedUpstream<'_>,
         spec: impl FnOnce(&Upstream, &Site<'_>) -> Result<Spec, String>,
     ) -> (Key, Plan) {
         let mut value = self

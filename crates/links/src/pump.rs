@@ -2,6 +2,10 @@
 //!
 //! The source stays connected while the destination is replaced, so an outage there causes no
 //! redelivery, which would count against the source queue's delivery limit.
+//!
+//! The [`Window`] holds the messages that the destination has not confirmed. An end that `has_ids`
+//! is a Menzil broker, which recognizes duplicates by message identifiers. An *import* is a shovel
+//! that migrates a queue into this broker.
 
 mod excess;
 mod handover;
@@ -36,8 +40,9 @@ pub(crate) use streams::KnownStreams;
 
 /// How long a link that stops waits for the confirms of what it has sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a destination without room is asked again, and a federated queue for its consumers.
+/// How often a destination that takes no messages is checked again.
 const ROOM_POLL: Duration = Duration::from_millis(10);
+/// How often a federated queue is checked for idle consumers, and a blocked destination for room.
 const DEMAND_POLL: Duration = Duration::from_millis(100);
 /// How often an import that has not started checks whether an alarm has ended.
 const ALARM_POLL: Duration = Duration::from_secs(1);
@@ -47,17 +52,19 @@ const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
 /// Bindings are made again after [`IDLE_SAMPLE_PERIOD`], or after this time per binding if that is
 /// longer.
 const REPAIR_PAUSE: Duration = Duration::from_millis(10);
-/// A source delivers as many messages as are acknowledged. Small steps keep both ends busy.
+/// The most messages that one acknowledgement covers. The source delivers as many new messages as
+/// are acknowledged, so small steps keep both ends busy.
 const ACKS_AT_ONCE: u64 = 250;
 
 const TOO_LARGE: &str = "the next message exceeds message_bytes_max: raise that setting, but first \
     give the source queue a dead-letter exchange if it has a delivery limit, which can discard the \
     messages that a restart returns";
 
+/// Why a link has disconnected.
 pub(crate) enum Ending {
     Stopped,
     Restarted,
-    /// Its lifetime is over.
+    /// The shovel has reached the message count or the duration after which it deletes itself.
     Finished,
     Failed(Fault),
 }
@@ -72,29 +79,33 @@ pub(crate) struct Pump {
     source: End,
     peer: Peer,
     queue: Queue,
+    /// The bindings that an exchange federation link has made on its upstream.
     bound: Option<Bound>,
     is_consuming: bool,
-    /// Whether the source may have any message on disk that it does not mark as transient.
+    /// Whether the source queue may keep non-persistent messages on disk too. Every message then
+    /// counts as durable, unless the source marks it as transient.
     may_store_all: bool,
-    /// The first delivery has been examined for the signs of a stream.
+    /// Whether a message has arrived. The first one shows whether the source is a stream.
     has_delivered: bool,
     order_check: OrderCheck,
     /// The reasons for dropped messages that this connection has logged.
     logged_drops: Vec<&'static str>,
-    /// What the destination knows the link by, if the source gives identifiers.
+    /// The ID by which the destination knows this link, if the source gives message identifiers.
     link_id: Option<u64>,
     destination: Destination,
     window: Window,
+    /// This link's use of the memory that all links share.
     excess: Excess,
     backoff: Backoff,
     /// When refused messages are sent again.
     retry_at: Option<Instant>,
     pace: Pace,
     acked_tag: u64,
-    /// Deliveries that the link may still take, if it deletes itself after a count.
-    wanted: Option<u64>,
+    /// How many more deliveries the link may take, if it deletes itself after a number of messages.
+    deliveries_left: Option<u64>,
     sample: Sample,
     is_busy: bool,
+    /// When the bindings on the source are next made again.
     repair_at: Instant,
 }
 
@@ -112,6 +123,7 @@ impl Destination {
     }
 }
 
+/// Waits for `pause`, and then connects to the destination and prepares it for publishing.
 async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Fault> {
     let clock = &cx.opener.node.clock;
     let _round = if pause.is_zero() {
@@ -129,7 +141,8 @@ async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Faul
     Ok(end)
 }
 
-/// An import waits until alarms end, because a message that it takes and returns can be discarded.
+/// Opens the destination before the source is connected. An import also waits until the destination
+/// has no alarm, because the source may discard messages that are taken and returned.
 async fn open_first_destination(cx: &Arc<Context>) -> Result<End, Fault> {
     let mut pause = Duration::ZERO;
     loop {
@@ -144,7 +157,9 @@ async fn open_first_destination(cx: &Arc<Context>) -> Result<End, Fault> {
     }
 }
 
-/// Makes a federation link's bindings, and finds out whether its peer is a namesake.
+/// Makes a federation link's bindings, and finds out whether its peer is a namesake, which is
+/// another broker with the same cluster name. If making the bindings changes the exchanges of this
+/// broker, the peer is this broker itself.
 async fn bind(
     cx: &Context,
     source: &mut End,
@@ -182,7 +197,8 @@ fn is_unlimited(queue: &Queue) -> bool {
 }
 
 impl Pump {
-    /// Connects the destination, then the source. `remaining` is what is left of a count.
+    /// Connects the destination, and then the source. `remaining` is the number of messages left
+    /// for a shovel that deletes itself after a count.
     pub(crate) async fn connect(cx: &Arc<Context>, remaining: Option<u64>) -> Result<Self, Fault> {
         loop {
             let destination = open_first_destination(cx)
@@ -191,7 +207,8 @@ impl Pump {
             let pump = Self::with_source(cx, destination, remaining)
                 .await
                 .map_err(|fault| cx.describe(Side::Source, &fault))?;
-            // An alarm can begin during the wait for other consumers. No message is taken yet.
+            // An alarm can begin while an import waits for other consumers to leave the source. No
+            // message has been taken yet, so the link can safely start again.
             let has_alarm =
                 matches!(&pump.destination, Destination::Up(end) if end.room().is_err());
             if !has_alarm || cx.spec.consumer_wait().is_none() {
@@ -230,12 +247,12 @@ impl Pump {
             }
         }
 
-        let wanted_of = |length: u32| match spec.lifetime.messages {
+        let deliveries_left_for = |length: u32| match spec.lifetime.messages {
             Some(Count::QueueLength) => Some(u64::from(length)),
             Some(Count::Exactly(_)) | None => remaining,
         };
         let prefetch = spec.options.prefetch;
-        let prefetch_count = wanted_of(length)
+        let prefetch_count = deliveries_left_for(length)
             .and_then(|count| u16::try_from(count).ok())
             .map_or(prefetch, |count| count.clamp(1, prefetch));
         source
@@ -271,7 +288,7 @@ impl Pump {
             retry_at: None,
             pace: Pace::new(spec.options.rate_limit),
             acked_tag: 0,
-            wanted: wanted_of(length),
+            deliveries_left: deliveries_left_for(length),
             sample: Sample {
                 at: Instant::now(),
                 forwarded: status.forwarded,
@@ -291,7 +308,10 @@ impl Pump {
             Err(fault) => streams::note_fault(&cx, &self.queue, fault),
         }
         let unconfirmed = (self.window.len() - self.window.done_tags().count()) as u64;
-        *remaining = self.wanted.map(|wanted| wanted + unconfirmed);
+        // Unconfirmed messages return to the source, so they still have to be moved.
+        *remaining = self
+            .deliveries_left
+            .map(|deliveries_left| deliveries_left + unconfirmed);
         let ending = match ending {
             Ok(ending) => match (self.close(&ending).await, ending) {
                 (Err(fault), Ending::Finished) => failed(fault),
@@ -319,7 +339,7 @@ impl Pump {
         let mut deliveries = Vec::new();
         let mut answers = Vec::new();
         loop {
-            if self.wanted == Some(0) && self.window.len() == 0 {
+            if self.deliveries_left == Some(0) && self.window.len() == 0 {
                 return Ok(Ending::Finished);
             }
             self.consume_if_wanted().await?;
@@ -336,16 +356,16 @@ impl Pump {
 
             // A batch is written first, so that the destination works while the source delivers.
             let has_sent = self.window.in_flight() > before;
-            let is_behind = self
+            let has_more_acks = self
                 .acknowledge(if has_sent { 0 } else { ACKS_AT_ONCE })
                 .await?;
-            let resume_at = if is_behind {
+            let resume_at = if has_more_acks {
                 Some(Instant::now())
             } else {
                 send_at
             };
-            let wake_at = self.report(resume_at);
-            let reads = self.may_read();
+            let wake_at = self.update_status(resume_at);
+            let should_read = self.may_read();
 
             tokio::select! {
                 biased;
@@ -361,13 +381,14 @@ impl Pump {
                         return Ok(ending);
                     }
                 }
-                result = self.source.events(&mut deliveries, reads) => {
+                result = self.source.events(&mut deliveries, should_read) => {
                     result?;
                     deliveries.drain(..).for_each(|event| self.on_source_event(event));
                 }
                 () = until(Some(wake_at)) => {}
             }
             if self.sample().await? {
+                // The link is idle, so free its buffers.
                 deliveries = Vec::new();
                 answers = Vec::new();
             }
@@ -385,6 +406,8 @@ impl Pump {
         self.window.has_room() && self.excess.may_grow(&self.cx)
     }
 
+    /// Starts or cancels the consumer. A federated queue consumes from its upstream only while it
+    /// has an idle consumer of its own. Every other link always consumes.
     async fn consume_if_wanted(&mut self) -> Result<(), Fault> {
         let consumer = &self.cx.spec.consumer;
         let is_wanted = consumer.on_demand_of.as_ref().is_none_or(|queue| {
@@ -392,7 +415,8 @@ impl Pump {
                 .shard
                 .inspect(|shard| shard.has_idle_consumer(queue.as_bytes()))
         });
-        // A new consumer has a new prefetch count, so it waits until the last one's are settled.
+        // A new consumer gets a full prefetch count, so it starts only after the previous
+        // consumer's messages are settled.
         if is_wanted == self.is_consuming || is_wanted && self.window.len() > 0 {
             return Ok(());
         }
@@ -433,7 +457,7 @@ impl Pump {
     fn on_source_event(&mut self, event: Event) {
         let cx = &self.cx;
         match event {
-            Event::Delivery { .. } if self.wanted == Some(0) => {}
+            Event::Delivery { .. } if self.deliveries_left == Some(0) => {}
             Event::Delivery {
                 tag,
                 is_redelivered,
@@ -459,7 +483,9 @@ impl Pump {
                     id_number |= RESENT;
                 }
 
-                self.wanted = self.wanted.map(|wanted| wanted - 1);
+                self.deliveries_left = self
+                    .deliveries_left
+                    .map(|deliveries_left| deliveries_left - 1);
                 self.is_busy = true;
                 message.mandatory = cx.spec.destination.unroutable != Unroutable::Ignored;
                 let delivered = Delivered {
@@ -468,6 +494,7 @@ impl Pump {
                 };
                 let message = cx.spec.rewrite.apply(message, delivered, &self.peer);
                 match &message {
+                    // This message and all later ones stay at the source, which keeps their order.
                     Ok(_) if is_too_large => self.window.close(),
                     Ok(_) => {}
                     Err(reason) => self.report_drop(reason),
@@ -479,10 +506,13 @@ impl Pump {
             }
             Event::Length(length) => {
                 cx.link.status.lock().source_length = Some(length.into());
-                // A stream's length includes what the link had before. Only Menzil answers in the
-                // order of its deliveries.
+                // The initial length of a stream includes messages that the link had already moved,
+                // so the count is lowered here. That is safe only with Menzil, which sends the
+                // length in order with its deliveries.
                 if cx.spec.lifetime.messages == Some(Count::QueueLength) && self.source.has_ids() {
-                    self.wanted = self.wanted.map(|wanted| wanted.min(length.into()));
+                    self.deliveries_left = self
+                        .deliveries_left
+                        .map(|deliveries_left| deliveries_left.min(length.into()));
                 }
             }
             Event::Consuming | Event::Confirm { .. } | Event::Returned(_) => {}
@@ -578,7 +608,7 @@ impl Pump {
     fn after_answers(&mut self, has_connected: bool) -> Option<Ending> {
         let link = &self.cx.link;
         let spec = &self.cx.spec;
-        // With messages to send, the first confirm shows that it works.
+        // If there are messages to send, the link counts as running only after their first confirm.
         if has_connected && self.window.len() == 0 {
             link.enter(State::Running);
         }
@@ -618,14 +648,16 @@ impl Pump {
         None
     }
 
-    /// Connects again, unless the link does not reconnect.
+    /// Starts a new connection to the destination after a failure. Returns an ending if the link
+    /// must not reconnect.
     fn replace_destination(&mut self, fault: &Fault) -> Option<Ending> {
         let fault = self.cx.describe(Side::Destination, fault);
         let connecting = open_destination(Arc::clone(&self.cx), self.backoff.pause());
         self.destination = Destination::Connecting(Box::pin(connecting));
         self.retry_at = None;
         self.window.restart();
-        // The new leader's shovel waits for this one, and the supervisor's next poll can be late.
+        // Stop at once if this node has lost its leadership. The new leader's shovel waits for this
+        // one to disconnect, and the supervisor may notice the change late.
         let is_replaced = handover::check_leadership(&self.cx).is_err();
         if is_replaced || self.cx.spec.options.reconnect_delay.is_zero() {
             return Some(Ending::Failed(fault));
@@ -651,11 +683,13 @@ impl Pump {
     }
 
     /// Updates the status, and returns when the pump must run again.
-    fn report(&self, send_at: Option<Instant>) -> Instant {
+    fn update_status(&self, send_at: Option<Instant>) -> Instant {
         let pending = self.window.len() as u64;
         let mut status = self.cx.link.status.lock();
         status.pending = pending;
-        status.remaining = self.wanted.map(|wanted| wanted + pending);
+        status.remaining = self
+            .deliveries_left
+            .map(|deliveries_left| deliveries_left + pending);
         if pending == 0 {
             status.blocked = None;
         }
@@ -694,13 +728,14 @@ impl Pump {
             .set_rate(before, now - self.sample.at);
         self.sample = Sample { at: now, forwarded };
         self.is_busy = forwarded > before || self.window.len() > 0;
-        // Replies pile up while the source is not read.
+        // A passive declaration asks for the queue's length. It is skipped while the source is not
+        // read, because its replies would pile up.
         if self.may_read() {
             self.source
                 .send(Request::QueueDeclare(self.queue.declare(true)))
                 .await?;
             if now >= self.repair_at {
-                self.repair().await?;
+                self.restore_bindings().await?;
             }
         }
         if !self.is_busy {
@@ -711,9 +746,9 @@ impl Pump {
 
     /// Makes the link's bindings again, because nothing tells a link that its source exchange was
     /// deleted and declared again.
-    async fn repair(&mut self) -> Result<(), Fault> {
+    async fn restore_bindings(&mut self) -> Result<(), Fault> {
         let requests = match (&self.cx.spec.source, &self.bound) {
-            (Source::Upstream(upstream), Some(bound)) => bound.repair(upstream),
+            (Source::Upstream(upstream), Some(bound)) => bound.restore_bindings(upstream),
             (Source::Exchange { exchange, key, .. }, _) => {
                 vec![Request::QueueBind(binding(&self.queue.name, exchange, key))]
             }
@@ -756,9 +791,11 @@ impl Pump {
             self.source.release_source().await?;
         }
 
-        // A successor starts when the consumer is gone. Closing the channel returns the messages in
-        // the same step, but can count toward the delivery limit of another broker's quorum queue.
-        // Without a limit, RabbitMQ's quorum queue requeues at the back after a nack.
+        // Decide whether unconfirmed messages are returned by closing the channel or by a nack. An
+        // ordered import's successor starts as soon as this consumer is gone, and closing the
+        // channel returns the messages in that same step. However, a close can count toward the
+        // delivery limit of another broker's quorum queue. If that queue has no limit, closing is
+        // still better, because RabbitMQ then puts nacked messages at the back.
         let returns_by_closing = self.cx.spec.consumer_wait().is_some()
             && if self.source.has_ids() || is_classic(&self.queue) {
                 !is_final
@@ -786,7 +823,8 @@ impl Pump {
                 .await?;
         }
 
-        // Menzil does not count this against a delivery limit. RabbitMQ 4.2 counts every return.
+        // Tag 0 with `multiple` returns all unacknowledged messages. Menzil does not count this
+        // against a delivery limit, but RabbitMQ 4.2 counts every return.
         let requeue = Request::Reject {
             delivery_tag: DeliveryTag(0),
             multiple: true,

@@ -19,9 +19,11 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// limits on the type and size of files apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Restrictions {
-    /// `link_file_directories`, if the link is restricted.
+    /// The directories from which files may be read (`link_file_directories`), or `None` if the
+    /// link is not restricted.
     directories: Option<Arc<[PathBuf]>>,
-    /// Brokers other than Menzil count every address of 127.0.0.0/8 as loopback.
+    /// Whether a login as `guest` over loopback is refused. Connecting from [`REMOTE_LOOPBACK`]
+    /// does not prevent it, because other brokers count all of 127.0.0.0/8 as loopback.
     pub(crate) refuses_local_guest: bool,
 }
 
@@ -34,7 +36,7 @@ impl Restrictions {
         }
     }
 
-    /// Checks the name only, without a look at the disk.
+    /// Whether the path is in a permitted directory, judging by its text alone.
     pub(crate) fn permits_name(&self, file: &str) -> bool {
         let path = Path::new(file);
         self.directories.as_ref().is_none_or(|directories| {
@@ -57,6 +59,7 @@ impl menzil_client::raw::Restrictions for Restrictions {
                 .filter_map(|directory| directory.canonicalize().ok())
                 .any(|directory| path.starts_with(directory))
         };
+        // The path is checked again after symbolic links are resolved.
         let path = Some(file)
             .filter(|file| self.permits_name(file))
             .and_then(|file| fs::canonicalize(file).ok())
@@ -68,6 +71,9 @@ impl menzil_client::raw::Restrictions for Restrictions {
         })
     }
 
+    /// Returns the local address from which to connect to `peer`, or `None` for any address. A
+    /// restricted link reaches this machine from an address that Menzil does not treat as loopback,
+    /// so that it cannot log in as a loopback-only user.
     fn source_for(&self, peer: IpAddr) -> Result<Option<IpAddr>, String> {
         // A connection to the unspecified address reaches this machine too.
         if self.directories.is_none() || !(peer.is_loopback() || peer.is_unspecified()) {
@@ -90,7 +96,8 @@ impl menzil_client::raw::Restrictions for Restrictions {
     }
 }
 
-/// The type is checked before the file is opened, because opening a FIFO waits for a writer.
+/// Reads a regular file of limited size. Its type is checked before it is opened, because opening a
+/// FIFO waits for a writer.
 fn read_regular(path: &Path) -> io::Result<Vec<u8>> {
     if !fs::metadata(path)?.is_file() {
         return Err(io::Error::other("it is not a regular file"));

@@ -13,6 +13,7 @@ use crate::namesake::OTHER_BROKER;
 use crate::spec::Downstream;
 use crate::uri::Uri;
 
+/// The changes that a shovel or federation link makes to each message.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Rewrite {
     /// The exchange and routing key that replace those of the message.
@@ -20,9 +21,11 @@ pub(crate) struct Rewrite {
     pub(crate) key: Option<Name>,
     /// The encoded properties that replace those of the message. Empty if there are none.
     pub(crate) properties: Vec<u8>,
+    /// The header entry that records the message's passage through this link.
     pub(crate) mark: Option<Mark>,
     pub(crate) adds_timestamp: bool,
-    /// The mark and the timestamp also get the names that RabbitMQ gives them as annotations.
+    /// Whether the mark and the timestamp are also added under RabbitMQ's `x-opt-` annotation
+    /// names.
     pub(crate) adds_annotations: bool,
     pub(crate) keeps_user_id: bool,
     pub(crate) import_into: Option<ImportTarget>,
@@ -43,10 +46,11 @@ pub(crate) struct ImportTarget {
 /// The entry that a link adds to a message's headers.
 #[derive(Clone, PartialEq)]
 pub(crate) enum Mark {
-    /// For `x-shovelled`.
+    /// A shovel's entry in `x-shovelled`.
     Shovel(Table),
-    /// For `x-received-from`, with the name on the upstream.
+    /// An exchange federation link's entry in `x-received-from`, with the upstream exchange's name.
     Exchange(Name, Downstream),
+    /// A queue federation link's entry in `x-received-from`, with the upstream queue's name.
     Queue(Name),
 }
 
@@ -54,7 +58,7 @@ pub(crate) enum Mark {
 pub(crate) struct Peer {
     pub(crate) uri: Uri,
     pub(crate) cluster: Option<Name>,
-    /// See [`crate::namesake`].
+    /// Whether the peer is another broker with the same default cluster name as this one.
     pub(crate) is_namesake: bool,
 }
 
@@ -62,7 +66,7 @@ pub(crate) struct Peer {
 #[derive(Clone, Copy)]
 pub(crate) struct Delivered {
     pub(crate) is_redelivered: bool,
-    /// It may be on disk there, so it must be persistent from here on.
+    /// Whether the source may have the message on disk. It is then forwarded as persistent.
     pub(crate) is_durable: bool,
 }
 
@@ -104,7 +108,7 @@ impl Rewrite {
             if self.adds_annotations {
                 self.annotate(&mut headers);
             }
-            // A list that is nested too deeply for another level stays as it was.
+            // If the new entry makes the headers too deeply nested, the original headers are kept.
             if !headers.0.is_empty() && check_table(&headers.0, 1).is_ok() {
                 properties.headers = Some(&headers.0);
             }
@@ -150,6 +154,8 @@ impl Rewrite {
 }
 
 impl Mark {
+    /// Adds the link's entry to the front of its header. Earlier entries are kept, except that
+    /// queue federation replaces its entry from an earlier visit and counts the visits.
     fn add(&self, headers: &mut Headers, message: &Publish, is_redelivered: bool, peer: &Peer) {
         fn text(name: &Name) -> Value<'_> {
             Value::LongString(name.as_bytes())
@@ -224,6 +230,7 @@ fn check_path(properties: &Properties<'_>, downstream: &Downstream) -> Result<()
     if hops.count() as u64 >= u64::from(downstream.hops_max) {
         return Err("x-received-from already has max-hops entries");
     }
+    // An entry of another broker that shares the default cluster name does not show a loop.
     let hops = hops.filter(|hop| downstream.is_named || field(hop, OTHER_BROKER).is_none());
     if has_visited(
         hops,
@@ -242,6 +249,7 @@ fn has_text(hop: &Value<'_>, key: &str, text: &[u8]) -> bool {
     matches!(field(hop, key), Some(Value::LongString(found)) if found == text)
 }
 
+/// Returns `old` with each property that `new` sets replaced. The headers are never replaced.
 fn merged<'a>(new: &Properties<'a>, old: &Properties<'a>) -> Properties<'a> {
     Properties {
         content_type: new.content_type.or(old.content_type),

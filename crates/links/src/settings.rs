@@ -17,7 +17,7 @@ pub struct StaticLink {
 }
 
 impl StaticLink {
-    /// Its virtual host, component and name.
+    /// Returns the link's virtual host, its kind as a parameter component, and its name.
     pub fn key(&self) -> [String; 3] {
         let component = if self.is_bridge { BRIDGE } else { SHOVEL };
         [
@@ -36,6 +36,7 @@ pub fn static_links(settings: &Settings) -> Result<Vec<StaticLink>, String> {
         ("shovels", &settings.shovels, false),
         ("mqtt_bridges", &settings.mqtt_bridges, true),
     ] {
+        // Names must be unique only among the entries of the same setting, which start here.
         let first = links.len();
         for (number, table) in (1..).zip(tables) {
             let keys = table.iter().map(|(key, value)| {
@@ -82,6 +83,7 @@ fn default_bridge_vhost(settings: &Settings) -> &str {
         .map_or("/", String::as_str)
 }
 
+/// Takes the name and the virtual host from an entry, and validates the rest as a definition.
 fn read(
     mut keys: Map<String, Value>,
     settings: &Settings,
@@ -102,6 +104,8 @@ fn read(
     let vhost = take("vhost", Some(default_vhost))?;
 
     let definition = Value::Object(keys);
+    // The definition is parsed only to validate it, so the host name and the origin are
+    // placeholders.
     if is_bridge {
         Bridge::read(&definition, &text_of(name.as_bytes()), "host")?;
     } else {

@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::task::Context;
 
-/// The links must not raise the memory alarm, which would block their own destinations.
+/// The links may together use the memory watermark divided by this number. They must not raise the
+/// memory alarm, which would block their own destinations.
 const WATERMARK_DIVISOR: u64 = 8;
-/// A link with `src-disconnects-max` keeps reading after the others have stopped.
+/// The divisor for a link with `src-disconnects-max`. Such a link can afford few lost connections,
+/// so it keeps reading after the others have stopped.
 const RESERVE_WATERMARK_DIVISOR: u64 = 4;
 
 /// The sum for all links. Like the watermark, it covers the whole process.
@@ -24,12 +26,13 @@ pub(super) struct Excess {
 impl Excess {
     pub(super) fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
-            // The addition wraps too, so it also subtracts.
+            // If the size has fallen, the difference wraps around, and adding it lowers the total.
             TOTAL_BYTES.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
             self.bytes = bytes;
         }
     }
 
+    /// Whether the link may read more: it is within its own limit, or the shared memory has room.
     pub(super) fn may_grow(&self, cx: &Context) -> bool {
         if self.bytes == 0 {
             return true;

@@ -1,4 +1,6 @@
-//! Keeps the order of an import with `src-consumer-wait` when its connection or leader changes.
+//! Keeps the order of an import with `src-consumer-wait` when its connection or leader changes. An
+//! *import* is a shovel that migrates a queue into this broker. With that key, it waits for the
+//! source queue's other consumers to leave before it consumes.
 //!
 //! The source returns the messages of the previous connection when it removes that connection's
 //! consumer. The shovel must not take later messages before then.
@@ -15,8 +17,9 @@ use crate::task::Context;
 
 const CONSUMER_POLL: Duration = Duration::from_millis(250);
 
-/// Warns once for each connection if a returned message follows a new one. The wait cannot rule that
-/// out, because a former leader's `basic.consume` can reach the source after any count of consumers.
+/// Logs one warning per connection if a redelivered message follows a new one. Waiting cannot rule
+/// that out, because a former leader's `basic.consume` can reach the source after the consumers
+/// were counted.
 #[derive(Default)]
 pub(super) struct OrderCheck {
     has_new_message: bool,
@@ -49,7 +52,8 @@ pub(super) async fn wait_until_unused(
     let deadline = Instant::now() + wait;
     let mut counts = source.counts(queue).await?;
     if counts.consumers > 0 {
-        // `menzil migrate` recognizes the wait by the key at the start.
+        // The error shows the wait in the link's status. `menzil migrate` recognizes it by the
+        // prefix `src-consumer-wait`.
         cx.link.fail(
             Cause::Other,
             &format!(
@@ -71,8 +75,9 @@ pub(super) async fn wait_until_unused(
     Ok(Some(counts.messages))
 }
 
-/// The shovel of a former leader runs until its supervisor stops it. Meanwhile, it must neither
-/// start a consumer nor send the messages that it holds to the new leader.
+/// Fails if the shovel must keep the order and this node has lost its leadership. Such a shovel
+/// runs until its supervisor stops it. Meanwhile, it must neither start a consumer nor send the
+/// messages that it holds to the new leader.
 pub(super) fn check_leadership(cx: &Context) -> Result<(), Fault> {
     if cx.spec.consumer_wait().is_some() && cx.shard.marks.is_over() {
         return Err("this node no longer leads the shovel's virtual host".into());

@@ -12,7 +12,7 @@ use crate::task::{Context, Side};
 
 const OFFSET: &str = "x-stream-offset";
 
-/// What a link has learned since its node started.
+/// The names of the link's queues that have turned out to be streams since the node started.
 #[derive(Default)]
 pub(crate) struct KnownStreams {
     source: Option<Name>,
@@ -37,9 +37,10 @@ pub(super) async fn ensure(
     end: &mut End,
     queue: &Queue,
 ) -> Result<u32, Fault> {
-    let waits = is_stream(cx, side, queue) && queue.arguments.find(b"x-queue-type").is_none();
+    // A definition that gives the queue's type can safely declare the stream itself.
+    let must_exist = is_stream(cx, side, queue) && queue.arguments.find(b"x-queue-type").is_none();
     let wanted = Queue {
-        is_predeclared: queue.is_predeclared || waits,
+        is_predeclared: queue.is_predeclared || must_exist,
         ..queue.clone()
     };
     let mut result = end.ensure(&wanted).await;
@@ -47,7 +48,7 @@ pub(super) async fn ensure(
         (Ok(_), Some(is_stream)) => {
             *cx.link.streams.lock().at(side) = is_stream.then(|| queue.name.clone());
         }
-        (Err(fault), _) if waits && fault.code == Some(NOT_FOUND) => {
+        (Err(fault), _) if must_exist && fault.code == Some(NOT_FOUND) => {
             if matches!(side, Side::Source) {
                 note_fault(cx, queue, fault);
             }
@@ -58,6 +59,7 @@ pub(super) async fn ensure(
     result
 }
 
+/// Whether the queue was seen to be a stream, or is a source with stream consumer arguments.
 fn is_stream(cx: &Context, side: Side, queue: &Queue) -> bool {
     let mut arguments = cx.spec.consumer.arguments.fields();
     cx.link.streams.lock().at(side).as_ref() == Some(&queue.name)
@@ -80,8 +82,9 @@ pub(super) fn note_fault(cx: &Context, queue: &Queue, fault: &Fault) {
     }
 }
 
-/// A stream that was declared again is read from its start, because `next` would skip what was
-/// published before the link reconnected. If it is the old stream, its stored offset applies.
+/// Makes the consumer start at the first offset if the source stream was deleted and declared
+/// again. The default, `next`, would skip what was published before the link reconnected. If it is
+/// still the old stream, the link's stored offset takes precedence.
 pub(super) fn set_start(cx: &Context, queue: &Queue, arguments: &mut Headers) {
     let is_new = cx.link.streams.lock().deleted.take().as_ref() == Some(&queue.name);
     if is_new
