@@ -1,4 +1,4 @@
-//! The definition of a shovel, with RabbitMQ's keys.
+//! Parses the definition of a shovel, which has RabbitMQ's keys, into a [`Spec`].
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use crate::spec::{
 };
 use crate::uri::{Protocol, Uri};
 
+/// The former names of keys, each with its current name.
 const OLD_NAMES: [(&str, &str); 5] = [
     ("prefetch-count", "src-prefetch-count"),
     ("delete-after", "src-delete-after"),
@@ -42,15 +43,17 @@ pub(crate) const ROUTE_KEYS: [&str; 8] = [
     "dest-address",
 ];
 
-/// Which shovel a definition is for.
+/// The identity of the shovel whose definition is read.
 #[derive(Default)]
 pub(crate) struct Origin<'a> {
     pub(crate) cluster: &'a str,
     pub(crate) vhost: &'a str,
     pub(crate) name: &'a str,
+    /// The identifier from the shovel's stored state, which makes its generated names unique.
     pub(crate) id: u32,
+    /// Whether the shovel is defined in the settings file, and not by a runtime parameter.
     pub(crate) is_static: bool,
-    /// The setting `shovel_predeclared`.
+    /// Whether queues must already exist by default (the setting `shovel_predeclared`).
     pub(crate) is_predeclared: bool,
 }
 
@@ -60,6 +63,7 @@ impl Origin<'_> {
     }
 }
 
+/// Parses and validates a definition. An error begins with the key that is wrong.
 pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     let mut keys = Keys::of(value)?;
     for (old, new) in OLD_NAMES {
@@ -116,7 +120,8 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
         .into_iter()
         .filter(|key| to == Protocol::Amqp10 && keys.ignore(key))
         .collect();
-    // RabbitMQ's plugins mark their own shovels with these.
+    // RabbitMQ's plugins mark their own shovels with these keys. They are read here only so that
+    // `finish` does not report them as unknown.
     keys.flag("internal")?;
     keys.ignore("internal_owner");
     keys.finish("a shovel with these ends")?;
@@ -133,7 +138,8 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     })
 }
 
-/// Refuses a shovel that RabbitMQ also stores, but cannot run.
+/// Refuses a shovel whose source is the default exchange. This check is separate from [`read`],
+/// because RabbitMQ also stores such a definition and fails only when it runs it.
 pub(crate) fn runnable(spec: Spec) -> Result<Spec, String> {
     match &spec.source {
         Source::Exchange { exchange, .. } if exchange.is_empty() => Err(
@@ -149,7 +155,8 @@ pub fn is_protected(value: &Value) -> bool {
     value.get("internal").and_then(boolean) == Some(true)
 }
 
-/// The exchange and the routing key that replace those of a message.
+/// Reads the exchange and the routing key to publish with. Where one is `None`, each message keeps
+/// its own.
 fn read_route(
     keys: &mut Keys,
     queue: Option<&Queue>,
@@ -167,6 +174,7 @@ fn read_route(
         (Some(_), Some(exchange), _) if !exchange.is_empty() => {
             Err("dest-exchange: set it or dest-queue, not both".to_owned())
         }
+        // A queue is reached through the default exchange, with its name as the routing key.
         (Some(queue), ..) => Ok((Some(Name::empty()), Some(queue.name.clone()))),
     }
 }
@@ -177,6 +185,8 @@ fn read_protocol(keys: &mut Keys, key: &str) -> Result<Protocol, String> {
         .unwrap_or(Protocol::Amqp091))
 }
 
+/// Reads the keys of an import, in which messages enter a local queue with their original exchange
+/// and routing key. `uris` are the destination's. Returns `None` without `dest-import`.
 fn read_import(
     keys: &mut Keys,
     queue: Option<&Queue>,
@@ -216,6 +226,7 @@ fn read_unroutable(keys: &mut Keys, queue: Option<&Queue>) -> Result<Unroutable,
     }
 }
 
+/// Reads the queue or the AMQP 1.0 address of one side, which is `"src"` or `"dest"`.
 fn read_queue(
     keys: &mut Keys,
     side: &str,
@@ -279,8 +290,9 @@ fn read_lifetime(keys: &mut Keys, protocol: Protocol, is_static: bool) -> Result
     Ok(lifetime)
 }
 
-/// The properties that replace a message's, encoded.
+/// Reads and encodes the properties that replace those of each message.
 fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
+    // RabbitMQ exports an empty object as an empty list.
     if value.as_array().is_some_and(Vec::is_empty) {
         return Ok(Vec::new());
     }
@@ -319,6 +331,7 @@ fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
     Ok(encoded)
 }
 
+/// Builds the shovel's entry for the header `x-shovelled`.
 fn forward_header(value: &Value, origin: &Origin<'_>, destinations: &[Uri]) -> Table {
     let identity = [
         ("shovelled-by", origin.cluster),

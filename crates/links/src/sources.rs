@@ -3,6 +3,10 @@
 //! Every node derives the sources of all shovels from the catalog, so a new leader knows them before
 //! it serves. Federation links depend on policies, which only their own leader knows. It reports
 //! their sources, and each node keeps the latest report until a leader replaces it.
+//!
+//! A *shard* is the state of a virtual host, and the *catalog* is the metadata that all nodes
+//! share. A *claim* says that a link reads a certain queue of this broker on behalf of a certain
+//! user.
 
 pub(crate) mod report;
 
@@ -33,12 +37,15 @@ type Claim = (Address, Option<String>);
 
 #[derive(Default)]
 pub(crate) struct Sources {
+    /// The claims of the shovels in the settings file.
     configured: Vec<Claim>,
     /// The catalog that `shovels` reflects.
     catalog: Option<Arc<Catalog>>,
+    /// The claims of each dynamic shovel, by its virtual host, component and name.
     shovels: BTreeMap<[Name; 3], Vec<Claim>>,
     /// For each virtual host with local upstreams, the virtual hosts that they name.
     upstreams: BTreeMap<Name, BTreeSet<Name>>,
+    /// The latest reported claims of each virtual host's federation links.
     reports: Reports,
     /// The claims whose creators could not read the queue at the last check.
     refused: BTreeSet<Claim>,
@@ -62,9 +69,10 @@ impl Sources {
         for link in configured.iter().filter(|link| !link.is_bridge) {
             let key = [link.vhost.clone(), STATIC_SHOVEL.into(), link.name.clone()];
             self.configured
-                .extend(of_shovel(catalog, &key, &link.definition));
+                .extend(claims_of_shovel(catalog, &key, &link.definition));
         }
 
+        // The cluster name is an input of parsing, so a new name invalidates all earlier results.
         let old = old.filter(|old| old.cluster_name() == catalog.cluster_name());
         let mut known = std::mem::take(&mut self.shovels);
         let mut shovels = Vec::new();
@@ -78,7 +86,7 @@ impl Sources {
             });
             let claims = match known.remove(key) {
                 Some(claims) if is_unchanged => claims,
-                _ => of_shovel(catalog, key, value),
+                _ => claims_of_shovel(catalog, key, value),
             };
             shovels.push((key.clone(), claims));
         }
@@ -87,26 +95,28 @@ impl Sources {
         self.upstreams = local_upstreams(catalog);
         self.reports
             .retain(|vhost, _| self.upstreams.contains_key(vhost));
-        self.publish(node);
+        self.apply_to_shards(node);
     }
 
     pub(crate) fn has_local_upstreams(&self, vhost: &Name) -> bool {
         self.upstreams.contains_key(vhost)
     }
 
+    /// Stores the reports that have changed, and updates the shards if there are any.
     pub(crate) fn add_reports(&mut self, node: &Node, mut reports: Reports) {
         reports.retain(|vhost, new| {
             self.has_local_upstreams(vhost) && self.reports.get(vhost) != Some(&*new)
         });
         if !reports.is_empty() {
             self.reports.extend(reports);
-            self.publish(node);
+            self.apply_to_shards(node);
         }
     }
 
-    /// Gives the shards their sources. A source counts while its link's creator may read it, and is
-    /// put on hold when that ends.
-    fn publish(&mut self, node: &Node) {
+    /// Gives each shard the names of its source queues. A queue counts as a source while the link's
+    /// creator may read it. When the creator loses that permission, the queue is put on hold, so
+    /// that it is not deleted as unused.
+    fn apply_to_shards(&mut self, node: &Node) {
         let mut new = LinkSources::default();
         let mut refused = BTreeSet::new();
         let mut owners = BTreeMap::new();
@@ -150,7 +160,8 @@ impl Sources {
                 && node.has_feature_level(feature_level::RELEASE_0_4)
             {
                 for vhost in vhosts {
-                    // The empty name tells the shard that it may have further sources.
+                    // The downstream's leader has not reported yet. The empty name tells the shard
+                    // that it may have sources that are still unknown.
                     Arc::make_mut(&mut new.entry(vhost.clone()).or_default().names)
                         .insert(Name::empty());
                 }
@@ -166,6 +177,7 @@ impl Sources {
     }
 }
 
+/// Returns, for each virtual host, the virtual hosts of this broker that its upstreams name.
 fn local_upstreams(catalog: &Catalog) -> BTreeMap<Name, BTreeSet<Name>> {
     let mut upstreams = BTreeMap::<Name, BTreeSet<Name>>::new();
     for ([vhost, component, _], value) in catalog.parameters.iter() {
@@ -192,7 +204,7 @@ fn id_of(catalog: &Catalog, key: &[Name; 3]) -> u32 {
         .map_or(0, |state| state.id)
 }
 
-fn of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> Vec<Claim> {
+fn claims_of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> Vec<Claim> {
     let [vhost, component, name] = key;
     let origin = Origin {
         cluster: catalog.cluster_name(),
@@ -212,6 +224,7 @@ fn of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> Vec<Clai
     }
 }
 
+/// Returns the queues of this broker that a link may consume from.
 fn of_spec(spec: &Spec) -> Vec<Address> {
     spec.source_uris
         .iter()

@@ -1,4 +1,5 @@
-//! What a link does, whichever kind of definition it comes from.
+//! The parsed description of a link, which is a shovel or a federation link. In federation, the
+//! *upstream* is the broker that messages come from, and the *downstream* is this one.
 
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ pub(crate) struct Spec {
 }
 
 impl Spec {
+    /// Whether the link is a shovel with `dest-import` whose source is on another broker.
     pub(crate) fn imports_from_remote_source(&self) -> bool {
         self.rewrite.import_into.is_some()
             && self
@@ -34,6 +36,7 @@ impl Spec {
                 .all(|uri| uri.protocol != Protocol::Local)
     }
 
+    /// How long an importing shovel waits for other consumers to leave its source queue.
     pub(crate) fn consumer_wait(&self) -> Option<Duration> {
         self.rewrite.import_into.as_ref()?.consumer_wait
     }
@@ -53,6 +56,7 @@ pub(crate) enum Source {
     Upstream(Box<Upstream>),
 }
 
+/// The source of an exchange federation link.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Upstream {
     pub(crate) exchange: ExchangeDefinition,
@@ -61,6 +65,7 @@ pub(crate) struct Upstream {
     pub(crate) downstream: Downstream,
     /// The text that identifies this broker in the name of the upstream queue.
     pub(crate) site: String,
+    /// Whether the link's queue on the upstream is deleted when the link is removed.
     pub(crate) cleans_up: bool,
     /// Whether `max-hops` is reduced, because loops cannot be detected without a cluster name.
     pub(crate) is_limited_to_one_hop: bool,
@@ -69,7 +74,7 @@ pub(crate) struct Upstream {
 #[derive(Clone, PartialEq)]
 pub(crate) struct Downstream {
     pub(crate) cluster: Name,
-    /// False for the default cluster name, which other brokers may have too.
+    /// Whether a cluster name has been set. Other brokers may share the default name.
     pub(crate) is_named: bool,
     pub(crate) vhost: Name,
     pub(crate) exchange: Name,
@@ -89,10 +94,11 @@ pub(crate) struct Queue {
 #[derive(Clone, PartialEq)]
 pub(crate) struct Consumer {
     pub(crate) tag: Name,
-    /// The name under which a stream stores its offset. No other site has it.
+    /// The name under which a source stream stores the link's offset. It includes the link's
+    /// identifier, so that links of other brokers do not share it.
     pub(crate) name: Name,
     pub(crate) arguments: Table,
-    /// It consumes only while this local queue has an idle consumer.
+    /// The federated queue, if the link consumes only while that queue has an idle consumer.
     pub(crate) on_demand_of: Option<Name>,
 }
 
@@ -106,9 +112,9 @@ pub(crate) struct Destination {
 /// What happens to a message that the destination cannot route.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Unroutable {
-    /// It stays at the source, and the link tries again.
+    /// The message stays at the source, and the link tries again.
     Kept,
-    /// It is returned, and the link drops and counts it.
+    /// The destination returns the message, and the link drops and counts it.
     Dropped,
     /// The destination drops it without telling the link.
     Ignored,
@@ -117,11 +123,12 @@ pub(crate) enum Unroutable {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct Options {
     pub(crate) prefetch: u16,
-    /// The longest pause between two attempts. With zero there is only one.
+    /// The longest pause between two connection attempts. If it is zero, the link does not
+    /// reconnect.
     pub(crate) reconnect_delay: Duration,
     /// The source is acknowledged when a message is sent, not when it is confirmed.
     pub(crate) acks_early: bool,
-    /// Messages per second.
+    /// The limit in messages per second, if there is one.
     pub(crate) rate_limit: Option<u32>,
 }
 
@@ -132,8 +139,10 @@ pub(crate) struct Lifetime {
     pub(crate) duration: Option<Duration>,
 }
 
+/// The number of messages after which a shovel deletes itself.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Count {
+    /// As many messages as the source queue has when the shovel connects.
     QueueLength,
     Exactly(u64),
 }
@@ -141,6 +150,7 @@ pub(crate) enum Count {
 impl Options {
     pub(crate) fn read(keys: &mut Keys, prefetch_key: &str) -> Result<Self, String> {
         let prefetch = keys.number(prefetch_key, 0, u32::MAX)?.unwrap_or(1000);
+        // Each mode is paired with its value of `acks_early`.
         let modes = [
             ("on-confirm", false),
             ("on-publish", true),
@@ -148,6 +158,7 @@ impl Options {
         ];
         let delay = keys.seconds("reconnect-delay")?;
         Ok(Self {
+            // A count of 0 means no limit, and becomes the largest count that AMQP allows.
             prefetch: prefetch
                 .try_into()
                 .ok()
@@ -187,7 +198,8 @@ impl Spec {
 }
 
 impl Upstream {
-    /// The name is RabbitMQ's, so that a link takes over what RabbitMQ's link has left.
+    /// Returns the link's queue in the upstream's virtual host `vhost`. It is named as in RabbitMQ,
+    /// so that the link takes over the messages that a RabbitMQ link has left.
     fn queue(&self, vhost: &Name) -> Queue {
         let source = &self.exchange.name;
         let downstream = &self.downstream;
@@ -222,7 +234,8 @@ impl Upstream {
     }
 }
 
-/// A name with room for a suffix. The end of a longer one is replaced by a hash of all of it.
+/// Shortens a name to 253 bytes, which leaves room for federation's two-byte suffix. The end of a
+/// longer name is replaced by a 16-digit hash of the whole name.
 pub(crate) fn shortened(name: &[u8]) -> Name {
     const BYTES_MAX: usize = 253;
     if name.len() <= BYTES_MAX {
@@ -251,6 +264,7 @@ impl Queue {
         }
     }
 
+    /// Creates a queue with this name, and with the flags and arguments of `queue`.
     pub(crate) fn like(name: Name, queue: &QueueDefinition) -> Self {
         Self {
             durable: queue.durable,
@@ -268,6 +282,7 @@ impl Queue {
             auto_delete: self.auto_delete,
             nowait: false,
             arguments: self.arguments.clone(),
+            // Randomness is needed only for a server-named queue.
             entropy: 0,
         }
     }

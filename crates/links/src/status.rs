@@ -1,4 +1,5 @@
-//! What operators see of a link. Invariant: it contains no password.
+//! The identity and status of a link (a shovel, a federation link or an MQTT bridge), as operators
+//! see them. Invariant: the status contains no password.
 
 use std::sync::Arc;
 
@@ -21,9 +22,10 @@ pub struct Key {
     pub kind: Kind,
     /// The name of the shovel or bridge, or of the federated exchange or queue.
     pub name: Name,
-    /// Empty unless it is a federation link.
+    /// The name of a federation link's upstream. It is empty for other links.
     pub upstream: Name,
-    /// The exchange or queue on the upstream, if a set names one.
+    /// The exchange or queue on the upstream, if an upstream set overrides it. Otherwise it is
+    /// empty.
     pub remote_name: Name,
 }
 
@@ -31,7 +33,9 @@ pub struct Key {
 pub enum Kind {
     DynamicShovel,
     StaticShovel,
+    /// A link of a federated exchange.
     Exchange,
+    /// A link of a federated queue.
     Queue,
     Bridge,
 }
@@ -52,7 +56,7 @@ impl Kind {
         }
     }
 
-    /// As RabbitMQ's field `type`.
+    /// Returns the value of the field `type` in RabbitMQ's status listings.
     pub fn name(self) -> &'static str {
         match self {
             Self::DynamicShovel => "dynamic",
@@ -65,7 +69,7 @@ impl Kind {
 }
 
 impl Key {
-    /// The name of its connections, in RabbitMQ's form.
+    /// Returns the name that the link gives its connections, in RabbitMQ's form.
     pub(crate) fn title(&self) -> String {
         if self.kind.family() == Family::Shovel {
             format!("Shovel {}", self.name)
@@ -84,7 +88,8 @@ impl Key {
         format!("{:016x}", self.number())
     }
 
-    /// Its `id` in `/api/links`, which is unique within its virtual host.
+    /// Returns the string that addresses the link in `/api/links`. It is unique within the virtual
+    /// host, and equals [`Key::id`] only for a federation link.
     pub fn address(&self) -> String {
         let component = match self.kind {
             Kind::DynamicShovel => SHOVEL,
@@ -95,7 +100,7 @@ impl Key {
         format!("{component}:{}", text_of(self.name.as_bytes()))
     }
 
-    /// [`Key::id`] as a number.
+    /// Returns the hash of the key, of which [`Key::id`] is the hexadecimal form.
     pub fn number(&self) -> u64 {
         let Self {
             vhost,
@@ -120,7 +125,7 @@ pub enum State {
     #[default]
     Starting,
     Running,
-    /// It has failed, and usually waits to try again.
+    /// The link has failed, and usually waits to try again.
     Failed,
     Paused,
 }
@@ -134,7 +139,8 @@ pub struct Status {
     pub blocked: Option<String>,
     /// Whether `blocked` only reports that a bridge runs without one of its subscriptions.
     pub lacks_subscription: bool,
-    /// The latest error and its time. It stays after the link has recovered.
+    /// The text of the latest error, and its time in milliseconds since 1970. The error is kept
+    /// after the link has recovered.
     pub last_error: Option<(String, u64)>,
     pub last_error_cause: Cause,
     pub errors: u64,
@@ -144,12 +150,12 @@ pub struct Status {
     pub forwarded: u64,
     /// Confirmed messages per second.
     pub rate: u64,
-    /// Messages that it has dropped: unroutable ones, federation's loops, and what a bridge cannot
-    /// send.
+    /// The number of messages that the link has dropped, because they were unroutable, had looped
+    /// in a federation, or could not be sent by a bridge.
     pub dropped: u64,
     /// Messages that were received and are not confirmed.
     pub pending: u64,
-    /// Ready messages in the source queue, when it was last asked.
+    /// The number of ready messages in the source queue at the last check.
     pub source_length: Option<u64>,
     /// Messages until `src-delete-after` is reached.
     pub remaining: Option<u64>,
@@ -177,19 +183,20 @@ impl Status {
         self.rate = ((self.forwarded - before) * 1000).div_ceil(ms);
     }
 
-    /// Messages that wait to be forwarded, if the source tells.
+    /// Returns how many messages have yet to be forwarded, if the source reports its length.
     pub fn lag(&self) -> Option<u64> {
         self.source_length.map(|length| length + self.pending)
     }
 }
 
+/// The state of a link that its task shares with the HTTP API.
 pub struct Link {
     pub key: Key,
-    /// The names in its definition, as RabbitMQ's status fields.
+    /// The queue and exchange names of the link's definition, under RabbitMQ's status field names.
     pub(crate) route: Mutex<Map<String, Value>>,
     pub(crate) endpoints: Mutex<Arc<Endpoints>>,
     pub(crate) status: Mutex<Status>,
-    /// This lock is taken after that of `status`.
+    /// The recent changes of state. If both locks are needed, `status` is locked first.
     history: Mutex<History>,
     pub(crate) restart: Notify,
     pub(crate) streams: Mutex<KnownStreams>,
@@ -229,7 +236,7 @@ impl Link {
         Arc::clone(&self.endpoints.lock())
     }
 
-    /// Its recent changes of state, the newest first.
+    /// Returns the link's recent changes of state, with the newest first.
     pub fn changes(&self) -> Vec<Change> {
         self.history.lock().changes()
     }
@@ -238,11 +245,12 @@ impl Link {
         self.route.lock().clone()
     }
 
-    /// Reconnects both ends now, unless it is paused.
+    /// Makes the link reconnect both ends now, unless the link is paused.
     pub fn restart(&self) {
         self.restart.notify_one();
     }
 
+    /// Changes the link's state, and records the change in its history.
     pub(crate) fn enter(&self, state: State) {
         let mut status = self.status.lock();
         if status.state == state {
@@ -291,6 +299,7 @@ impl Link {
         }
     }
 
+    /// Logs a message with the fields that identify the link, followed by the field `last`.
     pub(crate) fn log(
         &self,
         level: fn(&str, &[log::Field<'_>]),

@@ -1,6 +1,11 @@
 //! Keeps one task running for each link of the virtual hosts that this node leads.
 //!
 //! Invariant: a link's task starts only after its previous one has ended.
+//!
+//! A *link* is a shovel, a federation link or an MQTT bridge, and its *plan* is everything that its
+//! task starts from. The supervisor derives the plans again when their inputs change, and restarts
+//! the links whose plans differ. A *report* tells other nodes which of the cluster's queues a
+//! virtual host's federation links read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +41,7 @@ use crate::task::{self, Order};
 /// comparison that takes long is repeated less often.
 const POLL: Duration = Duration::from_millis(100);
 /// The pause after a comparison is this many times its duration.
-const POLL_SHARE: u32 = 20;
+const POLL_PAUSE_FACTOR: u32 = 20;
 /// The longest pause. A comparison also seems long if the process was suspended during it.
 const POLL_MAX: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,8 +52,10 @@ const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// The links of a node.
 pub struct Links {
     node: Arc<Node>,
+    /// The links of the settings file.
     configured: Vec<StaticLink>,
-    /// Held while plans are made, which blocks the thread.
+    /// The inputs of the current plans. The lock is held throughout planning, which blocks a
+    /// thread.
     planned: Mutex<Planned>,
     running: Mutex<BTreeMap<Key, Running>>,
     /// The reports of the virtual hosts that this node leads.
@@ -74,7 +81,7 @@ struct Inputs {
 
 struct Running {
     link: Arc<Link>,
-    /// `None` once the link is gone; its task may still be ending.
+    /// The link's plan, or `None` if the link was removed and its task may still be ending.
     plan: Option<Plan>,
     order: watch::Sender<Order>,
     bindings: watch::Sender<Bindings>,
@@ -82,7 +89,8 @@ struct Running {
 }
 
 impl Links {
-    /// No link starts before [`Links::run`] or [`Links::refresh`].
+    /// Creates the supervisor. No link starts before [`Links::run`] or [`Links::refresh`] is
+    /// called.
     pub fn new(node: &Arc<Node>, configured: Vec<StaticLink>) -> Arc<Self> {
         let mut planned = Planned::default();
         planned
@@ -105,16 +113,16 @@ impl Links {
         let clock = &self.node.clock;
         loop {
             let started_ms = clock.now_ms();
-            let is_used = self.is_used();
-            if is_used {
+            let may_have_links = self.may_have_links();
+            if may_have_links {
                 let _round = clock.begin_round();
                 self.refresh().await;
             }
-            let pause = (POLL_SHARE * clock.since(started_ms)).clamp(POLL, POLL_MAX);
+            let pause = (POLL_PAUSE_FACTOR * clock.since(started_ms)).clamp(POLL, POLL_MAX);
             let changed = async {
                 tokio::select! {
                     () = self.node.catalog_changed.notified() => {}
-                    _ = clock.sleep(pause), if is_used => {}
+                    _ = clock.sleep(pause), if may_have_links => {}
                 }
             };
             if self.node.until_stopped(changed).await.is_none() {
@@ -172,7 +180,8 @@ impl Links {
         }
     }
 
-    fn is_used(&self) -> bool {
+    /// Whether any link may be defined, running or in need of cleanup. If not, nothing is polled.
+    fn may_have_links(&self) -> bool {
         self.node.catalog.read().parameters.iter().len() > 0
             || !self.configured.is_empty()
             || !self.running.lock().is_empty()
@@ -200,13 +209,14 @@ impl Links {
     /// Returns once the links reflect all earlier changes.
     pub async fn refresh(self: &Arc<Self>) {
         let links = Arc::clone(self);
-        // A task that panics has stopped the node.
+        // The result can be ignored, because a panic in the task stops the node.
         let _ = tokio::task::spawn_blocking(move || links.reconcile()).await;
     }
 
-    /// Returns once no link takes messages with a right that it has lost since that catalog.
+    /// Applies the permission changes since the catalog `before`. When this returns, no link takes
+    /// messages with a permission that it has lost.
     pub async fn apply_rights_since(self: &Arc<Self>, before: &Catalog) {
-        if self.is_used() && !self.node.catalog.read().has_same_rights(before) {
+        if self.may_have_links() && !self.node.catalog.read().has_same_rights(before) {
             self.refresh().await;
         }
     }
@@ -235,6 +245,7 @@ impl Links {
         }
     }
 
+    /// Plans the virtual hosts whose inputs have changed, and starts and stops tasks to match.
     fn reconcile(&self) {
         let mut planned = self.planned.lock();
         if planned.is_stopped {
@@ -242,7 +253,8 @@ impl Links {
         }
         let node = &self.node;
         let catalog = self.node.catalog.read();
-        // Sources come first, so that a deleted shovel takes its auto-delete source with it.
+        // The source queues are updated before tasks stop, so that a deleted shovel's auto-delete
+        // source is no longer protected when its consumer ends.
         planned
             .sources
             .update_shovels(node, &catalog, &self.configured);
@@ -259,13 +271,15 @@ impl Links {
             if old.as_ref().is_none_or(|old| old.shard != inputs.shard) {
                 shard.apply_link_sources(node);
             }
+            // `None` means that all links of the virtual host must be planned again.
             let shovels = old.and_then(|old| inputs.changed_shovels(&old));
             if shovels.as_ref().is_none_or(|names| !names.is_empty()) {
                 let plans = match &shovels {
                     Some(names) => planner.shovels(names),
                     None => planner.plans(&self.configured),
                 };
-                // A shard that was replaced meanwhile looks empty.
+                // A shard that was replaced during planning looks empty, so its plans must not be
+                // applied. The loop below stops its links instead.
                 if shard.is_deleted() || shard.marks.is_over() {
                     before.insert(shard.name.clone(), inputs);
                     continue;
@@ -275,6 +289,8 @@ impl Links {
             planned.inputs.insert(shard.name.clone(), inputs);
         }
 
+        // This node no longer leads the remaining virtual hosts. Their links' queues are removed
+        // only if the virtual host was deleted.
         for vhost in before.keys() {
             let has_moved = node.has_vhost(vhost.as_bytes());
             self.apply(
@@ -315,8 +331,8 @@ impl Links {
         planned.sources.add_reports(&self.node, reports);
     }
 
-    /// Makes these the links of a virtual host. Its other links get `order`. With `shovels`, only
-    /// the dynamic shovels of those names are affected.
+    /// Makes the running links of a virtual host match `plans`. A link without a plan is sent
+    /// `order`. If `shovels` is given, only the dynamic shovels with those names are affected.
     fn apply(&self, vhost: &Name, shovels: Option<&BTreeSet<Name>>, plans: Plans, order: Order) {
         let mut running = self.running.lock();
         for (key, entry) in &mut *running {
@@ -350,6 +366,8 @@ impl Links {
         }
     }
 
+    /// Spawns a link's task, which first waits for the `previous` task to end. A link that was only
+    /// changed keeps its status and counters.
     fn start(
         &self,
         key: Key,
@@ -366,7 +384,9 @@ impl Links {
         }) = &previous
         {
             order.send_replace(match (old.spec(), plan.spec()) {
-                (Some(old), Some(new)) => handover(&old.source, &new.source, &existing.key.vhost),
+                (Some(old), Some(new)) => {
+                    order_for_old_task(&old.source, &new.source, &existing.key.vhost)
+                }
                 _ => Order::Stop,
             });
             link = Arc::clone(existing);
@@ -413,8 +433,9 @@ impl Links {
     }
 }
 
-/// What a link does with its own queue when its source changes.
-fn handover(old: &Source, new: &Source, vhost: &Name) -> Order {
+/// Returns the order that stops a changed link's old task. It says what happens to the queue that
+/// the link had created on its source.
+fn order_for_old_task(old: &Source, new: &Source, vhost: &Name) -> Order {
     match old {
         _ if old.queue(vhost).name != new.queue(vhost).name => Order::Retire,
         Source::Exchange { .. } if old != new => Order::Unbind,
@@ -488,6 +509,7 @@ impl Inputs {
         for [_, component, name] in keys {
             let component = component.as_bytes();
             if component == SHOVEL.as_bytes() {
+                // Ingest rules and captures are parameters too, but do not affect links.
                 shovels.insert(name.clone());
             } else if component != INGEST_RULE.as_bytes() && component != CAPTURE.as_bytes() {
                 return None;

@@ -1,4 +1,7 @@
-//! The life of a link: it connects, pumps, and tries again until its supervisor stops it.
+//! The task of a link, such as a shovel. It connects, moves messages with a [`Pump`], and
+//! reconnects after failures until its supervisor stops it.
+//!
+//! A link whose source is an exchange creates a queue there, which is called its *own queue*.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -49,7 +52,8 @@ pub(crate) struct Context {
     pub(crate) bindings: watch::Receiver<Bindings>,
     /// When `src-delete-after-duration` ends.
     pub(crate) ends_at: Option<Instant>,
-    /// Each attempt on a side takes its next URI.
+    /// The number of connection attempts for the source and for the destination. Each attempt uses
+    /// the side's next URI.
     attempts: [AtomicUsize; 2],
 }
 
@@ -77,6 +81,7 @@ impl Backoff {
         self.next = BACKOFF_MIN;
     }
 
+    /// Returns the next pause, shortened at random by up to a quarter.
     pub(crate) fn pause(&mut self) -> Duration {
         let pause = self.next;
         self.next = self.max.min(2 * pause);
@@ -131,6 +136,7 @@ impl Context {
     }
 }
 
+/// Completes when the supervisor stops the link, an operator restarts it, or `ends_at` is reached.
 pub(crate) async fn interrupted(
     link: &Link,
     order: &watch::Receiver<Order>,
@@ -153,6 +159,7 @@ pub(crate) async fn until(time: Option<Instant>) {
     }
 }
 
+/// Runs a link until the supervisor stops it, and then cleans up its own queue if ordered to.
 pub(crate) async fn run(
     link: Arc<Link>,
     plan: Plan,
@@ -173,15 +180,19 @@ pub(crate) async fn run(
             ))
             .await;
         }
+        // A new shovel of the settings file only stores its state. The supervisor then restarts it.
         Ok(Work::Register) => {
             let register = move |vhost: &str, name: &str| {
                 let key = [vhost, STATIC_SHOVEL, name];
-                let by = Name::from(SHOVEL);
-                changes::change(&opener.node, &by, |draft| draft.set_static_link(key, None))
-                    .map_err(|reason| reason.to_string())
+                let actor = Name::from(SHOVEL);
+                changes::change(&opener.node, &actor, |draft| {
+                    draft.set_static_link(key, None)
+                })
+                .map_err(|reason| reason.to_string())
             };
-            return persist(&link, &order, "its state cannot be stored", register).await;
+            return retry_change(&link, &order, "its state cannot be stored", register).await;
         }
+        // The supervisor has already reported the invalid definition.
         Err(_) => return,
     };
 
@@ -209,11 +220,14 @@ pub(crate) async fn run(
         .wait_for(|order| *order != Order::Run)
         .await
         .map(|order| *order);
+    // The virtual host affects only the queue's name, which is not needed here.
     let has_own_queue = spec.own_queue(&Name::empty()).is_some();
     if let Ok(order @ (Order::Unbind | Order::Retire | Order::Remove)) = order
         && plan.has_run
         && has_own_queue
     {
+        // The outer result is the timeout's. A suspended link must not connect, so its cleanup
+        // fails.
         let cleaned = match &plan.suspension {
             Some(reason) => Ok(Err(reason.as_str().into())),
             None => tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(&cx, order))).await,
@@ -258,6 +272,7 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
             }
             Err(ending) => ending,
         };
+        // A connection that lasted or moved messages was healthy, so the next pause is short again.
         if clock.since(started_ms) > delay || link.status.lock().forwarded > before {
             backoff.reset();
         }
@@ -293,7 +308,7 @@ fn log_warnings(link: &Link, spec: &Spec) {
         link.log(log::warn, message, Some(("key", key)));
     }
     if spec.source.is_limited_to_one_hop() {
-        let message = "max-hops is limited to 1, because loops are detected by cluster name: give \
+        let message = "max-hops is limited to 1, because loops are detected actor cluster name: give \
                        each site its own with `menzil ctl set_cluster_name NAME`";
         link.log(log::warn, message, None);
     }
@@ -329,12 +344,12 @@ async fn delete_definition(cx: &Arc<Context>, plan: &Plan) {
         deleted.map(drop).map_err(|reason| reason.to_string())
     };
     let failure = "it has finished, but cannot be deleted";
-    persist(&cx.link, &cx.order, failure, delete).await;
+    retry_change(&cx.link, &cx.order, failure, delete).await;
 }
 
-/// Makes a blocking change, given the link's virtual host and name. It is repeated until it succeeds
-/// or the link stops.
-async fn persist(
+/// Calls `change` on a blocking thread with the link's virtual host and name, until it succeeds or
+/// the link stops. Each error is shown in the link's status, after the text `failure`.
+async fn retry_change(
     link: &Link,
     order: &watch::Receiver<Order>,
     failure: &str,
@@ -357,7 +372,9 @@ async fn persist(
     }
 }
 
+/// Removes the bindings of the link's own queue, and deletes the queue if `order` requires it.
 async fn clean_up(cx: &Context, order: Order) -> Result<(), Fault> {
+    // Each call of `open` uses the next URI, so this tries every URI once.
     let mut opened = cx.open(Side::Source).await;
     for _ in 1..cx.spec.source_uris.len() {
         if opened.is_err() {
@@ -380,6 +397,7 @@ async fn clean_up(cx: &Context, order: Order) -> Result<(), Fault> {
         end.try_call(request, NOT_FOUND).await?;
     }
 
+    // A passive declaration returns the queue's length, or `None` if the queue is gone.
     let length = end
         .try_call(Request::QueueDeclare(queue.declare(true)), NOT_FOUND)
         .await?;

@@ -16,8 +16,10 @@ const TTL_MS_MAX: u64 = 315_360_000_000;
 /// A binding carries its hops as a signed 16-bit number.
 const HOPS_MAX: u32 = 0x7FFF;
 
+/// The parsed definition of an upstream, which is a broker that federation takes messages from.
 pub(crate) struct Upstream {
     uris: Vec<Uri>,
+    /// The names on the upstream. By default, they are those of the federated exchange or queue.
     exchange: Option<Name>,
     queue: Option<Name>,
     consumer_tag: Option<Name>,
@@ -25,22 +27,24 @@ pub(crate) struct Upstream {
     hops_max: u32,
     queue_arguments: Table,
     trusts_user_id: bool,
+    /// Whether a link's queue on the upstream is deleted when the link is removed.
     cleans_up: bool,
 }
 
-/// This side of a link.
+/// The downstream side of a federation link, which is this broker.
 pub(crate) struct Site<'a> {
     /// The cluster name.
     pub(crate) cluster: &'a str,
-    /// False for the default name, which other sites may have too.
+    /// Whether a cluster name has been set. Other brokers may share the default name.
     pub(crate) is_named: bool,
     pub(crate) vhost: &'a Name,
-    /// The upstream's name and id.
+    /// The name under which the upstream is defined.
     pub(crate) upstream: &'a str,
+    /// The upstream's random identifier, which keeps generated names distinct between brokers.
     pub(crate) id: u32,
 }
 
-/// An upstream's name, with the keys that replace its own.
+/// A member of an upstream set: the name of an upstream, and the keys that the set overrides.
 type Member = (String, Map<String, Value>);
 
 pub(crate) fn read_set(value: &Value) -> Result<Vec<Member>, String> {
@@ -53,6 +57,7 @@ pub(crate) fn read_set(value: &Value) -> Result<Vec<Member>, String> {
         if keys.contains_key("uri") {
             return Err("uri: a set cannot replace it: define another upstream".to_owned());
         }
+        // Validate the overrides by parsing them as an upstream with a placeholder URI.
         let mut whole = keys.clone();
         whole.insert("uri".to_owned(), "amqp://".into());
         Upstream::read(&whole.into(), "/")?;
@@ -61,7 +66,8 @@ pub(crate) fn read_set(value: &Value) -> Result<Vec<Member>, String> {
     value.as_array().ok_or(FORM)?.iter().map(member).collect()
 }
 
-/// The first URI of a valid upstream, without the login.
+/// Returns the first URI of an upstream without its user and password, or `None` if the definition
+/// is not valid.
 pub fn upstream_uri(value: &Value) -> Option<String> {
     let upstream = Upstream::read(value, "/").ok()?;
     upstream.uris.first().map(|uri| uri.shown.clone())
@@ -87,9 +93,10 @@ impl Upstream {
                 "x-queue-type",
                 Field::LongString(kind.unwrap_or("classic").as_bytes()),
             );
-        // Mirrored queues, which RabbitMQ 4 has removed.
+        // This key configured mirrored queues, which RabbitMQ 4 has removed.
         keys.ignore("ha-policy");
-        // A link has one channel, and never waits for one binding before it sends the next.
+        // These two keys are validated but have no effect. A link has one channel, and never waits
+        // for one binding before it sends the next.
         keys.flag("bind-nowait")?;
         keys.choice("channel-use-mode", &[("multiple", ()), ("single", ())])?;
         let cleanup = keys.choice(
@@ -115,12 +122,14 @@ impl Upstream {
         &self.uris
     }
 
+    /// Describes the link that federates `exchange` from this upstream.
     pub(crate) fn of_exchange(
         &self,
         site: &Site<'_>,
         exchange: &ExchangeDefinition,
     ) -> Result<Spec, String> {
-        // The virtual hosts of one broker differ by their own names.
+        // Loops are detected by cluster name, so without one a link is limited to one hop. That is
+        // unnecessary within one broker, where the names of the virtual hosts are enough.
         let is_local = self.uris.iter().all(|uri| uri.protocol == Protocol::Local);
         let is_limited = self.hops_max > 1 && !site.is_named && !is_local;
         let name = self
@@ -154,6 +163,7 @@ impl Upstream {
         Ok(spec)
     }
 
+    /// Describes the link that federates `queue` from this upstream.
     pub(crate) fn of_queue(
         &self,
         site: &Site<'_>,
@@ -162,7 +172,7 @@ impl Upstream {
         let name = self.queue.clone().unwrap_or_else(|| queue.name.clone());
         let source = Source::Queue(Queue::like(name.clone(), queue));
         let mut spec = self.spec(site, source, Mark::Queue(name))?;
-        // The upstream's own consumers come first.
+        // The negative priority lets the upstream's own consumers get messages first.
         spec.consumer.arguments = TableBuilder::new()
             .field("x-priority", Field::I64(-1))
             .build();
@@ -174,6 +184,8 @@ impl Upstream {
         Ok(spec)
     }
 
+    /// Builds what exchange links and queue links have in common. `mark` is the header entry that
+    /// the link adds to each message.
     fn spec(&self, site: &Site<'_>, source: Source, mark: Mark) -> Result<Spec, String> {
         let tag = || spec::shortened(format!("federation-link-{}", site.upstream).as_bytes());
         let vhost = menzil_model::text_of(site.vhost.as_bytes());

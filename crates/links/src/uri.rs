@@ -1,4 +1,5 @@
-//! The URI of a link's end. Invariant: neither an error nor [`Uri::shown`] contains a password.
+//! The URI of the source or destination of a shovel or federation link. Invariant: neither an error
+//! nor [`Uri::shown`] contains a password.
 
 mod parameters;
 
@@ -33,19 +34,20 @@ impl Protocol {
 
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Uri {
-    /// `Local` also for a URI without a host.
+    /// How the broker is reached. A URI without a host always has [`Protocol::Local`].
     pub(crate) protocol: Protocol,
     pub(crate) vhost: Name,
-    /// The URI without the login and the query.
+    /// The URI for logs and listings, without the user, the password and the query.
     pub(crate) shown: String,
-    /// For AMQP 1.0: the SASL mechanism, and the `hostname` of `open` if it is not the host.
+    /// The SASL mechanism of an AMQP 1.0 connection.
     pub(crate) mechanism: &'static str,
+    /// The `hostname` field of the AMQP 1.0 `open` frame, if it differs from the URI's host.
     pub(crate) hostname: Option<String>,
-    /// For AMQP 1.0: the fields of `open` that replace the defaults.
+    /// The container ID and the idle timeout for the AMQP 1.0 `open` frame, if the URI sets them.
     pub(crate) container_id: Option<String>,
     pub(crate) idle_timeout_ms: Option<u32>,
     pub(crate) restrictions: Restrictions,
-    /// Present for `amqps`.
+    /// The TLS options, if the scheme is `amqps`.
     tls: Option<Box<LinkTls>>,
     /// The URL for `menzil-client`, with the parameters that it reads.
     url: String,
@@ -95,7 +97,8 @@ impl Uri {
             uri.protocol = Protocol::Local;
             return Ok(uri);
         }
-        // This refuses a host that is the beginning of a login, whose rest would be the query.
+        // Validate the host before the parameters. An unescaped `?` in a password makes the start
+        // of the login look like the host, and the rest of the password look like a query.
         uri.options()?;
         if protocol == Protocol::Local {
             // As in RabbitMQ, a local end uses only the virtual host of its URI.
@@ -105,11 +108,12 @@ impl Uri {
         for parameter in url.raw_parameters() {
             uri.set(parameter)?;
         }
+        // Validate the URL again, now with the parameters that were passed on to the client.
         uri.options()?;
         Ok(uri)
     }
 
-    /// The options to connect with. The files of TLS are read now.
+    /// Returns the options to connect with. The TLS files are read again at each call.
     pub(crate) async fn load_options(&self) -> Result<ConnectOptions, String> {
         let mut options = self.options()?;
         if let Some(tls) = self.tls.clone() {
@@ -121,15 +125,17 @@ impl Uri {
         Ok(options)
     }
 
-    /// Whether it has `verify=verify_none`.
+    /// Whether the URI turns off certificate verification with `verify=verify_none`.
     pub(crate) fn is_unverified(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.is_unverified)
     }
 
+    /// Parses the URL into the client's options, without reading any file.
     fn options(&self) -> Result<ConnectOptions, String> {
         let mut options = ConnectOptions::new(&self.url).map_err(|error| error.text)?;
         let (user, is_external) = options.login().unwrap_or_default();
         let mut restrictions = self.restrictions.clone();
+        // The restriction on `guest` matters only if this URI may log in as that user.
         restrictions.refuses_local_guest &= match (self.protocol, self.mechanism) {
             (Protocol::Amqp10, "ANONYMOUS") => true,
             (Protocol::Amqp10, mechanism) => mechanism == "PLAIN" && user == GUEST,
@@ -139,7 +145,7 @@ impl Uri {
         Ok(options)
     }
 
-    /// The certificates and keys that it names.
+    /// Returns the paths of the certificate and key files that the URI names.
     pub(crate) fn files(&self) -> Vec<String> {
         let options = ConnectOptions::new(&self.url);
         options.map(|options| options.files()).unwrap_or_default()

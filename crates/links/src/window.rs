@@ -3,6 +3,10 @@
 //! Invariants: a message leaves only when the destination has confirmed and not returned it, or has
 //! returned it to a link that drops such messages. After a refusal nothing is sent until
 //! [`Window::retry`], which starts again with the oldest message.
+//!
+//! An entry has three numbers. Its *tag* is the source's delivery tag, its *position* counts all
+//! entries that were ever added, and its *sequence* is the destination's publish sequence number.
+//! An entry is *done* once its message is confirmed or dropped.
 
 use std::collections::VecDeque;
 
@@ -13,25 +17,28 @@ use menzil_model::Properties;
 
 /// The bytes that a link may hold regardless of other links.
 const BYTES_MAX: u64 = 16 << 20;
-/// What one batch holds at most, besides its last message.
+/// A batch ends with the message that brings it to this size.
 const BATCH_BYTES_MAX: u64 = 256 << 10;
 
 pub(crate) struct Window {
     entries: VecDeque<Entry>,
+    /// The link's prefetch count.
     count_max: usize,
     bytes: u64,
-    /// The number of entries that have left; an entry's position is its index plus this.
+    /// The position of the first entry, which is also the number of entries that were removed.
     start: u64,
-    /// No entry before this position waits.
+    /// The position of the next entry to send.
     next: u64,
-    /// No entry from this position on is ever sent, so its body is not kept.
+    /// The position from which entries are never sent, so that their bodies are not kept. It is
+    /// `u64::MAX` until [`Window::close`] is called.
     end: u64,
-    /// The position of each publish from `first_sequence` on, until it is confirmed.
+    /// The entry's position for each sequence from `first_sequence` on, or `None` once that
+    /// sequence is confirmed.
     sent: VecDeque<Option<u64>>,
     first_sequence: u64,
     in_flight: usize,
-    /// The limit is 1 after a refusal and grows with each confirm, so that few messages overtake a
-    /// refused one.
+    /// The limit on unconfirmed publishes. It is 1 after a refusal and grows with each confirm, so
+    /// that few messages overtake a refused one.
     in_flight_max: usize,
     /// The delivery tags of the last entry that has left, and of the last that was sent.
     done_tag: u64,
@@ -41,17 +48,19 @@ pub(crate) struct Window {
     pub(crate) dropped: u64,
 }
 
+/// Why the destination did not take a message.
 pub(crate) enum Refusal {
     Rejected,
-    /// With the exchange and the routing key.
+    /// The message was returned. The fields are its exchange and its routing key.
     Unroutable(String, String),
 }
 
 struct Entry {
     tag: u64,
-    /// Its identifier, if the source gives one, with [`RESENT`] once it may have been sent.
+    /// The message's identifier, if the source gives one. The bit [`RESENT`] is set once the
+    /// message may have been sent before.
     id: u64,
-    /// `None` once it is done.
+    /// The message, or `None` once the entry is done.
     message: Option<Publish>,
     returned: Option<Returned>,
 }
@@ -87,7 +96,8 @@ impl Window {
         self.entries.len()
     }
 
-    /// True while the source keeps to the prefetch count, so that its end is noticed.
+    /// Whether the source may be read. This is still true at exactly the prefetch count, so that
+    /// the link keeps reading and notices if the source disconnects.
     pub(crate) fn has_room(&self) -> bool {
         self.entries.len() <= self.count_max
     }
@@ -100,7 +110,7 @@ impl Window {
         self.in_flight
     }
 
-    /// Whether [`Window::take`] may have something.
+    /// Whether [`Window::take`] may return any messages.
     pub(crate) fn can_send(&self) -> bool {
         self.refusal.is_none()
             && self.in_flight < self.in_flight_max
@@ -117,12 +127,14 @@ impl Window {
         self.start >= self.end
     }
 
-    /// Adds a delivery. One without a message is only acknowledged.
+    /// Adds a delivery. If `message` is `None`, the link has dropped it, and it only needs to be
+    /// acknowledged.
     pub(crate) fn push(&mut self, tag: u64, id: u64, mut message: Option<Publish>) {
         if self.end != u64::MAX
             && let Some(message) = &mut message
         {
-            // The properties can share their buffer with the body.
+            // The message will never be sent, so free its content. The properties must go too,
+            // because they can share their buffer with the body.
             message.properties = Bytes::new();
             message.body.clear();
         }
@@ -166,6 +178,7 @@ impl Window {
 
     /// Applies a confirm. Returns the number of messages that the destination has newly accepted.
     pub(crate) fn confirm(&mut self, sequence: u64, multiple: bool, is_accepted: bool) -> u64 {
+        // In AMQP, sequence 0 with `multiple` covers all outstanding publishes.
         let last = if multiple && sequence == 0 {
             u64::MAX
         } else {
@@ -213,14 +226,16 @@ impl Window {
         completed
     }
 
-    /// Records a return, which does not say which publish it answers. With `drops`, the message is
-    /// dropped if it is the only candidate. That is unknown while an earlier return is in doubt.
-    pub(crate) fn returned(&mut self, returned: &Publish, drops: bool) {
+    /// Records a `basic.return`, which does not say which publish it answers. If `drops_unroutable`
+    /// is set and exactly one publish matches, that message is dropped. Otherwise all candidates
+    /// are sent again. They are also sent again while an earlier return is ambiguous, because this
+    /// return could belong to one of its candidates.
+    pub(crate) fn returned(&mut self, returned: &Publish, drops_unroutable: bool) {
         let candidates = self.candidates_for(returned);
         let is_in_doubt = self
             .sent_entries()
             .any(|(_, entry)| matches!(entry.returned, Some(Returned::Resent)));
-        let outcome = if drops && candidates.len() == 1 && !is_in_doubt {
+        let outcome = if drops_unroutable && candidates.len() == 1 && !is_in_doubt {
             Returned::Dropped
         } else {
             Returned::Resent
@@ -230,7 +245,7 @@ impl Window {
                 entry.returned = Some(outcome);
             }
         }
-        if drops {
+        if drops_unroutable {
             return;
         }
         self.refusal = Some(Refusal::Unroutable(
@@ -278,7 +293,7 @@ impl Window {
         })
     }
 
-    /// Sends all that is unconfirmed again. Nothing may be in flight.
+    /// Makes all unconfirmed messages ready to be sent again. No publish may be in flight.
     pub(crate) fn retry(&mut self) {
         self.refusal = None;
         self.next = self.start;
@@ -305,7 +320,7 @@ impl Window {
         }
     }
 
-    /// The tags of entries that are done, behind one that is not.
+    /// Returns the tags of entries that are done, but remain because an earlier entry is not.
     pub(crate) fn done_tags(&self) -> impl Iterator<Item = u64> {
         self.entries
             .iter()
@@ -324,6 +339,7 @@ impl Window {
             .get_mut(usize::try_from(position.checked_sub(self.start)?).ok()?)
     }
 
+    /// Removes the entries at the front that are done.
     fn trim(&mut self) {
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.message.is_none()) {
             self.done_tag = entry.tag;

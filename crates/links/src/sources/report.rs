@@ -8,10 +8,11 @@ use super::{Claim, of_spec};
 use crate::plan::Plan;
 use crate::status::{Key, Kind};
 
-/// The sources of each downstream virtual host.
+/// The source queues of each virtual host's federation links, with the creators of those links.
 pub(crate) type Reports = BTreeMap<Name, Vec<Claim>>;
 
-/// [`Reports`] as nodes exchange them.
+/// [`Reports`] as nodes exchange them. Each item is a downstream virtual host with its sources, and
+/// each source is `([virtual host, queue], creator)`.
 pub(crate) type Encoded = Vec<(Vec<u8>, Vec<([Vec<u8>; 2], Option<String>)>)>;
 
 /// The local sources of a link, if it is a federation link.

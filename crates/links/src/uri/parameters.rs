@@ -44,24 +44,26 @@ impl Uri {
                 "plain" => self.mechanism = "PLAIN",
                 "anon" => self.mechanism = "ANONYMOUS",
                 "external" => self.mechanism = "EXTERNAL",
-                // RabbitMQ also uses SASL then, with the login if there is one.
+                // RabbitMQ uses SASL even with `none`, so the default mechanism stays.
                 "none" => {}
                 _ => return Err("must be plain, anon, external or none"),
             },
-            // Only AMQP 1.0 has the first four, and only a server asks for its peer's certificate.
+            // These are ignored. The first four apply only to AMQP 1.0, and the last only to a TLS
+            // server.
             "hostname" | "container_id" | "idle_time_out" | "sasl" | "fail_if_no_peer_cert" => {}
-            // A link has one channel, and uses the broker's frame size and its own flow control.
+            // These are validated and ignored. A link has one channel, and uses the broker's frame
+            // size and its own flow control.
             "channel_max" | "frame_max" | "max_frame_size" | "transfer_limit_margin" => {
                 number(value)?;
             }
             "cacertfile" | "certfile" | "keyfile" | "server_name_indication" => {
                 let tls = self.tls.as_mut().ok_or("needs amqps://")?;
-                return Ok(set_name(tls, name, value));
+                return Ok(set_tls_file_or_name(tls, name, value));
             }
             "verify" | "versions" | "depth" | "password" => {
-                // They have no effect without TLS.
+                // Without TLS, these options are validated and then discarded.
                 let mut unused = LinkTls::default();
-                set_option(self.tls.as_deref_mut().unwrap_or(&mut unused), name, value)?;
+                set_tls_option(self.tls.as_deref_mut().unwrap_or(&mut unused), name, value)?;
             }
             _ => return Err("is unknown: check its spelling, or remove it"),
         }
@@ -69,14 +71,15 @@ impl Uri {
     }
 }
 
-/// Sets a TLS file or the server name. Returns false for the server name `disable`, which names no
-/// host.
-fn set_name(tls: &mut LinkTls, name: &str, value: &str) -> bool {
+/// Sets a TLS file or the server name. Returns whether `menzil-client` must also get the parameter,
+/// which is false only for the special server name `disable`.
+fn set_tls_file_or_name(tls: &mut LinkTls, name: &str, value: &str) -> bool {
     let file = Some(value.to_owned());
     match name {
         "cacertfile" => tls.ca = file,
         "certfile" => tls.certificate = file,
         "keyfile" => tls.key = file,
+        // The parameter is `server_name_indication`.
         _ => {
             tls.ignores_name = value == "disable";
             return !tls.ignores_name;
@@ -85,7 +88,7 @@ fn set_name(tls: &mut LinkTls, name: &str, value: &str) -> bool {
     true
 }
 
-fn set_option(tls: &mut LinkTls, name: &str, value: &str) -> Result<(), &'static str> {
+fn set_tls_option(tls: &mut LinkTls, name: &str, value: &str) -> Result<(), &'static str> {
     match (name, value) {
         ("verify", "verify_peer") => tls.is_unverified = false,
         ("verify", "verify_none") => tls.is_unverified = true,
@@ -104,6 +107,7 @@ fn set_option(tls: &mut LinkTls, name: &str, value: &str) -> Result<(), &'static
             };
         }
         ("depth", _) => tls.depth = Some(number(value)?),
+        // The parameter is `password`.
         _ => value.clone_into(&mut tls.key_password),
     }
     Ok(())
