@@ -17,16 +17,25 @@ use crate::http::access::sessions::Sessions;
 #[derive(Clone)]
 pub struct Admin {
     pub node: Arc<Node>,
+    /// Stores messages in collections of documents.
     pub ingest: Arc<Ingest>,
+    /// The running shovels, federation links and MQTT bridges.
     pub links: Arc<Links>,
     pub backups: Arc<Backups>,
+    /// The samples from which rates and charts are computed.
     pub(super) history: Arc<History>,
+    /// The periodic self-diagnosis, whose results are called findings.
     pub(super) doctor: Arc<Doctor>,
+    /// The status reports of the other nodes of the cluster.
     pub(super) survey: Arc<Survey>,
     pub(super) sessions: Arc<Sessions>,
+    /// The identities of the callers whose requests are being forwarded to other nodes.
     pub(super) loans: Arc<crate::http::cluster::delegate::Loans>,
+    /// Limits the processor time of the event streams of `/api/live`.
     pub(super) pace: Arc<crate::http::diagnostics::live::Pace>,
+    /// The copies of queue lists that those event streams share.
     pub(super) snapshots: Arc<crate::http::objects::queue_snapshot::SharedSnapshots>,
+    /// The lock that serializes scrapes of the metrics.
     pub(super) scrapes: Arc<tokio::sync::Mutex<()>>,
 }
 

@@ -14,6 +14,7 @@ use crate::cluster_status::{ClusterStatus, Report};
 #[cfg_attr(test, utoipa::path(get, path = "/api/cluster", tag = "service",
     responses((status = 200, body = ClusterStatus))))]
 pub(crate) async fn show(State(admin): State<Admin>) -> Reply {
+    // The survey has the status reports of the other nodes. This node's report is added below.
     let mut reports = admin.survey.recent(&admin.node).await;
     blocking(move || {
         let node = &admin.node;

@@ -29,6 +29,7 @@ pub fn router(admin: &Admin) -> Router {
         }
     });
     let router = dispatch::around(admin, router);
+    // `/api/live` repeats other requests, so it needs a handle to the router itself.
     let watchable = live::Watchable(router.clone());
     router.layer(axum::Extension(watchable))
 }

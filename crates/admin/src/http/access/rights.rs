@@ -36,7 +36,7 @@ pub(crate) async fn show(
     let identity = &caller.identity;
     let vhost = vhost.as_bytes();
     let target = Target::of(&query)?;
-    let has_access = may(&node, identity, vhost, Subject::VirtualHost).await?;
+    let has_access = has_permission(&node, identity, vhost, Subject::VirtualHost).await?;
     ok(&Rights {
         configure: has_access
             && target
@@ -48,6 +48,7 @@ pub(crate) async fn show(
     })
 }
 
+/// The object whose permissions a request asks about.
 #[derive(Clone, Copy)]
 enum Target<'a> {
     AnyName,
@@ -82,15 +83,18 @@ impl<'a> Target<'a> {
     ) -> Result<bool, ApiError> {
         match self {
             Self::AnyName => Ok(identity.authority.allows_some_name(vhost, right)),
-            Self::Queue(name) => may(node, identity, vhost, Subject::Queue(name, right)).await,
+            Self::Queue(name) => {
+                has_permission(node, identity, vhost, Subject::Queue(name, right)).await
+            }
             Self::Exchange(name) => {
-                may(node, identity, vhost, Subject::exchange(name, right)).await
+                has_permission(node, identity, vhost, Subject::exchange(name, right)).await
             }
         }
     }
 }
 
-async fn may(
+/// Returns whether the user has a permission. Fails if its authorization backend is unreachable.
+async fn has_permission(
     node: &Node,
     identity: &Identity,
     vhost: &[u8],
@@ -101,7 +105,7 @@ async fn may(
         ..PermissionCheck::virtual_host(vhost)
     };
     Ok(identity
-        .may(&node.users, check)
+        .has_permission(&node.users, check)
         .await
         .ok_or(LoginRefused::Unreachable)?)
 }

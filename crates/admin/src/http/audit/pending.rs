@@ -19,10 +19,12 @@ pub(crate) struct PendingRecord {
     node: Arc<Node>,
     shard: Option<Arc<ShardDriver>>,
     record: Record,
+    /// Says whether writes of the record wait for a commit, and whether the outcome is added.
     pub(super) recording: Recording,
-    /// Whether the virtual host is missing or closed to the caller, so that a refusal is certain.
+    /// Whether the virtual host is missing or the caller has no access to it. The request is then
+    /// certain to be refused, so no record is written in advance.
     is_outside_vhost: bool,
-    /// Whether a commit has failed. The request does not wait for another.
+    /// Whether a commit of the record has failed. Later writes are then appended without waiting.
     is_deferred: bool,
 }
 
@@ -75,6 +77,8 @@ impl PendingRecord {
 
     /// Records that the action succeeded.
     pub(crate) async fn finish(mut self) {
+        // A `Final` record that `begin` has written is complete, because its action stops the
+        // server.
         if self.recording != Recording::Final || self.record.revision.is_none() {
             self.write_stage(Stage::Finished).await;
         }
@@ -92,6 +96,7 @@ impl PendingRecord {
             self.add_detail("outcome", "failed");
             self.add_detail("status", status.as_u16());
             self.write_stage(Stage::Finished).await;
+        // The record has a revision only if `begin` has written it.
         } else if self.record.revision.is_some() {
             self.record.details.clear();
             self.write_stage(Stage::Withdrawn).await;

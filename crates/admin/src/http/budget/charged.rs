@@ -1,7 +1,11 @@
-//! A response body that counts towards the readers' budget until it is sent.
+//! A response body that counts towards the node's memory budget for responses until it is sent.
 //!
-//! hyper does not poll a body while its client reads nothing, so an eviction takes the content away.
-//! That also works for a forwarded request, whose client is connected to another node.
+//! A reader is one request's account in that budget. The budget evicts the response of a slow
+//! client if other requests need the memory.
+//!
+//! hyper does not poll a body while its client reads nothing, so an eviction drops the content
+//! through a shared handle. That also works for a forwarded request, whose client is connected to
+//! another node.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
@@ -23,6 +27,7 @@ struct Content {
     body: Body,
     /// What is left of the last frame.
     rest: Bytes,
+    /// Whether the task has yielded to the runtime since the last piece.
     has_yielded: bool,
     reader: Arc<Reader>,
 }
@@ -59,7 +64,8 @@ impl Charged {
 
 impl Content {
     fn poll_piece(&mut self, cx: &mut Context<'_>) -> Polled {
-        // Encoding for a fast client would otherwise keep other connections from this thread.
+        // Yield between pieces, so that encoding for a fast client does not starve other
+        // connections.
         if !self.has_yielded {
             self.has_yielded = true;
             // Unlike a plain wake, this lets the runtime poll its sockets first.
@@ -74,7 +80,8 @@ impl Content {
         }
         self.has_yielded = false;
         let piece = self.rest.split_to(self.rest.len().min(2 * PIECE_BYTES));
-        // A slice in hyper's buffer would keep the whole frame in memory.
+        // The piece is copied, because a slice in hyper's buffer would keep the whole frame in
+        // memory.
         Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(&piece)))))
     }
 }

@@ -1,6 +1,7 @@
-//! Checks a request that removes messages after it has waited for its first turn.
+//! Refuses a request that would remove messages after a long wait for the memory budget.
 //!
-//! Such a request runs to its end even if its client has left during the wait.
+//! Such a request runs to its end even if its client has disconnected during the wait. It could
+//! then remove messages that arrived after the client gave up.
 
 use std::time::Duration;
 
@@ -12,19 +13,21 @@ use serde::de::IgnoredAny;
 use crate::http::prelude::*;
 use crate::http::routes::options::Options;
 
-/// A client that has waited longer for its turn may have left.
+/// The wait after which a client may have given up on its request.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A move, deletion or replay that selects its messages only when its handler starts.
 pub(super) struct Removal<'a> {
     node: &'a Node,
     options: &'a Options,
+    /// The state of the queue when the request arrived, or `None` if it did not exist.
     at_arrival: Option<QueueState>,
 }
 
 #[derive(PartialEq, Eq)]
 struct QueueState {
     id: QueueId,
+    /// The number that the queue gives to its next message, which shows whether any have arrived.
     next_arrival: u64,
     unsettled: u64,
 }
@@ -36,12 +39,13 @@ struct Scope {
     ids: Option<IgnoredAny>,
     count: Option<u64>,
     dry_run: Option<bool>,
-    /// Only a `get` has it; see [`admit_get`].
+    /// Only a request to get messages has this field. [`admit_get`] checks those requests instead.
     ackmode: Option<IgnoredAny>,
 }
 
 impl<'a> Removal<'a> {
-    /// Returns `None` if the request has already selected its messages, or removes none.
+    /// Records the state of the request's queue. Returns `None` if no check is needed, because the
+    /// request has already selected its messages or removes none.
     pub(super) fn of(node: &'a Node, parts: &'a Parts, body: &[u8]) -> Option<Self> {
         let scope: Scope = serde_json::from_slice(body).unwrap_or_default();
         let has_selected = scope.after.is_some() || scope.ids.is_some();

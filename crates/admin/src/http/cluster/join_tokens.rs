@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::http::prelude::*;
 
-/// A node that has just printed its ready line may not know the catalog's leader yet.
+/// How long a request waits for the leader of the catalog, which a node that has just started may
+/// not know yet.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
 const NO_MEMBER: &str =

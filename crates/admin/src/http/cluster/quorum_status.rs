@@ -12,7 +12,7 @@ use crate::http::request::read_request::{extend, found};
 
 const SERVICE: &str = "status-replica";
 
-/// Answers the other nodes.
+/// Registers the service with which other nodes request the state of this node's replicas.
 pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
     nodes::answer(admin, cluster, SERVICE, |admin, group| {
         replica(admin.node.cluster.as_ref()?, GroupId(group.as_u64()?))
@@ -61,6 +61,7 @@ async fn replicas(node: &Arc<Node>, vhost: &str) -> Reply {
         let is_voter = status.members.contains(&peer.name);
         let mut row = json!({
             "Node Name": peer.name,
+            // This is RabbitMQ's state for an unreachable replica. A node's answer replaces it.
             "Raft State": "noproc",
             "Membership": if is_voter { "voter" } else { "non_voter" },
         });
@@ -70,6 +71,7 @@ async fn replicas(node: &Arc<Node>, vhost: &str) -> Reply {
     ok(&rows.collect::<Value>())
 }
 
+/// Returns the state of this node's replica in a Raft group, or `None` if it has none.
 fn replica(cluster: &Cluster, group: GroupId) -> Option<Value> {
     let status = cluster.engine().status(group)?;
     let is_leader = status.leader == Some(cluster.me());

@@ -16,6 +16,7 @@ use crate::http::request::change::existing_shard;
 use crate::http::request::read_request::extend;
 use crate::policies;
 
+/// The arguments of `set-policy` and `clear-policy`.
 #[derive(Deserialize)]
 struct PolicyOf {
     #[serde(default = "default_vhost")]
@@ -27,6 +28,7 @@ struct PolicyOf {
     parts: PolicyParts,
 }
 
+/// The arguments of `queue`.
 #[derive(Deserialize)]
 struct QueueOf {
     #[serde(default = "default_vhost")]
@@ -34,6 +36,7 @@ struct QueueOf {
     queue: String,
 }
 
+/// The arguments of `effective`, which names either a queue or an exchange.
 #[derive(Deserialize)]
 struct EffectiveOf {
     #[serde(default = "default_vhost")]
@@ -42,6 +45,7 @@ struct EffectiveOf {
     exchange: Option<String>,
 }
 
+/// The arguments of `delays`.
 #[derive(Deserialize)]
 struct ListOf {
     #[serde(default = "default_vhost")]
@@ -52,6 +56,7 @@ struct ListOf {
     limit: Option<u64>,
 }
 
+/// The arguments of `cancel-delays`.
 #[derive(Deserialize)]
 struct CancelOf {
     #[serde(default = "default_vhost")]
@@ -90,14 +95,17 @@ pub(crate) async fn ask(
     .await
 }
 
+/// Parses the arguments of a policy change. Fails if it concerns an operator policy and the
+/// settings disable such changes.
 fn changeable_policy(node: &Node, caller: &Caller, body: &[u8]) -> Result<PolicyOf, ApiError> {
-    let arguments: PolicyOf = read(body)?;
+    let arguments: PolicyOf = parse_arguments(body)?;
     if arguments.operator {
         check_operators_changeable(node, caller)?;
     }
     Ok(arguments)
 }
 
+/// Executes the operation that the path's `{question}` names. Blocks the thread.
 fn answer(
     node: &Node,
     caller: &Caller,
@@ -107,10 +115,10 @@ fn answer(
 ) -> Result<Value, ApiError> {
     match operation {
         "stats" => Ok(crate::stats::all(node, &caller.visible_shards(node))),
-        "queue" => read(body).and_then(|arguments: QueueOf| {
+        "queue" => parse_arguments(body).and_then(|arguments: QueueOf| {
             stats::of_queue(node, &arguments.vhost, &arguments.queue)
         }),
-        "explain" => explain::of(node, caller, &read(body)?),
+        "explain" => explain::of(node, caller, &parse_arguments(body)?),
         "policies" => {
             let items = caller.visible_shards(node).into_iter().flat_map(|shard| {
                 shard.policies().into_iter().map(move |policy| {
@@ -151,7 +159,7 @@ fn answer(
             )))
         }
         "effective" => {
-            let arguments: EffectiveOf = read(body)?;
+            let arguments: EffectiveOf = parse_arguments(body)?;
             let object = match (arguments.queue, arguments.exchange) {
                 (Some(name), None) => Object::Queue(Name::cut(name.as_bytes())),
                 (None, Some(name)) => Object::Exchange(Name::cut(name.as_bytes())),
@@ -163,6 +171,7 @@ fn answer(
             let mut parsed = definitions::parse(body, query.text("vhost"))?;
             parsed.keeps_operator_policies = check_operators_changeable(node, caller).is_err();
             let actor = &caller.actor();
+            // This route reports no progress, so the callback does nothing.
             Ok(json!(definitions::import(
                 node,
                 actor,
@@ -170,7 +179,7 @@ fn answer(
                 &mut |_, _| ()
             )?))
         }
-        "delays" => read(body).and_then(|arguments: ListOf| {
+        "delays" => parse_arguments(body).and_then(|arguments: ListOf| {
             delays::page(
                 node,
                 &arguments.vhost,
@@ -181,7 +190,7 @@ fn answer(
             .map(|page| json!(page))
         }),
         "cancel-delays" => {
-            let arguments: CancelOf = read(body)?;
+            let arguments: CancelOf = parse_arguments(body)?;
             Ok(json!(delays::cancel_all(
                 node,
                 &arguments.vhost,
@@ -196,7 +205,8 @@ fn answer(
     }
 }
 
-/// Returns the audit record that the aliased route would have. An import records itself.
+/// Prepares the audit record that the aliased route would have. Returns `None` for an operation
+/// that only reads, and for an import, which writes its own record.
 fn record_of(
     node: &Arc<Node>,
     caller: &Caller,
@@ -204,10 +214,10 @@ fn record_of(
     body: &[u8],
 ) -> Option<PendingRecord> {
     match operation {
-        "set-policy" => policy_record(node, caller, &read(body).ok()?, "set"),
-        "clear-policy" => policy_record(node, caller, &read(body).ok()?, "cleared"),
+        "set-policy" => policy_record(node, caller, &parse_arguments(body).ok()?, "set"),
+        "clear-policy" => policy_record(node, caller, &parse_arguments(body).ok()?, "cleared"),
         "cancel-delays" => {
-            let arguments: CancelOf = read(body).ok()?;
+            let arguments: CancelOf = parse_arguments(body).ok()?;
             let exchange = arguments.exchange.as_bytes();
             PendingRecord::new(
                 node,
@@ -245,6 +255,7 @@ fn policy_record(
     Some(record)
 }
 
+/// Completes the audit record. An operation that was refused counts as having had no effect.
 async fn add_outcome(mut record: PendingRecord, answer: Result<&Value, &ApiError>) {
     match answer {
         Ok(answer) => {
@@ -256,7 +267,7 @@ async fn add_outcome(mut record: PendingRecord, answer: Result<&Value, &ApiError
     }
 }
 
-fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ApiError> {
+fn parse_arguments<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ApiError> {
     serde_json::from_slice(body).map_err(ApiError::bad_request)
 }
 

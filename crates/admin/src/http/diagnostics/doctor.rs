@@ -42,6 +42,7 @@ pub(crate) async fn diagnose(State(admin): State<Admin>, caller: Caller, query: 
     .await
 }
 
+/// Returns whether the user's topic permissions allow the routing key that a finding names, if any.
 fn may_read_key(node: &Node, user: &Owner, finding: &Finding) -> bool {
     let (Some(vhost), Some(key)) = (&finding.vhost, &finding.routing_key) else {
         return true;

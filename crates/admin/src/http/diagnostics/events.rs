@@ -15,7 +15,7 @@ const QUEUE: &str = "ctl.events.0000000000000000";
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct BrokerEvents {
-    /// The oldest first.
+    /// The events, the oldest first.
     events: Vec<BrokerEvent>,
     /// The `after` of the next request.
     next: String,
@@ -59,7 +59,8 @@ pub(crate) async fn list(change: Change, query: Query) -> Reply {
     .await
 }
 
-/// Events describe every virtual host, so only a user who could consume them may view them.
+/// Requires the permissions that consuming the events through a queue would need, because the
+/// events describe every virtual host.
 async fn check_permissions(change: &Change) -> Result<(), ApiError> {
     let exchange = EXCHANGE.as_bytes();
     let every_key = Subject::Topic {

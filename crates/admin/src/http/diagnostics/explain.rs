@@ -1,4 +1,6 @@
 //! `/api/explain`: how a message would be routed.
+//!
+//! A link is a shovel, a federation link or an MQTT bridge.
 
 use menzil_core::{Right, Subject};
 use menzil_links::Link;
@@ -35,6 +37,8 @@ pub(crate) async fn route(
     let body = read_body(&read.node, request, bytes_max).await?;
     admin.links.refresh().await;
     let links = admin.links.list();
+    // An administrator's question may be very large, so it does not hold one of the few permits
+    // that `ReadRequest::answer` shares among all reads.
     if is_administrator {
         return blocking(move || {
             ok(&explain_with_links(

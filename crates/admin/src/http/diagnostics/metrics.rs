@@ -1,5 +1,7 @@
-//! `/metrics`: needs the `monitoring` tag on the API port, and on the metrics port only with
-//! `metrics_login`.
+//! `/metrics`: serves Prometheus metrics on the API port and on the separate metrics port.
+//!
+//! The API port requires the `monitoring` tag. The metrics port requires it only if the setting
+//! `metrics_login` is on.
 
 use axum::extract::FromRequestParts;
 use axum::http::Method;
@@ -50,6 +52,7 @@ async fn scoped_metrics(
     Path(name): Path<String>,
     query: Query,
 ) -> Reply {
+    // Per-object responses can be large, so all scrapers share one limit on concurrent requests.
     permit
         .acquire(&Quota::of(&admin.node, Party::Scrapers), &Method::GET)
         .await;

@@ -4,13 +4,13 @@ use crate::http::prelude::*;
 use crate::http::request::change::{existing_shard, missing_object};
 use crate::stats;
 
-/// Counters of the connections, the journal, and every virtual host and queue.
+/// Returns the counters of the connections, the journal, and every virtual host and queue.
 #[cfg_attr(test, utoipa::path(get, path = "/api/stats", tag = "node"))]
 pub(crate) async fn all(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     blocking(move || ok(&stats::all(&node, &caller.visible_shards(&node)))).await
 }
 
-/// Counters of one queue.
+/// Returns the counters of one queue.
 #[cfg_attr(
     test,
     utoipa::path(get, path = "/api/stats/queues/{vhost}/{name}", tag = "node")

@@ -54,13 +54,19 @@ pub(crate) enum Encoding {
 #[derive(Clone, Copy)]
 pub(crate) struct Format {
     pub(crate) encoding: Encoding,
+    /// The maximum number of bytes to show of each body.
     pub(crate) truncate: Option<u64>,
 }
 
 impl QueueMessage {
-    /// Describes a first delivery with no message behind it. `counted`, if given, is the message's
-    /// properties with its delivery counts added.
-    pub(crate) fn of(message: &Message, counted: Option<&[u8]>, format: Format) -> Self {
+    /// Converts a message, with `redelivered` false and a `message_count` of 0. If
+    /// `properties_with_counts` is given, it replaces the stored properties, which lack the
+    /// delivery counts.
+    pub(crate) fn of(
+        message: &Message,
+        properties_with_counts: Option<&[u8]>,
+        format: Format,
+    ) -> Self {
         let bytes_max = format.truncate.unwrap_or(u64::MAX);
         let payload = match format.encoding {
             Encoding::Auto => Payload::text_or_base64(message, bytes_max),
@@ -73,7 +79,9 @@ impl QueueMessage {
             payload,
             payload_bytes: message.body_bytes(),
             payload_encoding,
-            properties: counted.unwrap_or_else(|| message.properties()).to_vec(),
+            properties: properties_with_counts
+                .unwrap_or_else(|| message.properties())
+                .to_vec(),
             redelivered: false,
             routing_key: text_of(message.routing_key()),
         }

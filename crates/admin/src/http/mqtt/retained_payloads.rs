@@ -13,13 +13,14 @@ use crate::http::request::read_request::ReadRequest;
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct RetainedContent {
-    /// Up to `truncate` bytes.
+    /// The first `truncate` bytes of the payload.
     payload: String,
     payload_encoding: PayloadEncoding,
 }
 
 impl RetainedContent {
-    /// Encodes the start of a payload. Text stays text if it was cut within a character.
+    /// Encodes the start of a payload whose full size is `payload_bytes`. If the truncation has
+    /// split a UTF-8 character, that character is dropped so that the rest is still text.
     pub(super) fn of(mut start: Vec<u8>, payload_bytes: u64) -> Self {
         if let Err(error) = std::str::from_utf8(&start)
             && error.error_len().is_none()
@@ -41,7 +42,8 @@ impl RetainedContent {
     }
 }
 
-/// Tells which MQTT messages of a virtual host a caller may read. Its checks block.
+/// Checks which MQTT topics of a virtual host a caller may read. A check can block the thread while
+/// it asks an authorization backend.
 pub(crate) struct TopicReader<'a> {
     vhost: &'a [u8],
     pub(crate) owner: Owner,

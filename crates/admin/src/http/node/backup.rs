@@ -9,6 +9,7 @@ use crate::http::response::reply::streamed;
 /// With `collections=true`, includes the SQLite collections.
 #[cfg_attr(test, utoipa::path(get, path = "/api/backup", tag = "service"))]
 pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
+    // In a cluster, this node's replicas must first catch up with their leaders.
     menzil_node::cluster::operations::catch_up::catch_up(&admin.node)
         .await
         .map_err(ApiError::unavailable)?;

@@ -1,4 +1,7 @@
-//! `/api/standby` on a normal server. A standby answers these routes itself, and no others.
+//! `/api/standby` on a normal server, which refuses these routes.
+//!
+//! A standby is a server that keeps restoring a continuous backup until it is promoted. It has its
+//! own handlers for these routes, and serves no others.
 
 use crate::http::prelude::*;
 

@@ -6,7 +6,7 @@ use menzil_node::resources::monitor::watermarks;
 
 use crate::http::prelude::*;
 
-/// Omitted fields keep their current values.
+/// New limits for the memory and disk alarms. Omitted fields keep their current values.
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -14,7 +14,7 @@ pub(crate) struct WatermarksBody {
     /// Bytes, a size such as "2 GiB", or a fraction of total memory such as 0.6.
     #[cfg_attr(test, schema(value_type = Option<Value>))]
     memory_high_watermark: Option<Watermark>,
-    /// Same formats as `memory_high_watermark`.
+    /// The least free disk space, in the same formats as `memory_high_watermark`.
     #[cfg_attr(test, schema(value_type = Option<Value>))]
     disk_free_limit: Option<Watermark>,
     /// False sets `disk_free_limit` to zero, and true restores it.

@@ -28,7 +28,7 @@ struct EffectiveSetting {
     by: Option<String>,
 }
 
-/// The `settings` of a queue, each with the argument or policy that it comes from.
+/// Returns the `settings` of a queue, each with the argument or policy that it comes from.
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/effective-settings", tag = "policies",
     responses((status = 200, body = EffectiveSettings))))]
 pub(crate) async fn queue(
@@ -40,7 +40,7 @@ pub(crate) async fn queue(
     blocking(move || ok(&of(&node, &vhost, &Object::Queue(name.name()))?)).await
 }
 
-/// The `settings` of an exchange, each with the argument or policy that it comes from.
+/// Returns the `settings` of an exchange, each with the argument or policy that it comes from.
 #[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/effective-settings", tag = "policies",
     responses((status = 200, body = EffectiveSettings))))]
 pub(crate) async fn exchange(
@@ -53,10 +53,12 @@ pub(crate) async fn exchange(
 }
 
 fn check_visible(node: &Node, caller: &Caller, vhost: &str) -> Result<(), ApiError> {
+    // This lookup comes first because its 404 names the unknown virtual host.
     existing_shard(node, vhost)?;
     caller.visible_shard(node, vhost).map(drop)
 }
 
+/// Returns the effective settings of a queue or exchange as JSON, without permission checks.
 pub(crate) fn of(node: &Node, vhost: &str, object: &Object) -> Result<Value, ApiError> {
     let effective = existing_shard(node, vhost)?
         .effective(object)

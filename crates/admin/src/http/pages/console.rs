@@ -31,6 +31,7 @@ pub(crate) async fn page() -> Reply {
 /// Serves an asset. Its name contains a hash of its content, so browsers may cache it.
 pub(crate) async fn asset(Path(name): Path<String>, request: HeaderMap) -> Reply {
     let path = format!("assets/{name}");
+    // Only listed names are looked up, because a debug build would open the path on disk.
     if !Bundle::iter().any(|listed| listed == path) {
         return Err(ApiError::not_found());
     }
@@ -77,7 +78,8 @@ fn compressed(path: String, file: &EmbeddedFile) -> Result<Bytes, ApiError> {
     Ok(bytes)
 }
 
-/// No inline script or style, no other origin, and no markup from strings except Svelte's templates.
+/// The page's Content Security Policy. It allows no inline script or style, no other origin, and no
+/// markup from strings except Svelte's templates.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types svelte-trusted-html";

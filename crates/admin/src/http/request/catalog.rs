@@ -16,8 +16,8 @@ pub(crate) async fn change<T: Send + 'static>(
     blocking(move || Ok(changes::change(&node, caller.actor(), work)?)).await
 }
 
-/// Checks that the caller may have a link, an ingest rule or a capture, and returns the creator to
-/// store with it.
+/// Runs a permission check for an object that will act on the caller's behalf, such as a shovel or
+/// an ingest rule. Returns the user name to store as the object's creator, if there is one.
 pub(crate) async fn creator(
     node: &Arc<Node>,
     caller: &Caller,

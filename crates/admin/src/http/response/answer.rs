@@ -1,5 +1,8 @@
 //! A response whose payloads are encoded piece by piece, while the client reads it.
 //!
+//! The JSON is first serialized with a marker in place of each message payload. It is then split at
+//! the markers into a sequence of literal text and payloads.
+//!
 //! Invariant: an answer keeps each payload once, as it is stored. As JSON it can be six times as large.
 
 use std::collections::VecDeque;
@@ -19,10 +22,10 @@ use serde_json::ser::{Formatter, Serializer};
 use super::error::ApiError;
 use super::payload::Payload;
 
-/// A piece ends once it has this size.
+/// The size at which a piece, which is one frame of the HTTP body, is complete.
 pub(crate) const PIECE_BYTES: usize = 32 << 10;
 
-/// Marks the place of a payload. JSON has this byte only in its escaped form.
+/// The byte that marks the place of a payload. It cannot occur otherwise, because JSON escapes it.
 const MARK: u8 = 0;
 
 /// The part of a body that is not sent yet.
@@ -37,7 +40,7 @@ pub(crate) struct Answer {
 #[derive(Clone, Copy)]
 pub(crate) struct KeptBytes(pub(crate) u64);
 
-/// Writes a [`MARK`] for each [`Payload`].
+/// A JSON formatter that writes a [`MARK`] for each [`Payload`], which serializes as a byte array.
 struct MarkFormatter;
 
 impl Answer {

@@ -50,6 +50,7 @@ pub(crate) fn streamed(
     Ok(([(header::CONTENT_TYPE, content_type)], body).into_response())
 }
 
+/// A response body that gets its chunks from a polling function.
 struct Chunks<F>(F);
 
 impl<F: FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Unpin> hyper::body::Body for Chunks<F> {
@@ -75,6 +76,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
         let _ = sender.send(work());
     }))
     .await;
+    // The sender is dropped without a result if the work panics.
     receiver.await.map_err(|_| {
         ApiError::internal("internal error while handling the request; please report this as a bug")
     })?
@@ -93,7 +95,7 @@ async fn run_charged(work: Box<dyn FnOnce() + Send>) {
     }
 }
 
-/// Adds processor time to what [`metered`] returns.
+/// Adds processor time to the total of the enclosing [`metered`] call, if there is one.
 pub(crate) fn charge(used: Duration) {
     let _ = USED.try_with(|sum| sum.set(sum.get() + used));
 }

@@ -1,4 +1,7 @@
-//! The options of `/api/control/{question}`, whose row lists those of all its operations.
+//! Checks the options of `/api/control/{question}`.
+//!
+//! This route serves several operations, and its row in the route table allows the options of all
+//! of them. An option that the requested operation would ignore must still be refused.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,7 @@
 //! The effect of a route, and how the audit trail records it.
+//!
+//! The guards are the checks that run before every handler. They refuse a selection, which is an
+//! option that narrows a request, if the handler would ignore it.
 
 use super::fields::Field;
 use crate::http::request::body::JSON_BYTES_MAX;
@@ -51,7 +54,8 @@ pub(super) enum Echo {
     Path,
     /// A body with a `name` is what a `GET` returned for the object.
     Object,
-    /// As [`Echo::Object`], and the body may have the source of the rule.
+    /// As [`Echo::Object`], and the body may also have the topic, exchange or key of an ingest
+    /// rule.
     IngestRule,
     /// `name` is the path's virtual host.
     VhostName,
@@ -59,12 +63,13 @@ pub(super) enum Echo {
     Binding,
 }
 
+/// When and by whom the audit record of a request is written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Recording {
     /// The record is committed before the first effect, and gets the outcome before the response.
     Committed,
-    /// For frequent requests whose effects follow the record in the log of their virtual host. The
-    /// request waits for no further commit.
+    /// The record is appended to the log of its virtual host, ahead of the request's effects, and
+    /// needs no commit of its own. This suits frequent requests.
     Appended,
     /// The record is committed first and not updated after a success, because the server stops.
     Final,
@@ -111,8 +116,7 @@ impl Action {
     }
 }
 
-/// Returns an action with [`Recording::Committed`], which is right unless there is a reason for
-/// another.
+/// Returns an action with [`Recording::Committed`], which is the usual choice.
 pub(super) const fn audit(name: &'static str) -> Action {
     Action::new(name, Recording::Committed)
 }

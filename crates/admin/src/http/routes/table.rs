@@ -1,8 +1,14 @@
 //! Every route of the management API.
 //!
-//! A row is `METHOD "path" => handler, access, cluster rule, effect, budget, feature level;`, and ends
-//! in `, diagnostic` if [`Route::is_diagnostic`] holds. The order of a path's rows is the order of its
-//! `Allow` header.
+//! A row is `METHOD "path" => handler, access, cluster rule, effect, budget, feature level;`.
+//!
+//! The access is the user tag that the route requires. The cluster rule says which nodes answer.
+//! The effect says whether the route reads or changes data, and names its action in the audit
+//! trail. The budget selects the memory limit for its response. The feature level is the one that
+//! all nodes of a cluster must support, and is 1 if every release does.
+//!
+//! A row ends in `, diagnostic` if a node without a quorum still serves it (see
+//! [`Route::is_diagnostic`]). The order of a path's rows is the order of its `Allow` header.
 
 use super::Access::{Administrator, Login, Monitoring, Policymaker, Public};
 use super::Budget::{Documents, Messages, Plain};
@@ -37,6 +43,7 @@ use crate::http::objects::{
 };
 use crate::http::pages::{console, docs};
 
+/// Builds `ROUTES` from the rows. Only the `documented` section appears in the OpenAPI document.
 macro_rules! routes {
     ($($section:ident {$(
         $method:ident $path:literal => $($handler:ident)::+, $access:expr, $rule:expr,

@@ -67,7 +67,7 @@ pub(crate) struct Parameter {
     value: Value,
     /// True for a shovel or a federation upstream that is paused.
     paused: Option<bool>,
-    /// The user whose permissions the local ends of a link have.
+    /// The user with whose permissions a shovel or federation link accesses this broker.
     created_by: Option<String>,
 }
 
@@ -85,24 +85,24 @@ pub(crate) struct Definitions {
     exchanges: Vec<FieldTable>,
     queues: Vec<FieldTable>,
     bindings: Vec<FieldTable>,
-    /// Whole node only.
+    /// This field is present only in an export of the whole node.
     original_cluster_name: Option<String>,
-    /// Whole node only.
+    /// This field is present only in an export of the whole node.
     users: Option<Vec<User>>,
-    /// Whole node only.
+    /// This field is present only in an export of the whole node.
     vhosts: Option<Vec<FieldTable>>,
-    /// Whole node only.
+    /// This field is present only in an export of the whole node.
     permissions: Option<Vec<Permission>>,
-    /// Whole node only.
+    /// This field is present only in an export of the whole node.
     topic_permissions: Option<Vec<TopicPermission>>,
-    /// Whole node only.
+    /// This field is present only in an export of the whole node.
     global_parameters: Option<Vec<FieldTable>>,
-    /// One virtual host only.
+    /// This field is present only in an export of one virtual host.
     original_vhost_name: Option<String>,
-    /// One virtual host only.
+    /// This field is present only in an export of one virtual host.
     description: Option<String>,
-    /// One virtual host only.
+    /// This field is present only in an export of one virtual host.
     metadata: Option<VirtualHostMetadata>,
-    /// One virtual host only.
+    /// This field is present only in an export of one virtual host.
     limits: Option<BTreeMap<String, i64>>,
 }

@@ -14,7 +14,7 @@ pub(crate) struct Connection {
     r#type: String,
     /// The `connection_name` or MQTT client identifier that the client chose.
     client_name: Option<String>,
-    /// AMQP 1.0 only.
+    /// The container ID of an AMQP 1.0 client.
     container_id: Option<String>,
     /// The protocol and its version, such as `AMQP 0-9-1`.
     protocol: String,
@@ -24,7 +24,7 @@ pub(crate) struct Connection {
     user: String,
     host: String,
     port: u16,
-    /// Milliseconds since 1970.
+    /// When the connection was opened, in milliseconds since 1970.
     connected_at: u64,
     /// Reads from the socket.
     recv_cnt: u64,
@@ -34,13 +34,13 @@ pub(crate) struct Connection {
     timeout: u64,
     /// Includes `connection_name` if an AMQP client set one, and `client_id` for MQTT.
     client_properties: FieldTable,
-    /// AMQP only.
+    /// The SASL mechanism of an AMQP connection.
     auth_mechanism: Option<String>,
-    /// AMQP only. In AMQP 1.0 each link is a channel.
+    /// The number of channels of an AMQP connection. In AMQP 1.0, each link counts as a channel.
     channels: Option<u64>,
-    /// AMQP only.
+    /// The negotiated channel limit of an AMQP connection.
     channel_max: Option<u64>,
-    /// AMQP only.
+    /// The negotiated frame size limit of an AMQP connection.
     frame_max: Option<u64>,
     #[serde(flatten)]
     data: DataRates,
@@ -85,7 +85,7 @@ pub(crate) struct Channel {
     messages_uncommitted: u64,
     acks_uncommitted: u64,
     message_stats: Option<MessageStats>,
-    /// Not in lists.
+    /// The consumers on the channel. Lists of channels omit this field.
     consumer_details: Option<Vec<Consumer>>,
 }
 
@@ -111,7 +111,7 @@ pub(crate) struct Consumer {
     active: bool,
     /// `up`, `blocked`, `single_active` or `waiting`.
     activity_status: String,
-    /// 0 means unlimited.
+    /// The consumer's prefetch limit, where 0 means unlimited.
     prefetch_count: u64,
     /// The acknowledgement timeout in milliseconds; 0 means none.
     consumer_timeout: u64,

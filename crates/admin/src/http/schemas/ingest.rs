@@ -1,4 +1,8 @@
-//! Ingest rules and series.
+//! Schemas of ingest rules and series.
+//!
+//! A collection holds messages as JSON documents, in a database that is called the sink. A series
+//! holds the readings, or numeric values, of one field on one topic. A rollup summarizes the
+//! readings of one period.
 
 use utoipa::ToSchema;
 
@@ -12,14 +16,14 @@ pub(crate) struct IngestRule {
     /// Whether the rule comes from the settings, and so cannot be changed here.
     #[schema(read_only)]
     from_settings: bool,
-    /// Why it stores no messages. Present only while its creator lacks a right that it needs.
+    /// Why the rule stores no messages. Present only while its creator lacks a right that it needs.
     #[schema(read_only)]
     suspended: Option<String>,
     collection: String,
     /// An MQTT topic filter.
     topic: Option<String>,
     exchange: Option<String>,
-    /// Default `#`.
+    /// The binding key that selects messages of `exchange`. Default `#`.
     binding_key: Option<String>,
     /// Documents are deleted at this age.
     max_age_seconds: Option<u64>,
@@ -73,7 +77,7 @@ pub(crate) struct SeriesValue {
     value: f64,
 }
 
-/// What the series of a collection have.
+/// The fields, topic levels and time range of a collection's series.
 #[derive(ToSchema)]
 pub(crate) struct SeriesFields {
     fields: Vec<SeriesField>,
@@ -81,7 +85,7 @@ pub(crate) struct SeriesFields {
     levels: Vec<String>,
     /// The earliest device time; null without readings.
     first_time: Option<i64>,
-    /// The latest one.
+    /// The latest device time; null without readings.
     last_time: Option<i64>,
 }
 
@@ -89,6 +93,6 @@ pub(crate) struct SeriesFields {
 #[derive(ToSchema)]
 pub(crate) struct SeriesField {
     name: String,
-    /// The number of topics that have it.
+    /// The number of topics that have this field.
     topics: u64,
 }

@@ -25,13 +25,13 @@ pub(crate) struct Overview {
     queue_totals: QueueTotals,
     churn_rates: ChurnRates,
     object_totals: ObjectTotals,
-    /// Null if all queues are empty.
+    /// The oldest queued message, or null if all queues are empty.
     oldest_message: Option<crate::ages::OldestMessage>,
-    /// Needs the `monitoring` tag.
+    /// The name of the answering node. Only users with the `monitoring` tag get this field.
     node: Option<String>,
-    /// Needs the `monitoring` tag.
+    /// The listeners of all reachable nodes. Only users with the `monitoring` tag get this field.
     listeners: Option<Vec<Listener>>,
-    /// Needs the `monitoring` tag.
+    /// The HTTP endpoints of those nodes. Only users with the `monitoring` tag get this field.
     contexts: Option<Vec<WebContext>>,
 }
 
@@ -105,7 +105,7 @@ pub(crate) struct Node {
     running: bool,
     being_drained: bool,
     os_pid: String,
-    /// In milliseconds.
+    /// The time since the node started, in milliseconds.
     uptime: u64,
     processors: Option<u64>,
     db_dir: String,
@@ -126,7 +126,7 @@ pub(crate) struct Node {
     log_level: String,
     /// The server's certificate chain, and the authorities of client certificates.
     certificates: Vec<NodeCertificate>,
-    /// Absent if the node runs release 0.2.0.
+    /// The state of the continuous backup. It is absent if the node runs release 0.2.0.
     backup: Option<crate::backup_status::BackupStatus>,
 }
 
@@ -134,7 +134,7 @@ pub(crate) struct Node {
 struct NodeCertificate {
     subject: String,
     issuer: String,
-    /// Milliseconds since 1970.
+    /// When the certificate expires, in milliseconds since 1970.
     expires_at: u64,
 }
 
@@ -143,7 +143,7 @@ pub(crate) struct NodeMemory {
     memory: MemoryUse,
 }
 
-/// In bytes.
+/// The memory use of a node, in bytes.
 #[derive(ToSchema)]
 struct MemoryUse {
     /// Cached messages.
@@ -173,9 +173,9 @@ pub(crate) struct HealthCheck {
     missing: Option<Value>,
     expired: Option<Vec<ExpiringCertificate>>,
     connections: Option<u64>,
-    /// The members of the cluster.
+    /// The number of members that the cluster has.
     online: Option<u64>,
-    /// The members that it must have.
+    /// The number of members that the cluster must have.
     target: Option<u64>,
     queues: Option<Vec<AffectedQueues>>,
     #[schema(rename = "virtual-hosts")]
@@ -191,7 +191,7 @@ struct AffectedQueues {
     r#type: String,
 }
 
-/// A replica on a node that did not answer has no numbers.
+/// The Raft state of one replica. The indexes and the term are absent if its node did not answer.
 #[derive(ToSchema)]
 pub(crate) struct Replica {
     #[schema(rename = "Node Name")]

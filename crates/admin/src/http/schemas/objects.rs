@@ -23,7 +23,8 @@ pub(crate) struct Queue {
     durable: bool,
     auto_delete: bool,
     exclusive: bool,
-    /// Whether a lost permission or a link keeps it from expiring and from being auto-deleted.
+    /// Whether the queue's expiry and automatic deletion are suspended, because of a lost
+    /// permission or a shovel or federation link.
     on_hold: Option<bool>,
     arguments: FieldTable,
     policy: Option<String>,
@@ -54,7 +55,7 @@ pub(crate) struct Queue {
     messages_ready_ram: Option<u64>,
     messages_unacknowledged_ram: Option<u64>,
     message_bytes_ram: Option<u64>,
-    /// In bytes.
+    /// The memory that the queue uses, in bytes.
     memory: u64,
     /// The offset of the oldest message. Only for streams.
     first_offset: Option<u64>,
@@ -63,19 +64,20 @@ pub(crate) struct Queue {
     /// Messages that the slowest reader has not been sent yet. Only for streams.
     offset_lag: Option<u64>,
     message_stats: Option<MessageStats>,
-    /// Not in lists.
+    /// The consumers of the queue. Lists of queues omit this field.
     consumer_details: Option<Vec<Consumer>>,
-    /// Not in lists.
+    /// The tag of the exclusive consumer. Lists of queues omit this field.
     exclusive_consumer_tag: Option<String>,
-    /// Not in lists.
+    /// The tag of the single active consumer. Lists of queues omit this field.
     single_active_consumer_tag: Option<String>,
-    /// The connection that owns an exclusive queue. Not in lists.
+    /// The connection that owns an exclusive queue. Lists of queues omit this field.
     owner_pid_details: Option<ConnectionDetails>,
 }
 
 #[derive(ToSchema)]
 pub(crate) struct Exchange {
-    /// Empty for the default exchange, which is `amq.default` in paths.
+    /// The name of the exchange. It is empty for the default exchange, which is `amq.default` in
+    /// paths.
     name: String,
     vhost: String,
     r#type: String,

@@ -11,14 +11,15 @@ pub(super) struct Rate {
     avg: Option<f64>,
     /// Change per second between the oldest and the newest sample.
     avg_rate: Option<f64>,
-    /// Newest first. Present if requested with a pair such as `lengths_age` and `lengths_incr`.
+    /// The samples, newest first. They are present if requested with a pair of options such as
+    /// `lengths_age` and `lengths_incr`.
     samples: Option<Vec<Sample>>,
 }
 
 #[derive(ToSchema)]
 struct Sample {
     sample: u64,
-    /// Milliseconds since 1970.
+    /// The time of the sample, in milliseconds since 1970.
     timestamp: u64,
 }
 

@@ -32,6 +32,7 @@ impl AccessEntry {
                 .get(name)
                 .map_or(&[][..], HeaderValue::as_bytes)
         };
+        // The query strings of the referrer and of the request are left out.
         let referer = value(header::REFERER).split(|byte| *byte == b'?').next();
         let method = request.method();
         let path = request.uri().path();

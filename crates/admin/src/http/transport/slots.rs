@@ -1,5 +1,7 @@
 //! Limits the number of connections to one HTTP listener.
 //!
+//! Each open connection holds one slot. Connections are numbered in the order of their arrival.
+//!
 //! When all slots are taken, a new connection replaces an unauthenticated one: the oldest from the
 //! address that has the most. Unauthenticated clients therefore cannot lock users out.
 
@@ -18,7 +20,8 @@ pub(crate) struct Slots(Mutex<Table>);
 
 #[derive(Default)]
 struct Table {
-    /// Connections that have not logged in, by address and age. No inner map is empty.
+    /// The eviction signals of the connections that have not logged in, by address and connection
+    /// number. No inner map is empty.
     unauthenticated: HashMap<IpAddr, BTreeMap<u64, Arc<Notify>>>,
     /// The address of every connection, by its number.
     addresses: HashMap<u64, IpAddr>,
@@ -62,6 +65,7 @@ impl Table {
         self.addresses.remove(&number).map(drop)
     }
 
+    /// Removes a connection from the candidates for eviction, and returns its eviction signal.
     fn remove_unauthenticated(&mut self, number: u64) -> Option<Arc<Notify>> {
         let address = self.addresses.get(&number)?;
         let connections = self.unauthenticated.get_mut(address)?;

@@ -9,7 +9,8 @@ use axum::http::Method;
 use super::Rule;
 use crate::http::routes::matches;
 
-/// Returns the rule, and the first pattern that matches.
+/// Returns the rule that says which node answers, and the first pattern that matches the path. The
+/// pattern is empty if none does.
 pub(super) fn rule(method: &Method, path: &str) -> (Rule, &'static str) {
     let find = |patterns: &[&'static str]| {
         patterns
@@ -31,6 +32,7 @@ pub(super) fn rule(method: &Method, path: &str) -> (Rule, &'static str) {
     (Rule::Local, "")
 }
 
+/// Returns whether the request is served even if this node's users and permissions may be stale.
 pub(super) fn is_diagnostic(method: &Method, path: &str) -> bool {
     match path
         .strip_prefix("/api/")

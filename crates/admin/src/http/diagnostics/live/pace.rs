@@ -1,4 +1,7 @@
 //! Limits the processor time that live streams use, by lengthening their intervals.
+//!
+//! A live stream is a response that repeats some requests and sends their results to the console.
+//! Each repeated request is called a watch, and its cost is the processor time of one repetition.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -8,11 +11,11 @@ pub(super) const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The ratio of an interval to the processor time used in it, which gives 2 % of a core.
 const IDLE_PER_BUSY: u64 = 50;
 
-/// The watched requests of all streams.
+/// The number and the total cost of the watches of all streams.
 #[derive(Default)]
 pub(crate) struct Pace {
     watches: AtomicU64,
-    /// The time that it takes to answer each of them once.
+    /// The processor time that it takes to answer every watch once.
     cost_us: AtomicU64,
 }
 
@@ -37,6 +40,7 @@ impl Share {
     pub(super) fn record(&mut self, cost: Duration) {
         let cost_us = u64::from(u32::try_from(cost.as_micros()).unwrap_or(u32::MAX));
         let before = std::mem::replace(&mut self.cost_us, cost_us);
+        // With wrapping arithmetic, this also subtracts if the cost has fallen.
         self.pace
             .cost_us
             .fetch_add(cost_us.wrapping_sub(before), Relaxed);

@@ -1,4 +1,6 @@
 //! Unroutable routing keys, compared with the bindings that exist now.
+//!
+//! A capture queue keeps the unroutable messages of an exchange, so it does not count as a route.
 
 use menzil_core::explain::{NearestSearch, Taken};
 use menzil_core::{Bindings, CAPTURE_PREFIX, Object, UnroutableExchange};
@@ -15,7 +17,7 @@ use crate::http::request::read_request::text;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct UnroutableRoutingKey {
     routing_key: String,
-    /// Counted since `first_at`.
+    /// The number of messages with this key that were dropped since `first_at`.
     dropped: u64,
     returned: u64,
     captured: u64,
@@ -39,6 +41,8 @@ pub(super) fn of(
     let mut search = NearestSearch::default();
     let mut candidates: Map<Name, Vec<Taken>> = Map::default();
     let keys = unroutable.keys.iter().map(|entry| {
+        // Route the key on trial. If it is still unroutable, keep the result and the type of the
+        // last exchange that has bindings.
         let unrouted = shard.inspect(|shard| {
             let topology = shard.topology();
             let probe = topology.probe(&unroutable.exchange, &entry.key, Some(CAPTURE_PREFIX))?;
@@ -84,6 +88,7 @@ pub(super) fn of(
     keys.collect()
 }
 
+/// Returns the bindings of an exchange. The default exchange has an implicit one for each queue.
 fn bindings_of(shard: &ShardDriver, exchange: &Name) -> Vec<Taken> {
     if exchange.is_empty() {
         let names = views::queues(shard).map(|queue| queue.definition.name);

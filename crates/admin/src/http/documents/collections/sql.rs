@@ -1,4 +1,6 @@
 //! `/api/sql`: read-only SQL on the SQLite sink.
+//!
+//! A collection holds messages as JSON documents, in a database that is called the sink.
 
 use std::cell::Cell;
 
@@ -35,10 +37,11 @@ pub(crate) async fn run(
     collections: Collections,
     Body(SqlQuery { query }): Body<SqlQuery>,
 ) -> Reply {
-    // A statement cannot read a table without spelling its name.
+    // Find the collections that the statement may read by searching its text for their names.
     let text = query.to_ascii_lowercase();
     let is_named = move |name: &str| text.contains(&name.to_ascii_lowercase());
-    // PostgreSQL refuses the query whether or not it lags.
+    // Wait until those collections have all acknowledged messages. With `ingest_url`, the sink is
+    // PostgreSQL, which refuses SQL queries anyway.
     if collections.change.node.settings.ingest_url.is_empty() {
         collections.catch_up_readable(&is_named).await?;
     }
@@ -47,6 +50,8 @@ pub(crate) async fn run(
     let turn = Turn::of_query(&collections.change.caller).await?;
     let names = Arc::new(Mutex::new(Vec::new()));
     let running = turn.start(Arc::clone(&collections), Arc::clone(&names), move || {
+        // The callback can only return a Boolean, so the error of an authorization backend is kept
+        // here.
         let backend_error = Cell::new(None);
         let may_read = |name: &CollectionName| {
             let may_read = collections.may_read_blocking(name).unwrap_or_else(|error| {
@@ -61,6 +66,7 @@ pub(crate) async fn run(
         let result = sink
             .sql(&query, &may_read)
             .map_err(|error| backend_error.take().unwrap_or_else(|| error.into()))?;
+        // The permissions may have changed while the query ran.
         let names = names.lock().clone();
         Handle::current().block_on(check_access(&collections, &names))?;
         ok(&SqlRows {

@@ -11,8 +11,9 @@ use crate::http::prelude::*;
 pub(super) struct Position {
     /// Identifies the destination, and the leader that holds its transient messages.
     pub(super) moment: Moment,
-    /// An upper bound of the bytes stored.
+    /// An upper bound of the bytes that the import has stored so far.
     pub(super) bytes: u64,
+    /// Whether the import has stored a transient message, which a restart would remove.
     pub(super) has_transient: bool,
 }
 

@@ -8,7 +8,8 @@ use crate::http::mqtt::mqtt_client::UserProperty;
 use crate::http::mqtt::retained_payloads::RetainedContent;
 use crate::http::prelude::*;
 
-/// Converts one message at a time, because parsed user properties take many times their size.
+/// A list that converts its messages one at a time while it is serialized, because parsed user
+/// properties take many times their encoded size.
 pub(super) struct MessageList {
     pub(super) messages: Vec<ViewedMessage>,
     pub(super) payload_bytes_max: usize,
@@ -26,11 +27,11 @@ impl Serialize for MessageList {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct MqttMessage {
     topic: String,
-    /// The QoS that it was published with.
+    /// The QoS with which the message was published.
     qos: u8,
-    /// The retain flag that it was published with.
+    /// The retain flag with which the message was published.
     retain: bool,
-    /// When the subscription received it, in milliseconds since 1970.
+    /// When the subscription received the message, in milliseconds since 1970.
     received_at: u64,
     user_properties: Vec<UserProperty>,
     /// The size of the whole payload.

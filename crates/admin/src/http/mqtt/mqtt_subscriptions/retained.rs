@@ -1,4 +1,6 @@
 //! Reads the retained messages of a new subscription, one batch for each poll.
+//!
+//! A batch consists of pages, each of which is looked up while the virtual host is locked once.
 
 use menzil_base::clock::system_ms;
 use menzil_core::PeekedEntry;
@@ -10,7 +12,7 @@ use crate::http::prelude::*;
 
 /// A batch ends with the page that reaches this size.
 const BATCH_BYTES: usize = 2 << 20;
-/// Limits the search if the filters match few of many topics.
+/// The maximum number of pages in a batch, which limits the search if few of many topics match.
 const BATCH_PAGES_MAX: usize = 256;
 
 /// A position among the retained messages that a list of filters matches.
@@ -57,6 +59,8 @@ impl RetainedCursor {
         let now_ms = driver.now_ms(node);
         Some(driver.inspect(|shard| {
             let page = shard.view_retained(filter.as_bytes(), self.after.as_deref());
+            // `behind` is the topic at which the search continues, or `None` once this filter is
+            // finished.
             if page.behind.is_none() {
                 self.filter += 1;
             }
@@ -71,6 +75,7 @@ impl RetainedCursor {
     }
 }
 
+/// Loads the messages of a page from the journal, with up to `bytes_max` bytes of each payload.
 fn read(
     node: &Node,
     shard: &ShardDriver,

@@ -1,4 +1,5 @@
-//! Hides the passwords in the URIs of a definition, and puts them back after an edit.
+//! Hides the passwords in the URIs of a shovel's or upstream's definition, and restores them after
+//! an edit.
 
 use serde_json::Value;
 
@@ -17,6 +18,7 @@ pub(crate) fn mask(value: &mut Value) {
 }
 
 fn masked(text: &str) -> String {
+    // The masking function is made for URIs within other text, so quotes mark where this one ends.
     let masked = menzil_base::masked(&format!("\"{text}\""));
     let unquoted = masked.get(1..masked.len() - 1);
     unquoted.unwrap_or_default().to_owned()
@@ -59,6 +61,8 @@ pub(super) fn restore(value: &mut Value, stored: &Value) {
     }
 }
 
+/// Replaces the placeholders in `uri` with the `password` parameter and the user's password from
+/// the URI `old`.
 fn with_passwords_of(uri: &str, old: &str) -> String {
     let (login, rest) = old.rsplit_once('@').unwrap_or(("", old));
     let mut uri = uri.to_owned();

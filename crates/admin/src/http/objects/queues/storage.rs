@@ -8,11 +8,12 @@ use crate::http::request::read_request::{ReadRequest, extend};
 
 #[derive(Clone, Copy)]
 pub(super) struct StorageCounter {
+    /// Whether the node has paged any messages out to disk.
     may_be_paged: bool,
 }
 
 impl StorageCounter {
-    /// Returns `None` if the request selects none of the storage fields.
+    /// Creates a counter, or returns `None` if the request selects none of the storage fields.
     pub(super) fn of(request: &ReadRequest) -> Option<Self> {
         let columns = request.query.text("columns");
         let is_wanted = columns
@@ -26,6 +27,7 @@ impl StorageCounter {
     pub(super) fn add(self, object: &mut Value, shard: &ShardDriver, queue: &QueueView) {
         let count = queue.ready + queue.unsettled;
         if count == 0 {
+            // All counts of an empty queue are 0, so the virtual host need not be locked.
             add_persistent(object, 0, 0);
             add_in_memory(object, 0, 0, 0);
         } else {

@@ -28,7 +28,8 @@ fn openapi_document_is_current() {
     );
 }
 
-/// Panics if a handler's `utoipa::path` does not have exactly the method and path of its row.
+/// Builds the OpenAPI document. Panics if a handler's `utoipa::path` does not have exactly the
+/// method and path of its row in the route table.
 fn generate() -> Value {
     let mut api = OpenApi::default();
     for route in ROUTES {
@@ -49,8 +50,8 @@ fn generate() -> Value {
         documented.count(),
         "a route has two rows"
     );
-    let mut document = json!(completed(api));
-    open_tables(&mut document);
+    let mut document = json!(with_shared_parts(api));
+    mark_free_form_objects(&mut document);
     document
 }
 
@@ -85,7 +86,7 @@ fn format(value: &Value, levels: usize) -> String {
 }
 
 /// Marks objects without listed properties as free-form. Code generators treat them as empty otherwise.
-fn open_tables(value: &mut Value) {
+fn mark_free_form_objects(value: &mut Value) {
     if let Value::Object(fields) = value {
         let kind = fields.get("type").map(|kind| kind.get(0).unwrap_or(kind));
         if kind.is_some_and(|kind| kind == "object") && !fields.contains_key("properties") {
@@ -93,14 +94,14 @@ fn open_tables(value: &mut Value) {
                 .entry("additionalProperties")
                 .or_insert(Value::Bool(true));
         }
-        fields.values_mut().for_each(open_tables);
+        fields.values_mut().for_each(mark_free_form_objects);
     } else if let Value::Array(items) = value {
-        items.iter_mut().for_each(open_tables);
+        items.iter_mut().for_each(mark_free_form_objects);
     }
 }
 
 /// Adds the security schemes, responses and parameters that all operations share.
-fn completed(mut api: OpenApi) -> OpenApi {
+fn with_shared_parts(mut api: OpenApi) -> OpenApi {
     api.info = Info::new("Menzil HTTP API", VERSION_PLACEHOLDER);
     for (name, scheme) in [
         ("basic", HttpAuthScheme::Basic),
@@ -108,6 +109,7 @@ fn completed(mut api: OpenApi) -> OpenApi {
     ] {
         let components = api.components.get_or_insert_default();
         components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
+        // The empty array says that the scheme needs no scopes.
         let needed = SecurityRequirement::new(name, [""; 0]);
         api.security.get_or_insert_default().push(needed);
     }
@@ -132,6 +134,8 @@ fn completed(mut api: OpenApi) -> OpenApi {
     api
 }
 
+/// Adds the shared responses and parameters to one operation. `default_responses` applies only if
+/// the operation describes none.
 fn complete(operation: &mut Operation, path: &str, default_responses: &[(&str, &str)]) {
     // The generated IDs are the handlers' names, which are not unique.
     operation.operation_id = None;

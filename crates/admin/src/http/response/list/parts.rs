@@ -23,6 +23,7 @@ pub(crate) struct Part {
     pub(crate) missing: Vec<Name>,
 }
 
+/// One node's part of a list, as it is sent to the node that merges the parts.
 #[derive(Default, Deserialize, Serialize)]
 struct Rows {
     total_count: usize,
@@ -44,6 +45,7 @@ impl Part {
     }
 }
 
+/// Responds with this node's part. Each row has the sort keys and the JSON of one item.
 pub(super) fn reply(
     total_count: usize,
     filtered_count: usize,
