@@ -29,12 +29,15 @@ pub(crate) fn provider_with(setting: &str, wanted: &[String]) -> Result<CryptoPr
 
 pub(crate) fn iana_name(suite: SupportedCipherSuite) -> String {
     let name = suite.suite().as_str().unwrap_or_default();
+    // rustls writes `TLS13_` where IANA writes `TLS_`.
     name.replace("TLS13_", "TLS_")
 }
 
 /// Whether `name` is the suite's IANA or OpenSSL name. The two differ only for TLS 1.2.
 pub(crate) fn is_named(suite: SupportedCipherSuite, name: &str) -> bool {
     let iana = iana_name(suite);
+    // For example, `TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256` is `ECDHE-RSA-AES128-GCM-SHA256` in
+    // OpenSSL, which also omits the hash from the names of ChaCha20 suites.
     let openssl = iana.split_once("_WITH_").map(|(key_exchange, cipher)| {
         let cipher = cipher.replace("AES_", "AES").replace("1305_SHA256", "1305");
         format!("{}_{cipher}", key_exchange.trim_start_matches("TLS_")).replace('_', "-")

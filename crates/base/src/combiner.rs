@@ -27,6 +27,7 @@ impl Combiner {
         let mut seen = 1;
         for _ in 0..ROUNDS_MAX {
             work();
+            // Leave only if no request has arrived since the work began.
             let released =
                 self.requests
                     .compare_exchange(seen, 0, Ordering::AcqRel, Ordering::Acquire);

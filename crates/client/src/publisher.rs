@@ -1,4 +1,7 @@
 //! The publisher's interface. `window` holds the messages, and a task in `driver` sends them.
+//!
+//! A message is *open* until it has an *outcome*, which is a confirm or a failure. The *window* is
+//! the set of open messages, and is limited in count and size.
 
 mod driver;
 mod entry;
@@ -70,6 +73,7 @@ impl Publisher {
     /// Connects and declares the topology. It fails if that works at none of the addresses, or as
     /// soon as a broker refuses the login, the virtual host or a declaration.
     pub async fn connect(broker: ConnectOptions, options: PublisherOptions) -> Result<Self, Error> {
+        // With `waits_for_broker` false, an unreachable broker is an error.
         let publisher = Self::spawn(Connector::new(broker, false), options);
         publisher.connected().await?;
         Ok(publisher)
@@ -83,6 +87,7 @@ impl Publisher {
     /// # Panics
     /// Outside a Tokio runtime.
     pub fn start(broker: ConnectOptions, options: PublisherOptions) -> Self {
+        // With `waits_for_broker` true, the task retries until a broker is reachable.
         Self::spawn(Connector::new(broker, true), options)
     }
 
@@ -132,6 +137,8 @@ impl Publisher {
         after(Instant::now(), self.0.shared.options.timeout)
     }
 
+    /// Like [`Self::send`], but the message expires at `deadline`. Unless `retries_nacks` is set,
+    /// its first nack is final.
     pub(crate) async fn send_until(
         &self,
         mut message: Message,
@@ -170,7 +177,7 @@ impl Publisher {
         self.0.shared.snapshot()
     }
 
-    /// The events from now on.
+    /// Returns a stream of the events that occur after this call.
     pub fn events(&self) -> Events {
         self.0.shared.state.lock().window.events.subscribe()
     }
@@ -195,6 +202,7 @@ impl Publisher {
 
 impl Drop for Handle {
     fn drop(&mut self) {
+        // Close once the open messages have their outcomes, without a time limit.
         self.shared.close_at(after(Instant::now(), Duration::MAX));
     }
 }

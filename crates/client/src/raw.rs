@@ -27,7 +27,7 @@ pub struct Channel {
 pub enum Received {
     /// `basic.ack` or `basic.nack`.
     Confirm {
-        /// The channel's count of publishes.
+        /// The sequence number of the confirmed publish on this channel.
         sequence: u64,
         /// Whether the confirm also covers all earlier publishes.
         multiple: bool,
@@ -52,13 +52,15 @@ pub fn decode(method: &[u8]) -> Result<Method<'_>, Error> {
     Incoming::method(method)
 }
 
-/// Limits for a URL that a less trusted user has written.
+/// Limits the files and network addresses that a URL may refer to. This is for URLs written by
+/// users who must not have full access to the machine.
 #[doc(hidden)]
 pub trait Restrictions: Debug + Send + Sync {
     /// Returns the content of a file that the URL names. It may block.
     fn read(&self, file: &str) -> Result<Vec<u8>, String>;
 
-    /// The IPv4 address to connect from, if it matters, or why `peer` must not be contacted.
+    /// Checks whether `peer` may be contacted. Returns the IPv4 source address that must be used,
+    /// `None` if any source is allowed, or the reason for refusing.
     fn source_for(&self, peer: IpAddr) -> Result<Option<IpAddr>, String>;
 }
 
@@ -80,7 +82,8 @@ impl ConnectOptions {
             .collect()
     }
 
-    /// The user of the first URL, and whether only a certificate can log in instead.
+    /// Returns the user name of the first URL, and whether that URL allows only the mechanism
+    /// `EXTERNAL`, which logs in with a certificate.
     pub fn login(&self) -> Option<(&str, bool)> {
         let address = self.addresses.first()?;
         let is_certificate_only = address
@@ -124,7 +127,8 @@ impl Channel {
         self.is_body_discarded
     }
 
-    /// Opens a channel in place of one that the broker has closed.
+    /// Opens a channel in place of one that the broker has closed. It declares no topology, and
+    /// sends no other requests.
     pub async fn reopen(&mut self) -> Result<(), Error> {
         self.connection.open_channel(&[], &[]).await
     }
@@ -152,7 +156,8 @@ impl Channel {
         self.connection.blocked.as_deref()
     }
 
-    /// Sends a request while no delivery or confirm can arrive, and returns the reply.
+    /// Sends a request and returns its reply. Use this only when no delivery or confirm can arrive,
+    /// because either would be treated as a protocol error.
     pub async fn call(&mut self, request: &Method<'_>) -> Result<Bytes, Error> {
         self.connection.call(request).await
     }
@@ -276,10 +281,12 @@ impl Transport {
         &mut self.socket.output
     }
 
-    /// Sends the frame twice within `seconds`, and fails if the broker is silent for twice
-    /// `peer_seconds`.
+    /// Starts to send `frame` twice in each period of `seconds`. Transfers then fail if the broker
+    /// is silent for about twice `peer_seconds`.
     pub fn start_heartbeats(&mut self, seconds: u16, peer_seconds: u16, frame: &'static [u8]) {
         self.socket.start_heartbeats(seconds, frame);
+        // The socket measures silence in ticks of this side's timer, so scale the limit to the
+        // peer's.
         self.socket.silent_ticks_max *= u32::from(peer_seconds.div_ceil(seconds.max(1)));
     }
 

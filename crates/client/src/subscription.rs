@@ -60,8 +60,10 @@ pub struct SubscriptionOptions {
     pub limit: Option<u64>,
     /// Arguments of `basic.consume`, such as `x-priority`.
     pub arguments: Table,
-    /// If set, a stream is recognised, counted and resumed, and this function gets the description
-    /// of each possible gap. It must not use the subscription.
+    /// Enables support for streams. The subscription then detects a stream, and resumes at its last
+    /// offset after a reconnection. It calls this function with a description whenever messages may
+    /// have been skipped. The function runs under the subscription's lock, so it must not use the
+    /// subscription.
     #[doc(hidden)]
     pub on_stream_gap: Option<fn(&dyn std::fmt::Display)>,
 }
@@ -86,6 +88,7 @@ impl Subscription {
         broker: ConnectOptions,
         options: SubscriptionOptions,
     ) -> Result<Self, Error> {
+        // With `waits_for_broker` false, an unreachable broker is an error.
         let subscription = Self::spawn(Connector::new(broker, false), options);
         subscription.connected().await?;
         Ok(subscription)
@@ -99,6 +102,7 @@ impl Subscription {
     /// # Panics
     /// Outside a Tokio runtime.
     pub fn start(broker: ConnectOptions, options: SubscriptionOptions) -> Self {
+        // With `waits_for_broker` true, the task retries until a broker is reachable.
         Self::spawn(Connector::new(broker, true), options)
     }
 
@@ -122,6 +126,7 @@ impl Subscription {
     /// `None` means that the [`limit`](SubscriptionOptions::limit) is reached or the subscription
     /// is closed. An error means that the first connection was refused.
     pub async fn recv(&self) -> Result<Option<Delivery>, Error> {
+        // The outer `None` means "keep waiting", and `Some` holds the result of this call.
         let check = |state: &mut driver::State| {
             if let Some(delivery) = state.take(&self.shared) {
                 return Some(Ok(Some(delivery)));
@@ -163,7 +168,7 @@ impl Subscription {
             .is_some_and(|position| position.has_gap)
     }
 
-    /// The events from now on.
+    /// Returns a stream of the events that occur after this call.
     pub fn events(&self) -> Events {
         self.shared.state.lock().events.subscribe()
     }

@@ -64,7 +64,7 @@ impl Table {
         self
     }
 
-    /// Sets a field. It replaces the fields of that name, and comes last.
+    /// Removes any fields with this name, and appends the new field.
     pub fn insert(&mut self, name: impl Into<ShortString>, value: impl Into<FieldValue>) {
         let name = name.into();
         self.remove(name.as_bytes());
@@ -77,6 +77,7 @@ impl Table {
         let mut fields = table::Fields::of(&self.content);
         let mut unread = fields.rest();
         while let Some((field, _)) = fields.next() {
+            // The field's encoding is the bytes that the iterator has just consumed.
             let (encoded_field, rest) = unread.split_at(unread.len() - fields.rest().len());
             if field != name.as_ref() {
                 kept.put(encoded_field);
@@ -119,6 +120,8 @@ impl Table {
             return Err(Error::invalid(text));
         }
         let too_deep = |_| Error::invalid(format!("the {what} nest {NESTING_MAX} levels or more"));
+        // The check starts at nesting depth 0. The content is well-formed, so only the depth can
+        // fail.
         table::check_table(&self.content, 0).map_err(too_deep)?;
         Ok(&self.content)
     }
@@ -147,6 +150,8 @@ impl Table {
         }
     }
 
+    /// Appends the encoding of `value` to `out`, and records whether a nested table has an overlong
+    /// name.
     fn encode(&mut self, value: &FieldValue, out: &mut Vec<u8>) {
         let value = match *value {
             FieldValue::Bool(value) => Value::Bool(value),
@@ -173,6 +178,7 @@ impl Table {
                 for item in items {
                     self.encode(item, &mut content);
                 }
+                // An array is the type tag `A`, followed by the length and the encoded items.
                 out.put_u8(b'A');
                 return out.put_long_string(&content);
             }

@@ -24,9 +24,9 @@ pub struct Exchange {
     pub name: ShortString,
     /// The type, such as `direct`, `fanout`, `topic` or `headers`.
     pub kind: ShortString,
-    /// Whether it survives a restart of the broker.
+    /// Whether the exchange survives a restart of the broker.
     pub durable: bool,
-    /// Whether it is deleted with its last binding.
+    /// Whether the exchange is deleted when its last binding is removed.
     pub auto_delete: bool,
     /// Whether only other exchanges may publish to it.
     pub internal: bool,
@@ -40,11 +40,11 @@ pub struct Exchange {
 pub struct Queue {
     /// The name.
     pub name: ShortString,
-    /// Whether it survives a restart of the broker.
+    /// Whether the queue survives a restart of the broker.
     pub durable: bool,
-    /// Whether it belongs to the connection, and is deleted with it.
+    /// Whether only the declaring connection may use the queue, which is deleted when that closes.
     pub exclusive: bool,
-    /// Whether it is deleted with its last consumer.
+    /// Whether the queue is deleted when its last consumer is cancelled.
     pub auto_delete: bool,
     /// Optional arguments.
     pub arguments: Table,
@@ -65,7 +65,7 @@ pub struct Binding {
 }
 
 impl Exchange {
-    /// A durable exchange of a type.
+    /// Describes a durable exchange of the type `kind`.
     pub fn new(name: impl Into<ShortString>, kind: impl Into<ShortString>) -> Self {
         Self {
             name: name.into(),
@@ -115,6 +115,8 @@ impl Binding {
 }
 
 impl Declaration {
+    /// Returns the AMQP method for this declaration. Fails if a name or the arguments cannot be
+    /// encoded.
     pub(crate) fn method(&self) -> Result<Method<'_>, Error> {
         Ok(match self {
             Self::Exchange(exchange) => Method::ExchangeDeclare(ExchangeDeclare {

@@ -2,6 +2,10 @@
 //!
 //! rustls ignores the dates of a trusted CA, and does not say which one it used. The verifiers
 //! therefore try the CAs that a chain names one at a time, beginning with the valid ones.
+//!
+//! A certificate is *listed* if the operator has configured it, as opposed to a CA of the system's
+//! store. A CA is *above* the certificates that it has issued. A *candidate* is a trusted CA that
+//! may have issued a peer's chain.
 
 use std::cmp::Reverse;
 use std::sync::OnceLock;
@@ -38,7 +42,8 @@ pub(crate) struct Authority {
     /// Whether a peer was refused because this certificate, which may not issue others, signed its
     /// chain.
     has_refused_peer: AtomicBool,
-    /// The positions of its issuers. They are found on first use, when a verifier owns the list.
+    /// The indexes of this certificate's issuers in [`Authorities`]. They are computed on first
+    /// use, when the list no longer changes.
     issuers: OnceLock<Vec<usize>>,
 }
 
@@ -50,9 +55,10 @@ pub(crate) struct Candidate<'a> {
     /// The trusted CAs from `authority` upward. Dates and restrictions are both checked on this
     /// chain.
     pub(crate) chain: Vec<&'a Authority>,
-    /// The certificate that limits its validity: its own, or that of a trusted CA above it.
+    /// The certificate in `chain` that limits the candidate's validity: one that is not valid now,
+    /// or else the one that expires first.
     pub(crate) limit: &'a Summary,
-    /// The number of intermediate CAs from it up to its root, itself included.
+    /// The number of intermediate CAs in `chain`, which are those that are not self-issued.
     pub(crate) depth: usize,
 }
 
@@ -64,7 +70,8 @@ impl Authorities {
         authorities
     }
 
-    /// The certificates of a file. An unusable one is skipped, so that it cannot disable the others.
+    /// Creates a set of listed certificates. A malformed certificate is skipped, so that it cannot
+    /// disable the others.
     pub fn listed(certificates: impl IntoIterator<Item = CertificateDer<'static>>) -> Self {
         let usable = certificates
             .into_iter()
@@ -114,7 +121,9 @@ impl Authorities {
         candidates
     }
 
-    /// Replaces `UnknownIssuer` if the chain names a listed certificate that may not issue others.
+    /// Replaces the error `UnknownIssuer` by a more helpful one if the peer's issuer is listed, but
+    /// is not permitted to issue certificates. That issuer is also recorded for
+    /// [`Self::refused_issuers`].
     pub(crate) fn explain(
         &self,
         error: Error,
@@ -229,6 +238,7 @@ impl Authorities {
         if found.is_empty() {
             found = find(Authority::has_key_named_by);
         }
+        // A root is among its own issuers.
         let is_root = found
             .iter()
             .filter_map(|index| self.0.get(*index))
@@ -267,6 +277,8 @@ impl Authority {
             has_refused_peer: AtomicBool::new(false),
             issuers: OnceLock::new(),
         };
+        // The system's CAs, and old ones that only rustls can parse, are assumed to be valid
+        // issuers.
         if !is_listed || authority.parse().as_ref().is_none_or(may_issue) {
             authority.roots.add(authority.der.clone())?;
         }
@@ -334,7 +346,8 @@ pub(crate) fn select<T>(
         let Err(error) = check(&candidate) else {
             return Ok(candidate);
         };
-        // These two only say that another CA has issued the chain.
+        // These two errors only mean that a different CA issued the chain, so any later error
+        // replaces them.
         if matches!(
             failure,
             Error::InvalidCertificate(UnknownIssuer | BadSignature)

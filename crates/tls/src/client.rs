@@ -6,6 +6,10 @@
 //!   extensions, so only its signature, validity period and revocation status need checks.
 //!
 //! Invariant: in every case the client proves in the handshake that it has the certificate's key.
+//!
+//! Certificates of the first two kinds are *pinned*. A certificate is *listed* if it is in
+//! `tls_client_ca`. A *path* is the intermediate CAs between the client's certificate and a listed
+//! CA.
 
 use std::sync::{Arc, OnceLock};
 
@@ -39,7 +43,8 @@ pub struct ClientVerifier {
     policy: ClientPolicy,
     /// The verifier of rustls, with all CAs.
     standard: Arc<dyn ClientCertVerifier>,
-    /// A verifier for each CA alone. It copies the revocation lists, so it is built when needed.
+    /// A rustls verifier for each single CA, which shows which CA a chain leads to. Each copies the
+    /// revocation lists, so it is built on first use. `None` means that building it failed.
     by_authority: Vec<OnceLock<Option<Arc<dyn ClientCertVerifier>>>>,
     /// The issuers that the handshake names, by which clients select a certificate.
     hints: Vec<DistinguishedName>,
@@ -69,7 +74,8 @@ impl ClientPolicy {
         mut roots: RootCertStore,
     ) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
         if roots.is_empty() {
-            // rustls needs at least one CA. Without a key, this one has signed nothing.
+            // rustls requires at least one CA. This placeholder has no key, so it can verify no
+            // certificate.
             roots.roots.push(TrustAnchor {
                 subject: Der::from_slice(&[]),
                 subject_public_key_info: Der::from_slice(&[]),
@@ -83,13 +89,15 @@ impl ClientPolicy {
 
     fn hints(&self) -> Vec<DistinguishedName> {
         let subjects = || self.authorities.iter().map(|ca| &ca.summary.subject);
+        // An individually trusted certificate can have any issuer, so hints could keep its client
+        // from presenting it.
         if self.clients.is_some() || subjects().map(Vec::len).sum::<usize>() > HINT_BYTES_MAX {
             return Vec::new();
         }
         subjects().cloned().map(DistinguishedName::from).collect()
     }
 
-    /// Returns the certificate if it is trusted by itself and is not revoked.
+    /// Returns the parsed certificate if it is pinned and not revoked.
     fn pinned(&self, der: &[u8]) -> Option<Certificate> {
         let self_signed = self
             .authorities
@@ -150,6 +158,7 @@ impl ClientPolicy {
         if self.allows_expired_ca {
             return Ok(());
         }
+        // `limit` is the certificate whose dates limit this CA: its own, or that of a CA above it.
         check_ca_validity(ca.limit, now)
     }
 }
@@ -170,8 +179,9 @@ impl ClientVerifier {
         })
     }
 
-    /// The subjects of the listed certificates that may not issue others, but have signed the
-    /// certificate of a refused client, and of the CAs whose restrictions allow no client.
+    /// Returns the subjects of the listed CAs that cannot admit clients. These either are not
+    /// permitted to issue certificates and have caused a refusal, or have restrictions that no
+    /// client can meet.
     pub fn refused_issuers(&self) -> Vec<String> {
         let authorities = &self.policy.authorities;
         let mut subjects = authorities.refused_issuers();
@@ -253,6 +263,8 @@ impl ClientCertVerifier for ClientVerifier {
             check_purpose(certificate.tbs_certificate(), ID_KP_CLIENT_AUTH)?;
         } else if let Some(certificate) = parse_version_1(der) {
             check_validity(certificate.tbs_certificate(), now)?;
+            // A listed CA must have signed the certificate directly, so no intermediates are
+            // passed.
             policy
                 .check_paths(der, &[], now, |ca, _| {
                     policy.check_version_1(ca, &certificate, der)

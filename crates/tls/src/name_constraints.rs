@@ -2,6 +2,9 @@
 //!
 //! rustls cannot do this for the CAs above a listed one, because it refuses every name under a
 //! constraint on directory names, email addresses or URIs.
+//!
+//! A constraint is a *subtree*: all names at or under a *base* name, such as the hosts of a domain.
+//! A *listed* CA is one that the operator has configured, and the CAs *above* it are its issuers.
 
 use x509_cert::der::oid::db::rfc3280::EMAIL_ADDRESS;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
@@ -26,7 +29,10 @@ const COMPARISONS_MAX: usize = 1 << 20;
 /// The type of an attribute, and its value without insignificant spaces and in lower case.
 type Attribute<'a> = (&'a [u8], String);
 
-/// Whether the constraints allow all names of the certificate. `None` if that cannot be decided.
+/// Whether a CA's encoded `constraints` allow all names of the certificate `issued`. `is_peer` is
+/// true for the peer's own certificate, and false for an intermediate CA.
+///
+/// Returns `None` if a name is malformed or unsupported, or there are too many to compare.
 pub(crate) fn allow(constraints: &[u8], issued: &Summary, is_peer: bool) -> Option<bool> {
     let subject = relative_names(&issued.subject)?.concat();
     let names = names(issued, &subject, is_peer)?;
@@ -112,6 +118,7 @@ fn is_within(name: Element<'_>, base: &[u8]) -> Option<bool> {
     match name.tag {
         DIRECTORY => Some(relative_names(name.content)?.starts_with(&relative_names(base)?)),
         IP => {
+            // The base is a network address followed by a mask of the same length.
             let (network, mask) = base.split_at(base.len() / 2);
             let differences = name.content.iter().zip(network).map(|(a, b)| a ^ b);
             Some(
@@ -127,6 +134,8 @@ fn is_within(name: Element<'_>, base: &[u8]) -> Option<bool> {
     }
 }
 
+/// Whether a DNS name, email address or URI is in the subtree `base`. A base with a leading dot
+/// matches only subdomains. Returns `None` for a malformed name or another type.
 fn is_text_within(tag: u8, name: &str, base: &str) -> Option<bool> {
     let name = name.to_ascii_lowercase();
     let base = base.to_ascii_lowercase();
@@ -171,7 +180,7 @@ fn normalized(value: Element<'_>) -> String {
         let units: Vec<_> = pairs.iter().map(|pair| u16::from_be_bytes(*pair)).collect();
         String::from_utf16_lossy(&units)
     } else {
-        // A `TeletexString` is read as Latin-1.
+        // Text that is not valid UTF-8 is assumed to be a `TeletexString`, and is read as Latin-1.
         String::from_utf8(value.content.to_vec())
             .unwrap_or_else(|_| value.content.iter().copied().map(char::from).collect())
     };

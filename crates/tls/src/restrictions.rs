@@ -1,7 +1,10 @@
-//! The restrictions that OpenSSL applies to a certification path, and rustls only to a part of it.
+//! Checks key usages, path lengths and name constraints along a certification path. OpenSSL applies
+//! these restrictions to the whole path, but rustls only to a part of it.
 //!
-//! Invariant: the signatures and the restrictions are checked on the same path, so a further
-//! certificate from the peer cannot lift a restriction.
+//! The *leaf* is the peer's own certificate. The error messages refer to it as "it".
+//!
+//! Invariant: the signatures and the restrictions are checked on the same path, so a peer cannot
+//! avoid a restriction by sending an additional certificate.
 
 use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, Error};
@@ -52,6 +55,7 @@ const KEY_CERT_SIGN: u8 = 0x04;
 pub(crate) struct Purpose {
     extended_usages: &'static [ObjectIdentifier],
     key_usages: u8,
+    /// The bit of `nsCertType` for an SSL client or an SSL server.
     netscape_type: u8,
 }
 
@@ -100,6 +104,7 @@ impl Peer<'_> {
             })
             .collect();
 
+        // `select` succeeds with the first path that passes all checks.
         select(paths(&leaf, &sent, &ca.authority.summary), |path| {
             let encoded: Vec<_> = path
                 .iter()
@@ -107,12 +112,12 @@ impl Peer<'_> {
                 .collect();
             verify(&encoded)?;
             self.check_leaf(&leaf)?;
-            let mut below = vec![&leaf];
+            let mut subordinates = vec![&leaf];
             for intermediate in path {
-                self.check_ca(&intermediate.summary, &below)?;
-                below.push(&intermediate.summary);
+                self.check_ca(&intermediate.summary, &subordinates)?;
+                subordinates.push(&intermediate.summary);
             }
-            self.check_trusted(&ca.chain, below)
+            self.check_trusted(&ca.chain, subordinates)
         })
         .map(drop)
     }
@@ -121,15 +126,15 @@ impl Peer<'_> {
     fn check_trusted<'c>(
         &self,
         chain: &[&'c Authority],
-        mut below: Vec<&'c Summary>,
+        mut subordinates: Vec<&'c Summary>,
     ) -> Result<(), Error> {
         for ca in chain {
-            self.check_ca(&ca.summary, &below)?;
+            self.check_ca(&ca.summary, &subordinates)?;
             require(
                 ca.may_issue(),
                 "a CA in its chain lacks CA:TRUE: issue that CA again",
             )?;
-            below.push(&ca.summary);
+            subordinates.push(&ca.summary);
         }
         Ok(())
     }
@@ -145,9 +150,9 @@ impl Peer<'_> {
         )
     }
 
-    /// Checks the restrictions of one CA. `below` is the path under it, beginning with the peer's
+    /// Checks the restrictions of one CA. `subordinates` is the path under it, beginning with the peer's
     /// certificate.
-    fn check_ca(&self, ca: &Summary, below: &[&Summary]) -> Result<(), Error> {
+    fn check_ca(&self, ca: &Summary, subordinates: &[&Summary]) -> Result<(), Error> {
         require(
             allows_any(ca, id::ID_CE_KEY_USAGE, KEY_CERT_SIGN),
             "a CA in its chain lacks the key usage keyCertSign: issue that CA again",
@@ -171,12 +176,14 @@ impl Peer<'_> {
             }),
             "a CA in its chain has an unknown critical extension: issue that CA again without it",
         )?;
-        check_constraints(ca, below)
+        check_constraints(ca, subordinates)
     }
 }
 
 /// The subjects of the CAs whose restrictions, or those of the CAs above them, allow no client.
 pub(crate) fn cas_without_clients(authorities: &Authorities) -> Vec<String> {
+    // There is no real peer here. An empty certificate stands for any client, so that only the CAs'
+    // own restrictions can fail.
     let peer = Peer {
         der: &[],
         intermediates: &[],
@@ -246,8 +253,10 @@ fn paths<'a>(
 
 /// Checks a CA's path length and name constraints. Self-issued intermediate CAs are exempt from
 /// both (RFC 5280 §6.1).
-fn check_constraints(ca: &Summary, below: &[&Summary]) -> Result<(), Error> {
-    let (leaf, intermediates) = below.split_first().ok_or(CertificateError::BadEncoding)?;
+fn check_constraints(ca: &Summary, subordinates: &[&Summary]) -> Result<(), Error> {
+    let (leaf, intermediates) = subordinates
+        .split_first()
+        .ok_or(CertificateError::BadEncoding)?;
     let mut intermediates = intermediates
         .iter()
         .filter(|intermediate| !intermediate.is_self_issued());
@@ -262,7 +271,8 @@ fn check_constraints(ca: &Summary, below: &[&Summary]) -> Result<(), Error> {
     let Some(constraints) = ca.extension(id::ID_CE_NAME_CONSTRAINTS) else {
         return Ok(());
     };
-    // Only the placeholder client of `cas_without_clients` has no encoded subject.
+    // The placeholder client of `cas_without_clients` has no subject, and so no names to check. The
+    // last argument of `allow` says whether the certificate is the leaf.
     let allows_leaf =
         leaf.subject.is_empty() || name_constraints::allow(constraints, leaf, true) == Some(true);
     let allows_path = allows_leaf

@@ -1,4 +1,8 @@
 //! Verifies the server of an outgoing connection.
+//!
+//! A certificate is *listed* if the operator has configured it, as opposed to a CA of the system's
+//! store. The [`Watch`] records the CAs in use, so that `menzil doctor` can warn before one
+//! expires.
 
 mod chain;
 
@@ -25,11 +29,11 @@ pub use chain::Profile;
 pub struct ServerVerifier {
     /// Who must have issued the certificate.
     pub trust: Trust,
-    /// The setting and file of the listed certificates, for the doctor.
+    /// The setting and file that the listed certificates come from, as `menzil doctor` shows them.
     pub source: String,
     /// Whether the certificate must name the host.
     pub checks_name: bool,
-    /// The most intermediate CAs.
+    /// The maximum number of intermediate CAs that are taken from the server's chain.
     pub depth_max: usize,
     /// Which certificates are accepted besides those that rustls accepts.
     pub profile: Profile,
@@ -83,8 +87,8 @@ impl ServerVerifier {
         Ok(config)
     }
 
-    /// Records the CA that expires last. Until a handshake shows which CA is in use, only that
-    /// bound is known: no handshake succeeds after it.
+    /// Records the trusted CA that expires last, without a host name. The CA in use is unknown
+    /// before the first handshake, but it cannot expire later than this one.
     fn watch_listed(&self) {
         if let Trust::Authorities(authorities) = &self.trust
             && let Some(last) = authorities.iter().max_by_key(|ca| ca.summary.not_after)
@@ -112,7 +116,8 @@ impl ServerVerifier {
         if let Some(listed) = authorities.iter().find(|ca| chain.begins_with(ca)) {
             self.watch
                 .record(host, &listed.summary, self.source_of(listed));
-            // A self-signed certificate is its own CA.
+            // A self-signed certificate is its own CA, so the option that allows expired CAs covers
+            // it.
             if !(listed.summary.is_self_issued() && is_expired_ca_allowed()) {
                 chain.check_dates()?;
             }
@@ -125,6 +130,8 @@ impl ServerVerifier {
             intermediates: chain.intermediates,
             purpose: SERVER,
         };
+        // Find a CA and a path to it. `peer.check` builds the paths and checks their restrictions,
+        // and the closure verifies the signatures of each.
         let ca = select(candidates, |ca| {
             peer.check(ca, |intermediates| {
                 Chain {
@@ -137,6 +144,7 @@ impl ServerVerifier {
                 .check(ca.authority)
             })
         })?;
+        // `limit` is the certificate whose dates limit this CA: its own, or that of a CA above it.
         self.watch
             .record(host, ca.limit, self.source_of(ca.authority));
         if is_expired_ca_allowed() {

@@ -20,8 +20,9 @@ struct State {
     is_held: bool,
 }
 
-/// The work that follows a timer. A test waits until this is dropped, so keep it across the awaits
-/// of that work, and drop it before waiting for the next timer or event.
+/// A guard for the work that a task does after a timer fires. A test can wait until all guards are
+/// dropped. Keep the guard across the awaits of that work, and drop it before waiting for the next
+/// timer or event.
 #[derive(Debug)]
 pub struct Round(Option<&'static ManualTime>);
 

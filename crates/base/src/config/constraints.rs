@@ -35,6 +35,8 @@ impl Settings {
         self.check_options()?;
         self.check_transport()?;
         self.check_tls()?;
+        // Building the ingest rules and the listeners validates them. The results are not needed
+        // here.
         self.all_ingest_rules()
             .map_err(|(setting, message)| SettingError { setting, message })?;
         self.listeners()

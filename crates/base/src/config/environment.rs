@@ -24,6 +24,7 @@ pub(super) struct Environment<'a>(pub(super) &'a [(String, String)]);
 impl<'a> Environment<'a> {
     /// Returns the value of a variable. An empty variable counts as unset.
     pub(super) fn get(self, name: &str) -> Option<&'a str> {
+        // If a name occurs twice, the last value applies.
         let (_, value) = self.0.iter().rfind(|(key, _)| key == name)?;
         Some(value.as_str()).filter(|value| !value.is_empty())
     }
@@ -51,8 +52,9 @@ pub(super) struct Variable<'a> {
     pub(super) value: &'a str,
 }
 
-/// Whether Kubernetes or Docker sets the variable for a service named `menzil` or `menzil-…`.
-/// `MENZIL_AMQP_PORT=5673` is not one: it is a user's guess at a setting, and an error helps.
+/// Whether this is a variable that Kubernetes or Docker sets for a service named `menzil` or
+/// `menzil-…`, such as `MENZIL_PORT_5672_TCP`. `MENZIL_AMQP_PORT=5673` does not count, because it
+/// is probably a mistaken setting that should be reported.
 fn is_service_link(name: &str, value: &str) -> bool {
     let is_numbered_port = name.split("_PORT_").skip(1).any(|rest| {
         let protocol = rest.trim_start_matches(|c: char| c.is_ascii_digit());

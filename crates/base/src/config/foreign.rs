@@ -67,6 +67,8 @@ impl Format {
         if !is_toml && keys.assigned.iter().any(|key| rabbitmq::is_key(key)) {
             return Self::RabbitMq;
         }
+        // Quotes and brackets suggest TOML, unless they may be part of a value such as
+        // `default_pass`.
         let fits_rabbitmq = !is_toml || !text.contains(['"', '[']) || text.contains("default_");
         if name.contains("rabbitmq") && fits_rabbitmq {
             return Self::RabbitMq;

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::ConfigError;
 use crate::text_file::Text;
 
-/// What Menzil has in place of a plugin.
+/// How Menzil supports a RabbitMQ plugin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
     /// Its function is part of Menzil.

@@ -27,6 +27,7 @@ impl Size {
     }
 }
 
+/// The units for display, largest first, each with its power of two.
 const UNITS: [(&str, u32); 4] = [("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)];
 
 impl FromStr for Size {
@@ -43,6 +44,7 @@ pub(super) const FORMS: &str = "a whole number of bytes, or one with a unit such
 
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Use the largest unit that divides the size exactly.
         let (unit, shift) = UNITS
             .iter()
             .find(|(_, shift)| self.0 != 0 && self.0.trailing_zeros() >= *shift)

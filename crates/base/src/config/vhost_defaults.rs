@@ -55,7 +55,7 @@ pub struct DefaultPolicy {
     pub queue_pattern: String,
     /// The kind of objects that it applies to. Default `all`.
     pub apply_to: Option<String>,
-    /// Its keys, such as `max-length`.
+    /// The policy's keys and values, such as `max-length`.
     #[serde(default)]
     pub definition: BTreeMap<String, i64>,
 }

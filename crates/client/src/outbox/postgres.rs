@@ -1,4 +1,9 @@
 //! An outbox in a PostgreSQL table. `table` has its format, and `lease` the relay's statements.
+//!
+//! The application adds each message as a row. A *relay* is a task that publishes the rows and
+//! deletes them once they are confirmed. An optional *key* groups the rows that must stay in order.
+//! A *failed* row was returned or refused by the broker, and stays until it is retried or
+//! discarded.
 
 mod lease;
 mod table;
@@ -59,7 +64,7 @@ const KEY_BYTES_MAX: usize = 1024;
 /// ```
 #[derive(Clone, Debug)]
 pub struct PostgresOutbox {
-    /// The quoted name.
+    /// The table's name, quoted for use in SQL.
     table: String,
 }
 
@@ -111,7 +116,8 @@ impl PostgresOutbox {
             ));
         }
         let (message_id, stored) = Stored::encode(message)?;
-        // The row ID is drawn under the lock, so the IDs of a key ascend in commit order.
+        // The row ID is assigned while the key is locked, so the IDs of one key ascend in commit
+        // order. `MATERIALIZED` makes PostgreSQL take the lock before it inserts the row.
         let sql = format!(
             "WITH locked AS MATERIALIZED (SELECT {lock})
              INSERT INTO {table} (key, message_id, exchange, routing_key, mandatory, properties, body)
@@ -119,6 +125,7 @@ impl PostgresOutbox {
             lock = lock_key("$2"),
             table = self.table,
         );
+        // The `message_id` column is for display. The exact ID is part of the encoded properties.
         let readable_id = readable(&message_id);
         let properties = &*stored.properties;
         let body = &*stored.body;
@@ -132,6 +139,7 @@ impl PostgresOutbox {
             (&properties, Type::BYTEA),
             (&body, Type::BYTEA),
         ];
+        // The statement returns no rows, so there is nothing to convert.
         self.query(transaction, &sql, parameters, |_| Ok(()))
             .await?;
         Ok(message_id)
@@ -244,8 +252,10 @@ impl PostgresOutbox {
         Relay::spawn(leases, publisher, options, report)
     }
 
-    /// Runs an unnamed statement: it takes one round trip, and is planned for the table's current
-    /// size, which changes by orders of magnitude.
+    /// Runs a statement, and converts each row of the result with `read`.
+    ///
+    /// The statement is not prepared in advance. It therefore takes one round trip, and is planned
+    /// for the table's current size, which changes by orders of magnitude.
     async fn query<T>(
         &self,
         client: &impl GenericClient,
@@ -273,11 +283,13 @@ impl PostgresOutbox {
 
 type Parameters<'a> = [(&'a (dyn tokio_postgres::types::ToSql + Sync), Type)];
 
-/// An expression that locks a key of the table named by `$1`. A null key takes no lock.
+/// Returns an SQL expression that locks `key` until the transaction ends. The lock's ID is a hash
+/// of the key, seeded with the OID of the table that `$1` names. A null key takes no lock.
 fn lock_key(key: &str) -> String {
     format!("pg_advisory_xact_lock(hashtextextended({key}, $1::regclass::oid::int8))")
 }
 
+/// Reads the first three columns, which identify a row in reports.
 fn label(row: &Row) -> Result<Label, tokio_postgres::Error> {
     Ok(Label {
         row_id: row.try_get(0)?,

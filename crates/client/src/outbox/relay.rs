@@ -19,7 +19,7 @@ use crate::{Error, ErrorKind, PublishError, Publisher};
 pub struct Relay {
     mode: watch::Sender<Mode>,
     status: watch::Receiver<Status>,
-    /// Whether the application has been told of the end.
+    /// Whether a call of [`Relay::stopped`] has seen the worker end.
     has_ended: AtomicBool,
 }
 
@@ -36,8 +36,9 @@ pub struct RelayOptions {
     /// How often an idle relay looks for rows. The default is 100 ms.
     pub poll_interval: Duration,
     /// How long a PostgreSQL relay reserves a batch, from 1 s to one day. The default is 30 s. If
-    /// the relay dies or freezes, others take over its rows after this time. Messages expire after
-    /// half of it, unless the publisher's timeout is shorter.
+    /// the relay dies or freezes, other relays take over its rows after this time. An attempt to
+    /// publish times out after half of the lease, or after the publisher's timeout if that is
+    /// shorter.
     pub lease: Duration,
 }
 
@@ -59,12 +60,13 @@ pub struct RelayCounts {
 pub enum RelayEvent {
     /// A row was marked as failed.
     Failed(FailedRow),
-    /// A message was rejected, expired or closed. Its row stays, and will be sent again.
+    /// A message got a nack or timed out, or the publisher was closed. Its row stays in the outbox,
+    /// and will be sent again.
     #[non_exhaustive]
     Postponed {
         /// The row's ID.
         row_id: i64,
-        /// The caller's number, in a SQLite outbox.
+        /// The number that the application gave the row in a SQLite outbox, such as a line number.
         number: Option<u64>,
         /// The outcome of the attempt.
         error: PublishError,
@@ -121,6 +123,7 @@ impl Relay {
     /// There is no time limit. To set one, drop this future and call [`stop`](Self::stop).
     pub async fn run_until_empty(&self) -> Result<RelayCounts, Error> {
         if self.has_ended.load(Ordering::Relaxed) {
+            // If the relay ended with an error, report that error instead.
             self.stopped().await?;
             return Err(Error::new(
                 ErrorKind::Closed,

@@ -1,4 +1,8 @@
 //! An outbox in a SQLite file. `file` has the SQL, and `reader` the relay's position.
+//!
+//! The application adds each message as a row. The *relay* is the task that publishes the rows and
+//! deletes them once they are confirmed. A *failed* row was returned or refused by the broker, and
+//! stays until it is retried or discarded.
 
 mod file;
 mod reader;
@@ -46,10 +50,12 @@ pub struct SqliteOutbox(Arc<Shared>);
 struct Shared {
     path: Arc<Path>,
     connection: Arc<Mutex<Connection>>,
-    /// One permit, which the relay holds.
+    /// A single permit, which the running relay holds so that no second relay can start.
     relay: Arc<Semaphore>,
+    /// Wakes the relay when there are new or retried rows.
     added: Notify,
-    /// Whether a row behind the relay's position is no longer marked as failed.
+    /// Whether failed rows were retried. The relay may have passed them, so it must read from the
+    /// start again.
     has_retried: AtomicBool,
 }
 
@@ -67,7 +73,7 @@ pub struct NewRow {
 pub struct WaitingRow {
     /// The row's ID.
     pub row_id: i64,
-    /// The caller's number.
+    /// The number that was set with [`NewRow::with_number`].
     pub number: Option<u64>,
 }
 
@@ -82,7 +88,8 @@ impl NewRow {
         })
     }
 
-    /// Sets a number that reports of failures give back, such as a line number.
+    /// Sets a number that identifies the row in failure reports, such as a line number of the
+    /// input.
     #[must_use]
     pub fn with_number(mut self, number: u64) -> Self {
         self.number = Some(number);
@@ -184,6 +191,8 @@ impl SqliteOutbox {
         let row_ids = row_ids.to_vec();
         self.call(move |file| {
             let count = file::change_each(file, file::RETRY, &row_ids)?;
+            // Tell the relay from this closure, which completes even if the caller's future is
+            // dropped.
             outbox.0.has_retried.store(true, Ordering::SeqCst);
             outbox.0.added.notify_one();
             Ok(count)

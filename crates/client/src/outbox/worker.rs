@@ -1,6 +1,9 @@
-//! A relay's task: it claims a batch, publishes it and records the outcomes.
+//! The task of a relay, which publishes the rows of an outbox table.
 //!
-//! Invariant: the next batch is claimed only after the outcomes of the last one are recorded.
+//! The task *claims* a batch, which means that it takes the next rows from the database. It
+//! publishes them, and then *settles* the batch by recording each row's outcome.
+//!
+//! Invariant: the next batch is claimed only after the previous one is settled.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +27,7 @@ pub(super) trait Store: Send + 'static {
     /// Records the outcomes of the last batch. It is repeated after an error.
     fn settle(&mut self, outcomes: &Outcomes) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// Returns when rows were added, if the store can tell.
+    /// Waits until rows are added. The default never completes, so the relay only polls.
     fn added(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -42,7 +45,9 @@ pub(super) struct Batch {
 #[derive(Default)]
 pub(super) struct Outcomes {
     pub(super) confirmed: Vec<i64>,
+    /// The rows that are invalid, or were returned or refused. They are not retried automatically.
     pub(super) failed: Vec<FailedRow>,
+    /// The rows whose attempt failed temporarily, and that will be sent again.
     pub(super) postponed: Vec<(Label, PublishError)>,
     /// Whether a row got no answer from the broker.
     pub(super) is_incomplete: bool,
@@ -52,6 +57,7 @@ pub(super) struct Outcomes {
 pub(super) enum Mode {
     Run,
     UntilEmpty,
+    /// The relay must stop, and may wait for confirms until this time.
     Stop(Instant),
 }
 
@@ -85,15 +91,18 @@ impl<S: Store> Worker<S> {
                 biased;
                 _ = stop_requested(&self.mode) => return Ok(()),
                 error = self.publisher.stopped() => return Err(error),
+                // Even a sleep of zero would wait for the timer's next tick.
                 () = std::future::ready(()), if delay.is_zero() => {}
                 () = sleep(delay) => {}
             }
-            // The mode is read first, so that the claim sees rows added before it was set.
+            // Read the mode before claiming. If it is `UntilEmpty`, the claim then sees every row
+            // that was added before that mode was requested.
             let mode = *self.mode.borrow();
-            // A stop lets the claim finish if it can, so that no rows are left leased.
+            // A stop interrupts the claim only at its deadline, because an interrupted claim can
+            // leave rows reserved in the database.
             let batch = tokio::select! {
                 batch = self.store.claim() => batch,
-                () = stop_due(&self.mode) => return Ok(()),
+                () = stop_deadline_reached(&self.mode) => return Ok(()),
             };
             delay = match batch {
                 Ok(batch) if batch.is_outbox_empty && mode == Mode::UntilEmpty => return Ok(()),
@@ -120,6 +129,7 @@ impl<S: Store> Worker<S> {
         let delay = if outcomes.is_incomplete {
             self.options.retry_delay
         } else if outcomes.confirmed.is_empty() && outcomes.failed.is_empty() {
+            // Every row got a nack, so pause before trying again.
             self.options.poll_interval
         } else {
             Duration::ZERO
@@ -134,7 +144,7 @@ impl<S: Store> Worker<S> {
             let delay = self.report_error(error.clone())?;
             tokio::select! {
                 biased;
-                () = stop_due(&self.mode) => return Err(error),
+                () = stop_deadline_reached(&self.mode) => return Err(error),
                 error = self.publisher.stopped() => return Err(error),
                 () = sleep(delay) => {}
             }
@@ -177,7 +187,8 @@ async fn publish(
     retries_nacks: bool,
     mode: &watch::Receiver<Mode>,
 ) -> Outcomes {
-    // With one deadline for all, a message cannot outlive an earlier one and then overtake it.
+    // All messages share one deadline. Otherwise an earlier message could expire while a later one
+    // is still sent, which would change their order.
     let mut deadline = publisher.deadline();
     if let Some(batch_deadline) = batch.deadline {
         deadline = deadline.min(batch_deadline);
@@ -205,7 +216,7 @@ async fn publish(
     };
     tokio::select! {
         () = send_and_wait => {}
-        () = stop_due(mode) => {}
+        () = stop_deadline_reached(mode) => {}
     }
 
     for (label, mut confirmation) in sent {
@@ -228,6 +239,7 @@ impl Outcomes {
                 self.failed.push(label.failed(error.to_string()));
             }
             Failure::Rejected | Failure::Expired | Failure::Closed => {
+                // `Rejected` is a nack. In the other two cases, the broker has not answered.
                 if error.failure != Failure::Rejected {
                     self.is_incomplete = true;
                 }
@@ -248,7 +260,7 @@ async fn stop_requested(mode: &watch::Receiver<Mode>) -> Instant {
 }
 
 /// Waits for the deadline of a stop, which a later request can shorten.
-async fn stop_due(mode: &watch::Receiver<Mode>) {
+async fn stop_deadline_reached(mode: &watch::Receiver<Mode>) {
     let mut changes = mode.clone();
     loop {
         let deadline = stop_requested(mode).await;

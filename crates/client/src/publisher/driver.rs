@@ -2,6 +2,10 @@
 //!
 //! Invariant: when the task ends, every open message gets an outcome, even if the runtime shuts
 //! down.
+//!
+//! An *entry* is a message that is *open*, which means that it has no outcome yet. The *window*
+//! holds all entries. An entry is *unknown* if its channel was lost before its confirm. An *import*
+//! is an exported message that is restored through the exchange `amq.menzil.import`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,12 +22,13 @@ use crate::{Error, ErrorKind, Event, Failure, OpenMessage, PublisherOptions, Sna
 
 /// The precision of timeouts and retry delays.
 const TICK: Duration = Duration::from_millis(50);
-/// The reply code of an import that found no room (ADR 0044).
-const NO_ROOM: u16 = 405;
-/// The start of that reply for a stream. Waiting does not help, because consumers free no space
-/// there.
+/// The reply code with which the broker refuses an import because its destination is full (ADR
+/// 0044).
+const DESTINATION_FULL: u16 = 405;
+/// The start of that reply's text if the destination is a stream. Waiting does not help then,
+/// because consumers free no space in a stream.
 const STREAM_FULL: &str = "405 RESOURCE_LOCKED - stream ";
-const NO_ROOM_DELAY: Duration = Duration::from_millis(250);
+const DESTINATION_FULL_DELAY: Duration = Duration::from_millis(250);
 /// The connection errors that a message can cause: frame error, syntax error, unexpected frame, not
 /// implemented and internal error.
 const REFUSAL_CODES: [u16; 5] = [501, 502, 505, 540, 541];
@@ -34,7 +39,7 @@ pub(super) struct Shared {
     pub(super) state: Mutex<State>,
     /// One permit for each free byte of the window. A message takes at least `permits_min`, which
     /// limits the number of messages.
-    room: Semaphore,
+    capacity: Semaphore,
     permits_min: u32,
     permits_max: u32,
     wake_sender: Notify,
@@ -44,9 +49,11 @@ pub(super) struct Shared {
 
 pub(super) struct State {
     pub(super) window: Window,
+    /// The broker's reason for blocking publishers, while it does so.
     blocked: Option<String>,
     /// Why there is no connection, or why an import waits.
     error: Option<Error>,
+    /// The time at which open messages are abandoned. It is set once a close is requested.
     close_at: Option<Instant>,
     stop_reason: Option<Error>,
     /// The messages that were open when the publisher stopped.
@@ -80,7 +87,7 @@ pub(super) fn spawn(connector: Connector, options: PublisherOptions) -> Arc<Shar
             abandoned: Vec::new(),
         }),
         options,
-        room: Semaphore::new(permits_max as usize),
+        capacity: Semaphore::new(permits_max as usize),
         permits_min,
         permits_max,
         wake_sender: Notify::new(),
@@ -105,12 +112,13 @@ impl Shared {
     pub(super) async fn admit(&self, mut entry: Entry) {
         let bytes = u32::try_from(entry.bytes()).unwrap_or(u32::MAX);
         let permits = bytes.clamp(self.permits_min, self.permits_max);
-        let mut permit = self.room.try_acquire_many(permits).ok();
+        let mut permit = self.capacity.try_acquire_many(permits).ok();
         if permit.is_none() {
             let acquired =
-                tokio::time::timeout_at(entry.deadline.into(), self.room.acquire_many(permits))
+                tokio::time::timeout_at(entry.deadline.into(), self.capacity.acquire_many(permits))
                     .await;
-            // The room may come from earlier messages that expired at the same time.
+            // Check the deadline again. The permits may come from earlier messages that expired at
+            // the same deadline, and this message must not be sent without them.
             if let Ok(Ok(acquired)) = acquired
                 && Instant::now() < entry.deadline
             {
@@ -119,7 +127,7 @@ impl Shared {
         }
 
         let mut state = self.state.lock();
-        if state.close_at.is_some() || self.room.is_closed() {
+        if state.close_at.is_some() || self.capacity.is_closed() {
             let reason = state.stop_reason().text;
             return state.window.fail(entry, Failure::Closed, None, reason);
         }
@@ -146,7 +154,7 @@ impl Shared {
     pub(super) fn close_at(&self, deadline: Instant) {
         let mut state = self.state.lock();
         state.close_at = Some(state.close_at.map_or(deadline, |at| at.min(deadline)));
-        self.room.close();
+        self.capacity.close();
         self.wake_timer.notify_one();
     }
 
@@ -174,11 +182,12 @@ impl Shared {
         let mut state = self.state.lock();
         let result = change(&mut state);
         let freed = std::mem::take(&mut state.window.freed);
+        // A closing publisher waits for its last entry, so let the timer loop finish.
         if freed > 0 && state.close_at.is_some() && state.window.is_empty() {
             self.wake_timer.notify_one();
         }
         drop(state);
-        self.room.add_permits(freed);
+        self.capacity.add_permits(freed);
         result
     }
 }
@@ -295,10 +304,10 @@ impl Driver {
     /// Handles a channel that the broker has closed, and returns when the next one may be opened.
     /// Fails if the publisher must stop.
     async fn lose_channel(&self, error: Error) -> Result<(), Error> {
-        let lacks_room = error.reply_code == Some(NO_ROOM)
+        let is_destination_full = error.reply_code == Some(DESTINATION_FULL)
             && self.shared.state.lock().window.has_pending_import();
         let unknown = self.shared.update(|state| {
-            let unknown = if lacks_room {
+            let unknown = if is_destination_full {
                 state.error = Some(error.clone());
                 state.window.postpone()
             } else {
@@ -310,17 +319,21 @@ impl Driver {
             });
             unknown
         });
-        if lacks_room {
-            // The deadline of a close could interrupt another attempt and leave its outcome unknown.
+        if is_destination_full {
+            // Stop if retrying cannot help, or if the publisher is closing: the deadline of the
+            // close could interrupt another attempt and leave its outcome unknown. While any
+            // outcome is unknown, retry to find it out.
             let is_closing = self.shared.state.lock().close_at.is_some();
             if (is_closing || error.text.starts_with(STREAM_FULL)) && unknown == 0 {
                 return Err(error);
             }
-            tokio::time::sleep(NO_ROOM_DELAY).await;
+            tokio::time::sleep(DESTINATION_FULL_DELAY).await;
         }
         Ok(())
     }
 
+    /// Sends messages and applies confirms until the channel or connection fails. Returns the
+    /// cause.
     async fn serve(&self, connection: &mut Connection) -> Error {
         loop {
             if let Err(error) = self
@@ -339,6 +352,8 @@ impl Driver {
         }
     }
 
+    /// Records and emits the result of a connection attempt, which is `Connected` or
+    /// `ConnectFailed`.
     fn report(&self, event: &Event) {
         let mut state = self.shared.state.lock();
         if let Event::ConnectFailed { error } = event {
@@ -389,10 +404,12 @@ impl Driver {
         }
     }
 
-    /// Ends the open messages. Returns whether there were none, and the connection is not blocked.
+    /// Fails all open messages, unless the publisher has already stopped. Returns whether the
+    /// broker is likely to answer a close promptly: no message was open, and it does not block
+    /// publishers.
     fn stop(&self, failure: Option<Error>) -> bool {
         let mut state = self.shared.state.lock();
-        self.shared.room.close();
+        self.shared.capacity.close();
         if state.stop_reason.is_none() {
             let reason = failure.unwrap_or_else(|| state.stop_reason());
             state.abandoned = state.window.open_messages();

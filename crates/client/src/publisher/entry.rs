@@ -1,4 +1,8 @@
-//! An open message, encoded once for all of its attempts.
+//! An entry is a published message that has no outcome yet. It is encoded once for all attempts.
+//!
+//! A *refusal* is the closing of a channel by the broker because of some message. An *import* is an
+//! exported message that is being restored. Its header `x-menzil-import` begins with the total size
+//! of the earlier imports, which is updated for each attempt.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -39,13 +43,16 @@ pub(super) struct Entry {
     pub(super) refusals: u8,
     /// Whether the message is sent alone, to find out whether it causes the refusals.
     pub(super) is_suspect: bool,
+    /// Whether an earlier attempt may have reached a queue, although it was not confirmed.
     pub(super) may_be_stored: bool,
-    /// Whether the message is mandatory and has a BCC header.
+    /// Whether the message is mandatory and has a BCC header. The broker removes that header, which
+    /// makes a returned copy harder to identify.
     pub(super) has_bcc: bool,
     /// Whether the message is a line of an export that `menzil publish` restores.
     pub(super) is_import: bool,
     pub(super) deadline: Instant,
-    /// The message's share of the window.
+    /// The permits that the message holds of the semaphore that limits the publisher's open
+    /// messages.
     pub(super) permits: u32,
     /// The payload of `basic.publish`, followed by the properties.
     head: Head,
@@ -121,7 +128,7 @@ impl Entry {
         (self.import_header().len() + self.body.len()) as u64
     }
 
-    /// Overwrites the first field of the import header.
+    /// Writes the total size of the earlier imports into the first 8 bytes of the import header.
     pub(super) fn set_earlier_import_bytes(&mut self, bytes: u64) {
         let header = self.import_header();
         if let Some(field) = self
@@ -143,6 +150,7 @@ impl Entry {
         let Some((_, Value::Binary(value))) = header else {
             return Range::default();
         };
+        // `value` is a slice of `head`, so the difference of their addresses is its offset.
         let start = value.as_ptr().addr() - self.head.as_ptr().addr();
         start..start + value.len()
     }
@@ -156,7 +164,8 @@ impl Entry {
         Properties::decode(&Bytes::copy_from_slice(self.encoded_properties())).unwrap_or_default()
     }
 
-    /// Whether a returned message can be this one, whatever its properties other than the ID.
+    /// Whether a returned message has this entry's exchange, routing key, ID and body. Only a
+    /// mandatory entry can match, and other properties are not compared.
     pub(super) fn resembles(&self, returned: &Message) -> bool {
         self.body == returned.body
             && self.method().is_some_and(|method| {
@@ -173,7 +182,7 @@ impl Entry {
         let mut sent = self.properties();
         let sent_headers = sent.headers.take().unwrap_or_default();
 
-        // Compare the properties other than the headers and an added timestamp.
+        // Copy the returned headers and any added timestamp, so that the comparison ignores them.
         sent.headers.clone_from(&returned.headers);
         sent.timestamp = sent.timestamp.or(returned.timestamp);
         if sent != *returned {
@@ -211,6 +220,7 @@ impl Entry {
         let _ = self.outcome.send(Ok(self.attempts));
     }
 
+    /// Reports a failure to the caller, with the message rebuilt from its encoded form.
     pub(super) fn fail(self, failure: Failure, reply_code: Option<u16>, reason: String) {
         let mut message = Message::new("", "", self.body.clone());
         message.properties = self.properties();

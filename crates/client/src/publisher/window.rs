@@ -19,6 +19,10 @@
 //!
 //! A return has no sequence number, and is matched by its content. It lacks the BCC header, so two
 //! messages that may differ only in that header are never pending together.
+//!
+//! An *entry* is a message that is *open*, which means that it has no outcome yet. Its *number* is
+//! its place in the order of publishing and never changes, while its *sequence number* identifies
+//! one attempt on one channel. An *import* is an exported message that is being restored.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -31,7 +35,7 @@ use crate::{Counts, Error, Event, Failure, Message, MessageState, OpenMessage, P
 
 /// How many messages are sent together after their second refusal.
 const GROUP_MESSAGES: usize = 16;
-/// After so many refusals a message is only sent alone.
+/// The number of refusals after which a message is always sent alone.
 const REFUSALS_ALONE: u8 = 3;
 const NOT_FOUND: u16 = 404;
 const INTERNAL_ERROR: u16 = 541;
@@ -45,8 +49,9 @@ pub(super) struct Window {
     delayed: VecDeque<(Instant, Entry)>,
     last_number: u64,
     last_sequence: u64,
+    /// The sequence number of the last message that the broker returned on this channel.
     last_returned: u64,
-    /// No suspect has a higher number.
+    /// An upper bound on the numbers of the suspects, which limits the search for them.
     last_suspect: u64,
     /// The limit on pending entries. It restarts at 1 after a refusal and grows with every ack, so
     /// that a series of bad messages does not resend the whole window for each.
@@ -55,15 +60,16 @@ pub(super) struct Window {
     has_expired_pending: bool,
     /// Whether a pending entry may have a BCC header.
     has_bcc_pending: bool,
-    /// The size of the confirmed and pending imports. Each import carries it, because the broker
-    /// counts for each connection how much of a stream they fill.
+    /// The total size of the confirmed and pending imports. Each import carries this total, because
+    /// the broker counts the imported bytes of a stream only per connection.
     import_bytes_sent: u64,
     import_bytes_confirmed: u64,
     /// No entry expires before this time.
     next_deadline: Option<Instant>,
     retries: u32,
     retry_delay: Duration,
-    /// The permits of ended entries, until the caller releases them.
+    /// The semaphore permits of the entries that got an outcome, which the driver has yet to
+    /// release.
     pub(super) freed: usize,
     pub(super) counts: Counts,
     pub(super) events: Subscribers,
@@ -139,6 +145,7 @@ impl Window {
                 entry.set_earlier_import_bytes(self.import_bytes_sent);
                 self.import_bytes_sent += entry.import_bytes();
             }
+            // The flag is not cleared by confirms, but only here, once nothing else is pending.
             self.has_bcc_pending =
                 entry.has_bcc || (self.has_bcc_pending && !self.pending.is_empty());
             entry.state = MessageState::Pending;
@@ -171,7 +178,8 @@ impl Window {
             .any(|entry| entry.may_differ_only_in_bcc(next))
     }
 
-    /// Applies an ack or a nack. One for an entry that has ended is ignored.
+    /// Applies an ack or a nack. It is ignored for an entry that already has an outcome. With
+    /// `multiple`, the sequence number 0 covers all pending entries.
     pub(super) fn confirm(
         &mut self,
         sequence: u64,
@@ -185,19 +193,19 @@ impl Window {
         if multiple {
             let is_covered = |entry: &mut Entry| entry.sequence <= sequence || sequence == 0;
             while let Some(entry) = self.pending.pop_front_if(is_covered) {
-                self.answer(entry, is_ack, now);
+                self.apply_confirm(entry, is_ack, now);
             }
         } else if let Ok(index) = self
             .pending
             .binary_search_by_key(&sequence, |entry| entry.sequence)
             && let Some(entry) = self.pending.remove(index)
         {
-            self.answer(entry, is_ack, now);
+            self.apply_confirm(entry, is_ack, now);
         }
         Ok(())
     }
 
-    fn answer(&mut self, mut entry: Entry, is_ack: bool, now: Instant) {
+    fn apply_confirm(&mut self, mut entry: Entry, is_ack: bool, now: Instant) {
         self.pending_max = self.pending_max.saturating_add(1);
         self.clear_suspicion(&mut entry);
         if is_ack {
@@ -269,6 +277,8 @@ impl Window {
             .or_else(|| self.return_candidates(message).next())
             .map(|(index, _)| index);
         let Some(mut entry) = index.and_then(|index| self.pending.remove(index)) else {
+            // The return may belong to a message that has expired, and is therefore no longer
+            // tracked.
             if self.has_expired_pending {
                 return Ok(());
             }
@@ -303,7 +313,8 @@ impl Window {
     pub(super) fn lose_channel(&mut self, refusal: Option<&Error>) -> usize {
         let is_cause_known =
             refusal.is_some() && self.pending.len() == 1 && !self.has_expired_pending;
-        // An internal error can come after the message was stored.
+        // A refused message was certainly not stored, unless the error is an internal one, which
+        // can occur after storing.
         let is_dropped =
             is_cause_known && refusal.is_some_and(|error| error.reply_code != Some(INTERNAL_ERROR));
         let mut unknown = 0;
@@ -316,7 +327,8 @@ impl Window {
                 unknown += 1;
             }
             match refusal {
-                // Only the second refusal is final: declaring the topology again may help.
+                // Fail the entry only if it was already a suspect. After a first refusal it gets
+                // another attempt, because the new channel declares the topology again.
                 Some(error) if is_cause_known && entry.is_suspect => {
                     self.refuse(entry, error);
                     continue;
@@ -345,11 +357,13 @@ impl Window {
     /// order, and the first is sent alone next. Returns the number of entries that became unknown.
     pub(super) fn postpone(&mut self) -> usize {
         let is_first_refused = self.pending.len() == 1 && !self.has_expired_pending;
+        // A full destination is not the fault of a message, so no entry becomes a suspect.
         let unknown = self.lose_channel(None);
         self.pending_max = 1;
         for entry in &mut self.queued {
             entry.refusals = 0;
-            // The broker stores imports in order, and confirms one that it already has.
+            // The broker stores imports in order, and would confirm one that it already has. If it
+            // refused the first, it therefore has none of the later ones either.
             if is_first_refused && entry.is_import {
                 entry.state = MessageState::Waiting;
                 entry.may_be_stored = false;

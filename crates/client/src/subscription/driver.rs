@@ -2,6 +2,9 @@
 //!
 //! Invariant: the buffered deliveries and settlements belong to the current channel. When it ends,
 //! both are discarded and the generation changes, under one lock.
+//!
+//! A *settlement* is the ack, requeue or rejection of a delivery. The *generation* counts the
+//! channels that have ended. A delivery of an earlier generation is *stale*, and cannot be settled.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,11 +43,13 @@ pub(super) struct State {
     /// How many more deliveries the application may take.
     pub(super) remaining: Option<u64>,
     is_menzil: bool,
+    /// The position in a stream, if support for streams is enabled.
     pub(super) position: Option<Position>,
     pub(super) events: Subscribers,
     /// Why the first connection failed.
     pub(super) failure: Option<Error>,
     buffered: VecDeque<Buffered>,
+    /// The settlements that have not been sent yet, each with its delivery tag.
     settlements: VecDeque<(u64, Settlement)>,
     /// How many deliveries of this channel the application holds.
     unsettled: usize,
@@ -96,6 +101,7 @@ impl Shared {
     /// Waits until `check` has a result.
     pub(super) async fn wait<T>(&self, check: impl Fn(&mut State) -> Option<T>) -> T {
         loop {
+            // Register before the check, so that a change after the check is not missed.
             let changed = self.wake_application.notified();
             if let Some(result) = check(&mut self.state.lock()) {
                 return result;
@@ -111,6 +117,8 @@ impl Shared {
         settlement: Settlement,
     ) -> Result<(), Error> {
         let mut state = self.state.lock();
+        // Record this even for a stale delivery, so that `close` reports the lost settlement. A
+        // lost requeue is harmless, because the broker requeues the message anyway.
         if settlement != Settlement::Requeue {
             state.unverified = state.unverified.max(Some(generation));
         }
@@ -151,7 +159,8 @@ impl State {
         }
         self.unsettled += 1;
         if let Some(position) = &mut self.position {
-            // RabbitMQ also gives offsets to records that are not messages.
+            // A jump in the offsets proves a gap only on Menzil, because RabbitMQ also gives
+            // offsets to records that are not messages.
             let has_consecutive_offsets = self.is_menzil;
             position.on_taken(&next.message, has_consecutive_offsets);
         }
@@ -182,7 +191,8 @@ impl State {
         Ok(())
     }
 
-    /// Acknowledges and removes the message of a stream that the application has already taken.
+    /// A resumed stream starts with the last message that the application took. If that repeat has
+    /// arrived, this acknowledges and removes it.
     fn skip_repeat(&mut self, arrived: &mut VecDeque<Buffered>) -> Result<(), Error> {
         if let Some(position) = &mut self.position
             && let Some(next) = arrived.front()
@@ -293,6 +303,7 @@ impl Driver {
             stream_options.arguments.insert(STREAM_ID, true);
         }
 
+        // The consumer tag is empty, so that the broker generates one.
         let for_stream = Flow::for_stream(&stream_options, b"")?.requests();
         let for_queue = Flow::new(options, remaining)?.requests();
         let requests = if must_be_stream {
@@ -401,14 +412,16 @@ impl Driver {
         };
         let close = async {
             flow.send(&mut settlements, &mut connection);
-            // Settlements wait while the consumer is replaced, but must precede the cancellation.
+            // `Flow` holds settlements back while it replaces its consumer near the subscription's
+            // limit. Wait for that to finish, because they must be sent before the cancellation.
             while !settlements.is_empty() {
                 flush(&mut connection, &mut flow).await?;
                 flow.send(&mut settlements, &mut connection);
             }
             flow.cancel(&mut connection);
-            // Unlike the close, this does not count toward a delivery limit on Menzil. A nack with
-            // tag 0 would not do, because a cluster may drop it after a leader's crash.
+            // Requeue the unsettled messages. Unlike closing the channel, `basic.recover` does not
+            // count toward a delivery limit on Menzil. A nack with tag 0 is no substitute, because
+            // a cluster may drop it after a leader's crash.
             connection.send(&Method::BasicRecover(BasicRecover { requeue: true }));
             flush(&mut connection, &mut flow).await?;
             connection.close().await
@@ -440,6 +453,8 @@ impl Drop for Driver {
 /// over, and the second that the channel has processed what the queue sent meanwhile.
 async fn flush(connection: &mut Connection, flow: &mut Flow<'_>) -> Result<(), Error> {
     for _ in 0..2 {
+        // A ping is a `basic.qos` that is sent only for its reply. Deliveries are discarded
+        // meanwhile.
         flow.ping(connection);
         while flow.qos_pending > 0 {
             connection.transfer().await?;

@@ -6,6 +6,9 @@
 //! message is settled. They overlap, so an auto-delete queue survives the change.
 //!
 //! Invariant: the broker never has credit for more than `quota` messages on this channel.
+//!
+//! A *settlement* is an ack, requeue or rejection. A consumer's *credit* is the total number of
+//! messages that the broker may send it: its prefetch, plus one for each settlement.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -51,10 +54,12 @@ pub(super) struct Flow<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
+    /// `bulk` is receiving, and settlements are sent at once.
     Bulk,
-    /// `bulk` has all of its credit, and may use it until this time.
+    /// `bulk` gets no more credit, so settlements wait until it has used its credit or this time
+    /// has passed.
     Draining(Instant),
-    /// `bulk` may receive messages until `basic.cancel-ok`.
+    /// `tail` is starting, but `bulk` may receive messages until `basic.cancel-ok`.
     Switching,
     Tail,
     Cancelled,
@@ -70,6 +75,7 @@ impl<'a> Flow<'a> {
             arguments: options.arguments.checked("arguments")?,
             stage: match (quota, prefetch) {
                 (0, _) => Stage::Cancelled,
+                // With a prefetch of 1, `tail` can serve the whole quota.
                 (_, 1) => Stage::Tail,
                 _ => Stage::Bulk,
             },
@@ -128,7 +134,8 @@ impl<'a> Flow<'a> {
         }
     }
 
-    /// Sends a request that has no effect, for the sake of its reply.
+    /// Sends a `basic.qos`, whose reply shows that the broker has read the earlier methods. It does
+    /// not affect running consumers.
     pub(super) fn ping(&mut self, connection: &mut Connection) {
         connection.send(&qos(1));
         self.qos_pending += 1;
@@ -183,6 +190,7 @@ impl<'a> Flow<'a> {
                 return false;
             }
             Stage::Draining(_) | Stage::Switching => return false,
+            // Cancel before settling the last message, so that the broker sends no further one.
             Stage::Tail if self.received >= self.quota && tag == self.tail_tag => {
                 self.cancel(connection);
             }

@@ -6,12 +6,16 @@
 //! stream, and is the only check on other brokers.
 //!
 //! Invariant: the repeat is the only message that is withheld from the application.
+//!
+//! A *gap* is any reason that the application may have missed messages. It is reported to a
+//! callback.
 
 use std::fmt;
 
 use crate::{Error, ErrorKind, FieldValue, Message};
 
-/// Both a consumer's argument and a header of each message of a stream.
+/// The name of the consumer argument that sets the start, and of the header with a message's
+/// offset.
 pub(super) const OFFSET: &str = "x-stream-offset";
 /// Asks Menzil to generate a consumer tag that is a [`PositionTag`].
 pub(super) const STREAM_ID: &str = "x-menzil-stream-id";
@@ -29,7 +33,7 @@ pub(super) struct Position {
 #[derive(Default)]
 struct Progress {
     stream_id: Option<u64>,
-    /// The stream has reached at least this end offset.
+    /// The highest end offset that has been seen. A stream with a lower end has been restored.
     end: i64,
     /// The offset that the application must take next.
     next_offset: Option<i64>,
@@ -97,6 +101,7 @@ impl Position {
     pub(super) fn on_stream_consumer(&mut self, consumer_tag: &[u8]) -> Result<(), Error> {
         let is_resumed = self.is_stream;
         self.is_stream = true;
+        // Whether the tag proves that this is the same stream as before.
         let mut is_identified = false;
         if let Some(tag) = PositionTag::parse(consumer_tag) {
             let known = self.progress.stream_id.replace(tag.stream_id);
@@ -119,7 +124,8 @@ impl Position {
         Ok(())
     }
 
-    /// Whether the application has already taken a message that arrives. An error ends the consumer.
+    /// Whether an arriving message is the repeat. Fails if the message shows that the stream was
+    /// replaced or restored, and the consumer must then start again.
     pub(super) fn is_repeat(&mut self, message: &Message) -> Result<bool, Error> {
         let awaits_repeat = std::mem::take(&mut self.progress.awaits_repeat);
         let needs_repeat = std::mem::take(&mut self.progress.needs_repeat);
@@ -131,6 +137,7 @@ impl Position {
         };
         match offset_of(message) {
             Some(offset) if offset == last.offset && is_same(message, &last.message) => Ok(true),
+            // The stream no longer has the repeat, for example because of its retention limits.
             Some(offset) if offset > last.offset => {
                 if needs_repeat {
                     self.report(Gap::Unverified);
@@ -141,6 +148,8 @@ impl Position {
         }
     }
 
+    /// Records that the application has taken a message. If the broker's offsets are consecutive, a
+    /// jump is reported as a gap.
     pub(super) fn on_taken(&mut self, message: &Message, has_consecutive_offsets: bool) {
         if self.is_stream
             && let Some(offset) = offset_of(message)

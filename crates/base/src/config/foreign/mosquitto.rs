@@ -1,4 +1,5 @@
-//! Translates `mosquitto.conf`. Only its MQTT listeners are opened, and `guest` does not exist.
+//! Translates `mosquitto.conf` into Menzil's settings. As in mosquitto, only the file's MQTT
+//! listeners are opened, and there is no user `guest`.
 
 mod bridges;
 mod keys;
@@ -16,7 +17,7 @@ use crate::text_file::Text;
 
 pub(super) use keys::is_key;
 
-/// Limits for which 0 or -1 means none, and their settings.
+/// Mosquitto's limits for which 0 or -1 means unlimited, each with Menzil's setting.
 const LIMITS: [(&str, &str); 5] = [
     ("max_inflight_messages", "mqtt_in_flight_max"),
     ("max_queued_messages", "mqtt_session_messages_max"),
@@ -25,7 +26,8 @@ const LIMITS: [(&str, &str); 5] = [
     ("global_max_clients", "mqtt_sessions_max"),
 ];
 
-/// What `message_size_limit` leaves for the topic and properties of a packet.
+/// The allowance for a packet's topic and properties. It is added to `message_size_limit`, which
+/// limits only the payload.
 const HEADER_BYTES: u64 = 1024;
 
 pub(in crate::config) fn translate(
@@ -35,6 +37,7 @@ pub(in crate::config) fn translate(
     let mut out = Translation::default();
     let mut file = syntax::read_all(path, text, &mut out)?;
 
+    // Start from mosquitto's behaviour. The file's keys override these values.
     for setting in ["amqp", "mqtt", "stream", "http", "metrics"] {
         out.assume(setting, "off");
     }

@@ -1,8 +1,9 @@
-//! Leases, through which several relays share a PostgreSQL outbox.
+//! Leases, through which several relays share a PostgreSQL outbox. A *relay* is a task that
+//! publishes the outbox's rows. Rows with the same *key* must be published in order.
 //!
-//! The head of a key is its lowest row that has not failed. A relay leases heads, and rows without
-//! a key, by moving their `available_at` into the future. It stops sending them halfway through
-//! the lease.
+//! The *head* of a key is its row with the lowest ID that has not failed. A relay *leases* heads,
+//! and rows without a key, by moving their `available_at` into the future. It stops sending them
+//! halfway through the lease, which leaves time to record their outcomes.
 //!
 //! Invariant: a row is sent only while it is the head of its key and leased to the sender.
 //!
@@ -10,8 +11,9 @@
 //! its relay is frozen, and keeps no transaction open. Its synchronous commit also flushes the
 //! commits of the rows that it covers, even if the application committed them asynchronously.
 //!
-//! A poll reads one index entry for each key of a page, however many rows the keys have. Pages go
-//! round all keys, so a key that appears behind the position is found in the next round.
+//! Each poll examines a *page* of consecutive keys, and reads one index entry per key, however many
+//! rows the key has. A *round* is the sequence of pages that covers all keys. A new key that sorts
+//! before the current page is found in the next round.
 
 use std::borrow::Borrow;
 use std::time::{Duration, Instant};
@@ -37,11 +39,13 @@ pub(super) struct Leases {
     connect: Box<dyn FnMut() -> Connecting + Send>,
     connection: Option<Connection>,
     options: RelayOptions,
-    /// Marks the rows of the current batch, so that a late relay cannot end another's lease.
+    /// The random ID of the current batch's lease. It is stored in the rows, so that a relay whose
+    /// lease has expired cannot end another relay's lease.
     lease: i64,
     /// The lowest key of the next page.
     next_key: String,
-    /// The highest key when the round began. Without it, ever higher keys would prolong the round.
+    /// The highest key when the round began. The round ends there, because a steady supply of
+    /// higher keys would otherwise keep it from returning to the lower ones.
     round_end: Option<String>,
 }
 
@@ -51,6 +55,7 @@ struct Claim {
     row_ids: Vec<i64>,
     /// The last key of the page.
     page_end: Option<String>,
+    /// The highest key of all rows that have not failed.
     highest_key: Option<String>,
     has_keyless_rows: bool,
 }
@@ -208,6 +213,10 @@ impl Store for Leases {
 
 /// Builds the statement that leases a batch with the lease ID `$2`, from the keys that start at
 /// `$1`. The batch alternates between heads and rows without a key, each with the oldest first.
+///
+/// `heads` finds the heads of one page. `keyed` and `keyless` lock the available rows, `turns`
+/// interleaves the two kinds, and `batch` and `leased` apply the limits on rows and bytes. The
+/// result has the fields of [`Claim`], and a last column that only makes the commit synchronous.
 fn claim_sql(table: &str, options: &RelayOptions) -> String {
     let rows = options.batch_rows.max(1);
     let bytes = options.batch_bytes.max(1);

@@ -1,6 +1,10 @@
 //! The format and the statements of a SQLite outbox. Every function blocks.
 //!
 //! `application_id` marks the file as an outbox, and `user_version` is its format version.
+//!
+//! Each row is a message to publish. Its `failure` is null while it is waiting, and holds the
+//! reason once it has failed. Its optional `number` comes from the application, and the table
+//! `progress` keeps the last such number even after the row is deleted.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -39,6 +43,7 @@ pub(super) const RETRY: &str =
     "UPDATE outbox SET failure = NULL WHERE id = ? AND failure IS NOT NULL";
 pub(super) const DISCARD: &str = "DELETE FROM outbox WHERE id = ? AND failure IS NOT NULL";
 
+/// A batch of waiting rows, each with its identifiers and its encoded message.
 pub(super) struct Page {
     pub(super) rows: Vec<(Label, Stored)>,
     /// The row ID after which the next page starts.
@@ -62,6 +67,7 @@ pub(super) fn open(path: &Path) -> Result<Connection, Error> {
                  use the program that wrote it"
             )));
         }
+        // A new SQLite file has neither an application ID nor a version.
         (0, 0) if is_blank(&file).map_err(|error| explain(&error))? => true,
         _ => return Err(Error::invalid(NOT_AN_OUTBOX)),
     };
@@ -69,8 +75,8 @@ pub(super) fn open(path: &Path) -> Result<Connection, Error> {
     Ok(file)
 }
 
-/// Creates the file unless it exists. An existing file is never opened, because closing it would
-/// release this process's locks on it.
+/// Creates the file unless it exists. This function must not open an existing file, because closing
+/// any descriptor of a file releases all POSIX locks that the process holds on it.
 fn create(path: &Path) -> io::Result<()> {
     let mut options = OpenOptions::new();
     #[cfg(unix)]
@@ -80,6 +86,7 @@ fn create(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
         Err(error) => return Err(error),
     };
+    // Sync the directory, so that the new file survives a power failure.
     if cfg!(unix)
         && let Some(directory) = path.parent()
     {
@@ -93,6 +100,7 @@ fn lock(file: &Connection) -> Result<(i32, i32)> {
     file.busy_timeout(Duration::ZERO)?;
     // On macOS, only `fullfsync` flushes the drive's cache, so set it before the first write.
     file.pragma_update(None, "fullfsync", true)?;
+    // In exclusive mode, SQLite keeps the lock that this empty transaction takes.
     file.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")?;
     let read = |name| file.pragma_query_value(None, name, |row| row.get(0));
     Ok((read("application_id")?, read("user_version")?))
@@ -104,6 +112,8 @@ fn is_blank(file: &Connection) -> Result<bool> {
     })
 }
 
+/// Makes commits durable, limits the retained write-ahead log to 8 MiB, and creates the schema if
+/// the file is new.
 fn prepare(file: &Connection, is_new: bool) -> Result<()> {
     file.execute_batch(
         "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;
@@ -204,6 +214,7 @@ pub(super) fn read(file: &Connection, after: i64, options: &RelayOptions) -> Res
         // Shrinking can fail on a full disk. The free pages are then reused.
         let _ = shrink(file);
     }
+    // Continue after the highest row, so that trailing failed rows are not scanned again.
     let mut last = file.prepare_cached("SELECT coalesce(max(id), 0) FROM outbox")?;
     Ok(Page {
         rows,
@@ -225,6 +236,7 @@ fn shrink(file: &Connection) -> Result<()> {
 /// Deletes the confirmed rows and marks the failed ones, in one transaction.
 pub(super) fn settle(file: &mut Connection, confirmed: &[i64], failed: &[FailedRow]) -> Result<()> {
     let transaction = file.transaction()?;
+    // Delete each range of consecutive row IDs with one statement.
     for run in confirmed.chunk_by(|row_id, next| row_id + 1 == *next) {
         transaction
             .prepare_cached("DELETE FROM outbox WHERE id BETWEEN ? AND ?")?
@@ -280,6 +292,7 @@ pub(super) fn waiting(file: &Connection, after: i64, limit: u32) -> Result<Vec<W
     rows.collect()
 }
 
+/// Reads the first three columns, which identify a row in reports.
 fn label(row: &Row<'_>) -> Result<Label> {
     Ok(Label {
         row_id: row.get(0)?,

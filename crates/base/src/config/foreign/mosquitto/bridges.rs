@@ -1,4 +1,5 @@
-//! `connection` sections, which become entries of `mqtt_bridges` with the same keys.
+//! Translates the `connection` sections of `mosquitto.conf`. Each describes a bridge to another
+//! broker, and becomes an entry of `mqtt_bridges` with the same keys.
 
 use toml::{Table, Value};
 
@@ -33,7 +34,7 @@ pub(super) fn add(
         text.split_whitespace()
             .take_while(|word| !word.starts_with('#'))
     };
-    // mosquitto raises a number that is too low.
+    // Like mosquitto, use the minimum in place of a smaller number.
     let at_least = |word: &str, min: i64| match word.parse::<i64>() {
         Ok(number) => Ok(number.max(min)),
         Err(_) => Err(entry.invalid("a whole number")),

@@ -1,4 +1,5 @@
-//! What RabbitMQ gives a new virtual host: its queue type, users, limits and operator policies.
+//! Translates RabbitMQ's defaults for new virtual hosts: the queue type, users, limits and operator
+//! policies.
 
 use menzil_parse::duration::{self, Calendar};
 use menzil_parse::size::{self, Kilobyte};
@@ -21,12 +22,12 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             _ => return Err(entry.invalid("classic, quorum or stream")),
         }
     }
-    users(entries, out)?;
-    limits(entries, out)?;
-    policies(entries, out)
+    translate_users(entries, out)?;
+    translate_limits(entries, out)?;
+    translate_policies(entries, out)
 }
 
-fn users(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_users(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (rest, entry) in entries.take_under("default_users") {
         let (name, key) = rest.rsplit_once('.').unwrap_or_default();
         let value = match key {
@@ -34,7 +35,7 @@ fn users(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError
                 Value::from(entry.value.as_str())
             }
             "tags" => Value::from(entry.value.split(',').map(str::trim).collect::<Vec<_>>()),
-            // A misspelt permission would grant everything.
+            // A misspelt key must be an error, because an omitted permission defaults to `.*`.
             _ => {
                 return Err(entry.error(
                     "unknown key: write default_users.NAME and then .vhost_pattern, .password, \
@@ -47,7 +48,7 @@ fn users(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError
     Ok(())
 }
 
-fn limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (rest, entry) in entries.take_under("default_limits.vhosts") {
         let (name, key) = rest.rsplit_once('.').unwrap_or_default();
         let (key, value) = match key {
@@ -60,7 +61,7 @@ fn limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
     Ok(())
 }
 
-fn policies(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_policies(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (rest, entry) in entries.take_under("default_policies.operator") {
         let (name, key) = rest.rsplit_once('.').unwrap_or_default();
         let number = match key {

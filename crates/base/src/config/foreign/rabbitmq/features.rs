@@ -1,4 +1,5 @@
-//! Keys that become items of a list: disabled features, interceptors, tags and limits.
+//! Translates the keys of `rabbitmq.conf` that become items of list settings: disabled features,
+//! message interceptors, tags and limits.
 
 use super::super::entry::Entries;
 use super::Translation;
@@ -35,6 +36,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     }
 
     for (component, entry) in entries.take_under("runtime_parameters.limits") {
+        // A negative number means no limit.
         if !entry.value.starts_with('-') {
             out.push(
                 "parameters_max",
@@ -63,6 +65,8 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     Ok(())
 }
 
+/// Translates RabbitMQ's message interceptors into `message_stamps`, which lists the values that
+/// the broker adds to messages.
 fn interceptors(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (name, stamp) in [("timestamp", "timestamp"), ("routing_node", "node")] {
         let key = format!("message_interceptors.incoming.set_header_{name}.overwrite");

@@ -1,4 +1,5 @@
-//! RabbitMQ's log levels, format and destinations.
+//! Translates RabbitMQ's log levels, format and destinations. Translated keys are removed from
+//! `entries`, and the caller reports the remaining ones as having no effect.
 
 use std::path::Path;
 
@@ -9,11 +10,11 @@ use crate::config::ConfigError;
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let keys = ["log.console.level", "log.default.level", "log.file.level"];
     if let Some(entry) = keys.iter().find_map(|key| entries.take(key)) {
-        out.set("log_level", level(&entry)?, &entry)?;
+        out.set("log_level", parse_level(&entry)?, &entry)?;
     }
     for name in ["connection", "queue", "federation", "syslog", "exchange"] {
         if let Some(entry) = entries.take(&format!("log.{name}.level")) {
-            out.push("log_levels", &format!("{name}={}", level(&entry)?));
+            out.push("log_levels", &format!("{name}={}", parse_level(&entry)?));
         }
     }
 
@@ -46,11 +47,11 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             out.set("log_http_file", path.display().to_string(), &entry)?;
         }
     }
-    syslog(entries, out)?;
-    file(entries, out)
+    translate_syslog(entries, out)?;
+    translate_log_file(entries, out)
 }
 
-fn level(entry: &Entry) -> Result<&'static str, ConfigError> {
+fn parse_level(entry: &Entry) -> Result<&'static str, ConfigError> {
     match entry.value.as_str() {
         "debug" => Ok("debug"),
         "info" | "notice" => Ok("info"),
@@ -67,7 +68,7 @@ fn take_if_true(entries: &mut Entries, key: &str) -> Result<Option<Entry>, Confi
     Ok(entry.boolean()?.then_some(entry))
 }
 
-fn syslog(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_syslog(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let Some(enabled) = take_if_true(entries, "log.syslog")? else {
         return Ok(());
     };
@@ -101,7 +102,7 @@ fn syslog(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
     out.set("log_syslog", items, &enabled)
 }
 
-fn file(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_log_file(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     // A device such as /dev/stdout stands for the console, which gets the log anyway.
     let entry = entries.take("log.file");
     let Some(entry) = entry.filter(|entry| !entry.is_false() && !entry.value.starts_with("/dev/"))

@@ -1,4 +1,4 @@
-//! The management plugin's response headers, origins and rates.
+//! Translates the keys of RabbitMQ's management plugin for response headers, origins and rates.
 
 use super::super::entry::Entries;
 use super::Translation;

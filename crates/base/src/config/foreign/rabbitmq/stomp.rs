@@ -1,4 +1,5 @@
-//! The keys of the STOMP and Web STOMP plugins that are more than a setting under another name.
+//! Translates the keys of RabbitMQ's STOMP and Web STOMP plugins that do not map directly to one
+//! setting.
 
 use super::super::entry::Entries;
 use super::Translation;
@@ -21,8 +22,8 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     default_user(entries, out)
 }
 
-/// Translates the user of clients without a login. Menzil checks only the password of `guest`
-/// there, so the default user is limited to local clients.
+/// Translates the user that STOMP clients act as if they send no login. Menzil does not check
+/// `stomp.default_pass`, so by default only local clients get this user.
 fn default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let password = entries.take("stomp.default_pass");
     let user = entries.take("stomp.default_user");
