@@ -32,8 +32,8 @@ pub fn set_node_name(name: &str) {
 /// The RabbitMQ release whose behaviour and API Menzil follows. Tools select their requests by it.
 pub const RABBITMQ_VERSION: &str = "4.3.0";
 
-/// Whether an HTTP `Host` header is an IP address or a name of this machine. Any other name belongs
-/// to a proxy, or anybody may have pointed it at 127.0.0.1 (DNS rebinding).
+/// Whether an HTTP `Host` header is an IP address or a name of this machine. Any other name
+/// suggests a proxy, or a DNS rebinding attack that points a foreign name at 127.0.0.1.
 pub fn is_own_host(header: &str) -> bool {
     header.parse().is_ok_and(|authority: Authority| {
         let host = authority.host().trim_matches(['[', ']']);
@@ -43,8 +43,9 @@ pub fn is_own_host(header: &str) -> bool {
     })
 }
 
-/// The source address with which the links of users other than administrators connect to this
-/// machine. It does not count as loopback, so they get no more access than a remote client.
+/// The source address with which a shovel or federation link connects to this machine if its owner
+/// is not an administrator. It does not count as loopback, so the link gets no more access than a
+/// remote client.
 pub const REMOTE_LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 255, 0, 1));
 
 /// Whether `address` is a loopback address other than [`REMOTE_LOOPBACK`].

@@ -41,9 +41,11 @@ fn write_json(out: &mut Vec<u8>, value: &Json) -> Result<(), String> {
         Json::String(text) => write_value(out, Value::LongString(text.as_bytes())),
         Json::Number(number) => match (number.as_i64(), number.as_f64()) {
             (Some(integer), _) => write_value(out, Value::I64(integer)),
+            // An integer above `i64::MAX` is refused, because a float would lose its precision.
             (None, Some(float)) if !number.is_u64() => write_value(out, Value::F64(float)),
             _ => return Err(format!("{number} is too large")),
         },
+        // `A` and `F` are AMQP's type tags for an array and a table.
         Json::Array(items) => {
             let mut content = Vec::new();
             for item in items {

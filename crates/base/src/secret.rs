@@ -43,6 +43,7 @@ pub fn masked(text: &str) -> String {
         let is_parameter = masked.ends_with(['?', '&']);
         masked.push_str("password=");
         if is_parameter {
+            // The value ends at the next parameter, or else at the URI's closing quote.
             let end = part.find('&').or_else(|| part.rfind('"'));
             masked.push_str("***");
             if let Some(end) = end {

@@ -23,6 +23,7 @@ fn send(name: &OsStr, state: &str) -> io::Result<usize> {
 }
 
 fn address(name: &OsStr) -> io::Result<SocketAddr> {
+    // A leading `@` names a socket in Linux's abstract namespace.
     #[cfg(target_os = "linux")]
     if let Some(name) = name.as_encoded_bytes().strip_prefix(b"@") {
         use std::os::linux::net::SocketAddrExt as _;

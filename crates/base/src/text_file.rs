@@ -1,8 +1,8 @@
-//! Decodes the text files that users write, as Windows, editors and PowerShell save them.
+//! Decodes text files that users write, in the encodings that common editors and shells produce.
 //!
-//! UTF-8 and UTF-16 are read, with or without a byte order mark and with any line ending.
+//! UTF-8 and UTF-16 are accepted, with or without a byte order mark and with any line ending.
 //!
-//! Invariant: bytes that are not text are never guessed at. They are tolerated only in comments.
+//! Invariant: no other encoding is guessed. Undecodable bytes are tolerated only in comments.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -81,6 +81,9 @@ impl<'a> Text<'a> {
     }
 
     /// The trimmed lines that are neither empty nor `#` comments, each with its number.
+    ///
+    /// An undecodable line is an error. So is a comment that contains NUL, because that indicates
+    /// mixed encodings, which could hide an entry.
     pub fn entries(&self) -> impl Iterator<Item = Result<(usize, &str), NotText>> {
         (1..)
             .zip(self.text.lines().map(str::trim_ascii))

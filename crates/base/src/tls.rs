@@ -59,7 +59,8 @@ impl Tls {
         self.0.lock().clone()
     }
 
-    /// The acceptor for one handshake at a listener, and the source of its client's user name.
+    /// Returns a listener's current acceptor and the certificate fields that identify its clients,
+    /// or `None` if there is no such TLS listener.
     pub fn acceptor(&self, listener: &str) -> Option<(TlsAcceptor, LoginField)> {
         self.material()?.acceptor(listener)
     }

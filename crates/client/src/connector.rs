@@ -29,10 +29,10 @@ impl Connector {
         }
     }
 
-    /// Returns a connection whose channel has the topology and has answered `requests`.
+    /// Connects, opens a channel, declares the topology and sends `requests`.
     ///
-    /// Only the first call can fail. Later, even a refused login is retried: the settings have
-    /// worked, and a broker that restarts may not have loaded its users yet.
+    /// Only the first call can fail. Later calls retry even a refused login, because the settings
+    /// have worked before, and a restarting broker may not have loaded its users yet.
     pub(crate) async fn connect(
         &mut self,
         requests: &[Method<'_>],
@@ -42,7 +42,8 @@ impl Connector {
         Ok(connection)
     }
 
-    /// Like [`Connector::connect`], but also returns whether the broker accepted the probe. See
+    /// Like [`Connector::connect`], but first tries `probe`, which holds requests that only a
+    /// stream accepts. Also returns whether the probe was accepted. See
     /// [`Connection::open_channel_with_probe`].
     pub(crate) async fn connect_with_probe(
         &mut self,
@@ -51,6 +52,8 @@ impl Connector {
         report: impl Fn(Event),
     ) -> Result<(Connection, bool), Error> {
         if let Some(connected_at) = self.connected_at {
+            // Reset the backoff only if the last connection lasted, so that a broker that keeps
+            // dropping connections is not retried rapidly.
             if connected_at.elapsed() > self.options.reconnect_delay_max {
                 self.delay = self.options.reconnect_delay_min;
             }

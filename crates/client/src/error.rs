@@ -82,7 +82,8 @@ impl Error {
     }
 }
 
-/// Formats an error with its sources, where the PostgreSQL driver puts the server's message.
+/// Formats an error followed by its sources. The PostgreSQL driver reports the server's message
+/// only as a source.
 pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
     const CAUSES_MAX: usize = 16;
     let causes = std::iter::successors(Some(error), |error| error.source());

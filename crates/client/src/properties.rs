@@ -44,7 +44,8 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<menzil_model::Properties<'_>, Error>
 }
 
 impl Properties {
-    /// Reads the flags and the list of a content header. The values share `bytes`.
+    /// Decodes the property flags and property list of a content header. The values refer to
+    /// `bytes` without copying it.
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let parsed = parse(bytes)?;
         let text = |value: Option<&[u8]>| value.map(|value| bytes.slice_ref(value).into());

@@ -23,7 +23,8 @@ impl ShortString {
         std::str::from_utf8(&self.0).ok()
     }
 
-    /// The bytes, if they fit. `what` names the value in the error.
+    /// Returns the bytes, or an error if there are more than 255. `what` names the value in the
+    /// error.
     #[inline]
     pub(crate) fn checked(&self, what: &str) -> Result<&[u8], Error> {
         match self.0.len() {

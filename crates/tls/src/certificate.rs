@@ -1,4 +1,6 @@
 //! The checks of a single certificate, for the cases that rustls does not verify.
+//!
+//! A certificate is *listed* if the operator has configured it as trusted.
 
 use std::io;
 use std::sync::Arc;
@@ -13,9 +15,11 @@ use x509_cert::ext::pkix::{
 use x509_cert::spki::ObjectIdentifier;
 use x509_cert::{Certificate, TbsCertificate, Version};
 
-/// Whether a listed certificate is a CA. Listing another one must not let its owner issue others.
+/// Whether a listed certificate is a CA. Trusting a peer's own certificate must not let that peer
+/// issue further certificates.
 ///
-/// Old CAs lack `basicConstraints`. They have `keyCertSign`, or are roots without any key usage.
+/// Old CAs lack `basicConstraints`. They are recognised by `keyCertSign`, or by being self-issued
+/// without any key usage extension.
 pub fn may_issue(certificate: &TbsCertificate) -> bool {
     let constraints = certificate
         .get_extension::<BasicConstraints>()

@@ -1,4 +1,4 @@
-//! The refusal of a CA outside its validity period, and the setting that lifts it.
+//! Refuses CAs that are outside their validity period, unless `tls_allow_expired_ca` is set.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use x509_cert::der::DateTime;
 
 use crate::summary::Summary;
 
-/// The variable of the setting `tls_allow_expired_ca`, which programs without settings read too.
+/// The environment variable for `tls_allow_expired_ca`. Programs that load no server settings, such
+/// as clients, read it directly.
 const VARIABLE: &str = "MENZIL_TLS_ALLOW_EXPIRED_CA";
 
 /// The value of the setting, if this process is a server.

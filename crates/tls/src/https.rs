@@ -16,6 +16,7 @@ use ureq::{Agent, Error};
 
 /// An agent that uses `tls` for `https` URLs, directly or through the proxy in `config`.
 pub fn https_agent(config: Config, tls: ClientConfig) -> Agent {
+    // In ureq, `()` is the empty chain of connectors.
     let connector =
         ().chain(ConnectProxyConnector::default())
             .chain(TcpConnector::default())

@@ -24,6 +24,9 @@ pub fn attribute_text(value: &Any) -> Option<String> {
 }
 
 /// Checks that the host is among the certificate's alternative names, or among `other_names`.
+///
+/// `other_names` are names from the certificate that rustls does not accept, such as its common
+/// name.
 pub(crate) fn check_name(
     der: &CertificateDer<'_>,
     other_names: Vec<String>,
@@ -83,6 +86,7 @@ fn matches_host(name: &str, host: &ServerName<'_>) -> bool {
     let text = host.to_str();
     match (name.strip_prefix("*."), text.split_once('.')) {
         (Some(domain), Some((_, rest))) if matches!(host, ServerName::DnsName(_)) => {
+            // A wildcard directly under a top-level domain, such as `*.com`, matches nothing.
             domain.contains('.') && domain.eq_ignore_ascii_case(rest)
         }
         _ => name.eq_ignore_ascii_case(&text),

@@ -52,6 +52,7 @@ pub(crate) fn has_unconstrained_path(
 
     let mut current = certificate;
     let mut current_der = der;
+    // Follow the issuers upward, until the trusted CA has signed the current certificate.
     for depth in 0..=INTERMEDIATES_MAX {
         if has_unknown_critical_extension(current.tbs_certificate()) {
             return false;

@@ -19,6 +19,7 @@ pub struct RevocationLists(Vec<(CertificateList, CertificateRevocationListDer<'s
 impl RevocationLists {
     /// Takes each list with its encoding. Of two with equal dates and numbers, the later applies.
     pub fn new(mut lists: Vec<(CertificateList, CertificateRevocationListDer<'static>)>) -> Self {
+        // The sort is stable, so reversing first puts the later of two equal lists in front.
         lists.reverse();
         lists.sort_by_cached_key(|(list, _)| {
             let list = &list.tbs_cert_list;

@@ -27,6 +27,7 @@ pub(crate) fn check_issuer(
     if issuer.subject() != signed.issuer() {
         return Err(CertificateError::UnknownIssuer);
     }
+    // A certificate names its signature algorithm twice, and both must agree (RFC 5280 §4.1.1.2).
     if signed.signature() != certificate.signature_algorithm() {
         return Err(CertificateError::BadEncoding);
     }

@@ -1,4 +1,5 @@
-//! Records the CAs on which outgoing connections depend, so that the doctor can warn of their expiry.
+//! Records the CAs on which outgoing connections depend, so that `menzil doctor` can warn before
+//! they expire. Each source of connections, such as a bridge, has its own [`Watch`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -50,6 +51,8 @@ impl Watch {
         }
         drop(records);
 
+        // Register the watch with its first record. `records` must be unlocked, because
+        // `cas_in_use` takes the two locks in the opposite order.
         if is_new {
             let mut watches = WATCHES.lock();
             watches.retain(|watch| watch.strong_count() > 0);

@@ -14,7 +14,7 @@ use super::Size;
 pub enum Watermark {
     /// A multiple of the memory available to the process.
     Relative(f64),
-    /// Bytes.
+    /// A number of bytes.
     Absolute(u64),
 }
 
@@ -65,6 +65,8 @@ impl TryFrom<Value> for Watermark {
     type Error = String;
 
     fn try_from(value: Value) -> Result<Self, String> {
+        // RabbitMQ writes a relative disk limit as `{"mem_relative": 1.5}`. Fractions are formatted
+        // with a decimal point, so that they are not parsed as sizes.
         if let Some(fraction) = value.get("mem_relative").and_then(Value::as_f64) {
             return format!("{fraction:.12}").parse();
         }
@@ -98,6 +100,7 @@ impl From<Watermark> for String {
 
 pub(super) const FORMS: &str =
     "a size such as \"50 MB\" or \"2 GiB\", or a fraction of total memory such as 0.6";
+/// The largest fraction. It exceeds 1, because a disk limit can be a multiple of the memory.
 const FRACTION_MAX: f64 = 1000.0;
 
 #[cfg(test)]

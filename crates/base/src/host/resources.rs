@@ -22,6 +22,7 @@ pub fn memory_bytes() -> Option<u64> {
     memory_under(Path::new("/"))
 }
 
+/// Implements [`memory_bytes`] for the file system at `root`, which tests can replace.
 fn memory_under(root: &Path) -> Option<u64> {
     let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     groups
@@ -38,6 +39,7 @@ fn memory_under(root: &Path) -> Option<u64> {
 fn limit_of(root: &Path, line: &str) -> Option<u64> {
     let (_hierarchy, rest) = line.split_once(':')?;
     let (controllers, group) = rest.split_once(":/")?;
+    // The line of a version 2 group names no controllers.
     let (mount, files): (_, &[_]) = if controllers.is_empty() {
         ("sys/fs/cgroup", &["memory.max", "memory.high"])
     } else if controllers.split(',').any(|name| name == "memory") {

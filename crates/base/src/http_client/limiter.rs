@@ -66,8 +66,11 @@ impl RequestLimiter {
         Ok(response)
     }
 
-    /// Returns a permit and the time left for the request, or `None` after a timeout. The wait
-    /// counts against the timeout only if the server answers no other request meanwhile.
+    /// Waits for a permit, and returns it with the time left for the request. Returns `None` after
+    /// a timeout.
+    ///
+    /// While other requests succeed, the server is only busy, so the wait is extended and the
+    /// request gets its full timeout. Otherwise the wait counts against the timeout.
     async fn acquire_permit(&self) -> Option<(SemaphorePermit<'_>, Duration)> {
         // One future serves all rounds, so that the request keeps its place in the queue.
         let mut acquire = pin!(self.permits.acquire());

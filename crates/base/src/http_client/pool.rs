@@ -1,7 +1,8 @@
 //! Keeps connections open between requests, in the pool of `hyper-util`.
 //!
-//! The library returns a connection to its pool in a background task. A request waits for that task,
-//! because the next request could otherwise overtake it and open a needless connection.
+//! The library *releases* a connection, which means returning it to the pool, in a background task.
+//! A request waits for that task, because the next request could otherwise find the pool empty and
+//! open a needless connection.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -19,9 +20,10 @@ use super::connector::Connector;
 use super::limiter::CONCURRENT_REQUESTS_MAX;
 use crate::config::Settings;
 
-/// Firewalls drop idle connections without notice, so an older one is not used again.
+/// How long a connection may be idle and still be reused. Firewalls silently drop idle connections.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// A connection that is slow to close must not hold back a complete response.
+/// The longest wait for a release, so that a connection that is slow to close cannot delay a
+/// complete response for long.
 const RELEASE_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// The open connections to an authentication backend.
@@ -31,10 +33,12 @@ pub(super) struct Pool {
 
 impl Pool {
     pub(super) fn new(mut connector: Connector, settings: &Settings) -> Self {
-        // If another connection becomes free first, an attempt to connect outlives its request.
+        // Connecting needs its own timeout: if a pooled connection becomes free first, the library
+        // continues the attempt in the background, after its request has ended.
         connector.timeout = Duration::from_secs(settings.auth_timeout_seconds);
-        // The client has no retries and no `pool_timer`, because `Spawner` would mistake their
-        // tasks for a release. The caller retries, and a checkout drops expired connections.
+        // The library's retries and `pool_timer` are not used, because `Spawner` would mistake
+        // their tasks for a release. The caller retries instead, and the pool drops expired
+        // connections when it is next used.
         let client = Client::builder(Spawner)
             .pool_max_idle_per_host(CONCURRENT_REQUESTS_MAX)
             .pool_idle_timeout(IDLE_MAX)
@@ -80,6 +84,7 @@ tokio::task_local! {
     static CURRENT_REQUEST: RequestState;
 }
 
+/// The state through which [`Spawner`] passes the release task to the request that spawned it.
 struct RequestState {
     connection: CaptureConnection,
     release_task: Cell<Option<JoinHandle<()>>>,

@@ -79,6 +79,7 @@ impl Site {
     fn init_metadata(&'static self) -> &'static Metadata<'static> {
         self.metadata.get_or_init(|| {
             let fields = FieldSet::new(&self.names, Identifier(self));
+            // The three `None`s are the source file, line and module, which are unknown here.
             Metadata::new(
                 "line",
                 TARGET,

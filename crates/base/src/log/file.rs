@@ -19,6 +19,7 @@ const DAY_SECONDS: u64 = 24 * HOUR_SECONDS;
 
 pub(super) struct LogFile {
     path: PathBuf,
+    /// The size at which the file is rotated, or 0 for no limit.
     bytes_max: u64,
     schedule: Option<Schedule>,
     files_kept: u16,
@@ -40,6 +41,7 @@ impl LogFile {
             files_kept: settings.log_files_kept,
             last_write: Mutex::new(modified.map_or(0, seconds)),
         };
+        // Appending nothing creates the file, and shows at startup whether it is writable.
         match fs::create_dir_all(directory).and_then(|()| file.append("")) {
             Ok(()) => Ok(Some(file)),
             Err(error) => Err(io::Error::other(format!("{}: {error}", path.display()))),
@@ -60,6 +62,7 @@ impl LogFile {
             let is_full = self.bytes_max > 0 && metadata.len() + line.len() as u64 > self.bytes_max;
             metadata.is_file() && metadata.len() > 0 && (is_due || is_full)
         };
+        // Only regular files are rotated, not symbolic links or devices.
         if fs::symlink_metadata(&self.path).is_ok_and(must_rotate) {
             self.rotate()?;
         }
@@ -100,13 +103,15 @@ fn seconds(time: SystemTime) -> u64 {
         .as_secs()
 }
 
-/// Whether the schedule has a time after `before`, up to and including `now`.
+/// Whether a scheduled rotation lies after `before`, up to and including `now`. Both are in seconds
+/// since 1970.
 fn falls_between(schedule: Schedule, before: u64, now: u64) -> bool {
     let period = match schedule.hour {
         Some(_) => DAY_SECONDS,
         None => HOUR_SECONDS,
     };
     let offset = schedule.hour.unwrap_or(0) * HOUR_SECONDS + schedule.minute * 60;
+    // Take the scheduled time in each hour or day of the interval, and check its date.
     (before / period..=now / period)
         .map(|number| number * period + offset)
         .filter(|time| before < *time && *time <= now)

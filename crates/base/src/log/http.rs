@@ -12,7 +12,7 @@ use super::file::LogFile;
 use super::{Date, timestamp};
 use crate::config::Settings;
 
-/// Longer text from a client is cut.
+/// The length to which text from a client is truncated.
 const FIELD_BYTES_MAX: usize = 2048;
 
 static FILE: OnceLock<LogFile> = OnceLock::new();

@@ -1,4 +1,5 @@
-//! The last lines of the log, for `log_tail`. Standard error cannot be read back.
+//! Keeps the last lines of the log in memory for the command `log_tail`, because standard error
+//! cannot be read back.
 
 use std::collections::VecDeque;
 

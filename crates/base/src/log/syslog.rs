@@ -27,6 +27,7 @@ impl Syslog {
         }
         let options = SyslogOptions::parse(&settings.log_syslog).map_err(io::Error::other)?;
         let addresses = (options.host.as_str(), options.port).to_socket_addrs()?;
+        // Prefer an IPv4 address.
         let server = addresses
             .min_by_key(SocketAddr::is_ipv6)
             .ok_or_else(|| io::Error::other("the host has no address"))?;
@@ -61,6 +62,7 @@ impl Syslog {
         let host = crate::host::name();
         let identity = &self.options.identity;
         let pid = std::process::id();
+        // The syslog header has its own timestamp.
         let line = line.trim_start_matches(time).trim();
 
         let mut datagram = if self.options.is_rfc5424 {

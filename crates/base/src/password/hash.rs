@@ -39,8 +39,7 @@ impl PasswordHash {
         self.check(password, memory).unwrap_or(false)
     }
 
-    /// Whether the password matches. Returns `None` for a malformed hash, which the constructor
-    /// rules out.
+    /// Returns whether the password matches, or `None` if the stored hash cannot be evaluated.
     fn check(&self, password: &Secret, memory: &mut Memory) -> Option<bool> {
         let stored = phc::PasswordHash::new(&self.0).ok()?;
         let salt = stored.salt?;

@@ -101,6 +101,7 @@ impl MosquittoHash {
         }
     }
 
+    /// Returns the stored digest, without its salt and parameters.
     pub fn as_bytes(&self) -> &[u8] {
         self.expected.as_bytes()
     }

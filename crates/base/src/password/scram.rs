@@ -102,7 +102,8 @@ impl std::fmt::Debug for ScramCredentials {
 }
 
 const PREFIX: &str = "SCRAM-SHA-256$";
-/// The minimum of RFC 7677 §4. The client computes the iterations, and may be a small device.
+/// The number of PBKDF2 iterations. It is the minimum of RFC 7677 §4, because the client, which may
+/// be a small device, must perform them to log in.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).unwrap();
 
 #[cfg(test)]

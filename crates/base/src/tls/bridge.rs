@@ -22,25 +22,26 @@ use super::{PemFile, provider};
 /// The TLS settings of a bridge. An empty path or string means that the setting is absent.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BridgeTls {
-    /// `bridge_cafile`.
+    /// The file of trusted CAs (`bridge_cafile`).
     pub ca_file: PathBuf,
-    /// `bridge_capath`.
+    /// The directory of trusted CAs (`bridge_capath`).
     pub ca_directory: PathBuf,
-    /// `bridge_tls_use_os_certs`, which is implied if no CA is configured.
+    /// Whether the system's CAs are trusted (`bridge_tls_use_os_certs`). They always are if no CA
+    /// is configured.
     pub trusts_system: bool,
-    /// `bridge_certfile`.
+    /// The file with the client certificate (`bridge_certfile`).
     pub certificate: PathBuf,
-    /// `bridge_keyfile`. Without it, the key is in the certificate's file.
+    /// The file with the private key (`bridge_keyfile`). It defaults to the certificate's file.
     pub key: PathBuf,
-    /// `bridge_key_password`.
+    /// The passphrase of the private key (`bridge_key_password`).
     pub key_password: String,
-    /// False with `bridge_insecure`.
+    /// Whether the broker's certificate must name its host. `bridge_insecure` turns this off.
     pub checks_name: bool,
     /// Whether `bridge_tls_version` excludes TLS 1.2.
     pub requires_tls_1_3: bool,
-    /// `bridge_alpn`.
+    /// The protocol to request with ALPN (`bridge_alpn`).
     pub alpn: String,
-    /// The CAs that its connections have used.
+    /// Records the CAs that the bridge uses, so that `menzil doctor` can warn before one expires.
     pub watch: Watch,
 }
 
@@ -104,6 +105,7 @@ impl BridgeTls {
 
         if let Some(chain) = PemFile::read("bridge_certfile", &self.certificate)? {
             let key_file = PemFile::read("bridge_keyfile", &self.key)?;
+            // Errors must use the bridge's names for the settings.
             let setting = |key: &str| format!("bridge_{}", key.replace("certificate", "certfile"));
             let key = certified_key(
                 &chain,

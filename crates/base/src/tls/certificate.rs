@@ -56,7 +56,8 @@ impl Certificate {
     }
 }
 
-/// The names in one field of a certificate. A distinguished name has up to two spellings.
+/// Returns the names in one field of a certificate. A distinguished name is returned both in
+/// RabbitMQ's format and in that of RFC 4514.
 fn names(certificate: &TbsCertificate, field: NameField) -> der::Result<Vec<String>> {
     let subject = certificate.subject();
     let mut names = Vec::new();

@@ -64,6 +64,7 @@ pub(crate) fn collector_config(settings: &Settings) -> Result<ClientConfig, Stri
     if let Some(collector_ca) =
         PemFile::read_file_or_directory("log_otlp_ca", &settings.log_otlp_ca)?
     {
+        // The second argument says whether the system's CAs are trusted too.
         return config(Some(&collector_ca), false);
     }
     let auth_ca = PemFile::read_file_or_directory("auth_ca", &settings.auth_ca)?;

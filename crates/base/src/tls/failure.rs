@@ -80,6 +80,7 @@ fn bridge_refusal(error: &CertificateError) -> String {
     clippy::wildcard_enum_match_arm,
     reason = "rustls describes the other variants well enough"
 )]
+/// Explains why a client's certificate was refused. In the text, "it" is that certificate.
 fn refusal(error: &CertificateError) -> String {
     let reason = match error {
         CertificateError::UnknownIssuer => {

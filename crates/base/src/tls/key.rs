@@ -32,6 +32,7 @@ pub(super) fn certified_key(
         .first()
         .ok_or_else(|| chain.error("no certificate"))?;
     let public = first.subject_public_key_info();
+    // Signing supports fewer RSA sizes than verifying does.
     let unsupported_size = public_key::rsa_bits(public)
         .filter(|bits| ![2048, 3072, 4096].contains(bits))
         .map(|bits| format!("RSA with {bits} bits"));
@@ -43,6 +44,7 @@ pub(super) fn certified_key(
     }
 
     let der = private_key(key, password, &setting("key_password"))?;
+    // An EC key that lacks its public part loads only after that part is added.
     let signer = load(der.reveal(), provider)
         .or_else(|| load(with_public_key(der.reveal(), public)?.reveal(), provider));
     let mismatch = format!(

@@ -13,13 +13,13 @@ use super::{PemFile, provider};
 /// The TLS parameters of a URI.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct LinkTls {
-    /// `cacertfile`. Without it, the system's CAs are trusted.
+    /// The file of trusted CAs (`cacertfile`). By default, the system's CAs are trusted.
     pub ca: Option<String>,
-    /// `certfile`.
+    /// The file with the client certificate (`certfile`).
     pub certificate: Option<String>,
-    /// `keyfile`. Without it, the key is in the certificate's file.
+    /// The file with the private key (`keyfile`). It defaults to the certificate's file.
     pub key: Option<String>,
-    /// `password`.
+    /// The passphrase of the private key (`password`).
     pub key_password: String,
     /// `verify=verify_none`: any certificate is accepted.
     pub is_unverified: bool,
@@ -27,9 +27,10 @@ pub struct LinkTls {
     pub ignores_name: bool,
     /// `depth`: the most intermediate CAs.
     pub depth: Option<u32>,
-    /// The minor number of the only TLS version that `versions` allows.
+    /// The only TLS version that `versions` allows: 2 for TLS 1.2, or 3 for TLS 1.3. `None` allows
+    /// both.
     pub minor_version: Option<u8>,
-    /// The CAs that its connections have used.
+    /// Records the CAs that the link uses, so that `menzil doctor` can warn before one expires.
     pub watch: Watch,
 }
 
@@ -86,6 +87,8 @@ impl LinkTls {
                     .as_ref()
                     .map(|path| read_pem("keyfile", path))
                     .transpose()?;
+                // Errors name either the certificate or the key's password, and must use the URI's
+                // terms.
                 let parameter = |key: &str| match key {
                     "certificate" => "certfile".to_owned(),
                     _ => "the parameter password".to_owned(),

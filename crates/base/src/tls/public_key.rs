@@ -11,7 +11,8 @@ const ED25519: &str = "1.3.101.112";
 const P_256: &str = "1.2.840.10045.3.1.7";
 const P_384: &str = "1.3.132.0.34";
 
-/// The key's type, if signatures by such a key cannot be verified.
+/// Describes the key's type if its signatures cannot be verified. Returns `None` for a supported
+/// key.
 pub(super) fn unsupported(key: &SubjectPublicKeyInfoOwned) -> Option<String> {
     match key.algorithm.oid.to_string().as_str() {
         RSA => rsa_bits(key)

@@ -67,7 +67,8 @@ pub(super) fn authorities(
     Ok(authorities)
 }
 
-/// Leaves out the CAs that are on a list, and all CAs below them.
+/// Returns the CAs in the file, except those that are revoked and those that a revoked CA has
+/// issued, directly or indirectly.
 fn unrevoked(
     file: &PemFile,
     lists: &RevocationLists,

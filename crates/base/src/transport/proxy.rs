@@ -10,8 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 /// Reads a PROXY header, and returns the client's address. Returns `None` for the proxy's own
 /// connections, and if the proxy gives no IP address.
 pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
-    // Every client's first message is longer than this, so a missing header does not stall the
-    // read.
+    // Six bytes distinguish the two versions. Every client's first message is longer, so this read
+    // also completes if the header is missing.
     let mut start = [0; 6];
     socket.read_exact(&mut start).await?;
     match &start {
@@ -57,6 +57,8 @@ async fn read_line(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<S
 
 /// Reads the rest of a version 2 header.
 async fn read_binary(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
+    // These bytes are the second half of the signature, the command, the address family and the
+    // length of the body.
     let mut head = [0; 10];
     socket.read_exact(&mut head).await?;
     let [signature @ .., command, family, high, low] = head;

@@ -1,4 +1,4 @@
-//! A trunk over a TLS connection.
+//! Runs a trunk, which carries many substreams between two nodes, over a TLS connection.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice};
@@ -64,7 +64,8 @@ async fn read(trunk: &Trunk, mut reader: OwnedReadHalf, records: &Records) -> io
         }
         trunk.receive(bytes)?;
         if count >= BATCH_BYTES {
-            // Tokio runs the most recently woken task only on this thread, so give it a turn.
+            // Tokio keeps the most recently woken task on this thread, where other workers cannot
+            // take it. Yield, so that continuous input does not delay that task.
             tokio::task::yield_now().await;
         }
     }

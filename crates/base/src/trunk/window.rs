@@ -7,6 +7,10 @@
 //!
 //! While the socket is full, the substreams take turns, so a quiet one waits for at most one turn
 //! of each busy one.
+//!
+//! A *trunk* is a connection between two nodes, and its *substreams* are the byte streams that
+//! share it. The *backlog* is the output that waits for the socket. A *turn* is one frame of at
+//! most [`TURN_BYTES`], which the socket must accept before that substream may queue another.
 
 use super::frame::Output;
 
@@ -14,6 +18,7 @@ use super::frame::Output;
 pub(super) const RESERVED_BYTES: usize = 32 << 10;
 /// The further unread bytes that the substreams of a trunk share.
 pub(super) const SHARED_BYTES: usize = 32 << 20;
+/// The divisor that gives one substream's part of the free shared bytes.
 const SHARES: usize = 32;
 /// The largest payload of a `Data` frame.
 pub(super) const FRAME_BYTES_MAX: usize = 64 << 10;
@@ -22,7 +27,7 @@ pub(super) const BACKLOG_BYTES: u64 = 256 << 10;
 pub(super) const TURN_BYTES: usize = 16 << 10;
 /// With this much output waiting for the socket, no substream may write.
 const BACKLOG_BYTES_MAX: u64 = 8 << 20;
-/// The most control bytes that may wait to be read on one substream. More reset it.
+/// The maximum size of a substream's unread control messages. Exceeding it resets the substream.
 pub(super) const CONTROL_BYTES_MAX: usize = 16 << 20;
 /// The most substreams on one trunk. Further ones are reset.
 pub(super) const SUBSTREAMS_MAX: usize = 1 << 20;
@@ -35,13 +40,14 @@ pub(super) enum Wait {
     Sent(u64),
 }
 
-/// The sending side of one substream. `shared` is the used part of [`SHARED_BYTES`].
+/// The flow control state of one substream's sender. In its methods, `shared` is how much of
+/// [`SHARED_BYTES`] the whole trunk uses.
 #[derive(Default)]
 pub(super) struct Window {
     unread: usize,
-    /// The position of the end of its last frame.
+    /// The position in the trunk's output at which this substream's last frame ends.
     pub(super) queued: u64,
-    /// No limit applies any more.
+    /// Whether flow control is turned off for this substream.
     pub(super) is_lifted: bool,
 }
 
@@ -58,10 +64,12 @@ impl Window {
         } else if backlog < BACKLOG_BYTES {
             Ok(credit.min(FRAME_BYTES_MAX))
         } else if self.queued > output.sent {
+            // The frame of this substream's previous turn has not been sent yet.
             Err(Wait::Sent(self.queued))
         } else if backlog < BACKLOG_BYTES_MAX {
             Ok(credit.min(TURN_BYTES))
         } else {
+            // Wait until the backlog has fallen to half of its limit.
             Err(Wait::Sent(output.queued() - BACKLOG_BYTES_MAX / 2))
         }
     }

@@ -13,9 +13,9 @@ const BODY_BYTES_MAX: usize = 512 << 20;
 pub struct FailedRow {
     /// The row's ID, by which it is retried or discarded.
     pub row_id: i64,
-    /// The caller's number, in a SQLite outbox.
+    /// The number that the application gave the row in a SQLite outbox, such as a line number.
     pub number: Option<u64>,
-    /// The key, in a PostgreSQL outbox.
+    /// The key that orders related messages in a PostgreSQL outbox.
     pub key: Option<String>,
     /// The message's ID. Bytes that are not printable text are replaced.
     pub message_id: String,

@@ -11,7 +11,8 @@ use crate::{Message, ShortString};
 /// The number of attempts of a confirmed message, or its failure.
 pub(super) type Outcome = Result<u32, PublishError>;
 
-/// The future of a message's outcome. It always ends. Dropping it does not withdraw the message.
+/// A future that yields a message's outcome. It always completes. Dropping it does not withdraw the
+/// message.
 #[derive(Debug)]
 #[must_use = "the outcome says whether the message was delivered"]
 pub struct Confirmation {
@@ -59,7 +60,7 @@ pub enum Failure {
     Refused,
     /// No answer came within the timeout.
     Expired,
-    /// The publisher stopped first.
+    /// The publisher stopped before the message was confirmed.
     Closed,
 }
 
@@ -87,6 +88,8 @@ impl Future for Confirmation {
         let received = ready!(Pin::new(&mut self.receiver).poll(context));
         let message_id = self.message_id.take();
         let outcome = received.unwrap_or_else(|_| {
+            // The message was lost with the task, so the error carries a placeholder with only its
+            // ID.
             let mut message = Message::new("", "", "");
             message.properties.message_id.clone_from(&message_id);
             let reason = "the publisher's task panicked".to_owned();

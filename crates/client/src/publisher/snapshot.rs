@@ -66,11 +66,12 @@ pub struct OpenMessage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MessageState {
-    /// It has not been sent, or waits for a retry after a nack.
+    /// The message has not been sent, or waits for a retry after a nack.
     Waiting,
-    /// It has been sent on the current channel.
+    /// The message has been sent on the current channel, and waits for a confirm.
     Pending,
-    /// Its channel was lost before a confirm. The broker may have it; it will be sent again.
+    /// The channel was lost before a confirm, so the broker may or may not have the message. It
+    /// will be sent again.
     Unknown,
 }
 
@@ -83,7 +84,7 @@ pub struct CloseError {
 }
 
 impl Counts {
-    /// The messages that ended without a confirm, or unrouted.
+    /// Returns the total number of messages that have failed for any reason.
     pub fn failed(&self) -> u64 {
         self.returned + self.rejected + self.refused + self.expired + self.closed
     }

@@ -1,6 +1,8 @@
 //! A received message and its acknowledgement.
 //!
 //! Invariant: a delivery is settled at most once, and only on the channel on which it arrived.
+//!
+//! To *settle* a delivery is to acknowledge, requeue or reject it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,6 +31,8 @@ pub struct Delivery {
 #[must_use = "a dropped delivery is requeued"]
 pub struct Acknowledger {
     pub(super) shared: Arc<Shared>,
+    /// Identifies the delivery's channel. The subscription's generation increases whenever a
+    /// channel ends.
     pub(super) generation: u64,
     pub(super) tag: u64,
     pub(super) requeues_on_drop: bool,

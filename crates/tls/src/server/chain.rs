@@ -1,4 +1,7 @@
 //! Checks a server's chain against one trusted certificate.
+//!
+//! A certificate is *listed* if it is in the operator's CA file, as opposed to the system's store.
+//! A *standard path* is one that rustls accepts, and a [`Profile`] accepts some others too.
 
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -17,11 +20,13 @@ use crate::signature::ALGORITHMS;
 /// The certificates that are accepted besides those that rustls accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
-    /// As in OpenSSL, a CA file also covers a certificate that is itself in the file, one of X.509
-    /// version 1 that a listed CA has signed, and one that has only a common name.
+    /// Like OpenSSL, this profile also accepts a server certificate that is itself listed. Under a
+    /// listed CA, it accepts a directly signed X.509 version 1 certificate, and a certificate that
+    /// names its host only in the common name.
     Standard,
-    /// The certificate may also be of version 1 below intermediate CAs, or be marked as a CA. Its
-    /// common name counts unless it has a DNS name. The system's CAs count as listed.
+    /// In addition to `Standard`, this profile accepts a version 1 certificate under intermediate
+    /// CAs, and a server certificate that is marked as a CA. The common name is used if there is no
+    /// DNS name. The system's CAs are treated as listed.
     Mosquitto,
 }
 
@@ -57,6 +62,7 @@ impl Chain<'_> {
                 return self.check_purpose_and_name();
             }
         }
+        // No exception applies, so only the path and the names that rustls accepts count.
         standard?;
         self.check_host(Vec::new())
     }

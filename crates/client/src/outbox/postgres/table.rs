@@ -63,8 +63,9 @@ async fn exists(outbox: &PostgresOutbox, client: &impl GenericClient) -> Result<
 
 /// Returns the statements that create the table and its indexes.
 ///
-/// `CACHE 1` keeps sessions from caching row IDs, so that the IDs of a key ascend. The vacuum
-/// threshold does not grow with the backlog, because polls must skip deleted rows until a vacuum.
+/// `CACHE 1` keeps sessions from reserving row IDs in advance, so that rows with the same key get
+/// ascending IDs. The vacuum threshold is fixed instead of growing with the table, because every
+/// poll must skip the deleted rows until they are vacuumed.
 fn schema(table: &str) -> String {
     format!(
         r#"CREATE TABLE {table} (

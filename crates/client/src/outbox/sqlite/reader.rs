@@ -1,8 +1,9 @@
-//! A relay's position in a SQLite outbox.
+//! Reads a SQLite outbox for its relay, the task that publishes the rows.
 //!
-//! The file has one writer and never reuses a row ID, so no row appears behind the position. The
-//! relay returns to the start at once after an expiry, which keeps the order. After a nack it first
-//! reads to the end, so that a full queue does not block messages for other queues.
+//! The *position* is the last row ID that was read. The file has one writer and never reuses an ID,
+//! so no new row appears before the position. If a publish times out, reading restarts at once from
+//! position 0, which keeps the order. A row that got a nack is *postponed* until the reader has
+//! reached the end, so that a full queue does not block messages for other queues.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -23,6 +24,7 @@ pub(super) struct Reader {
     is_at_end: bool,
     /// When the postponed rows behind the position are due.
     retry_at: Option<Instant>,
+    /// Keeps a second relay from starting on this outbox.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -48,6 +50,7 @@ impl Store for Reader {
 
     async fn claim(&mut self) -> Result<Batch, Error> {
         let is_due = self.is_at_end && self.retry_at.is_some_and(|at| at <= Instant::now());
+        // The application may have retried failed rows that the reader has already passed.
         let has_retried = self.outbox.0.has_retried.swap(false, Ordering::SeqCst);
         if has_retried || is_due {
             self.position = 0;
