@@ -20,11 +20,11 @@ mod tls;
 use std::io::Write as _;
 use std::process::ExitCode;
 
-/// Wrong arguments or settings.
+/// The exit code for invalid arguments or settings.
 const EXIT_USAGE: u8 = 2;
 /// A signal ended the command. Shells use this code for SIGINT.
 const EXIT_INTERRUPTED: u8 = 130;
-/// Anything else that failed.
+/// The exit code for all other failures.
 const EXIT_FAILURE: u8 = 1;
 
 /// The error message and exit code of a failed command.

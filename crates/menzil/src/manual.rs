@@ -10,7 +10,8 @@ use clap_mangen::roff::{Roff, roman};
 use crate::cli::Cli;
 use crate::{Failure, print};
 
-/// The whole command line. `bench` parses its own arguments, so `Cli` does not have them.
+/// Returns the definition of all commands. It adds the arguments of `bench`, which `Cli` lacks
+/// because the load generator parses them itself.
 fn definition() -> Command {
     Cli::command().mut_subcommand("bench", |_| menzil_bench::command())
 }
@@ -41,6 +42,7 @@ fn page() -> io::Result<Vec<u8>> {
     Ok(page)
 }
 
+/// Adds a subsection for each visible command below `parent`, whose full name is `words`.
 fn describe_all(parent: &Command, words: &str, roff: &mut Roff) {
     for command in parent
         .get_subcommands()
@@ -48,6 +50,7 @@ fn describe_all(parent: &Command, words: &str, roff: &mut Roff) {
     {
         let words = format!("{words} {}", command.get_name());
         let mut alone = command.clone().bin_name(&words).disable_help_flag(true);
+        // The roff requests `nf` and `fi` turn line filling off and on, to keep the help's layout.
         roff.control("SS", [words.as_str()]).control("nf", []);
         for line in alone.render_long_help().to_string().lines() {
             roff.text([roman(line)]);

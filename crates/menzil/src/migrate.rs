@@ -1,6 +1,9 @@
 //! `menzil migrate`: reports what a running RabbitMQ would lose or do differently on Menzil, and
 //! imports its definitions or moves its messages. It also imports mosquitto's persistence file.
 //!
+//! The *source* is the broker that is migrated, and the *target* is the Menzil server. A *blocker*
+//! is a finding that prevents the import, while a *difference* is only reported.
+//!
 //! Invariant: the source's API gets only `GET` requests, and its password is never printed.
 
 mod address;
@@ -99,6 +102,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         None
     };
     let mut source = Source::read(&from).map_err(Failure::new)?;
+    // Screening checks the definitions against Menzil's rules, and removes those it would refuse.
     let screened = screen(&mut source.definitions).map_err(Failure::new)?;
     let mut report = Report::new(&source);
     objects::check(&source, &screened, &mut report);
@@ -117,6 +121,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     } else {
         print(&output::text(&report));
     }
+    // A failed import is returned only after the report has been printed.
     imported?;
     if is_blocked {
         return Err(blocked(arguments.apply));
@@ -148,8 +153,8 @@ fn source_client(arguments: &Arguments) -> Result<(Client, String), Failure> {
     Ok((client, url.trim().to_owned()))
 }
 
-/// Returns a client of the target. Refuses a RabbitMQ, which may be the source and is recognized by
-/// its lack of the route `maintenance`.
+/// Returns a client of the target. It fails if the target is RabbitMQ, which lacks the route
+/// `maintenance`, so that the source cannot be changed by mistake. Errors start with `flag`.
 fn target_client(target: &Target, flag: &str) -> Result<Client, Failure> {
     let failure = |reason: &dyn std::fmt::Display| Failure::new(format!("{flag}: {reason}"));
     let client = target.client(TIMEOUT).map_err(|error| failure(&error))?;
@@ -167,7 +172,7 @@ fn import(target: &Client, source: Source) -> Result<Value, Failure> {
     let imported = menzil_ctl::import_definitions(target, "definitions", "", content.as_bytes());
     imported.map_err(|error| {
         let reason = error.to_string();
-        // The user has no file to which the line could refer.
+        // Remove the line number, because the definitions did not come from a file.
         Failure::new(format!(
             "the import failed: {}",
             reason.trim_start_matches("line 1, ")

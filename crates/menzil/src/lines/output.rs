@@ -1,4 +1,5 @@
-//! Writes batches of lines for `consume`, and tells how many of them are complete.
+//! Writes batches of lines for `menzil consume`. It counts the lines that were written completely,
+//! because only their messages may be acknowledged.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Seek as _, SeekFrom, Write as _};
@@ -23,7 +24,9 @@ pub(super) struct Output {
     ends: Vec<usize>,
     /// The bytes of the batch that are written and, in a regular file, synced.
     written: Arc<AtomicUsize>,
+    /// Whether the output is a regular file, which is synced after each batch.
     is_regular: bool,
+    /// Whether the warning about a newline in a message body has been printed.
     has_warned: bool,
 }
 
@@ -75,6 +78,8 @@ impl Output {
             if !is_regular {
                 return write_counted(&file, &buffer, &written);
             }
+            // In a regular file, lines count as written only after the sync. A partial line from a
+            // failed write is removed first.
             let unsynced = AtomicUsize::new(0);
             let result = write_counted(&file, &buffer, &unsynced);
             let bytes = unsynced.into_inner();
@@ -100,7 +105,7 @@ impl Output {
     }
 }
 
-/// Removes the bytes that were written last, so that the next writer starts a line of its own.
+/// Truncates the last `bytes` bytes of the file, so that later output starts on a new line.
 fn remove_end(mut file: &File, bytes: u64) -> io::Result<()> {
     let end = file.stream_position()?;
     if end != file.metadata()?.len() {
@@ -111,6 +116,7 @@ fn remove_end(mut file: &File, bytes: u64) -> io::Result<()> {
     file.seek(SeekFrom::Start(start)).map(drop)
 }
 
+/// Writes all of `bytes`, and adds to `written` as they are accepted.
 fn write_counted(mut file: &File, bytes: &[u8], written: &AtomicUsize) -> io::Result<()> {
     // Small writes keep the count current while a pipe is full.
     const WRITE_BYTES_MAX: usize = 4096;

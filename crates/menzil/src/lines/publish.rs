@@ -1,6 +1,11 @@
-//! `menzil publish`.
+//! `menzil publish`: publishes each line of the input as a message.
 //!
-//! Invariant: it succeeds only if every line was confirmed and routed, and names all other lines.
+//! A *run* is one invocation of the command. The *outcome* of a line is its confirmation or
+//! failure. With `--outbox`, lines are stored in a SQLite file until they are confirmed. Lines from
+//! `menzil messages export` are *imported*, which restores their metadata.
+//!
+//! The command succeeds only if every line was confirmed and routed. It prints the numbers of all
+//! other lines.
 
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
@@ -23,14 +28,16 @@ use super::{
 };
 use crate::Failure;
 
+/// How often the progress bar is drawn and the timeout is checked.
 pub(super) const TICK: Duration = Duration::from_millis(100);
 /// Collected failures are printed after this long without an outcome.
 const QUIET: Duration = Duration::from_secs(1);
 /// How long a run waits for the broker's answers after an interrupt, or for its last retry.
 const GRACE: Duration = Duration::from_secs(2);
-/// How long it waits for the response to an import, which may itself wait for consumers.
+/// How long an ending run waits for the response to an import. The server may delay that response
+/// while it waits for consumers to make room.
 const IMPORT_GRACE: Duration = Duration::from_secs(10);
-/// The reply code of an import that found no room (ADR 0044).
+/// The AMQP reply code with which the broker refuses an import into a full queue (ADR 0044).
 const NO_ROOM: u16 = 405;
 
 #[derive(Debug, Args)]
@@ -43,7 +50,7 @@ pub(crate) struct Arguments {
     /// the queue that the key names]
     #[arg(long, value_name = "NAME", value_parser = short_string, verbatim_doc_comment)]
     exchange: Option<String>,
-    /// Routing key; text needs this or --queue
+    /// Routing key; text input needs it or --queue
     #[arg(long, value_parser = short_string)]
     key: Option<String>,
     #[arg(long, default_value = "text")]
@@ -73,7 +80,7 @@ pub(crate) struct Arguments {
     /// 1 GiB in an export]
     #[arg(long, value_name = "N", verbatim_doc_comment)]
     line_bytes_max: Option<u64>,
-    /// Input; standard input if omitted or -
+    /// Input file; standard input if omitted or -
     file: Option<PathBuf>,
     #[command(flatten)]
     server: AmqpTarget,
@@ -84,7 +91,7 @@ pub(super) struct Run {
     pub(super) publisher: Publisher,
     pub(super) report: RefCell<Report>,
     pub(super) has_input_ended: Cell<bool>,
-    /// The last error of the outbox, and the number of confirms before it.
+    /// The number of confirms at the time of the outbox's last database error, and that error.
     pub(super) outbox_error: RefCell<Option<(u64, String)>>,
     urls: Vec<String>,
     queue: Option<String>,
@@ -125,6 +132,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         Ok(urls) => urls,
         Err(error) if error.is_unanswered => return Err(broker::selection_failure(error)),
         Err(error) => {
+            // AMQP cannot be used, for example because the login was refused. Exported lines can
+            // still be imported through the control socket, which needs no AMQP URL.
             let Some(importer) = importer else {
                 return Err(broker::selection_failure(error));
             };
@@ -161,6 +170,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     })
 }
 
+/// Starts reading the input. If `uses_socket` is true, exported lines are prepared for the local
+/// server's control socket instead of AMQP.
 fn open_input(arguments: &Arguments, urls: &[String], uses_socket: bool) -> Result<Input, Failure> {
     let key = arguments.queue.as_ref().or(arguments.key.as_ref());
     let uses_default_exchange =
@@ -196,6 +207,7 @@ async fn publish(
         stop = run.watch(&mut signals) => Err(stop),
         result = window.send_all(input) => result.map_err(Stop::Failed),
     };
+    // If an import is still running, stop it and print which of its lines remain.
     if let Ok(Err(remaining)) = tokio::time::timeout(IMPORT_GRACE, window.interrupt_import()).await
     {
         note(&remaining);
@@ -211,11 +223,13 @@ impl Run {
         tokio::select! {
             () = signals.next() => Stop::Interrupted,
             error = self.publisher.stopped() => Stop::Failed(error.text),
-            text = self.time_out() => Stop::Failed(text),
+            text = self.wait_for_timeout() => Stop::Failed(text),
         }
     }
 
-    async fn time_out(&self) -> String {
+    /// Redraws the progress until lines have waited for `--timeout` without any outcome, and then
+    /// returns the error message.
+    async fn wait_for_timeout(&self) -> String {
         let mut outcomes = 0;
         let mut was_waiting = false;
         let mut outcome_at = Instant::now();
@@ -227,7 +241,7 @@ impl Run {
             let mut report = self.report.borrow_mut();
             report.draw();
 
-            // An outbox sends a rejected message again, so that is no progress.
+            // An outbox resends a rejected message, so a rejection does not count as progress.
             let repeated = if self.has_outbox { counts.rejected } else { 0 };
             let latest = counts.confirmed + counts.failed() - repeated;
             if outcomes != latest {
@@ -246,7 +260,7 @@ impl Run {
             }
             was_waiting = is_waiting;
 
-            // An outbox takes the whole input, however long the broker is down.
+            // The timeout does not apply while input is still being stored in an outbox.
             let is_storing = self.has_outbox && !self.has_input_ended.get();
             if now - waiting_since >= self.timeout && !is_storing {
                 return self.timeout_reason();
@@ -256,6 +270,7 @@ impl Run {
 
     fn timeout_reason(&self) -> String {
         let snapshot = self.publisher.snapshot();
+        // An error of the outbox is outdated if any message has been confirmed since.
         let outbox_error = self
             .outbox_error
             .take()
@@ -276,7 +291,8 @@ impl Run {
         format!("no progress for {timeout} (--timeout): {cause}")
     }
 
-    /// Checks the login and `--queue` if no message has, so that empty input hides no mistake.
+    /// Checks the login and the queue if the broker has answered no message. Otherwise an empty
+    /// input would succeed despite a wrong password or queue name.
     pub(super) async fn check_destination(&self) -> Result<(), String> {
         let counts = self.publisher.counts();
         if counts.confirmed + counts.returned + counts.rejected > 0 {
@@ -292,7 +308,8 @@ impl Run {
         }
     }
 
-    /// Disconnects, which gives every open message an outcome.
+    /// Closes the publisher, which fails all messages that have no outcome yet. After an interrupt
+    /// or during a retry, it first waits briefly for the broker's answers.
     pub(super) async fn close(&self, result: &Result<(), Stop>) {
         let snapshot = self.publisher.snapshot();
         let is_retrying = snapshot.error.and_then(|error| error.reply_code) == Some(NO_ROOM);

@@ -11,19 +11,20 @@ use menzil_client::{Failure, PublishError};
 use super::input::{Input, Tally};
 use super::notices::note;
 
+/// The maximum number of groups of failures that are collected before they are printed.
 const REASONS_MAX: usize = 32;
-/// For one printed line.
+/// The maximum number of ranges in one printed line.
 const RANGES_MAX: usize = 32;
 
 pub(super) struct Report {
-    /// Drawn only if standard error is a terminal.
+    /// The progress bar, which is drawn only if standard error is a terminal.
     pub(super) bar: ProgressBar,
     pub(super) delivered: u64,
     pub(super) failed: u64,
     pub(super) in_outbox: u64,
-    /// The input that has an outcome.
+    /// The number of input bytes whose lines have been confirmed or have failed.
     pub(super) bytes: u64,
-    /// The first line that has not been taken from the input, until that has ended.
+    /// The number of the first unread line, or `None` once the input has ended.
     pub(super) next_line: Option<u64>,
     /// What to do next, printed before the summary.
     pub(super) advice: Vec<String>,
@@ -31,9 +32,10 @@ pub(super) struct Report {
     groups: Vec<Group>,
 }
 
-/// The noun before the numbers, and the words after them.
+/// The words before and after the numbers in a failure, as in `lines 3-5 of an earlier run`.
 type Label = (&'static str, &'static str);
 
+/// The lines that failed for the same reason.
 struct Group {
     label: Label,
     reason: String,
@@ -134,10 +136,13 @@ impl Group {
     }
 }
 
-/// Why a message failed, and whether a queue may have it anyway.
+/// Describes why a message failed, and whether it may have been stored anyway. `delivered` is the
+/// number of lines that have been confirmed so far.
 pub(super) fn reason(error: &PublishError, delivered: u64) -> String {
-    // A refusal closes the channel, which leaves the earlier attempts of other bad messages
-    // unknown. They were refused too, unless an exchange or a permission went away meanwhile.
+    // A refusal closes the channel, so other messages in flight get no answer and are sent again.
+    // If such a message is then refused, its first attempt was not stored either. The exception is
+    // a 403 or 404 after earlier successes: a permission or exchange may have been removed between
+    // the attempts.
     let has_changed = delivered > 0 && matches!(error.reply_code, Some(403 | 404));
     let was_always_refused = error.failure == Failure::Refused && !has_changed;
     match (error.failure, error.may_be_stored && !was_always_refused) {

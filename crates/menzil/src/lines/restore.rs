@@ -1,4 +1,7 @@
-//! Decides how `publish --queue` sends the lines that an export has marked.
+//! Decides how `menzil publish --queue` sends the lines of `menzil messages export`.
+//!
+//! Such lines have a *mark*, a field with additional metadata. They are imported instead of
+//! published, so that they keep that metadata, their exchange and their routing key.
 
 use std::cell::{Cell, OnceCell};
 use std::hash::{BuildHasher as _, RandomState};
@@ -14,7 +17,7 @@ use super::notices::note;
 #[expect(clippy::large_enum_variant, reason = "most lines are messages")]
 pub(super) enum Content {
     Message(Message),
-    /// A marked line for the control socket, where it has the rights of `menzil messages`.
+    /// An exported line, to be imported through the control socket without an AMQP login.
     Export(Vec<u8>),
 }
 
@@ -22,8 +25,10 @@ pub(super) struct Restore {
     queue: ShortString,
     urls: Vec<String>,
     uses_socket: bool,
+    /// The random ID of this import. With a line number, it lets the broker detect a resent line.
     import: u64,
     is_supported: OnceCell<bool>,
+    /// Whether the warning about transient messages has been printed.
     has_transient: Cell<bool>,
 }
 
@@ -39,8 +44,8 @@ impl Restore {
         }
     }
 
-    /// Whether the broker can import. It is asked once. An unreachable broker is assumed to support
-    /// imports, because it would refuse them otherwise.
+    /// Whether the broker supports imports. The first call connects to find out. If the broker is
+    /// unreachable, support is assumed, which is safe because a broker without it refuses imports.
     pub(super) fn is_supported(&self) -> bool {
         *self.is_supported.get_or_init(|| {
             let probe = self
@@ -68,7 +73,8 @@ impl Restore {
         if self.uses_socket {
             return Ok(Content::Export(text.to_vec()));
         }
-        // A connection can outlive a leader, so the command cannot warn at the time of the loss.
+        // Warn in advance. A connection can survive a change of leader, so the command would not
+        // notice the loss of transient messages. Delivery mode 2 is persistent.
         let is_durable = parsed.mark.as_ref().is_some_and(|mark| mark.durable)
             || parsed.message.properties.delivery_mode == Some(2);
         if !is_durable && !self.has_transient.get() {

@@ -1,4 +1,7 @@
-//! Names the lines that stay in an outbox, and says how to resume.
+//! Reports the lines that remain in the outbox of `menzil publish`, and says how to resume.
+//!
+//! The outbox is a SQLite file with one row for each unconfirmed line. The *relay* is the task that
+//! publishes those rows and records their results.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -15,6 +18,7 @@ use super::publish::Run;
 
 pub(super) const PAGE_ROWS: u32 = 10_000;
 
+/// Collects the relay's events about rows that failed or were not answered.
 pub(super) struct Rows<'a> {
     run: &'a Run,
     totals: &'a Totals,
@@ -42,7 +46,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Reports the relay's events as they come.
+    /// Reports the relay's events as they arrive. It never returns, so the caller must cancel it.
     pub(super) async fn follow(&mut self) -> Infallible {
         while let Some(event) = self.events.recv().await {
             self.apply(event);
@@ -59,7 +63,8 @@ impl<'a> Rows<'a> {
         while let Ok(event) = self.events.try_recv() {
             self.apply(event);
         }
-        // The relay records a batch only if it can write to the file.
+        // If the relay could not write to the file, some confirmed rows are still listed as
+        // waiting. That many of the first rows are reported as possibly stored.
         let confirmed = self.run.publisher.counts().confirmed;
         let mut unrecorded = confirmed.saturating_sub(self.run.report.borrow().delivered);
         let mut after = 0;
@@ -114,7 +119,8 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// A row that an application added has no line number.
+    /// Reports a row by its line number. A row that another application added has no line number,
+    /// and is reported by its ID.
     fn fail(&self, row_id: i64, line: Option<u64>, reason: &str) {
         let is_new = self
             .totals
@@ -129,6 +135,8 @@ impl<'a> Rows<'a> {
         }
     }
 
+    /// Adds advice on which input resumes the command without sending a line twice. `kept` is the
+    /// number of rows in the outbox.
     fn advise(&self, path: &Path, kept: u64) {
         let mut report = self.run.report.borrow_mut();
         let input = match report.next_line {

@@ -1,4 +1,8 @@
 //! Publishes lines without an outbox, and records their outcomes in the order of the input.
+//!
+//! A line is *open* from when it is sent until its confirmation or failure is recorded. Lines from
+//! an export can instead be imported in batches through the control socket. Publishing and
+//! importing never overlap, so that the messages keep their order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,15 +17,17 @@ use super::publish::Run;
 use super::report::reason;
 use super::restore::Content;
 
-/// A failed message holds its body until its turn, so the publisher's window is not enough to
-/// bound memory.
+/// The maximum number of open lines. The publisher's own limit does not bound memory, because a
+/// failed message keeps its body until all earlier lines are recorded.
 const LINES_MAX: usize = 8192;
 const BYTES_MAX: u64 = 64 << 20;
 
 pub(super) struct Window<'a> {
     run: &'a Run,
     open: VecDeque<OpenLine>,
+    /// The total input size of the open lines.
     bytes: u64,
+    /// The importer, if the control socket is used. A running import takes it and gives it back.
     importer: Option<Importer>,
     /// Exported lines that wait for the importer.
     exports: ImportBatch,
@@ -51,8 +57,8 @@ impl<'a> Window<'a> {
         }
     }
 
-    /// Returns when every line has an outcome. If it is cancelled, every line before the report's
-    /// `next_line` has one or is open.
+    /// Sends the whole input, and returns when every line has an outcome. If the future is
+    /// cancelled, each line before the report's `next_line` is either recorded or still open.
     pub(super) async fn send_all(&mut self, mut input: Input) -> Result<(), String> {
         let end = loop {
             let batch = tokio::select! {
@@ -130,7 +136,7 @@ impl<'a> Window<'a> {
         };
         self.drain().await;
         let batch = std::mem::take(&mut self.exports);
-        // This is their outcome if the run ends before the response.
+        // Add placeholder failures, which are reported if the command ends before the response.
         for &number in batch.numbers() {
             self.add(OpenLine {
                 number,
@@ -153,6 +159,7 @@ impl<'a> Window<'a> {
         self.settle_import().await
     }
 
+    /// Waits for the running import, if there is one, and records its results.
     async fn settle_import(&mut self) -> Result<(), String> {
         let Some(RunningImport { task, .. }) = &mut self.import else {
             return Ok(());
@@ -161,6 +168,7 @@ impl<'a> Window<'a> {
         self.import = None;
         let (outcome, importer) = joined.map_err(|error| error.to_string())?;
         self.importer = Some(importer);
+        // The only open lines are the placeholders of this import.
         self.open.clear();
         let mut report = self.run.report.borrow_mut();
         report.delivered += outcome.stored;
@@ -168,6 +176,7 @@ impl<'a> Window<'a> {
             report.fail(number, &reason);
         }
         if let Some(error) = outcome.error {
+            // The error already names the lines that were not sent.
             report.next_line = None;
             return Err(error.to_string());
         }
@@ -180,6 +189,7 @@ impl<'a> Window<'a> {
         self.open.push_back(line);
     }
 
+    /// Waits for the outcome of the oldest open line, and records it.
     async fn settle_first(&mut self) {
         let Some(line) = self.open.front_mut() else {
             return;

@@ -1,4 +1,5 @@
-//! The address at which the target's shovels reach the source's AMQP listener.
+//! The AMQP address of the broker that is migrated (the source). Shovels on the Menzil server (the
+//! target) connect to it to move messages.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -55,6 +56,8 @@ impl Address {
                     "the source lists no {scheme} listener: pass --from-amqp"
                 ))
             })?;
+        // Remove the management port. A colon inside an IPv6 address in brackets is not a
+        // separator.
         let host = host
             .rsplit_once(':')
             .filter(|(_, port)| !port.ends_with(']'))
@@ -78,8 +81,9 @@ impl Address {
         format!("{}/{}{}", self.base, escaped(vhost), self.query)
     }
 
-    /// How long a shovel waits for other consumers. The time exceeds the three heartbeat timeouts
-    /// that RabbitMQ can take to close a dead connection.
+    /// Returns how long a shovel waits for other consumers to leave the source queue. Such a
+    /// consumer may be the shovel's own dead connection, which RabbitMQ can take three heartbeat
+    /// timeouts to close.
     pub(super) fn consumer_wait_seconds(&self) -> u64 {
         let heartbeat = self
             .query

@@ -1,4 +1,5 @@
-//! Checks how clients reach the source: its nodes, plugins, listeners, connections and users.
+//! Checks the nodes, plugins, listeners, connections and users of the broker that is migrated (the
+//! source). A *blocker* prevents the import, while a *difference* is only reported.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -93,7 +94,8 @@ const LISTENERS: Check = Check {
     fix: "Start Menzil with --config and your rabbitmq.conf, or use these settings.",
 };
 
-/// RabbitMQ's name of a listener, Menzil's setting, and the port on which that is on by default.
+/// For each kind of listener: RabbitMQ's name, Menzil's setting, and Menzil's default port. The
+/// port is `None` if the listener is off by default.
 const LISTENER_SETTINGS: [(&str, &str, Option<u64>); 16] = [
     ("amqp", "amqp", Some(5672)),
     ("amqp/ssl", "amqp_tls", None),
@@ -129,7 +131,7 @@ fn listeners(source: &Source, report: &mut Report) {
         let is_default = address == "127.0.0.1" && *default_port == Some(port);
         (!is_default).then(|| (*name, format!("{setting} = \"{host}:{port}\"")))
     });
-    // Each node of a cluster lists its own.
+    // Remove duplicates, because every node of a cluster reports its own listeners.
     let objects = settings
         .collect::<BTreeSet<_>>()
         .into_iter()
@@ -211,6 +213,7 @@ const NOT_CHECKED: Check = Check {
           needs management_agent.disable_metrics_collector = false to report all of it.",
 };
 
+/// Reports the objects that could not be checked because the source has no statistics for them.
 fn statistics(source: &Source, report: &mut Report) {
     let nodes = source
         .nodes

@@ -1,22 +1,23 @@
 //! The queue limits under which an unfinished move could lose messages.
 //!
-//! A shovel that stops returns the messages that it holds, and a quorum queue of RabbitMQ counts
-//! that against its delivery limit. The attempts that a message has left are unknown, because
-//! reading its count would use one. A dead-letter exchange does not prove that a message is kept:
-//! its bindings may not match, and its queues may be full.
+//! When a shovel stops, its unacknowledged messages are requeued, and a RabbitMQ quorum queue
+//! counts that towards its delivery limit. The remaining attempts of a message are unknown, because
+//! reading its count would use up an attempt. Even a dead-letter exchange may lose the message, if
+//! no binding matches or its queues are full.
 
 use serde_json::{Value, json};
 
 use super::source::{Source, number, text};
 
-/// RabbitMQ 3 has no default limit.
+/// The default delivery limit of RabbitMQ 4 and Menzil. RabbitMQ 3 has no default limit.
 const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
 /// How many lost connections may return messages to a queue with a delivery limit.
 pub(super) const DISCONNECTS_MAX: u64 = 3;
 
-/// What a shovel takes at once. The lower count is for a queue with a delivery limit.
+/// The maximum prefetch count of a shovel.
 const PREFETCH_COUNT_MAX: u64 = 1000;
+/// The maximum prefetch count for a queue with a delivery limit.
 const LIMITED_PREFETCH_COUNT_MAX: u64 = 100;
 const PREFETCH_BYTES: u64 = 4 << 20;
 
@@ -27,7 +28,11 @@ pub(super) struct DeliveryLimit {
 }
 
 impl DeliveryLimit {
-    /// `None` if there is no limit. The imported queue's policy is used if the source lists none.
+    /// Returns the queue's delivery limit, or `None` if it has none.
+    ///
+    /// `definition` is the queue in the source's definitions, and `listed` is its entry in the
+    /// source's list of queues. `imported` is the queue on the target, whose policy is used if the
+    /// source reports none.
     pub(super) fn of(
         source: &Source,
         definition: &Value,
@@ -54,7 +59,7 @@ impl DeliveryLimit {
     }
 }
 
-/// The prefetch count for a queue, from its average message size.
+/// Returns the prefetch count at which messages of the queue's average size fill `PREFETCH_BYTES`.
 pub(super) fn prefetch_count(listed: &Value, has_delivery_limit: bool) -> u64 {
     let count_max = if has_delivery_limit {
         LIMITED_PREFETCH_COUNT_MAX
@@ -68,7 +73,8 @@ pub(super) fn prefetch_count(listed: &Value, has_delivery_limit: bool) -> u64 {
         .clamp(1, count_max)
 }
 
-/// How many more messages the queue takes. `None` without a length limit, or if consumers make room.
+/// Returns how many more messages fit into the queue. Returns `None` if it has no length limit, or
+/// has consumers that will free space.
 pub(super) fn room_of(queue: &Value) -> Option<u64> {
     if number(queue, "consumers") > Some(0) {
         return None;
@@ -77,7 +83,7 @@ pub(super) fn room_of(queue: &Value) -> Option<u64> {
     Some(limit(queue, "max-length")?.saturating_sub(ready))
 }
 
-/// The lower of the argument and the policy's value.
+/// Returns the lower of the queue argument and the policy value. Negative values mean no limit.
 fn limit(queue: &Value, key: &str) -> Option<u64> {
     values_of(queue, key).filter_map(Value::as_u64).min()
 }

@@ -1,6 +1,8 @@
 //! `menzil migrate --messages`: empties the source's queues with shovels that run on the target.
 //!
-//! The command keeps no state. What is left to move is what the source's queues still hold.
+//! The source is the broker that is migrated, and the target is the Menzil server. In one *pass*, a
+//! shovel runs once for each queue. Further passes move the messages that have arrived meanwhile.
+//! The command keeps no local state, so it can be run again to continue.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,13 +19,14 @@ use crate::lines::Signals;
 use crate::{Failure, print};
 
 const QUEUES_AT_ONCE: usize = 16;
-/// Publishers that continue would otherwise keep the command from ending.
+/// The maximum number of passes. Without a limit, active publishers would keep the command running.
 const PASSES_MAX: usize = 3;
 const POLL: Duration = Duration::from_millis(100);
-/// By default, RabbitMQ's queues emit their counts every 5 seconds, and its API collects them as often.
-/// Menzil lists current counts.
+/// How outdated RabbitMQ's message counts can be. By default, its queues emit them every 5 seconds,
+/// and its API collects them as often. Menzil's counts are always current.
 const COUNTS_AGE_MAX: Duration = Duration::from_secs(11);
 
+/// Moves the messages of all queues, and reports what remains. `from` is a client of the source.
 pub(super) fn move_all(
     from: &Client,
     source: Source,
@@ -61,6 +64,7 @@ pub(super) fn move_all(
         is_lower_bound: false,
     };
     let last = migration.run(from, source);
+    // A restart of the target would have lost the messages in its non-durable queues.
     migration.attempts.check_transient_queues(target);
 
     let mut moved = HumanCount(migration.bar.position()).to_string();
@@ -117,7 +121,8 @@ struct Migration<'a> {
     is_interrupted: Arc<AtomicBool>,
     bar: ProgressBar,
     attempts: Attempts,
-    /// Whether a shovel has restarted or was still moving messages after its last poll.
+    /// Whether the count of moved messages may be too low, because a shovel restarted or was still
+    /// running after its last poll.
     is_lower_bound: bool,
 }
 
@@ -128,6 +133,7 @@ impl Migration<'_> {
             let before = self.bar.position();
             self.pass(from, &source)?;
             let may_be_last = self.bar.position() == before || pass == PASSES_MAX;
+            // The final report needs current counts, so wait for RabbitMQ to refresh them.
             if may_be_last && !source.is_menzil {
                 self.wait_for_counts()?;
             }
@@ -189,6 +195,7 @@ impl Migration<'_> {
     /// Records the outcome and deletes the shovel. Possible losses are printed first, because the
     /// shovel is their only evidence, and the command may be killed before its report.
     fn finish(&mut self, moving: &Moving<'_>, outcome: Outcome) {
+        // The shovel of a quorum queue is kept if deleting it could requeue messages.
         let must_stay = moving.must_stay(&outcome, self.target);
         let stayed_connected = moving.has_stayed_connected(must_stay, self.target);
         self.is_lower_bound |=
@@ -243,7 +250,7 @@ impl Migration<'_> {
     }
 }
 
-/// The flag is set by SIGINT and SIGTERM.
+/// Returns a flag that is set when SIGINT or SIGTERM arrives.
 fn watch_signals() -> Result<Arc<AtomicBool>, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()

@@ -61,18 +61,21 @@ pub(super) struct Arguments {
     again: bool,
 }
 
-/// Also the JSON output.
+/// The result of checking or importing a file. It is serialized for `--json`.
 #[derive(Serialize)]
 struct Report {
+    /// The version of the persistence file's format.
     format: u32,
+    /// The numbers of objects in the file.
     file: Counts,
-    /// `None` unless this run has imported the file.
+    /// The numbers of imported objects, or `None` if this invocation did not import the file.
     import: Option<Counts>,
     imported_before: bool,
     /// The number of queued and retained messages that this run has left out.
     messages_left_out: u64,
     /// What was left out and can be imported after a change.
     blockers: Vec<Finding>,
+    /// The findings that need no change before the import is complete.
     differences: Vec<Finding>,
 }
 
@@ -142,7 +145,8 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Imports what earlier runs have left missing or, with `--again`, everything.
+/// Imports the items that earlier invocations have not imported or, with `--again`, all items.
+/// `digest` identifies the file in the progress record that the server keeps.
 fn import(
     target: &Client,
     arguments: &Arguments,

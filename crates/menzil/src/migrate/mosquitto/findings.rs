@@ -9,7 +9,8 @@ use super::super::report::{Check, Finding, Object, counted};
 use super::Report;
 use super::owners::is_default_bridge;
 
-/// A count for each reason, kind, name and filter.
+/// The items that an import left out, with their counts. The key has the ID of a reason in
+/// `REASONS`, the kind of item, its client ID or topic, and the topic filter of a subscription.
 pub(super) type LeftOut = BTreeMap<[String; 4], u64>;
 
 const RUNNING: Check = Check {
@@ -37,7 +38,8 @@ const BRIDGES: Check = Check {
     fix: "If the host name changes, set remote_clientid to the part after 'local.'.",
 };
 
-/// The reasons to leave something out, each with whether it is a blocker.
+/// The reasons to leave an item out. The flag is true for a *blocker*, which the user can fix
+/// before repeating the import.
 #[rustfmt::skip]
 const REASONS: [(Check, bool); 13] = [
     (Check {
@@ -119,12 +121,14 @@ const REASONS: [(Check, bool); 13] = [
     }, false),
 ];
 
+/// Returns the findings that follow from the file alone, without asking a server.
 pub(super) fn of_file(database: &Database<'_>, path: &Path) -> Vec<Finding> {
     let file = || Object::named("file", &path.display().to_string());
     let mut findings = Vec::new();
     if !database.is_final {
         findings.extend(RUNNING.finding([file()]));
     }
+    // Formats before version 6 do not store the users of sessions.
     if database.format < 6 && !database.sessions.is_empty() {
         findings.extend(NO_USERS.finding([file()]));
     }
@@ -148,7 +152,8 @@ pub(super) fn is_blocker(reason: &str) -> bool {
         .any(|(check, is_blocker)| *is_blocker && check.id == reason)
 }
 
-/// Each count is a number of messages.
+/// Adds a finding to the report for each reason in `left_out`, whose counts are numbers of
+/// messages.
 pub(super) fn add_left_out(report: &mut Report, left_out: &LeftOut) {
     for (check, is_blocker) in REASONS {
         let items = left_out

@@ -1,4 +1,8 @@
-//! Describes the clients of mosquitto's persistence file, with what the flags add to them.
+//! Determines the *owner* of each session and message in mosquitto's persistence file: its client
+//! ID, user and listener, and whether it is a bridge.
+//!
+//! The file can lack these details. For example, formats before version 6 do not store the users of
+//! sessions. Command-line flags supply what is missing.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +12,14 @@ use serde::Serialize;
 
 use super::Arguments;
 
-/// A client, as the server takes it.
+/// A client, in the form that the server's import route expects.
 #[derive(Serialize)]
 pub(super) struct Owner {
     client_id: String,
     user: String,
+    /// The port of the client's listener, or 0 if it is unknown.
     port: u16,
+    /// The port from a `--session-port` without a client ID, or 0 if there is none.
     default_port: u16,
     bridge: bool,
 }
@@ -44,7 +50,7 @@ impl<'a> Owners<'a> {
         Self {
             database,
             arguments,
-            // The newest message comes first in the file.
+            // The file has the newest message first. Reverse it, so that the newest entry wins.
             publishers: publishers.rev().map(|client| (client.id, client)).collect(),
             bridges: sessions
                 .filter(|session| is_bridge(database, session))
@@ -52,7 +58,7 @@ impl<'a> Owners<'a> {
         }
     }
 
-    /// The client of a session. An error is a reason to leave the session out.
+    /// Returns the owner of a session, or the ID of the reason to leave the session out.
     pub(super) fn of_session(&self, session: &Session<'_>) -> Result<Owner, &'static str> {
         let client = session.client;
         let id = str::from_utf8(client.id).map_err(|_| "invalid")?;
@@ -62,6 +68,8 @@ impl<'a> Owners<'a> {
         let general = given()
             .find(|argument| !argument.contains('='))
             .map(String::as_str);
+        // The user comes from the first of: the session itself, `--session-user ID=USER`, the
+        // client's stored messages, and `--session-user USER`.
         let owner = match (named, self.publishers.get(client.id), general) {
             _ if !client.user.is_empty() => self.of_publisher(&client),
             (None, Some(publisher), _) => self.of_publisher(publisher),
@@ -101,6 +109,7 @@ impl<'a> Owners<'a> {
         self.arguments.bridge.iter().any(|argument| argument == id)
     }
 
+    /// Returns the `--session-port` for a client ID or, if `id` is `None`, the one for all clients.
     fn given_port(&self, id: Option<&str>) -> Option<u16> {
         let mut given = self.arguments.session_port.iter();
         let found = given.find(|argument| argument.client_id.as_deref() == id)?;
@@ -110,6 +119,7 @@ impl<'a> Owners<'a> {
     /// Whether the bridge has a backlog, and seems to have sessions from several host names. The
     /// file does not tell which is current, and the others have copies of forwarded messages.
     fn has_other_hosts(&self, session: &Session<'_>) -> bool {
+        // A bridge's default client ID is `local.HOST.NAME`, so compare the last part.
         let name = session.client.id.rsplit(|byte| *byte == b'.').next();
         let backlogs: Vec<_> = self
             .bridges
@@ -127,14 +137,14 @@ impl<'a> Owners<'a> {
     }
 }
 
-/// Whether the file shows it to be the local session of a bridge. Mosquitto 2.0.11 stores those
-/// with an expiry interval of 0, which no offline client can have.
+/// Whether a session is the local session of a bridge. Mosquitto 2.0.11 stores such sessions with
+/// an expiry interval of 0, which no offline client can have.
 fn is_bridge(database: &Database<'_>, session: &Session<'_>) -> bool {
     let is_kept = session.expiry == 0 && session.client.port == 0 && !session.queue.is_empty();
     is_default_bridge(database, session) || is_kept && has_bridge_options(session)
 }
 
-/// Whether it is the local session of a bridge without `local_clientid`.
+/// Whether a session belongs to a bridge that uses the default `local_clientid`.
 pub(super) fn is_default_bridge(database: &Database<'_>, session: &Session<'_>) -> bool {
     has_bridge_id(&session.client) && (has_bridge_options(session) || database.format < 6)
 }
@@ -147,7 +157,8 @@ fn has_bridge_options(session: &Session<'_>) -> bool {
         .all(|subscription| subscription.options.0 & bits == bits)
 }
 
-/// The local end of a bridge has no listener, but neither has an offline client.
+/// Whether a client looks like the local end of a bridge. Port 0 alone is not enough, because an
+/// offline client has no listener either.
 fn has_bridge_id(client: &Client<'_>) -> bool {
     client.port == 0 && client.id.starts_with(b"local.")
 }
