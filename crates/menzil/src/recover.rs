@@ -1,4 +1,4 @@
-//! `menzil cluster recover`.
+//! `menzil cluster recover`: makes a stopped member a new cluster after the loss of a majority.
 
 use std::path::PathBuf;
 

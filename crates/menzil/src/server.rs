@@ -1,4 +1,4 @@
-//! `menzil server`.
+//! `menzil server`: loads the settings and runs the broker.
 
 use std::net::SocketAddr;
 
@@ -14,6 +14,7 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
     let sources = launcher.with_defaults(sources(arguments)?);
     let (settings, notices) = config::load_with_notices(&sources).map_err(Failure::usage)?;
     if arguments.print_config {
+        // Validate the settings that are otherwise checked only when the server starts.
         menzil_links::static_links(&settings).map_err(Failure::usage)?;
         menzil_server::check_defaults(&settings).map_err(Failure::usage)?;
         for notice in &notices {
@@ -24,10 +25,12 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
         return Ok(());
     }
 
-    // The log exporter and a standby connect before the node starts.
+    // Apply this setting early, because the log exporter and a standby make TLS connections before
+    // the node starts.
     menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     menzil_server::log::init(&settings).map_err(Failure::usage)?;
-    // A file that asks for a quiet log must not hide what happens to its keys.
+    // Notices about configuration keys must be visible, so they are logged as errors if the log
+    // level would hide warnings.
     let report = if settings.log_level == LogLevel::Error {
         menzil_server::log::error
     } else {
@@ -63,9 +66,10 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
     server.run(&sources, on_ready).map_err(Failure::new)
 }
 
-/// The one line on standard output, for scripts that wait for it.
+/// Prints the line `menzil ready …` with the listeners' addresses, for scripts that wait for it.
 fn print_ready_line(ready: &Ready) {
     let word = |(setting, address): &(String, Option<SocketAddr>)| {
+        // A setting with a dot belongs to a named MQTT listener.
         let name = match setting.split_once('.') {
             Some((_, name)) => format!("mqtt.{name}"),
             None => setting.replace('_', "-"),
@@ -84,6 +88,7 @@ fn print_ready_line(ready: &Ready) {
     ));
 }
 
+/// Collects the sources of settings: the configuration file, the environment and the flags.
 pub(crate) fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
     let named = [
         ("data_dir", &arguments.data_dir),
@@ -143,7 +148,8 @@ pub(crate) fn configured_data_dir() -> Result<std::path::PathBuf, String> {
 fn environment() -> Vec<(String, String)> {
     std::env::vars_os()
         .filter_map(|(key, text)| {
-            // A name that is not UTF-8 is not a setting. Such a value fails when it is parsed.
+            // A variable whose name is not UTF-8 cannot be a setting, and is skipped. Invalid bytes
+            // in a value are replaced.
             Some((key.into_string().ok()?, text.to_string_lossy().into_owned()))
         })
         .collect()

@@ -1,4 +1,7 @@
-//! Checks the source's definitions, and the state of its queues and exchanges.
+//! Checks the definitions, queues and exchanges of the broker that is migrated (the source).
+//!
+//! A *blocker* prevents the import, while a *difference* is only reported. `Screened` is the result
+//! of checking the definitions against Menzil's import rules.
 
 use menzil_core::{Setting, SettingOrigin, SettingValue};
 use menzil_server::definitions::Screened;
@@ -10,7 +13,7 @@ use super::source::{Source, flag, is_link, is_mqtt_session, key, number, text};
 pub(super) fn check(source: &Source, screened: &Screened, report: &mut Report) {
     import_rules(screened, report);
     contents(source, report);
-    // These differ only between the two products.
+    // These checks compare RabbitMQ's behaviour with Menzil's, so a Menzil source needs none.
     if report.source.product != "Menzil" {
         exchanges(source, report);
         queues(source, screened, report);
@@ -79,6 +82,7 @@ const AUTO_DELETE: Check = Check {
     fix: "After the switch, delete those that no client has declared again.",
 };
 
+/// Reports the state that an import does not carry over, such as messages and running shovels.
 fn contents(source: &Source, report: &mut Report) {
     let holding = |kind, field, noun| {
         move |object: &Value| {
@@ -209,6 +213,7 @@ fn shovels(source: &Source, report: &mut Report) {
 
 /// A queue of the source, with the settings that it would have on Menzil.
 struct Queue<'a> {
+    /// The queue's entry in the source's list of queues.
     listed: &'a Value,
     settings: Vec<Setting>,
 }
@@ -287,6 +292,7 @@ fn uses_deduplication_plugin(queue: &Queue<'_>) -> Option<Object> {
     (*value != SettingValue::Flag(false)).then(|| queue.object())
 }
 
+/// Finds the settings that RabbitMQ ignores for this type of queue, but that Menzil would apply.
 fn ignored_settings(queue: &Queue<'_>) -> Option<Object> {
     let is_quorum = queue.is_quorum();
     let ignored = queue
@@ -339,7 +345,7 @@ fn consumer_timeout(queue: &Queue<'_>) -> Option<Object> {
     Some(queue.object().with(counted(count, "consumer")))
 }
 
-/// The object with `names` as its detail, unless there are none.
+/// Returns the object with `names` as its detail, or `None` if there are no names.
 fn listed(object: Object, names: impl Iterator<Item = String>) -> Option<Object> {
     let names: Vec<String> = names.collect();
     (!names.is_empty()).then(|| object.with(names.join(", ")))

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use super::report::{Finding, Imported, Object, Report, counted};
 
-/// The objects of one finding in the text. JSON has all of them.
+/// The maximum number of objects that the text shows for one finding. JSON lists all of them.
 const OBJECTS_SHOWN_MAX: usize = 10;
 const COLUMNS: usize = 80;
 
@@ -80,7 +80,7 @@ fn name(object: &Object) -> String {
     escaped(&format!("{} '{}'{vhost}", object.kind, object.name))
 }
 
-/// Writes a paragraph after `label`, with its further lines indented as far.
+/// Writes `label` and a wrapped paragraph. Continuation lines are indented by the label's width.
 fn wrap(out: &mut String, label: &str, paragraph: &str) {
     let mut line = label.to_owned();
     for word in paragraph.split(' ') {

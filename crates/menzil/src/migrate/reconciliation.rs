@@ -1,5 +1,8 @@
 //! Compares what `menzil migrate --messages` did with what the source holds afterwards.
 //!
+//! The *source* is the broker that is migrated, and a *listing* is one reading of its list of
+//! queues. In each *pass*, a shovel on the target moves the messages of each queue.
+//!
 //! Invariant: the command succeeds only if the source's last listing shows that every queue, MQTT
 //! session and delayed exchange is empty. A missing count does not show that.
 
@@ -27,19 +30,24 @@ const NO_COUNT: &str = "the source does not report its length; check that it is 
 #[derive(Default)]
 pub(super) struct Attempts(BTreeMap<(String, String), Attempt>);
 
+/// The combined result of all passes for one queue.
 #[derive(Default)]
 struct Attempt {
     outcome: Outcome,
-    /// From the first pass, because a later listing may still count messages that were moved.
+    /// The number of messages that must be accounted for. It is taken from the first pass, because
+    /// a later listing may still count messages that were moved.
     expected: Option<u64>,
     moved: u64,
+    /// Whether the shovel of a quorum queue may have lost its connection. The requeued messages
+    /// could then have exceeded a delivery limit.
     may_have_lost_messages: bool,
     /// Whether any listing has shown a delivery limit.
     had_limit: bool,
-    /// The leadership under which messages first entered a queue that is not durable.
+    /// The target's leadership token when messages first entered a non-durable queue. The token
+    /// changes with each restart or failover.
     transient_since: Option<String>,
     may_have_lost_transient: bool,
-    /// Why its shovel still exists.
+    /// A notice for the user, if the queue's shovel was not deleted.
     shovel_notice: Option<String>,
 }
 
@@ -63,6 +71,7 @@ impl Attempts {
             .may_have_lost_messages = true;
     }
 
+    /// Records which of the attempted quorum queues have a delivery limit in this listing.
     pub(super) fn record_limits(&mut self, source: &Source) {
         for queue in movable_queues(source) {
             if text(queue.listed, "type") == "quorum"
@@ -75,8 +84,8 @@ impl Attempts {
         }
     }
 
-    /// A lost connection was harmless if no listing has shown a limit. Only the `last` listing is
-    /// known to be newer than every lost connection.
+    /// Clears the possible loss of each queue for which no listing has shown a delivery limit. This
+    /// must wait for the `last` listing, which alone is newer than every lost connection.
     pub(super) fn rule_out_losses(&mut self, last: &Source) {
         for queue in movable_queues(last) {
             if let Some(attempt) = self.get_mut(queue.listed)
@@ -99,6 +108,7 @@ impl Attempts {
             .get_or_insert_with(|| moving.leadership.clone());
     }
 
+    /// Marks the non-durable queues whose target may have restarted or failed over since the move.
     pub(super) fn check_transient_queues(&mut self, target: &Client) {
         for ((vhost, queue), attempt) in &mut self.0 {
             if let Some(first) = &attempt.transient_since {
@@ -114,6 +124,8 @@ impl Attempts {
         self.entry(vhost, queue).outcome = outcome;
     }
 
+    /// Whether a pass should start a shovel for the queue. A queue is not tried again if its move
+    /// failed or ended as busy, or if its shovel still exists.
     pub(super) fn may_try(&self, queue: &Value) -> bool {
         self.get(queue).is_none_or(|attempt| {
             attempt.shovel_notice.is_none()
@@ -148,7 +160,8 @@ impl Attempts {
             let obstacle = obstacle(queue, exported.contains_key(&key(queue)));
             result.add_queue(queue, self.get(queue), obstacle);
         }
-        // A list in pages skips a queue if an earlier one is deleted meanwhile.
+        // A paged listing skips a queue if an earlier one is deleted meanwhile, so look for queues
+        // that only the definitions have.
         let listed: BTreeSet<_> = source.queues.iter().map(key).collect();
         for (vhost, queue) in exported.keys().filter(|queue| !listed.contains(*queue)) {
             result.add_remainder(&describe(vhost, queue), None, NO_COUNT);
@@ -173,7 +186,8 @@ impl Attempts {
         }
     }
 
-    /// Leaves out the `empty` queues that had nothing to move.
+    /// Returns one line for each failure and possible loss. A failed move is omitted if the queue
+    /// is in `empty` and never had messages to move.
     fn failures(&self, empty: &BTreeSet<(&str, &str)>) -> Vec<String> {
         let mut lines = Vec::new();
         for ((vhost, queue), attempt) in &self.0 {
@@ -184,7 +198,8 @@ impl Attempts {
             if attempt.may_have_lost_transient {
                 lines.push(format!("{}: {TARGET_RESTARTED}", describe(vhost, queue)));
             }
-            // After any other failure to start, the shovel of an earlier run has not been checked.
+            // Without an expected count, no shovel was started. That is harmless only if the target
+            // lacks the queue; otherwise the shovel of an earlier invocation is still unchecked.
             let is_absent = attempt.outcome == Outcome::NotImported;
             let had_nothing = attempt.expected.map_or(is_absent, |count| count == 0)
                 && attempt.moved == 0
@@ -220,7 +235,7 @@ impl Attempts {
     }
 }
 
-/// The report and the exit code.
+/// The final state of the move, from which the report and the exit code are derived.
 #[derive(Default)]
 pub(super) struct Reconciliation {
     queues_emptied: u64,
@@ -292,6 +307,7 @@ impl Reconciliation {
         );
     }
 
+    /// Adds a failure if the moved and remaining messages add up to fewer than were expected.
     fn check_total(&mut self, name: &str, attempt: &Attempt, left: u64) {
         let found = attempt.moved + left;
         // A restart resets the count of a shovel, and is reported as a possible loss.
@@ -364,6 +380,8 @@ pub(super) fn movable_queues(source: &Source) -> Vec<SourceQueue<'_>> {
         .collect()
 }
 
+/// Returns the queues in the source's definitions by virtual host and name, except auto-delete
+/// ones.
 fn exported_queues(source: &Source) -> BTreeMap<(&str, &str), &Value> {
     source
         .section("queues")
@@ -373,7 +391,7 @@ fn exported_queues(source: &Source) -> BTreeMap<(&str, &str), &Value> {
         .collect()
 }
 
-/// Why no shovel can empty a queue.
+/// Returns the reason why a shovel cannot empty the queue, or `None` if it can.
 fn obstacle(queue: &Value, is_exported: bool) -> Option<&'static str> {
     let name = text(queue, "name");
     if text(queue, "type") == "stream" {

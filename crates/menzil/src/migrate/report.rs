@@ -9,9 +9,11 @@ use super::source::{Source, number, text};
 #[derive(Serialize)]
 pub(super) struct Report {
     pub(super) source: Summary,
+    /// The findings that prevent the import.
     pub(super) blockers: Vec<Finding>,
+    /// The findings about behaviour that differs on Menzil.
     pub(super) differences: Vec<Finding>,
-    /// `None` if nothing was imported.
+    /// The result of the import, or `None` if nothing was imported.
     pub(super) import: Option<Imported>,
 }
 
@@ -105,7 +107,7 @@ impl Object {
         }
     }
 
-    /// An object of the API or of the definitions.
+    /// Describes an entry of an API response or of the definitions.
     pub(super) fn of(kind: &'static str, object: &Value) -> Self {
         let field = |name| text(object, name);
         let name = match kind {
@@ -124,7 +126,8 @@ impl Object {
         }
     }
 
-    /// Takes only names from the entry, because users and shovels hold credentials.
+    /// Describes a definition that the import refuses or ignores. It copies only the names, because
+    /// the definitions of users and shovels contain credentials.
     pub(super) fn of_objection(objection: &Objection) -> Self {
         let kind = match (objection.section, text(&objection.entry, "component")) {
             ("vhosts", _) => "virtual host",
@@ -140,7 +143,7 @@ impl Object {
             _ => "parameter",
         };
         let reason = objection.reason.as_str();
-        // The reply code is for clients.
+        // Remove a leading AMQP reply code, such as `PRECONDITION_FAILED - `.
         let reason = match reason.split_once(" - ") {
             Some((code, rest)) if !code.contains(char::is_lowercase) => rest,
             Some(_) | None => reason,
@@ -166,7 +169,7 @@ impl Imported {
     }
 }
 
-/// `1 queue` or `2 queues`.
+/// Formats a count with its noun, such as `1 queue` or `2 queues`.
 pub(super) fn counted(count: impl std::fmt::Display, noun: &str) -> String {
     let count = count.to_string();
     format!("{count} {noun}{}", if count == "1" { "" } else { "s" })

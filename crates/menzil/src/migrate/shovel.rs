@@ -1,4 +1,8 @@
-//! The shovel that moves one queue of the source. It runs on the target.
+//! The shovel that moves one queue from the migrated broker (the source) to Menzil (the target).
+//!
+//! The shovel runs on the target, so it can outlast one invocation of the command (a *run*), and a
+//! later run takes it over. When a shovel stops, it *returns* its unacknowledged messages to the
+//! source queue. A quorum queue counts that towards its delivery limit, and may discard them.
 
 mod checks;
 mod progress;
@@ -31,8 +35,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone, Copy)]
 pub(super) struct SourceQueue<'a> {
     pub(super) broker: &'a Source,
-    /// Its entry in the list of queues.
+    /// The queue's entry in the source's list of queues.
     pub(super) listed: &'a Value,
+    /// The queue's entry in the source's exported definitions.
     pub(super) definition: &'a Value,
 }
 
@@ -44,7 +49,7 @@ pub(super) enum Outcome {
     Drained,
     /// The backlog was moved, and new messages keep arriving.
     Busy,
-    /// A shovel could lose messages, for this reason.
+    /// No shovel was started, because it could lose messages for the given reason.
     NotStarted(String),
     /// The target lacks the queue or its virtual host.
     NotImported,
@@ -86,20 +91,23 @@ impl StallCause {
     }
 }
 
-/// A queue whose shovel runs.
+/// The move of one queue, while its shovel is running.
 pub(super) struct Moving<'a> {
     pub(super) vhost: &'a str,
     pub(super) queue: &'a str,
     shovel: String,
-    /// A quorum queue can get a delivery limit at any time, so its shovel must return no message.
+    /// Whether the source is a quorum queue. Such a queue can get a delivery limit at any time, so
+    /// its shovel must not return messages.
     pub(super) is_quorum: bool,
     /// Whether a delivery limit was listed when the shovel was created or taken over.
     pub(super) had_limit: bool,
     /// Whether the shovel may have filled a queue that is not durable.
     pub(super) is_transient: bool,
-    /// The target's leadership when the shovel was created. A new leadership resets its counts.
+    /// The target's leadership token when the shovel was created. The token changes with each
+    /// restart or failover, which also resets the shovel's counters.
     pub(super) leadership: String,
-    /// The listed messages of a queue that has a delivery limit and no consumers, otherwise 0.
+    /// The number of messages that must be accounted for afterwards. It is 0 unless the queue has a
+    /// delivery limit and no consumers.
     pub(super) expected: u64,
     pub(super) progress: Progress,
 }
@@ -117,8 +125,9 @@ impl Moving<'_> {
     }
 
     /// Whether the shovel is known never to have been disconnected or restarted.
-    /// The leadership cannot be read without the target queue, so a later run checks it if the
-    /// shovel must stay.
+    ///
+    /// The leadership cannot be read if the target queue is missing. That is accepted if the shovel
+    /// is kept (`must_stay`), because a later run then checks it.
     pub(super) fn has_stayed_connected(&self, must_stay: bool, target: &Client) -> bool {
         // The leadership is read last, so that it also covers the time of the status.
         target
@@ -130,7 +139,8 @@ impl Moving<'_> {
             }
     }
 
-    /// Whether the source could discard the messages that a deletion of the shovel returns.
+    /// Whether the shovel must be kept, because deleting it would return messages that the source
+    /// could discard.
     pub(super) fn must_stay(&self, outcome: &Outcome, target: &Client) -> bool {
         self.is_quorum
             && match outcome {
@@ -208,8 +218,8 @@ pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
     }
 }
 
-/// The name of a queue's shovel. A short queue name gives the same result as in earlier releases,
-/// whose shovels are taken over.
+/// Returns the name of a queue's shovel. Short queue names use the hash of earlier releases, so
+/// that their shovels are found and taken over. Truncated names use SHA-256 to avoid collisions.
 fn shovel_name(queue: &str) -> String {
     let start: String = queue.chars().take(50).collect();
     let hash = if start == queue {

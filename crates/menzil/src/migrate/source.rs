@@ -1,4 +1,4 @@
-//! Reads the state of the source broker from its management API.
+//! Reads the state of the broker that is migrated (the source) from its management API.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -8,9 +8,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-/// The limit of an import.
+/// The maximum size of a response. Menzil does not import larger definitions.
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;
-/// RabbitMQ's limit.
+/// The largest page size that RabbitMQ accepts.
 const PAGE_SIZE: usize = 500;
 const PAGES_MAX: usize = 2_000;
 
@@ -33,7 +33,7 @@ pub(super) struct Source {
     pub(super) connections: Vec<Value>,
     /// The MQTT sessions of a Menzil source, which it does not list as queues.
     pub(super) sessions: Vec<Value>,
-    /// The export, prepared for an import.
+    /// The source's exported definitions, adjusted for an import into Menzil.
     pub(super) definitions: Map<String, Value>,
 }
 
@@ -45,7 +45,8 @@ impl Source {
         }
         let definitions: Map<String, Value> = get(client, "definitions")?;
         let is_menzil = definitions.get("product_name").and_then(Value::as_str) == Some("Menzil");
-        // Exchanges are read before queues, so that a message that becomes due meanwhile is counted.
+        // Read exchanges before queues, so that a delayed message that moves to a queue between the
+        // two requests is still counted.
         let mut exchanges = list(client, EXCHANGES)?;
         if is_menzil {
             add_delayed_counts(client, &mut exchanges)?;
@@ -123,7 +124,7 @@ impl Source {
     }
 }
 
-/// Menzil lists the number of delayed messages apart from the exchanges.
+/// Adds `messages_delayed` to the exchanges of a Menzil source, which has a separate route for it.
 fn add_delayed_counts(client: &Client, exchanges: &mut [Value]) -> Result<(), String> {
     const PATH: &str = "delayed-exchanges";
     let delayed: Vec<Value> = match client.stream(PATH) {
@@ -236,7 +237,7 @@ fn parse<T: DeserializeOwned>(response: impl std::io::Read, path: &str) -> Resul
     if response.limit() == 0 {
         return Err(failure(&"the response is larger than 256 MiB"));
     }
-    // The parser's message could quote the response.
+    // Discard the parser's error, because it could quote credentials from the response.
     serde_json::from_slice(&bytes).map_err(|_| NOT_AN_API.to_owned())
 }
 
@@ -247,11 +248,12 @@ fn route(path: &str) -> &str {
 const NOT_AN_API: &str = "--from: the response is not from RabbitMQ's management API; check the \
                           port (usually 15672) and the path prefix";
 
+/// Rewrites an error of the API client so that its advice refers to the `--from` flags.
 fn explained(error: &menzil_ctl::Error) -> String {
     let message = error.to_string().replace("--ca-file", "--from-ca-file");
     let (reason, fix) = match error.status {
         Some(401 | 403) => (
-            // The client's own advice is about Menzil.
+            // Cut off the client's advice, which names Menzil commands.
             message.split("; ").next().unwrap_or_default(),
             "; put the login of a user with the administrator tag into the URL",
         ),

@@ -1,7 +1,8 @@
-//! Records in a global parameter what is still missing from the import of a file.
+//! Records which items of a mosquitto persistence file have not been imported yet. The record is a
+//! global parameter on the server, so that it outlasts one invocation of the command (a *run*).
 //!
-//! Without the record, a later run would bring back what clients have removed since, and could not
-//! tell an imported session from one that kept the file's messages out.
+//! Without the record, a later run would restore items that clients have since removed. It also
+//! could not distinguish an imported session from an existing one that prevented the import.
 //!
 //! Items are identified by their position in the file: first the sessions, then the retained
 //! messages.
@@ -18,7 +19,8 @@ use serde_json::json;
 use super::super::source::{number, text};
 use super::findings::{LeftOut, is_blocker};
 
-/// Keeps the record within the size of a request. Further sessions count as wholly missing.
+/// The maximum size of `Record::partial`, which keeps the record within the size limit of a
+/// request. Further sessions count as wholly missing.
 const PARTIAL_MAX: usize = 20_000;
 
 pub(super) struct Progress<'a> {
@@ -29,6 +31,7 @@ pub(super) struct Progress<'a> {
     /// The records of the other virtual hosts.
     others: BTreeMap<String, Record>,
     record: Record,
+    /// Whether the previous run began but did not finish.
     was_interrupted: bool,
     /// The number of messages in each session that Menzil had before this run.
     held: BTreeMap<String, u64>,
@@ -36,11 +39,12 @@ pub(super) struct Progress<'a> {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Record {
-    /// The items that had a blocker in the last finished run; `None` if no run has finished.
+    /// The items that the last finished run left out for a reason that the user can fix. It is
+    /// `None` if no run has finished.
     missing: Option<Positions>,
     /// The number of missing messages of each session that was imported in part.
     partial: BTreeMap<usize, u64>,
-    /// Until a run finishes: the sessions that Menzil had when it began.
+    /// The sessions that Menzil already had when the run began. It is `None` once the run finishes.
     existing: Option<Positions>,
 }
 
@@ -105,6 +109,7 @@ impl<'a> Progress<'a> {
             self.held.insert(client_id, counts.iter().sum());
         }
         if self.was_interrupted {
+            // Keep the interrupted run's list, which excludes the sessions that it imported.
             return Ok(());
         }
         let mut existing = Positions::default();
@@ -117,8 +122,9 @@ impl<'a> Progress<'a> {
         self.save()
     }
 
-    /// Records what a run has left out. Returns that with the number of messages as each count, and
-    /// without counting what an earlier run has imported.
+    /// Saves which items are still missing, given the items that the upload `reported` as left out.
+    /// Returns those items with the number of messages that each lacks. Messages that an earlier
+    /// run imported are not counted.
     pub(super) fn finish(&mut self, reported: &LeftOut) -> Result<LeftOut, Error> {
         let sessions: BTreeMap<Cow<'_, str>, (usize, u64)> = self
             .database
@@ -139,7 +145,7 @@ impl<'a> Progress<'a> {
             .map(|topic| String::from_utf8_lossy(topic))
             .zip(self.database.sessions.len()..)
             .collect();
-        let whole: BTreeSet<_> = reported
+        let omitted_sessions: BTreeSet<_> = reported
             .keys()
             .filter(|[_, kind, ..]| kind == "session")
             .map(|[_, _, name, _]| name)
@@ -159,7 +165,7 @@ impl<'a> Progress<'a> {
                     position,
                     self.explain_session(reason, name, position, queued),
                 ),
-                _ if whole.contains(name) => continue,
+                _ if omitted_sessions.contains(name) => continue,
                 ("message", Some((position, _)), _) => (*position, (reason.as_str(), *count)),
                 ("subscription", Some((position, _)), _) => (*position, (reason.as_str(), 0)),
                 _ => continue,
@@ -183,7 +189,8 @@ impl<'a> Progress<'a> {
         self.save().map(|()| left_out)
     }
 
-    /// The reason to report, and the number of messages that were left out.
+    /// Returns the reason to report for a retained message, and the number of messages left out.
+    /// That number is 0 if the existing message is taken to be from an earlier run.
     fn explain_retained<'r>(&self, reason: &'r str, position: usize) -> (&'r str, u64) {
         let is_imported = self.was_interrupted || !self.is_missing(position);
         if reason == "exists" && is_imported {
@@ -193,8 +200,9 @@ impl<'a> Progress<'a> {
         }
     }
 
-    /// The same for a session. One that appeared during an interrupted run was imported by that
-    /// run, unless it has fewer messages than the file.
+    /// Returns the reason to report for a session, and the number of its messages that were left
+    /// out. A session that appeared during an interrupted run counts as imported, unless it has
+    /// fewer than the `queued` messages of the file.
     fn explain_session<'r>(
         &self,
         reason: &'r str,

@@ -13,9 +13,9 @@ use super::{Arguments, Counts};
 
 /// A request is sent once its estimated size reaches this.
 const REQUEST_BYTES: usize = 2 << 20;
-/// The estimated size of an item without its texts.
+/// The estimated size of an item in JSON, apart from its names and payload.
 const ITEM_BYTES: usize = 512;
-/// A larger message would not fit into a request.
+/// The maximum size of a message. A larger one would not fit into a request.
 const MESSAGE_BYTES_MAX: usize = 128 << 20;
 
 pub(super) struct Upload<'a> {
@@ -23,9 +23,11 @@ pub(super) struct Upload<'a> {
     vhost: &'a str,
     database: &'a Database<'a>,
     owners: Owners<'a>,
-    /// The next request, and its estimated size.
+    /// The retained messages for the next request.
     retained: Vec<Value>,
+    /// The sessions for the next request.
     sessions: Vec<Value>,
+    /// The estimated size of the next request.
     bytes: usize,
     counts: Counts,
     left_out: LeftOut,
@@ -51,8 +53,9 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Sends the items whose position `is_wanted`, as the record of the import numbers them.
-    /// Returns what was imported and what was left out, once all of it is committed.
+    /// Sends the items for whose position `is_wanted` returns true. Positions count the sessions
+    /// first, and then the retained messages. Returns what was imported and what was left out, once
+    /// the server has committed it.
     pub(super) fn run(
         mut self,
         is_wanted: impl Fn(usize) -> bool,
@@ -91,7 +94,9 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// A session with many messages takes several requests.
+    /// Adds a session to the next request. A session with many messages is split over several
+    /// requests: each part but the last sets `more`, and the next part passes the number from the
+    /// server's response as `continues`.
     fn add_session(&mut self, session: &Session<'_>) -> Result<(), Error> {
         let id = session.client.id;
         let client = match self.owners.of_session(session) {
@@ -133,6 +138,7 @@ impl<'a> Upload<'a> {
                 return Ok(());
             }
             continues = self.send()?;
+            // The server expects no further part if it has left the session out.
             if continues.is_none() {
                 return Ok(());
             }
@@ -161,7 +167,8 @@ impl<'a> Upload<'a> {
         messages
     }
 
-    /// Adds the content of a message to the object `item`. An error is a reason to leave it out.
+    /// Adds the content of a message to the object `item`. An error is the ID of the reason to
+    /// leave the message out.
     fn message(&mut self, message: &Message<'_>, mut item: Value) -> Result<Value, &'static str> {
         let topic = str::from_utf8(message.topic).map_err(|_| "invalid")?;
         let bytes = topic.len() + message.payload.len() + message.properties.len();
@@ -184,6 +191,7 @@ impl<'a> Upload<'a> {
         Ok(item)
     }
 
+    /// Counts an item that is not imported. `filter` is empty unless the item is a subscription.
     fn leave_out(&mut self, reason: &str, kind: &str, name: &[u8], filter: &[u8]) {
         let key = [reason.as_bytes(), kind.as_bytes(), name, filter];
         let key = key.map(|part| String::from_utf8_lossy(part).into_owned());
@@ -197,7 +205,8 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Returns the number of the session that the server expects to be continued.
+    /// Sends the collected items. If the last session is unfinished, returns the number with which
+    /// the next request continues it.
     fn send(&mut self) -> Result<Option<u64>, Error> {
         let body = json!({
             "retained": std::mem::take(&mut self.retained),

@@ -1,4 +1,7 @@
 //! The checks that refuse to start or take over a shovel that could lose messages.
+//!
+//! The shovel moves a queue from the migrated broker (the source) to Menzil (the target). `stored`
+//! is the definition of a shovel that an earlier invocation has left on the target.
 
 use serde_json::Value;
 
@@ -33,7 +36,9 @@ pub(super) fn check_imports(stored: &Value, shovel: &str) -> Result<(), Outcome>
     )))
 }
 
-/// Refuses to start a shovel that could lose messages. Returns the queue's delivery limit.
+/// Refuses to start a shovel for a quorum queue if the target queue (`imported`) is too small, or
+/// the source's delivery limit is too low. An existing shovel is never refused. Returns the
+/// delivery limit, if there is one.
 pub(super) fn check_quorum_queue(
     source: SourceQueue<'_>,
     has_shovel: bool,
@@ -85,13 +90,14 @@ pub(super) fn allows_transient(
             }
             Ok(true)
         }
-        // A shovel of 0.3.0 filled any queue.
+        // A shovel without `dest-import` is from release 0.3.0, which did not check durability.
         Some(stored) if !flag(stored, "dest-import") => Ok(!is_source_durable),
         Some(_) | None => Ok(!is_source_durable && !is_target_durable),
     }
 }
 
-/// The command uses a pattern, because `delete_queue --if-empty` ignores unacknowledged messages.
+/// Returns a shell command that deletes the queue if it is empty. It uses `delete_queues` with a
+/// pattern, because `delete_queue --if-empty` ignores unacknowledged messages.
 fn command_to_delete_if_empty(source: SourceQueue<'_>) -> String {
     let (vhost, queue) = key(source.listed);
     let vhost = vhost.replace('\'', r"'\''");

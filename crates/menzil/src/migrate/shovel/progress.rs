@@ -1,4 +1,8 @@
-//! Follows the status of a shovel, and decides when its queue is drained, busy or stalled.
+//! Follows the status of a shovel, and decides when the move of its queue ends.
+//!
+//! A queue is *drained* if it is empty, *busy* if new messages keep arriving after its initial
+//! backlog was moved, and *stalled* if nothing has moved for too long. The shovel's `lag` is the
+//! number of messages that it has yet to move.
 
 use std::time::{Duration, Instant};
 
@@ -22,16 +26,18 @@ pub(crate) struct Progress {
     forwarded: u64,
     /// Whether that count was reset, so that `moved` may be too low.
     pub(crate) has_restarted: bool,
-    /// The lowest sum of moved and waiting messages. The lag is sampled, so a single sum may count
-    /// messages twice.
+    /// The estimated initial length of the queue: the lowest sum of moved messages and lag so far.
+    /// The lag is sampled, so a single sum may count messages twice.
     backlog: u64,
     backlog_moved_at: Option<Instant>,
+    /// When a poll last found that messages had moved.
     moved_at: Instant,
-    /// When the shovel was last seen waiting for a source whose heartbeats may yet time out.
+    /// When the shovel was last idle in a way that may mean a dead connection. The stall timeout
+    /// starts only after this time, so that the shovel can reconnect.
     silent_at: Instant,
     /// The longest time that the shovel waits for other consumers.
     consumer_wait: Duration,
-    /// When such a wait was first seen since `moved_at`.
+    /// When the shovel began to wait for other consumers, unless it has moved messages since.
     waiting_since: Option<Instant>,
     /// The last poll found nothing left.
     was_empty: bool,
@@ -70,6 +76,7 @@ impl Progress {
         let is_empty = number(status, "lag") == Some(0) && text(status, "state") == "running";
         let was_empty = self.was_empty;
         self.was_empty = is_empty;
+        // The lag is sampled, so require two consecutive polls that find the queue empty.
         if was_empty && is_empty && moved == before {
             return Some(Outcome::Drained);
         }
@@ -108,7 +115,8 @@ impl Progress {
             return Some(Outcome::NotImported);
         }
 
-        // A connection that is lost without a reset looks like this until its heartbeats time out.
+        // After a connection is lost without a TCP reset, the shovel appears to be running and idle
+        // until its heartbeats time out.
         if reason.is_none()
             && self.moved > 0
             && text(status, "state") == "running"

@@ -1,4 +1,8 @@
-//! Creates the shovel of a queue, or takes over the one that an earlier run has left.
+//! Creates the shovel that migrates a queue, or takes over one from an earlier invocation.
+//!
+//! Changing a shovel's definition restarts it. That requeues its unacknowledged messages, which a
+//! delivery limit on the source could discard. The values in the `stored` definition of an earlier
+//! shovel are therefore kept where possible.
 
 use std::time::Duration;
 
@@ -21,8 +25,9 @@ const LEADERSHIP_KEY: &str = "internal_owner";
 const DISCONNECTS_KEY: &str = "src-disconnects-max";
 
 impl<'a> Moving<'a> {
-    /// Creates the shovel, or takes over the one that an earlier run has left. A new shovel waits
-    /// for other consumers if the queue `is_unused` by clients.
+    /// Creates or takes over the shovel. `is_unused` means that no client consumes from the source
+    /// queue; a new shovel then waits until any other consumer has left. An error is the final
+    /// outcome of this attempt.
     pub(crate) fn start(
         source: SourceQueue<'a>,
         address: &Address,
@@ -67,7 +72,7 @@ impl<'a> Moving<'a> {
         let had_limit = was_enforced || is_enforced;
         let is_transient = allows_transient(source, &imported, stored.as_ref())?;
 
-        // Another count would restart the shovel, and reset its count of disconnects.
+        // A different prefetch count would restart the shovel, and reset its count of disconnects.
         let prefetch = match &stored {
             Some(stored) => number(stored, "src-prefetch-count"),
             None => Some(prefetch_count(source.listed, had_limit)),
@@ -90,8 +95,9 @@ impl<'a> Moving<'a> {
             "dest-predeclared": true,
             "dest-import": true,
             TRANSIENT_KEY: is_transient,
-            DISCONNECTS_KEY: was_enforced.then_some(DISCONNECTS_MAX),
-            // A deletion returns the messages in transit, and leaves a later run nothing to check.
+            DISCONNECTS_KEY: had_limit_at_start.then_some(DISCONNECTS_MAX),
+            // Protect the shovel of a quorum queue from deletion, which would requeue messages and
+            // erase the counters by which a later invocation detects a possible loss.
             "internal": is_quorum,
             LEADERSHIP_KEY: leadership,
         });
@@ -128,7 +134,8 @@ fn install(
     let shovel = shovel_name(queue);
     let is_quorum = text(source.listed, "type") == "quorum";
 
-    // What a shovel of an earlier run has moved is not reported again.
+    // Read the status of an earlier shovel, so that its messages are not counted again. For a
+    // quorum queue, an unknown status is an error, because the shovel may be connected.
     let earlier = match target.get(&["shovels", "vhost", vhost, &shovel]) {
         Err(error) if stored.is_some() && is_quorum && error.status != Some(404) => {
             return Err(failure_of(&error));
@@ -136,7 +143,7 @@ fn install(
         status => status.unwrap_or_default(),
     };
     match stored {
-        // Another definition or creator would restart the shovel, which returns its messages.
+        // Storing the definition could restart the connected shovel, so only check it.
         Some(stored) if is_quorum && is_connected(&earlier) => {
             check_address(stored, address)?;
             check_imports(stored, &shovel)?;
@@ -174,8 +181,9 @@ fn failure_of(error: &menzil_ctl::Error) -> Outcome {
     }
 }
 
-/// Describes the source queue, because the shovel cannot learn its type and limit over AMQP. They
-/// decide how the shovel returns messages in order.
+/// Returns the `src-queue-args` that tell the shovel the source queue's type and limit, which it
+/// cannot learn over AMQP. The shovel needs them to requeue messages in order. A limit of -1 means
+/// that there is none.
 fn source_arguments(kind: &str, is_limit_enforced: bool) -> Value {
     match kind {
         "classic" => json!({"x-queue-type": "classic"}),
