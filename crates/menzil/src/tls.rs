@@ -72,6 +72,7 @@ pub(crate) fn run(TlsCommand::Dev(arguments): &TlsCommand) -> Result<(), Failure
 /// Generates the certificates and keys. Returns the name and content of each file.
 fn generate(arguments: &DevArguments) -> Result<Vec<(String, String)>, rcgen::Error> {
     let mut authority = new_parameters("Menzil development CA", Vec::new(), arguments.days)?;
+    // A path length of 0 forbids intermediate CAs.
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     authority.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
