@@ -286,7 +286,7 @@ impl Client {
     }
 
     /// Converts an error response into an error with an exit code and, where possible, advice.
-    fn refused(&self, status: StatusCode, path: &str, error_body: &Value) -> Error {
+    fn refusal_error(&self, status: StatusCode, path: &str, error_body: &Value) -> Error {
         let reason = field(error_body, "reason");
         let reason = if reason.is_null() {
             status.to_string()
@@ -338,7 +338,7 @@ impl Client {
         if let ureq::Error::Io(error) = error
             && let Some(reason) = menzil_tls::CaValidityError::of_io(error)
         {
-            return Error::unanswered(format!("the certificate of {place} is refusal_error: {reason}"));
+            return Error::unanswered(format!("the certificate of {place} is refused: {reason}"));
         }
         let reason = error.to_string();
         let reason = reason.trim_start_matches("io: ");

@@ -324,7 +324,7 @@ fn print_cluster_step(data_dir: &Path) {
 }
 
 /// Describes the times and positions to which the backup can be restored, one range on each line.
-fn choices(backup: &OsDisk, span: &Span) -> String {
+fn restore_points(backup: &OsDisk, span: &Span) -> String {
     let mut names = journal::Names::default();
     // An error is ignored: the backup was just read, and positions are valid without names.
     let _ = menzil_journal::dump_unlocked(backup, &mut |dumped| drop(names.follow(dumped)));

@@ -278,7 +278,9 @@ impl AmqpTarget {
         let overview = client.get(&["overview"]).map_err(|error| {
             if error.cause == Cause::NoManagementTag {
                 let place = &client.place;
-                Exit::Denied.because(format!("{place}: the user has no management tag; {NAME_LISTENER_HINT}"))
+                Exit::Denied.because(format!(
+                    "{place}: the user has no management tag; {NAME_LISTENER_HINT}"
+                ))
             } else {
                 error
             }

@@ -170,7 +170,8 @@ impl Target {
                 .ok()
                 .flatten()
                 .map(|dir| of_folder(&dir, timeout));
-            let has_port = |demo: &Client| self.api_url(demo).is_ok_and(|url| url == self.address());
+            let has_port =
+                |demo: &Client| self.api_url(demo).is_ok_and(|url| url == self.address());
             return Ok(demo.filter(has_port).unwrap_or(client));
         }
         if let Some(dir) = local::demo_folder()? {

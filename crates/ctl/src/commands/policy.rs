@@ -91,7 +91,8 @@ impl Action {
         match self {
             Self::Set { policy, scope } => {
                 let set = if policy.name.is_empty() {
-                    let answer = scope.change_unnamed_policy(client, "set-policy", policy.body()?)?;
+                    let answer =
+                        scope.change_unnamed_policy(client, "set-policy", policy.body()?)?;
                     field(&answer, "set").clone()
                 } else {
                     scope.set(client, &policy, "?describe=true")?
@@ -162,7 +163,12 @@ impl Scope {
     }
 
     /// Sets or clears the policy with an empty name through `/api/control`, since no path can name it.
-    fn change_unnamed_policy(&self, client: &Client, operation: &str, body: Value) -> Result<Value, Error> {
+    fn change_unnamed_policy(
+        &self,
+        client: &Client,
+        operation: &str,
+        body: Value,
+    ) -> Result<Value, Error> {
         let scope = json!({"vhost": self.vhost, "operator": self.operator, "name": ""});
         let body = merged(body, &scope).to_string();
         client.control(operation, None, body.as_bytes())
@@ -236,7 +242,9 @@ fn describe_policy(policy: &Value) -> String {
                 "all" => "no exchange and no queue acts on that".to_owned(),
                 other => format!("no {} act on that", other.replace('_', " ")),
             };
-            return format!("{set} is set, and applies to nothing: {definition_text}, and {reason}\n");
+            return format!(
+                "{set} is set, and applies to nothing: {definition_text}, and {reason}\n"
+            );
         }
     };
     let pattern = shown(text(policy, "pattern"));
@@ -352,8 +360,8 @@ mod tests {
                 "is set, and applies to nothing: max-length=5, and no streams act on that",
             ),
         ] {
-            let line = line(&policy(apply_to, definition, acts));
-            assert_eq!(line, format!("{set} {expected}\n"));
+            let describe_policy = describe_policy(&policy(apply_to, definition, acts));
+            assert_eq!(describe_policy, format!("{set} {expected}\n"));
         }
     }
 

@@ -96,7 +96,7 @@ impl Selection {
 }
 
 impl Change {
-    fn done(self) -> &'static str {
+    fn past_tense(self) -> &'static str {
         match self {
             Self::Purge => "purged",
             Self::Delete { .. } => "deleted",
@@ -116,7 +116,7 @@ impl Change {
     }
 
     /// The field that counts the messages which the change destroys.
-    fn destroyed(self) -> &'static str {
+    fn message_count_field(self) -> &'static str {
         match self {
             Self::Purge => "messages_ready",
             Self::Delete { .. } => "messages",

@@ -145,8 +145,8 @@ impl Verb {
             Self::CheckIfClusterHasClassicQueueMirroringPolicy => {
                 let mut policies = lists::mirrored(context, "policies")?;
                 policies.extend(lists::mirrored(context, "operator-policies")?);
-                none_of("policies mirror classic queues", &names(&policies))?;
-                unless_menzil(
+                fail_if_any("policies mirror classic queues", &names(&policies))?;
+                message_for_product(
                     context,
                     "No policy mirrors classic queues",
                     "Nothing to check: Menzil stores no policies with mirroring keys",
@@ -178,13 +178,13 @@ fn check_sync(context: &Context) -> Result<&'static str, Error> {
     let Some(vhosts) = cluster_status::with_new_replicas(context)? else {
         return Ok("Nothing to check: the server is not a member of a Menzil cluster");
     };
-    none_of("virtual hosts have replicas that are catching up", &vhosts)?;
+    fail_if_any("virtual hosts have replicas that are catching up", &vhosts)?;
     Ok("All replicas have finished their initial sync")
 }
 
 /// Selects the success message of a check that can fail only on RabbitMQ: `on_menzil` if the server
 /// is Menzil, and otherwise `passed`.
-fn unless_menzil(
+fn message_for_product(
     context: &Context,
     passed: &'static str,
     on_menzil: &'static str,
@@ -201,7 +201,7 @@ fn names(objects: &[serde_json::Value]) -> Vec<String> {
         .collect()
 }
 
-fn none_of(problem: &str, names: &[String]) -> Result<(), Error> {
+fn fail_if_any(problem: &str, names: &[String]) -> Result<(), Error> {
     if names.is_empty() {
         return Ok(());
     }

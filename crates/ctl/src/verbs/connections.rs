@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::Context;
 use super::columns::{Column, Columns, MQTT_CONNECTIONS, STOMP_CONNECTIONS, STREAM_CONNECTIONS};
-use super::lists::{Chosen, add_field, fetch, show};
+use super::lists::{ColumnSelection, add_field, fetch, show};
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items, text};
 
@@ -17,32 +17,32 @@ use crate::output::{field, items, text};
 pub(crate) enum Verb {
     /// List STOMP and Web STOMP connections
     #[command(after_help = STOMP_CONNECTIONS.help())]
-    ListStompConnections(Chosen),
+    ListStompConnections(ColumnSelection),
     /// List MQTT connections without WebSocket
     #[command(after_help = MQTT_CONNECTIONS.help())]
-    ListMqttConnections(Chosen),
+    ListMqttConnections(ColumnSelection),
     /// List MQTT connections over WebSocket
     #[command(after_help = MQTT_CONNECTIONS.help())]
-    ListWebMqttConnections(Chosen),
+    ListWebMqttConnections(ColumnSelection),
     /// List the connections of the stream protocol
     #[command(after_help = STREAM_CONNECTIONS.help())]
-    ListStreamConnections(Chosen),
+    ListStreamConnections(ColumnSelection),
 }
 
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         match self {
-            Self::ListStompConnections(chosen) => {
+            Self::ListStompConnections(selection) => {
                 let protocols = ["STOMP", "Web STOMP"];
-                list_by_protocol(context, &protocols, &STOMP_CONNECTIONS, &chosen)
+                list_by_protocol(context, &protocols, &STOMP_CONNECTIONS, &selection)
             }
-            Self::ListMqttConnections(chosen) => {
-                list_by_protocol(context, &["MQTT"], &MQTT_CONNECTIONS, &chosen)
+            Self::ListMqttConnections(selection) => {
+                list_by_protocol(context, &["MQTT"], &MQTT_CONNECTIONS, &selection)
             }
-            Self::ListWebMqttConnections(chosen) => {
-                list_by_protocol(context, &["Web MQTT"], &MQTT_CONNECTIONS, &chosen)
+            Self::ListWebMqttConnections(selection) => {
+                list_by_protocol(context, &["Web MQTT"], &MQTT_CONNECTIONS, &selection)
             }
-            Self::ListStreamConnections(chosen) => list_stream_connections(context, &chosen)
+            Self::ListStreamConnections(selection) => list_stream_connections(context, &selection)
                 .or_missing(Exit::Data, &format!("vhost {:?}", context.vhost())),
         }
     }
@@ -52,9 +52,9 @@ fn list_by_protocol(
     context: &Context,
     protocols: &[&str],
     columns: &Columns,
-    chosen: &Chosen,
+    selection: &ColumnSelection,
 ) -> Result<(), Error> {
-    let columns = chosen.among(columns)?;
+    let columns = selection.resolve(columns)?;
     let banner = format!("Listing {} connections", protocols.join(" and "));
     context.output.banner(&banner);
     let extra_fields = ["protocol", "vhost", CLIENT_ID];
@@ -94,11 +94,11 @@ fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Erro
 
 /// Lists stream connections. If the program was invoked as a RabbitMQ tool, it uses that tool's
 /// default columns, and covers all virtual hosts unless one is selected.
-fn list_stream_connections(context: &Context, chosen: &Chosen) -> Result<(), Error> {
-    let columns: Vec<Column> = if context.is_rabbitmq_tool && chosen.is_default() {
+fn list_stream_connections(context: &Context, selection: &ColumnSelection) -> Result<(), Error> {
+    let columns: Vec<Column> = if context.is_rabbitmq_tool && selection.is_default() {
         Columns::only("node conn_name=name").all()
     } else {
-        chosen.among(&STREAM_CONNECTIONS)?
+        selection.resolve(&STREAM_CONNECTIONS)?
     };
     let vhost = (context.vhost.is_some() || !context.is_rabbitmq_tool).then(|| context.vhost());
     let scope = vhost.map(|name| format!(" for vhost {name}"));

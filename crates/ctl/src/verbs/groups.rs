@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::Context;
 use super::columns::{CONSUMER_GROUPS, GROUP_CONSUMERS};
-use super::lists::{Chosen, show};
+use super::lists::{ColumnSelection, show};
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items, text};
 
@@ -16,14 +16,14 @@ use crate::output::{field, items, text};
 pub(crate) enum Verb {
     /// List single active consumer groups
     #[command(after_help = CONSUMER_GROUPS.help())]
-    ListStreamConsumerGroups(Chosen),
+    ListStreamConsumerGroups(ColumnSelection),
     /// List the members of a consumer group
     #[command(after_help = GROUP_CONSUMERS.help())]
     ListStreamGroupConsumers {
         #[command(flatten)]
         group: Group,
         #[command(flatten)]
-        chosen: Chosen,
+        selection: ColumnSelection,
     },
     /// Check that a group exists; Menzil activates its consumers by itself
     #[command(hide = true)]
@@ -44,8 +44,8 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let output = &context.output;
         match self {
-            Self::ListStreamConsumerGroups(chosen) => {
-                let columns = chosen.among(&CONSUMER_GROUPS)?;
+            Self::ListStreamConsumerGroups(selection) => {
+                let columns = selection.resolve(&CONSUMER_GROUPS)?;
                 output.banner("Listing stream consumer groups");
                 let mut rows = Vec::new();
                 for (Group { stream, reference }, members) in groups(context)? {
@@ -58,8 +58,8 @@ impl Verb {
                 }
                 show(context, &columns, rows.iter());
             }
-            Self::ListStreamGroupConsumers { group, chosen } => {
-                let columns = chosen.among(&GROUP_CONSUMERS)?;
+            Self::ListStreamGroupConsumers { group, selection } => {
+                let columns = selection.resolve(&GROUP_CONSUMERS)?;
                 output.banner("Listing group consumers");
                 let rows: Vec<_> = group.members(context)?.iter().map(member_row).collect();
                 show(context, &columns, rows.iter());

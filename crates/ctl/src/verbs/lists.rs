@@ -18,22 +18,22 @@ use crate::output::{field, items, joined, line};
 pub(crate) enum Verb {
     /// List the exchanges of a virtual host
     #[command(after_help = EXCHANGES.help())]
-    ListExchanges(Chosen),
+    ListExchanges(ColumnSelection),
     /// List the bindings of a virtual host
     #[command(after_help = BINDINGS.help())]
-    ListBindings(Chosen),
+    ListBindings(ColumnSelection),
     /// List the consumers of a virtual host
     #[command(after_help = CONSUMERS.help())]
-    ListConsumers(Chosen),
+    ListConsumers(ColumnSelection),
     /// List connections of all protocols
     #[command(after_help = CONNECTIONS.help())]
-    ListConnections(Chosen),
+    ListConnections(ColumnSelection),
     /// List channels
     #[command(after_help = CHANNELS.help())]
-    ListChannels(Chosen),
+    ListChannels(ColumnSelection),
     /// List virtual hosts
     #[command(after_help = VHOSTS.help())]
-    ListVhosts(Chosen),
+    ListVhosts(ColumnSelection),
     /// List users and their tags
     ListUsers,
     /// List the permissions in a virtual host
@@ -69,7 +69,7 @@ pub(crate) enum Verb {
     },
     /// List feature flags
     #[command(after_help = FEATURE_FLAGS.help())]
-    ListFeatureFlags(Chosen),
+    ListFeatureFlags(ColumnSelection),
     /// List deprecated features; Menzil has none
     #[command(hide = true)]
     ListDeprecatedFeatures {
@@ -77,7 +77,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         used: bool,
         #[command(flatten)]
-        chosen: Chosen,
+        selection: ColumnSelection,
     },
     /// List policies with mirroring keys; Menzil refuses those
     #[command(hide = true)]
@@ -88,7 +88,7 @@ pub(crate) enum Verb {
 }
 
 #[derive(Debug, Default, Args)]
-pub(crate) struct Chosen {
+pub(crate) struct ColumnSelection {
     /// Columns to print
     #[arg(value_name = "COLUMN", value_delimiter = ',')]
     pub(super) columns: Vec<String>,
@@ -103,9 +103,9 @@ pub(crate) struct Chosen {
     pub(super) local: bool,
 }
 
-impl Chosen {
+impl ColumnSelection {
     /// Returns the columns that the user has selected from the available `columns`.
-    pub(super) fn among(&self, columns: &Columns) -> Result<Vec<Column>, Error> {
+    pub(super) fn resolve(&self, columns: &Columns) -> Result<Vec<Column>, Error> {
         if self.verbose {
             return Ok(columns.all());
         }
@@ -120,13 +120,19 @@ impl Chosen {
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let vhost = context.vhost();
-        let defaults = Chosen::default();
-        let list_global = |kind: &str, columns: &Columns, chosen: &Chosen| {
-            list(context, &kind.replace('-', " "), &[kind], columns, chosen)
+        let defaults = ColumnSelection::default();
+        let list_global = |kind: &str, columns: &Columns, selection: &ColumnSelection| {
+            list(
+                context,
+                &kind.replace('-', " "),
+                &[kind],
+                columns,
+                selection,
+            )
         };
-        let list_in_vhost = |kind: &str, columns: &Columns, chosen: &Chosen| {
+        let list_in_vhost = |kind: &str, columns: &Columns, selection: &ColumnSelection| {
             let title = format!("{} for vhost {vhost}", kind.replace('-', " "));
-            list(context, &title, &[kind, vhost], columns, chosen)
+            list(context, &title, &[kind, vhost], columns, selection)
                 .or_missing(Exit::Data, &format!("vhost {vhost:?}"))
         };
         let list_permissions = |owner: &str, name: &str, kind: &str, columns| {
@@ -143,12 +149,14 @@ impl Verb {
         };
 
         match self {
-            Self::ListExchanges(chosen) => list_in_vhost("exchanges", &EXCHANGES, &chosen),
-            Self::ListBindings(chosen) => list_in_vhost("bindings", &BINDINGS, &chosen),
-            Self::ListConsumers(chosen) => list_in_vhost("consumers", &CONSUMERS, &chosen),
-            Self::ListConnections(chosen) => list_global("connections", &CONNECTIONS, &chosen),
-            Self::ListChannels(chosen) => list_global("channels", &CHANNELS, &chosen),
-            Self::ListVhosts(chosen) => list_global("vhosts", &VHOSTS, &chosen),
+            Self::ListExchanges(selection) => list_in_vhost("exchanges", &EXCHANGES, &selection),
+            Self::ListBindings(selection) => list_in_vhost("bindings", &BINDINGS, &selection),
+            Self::ListConsumers(selection) => list_in_vhost("consumers", &CONSUMERS, &selection),
+            Self::ListConnections(selection) => {
+                list_global("connections", &CONNECTIONS, &selection)
+            }
+            Self::ListChannels(selection) => list_global("channels", &CHANNELS, &selection),
+            Self::ListVhosts(selection) => list_global("vhosts", &VHOSTS, &selection),
             Self::ListUsers => list_global("users", &Columns::only("user=name tags"), &defaults),
             Self::ListPermissions => {
                 list_permissions("vhost", vhost, "permissions", "user configure write read")
@@ -188,14 +196,16 @@ impl Verb {
             Self::ListUserLimits {
                 user: Some(user), ..
             } => limits(context, "user", &user),
-            Self::ListFeatureFlags(chosen) => list_global("feature-flags", &FEATURE_FLAGS, &chosen),
-            Self::ListDeprecatedFeatures { used, chosen } => {
+            Self::ListFeatureFlags(selection) => {
+                list_global("feature-flags", &FEATURE_FLAGS, &selection)
+            }
+            Self::ListDeprecatedFeatures { used, selection } => {
                 let mut names = vec!["deprecated-features"];
                 if used {
                     names.push("used");
                 }
                 let title = "deprecated features";
-                list(context, title, &names, &DEPRECATED_FEATURES, &chosen)
+                list(context, title, &names, &DEPRECATED_FEATURES, &selection)
             }
             Self::ListPoliciesWithClassicQueueMirroring => list_mirrored(context, "policies"),
             Self::ListOperatorPoliciesWithClassicQueueMirroring => {
@@ -211,9 +221,9 @@ pub(super) fn list(
     title: &str,
     names: &[&str],
     columns: &Columns,
-    chosen: &Chosen,
+    selection: &ColumnSelection,
 ) -> Result<(), Error> {
-    let columns = chosen.among(columns)?;
+    let columns = selection.resolve(columns)?;
     context.output.banner(&format!("Listing {title}"));
     show(
         context,
@@ -232,7 +242,10 @@ pub(super) fn fetch(
     extra_fields: &[&str],
 ) -> Result<Vec<Value>, Error> {
     let paths = columns.iter().map(|column| column.path);
-    let fields = joined(paths.chain(extra_fields.iter().copied()).map(str::to_owned), ",");
+    let fields = joined(
+        paths.chain(extra_fields.iter().copied()).map(str::to_owned),
+        ",",
+    );
     let target = format!("{}?columns={fields}", path(names));
     let client = &context.client;
     let mut objects = client.send(client.request("GET", &target), &[])?;

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::Context;
 use super::columns::{MQTT_SESSIONS, MQTT_SUBSCRIPTIONS, RETAINED};
-use super::lists::{Chosen, list, show};
+use super::lists::{ColumnSelection, list, show};
 use crate::client::path;
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items};
@@ -15,7 +15,7 @@ use crate::output::{field, items};
 pub(crate) enum Verb {
     /// List MQTT sessions, connected or offline
     #[command(after_help = MQTT_SESSIONS.help())]
-    ListMqttSessions(Chosen),
+    ListMqttSessions(ColumnSelection),
     /// List the subscriptions of an MQTT session
     ListMqttSubscriptions { client_id: String },
     /// Delete an MQTT session and its messages
@@ -40,7 +40,7 @@ pub(crate) enum Verb {
         #[arg(long, default_value = "#")]
         filter: String,
         #[command(flatten)]
-        chosen: Chosen,
+        selection: ColumnSelection,
     },
     /// Delete retained messages by topic filter
     DeleteRetained {
@@ -56,14 +56,14 @@ impl Verb {
         // This describes the object that the error names if the server answers with 404.
         let mut named = format!("vhost {vhost:?}");
         let result = match self {
-            Self::ListMqttSessions(chosen) => {
+            Self::ListMqttSessions(selection) => {
                 let title = format!("MQTT sessions for vhost {vhost}");
                 list(
                     context,
                     &title,
                     &["mqtt", "sessions", vhost],
                     &MQTT_SESSIONS,
-                    &chosen,
+                    &selection,
                 )
             }
             Self::ListMqttSubscriptions { client_id } => {
@@ -81,7 +81,7 @@ impl Verb {
             Self::DeleteMqttSessions { away_seconds } => {
                 delete(context, "sessions", &format!("away_seconds={away_seconds}"))
             }
-            Self::ListRetained { filter, chosen } => retained(context, &filter, &chosen),
+            Self::ListRetained { filter, selection } => retained(context, &filter, &selection),
             Self::DeleteRetained { filter } => {
                 delete(context, "retained", &format!("filter={}", path(&[&filter])))
             }
@@ -105,10 +105,10 @@ fn subscriptions(context: &Context, client_id: &str) -> Result<(), Error> {
     Ok(())
 }
 
-fn retained(context: &Context, filter: &str, chosen: &Chosen) -> Result<(), Error> {
+fn retained(context: &Context, filter: &str, selection: &ColumnSelection) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
-    let columns = chosen.among(&RETAINED)?;
+    let columns = selection.resolve(&RETAINED)?;
     context
         .output
         .banner(&format!("Listing retained messages for vhost {vhost}"));

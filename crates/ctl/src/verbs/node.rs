@@ -229,7 +229,9 @@ impl Verb {
             Self::SetDiskFreeLimit { limit } => {
                 let limit = match limit.as_slice() {
                     [size] => number_or_string(size),
-                    [word, share] if word == "mem_relative" => json!({word: number_or_string(share)}),
+                    [word, share] if word == "mem_relative" => {
+                        json!({word: number_or_string(share)})
+                    }
                     _ => {
                         return Err(
                             Exit::Usage.because("expected a size, or `mem_relative FACTOR`")

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::columns::{Column, POLICIES, QUEUES, UNRESPONSIVE_QUEUES};
-use super::lists::{Chosen, add_field, fetch, show};
+use super::lists::{ColumnSelection, add_field, fetch, show};
 use super::{Context, parse_pattern};
 use crate::client::path;
 use crate::error::{Error, Exit, Found as _};
@@ -23,7 +23,7 @@ pub(crate) enum Verb {
     #[command(after_help = QUEUES.help())]
     ListQueues {
         #[command(flatten)]
-        chosen: Chosen,
+        selection: ColumnSelection,
         /// Only queues that are not running
         #[arg(long, hide = true)]
         offline: bool,
@@ -32,7 +32,7 @@ pub(crate) enum Verb {
     #[command(hide = true)]
     ListUnresponsiveQueues {
         #[command(flatten)]
-        chosen: Chosen,
+        selection: ColumnSelection,
         /// Ignored, since a virtual host's queues respond together
         #[arg(long = "queue-timeout", value_name = "SECONDS")]
         queue_timeout: Option<u64>,
@@ -63,17 +63,17 @@ impl Verb {
         let output = &context.output;
         let vhost = context.vhost();
         match self {
-            Self::ListQueues { chosen, offline } => {
-                let columns = chosen.among(&QUEUES)?;
+            Self::ListQueues { selection, offline } => {
+                let columns = selection.resolve(&QUEUES)?;
                 // Scripts for rabbitmqctl expect two lines before the table.
                 output.banner(&format!("Timeout: {}.0 seconds", context.timeout.as_secs()));
                 output.banner(&format!("Listing queues for vhost {vhost}"));
-                list(context, &columns, &chosen, offline)
+                list(context, &columns, &selection, offline)
             }
-            Self::ListUnresponsiveQueues { chosen, .. } => {
-                let columns = chosen.among(&UNRESPONSIVE_QUEUES)?;
+            Self::ListUnresponsiveQueues { selection, .. } => {
+                let columns = selection.resolve(&UNRESPONSIVE_QUEUES)?;
                 output.banner(&format!("Listing unresponsive queues for vhost {vhost}"));
-                list(context, &columns, &chosen, true)
+                list(context, &columns, &selection, true)
             }
             Self::Peek { queue, position } => peek(context, &queue, position),
             Self::ListPoliciesThatMatch { name, object_type } => {
@@ -88,7 +88,7 @@ impl Verb {
 fn list(
     context: &Context,
     columns: &[Column],
-    chosen: &Chosen,
+    selection: &ColumnSelection,
     offline: bool,
 ) -> Result<(), Error> {
     let vhost = context.vhost();
@@ -103,12 +103,12 @@ fn list(
     ];
     let mut queues = fetch(context, &["queues", vhost], columns, &extra_fields)
         .or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
-    if chosen.local {
+    if selection.local {
         let node = context.node_name()?;
         queues.retain(|queue| *field(queue, "node") == node);
     }
     // With both `--online` and `--offline`, or with neither, all queues are listed.
-    if offline != chosen.online {
+    if offline != selection.online {
         let is_down = |state: &str| matches!(state, "down" | "stopped" | "crashed" | "minority");
         queues.retain(|queue| is_down(&text(field(queue, "state"))) == offline);
     }

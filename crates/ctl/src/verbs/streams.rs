@@ -11,7 +11,7 @@ use self::messages::Search;
 use self::offsets::Reset;
 use super::Context;
 use super::columns::{Columns, STREAM_CONSUMERS, STREAM_PUBLISHERS};
-use super::lists::{Chosen, list, show};
+use super::lists::{ColumnSelection, list, show};
 use super::units::parse_size;
 use crate::commands::messages::conditions::Conditions;
 use crate::error::{Error, Exit, Found as _};
@@ -57,10 +57,10 @@ pub(crate) enum Verb {
     },
     /// List the publishers of the stream protocol
     #[command(after_help = STREAM_PUBLISHERS.help())]
-    ListStreamPublishers(Chosen),
+    ListStreamPublishers(ColumnSelection),
     /// List the consumers of the stream protocol
     #[command(after_help = STREAM_CONSUMERS.help())]
-    ListStreamConsumers(Chosen),
+    ListStreamConsumers(ColumnSelection),
     /// Remove the messages of a stream before an offset
     TruncateStream {
         stream: String,
@@ -146,9 +146,15 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let client = &context.client;
         let vhost = context.vhost();
-        let list_in_vhost = |kind: &str, columns: &Columns, chosen: &Chosen| {
+        let list_in_vhost = |kind: &str, columns: &Columns, selection: &ColumnSelection| {
             let title = format!("stream {kind} for vhost {vhost}");
-            list(context, &title, &["stream", kind, vhost], columns, chosen)
+            list(
+                context,
+                &title,
+                &["stream", kind, vhost],
+                columns,
+                selection,
+            )
         };
         let named = self.object(context);
         let announce = |action: &str| context.output.banner(&format!("{action} {named}"));
@@ -194,10 +200,12 @@ impl Verb {
                 }
                 tracking(context, &stream, &kinds)
             }
-            Self::ListStreamPublishers(chosen) => {
-                list_in_vhost("publishers", &STREAM_PUBLISHERS, &chosen)
+            Self::ListStreamPublishers(selection) => {
+                list_in_vhost("publishers", &STREAM_PUBLISHERS, &selection)
             }
-            Self::ListStreamConsumers(chosen) => list_in_vhost("consumers", &STREAM_CONSUMERS, &chosen),
+            Self::ListStreamConsumers(selection) => {
+                list_in_vhost("consumers", &STREAM_CONSUMERS, &selection)
+            }
             Self::TruncateStream { stream, before } => {
                 announce("Truncating");
                 let result = client.post(

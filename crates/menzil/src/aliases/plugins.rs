@@ -231,7 +231,9 @@ impl Arguments {
 
     fn is_enabled(&self, names: &[String], enabled: &Enabled) -> Result<(), Failure> {
         let mut lines = Vec::new();
-        for name in require_supported(names).map_err(|error| failure(Exit::Unavailable, error.text))? {
+        for name in
+            require_supported(names).map_err(|error| failure(Exit::Unavailable, error.text))?
+        {
             if enabled.state(&name) == State::Off {
                 let text = format!("plugin {name} is not enabled");
                 return Err(failure(Exit::Unavailable, text));

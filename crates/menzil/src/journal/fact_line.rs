@@ -134,7 +134,11 @@ pub(crate) fn describe(fact: &Fact) -> String {
             format!("Returned queue={queue} {}", returned_entries(entries))
         }
         Fact::Dying { queue, why, ranges } => {
-            format!("Dying queue={queue} {}={}", reason(*why), range_list(ranges))
+            format!(
+                "Dying queue={queue} {}={}",
+                reason(*why),
+                range_list(ranges)
+            )
         }
         Fact::Annotated {
             queue,
@@ -424,13 +428,13 @@ fn shown(value: Value<'_>) -> String {
         Value::LongString(text) => quoted(text),
         Value::Array(items) => format!("[{}]", comma_separated(items.map(shown))),
         Value::Timestamp(seconds) => format!("timestamp({seconds})"),
-        Value::Table(fields) => format!("{{{}}}", inner(fields)),
+        Value::Table(fields) => format!("{{{}}}", table_fields(fields)),
         Value::Void => "void".to_owned(),
         Value::Binary(bytes) => format!("binary({} bytes)", bytes.len()),
     }
 }
 
-fn inner(fields: Fields<'_>) -> String {
+fn table_fields(fields: Fields<'_>) -> String {
     comma_separated(fields.map(|(name, value)| field(name, value)))
 }
 

@@ -115,17 +115,17 @@ fn missing_range(first: Position, last: Position, names: &VirtualHosts) -> Strin
 }
 
 /// Groups consecutive positions into ranges, and returns the first and last position of each.
-fn runs(positions: &[Position]) -> Vec<(Position, Position)> {
-    let mut runs: Vec<(Position, Position)> = Vec::new();
+fn consecutive_ranges(positions: &[Position]) -> Vec<(Position, Position)> {
+    let mut consecutive_ranges: Vec<(Position, Position)> = Vec::new();
     for position in positions {
-        match runs.last_mut() {
+        match consecutive_ranges.last_mut() {
             Some((_, last)) if last.shard == position.shard && last.index + 1 == position.index => {
                 *last = *position;
             }
-            _ => runs.push((*position, *position)),
+            _ => consecutive_ranges.push((*position, *position)),
         }
     }
-    runs
+    consecutive_ranges
 }
 
 fn host(shard: ShardId, names: &VirtualHosts) -> String {

@@ -124,6 +124,7 @@ impl Printer {
         let mut acknowledgers = Vec::new();
         let mut next = Some(first);
         while let Some(mut delivery) = next.take() {
+            // Do not requeue an unwritten message at once, which would use up a delivery attempt.
             delivery.hold_until_close();
             self.may_have_duplicates |= delivery.redelivered && self.has_lost_channel();
             let (message, acknowledger) = delivery.into_parts();

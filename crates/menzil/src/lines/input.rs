@@ -227,11 +227,16 @@ impl Splitter {
         buffer.clear();
         loop {
             // CRLF does not count towards the limit, which depends on how the line begins.
-            let bytes_allowed = self.decoder.bytes_max(buffer).saturating_add(2) - buffer.len() as u64;
+            let bytes_allowed =
+                self.decoder.bytes_max(buffer).saturating_add(2) - buffer.len() as u64;
             if bytes_allowed == 0 {
                 return Ok((buffer.len() + self.reader.skip_until(end)?) as u64);
             }
-            let bytes = self.reader.by_ref().take(bytes_allowed).read_until(end, buffer)? as u64;
+            let bytes = self
+                .reader
+                .by_ref()
+                .take(bytes_allowed)
+                .read_until(end, buffer)? as u64;
             if bytes < bytes_allowed || buffer.ends_with(&[end]) {
                 return Ok(buffer.len() as u64);
             }

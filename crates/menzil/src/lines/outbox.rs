@@ -213,7 +213,7 @@ impl Writer<'_> {
             }
         }
         let outbox = self.outbox.clone();
-        self.adding = Some(Adding {
+        self.adding = Some(PendingInsert {
             task: tokio::spawn(async move { outbox.add_batch(rows).await }),
             next_line,
             bytes,

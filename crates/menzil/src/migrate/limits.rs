@@ -75,7 +75,7 @@ pub(super) fn prefetch_count(listed: &Value, has_delivery_limit: bool) -> u64 {
 
 /// Returns how many more messages fit into the queue. Returns `None` if it has no length limit, or
 /// has consumers that will free space.
-pub(super) fn room_of(queue: &Value) -> Option<u64> {
+pub(super) fn free_capacity(queue: &Value) -> Option<u64> {
     if number(queue, "consumers") > Some(0) {
         return None;
     }

@@ -13,7 +13,7 @@ use menzil_ctl::Client;
 
 use super::address::Address;
 use super::reconciliation::{Attempts, movable_queues};
-use super::shovel::{Moving, Outcome, has_clients, print_leftover_shovels};
+use super::shovel::{Outcome, QueueMove, has_clients, print_leftover_shovels};
 use super::source::{Source, describe, describe_listed, number};
 use crate::lines::Signals;
 use crate::{Failure, print};
@@ -162,10 +162,11 @@ impl Migration<'_> {
             }
 
             if moving.len() < QUEUES_AT_ONCE
-                && let Some(queue) = waiting.find(|queue| self.attempts.may_try(queue.listed))
+                && let Some(queue) =
+                    waiting.find(|queue| self.attempts.should_attempt(queue.listed))
             {
                 let is_unused = !has_clients(queue.listed, from, self.target);
-                match Moving::start(
+                match QueueMove::start(
                     queue,
                     self.address,
                     self.target,
@@ -194,7 +195,7 @@ impl Migration<'_> {
 
     /// Records the outcome and deletes the shovel. Possible losses are printed first, because the
     /// shovel is their only evidence, and the command may be killed before its report.
-    fn finish(&mut self, moving: &Moving<'_>, outcome: Outcome) {
+    fn finish(&mut self, moving: &QueueMove<'_>, outcome: Outcome) {
         // The shovel of a quorum queue is kept if deleting it could requeue messages.
         let must_stay = moving.must_stay(&outcome, self.target);
         let stayed_connected = moving.has_stayed_connected(must_stay, self.target);

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::EXIT_BLOCKERS;
 use super::limits::DeliveryLimit;
-use super::shovel::{Moving, Outcome, SourceQueue};
+use super::shovel::{Outcome, QueueMove, SourceQueue};
 use super::source::{Source, describe, describe_listed, flag, key, number, text};
 use crate::{Failure, print};
 
@@ -54,7 +54,7 @@ struct Attempt {
 impl Attempts {
     pub(super) fn record(
         &mut self,
-        moving: &Moving<'_>,
+        moving: &QueueMove<'_>,
         outcome: Outcome,
         shovel_notice: Option<String>,
     ) {
@@ -66,7 +66,7 @@ impl Attempts {
         attempt.shovel_notice = shovel_notice;
     }
 
-    pub(super) fn record_possible_loss(&mut self, moving: &Moving<'_>) {
+    pub(super) fn record_possible_loss(&mut self, moving: &QueueMove<'_>) {
         self.entry(moving.vhost, moving.queue)
             .may_have_lost_messages = true;
     }
@@ -102,7 +102,7 @@ impl Attempts {
         }
     }
 
-    pub(super) fn record_transient_queue(&mut self, moving: &Moving<'_>) {
+    pub(super) fn record_transient_queue(&mut self, moving: &QueueMove<'_>) {
         self.entry(moving.vhost, moving.queue)
             .transient_since
             .get_or_insert_with(|| moving.leadership.clone());
@@ -126,7 +126,7 @@ impl Attempts {
 
     /// Whether a pass should start a shovel for the queue. A queue is not tried again if its move
     /// failed or ended as busy, or if its shovel still exists.
-    pub(super) fn may_try(&self, queue: &Value) -> bool {
+    pub(super) fn should_attempt(&self, queue: &Value) -> bool {
         self.get(queue).is_none_or(|attempt| {
             attempt.shovel_notice.is_none()
                 && matches!(attempt.outcome, Outcome::Drained | Outcome::NotStarted(_))

@@ -92,7 +92,7 @@ impl StallCause {
 }
 
 /// The move of one queue, while its shovel is running.
-pub(super) struct Moving<'a> {
+pub(super) struct QueueMove<'a> {
     pub(super) vhost: &'a str,
     pub(super) queue: &'a str,
     shovel: String,
@@ -112,7 +112,7 @@ pub(super) struct Moving<'a> {
     pub(super) progress: Progress,
 }
 
-impl Moving<'_> {
+impl QueueMove<'_> {
     /// Reads the shovel's status and updates the bar. Returns `None` while there is more to move.
     pub(super) fn poll(&mut self, target: &Client, bar: &ProgressBar) -> Option<Outcome> {
         let status = target

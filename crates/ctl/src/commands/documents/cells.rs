@@ -58,7 +58,12 @@ impl<'a> Cells<'a> {
         };
         let is_cell = children.is_empty() || fields.contains(&path);
         for (key, child) in children {
-            self.add(format!("{path}.{}", escape_key(key)), child, fields, depth + 1);
+            self.add(
+                format!("{path}.{}", escape_key(key)),
+                child,
+                fields,
+                depth + 1,
+            );
         }
         if is_cell {
             self.0.insert(path, value);
@@ -113,7 +118,7 @@ fn children(value: &RawValue) -> Vec<(String, &RawValue)> {
         .collect()
 }
 
-fn segment(key: String) -> String {
+fn escape_key(key: String) -> String {
     if key.contains(['.', '\\']) {
         key.replace('\\', r"\\").replace('.', r"\.")
     } else {

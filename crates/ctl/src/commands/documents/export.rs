@@ -244,7 +244,7 @@ impl Arguments {
         }
         let is_terminal = self.writes_to_terminal();
         // `is_number` exempts a cell from the escaping of spreadsheet formulas.
-        let shown = |text: &str, is_number| {
+        let csv_cell = |text: &str, is_number| {
             if is_terminal {
                 Cell::new(&safe(text), is_number)
             } else {
@@ -253,8 +253,8 @@ impl Arguments {
         };
         // Null and missing values are empty.
         let cell = |value: Option<&RawValue>| match value.filter(|value| value.get() != "null") {
-            None => shown("", false),
-            Some(value) => shown(
+            None => csv_cell("", false),
+            Some(value) => csv_cell(
                 &cells::text(value),
                 !value.get().starts_with(['"', '[', '{']),
             ),

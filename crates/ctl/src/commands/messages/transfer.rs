@@ -149,7 +149,7 @@ impl<'a> Job<'a> {
             confirm(&question, false)?;
             self.confirmed = Some(selected);
         }
-        self.finish(&start, "deleted")
+        self.run_and_report(&start, "deleted")
     }
 
     /// Moves or copies the selection. `done` is the verb for the summary, such as `moved`.
@@ -171,7 +171,7 @@ impl<'a> Job<'a> {
         if self.selection.dry_run && start.get("missing").is_none() {
             warning("menzil: before release 0.4.0, a dry run does not check the destination");
         }
-        self.finish(&start, &done)
+        self.run_and_report(&start, &done)
     }
 
     /// Sends a dry run for zero messages, without a cursor. The server validates the request, and
@@ -192,7 +192,7 @@ impl<'a> Job<'a> {
                 ..Totals::default()
             });
         }
-        let totals = self.repeat(start, true);
+        let totals = self.send_requests(start, true);
         match &totals.stopped {
             Some(reason) => Err(Exit::Data.because(reason)),
             None => Ok(totals),
@@ -212,7 +212,7 @@ impl<'a> Job<'a> {
 
     /// Performs the action and prints its summary. A first signal stops the work after the current
     /// request, and a second signal ends the process.
-    fn finish(&self, start: &Value, done: &str) -> Result<(), Error> {
+    fn run_and_report(&self, start: &Value, done: &str) -> Result<(), Error> {
         for signal in [SIGINT, SIGTERM] {
             let flag = || Arc::clone(&self.is_interrupted);
             // Without the handlers, a signal ends the command before it prints its count.
@@ -221,7 +221,7 @@ impl<'a> Job<'a> {
             let _ = signal_hook::flag::register(signal, flag());
         }
         let is_dry_run = self.selection.dry_run;
-        let mut totals = self.repeat(start, is_dry_run);
+        let mut totals = self.send_requests(start, is_dry_run);
         if is_dry_run {
             return totals.report(&format!("would be {done}"));
         }
@@ -237,7 +237,7 @@ impl<'a> Job<'a> {
     }
 
     /// Sends requests until the selection is finished, the count is reached or the work stops.
-    fn repeat(&self, start: &Value, is_dry_run: bool) -> Totals {
+    fn send_requests(&self, start: &Value, is_dry_run: bool) -> Totals {
         let ids = self.selection.id.len() as u64;
         let ready = number(start, "remaining");
         let bar = progress_bar(Some(if ids > 0 { ids } else { ready }));
@@ -325,7 +325,7 @@ impl<'a> Job<'a> {
 impl Totals {
     /// Prints the counts. Fails if the work stopped or skipped a message.
     fn report(&self, done: &str) -> Result<(), Error> {
-        for (target, count) in &self.left_out {
+        for (target, count) in &self.possible_discards {
             warn_of_discards(target, *count);
         }
         let at_least = if self.is_lower_bound { "at least " } else { "" };
@@ -363,9 +363,9 @@ impl Totals {
 
     fn add(&mut self, response: &Value) {
         self.affected += number(response, "affected");
-        for entry in items(field(response, "possible_discards")) {
+        for entry in items(field(response, "left_out")) {
             let target = escaped(&text(field(entry, "target")));
-            *self.left_out.entry(target).or_default() += number(entry, "missed");
+            *self.possible_discards.entry(target).or_default() += number(entry, "missed");
         }
         self.skipped += number(response, "skipped");
         if self.is_lower_bound {

@@ -43,7 +43,9 @@ pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
         .chain(ends)
         .chain(text_fields("lag forwarded dropped rate"))
         .chain([("rates_last_minute", rates.collect::<Vec<_>>().join(" "))])
-        .chain(text_fields("last_error last_error_at created_by definition"));
+        .chain(text_fields(
+            "last_error last_error_at created_by definition",
+        ));
     let mut lines: Vec<_> = fields
         .filter(|(_, value)| !value.is_empty())
         .map(|(name, value)| format!("{name}: {value}"))

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{Outcome, SourceQueue, TRANSIENT_KEY};
 use crate::migrate::address::{Address, UrlParts, split};
-use crate::migrate::limits::{DeliveryLimit, room_of};
+use crate::migrate::limits::{DeliveryLimit, free_capacity};
 use crate::migrate::source::{flag, key, number, text};
 
 /// Refuses to take over a shovel that may be connected to another broker.
@@ -49,7 +49,7 @@ pub(super) fn check_quorum_queue(
     if has_shovel {
         return Ok(limit);
     }
-    if let Some(room) = room_of(imported)
+    if let Some(room) = free_capacity(imported)
         && number(source.listed, "messages") > Some(room)
     {
         return Err(Outcome::NotStarted(format!(

@@ -12,19 +12,19 @@ use serde_json::{Value, json};
 use super::checks::{allows_transient, check_address, check_imports, check_quorum_queue};
 use super::progress::Progress;
 use super::{
-    CONSUMER_WAIT_KEY, Moving, Outcome, SourceQueue, TRANSIENT_KEY, is_connected, shovel_name,
+    CONSUMER_WAIT_KEY, Outcome, QueueMove, SourceQueue, TRANSIENT_KEY, is_connected, shovel_name,
 };
 use crate::migrate::address::{Address, escaped};
 use crate::migrate::limits::{DISCONNECTS_MAX, prefetch_count};
 use crate::migrate::source::{describe, flag, key, number, text};
 use crate::print;
 
-/// The key of a shovel's definition that stores [`Moving::leadership`]. The server ignores it.
+/// The key of a shovel's definition that stores [`QueueMove::leadership`]. The server ignores it.
 const LEADERSHIP_KEY: &str = "internal_owner";
 /// The key that only the shovel of a queue with a delivery limit has.
 const DISCONNECTS_KEY: &str = "src-disconnects-max";
 
-impl<'a> Moving<'a> {
+impl<'a> QueueMove<'a> {
     /// Creates or takes over the shovel. `is_unused` means that no client consumes from the source
     /// queue; a new shovel then waits until any other consumer has left. An error is the final
     /// outcome of this attempt.
@@ -53,7 +53,7 @@ impl<'a> Moving<'a> {
         // A missing queue is reported by the request for its leadership, or by the shovel.
         let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
         let is_quorum = kind == "quorum";
-        let is_enforced = is_quorum
+        let has_limit_now = is_quorum
             && check_quorum_queue(source, stored.is_some(), &imported, allows_discard)?.is_some();
         let leadership = match &stored {
             Some(stored) => text(stored, LEADERSHIP_KEY).to_owned(),
@@ -63,13 +63,13 @@ impl<'a> Moving<'a> {
         };
 
         // The definition keeps the limit that was listed first, because a change restarts the shovel.
-        let was_enforced = match &stored {
+        let had_limit_at_start = match &stored {
             Some(stored) if flag(stored, "dest-import") => {
                 number(stored, DISCONNECTS_KEY).is_some()
             }
-            Some(_) | None => is_enforced,
+            Some(_) | None => has_limit_now,
         };
-        let had_limit = was_enforced || is_enforced;
+        let had_limit = had_limit_at_start || has_limit_now;
         let is_transient = allows_transient(source, &imported, stored.as_ref())?;
 
         // A different prefetch count would restart the shovel, and reset its count of disconnects.
@@ -86,7 +86,7 @@ impl<'a> Moving<'a> {
         let value = json!({
             "src-uri": address.uri(vhost),
             "src-queue": queue,
-            "src-queue-args": source_arguments(kind, was_enforced),
+            "src-queue-args": source_arguments(kind, had_limit_at_start),
             "src-predeclared": true,
             "src-prefetch-count": prefetch,
             CONSUMER_WAIT_KEY: wait_seconds,
