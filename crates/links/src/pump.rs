@@ -309,9 +309,7 @@ impl Pump {
         }
         let unconfirmed = (self.window.len() - self.window.done_tags().count()) as u64;
         // Unconfirmed messages return to the source, so they still have to be moved.
-        *remaining = self
-            .deliveries_left
-            .map(|deliveries_left| deliveries_left + unconfirmed);
+        *remaining = self.deliveries_left.map(|count| count + unconfirmed);
         let ending = match ending {
             Ok(ending) => match (self.close(&ending).await, ending) {
                 (Err(fault), Ending::Finished) => failed(fault),
@@ -483,9 +481,7 @@ impl Pump {
                     id_number |= RESENT;
                 }
 
-                self.deliveries_left = self
-                    .deliveries_left
-                    .map(|deliveries_left| deliveries_left - 1);
+                self.deliveries_left = self.deliveries_left.map(|count| count - 1);
                 self.is_busy = true;
                 message.mandatory = cx.spec.destination.unroutable != Unroutable::Ignored;
                 let delivered = Delivered {
@@ -510,9 +506,8 @@ impl Pump {
                 // so the count is lowered here. That is safe only with Menzil, which sends the
                 // length in order with its deliveries.
                 if cx.spec.lifetime.messages == Some(Count::QueueLength) && self.source.has_ids() {
-                    self.deliveries_left = self
-                        .deliveries_left
-                        .map(|deliveries_left| deliveries_left.min(length.into()));
+                    self.deliveries_left =
+                        self.deliveries_left.map(|count| count.min(length.into()));
                 }
             }
             Event::Consuming | Event::Confirm { .. } | Event::Returned(_) => {}
@@ -687,9 +682,7 @@ impl Pump {
         let pending = self.window.len() as u64;
         let mut status = self.cx.link.status.lock();
         status.pending = pending;
-        status.remaining = self
-            .deliveries_left
-            .map(|deliveries_left| deliveries_left + pending);
+        status.remaining = self.deliveries_left.map(|count| count + pending);
         if pending == 0 {
             status.blocked = None;
         }
@@ -748,7 +741,7 @@ impl Pump {
     /// deleted and declared again.
     async fn restore_bindings(&mut self) -> Result<(), Fault> {
         let requests = match (&self.cx.spec.source, &self.bound) {
-            (Source::Upstream(upstream), Some(bound)) => bound.restore_bindings(upstream),
+            (Source::Upstream(upstream), Some(bound)) => bound.repair(upstream),
             (Source::Exchange { exchange, key, .. }, _) => {
                 vec![Request::QueueBind(binding(&self.queue.name, exchange, key))]
             }

@@ -308,7 +308,7 @@ fn log_warnings(link: &Link, spec: &Spec) {
         link.log(log::warn, message, Some(("key", key)));
     }
     if spec.source.is_limited_to_one_hop() {
-        let message = "max-hops is limited to 1, because loops are detected actor cluster name: give \
+        let message = "max-hops is limited to 1, because loops are detected by cluster name: give \
                        each site its own with `menzil ctl set_cluster_name NAME`";
         link.log(log::warn, message, None);
     }
