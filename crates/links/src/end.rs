@@ -1,5 +1,9 @@
 //! One end of a link: a channel on this node, on another node of its cluster or on another broker.
 //! Every kind of end takes the requests of AMQP 0-9-1.
+//!
+//! A *link* is a shovel or a federation link, which consumes at its source end and publishes at its
+//! destination end. Menzil brokers give forwarded messages *identifiers*, by which a destination
+//! recognizes a message that is sent again.
 
 mod amqp091;
 mod amqp10;
@@ -20,14 +24,16 @@ use crate::uri::{Protocol, Uri};
 
 pub(crate) use tunnel::serve as serve_tunnels;
 
-/// The limit for connecting, and for closing.
+/// The time limits for connecting and for closing.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most requests that [`End::call_all`] sends before it reads their replies.
 const CALLS_AT_ONCE: usize = 4096;
 
+/// An open source or destination of a link.
 pub(crate) enum End {
     Local(Box<local::Local>),
+    /// An end in a virtual host that another node of this cluster leads.
     Tunnel(Box<tunnel::Tunnel>),
     Amqp091(Box<amqp091::Remote>),
     Amqp10(Box<amqp10::Remote>),
@@ -37,9 +43,10 @@ pub(crate) enum End {
 #[derive(Clone)]
 pub(crate) struct Opener {
     pub(crate) node: Arc<Node>,
-    /// See [`menzil_node::metadata::catalog::link::LinkState::creator`].
+    /// The user who defined the link, and whose permissions its local ends have. With `None`, they
+    /// are unrestricted.
     pub(crate) creator: Option<Name>,
-    /// The name of remote connections.
+    /// The connection name that a remote broker is given.
     pub(crate) title: String,
 }
 
@@ -51,6 +58,7 @@ impl Opener {
     }
 }
 
+/// Something that the broker at an end has sent to the link.
 pub(crate) enum Event {
     Delivery {
         tag: u64,
@@ -67,18 +75,20 @@ pub(crate) enum Event {
         multiple: bool,
         is_accepted: bool,
     },
+    /// The broker has returned a published message as unroutable.
     Returned(Publish),
     /// The consumer has started.
     Consuming,
-    /// The ready messages of a queue that was declared.
+    /// The number of ready messages, from the reply to a queue's declaration.
     Length(u32),
 }
 
-/// Why an end failed. After one, the end is of no further use.
+/// Why an end failed. The end cannot be used again, unless the broker only refused a request and
+/// [`End::reopen`] succeeds.
 #[derive(Debug)]
 pub(crate) struct Fault {
     pub(crate) text: String,
-    /// The reply code.
+    /// The AMQP 0-9-1 reply code, if the broker gave one.
     pub(crate) code: Option<u16>,
     pub(crate) cause: Cause,
 }
@@ -163,7 +173,7 @@ impl End {
         }
     }
 
-    /// Whether it sends and accepts message identifiers.
+    /// Whether the broker sends and accepts message identifiers, which only Menzil does.
     pub(crate) fn has_ids(&self) -> bool {
         match self {
             Self::Local(_) | Self::Tunnel(_) => true,
@@ -181,7 +191,9 @@ impl End {
         }
     }
 
-    /// Makes a request before any message flows. Returns the message count of a queue's reply.
+    /// Sends a request and waits for its reply. This may be used only before messages flow. Returns
+    /// the message count for a queue's declaration, and otherwise 0. An AMQP 1.0 end does not wait,
+    /// and always returns 0.
     pub(crate) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
         match self {
             Self::Local(end) => end.call(request).await,
@@ -207,7 +219,8 @@ impl End {
         Ok(())
     }
 
-    /// As [`End::call`]; `None` if the broker refuses with that code.
+    /// Like [`End::call`], but a refusal with the reply code `code` is expected. In that case, this
+    /// opens a new channel and returns `None`.
     pub(crate) async fn try_call(
         &mut self,
         request: Request,
@@ -238,6 +251,7 @@ impl End {
         let declare = |passive| Request::QueueDeclare(queue.declare(passive));
         match self.try_call(declare(true), NOT_FOUND).await? {
             Some(length) => Ok(length),
+            // A queue that must already exist is declared passively again, which yields the error.
             None => self.call(declare(queue.is_predeclared)).await,
         }
     }
@@ -287,29 +301,32 @@ impl End {
         }
     }
 
-    /// Waits for progress, and appends what has happened, also before a fault. Without `reads` it
-    /// only keeps the connection alive. It is cancel safe.
+    /// Waits until the end makes progress, and appends its events to `events`. Events may be
+    /// appended even if the result is an error. If `should_read` is false, this only keeps the
+    /// connection alive. It is cancel safe.
     pub(crate) async fn events(
         &mut self,
         events: &mut Vec<Event>,
-        reads: bool,
+        should_read: bool,
     ) -> Result<(), Fault> {
         match self {
-            Self::Local(end) if reads => end.events(events).await,
+            Self::Local(end) if should_read => end.events(events).await,
             Self::Local(_) => std::future::pending().await,
-            Self::Tunnel(end) => end.events(events, reads).await,
-            Self::Amqp091(end) if reads => end.events(events).await,
+            Self::Tunnel(end) => end.events(events, should_read).await,
+            Self::Amqp091(end) if should_read => end.events(events).await,
             Self::Amqp091(end) => Err(end.channel.hold().await.into()),
-            Self::Amqp10(end) if reads => end.events(events).await,
+            Self::Amqp10(end) if should_read => end.events(events).await,
             Self::Amqp10(end) => Err(end.transport.hold().await.into()),
         }
     }
 
-    /// Tells a Menzil broker that the link will not return to its source.
+    /// Tells a Menzil broker that the link will not consume from this source again, so that the
+    /// broker need not keep the queue for it.
     pub(crate) async fn release_source(&mut self) -> Result<(), Fault> {
         if let Self::Amqp10(end) = self {
             end.release_source();
         } else if self.has_ids() {
+            // The signal is a cancellation with a reserved consumer tag.
             let release = Request::Cancel {
                 consumer_tag: RELEASE_TAG.into(),
                 nowait: false,

@@ -1,4 +1,7 @@
 //! Where a link takes messages from and sends them to. Invariant: an [`Endpoint`] has no password.
+//!
+//! A *link* is a shovel, a federation link or an MQTT bridge. These types describe its two ends for
+//! the HTTP API.
 
 use std::sync::Arc;
 
@@ -16,11 +19,12 @@ use crate::uri::{Protocol, Uri};
 pub struct Endpoint {
     /// The first URI, without the login.
     pub uri: String,
-    /// Its virtual host, if the end is on this broker.
+    /// The end's virtual host, if all of its URIs name the same virtual host of this broker.
     pub vhost: Option<Name>,
     /// A queue, a stream or an AMQP 1.0 address.
     pub queue: Option<Name>,
     pub exchange: Option<Name>,
+    /// The binding key at a source, or the routing key at a destination.
     pub key: Option<Name>,
     /// The topic filters that a bridge subscribes to at this end.
     pub topics: Vec<String>,
@@ -32,11 +36,13 @@ pub struct Endpoints {
     pub source: Endpoint,
     pub destination: Endpoint,
     bridge: Option<Arc<Bridge>>,
-    /// Present if the link may count the messages of a local source.
+    /// The node and the link's consumer, which are needed to count the messages of a local source.
+    /// This is `None` for a bridge, and if the link's creator may have lost access to the source.
     reader: Option<(Arc<Node>, Consumer)>,
 }
 
 impl Endpoint {
+    /// Creates an endpoint that has only the URI and the virtual host.
     fn at(uris: &[Uri]) -> Self {
         let Some(first) = uris.first() else {
             return Self::default();
@@ -84,14 +90,15 @@ impl Endpoints {
         self.bridge.as_ref()?.remote_topic(topic)
     }
 
-    /// The messages that wait at a source on this node, besides the `pending` ones that the link holds.
+    /// Returns how many messages wait at the source, not counting the `pending` ones that the link
+    /// holds. Returns `None` if the source is not on this node or cannot be counted.
     pub(crate) fn source_length(&self, pending: u64) -> Option<u64> {
         let (node, consumer) = self.reader.as_ref()?;
         let shard = node.shards.get(self.source.vhost.as_ref()?.as_bytes())?;
         let name = self.source.queue.as_ref()?.as_bytes();
         shard.inspect(|shard| match shard.view_queue(name) {
             Some(queue) if queue.stream.is_some() => {
-                Some(unread(shard, name, consumer)?.saturating_sub(pending))
+                Some(count_unread(shard, name, consumer)?.saturating_sub(pending))
             }
             queue => Some(queue.map_or(0, |queue| queue.ready)),
         })
@@ -100,7 +107,7 @@ impl Endpoints {
 
 /// Counts a stream's messages after the link's stored offset. Without an offset, the count is known
 /// only if the link starts at `first`.
-fn unread(shard: &Shard, stream: &[u8], consumer: &Consumer) -> Option<u64> {
+fn count_unread(shard: &Shard, stream: &[u8], consumer: &Consumer) -> Option<u64> {
     let queue = shard.view_queue(stream)?;
     let text = |key: &str| match consumer.arguments.find(key.as_bytes()) {
         Some(Value::LongString(text)) => Some(text),

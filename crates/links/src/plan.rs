@@ -48,6 +48,7 @@ pub(crate) struct Plan {
     /// The reason that the link must not connect, if its creator lacks a permission.
     pub(crate) suspension: Option<String>,
     pub(crate) is_paused: bool,
+    /// Whether the link has ever run. If it has not, its queues may belong to another broker.
     pub(crate) has_run: bool,
     pub(crate) shard: Leadership,
 }

@@ -126,6 +126,7 @@ impl Destination {
 /// Waits for `pause`, and then connects to the destination and prepares it for publishing.
 async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Fault> {
     let clock = &cx.opener.node.clock;
+    // The guard tells a test that controls the clock that timed work is in progress.
     let _round = if pause.is_zero() {
         clock.begin_round()
     } else {
@@ -223,6 +224,7 @@ impl Pump {
         destination: End,
         remaining: Option<u64>,
     ) -> Result<Self, Fault> {
+        // The guard tells a test that controls the clock that timed work is in progress.
         let _round = cx.opener.node.clock.begin_round();
         let spec = &cx.spec;
         let (mut source, uri) = cx.open(Side::Source).await?;

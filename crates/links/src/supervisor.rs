@@ -115,6 +115,7 @@ impl Links {
             let started_ms = clock.now_ms();
             let may_have_links = self.may_have_links();
             if may_have_links {
+                // The guard tells a test that controls the clock that timed work is in progress.
                 let _round = clock.begin_round();
                 self.refresh().await;
             }

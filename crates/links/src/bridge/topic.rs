@@ -1,10 +1,13 @@
-//! The `topic` lines of a bridge, and their mapping of topics.
+//! The `topic` lines of an MQTT bridge, which select the messages to forward and rename their
+//! topics. The syntax is Mosquitto's: `PATTERN [out|in|both [QOS [LOCAL-PREFIX REMOTE-PREFIX]]]`.
 
 use menzil_mqtt::codec::{Qos, TextPolicy, TopicFilter};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Direction {
+    /// From this broker to the remote one.
     Out,
+    /// From the remote broker to this one.
     In,
 }
 
@@ -12,18 +15,21 @@ pub(super) enum Direction {
 #[derive(Clone, PartialEq)]
 pub(super) struct Route {
     pub(super) direction: Direction,
-    /// The line is `both`.
+    /// Whether the line's direction is `both`, so that it also has a route in the other direction.
     pub(super) is_two_way: bool,
     pub(super) qos: Qos,
     /// The topic filter, including the source's prefix.
     pub(super) filter: String,
     /// The length of `$share/GROUP/` in the filter.
     share_bytes: usize,
+    /// The length of the source's prefix in the filter.
     prefix_bytes: usize,
+    /// The destination's prefix, which replaces that of the source.
     new_prefix: String,
 }
 
 impl Route {
+    /// Parses a line into one route, or into two for the direction `both`.
     pub(super) fn read(line: &str) -> Result<Vec<Self>, String> {
         let invalid = |reason: &str| {
             format!(
@@ -32,7 +38,7 @@ impl Route {
         };
         let mut words = words(line).into_iter();
         let pattern = words.next().unwrap_or_default();
-        let only = match words.next().map(str::to_ascii_lowercase).as_deref() {
+        let single_direction = match words.next().map(str::to_ascii_lowercase).as_deref() {
             None | Some("out") => Some(Direction::Out),
             Some("in") => Some(Direction::In),
             Some("both") => None,
@@ -57,7 +63,7 @@ impl Route {
             };
             Ok(Self {
                 direction,
-                is_two_way: only.is_none(),
+                is_two_way: single_direction.is_none(),
                 qos,
                 share_bytes: filter.len() - parsed.levels().len(),
                 filter,
@@ -66,11 +72,13 @@ impl Route {
             })
         };
 
+        // Both directions are built first, so that both prefixes are validated.
         let mut routes = vec![
             route(Direction::Out, local, remote)?,
             route(Direction::In, remote, local)?,
         ];
-        routes.retain(|route| only.is_none_or(|only| only == route.direction));
+        routes
+            .retain(|route| single_direction.is_none_or(|direction| direction == route.direction));
         Ok(routes)
     }
 
@@ -91,7 +99,8 @@ impl Route {
     }
 }
 
-/// The topic on the other side, if a route matches. The first one with a prefix changes it.
+/// Returns the topic under which a message is forwarded, or `None` if no route matches. The first
+/// matching route that has a prefix renames the topic.
 pub(super) fn map<'a>(routes: impl Iterator<Item = &'a Route>, topic: &[u8]) -> Option<Vec<u8>> {
     let mut matching = routes.filter(|route| route.matches(topic)).peekable();
     matching.peek()?;
@@ -103,7 +112,8 @@ pub(super) fn map<'a>(routes: impl Iterator<Item = &'a Route>, topic: &[u8]) -> 
     Some([route.new_prefix.as_bytes(), rest].concat())
 }
 
-/// Words, or texts in double quotes. A word that starts with `#` after the second begins a comment.
+/// Splits a line into words, each of which may be in double quotes. From the third word on, a `#`
+/// begins a comment. Earlier, it is a wildcard of the pattern.
 fn words(line: &str) -> Vec<&str> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();

@@ -6,12 +6,13 @@ use tokio::time::Instant;
 
 use crate::pace::Pace;
 
-/// No more is taken from the source while this much waits.
+/// No more messages are taken from the source while this many bytes are waiting.
 const BYTES_MAX: u64 = 16 << 20;
-/// What a message takes in addition to its size.
+/// The estimated memory that a queued message uses in addition to its own size.
 const OVERHEAD_BYTES: u64 = 256;
 
 pub(super) struct Waiting<T> {
+    /// The items, oldest first, each with the number of bytes that was counted for it.
     items: VecDeque<(T, u64)>,
     bytes: u64,
     pace: Pace,
@@ -39,7 +40,7 @@ impl<T> Waiting<T> {
         self.items.push_back((item, bytes + OVERHEAD_BYTES));
     }
 
-    /// See [`Pace::pause`].
+    /// Returns when the rate limit allows the next message, or `None` if it allows one now.
     pub(super) fn pause(&self) -> Option<Instant> {
         self.pace.pause()
     }

@@ -1,4 +1,5 @@
-//! An end on another broker, over AMQP 0-9-1.
+//! The source or destination (an *end*) of a shovel or federation link, on another broker that is
+//! reached over AMQP 0-9-1.
 
 use bytes::Bytes;
 use menzil_client::raw::{self, Channel, Method, Received, methods as m};
@@ -15,7 +16,7 @@ pub(crate) struct Remote {
 }
 
 pub(crate) struct QueueCounts {
-    /// The ready messages.
+    /// The number of messages that are ready for delivery.
     pub(crate) messages: u32,
     pub(crate) consumers: u32,
 }
@@ -29,6 +30,8 @@ impl Remote {
         Ok(Self { channel })
     }
 
+    /// Sends a request and waits for its reply. Returns the message count for a queue's
+    /// declaration, and otherwise 0.
     pub(super) async fn call(&mut self, request: &Request) -> Result<u32, Fault> {
         let reply = self.channel.call(&method(request)?).await?;
         Ok(match raw::decode(&reply)? {
@@ -37,7 +40,8 @@ impl Remote {
         })
     }
 
-    /// Declares the queue passively, before any message flows.
+    /// Returns the queue's counts from a passive declaration. This may be used only before messages
+    /// flow.
     pub(crate) async fn counts(&mut self, queue: &Queue) -> Result<QueueCounts, Fault> {
         let request = Request::QueueDeclare(queue.declare(true));
         let reply = self.channel.call(&method(&request)?).await?;
@@ -60,9 +64,12 @@ impl Remote {
         Ok(())
     }
 
+    /// Queues a request without waiting for its reply.
     pub(super) fn send(&mut self, request: &Request) -> Result<(), Fault> {
         let ids: Vec<u8>;
         self.channel.send(&match request {
+            // This Menzil extension announces the identifiers of the next publishes, so that the
+            // broker can recognize duplicates.
             Request::Identify(identify) => {
                 ids = identify
                     .ids
@@ -88,6 +95,8 @@ impl Remote {
             mandatory: message.mandatory,
             immediate: false,
         };
+        // The stored properties may include a message's original AMQP 1.0 sections, which are not
+        // sent over AMQP 0-9-1.
         let (_, properties) = Properties::split(&message.properties);
         match message.body.as_slice() {
             [whole] => self.channel.publish(method, properties, whole)?,
@@ -96,16 +105,17 @@ impl Remote {
         Ok(())
     }
 
+    /// Appends the events that have arrived. If there are none, it first waits for socket I/O.
     pub(super) async fn events(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
-        // A reply may have left input behind.
-        self.take(events)?;
+        // Input that was read while waiting for an earlier reply may still be buffered.
+        self.collect_events(events)?;
         if events.is_empty() {
             self.channel.transfer().await?;
         }
-        self.take(events)
+        self.collect_events(events)
     }
 
-    fn take(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
+    fn collect_events(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
         while let Some(received) = self.channel.receive()? {
             events.push(match received {
                 Received::Confirm {
@@ -157,6 +167,7 @@ impl Remote {
     }
 }
 
+/// Converts a `basic.deliver` or a `basic.return`, with its content, to an event.
 fn message(
     method: &[u8],
     properties: Bytes,
@@ -178,6 +189,7 @@ fn message(
         Method::BasicDeliver(deliver) => Ok(Event::Delivery {
             tag: deliver.delivery_tag,
             is_redelivered: deliver.redelivered,
+            // A Menzil broker encodes the message's identifier and durability in the consumer tag.
             id: MessageId::of_tag(deliver.consumer_tag),
             is_transient: is_transient(deliver.consumer_tag),
             is_too_large,

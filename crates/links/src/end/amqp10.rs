@@ -1,4 +1,5 @@
-//! An end on another broker, over AMQP 1.0: one session with one link.
+//! The source or destination (an *end*) of a shovel, on another broker that is reached over AMQP
+//! 1.0. The connection has one session with one AMQP link.
 //!
 //! Delivery tags and publish sequences count from 1, as in AMQP 0-9-1. Because the session has no
 //! other link, delivery ids are consecutive and follow from them.
@@ -25,53 +26,60 @@ use super::{Event, Fault, Opener};
 use crate::spec::Queue;
 use crate::uri::Uri;
 
-/// The session's windows. Credit limits deliveries instead.
+/// The size of the session's windows. It is so large that only link credit limits deliveries.
 const WINDOW: u32 = i32::MAX as u32;
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// What a transfer's frame needs besides the message.
+/// The bytes reserved in a transfer frame for everything but the message.
 const TRANSFER_BYTES: usize = 64;
-/// What a flow's frame needs besides the identifiers.
+/// The bytes reserved in a flow frame for everything but the message identifiers.
 const IDENTIFY_BYTES: usize = 128;
-/// What the sections of a message may have besides its body.
+/// The size limit for the sections of a message other than its body.
 const ENVELOPE_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct Remote {
     pub(super) transport: Transport,
+    /// Whether the broker is Menzil, which recognizes duplicates by message identifiers.
     pub(super) has_ids: bool,
+    /// Whether the broker has RabbitMQ's management node, through which queues are declared.
     has_management: bool,
     frame_bytes_max: usize,
     message_bytes_max: usize,
-    /// The session's transfer numbers, and the first that the peer's window excludes.
+    /// The session's next incoming and outgoing transfer IDs.
     next_incoming: u32,
     next_outgoing: u32,
+    /// The first outgoing transfer ID that is outside the peer's window.
     outgoing_end: u32,
     /// Transfers that wait for the peer's window.
     backlog: VecDeque<Vec<u8>>,
-    /// Deliveries that were received or published.
+    /// The number of deliveries that were received or published.
     count: u64,
     is_consuming: bool,
     role: Role,
 }
 
 enum Role {
-    /// Holds the first delivery count that the credit excludes.
+    /// The link publishes. The number is the delivery count at which its credit is used up.
     Sender(u32),
     Receiver(Receiver),
 }
 
 #[derive(Default)]
 struct Receiver {
-    /// The link will not return. Otherwise it detaches from a Menzil broker without closing.
+    /// Whether the shovel will never consume from this source again. Otherwise it detaches from a
+    /// Menzil broker without closing the link.
     is_released: bool,
     prefetch: u32,
+    /// The sender's initial delivery count.
     first_count: u32,
+    /// The delivery ID of the first delivery.
     first_id: u32,
+    /// The delivery tag up to which all deliveries are settled.
     settled: u64,
     /// The delivery that has not arrived in full.
     partial: Option<Vec<u8>>,
-    /// Its size so far, including the bytes that were discarded.
+    /// The size of the partial delivery so far, including the bytes that were discarded.
     partial_bytes: usize,
-    /// Its tag, if the broker sends identifiers.
+    /// The tag of the partial delivery, in which a Menzil broker sends the message's identifier.
     tag: Vec<u8>,
 }
 
@@ -82,7 +90,7 @@ fn serial(count: u64) -> u32 {
 }
 
 /// How far `end` is ahead of `next`, or 0 if it is behind.
-fn ahead(end: u32, next: u32) -> u32 {
+fn serial_distance(end: u32, next: u32) -> u32 {
     end.wrapping_sub(next).cast_signed().max(0).cast_unsigned()
 }
 
@@ -97,6 +105,7 @@ fn is_first_acquirer(message: &[u8]) -> bool {
 /// Begins a session. Returns the peer's first transfer number and its window.
 async fn begin(transport: &mut Transport) -> Result<(u32, u32), Fault> {
     let window = Value::U32(WINDOW);
+    // The fields are remote-channel, next-outgoing-id, incoming-window and outgoing-window.
     Performative::of(code::BEGIN, &[Value::Null, Value::U32(0), window, window])
         .write(transport.output());
     let begin = frames::expect(transport, code::BEGIN).await?;
@@ -130,8 +139,8 @@ impl Remote {
         })
     }
 
-    /// Declares a missing queue, if the broker has RabbitMQ's management node. That uses up the
-    /// session, so another begins.
+    /// Declares a missing queue, if the broker has RabbitMQ's management node. The declaration ends
+    /// the session, so a new session is begun afterwards.
     pub(super) async fn ensure(&mut self, queue: &Queue) -> Result<(), Fault> {
         let address = queue.name.as_bytes();
         let is_queue = Address::parse(address).is_some_and(|address| address.exchange.is_empty());
@@ -147,6 +156,7 @@ impl Remote {
         declared.unwrap_or_else(|_| Err("the broker did not answer the queue's declaration".into()))
     }
 
+    /// Attaches a sending link, with an empty source, and waits for the broker's answer.
     pub(super) async fn attach_sender(&mut self, address: Option<&Name>) -> Result<(), Fault> {
         let name = format!("shovel-{:016x}", fastrand::u64(..));
         let target = [Value::String(address.map_or(b"", Name::as_bytes))];
@@ -156,7 +166,8 @@ impl Remote {
             let (fields, _) = attach.fields()?;
             let [.., target] = fields.fields::<7>();
             if target == Value::Null {
-                // The error follows in a detach.
+                // The broker has refused the link. No second attach will come, so this wait fails
+                // with the error of the detach that follows.
                 frames::expect(&mut self.transport, code::ATTACH).await?;
             }
             Ok(())
@@ -165,6 +176,7 @@ impl Remote {
         attached.unwrap_or_else(|_| Err("the broker did not answer the attach".into()))
     }
 
+    /// Builds the `attach` for handle 0, with its fields up to an initial delivery count of 0.
     fn attach(
         name: &[u8],
         is_receiver: bool,
@@ -186,6 +198,7 @@ impl Remote {
             .values(&[Value::Null, Value::Bool(false), Value::U32(0)])
     }
 
+    /// Translates an AMQP 0-9-1 request into AMQP 1.0 frames, if it has an equivalent.
     pub(super) fn send(&mut self, request: &Request) {
         match (request, &mut self.role) {
             (Request::Qos { prefetch_count, .. }, role) => {
@@ -211,6 +224,7 @@ impl Remote {
                     last
                 };
                 let id = |tag: u64| Value::U32(receiver.first_id.wrapping_add(serial(tag - 1)));
+                // The fields are role (receiver), first, last and settled.
                 let fields = [Value::Bool(true), id(first), id(last), Value::Bool(true)];
                 Performative::of(code::DISPOSITION, &fields)
                     .list(code::ACCEPTED, &[])
@@ -220,7 +234,8 @@ impl Remote {
                     self.grant_credit();
                 }
             }
-            // The end of the link releases what is unsettled.
+            // Other requests need no frame. In particular, unsettled deliveries are released when
+            // the link ends.
             _ => {}
         }
     }
@@ -233,6 +248,7 @@ impl Remote {
         *filter = filters.as_deref().map_or(Value::Null, Value::encoded);
         let mut attach = Self::attach(consume.consumer_tag.as_bytes(), true, &source, &[]);
         if let Some(Field::LongString(name)) = consume.arguments.find(ARGUMENT.as_bytes()) {
+            // The nulls skip max-message-size and the two lists of capabilities.
             attach = attach
                 .values(&[Value::Null; 3])
                 .property(ARGUMENT, Value::String(name));
@@ -260,8 +276,8 @@ impl Remote {
             .write(self.transport.output());
     }
 
-    /// Sends the identifiers of the next messages. They cannot overtake a transfer, because none
-    /// waits while there is [room](Remote::room).
+    /// Sends the identifiers of the next messages, in the properties of a `flow`. That frame cannot
+    /// overtake a transfer, because the backlog is empty whenever [`Remote::room`] is not 0.
     fn identify(&mut self, identify: &Identify) {
         self.flow()
             .values(&[Value::U32(serial(self.count))])
@@ -276,11 +292,12 @@ impl Remote {
         Performative::of(code::FLOW, &fields.map(Value::U32))
     }
 
+    /// Returns how many messages may be published now. Their identifiers must fit into one frame.
     pub(super) fn room(&self) -> usize {
         match self.role {
             Role::Sender(end) if self.backlog.is_empty() && !self.transport.is_full() => {
                 let ids_max = (self.frame_bytes_max - IDENTIFY_BYTES) / size_of::<u64>();
-                ids_max.min(ahead(end, serial(self.count)) as usize)
+                ids_max.min(serial_distance(end, serial(self.count)) as usize)
             }
             Role::Sender(_) | Role::Receiver(_) => 0,
         }
@@ -289,7 +306,8 @@ impl Remote {
     pub(super) fn publish(&mut self, message: &Publish) -> Result<(), Fault> {
         let mut wrapping = Wrapping::default();
         let mut encoded = Vec::new();
-        // Menzil would refuse the original sections, so it gets their converted form.
+        // A message that was published over AMQP 1.0 keeps its original sections. If they exceed
+        // Menzil's limit, a Menzil broker gets the converted properties instead.
         let (original, converted) = Properties::split(&message.properties);
         let is_refused = self.has_ids && original.len() > SECTIONS_BYTES_MAX;
         wrapping.fill(&Envelope {
@@ -337,8 +355,9 @@ impl Remote {
         Ok(())
     }
 
+    /// Sends the transfers of the backlog for which the peer's window has room.
     fn flush(&mut self) {
-        while ahead(self.outgoing_end, self.next_outgoing) > 0
+        while serial_distance(self.outgoing_end, self.next_outgoing) > 0
             && let Some(frame) = self.backlog.pop_front()
         {
             self.transport.output().extend(frame);
@@ -439,6 +458,7 @@ impl Remote {
         Ok(())
     }
 
+    /// Converts a `disposition` into one confirm for each delivery in its range.
     fn confirm(&mut self, mut fields: Items<'_>, events: &mut Vec<Event>) -> Result<(), Fault> {
         let mut start = [Value::Null; 4];
         for field in &mut start {
@@ -454,6 +474,7 @@ impl Remote {
             return Ok(());
         }
 
+        // Recover the 64-bit count of a delivery from its 32-bit ID, which wraps around.
         let sequence = |id: u32| {
             self.count
                 .checked_sub(serial(self.count).wrapping_sub(id).into())
@@ -464,7 +485,7 @@ impl Remote {
             return Err("the broker settled a delivery that was not sent".into());
         };
 
-        // No link has more deliveries in flight.
+        // Bound the range, because a shovel never has more than `u16::MAX` deliveries in flight.
         let from = from.max(to.saturating_sub(u16::MAX.into()));
         let is_accepted = state == Some(code::ACCEPTED);
         events.extend((from..=to).map(|count| Event::Confirm {
@@ -473,18 +494,21 @@ impl Remote {
             is_accepted,
         }));
         if is_settled != Value::Bool(true) {
+            // The fields are role (sender), first, last and settled.
             let fields = [Value::Bool(false), first, last, Value::Bool(true)];
             Performative::of(code::DISPOSITION, &fields).write(self.transport.output());
         }
         Ok(())
     }
 
-    /// The session ends first, so that the broker has handled its dispositions.
+    /// Closes the connection. The session is ended first, to be sure that the broker has handled
+    /// the dispositions.
     pub(super) async fn close(mut self) -> Result<(), Fault> {
         // Unlike the end of its session, a detach does not count against a delivery limit.
         if self.is_consuming {
             let is_released =
                 matches!(&self.role, Role::Receiver(receiver) if receiver.is_released);
+            // The fields are handle and closed.
             let fields = [Value::U32(0), Value::Bool(is_released || !self.has_ids)];
             Performative::of(code::DETACH, &fields).write(self.transport.output());
         }

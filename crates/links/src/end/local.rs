@@ -1,4 +1,5 @@
-//! An end on this node, with the permissions of the link's creator.
+//! The source or destination (an *end*) of a shovel or federation link on this node. It uses an
+//! in-process client, with the permissions of the user who created the link.
 
 use std::sync::Arc;
 
@@ -57,6 +58,7 @@ impl Local {
         })
     }
 
+    /// Replaces the client after a refused request has closed its channel.
     pub(super) async fn reopen(&mut self) -> Result<(), Fault> {
         let identity = self.identity()?;
         self.client = open_client(&self.node, &self.shard, &identity).await?;
@@ -76,6 +78,7 @@ impl Local {
             .inspect(|shard| shard.stream_id(queue.as_bytes()).is_some())
     }
 
+    /// Executes a request. Returns the message count for a queue's declaration, and otherwise 0.
     pub(super) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
         Ok(match self.client.ask(request).await? {
             Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => message_count,
@@ -95,7 +98,8 @@ impl Local {
     }
 
     pub(super) async fn publish(&mut self, mut messages: Vec<Publish>) -> Result<(), Fault> {
-        // A shovel that imports from another broker does not restart when permissions change.
+        // Most links restart when their creator's permissions change. A shovel that imports from
+        // another broker does not, so its permissions are reloaded for each batch.
         let is_import = |message: &Publish| {
             message.exchange.as_bytes() == menzil_core::import::EXCHANGE.as_bytes()
         };
@@ -111,6 +115,7 @@ impl Local {
             if bytes > bytes_max {
                 return Err(format!("a message has {bytes} bytes: raise message_bytes_max").into());
             }
+            // A large body is stored in chunks, but a remote source delivers it in one piece.
             if let [whole] = message.body.as_slice()
                 && whole.len() > chunk_bytes
             {
@@ -138,6 +143,7 @@ impl Local {
                     is_too_large: false,
                     tag: delivery_tag.0,
                     is_redelivered: redelivered,
+                    // For a link, the consumer tag carries the message's identifier and durability.
                     id: MessageId::of_tag(consumer_tag.as_bytes()),
                     is_transient: is_transient(consumer_tag.as_bytes()),
                     message: publish_of(&message, properties),
@@ -167,7 +173,8 @@ impl Local {
     }
 }
 
-/// The creator's current rights. It fails if they do not include the virtual host.
+/// Returns the creator's identity with its current permissions, or an unrestricted identity if the
+/// link has no creator. Fails if the creator has no access to the virtual host.
 fn current_identity(node: &Node, creator: Option<&Name>, vhost: &Name) -> Result<Identity, Fault> {
     let mut identity =
         creator.map_or_else(Identity::owner, |user| access::absent(&node.users, user));
@@ -197,6 +204,8 @@ async fn open_client(
     Ok(client)
 }
 
+/// Converts a stored message into a publish. If `properties` is given, it replaces the message's
+/// own.
 pub(super) fn publish_of(message: &Message, properties: Option<Bytes>) -> Publish {
     Publish {
         exchange: Name::cut(message.exchange()),

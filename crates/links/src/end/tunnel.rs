@@ -1,5 +1,8 @@
 //! A local end whose virtual host another node of the cluster leads. That node runs the end, with
 //! the permissions of the link's creator, and this one sends it the requests.
+//!
+//! An *end* is the source or the destination of a shovel or federation link. The methods here
+//! implement those of [`super::End`], by sending an [`Order`] and reading the leader's [`Answer`]s.
 
 mod leader;
 mod pipe;
@@ -27,6 +30,7 @@ pub(crate) struct Tunnel {
     pub(super) cluster_name: Name,
     /// The queue that was last declared, if it is a stream.
     stream: Option<Name>,
+    /// The number of published messages that the leader has not confirmed yet.
     unconfirmed: u64,
     /// Why the leader blocks publishers.
     blocked: Option<String>,
@@ -79,6 +83,7 @@ impl Tunnel {
         self.stream.as_ref() == Some(queue)
     }
 
+    /// Executes a request on the leader. Returns the message count for a queue's declaration.
     pub(super) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
         let declared = declared_queue(&request);
         let (count, is_stream) = self.ask(&Order::Call(request)).await?;
@@ -94,7 +99,7 @@ impl Tunnel {
                 .push(|out| Order::Call(request.clone()).encode(out))?;
         }
         for _ in requests {
-            self.done().await?;
+            self.await_done().await?;
         }
         Ok(())
     }
@@ -103,6 +108,7 @@ impl Tunnel {
         self.pipe.push(|out| Order::Send(request).encode(out))
     }
 
+    /// Returns how many messages may be published now, or why the leader blocks publishers.
     pub(super) fn room(&self) -> Result<usize, &str> {
         let room = UNCONFIRMED_MAX.saturating_sub(self.unconfirmed);
         match &self.blocked {
@@ -118,18 +124,20 @@ impl Tunnel {
             .push(|out| Order::Publish(message.clone()).encode(out))
     }
 
-    /// See [`super::End::events`].
+    /// Waits for the leader's answers, and appends their events to `events`. If `should_read` is
+    /// false, this only writes pending output, and returns only if the connection fails.
     pub(super) async fn events(
         &mut self,
         events: &mut Vec<Event>,
-        reads: bool,
+        should_read: bool,
     ) -> Result<(), Fault> {
-        if !reads {
+        if !should_read {
             loop {
                 self.pipe.transfer(false).await?;
             }
         }
         if !self.pipe.has_frame() {
+            // The argument makes the transfer read as well as write.
             self.pipe.transfer(true).await?;
         }
         while let Some(answer) = self.pipe.take(Answer::decode)? {
@@ -148,18 +156,20 @@ impl Tunnel {
         Ok(())
     }
 
-    /// `Ok` means that the leader has committed all that was sent.
+    /// Closes the end. `Ok` means that the leader has committed everything that was sent.
     pub(super) async fn close(mut self) -> Result<(), Fault> {
         self.ask(&Order::Close).await.map(drop)
     }
 
+    /// Sends an order and waits for its result, as [`Self::await_done`] does.
     async fn ask(&mut self, order: &Order) -> Result<(u32, bool), Fault> {
         self.pipe.push(|out| order.encode(out))?;
-        self.done().await
+        self.await_done().await
     }
 
-    /// Returns the fields of the next [`Answer::Done`].
-    async fn done(&mut self) -> Result<(u32, bool), Fault> {
+    /// Waits for the next [`Answer::Done`]. Returns the declared queue's message count and whether
+    /// it is a stream. Both are meaningful only after a declaration.
+    async fn await_done(&mut self) -> Result<(u32, bool), Fault> {
         loop {
             match self.pipe.take(Answer::decode)? {
                 Some(Answer::Done { count, is_stream }) => return Ok((count, is_stream)),

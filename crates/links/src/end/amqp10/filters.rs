@@ -5,10 +5,12 @@ use menzil_core::forwarding::ARGUMENT;
 use menzil_model::Table;
 use menzil_model::wire::Reader;
 
-/// The encoded filter set, unless it is empty. Each key is also the descriptor of its value.
+/// Encodes consumer arguments as a filter set. Returns `None` if there are no filters. Each key of
+/// the set is also the descriptor of its value.
 pub(super) fn of_arguments(arguments: &Table) -> Option<Vec<u8>> {
     let mut converted = Vec::new();
     let mut out = Vec::new();
+    // Convert the values to AMQP 1.0 by writing the table as a map and reading it back.
     write_table(&mut converted, arguments.fields());
     let Ok(Value::Map(pairs)) = menzil_amqp1_codec::read_value(&mut Reader::new(&converted)) else {
         return None;
@@ -20,6 +22,7 @@ pub(super) fn of_arguments(arguments: &Table) -> Option<Vec<u8>> {
             b"x-stream-offset" => b"rabbitmq:stream-offset-spec",
             b"x-stream-filter" => b"rabbitmq:stream-filter",
             b"x-stream-match-unfiltered" => b"rabbitmq:stream-match-unfiltered",
+            // Menzil's forwarding argument is sent as a link property instead.
             name if name == ARGUMENT.as_bytes() => continue,
             name => name,
         };
@@ -28,6 +31,7 @@ pub(super) fn of_arguments(arguments: &Table) -> Option<Vec<u8>> {
         out.push(0);
         write_value(&mut out, Value::Symbol(name));
         out.extend(value);
+        // The count of a map includes both keys and values.
         count += 2;
     }
     map.end(&mut out, count);

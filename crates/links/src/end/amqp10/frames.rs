@@ -14,6 +14,7 @@ use crate::uri::Uri;
 
 const FRAME_BYTES_MIN: u32 = 512;
 const FRAME_BYTES_MAX: u32 = 128 << 10;
+/// An empty frame: a size of 8 bytes, a data offset of 2 words, frame type 0 and channel 0.
 const HEARTBEAT: [u8; 8] = [0, 0, 0, 8, 2, 0, 0, 0];
 const HEARTBEAT_SECONDS: u16 = 15;
 const ERROR_BYTES_MAX: usize = 512;
@@ -74,6 +75,7 @@ impl Performative {
         let list = Compound::list(&mut body);
         body.extend(&self.fields);
         list.end(&mut body, self.count);
+        // The 8-byte header has the size, a data offset of 2 words, the frame type and the channel.
         let size = u32::try_from(8 + body.len() + payload.len()).unwrap_or(u32::MAX);
         let is_sasl = u8::from(self.code >= code::SASL_MECHANISMS);
         for part in [
@@ -88,6 +90,7 @@ impl Performative {
 }
 
 pub(super) struct Frame {
+    /// The descriptor code of the frame's performative.
     pub(super) code: u16,
     body: Bytes,
 }
@@ -100,7 +103,7 @@ impl Frame {
         Ok((fields, payload))
     }
 
-    /// Why the peer ends the link, the session or the connection, if it does.
+    /// Returns the peer's reason if the frame is a `detach`, an `end` or a `close`.
     pub(super) fn ending(&self) -> Option<Fault> {
         let (what, error_index) = match self.code {
             code::DETACH => ("link", 2),
@@ -134,7 +137,8 @@ pub(super) fn number(value: Value<'_>) -> Option<u32> {
     value.integer()?.try_into().ok()
 }
 
-/// The next frame of the input that is not a heartbeat.
+/// Removes the next frame from the input, skipping heartbeats. Returns `None` if no complete frame
+/// has arrived.
 pub(super) fn split(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
     let input = transport.input();
     while let Some(&[a, b, c, d, offset]) = input.first_chunk() {
@@ -158,7 +162,8 @@ pub(super) fn split(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
     Ok(None)
 }
 
-/// As [`split`]. A frame that ends something is a fault.
+/// Like [`split`], but returns an error for a frame that ends the link, the session or the
+/// connection.
 pub(super) fn next(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
     let frame = split(transport)?;
     match frame.as_ref().and_then(Frame::ending) {
@@ -167,6 +172,8 @@ pub(super) fn next(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
     }
 }
 
+/// Waits for a frame with this code, and discards others. Fails if the peer ends the link, the
+/// session or the connection first.
 pub(super) async fn expect(transport: &mut Transport, code: u16) -> Result<Frame, Fault> {
     loop {
         match next(transport)? {
@@ -177,6 +184,7 @@ pub(super) async fn expect(transport: &mut Transport, code: u16) -> Result<Frame
     }
 }
 
+/// Discards all frames up to and including the next one with this code.
 pub(super) async fn skip_to(transport: &mut Transport, code: u16) -> Result<(), Fault> {
     loop {
         match split(transport)? {
@@ -206,8 +214,9 @@ async fn exchange_headers(transport: &mut Transport, header: [u8; 8]) -> Result<
 pub(super) struct Opened {
     /// The size of the largest frame to send.
     pub(super) frame_bytes_max: usize,
+    /// Whether the broker supports Menzil's message identifiers, by which it recognizes duplicates.
     pub(super) has_ids: bool,
-    /// It is RabbitMQ or Menzil.
+    /// Whether the broker has a management node for declaring queues, as RabbitMQ and Menzil do.
     pub(super) has_management: bool,
 }
 
@@ -231,6 +240,7 @@ async fn log_in(
     Performative::of(code::SASL_INIT, &init).write(transport.output());
     let outcome = expect(transport, code::SASL_OUTCOME).await?;
     let (fields, _) = outcome.fields()?;
+    // The SASL outcome code 0 means success.
     if fields.fields().map(number) != [Some(0)] {
         let text = format!("the broker refused the login with SASL {}", uri.mechanism);
         return Err(Fault::of_reply(Some(crate::end::ACCESS_REFUSED), text));
@@ -255,6 +265,7 @@ pub(super) async fn handshake(
     let own_idle_ms = uri
         .idle_timeout_ms
         .unwrap_or_else(|| 1000 * u32::from(HEARTBEAT_SECONDS));
+    // The fields are container-id, hostname, max-frame-size and channel-max.
     let open = [
         Value::string(&container),
         Value::string(uri.hostname.as_ref().unwrap_or(&host)),

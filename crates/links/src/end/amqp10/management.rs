@@ -1,4 +1,7 @@
 //! Declares a queue through RabbitMQ's management node, in a session that has no other use.
+//!
+//! The management node is an AMQP 1.0 address that accepts HTTP-like requests. One link sends the
+//! requests, and a paired link receives the responses.
 
 use menzil_amqp1_codec::{
     Value, code, read_composite, write_descriptor, write_list, write_map, write_value,
@@ -9,6 +12,7 @@ use super::WINDOW;
 use super::frames::{self, Frame, Performative};
 use crate::end::Fault;
 
+/// The handles of the two links.
 const SENDER: Value<'_> = Value::U32(0);
 const RECEIVER: Value<'_> = Value::U32(1);
 
@@ -34,12 +38,13 @@ impl Response {
 
 struct Session<'a> {
     transport: &'a mut Transport,
+    /// The number of requests sent so far, which is also the ID of the next one.
     requests: u8,
     has_peer_ended: bool,
 }
 
-/// Declares the queue at `address` if it is missing, and ends the session. A refusal is no fault:
-/// the attach that follows reports a missing queue.
+/// Declares the queue at `address` if it is missing, and ends the session. A refusal is not an
+/// error here, because the caller's next attach reports the missing queue.
 pub(super) async fn declare(
     transport: &mut Transport,
     next_incoming: u32,
@@ -51,6 +56,7 @@ pub(super) async fn declare(
         has_peer_ended: false,
     };
     session.attach(next_incoming);
+    // The broker's `flow` grants the credit for the requests.
     if session.wait_for(code::FLOW).await?.is_some()
         && session.request("GET", address).await? == Response::NotFound
     {
@@ -72,6 +78,8 @@ impl Session<'_> {
         let first = Value::U8(0);
         for handle in [SENDER, RECEIVER] {
             let is_receiver = Value::Bool(handle == RECEIVER);
+            // After the target come unsettled, incomplete-unsettled and initial-delivery-count. The
+            // three nulls skip max-message-size and the capabilities.
             Performative::of(code::ATTACH, &[name, handle, is_receiver, settled, first])
                 .list(code::SOURCE, &node)
                 .list(code::TARGET, &node)
@@ -80,6 +88,7 @@ impl Session<'_> {
                 .property("paired", Value::Bool(true))
                 .write(self.transport.output());
         }
+        // The session's transfer IDs and windows precede handle, delivery-count and link-credit.
         Performative::of(
             code::FLOW,
             &[next_incoming, WINDOW, 0, WINDOW].map(Value::U32),
@@ -94,6 +103,7 @@ impl Session<'_> {
         let mut message = Vec::new();
         let to = Value::String(address);
         let subject = Value::string(method);
+        // The fields are message-id, user-id, to, subject and reply-to. `$me` is the paired link.
         let properties = [
             Value::Binary(&id),
             Value::Null,
@@ -114,6 +124,7 @@ impl Session<'_> {
 
         let number = Value::U32(self.requests.into());
         let format = Value::U32(0);
+        // The fields are handle, delivery-id, delivery-tag, message-format and settled.
         Performative::of(
             code::TRANSFER,
             &[
@@ -127,6 +138,7 @@ impl Session<'_> {
         .write_with(&message, self.transport.output());
         self.requests += 1;
 
+        // A response may span several frames. Its status is in the first.
         let mut first_part = None;
         while let Some(frame) = self.wait_for(code::TRANSFER).await? {
             let (fields, payload) = frame.fields()?;
@@ -139,7 +151,8 @@ impl Session<'_> {
         Ok(Response::Other)
     }
 
-    /// `None` if the broker ends a link or the session first.
+    /// Waits for a frame with the code `wanted`. Returns `None` if the broker ends a link or the
+    /// session first.
     async fn wait_for(&mut self, wanted: u16) -> Result<Option<Frame>, Fault> {
         loop {
             let Some(frame) = frames::split(self.transport)? else {

@@ -1,4 +1,6 @@
-//! Runs a local end for a link on another node.
+//! Runs the source or destination (an *end*) of a shovel or federation link on behalf of another
+//! node, because this node leads the end's virtual host. The link sends requests, called *orders*,
+//! and gets *answers*.
 //!
 //! Invariant: orders are carried out in sequence, and deliveries and confirms keep flowing while a
 //! publish waits for room.
@@ -17,16 +19,18 @@ use super::{SERVICE, declared_queue};
 use crate::end::local::Local;
 use crate::end::{Fault, OPEN_TIMEOUT, Opener};
 
+/// How often a waiting batch checks whether flow control lets it be published.
 const ROOM_POLL: Duration = Duration::from_millis(10);
 /// How long the link may take to read the last answer.
 const LINGER: Duration = Duration::from_secs(5);
 
-struct Served<'a> {
+struct ServedEnd<'a> {
     node: &'a Node,
     pipe: &'a mut Pipe,
     end: Local,
-    /// Publishes that wait for room, and the order that follows them.
+    /// The publishes that wait for flow control.
     batch: Vec<Publish>,
+    /// The order that was read after the publishes of `batch`, and must wait for them.
     next: Option<Order>,
     /// The reason for blocking publishers that was last sent to the link.
     blocked: Option<&'static str>,
@@ -61,7 +65,7 @@ async fn run(node: &Arc<Node>, pipe: &mut Pipe) -> Result<(), Fault> {
         creator,
         title: String::new(),
     };
-    let mut served = Served {
+    let mut served = ServedEnd {
         end: Local::open(&vhost, &opener).await?,
         node,
         pipe,
@@ -71,21 +75,23 @@ async fn run(node: &Arc<Node>, pipe: &mut Pipe) -> Result<(), Fault> {
     };
     answer(served.pipe, &DONE);
     let result = served.run().await;
+    // If this node has lost its leadership, report that instead of the error that it caused.
     if result.is_err() && served.end.shard.marks.is_over() {
         return Err(lost_leader_text(&vhost).into());
     }
     result
 }
 
-impl Served<'_> {
+impl ServedEnd<'_> {
+    /// Executes orders and forwards events until `Close`, and then waits for the last commit.
     async fn run(&mut self) -> Result<(), Fault> {
         let mut events = Vec::new();
         while self.execute().await? {
             let is_waiting = !self.batch.is_empty();
-            let reads = !is_waiting || !self.pipe.has_backlog();
+            let should_read = !is_waiting || !self.pipe.has_backlog();
             let has_room = !self.pipe.is_full();
             tokio::select! {
-                result = self.pipe.transfer(reads) => result?,
+                result = self.pipe.transfer(should_read) => result?,
                 result = self.end.events(&mut events), if has_room => {
                     for event in events.drain(..) {
                         answer(self.pipe, &Answer::Event(event));
@@ -102,10 +108,12 @@ impl Served<'_> {
             .map_err(|reason| reason.to_string().into())
     }
 
-    /// Carries out the orders that have arrived, until a publish must wait. False after `Close`.
+    /// Carries out the orders that have arrived, until a publish must wait. Returns whether the end
+    /// is still open, which is false after `Close`.
     async fn execute(&mut self) -> Result<bool, Fault> {
         loop {
-            // A batch that waits takes no more, so that the link feels the back-pressure.
+            // No further orders are taken while a batch waits, so that back-pressure reaches the
+            // link.
             if self.batch.is_empty() && self.next.is_none() {
                 self.next = self.pipe.take(Order::decode)?;
             }
@@ -175,13 +183,14 @@ async fn linger(pipe: &mut Pipe) {
 }
 
 fn answer(pipe: &mut Pipe, answer: &Answer) {
-    // No message is too large for a frame.
+    // The only possible error is a frame of over 4 GiB, and no message is that large.
     let _ = pipe.push(|out| {
         answer.encode(out);
         Ok(())
     });
 }
 
+/// The answer to a successful order that declares no queue.
 const DONE: Answer = Answer::Done {
     count: 0,
     is_stream: false,

@@ -19,13 +19,16 @@ const READ_BYTES: usize = 64 << 10;
 const BUFFER_BYTES: usize = 1 << 20;
 
 pub(super) struct Pipe {
+    /// The ID of the other node.
     peer: u64,
+    /// This node's view of the cluster, which shows when the other node becomes unreachable.
     view: watch::Receiver<Arc<View>>,
     reader: ReadHalf<PeerStream>,
     writer: WriteHalf<PeerStream>,
     input: BytesMut,
-    /// Empty once all of it is written and flushed.
+    /// The frames to send. The buffer is cleared once all of it is written and flushed.
     output: Vec<u8>,
+    /// How many bytes at the start of `output` have been written.
     written: usize,
 }
 
@@ -54,6 +57,7 @@ impl Pipe {
             u32::try_from(self.output.len() - start - LENGTH_BYTES)
                 .map_err(|_| "a message is too large".into())
         });
+        // Fill in the length, or remove the partial frame after an error.
         match (&length, self.output.get_mut(start..start + LENGTH_BYTES)) {
             (Ok(length), Some(place)) => place.copy_from_slice(&length.to_be_bytes()),
             _ => self.output.truncate(start),
@@ -61,12 +65,12 @@ impl Pipe {
         length.map(drop)
     }
 
-    /// Whether enough output is queued.
+    /// Whether so much output is queued that the caller should add no more.
     pub(super) fn is_full(&self) -> bool {
         self.output.len() >= BUFFER_BYTES
     }
 
-    /// Whether much input has not been taken.
+    /// Whether so much input is buffered that the caller should stop reading.
     pub(super) fn has_backlog(&self) -> bool {
         self.input.len() >= BUFFER_BYTES
     }
@@ -84,6 +88,7 @@ impl Pipe {
         let length = frame.len();
         self.input.advance(LENGTH_BYTES + length);
         if length > BUFFER_BYTES {
+            // Copy the remaining input, to free the buffer that the large frame needed.
             self.input = BytesMut::from(&*self.input);
         }
         item.map(Some)
@@ -95,9 +100,9 @@ impl Pipe {
         rest.get(..u32::from_be_bytes(*length) as usize)
     }
 
-    /// Completes when all output is written, or with `reads`, when something was read. It is cancel
-    /// safe.
-    pub(super) async fn transfer(&mut self, reads: bool) -> Result<(), Fault> {
+    /// Writes pending output and, if `should_read` is set, reads input. Completes when all output
+    /// is written or when something was read. It is cancel safe.
+    pub(super) async fn transfer(&mut self, should_read: bool) -> Result<(), Fault> {
         let peer = self.peer;
         let writes = !self.output.is_empty();
         let write = async {
@@ -123,7 +128,7 @@ impl Pipe {
         let lost = async { drop(self.view.wait_for(|view| !view.alive.contains(&peer)).await) };
         let result: io::Result<()> = tokio::select! {
             result = write, if writes => result,
-            result = read, if reads => result,
+            result = read, if should_read => result,
             () = lost => Err(io::ErrorKind::HostUnreachable.into()),
         };
         result.map_err(|reason| {

@@ -1,4 +1,5 @@
-//! What a link and the leader of its end's virtual host send each other.
+//! The frames between a shovel or federation link and another node, which leads the virtual host of
+//! the link's source or destination (its *end*).
 //!
 //! ```text
 //! order  := Open vhost [creator] | Reopen | Call method | Send method | Identify ids
@@ -19,22 +20,32 @@ use menzil_model::{Name, text_of};
 use crate::cause::Cause;
 use crate::end::{Event, Fault, amqp091};
 
+/// A request from the link to the leader.
 pub(super) enum Order {
-    Open { vhost: Name, creator: Option<Name> },
+    Open {
+        vhost: Name,
+        creator: Option<Name>,
+    },
+    /// Replaces the end's channel after a refused request.
     Reopen,
+    /// A request whose result the link waits for.
     Call(Request),
+    /// A request whose result the link does not wait for.
     Send(Request),
     Publish(Publish),
     Close,
 }
 
+/// A reply or a notification from the leader to the link.
 pub(super) enum Answer {
-    /// The fields describe the queue of a declaration.
+    /// An order has succeeded. After a queue's declaration, the fields are the queue's message
+    /// count and whether it is a stream.
     Done {
         count: u32,
         is_stream: bool,
     },
     Failed(Fault),
+    /// The leader blocks publishers for this reason, or has stopped blocking them if it is `None`.
     Blocked(Option<String>),
     Event(Event),
 }
@@ -73,6 +84,7 @@ impl Order {
     pub(super) fn decode(frame: &[u8]) -> Option<Self> {
         let (tag, rest) = frame.split_first()?;
         let reader = &mut Reader::new(rest);
+        // The conversion takes a source of randomness for server-generated names.
         let request = || menzil_amqp::request(raw::decode(rest).ok()?, &mut || fastrand::u128(..));
         Some(match *tag {
             OPEN => Self::Open {
@@ -119,7 +131,7 @@ impl Answer {
         let reader = &mut Reader::new(rest);
         Some(match *tag {
             DONE => Self::Done {
-                is_stream: flag(reader)?,
+                is_stream: read_flag(reader)?,
                 count: reader.u32().ok()?,
             },
             FAILED => {
@@ -180,11 +192,11 @@ fn put_event(event: &Event, out: &mut Vec<u8>) {
 fn event(tag: u8, reader: &mut Reader<'_>) -> Option<Event> {
     Some(match tag {
         DELIVERY => Event::Delivery {
-            is_redelivered: flag(reader)?,
-            is_transient: flag(reader)?,
-            // A tunnel carries the events of a local end.
+            is_redelivered: read_flag(reader)?,
+            is_transient: read_flag(reader)?,
+            // The leader has already accepted the message, so the size limit does not apply.
             is_too_large: false,
-            id: if flag(reader)? {
+            id: if read_flag(reader)? {
                 let source = reader.u64().ok()?;
                 let number = reader.u64().ok()?;
                 Some(MessageId { source, number })
@@ -195,8 +207,8 @@ fn event(tag: u8, reader: &mut Reader<'_>) -> Option<Event> {
             message: message(reader)?,
         },
         CONFIRM => Event::Confirm {
-            multiple: flag(reader)?,
-            is_accepted: flag(reader)?,
+            multiple: read_flag(reader)?,
+            is_accepted: read_flag(reader)?,
             sequence: reader.u64().ok()?,
         },
         RETURNED => Event::Returned(message(reader)?),
@@ -216,12 +228,12 @@ fn put_message(message: &Publish, out: &mut Vec<u8>) {
     }
 }
 
-/// The body is the rest of the frame.
+/// Reads a message, whose body is the rest of the frame.
 fn message(reader: &mut Reader<'_>) -> Option<Publish> {
     Some(Publish {
         exchange: name(reader)?,
         routing_key: name(reader)?,
-        mandatory: flag(reader)?,
+        mandatory: read_flag(reader)?,
         properties: Bytes::copy_from_slice(reader.long_string().ok()?),
         body: if reader.is_empty() {
             Vec::new()
@@ -235,10 +247,11 @@ fn name(reader: &mut Reader<'_>) -> Option<Name> {
     Name::new(reader.short_string().ok()?)
 }
 
-fn flag(reader: &mut Reader<'_>) -> Option<bool> {
+fn read_flag(reader: &mut Reader<'_>) -> Option<bool> {
     Some(reader.u8().ok()? != 0)
 }
 
+// The first byte of each kind of order.
 const OPEN: u8 = 1;
 const REOPEN: u8 = 2;
 const CALL: u8 = 3;
@@ -247,6 +260,7 @@ const IDENTIFY: u8 = 5;
 const PUBLISH: u8 = 6;
 const CLOSE: u8 = 7;
 
+// The first byte of each kind of answer.
 const DONE: u8 = 1;
 const FAILED: u8 = 2;
 const BLOCKED: u8 = 3;
