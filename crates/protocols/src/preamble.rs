@@ -26,7 +26,8 @@ pub struct Preamble {
 }
 
 impl Preamble {
-    /// `None` if the listener uses neither PROXY nor TLS.
+    /// Creates the preamble of a listener. Returns `None` if the listener uses neither PROXY nor
+    /// TLS.
     pub fn of(settings: &Settings, listener: &Listener) -> Option<Self> {
         let has_proxy = settings.proxy_listeners.contains(&listener.name);
         let has_tls = listener.is_tls;
@@ -42,7 +43,9 @@ impl Preamble {
         })
     }
 
-    /// Returns the stream and the client's address, or logs why the connection is rejected.
+    /// Reads the PROXY header and performs the TLS handshake, within a time limit. Returns the
+    /// stream and the client's address, or `None` if the peer has left or is rejected. A rejection
+    /// is logged.
     pub async fn pass(
         &self,
         node: &Node,
@@ -122,12 +125,16 @@ async fn has_left(socket: &TcpStream) -> bool {
     !matches!(socket.peek(&mut [0]).await, Ok(1))
 }
 
-/// The address of a proxy's client. It is loopback only if the client is known to be local.
+/// Returns the address of a proxy's client, given the `source` of the PROXY header. The result is a
+/// loopback address only if the client is known to be on this machine, because some users may log
+/// in only over loopback.
 fn client_address(proxy: SocketAddr, source: Option<SocketAddr>) -> SocketAddr {
     match (source, is_loopback(proxy.ip())) {
+        // The client is local to a remote proxy, and not to this machine.
         (Some(source), false) if is_loopback(source.ip()) => proxy,
         (Some(source), _) => source,
         (None, false) => proxy,
+        // A local proxy has not named its client, which may be remote.
         (None, true) => (Ipv4Addr::UNSPECIFIED, proxy.port()).into(),
     }
 }

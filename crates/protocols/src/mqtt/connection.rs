@@ -1,4 +1,9 @@
 //! The MQTT side of the connection loop, over TCP or WebSocket.
+//!
+//! The protocol's state machine, [`Inbound`], decodes packets into actions for the shard, which is
+//! the state of the virtual host. To save memory, it is stored in a compact form while the
+//! connection is idle, and `expand` restores it for use. In a cluster, a *tunnelled* client is
+//! connected to an *entry node*, which forwards its bytes to the leader of the virtual host.
 
 mod access;
 mod admission;
@@ -37,13 +42,14 @@ const GOING_AWAY_FRAME: [u8; 4] = [0x88, 2, 0x03, 0xE9];
 pub(super) struct Connection {
     state: ConnectionState<CloseReason>,
     websocket: Option<Box<WebSocket>>,
-    /// `None` in an idle connection.
+    /// The state of unfinished operations, or `None` while the connection is idle.
     pending: Option<Box<Pending>>,
     service: Arc<Service>,
     inbound: CompactInbound,
     access: Authorization,
-    /// The service's reload count at the last review.
+    /// How many reloads of the settings had happened when the permissions were last checked.
     reloads: u32,
+    /// Whether the connection has detached from its session in the shard.
     has_left: bool,
     denials_logged: admission::DenialsLogged,
 }
@@ -57,9 +63,11 @@ struct Pending {
     challenge: Option<Box<Challenge>>,
     /// The login that the session waits for.
     login: Option<Box<Login>>,
-    /// After a crash of the leader: what the connection rejoins its session with.
+    /// The client's unacknowledged messages, with which it rejoins its session after a leader's
+    /// crash.
     in_flight: Option<Box<ClientInFlight>>,
-    /// [`WebSocket::non_local_reason`], if the client's entry node has the WebSocket.
+    /// Why a WebSocket client does not count as a loopback client. The reason is kept here if the
+    /// WebSocket is decoded on the client's entry node.
     non_local_reason: Option<String>,
 }
 
@@ -111,7 +119,8 @@ impl Handler for Connection {
                 if !self.state.is_resumable() {
                     self.websocket = Some(websocket);
                 } else if let Some(reason) = websocket.non_local_reason() {
-                    // Only the replayed handshake has frames; the entry node decodes the rest.
+                    // In a resumable tunnel, only the replayed handshake has WebSocket frames, and
+                    // the entry node decodes the rest. The decoder is therefore dropped.
                     self.pending().non_local_reason = Some(reason.to_owned());
                 }
             }
@@ -148,6 +157,7 @@ impl Handler for Connection {
     }
 
     fn review_permissions(&mut self) {
+        // With `false`, the permissions are checked only if something has changed.
         self.review(false);
     }
 
@@ -157,6 +167,7 @@ impl Handler for Connection {
 
     fn on_permissions_known(&mut self) {
         self.review_subscriptions();
+        // Enabling the check again ends the session's wait for the backend.
         self.inbound.expand().enable_permission_precheck();
         self.decode_buffered();
     }
@@ -203,6 +214,8 @@ impl Handler for Connection {
     fn on_timer(&mut self, now_ms: u64) {
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
         if self.inbound.throttled_until_ms().is_some() {
+            // A rate-limited connection is not read, so it must check whether its entry node has
+            // begun to close the client (`Closing`) or has sent the last input (`Interrupt`).
             let message = connection::take_entry_message(&self.state);
             if message == Some(TunnelMessage::Closing) {
                 self.inbound.expand().lift_rate_limits();
@@ -232,7 +245,8 @@ impl Handler for Connection {
                 self.close_for_now(text)
             }
             ServerClose::Operator(_) => {
-                // A revoked login has the more specific reason code.
+                // Apply pending permission changes first, because a revoked login has a more
+                // specific reason code.
                 self.review(false);
                 let reloadable = self.service.reloadable();
                 match reloadable.redirect {
@@ -282,7 +296,8 @@ impl Handler for Connection {
         if self.websocket.is_some() {
             return GOING_AWAY_FRAME.to_vec();
         }
-        // A tunnelled or moved client has no session on this node, so it is never idle.
+        // `busy` returns `None` only for the compact form. A tunnelled client has no session on
+        // this node, so its state is never compacted.
         let Some(inbound) = self.inbound.busy() else {
             return Vec::new();
         };
@@ -325,6 +340,7 @@ impl Handler for Connection {
 
 impl Connection {
     pub(super) fn new(state: ConnectionState<CloseReason>, service: Arc<Service>) -> Self {
+        // If the tunnel comes from this same node, the client's socket is already counted.
         if !state.node.is_own_tunnel(&state.connection) {
             service.open.fetch_add(1, Ordering::Relaxed);
         }
@@ -365,6 +381,7 @@ impl Connection {
         self.state.flush_list = Vec::new();
     }
 
+    /// Reports the bytes of incomplete packets, which count against the node's memory limit.
     fn count_assembling(&mut self) {
         self.state.count_assembling(self.inbound.assembling_bytes());
     }
@@ -377,8 +394,8 @@ impl Connection {
     /// Like [`Connection::decode`] for WebSocket frames, with one batch for all of them.
     fn decode_frames(&mut self, websocket: &mut WebSocket, mut bytes: &mut [u8]) {
         let now_ms = self.state.now_ms();
-        // A tunnel's first input begins with the upgrade, and the entry node has answered all of
-        // it.
+        // A tunnel's first input repeats the WebSocket upgrade. The entry node has already answered
+        // that input, so the replies are not sent again.
         let is_replayed = self.state.connection.tunnel_origin.is_some() && !websocket.is_open();
         let mut replies = Vec::new();
         let mut end = None;
@@ -441,7 +458,8 @@ impl Connection {
         true
     }
 
-    /// Reads the rest of the input of a peer that is gone, so that its DISCONNECT is seen.
+    /// Searches the remaining input of a peer that is gone for a DISCONNECT, which decides whether
+    /// its will is published.
     fn scan_for_disconnect(&mut self) {
         self.state.unblock();
         self.inbound.expand().scan_for_disconnect();
@@ -477,6 +495,7 @@ impl Connection {
 
         let outcome = executor.finish();
         if inbound.is_blocked() {
+            // The session has stopped at a publish, so register it as a blocked publisher.
             node.alarms.on_publish(&connection.flow);
         }
         if outcome.login.is_some() {

@@ -1,4 +1,8 @@
 //! Executes the actions that the MQTT session decodes from one read.
+//!
+//! The actions run in one *batch*, during which the shard (the state of the virtual host) is
+//! locked. A *resumable* client can continue on another leader of a cluster. The shard counts its
+//! publishes, which is its *progress*, so that none is executed twice.
 
 use std::sync::Arc;
 
@@ -10,12 +14,14 @@ use menzil_node::driver::connection::Resumption;
 use super::Authorization;
 use crate::connection::LazyBatch;
 
+/// Receives the session's actions and passes them to the shard.
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     access: &'a mut Authorization,
     /// The alarms were already checked for a publish of this batch.
     has_checked_alarms: bool,
-    /// The alarms are checked, and the client has no record whose progress must be counted.
+    /// Whether further publishes need no extra steps, because the alarms were checked and the
+    /// client is not resumable.
     uses_fast_path: bool,
     /// The limits of an accepted client, until its session is opened.
     limits: Option<ReceiveLimits>,
@@ -27,8 +33,9 @@ pub(super) struct Executor<'a> {
 pub(super) struct Outcome {
     pub(super) login: Option<Box<Login>>,
     pub(super) end: Option<CloseReason>,
-    /// Publishes that were denied, and the topic of the last.
+    /// The number of publishes that were denied.
     pub(super) denied: u64,
+    /// The topic of the last publish that was denied.
     pub(super) denied_topic: bytes::Bytes,
     /// The topic filter of the first subscription that was denied.
     pub(super) denied_filter: Option<Vec<u8>>,
@@ -51,8 +58,8 @@ impl<'a> Executor<'a> {
         self.outcome.end.is_some()
     }
 
-    /// Whether the client has a session or the limit allows another. The shard stays locked, so
-    /// that no other client takes the last one.
+    /// Whether the client has a session, or `mqtt_sessions_max` allows another. The shard stays
+    /// locked afterwards, so that no other client can reach the limit before the session is opened.
     pub(super) fn can_open_session(&mut self, client_id: &[u8]) -> bool {
         let sessions_max = self.batch.node.settings.mqtt_sessions_max;
         if sessions_max == 0 {
@@ -81,7 +88,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Whether the client can continue on another leader.
-    fn has_record(&self) -> bool {
+    fn is_resumable(&self) -> bool {
         self.batch
             .connection
             .resumption()
@@ -145,6 +152,7 @@ impl Sink for Executor<'_> {
 
         batch.add_connection(connection);
         batch.execute(command, flush_list);
+        // This stores the record with which a later leader resumes the client, if it is resumable.
         batch.register_client(connection);
         if let Some(limits) = self.limits.take() {
             batch.set_receive_limits(connection.id, limits);
@@ -161,7 +169,7 @@ impl Sink for Executor<'_> {
                     .alarms
                     .on_publish(&self.batch.connection.flow);
             }
-            if self.has_record() {
+            if self.is_resumable() {
                 return self.publish_with_progress(publish);
             }
             self.uses_fast_path = self.has_checked_alarms;
@@ -172,10 +180,12 @@ impl Sink for Executor<'_> {
         }
     }
 
+    /// Handles a publish that the session has dropped. It still counts as progress of a resumable
+    /// client, so its answer waits until that count is committed. Index 0 means no wait.
     fn discard(&mut self, reason: ReasonCode, answer: Option<Outgoing>) {
         let connection_id = self.batch.connection.id;
         let mut commit_index = 0;
-        if self.has_record()
+        if self.is_resumable()
             && let Some((batch, _)) = self.batch.lock()
         {
             commit_index = batch.count_discarded_publish(connection_id, reason.number());
@@ -203,6 +213,7 @@ impl Sink for Executor<'_> {
         permission
     }
 
+    /// Whether this permission is known without asking the authorization backend.
     fn can_answer(&mut self, right: Right, text: &[u8]) -> bool {
         self.access.is_permitted(right, text).is_some()
     }
@@ -211,6 +222,7 @@ impl Sink for Executor<'_> {
         self.access.topics.clone()
     }
 
+    /// Returns how many of the client's publishes have been acknowledged.
     fn answered(&mut self) -> u64 {
         let answered = self
             .batch

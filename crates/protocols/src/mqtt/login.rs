@@ -1,4 +1,8 @@
 //! MQTT authentication: passwords, certificates, SCRAM and anonymous clients.
+//!
+//! A listener may have password and rule files of its own. Its *scope* is then its name, and a user
+//! is *foreign* to it if only the files of other listeners define that user. A *stamp* is a
+//! fingerprint of a user's password, which shows whether the password has changed.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -25,11 +29,13 @@ use crate::connection::{Handler, await_login};
 
 /// The state of a login, with the authentication data for the client.
 pub(crate) enum Progress {
+    /// The login is complete. With SCRAM, the data is the server's final message.
     Authenticated(Identity, Option<Vec<u8>>),
+    /// The client must answer this challenge.
     Challenged(Box<Challenge>, Vec<u8>),
 }
 
-/// What the client's next AUTH is checked with.
+/// The state of a SCRAM exchange, against which the client's next AUTH packet is checked.
 pub(crate) struct Challenge {
     exchange: ScramExchange,
     stamp: Option<PasswordFingerprint>,
@@ -42,7 +48,8 @@ pub(crate) struct Refused {
     pub(crate) advice: &'static str,
 }
 
-/// Authenticates the client. `None` if the connection ended meanwhile.
+/// Authenticates the client, whose address is `from`. Returns `None` if the connection has ended
+/// meanwhile.
 pub(crate) async fn check(
     handler: &mut impl Handler,
     service: &Service,
@@ -101,7 +108,7 @@ pub(super) fn check_resumed(
     check_scope(node, service, client_id, identity)
 }
 
-/// Applies the listener's files to a client, however it was authenticated.
+/// Checks that the listener's own user files admit the client, however it was authenticated.
 fn check_scope(
     node: &Node,
     service: &Service,
@@ -111,16 +118,17 @@ fn check_scope(
     let user = identity.name.as_bytes();
     let scope = service.scope.as_bytes();
     let table = node.users.table();
+    // Only users that this broker defines have a stamp.
     let is_user = identity.stamp.is_some();
     let takes_any_name = service.certificate_login && service.certificate_any_user;
-    let objection = if anonymous::stored_owner(node, identity).is_none() {
+    let refusal = if anonymous::stored_owner(node, identity).is_none() {
         Some("the user name and the listener's name may have 250 bytes together: shorten one")
     } else if is_user && !(takes_any_name && table.is_foreign(user, scope)) {
         table.refusal_reason(user, scope, client_id)
     } else {
         None
     };
-    match objection {
+    match refusal {
         Some(reason) => Err(LoginRefused::Unproved(reason).into()),
         None => Ok(()),
     }
@@ -217,6 +225,8 @@ async fn admit_by_password(
 
     let table = node.users.table();
     let scope = service.scope.as_bytes();
+    // Depending on the settings, a user name that this listener does not know is admitted as an
+    // anonymous client.
     if service.unknown_user != UnknownUser::Checked
         && (node.users.stamp(user).is_none() || table.is_foreign(user, scope))
         && let Ok(mut identity) = anonymous(node, service, from)
@@ -258,7 +268,7 @@ async fn login_by_listener_files(
         protocol,
         ..
     } = attempt;
-    // The password may change during the check.
+    // The stamp is compared afterwards, because the password may change during the check.
     let stamp = node.users.stamp(user);
     let verified = tokio::select! {
         biased;
@@ -274,7 +284,7 @@ async fn login_by_listener_files(
     }))
 }
 
-/// The user name that a login is checked under, for the log.
+/// Returns the user name that the client has claimed, for the log.
 pub(crate) fn claimed_user<'a>(
     service: &Service,
     login: &'a Login,
@@ -289,6 +299,7 @@ pub(crate) fn claimed_user<'a>(
     }
 }
 
+/// Answers the client's first SCRAM message with a challenge (RFC 5802).
 fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
     if step.method != SCRAM_SHA_256 || !users.has_scram() {
         return Err(Refused {
@@ -310,6 +321,7 @@ fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
     ))
 }
 
+/// Verifies the client's proof in its final SCRAM message.
 fn finish_scram(
     node: &Node,
     Challenge { exchange, stamp }: Challenge,
@@ -336,6 +348,7 @@ fn finish_scram(
     Ok(pending_login.end(verdict)?)
 }
 
+/// Admits an anonymous client if the listener allows it, and counts a successful login.
 fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Identity, Refused> {
     check_anonymous(service, from)?;
     node.logins.count(service.login_protocol(), true);

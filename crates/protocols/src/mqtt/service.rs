@@ -24,6 +24,7 @@ use super::connection::Connection;
 use crate::connection::{self, Arrival};
 use crate::service::{self, Incoming};
 
+/// The settings and counters of one MQTT or Redis listener.
 pub(crate) struct Service {
     /// MQTT over TCP or over WebSocket, or Redis.
     pub(crate) protocol: Protocol,
@@ -34,28 +35,30 @@ pub(crate) struct Service {
     pub(super) websocket: Option<Arc<websocket::Options>>,
     /// The listener's virtual host.
     pub(crate) vhost: Name,
-    /// The settings name the virtual host, so clients cannot choose another.
+    /// Whether `mqtt_virtual_host` is set, so that clients cannot choose another virtual host.
     pub(crate) is_confined: bool,
     /// The exchange that permissions are checked against.
     pub(crate) exchange: Name,
-    /// The listener's name if it has files or a mount point of its own; otherwise empty.
+    /// The listener's name if it has its own password files, rule files or mount point. Otherwise
+    /// it is empty, and the listener shares those of the server.
     pub(crate) scope: Name,
     /// Where anonymous clients may connect from.
     pub(crate) anonymous: Anonymous,
     /// The user name under which anonymous clients are listed.
     pub(crate) anonymous_user: Name,
     pub(crate) unknown_user: UnknownUser,
-    /// A client certificate identifies the user.
+    /// Whether a client certificate identifies the user.
     pub(crate) certificate_login: bool,
-    /// The certificate's name does not have to be a user.
+    /// Whether a certificate is accepted even if its name is not that of a known user.
     pub(crate) certificate_any_user: bool,
     /// The number of open connections.
     pub(crate) open: AtomicUsize,
     pub(crate) connections_max: usize,
     reloadable: Mutex<Arc<Reloadable>>,
-    connects: Mutex<Rate>,
+    connect_rate: Mutex<Rate>,
+    /// The number of reloads so far. Connections compare it to notice a reload.
     reloads: AtomicU32,
-    denials_logged: RateLimiter,
+    denial_log_limiter: RateLimiter,
     /// The identity and the session owner of the last login. A fleet of clients often has one user,
     /// and its connections then share one copy of each.
     last_identity: Mutex<Option<Arc<Identity>>>,
@@ -75,9 +78,9 @@ pub(crate) enum UnknownUser {
 
 /// The settings that a reload changes.
 pub(super) struct Reloadable {
-    /// `None` if there are no topic rules.
+    /// The rules that restrict access to topics, if there are any.
     pub(super) rules: Option<Arc<TopicRules>>,
-    /// All clients are redirected with this reason code.
+    /// The reason code with which all clients are redirected, if `mqtt_redirect` is set.
     pub(super) redirect: Option<ReasonCode>,
     /// The server that clients are redirected to.
     pub(super) server_reference: Option<String>,
@@ -98,7 +101,7 @@ impl service::Service for Service {
         Connection::restore(self, arrival)
     }
 
-    /// Connections apply the change when they next wake or read.
+    /// Stores the reloaded settings. Each connection applies them when it next wakes or reads.
     fn reload(&self, settings: &Settings, rules: Option<Arc<TopicRules>>) {
         *self.reloadable.lock() = Arc::new(Reloadable::new(settings, rules));
         self.reloads.fetch_add(1, Ordering::Release);
@@ -125,6 +128,7 @@ impl Service {
             node.shards.get(vhost.as_bytes())?;
         }
         Some(Self {
+            // MQTT clients reach an HTTP listener over WebSocket.
             protocol: if listener.protocol == Protocol::Http {
                 Protocol::MqttWs
             } else {
@@ -154,15 +158,16 @@ impl Service {
             open: AtomicUsize::new(0),
             connections_max: settings.connections_max,
             reloadable: Mutex::new(Arc::new(Reloadable::new(settings, rules))),
-            connects: Mutex::new(Rate::new(settings.mqtt_connects_per_second)),
+            connect_rate: Mutex::new(Rate::new(settings.mqtt_connects_per_second)),
             reloads: AtomicU32::new(0),
-            denials_logged: RateLimiter::default(),
+            denial_log_limiter: RateLimiter::default(),
             last_identity: Mutex::default(),
             last_owner: Mutex::new(Name::empty()),
         })
     }
 
-    /// The protocol that logins count under.
+    /// Returns the protocol under which logins are checked and counted. WebSocket counts as plain
+    /// MQTT.
     pub(super) fn login_protocol(&self) -> Protocol {
         if self.protocol == Protocol::MqttWs {
             Protocol::Mqtt
@@ -201,16 +206,17 @@ impl Service {
 
     /// Counts a CONNECT. Returns false if it exceeds the rate limit.
     pub(crate) fn try_count_connect(&self, now_ms: u64) -> bool {
-        let mut connects = self.connects.lock();
-        if connects.ready_at_ms() > now_ms {
+        let mut connect_rate = self.connect_rate.lock();
+        if connect_rate.ready_at_ms() > now_ms {
             return false;
         }
-        connects.take(now_ms, 1);
+        connect_rate.take(now_ms, 1);
         true
     }
 
-    /// Returns the last login's identity if it is interchangeable with this one. A user with topic
-    /// permissions is not shared, because its identity caches an expression for one client.
+    /// Wraps the identity in an `Arc`, reusing that of the last login if the two are
+    /// interchangeable. The identity of a user with topic permissions is never shared, because it
+    /// caches a regular expression that is specific to one client.
     pub(super) fn share_identity(&self, identity: Identity, vhost: &Name) -> Arc<Identity> {
         if !identity
             .authority
@@ -229,7 +235,7 @@ impl Service {
         shared
     }
 
-    /// Returns the owner of the last login's session if it equals this one.
+    /// Returns a name that equals `owner`, and shares its memory with the last login's if possible.
     pub(super) fn share_owner(&self, owner: Name) -> Name {
         let mut last = self.last_owner.lock();
         if *last != owner {
@@ -238,10 +244,10 @@ impl Service {
         last.clone()
     }
 
-    /// Whether the rate limit allows another log line about a denial. A client that is closed for a
-    /// denied publish reconnects and repeats it.
+    /// Whether another denial may be logged now. The rate is limited for the whole listener,
+    /// because a client that is closed for a denied publish reconnects and repeats it.
     pub(crate) fn may_log_denial(&self, uptime_ms: u64) -> bool {
-        self.denials_logged.take(uptime_ms)
+        self.denial_log_limiter.take(uptime_ms)
     }
 }
 
@@ -277,6 +283,7 @@ fn websocket_options(listener: &Listener) -> Option<websocket::Options> {
     })
 }
 
+/// Converts a listener's settings into the configuration of its protocol sessions.
 fn config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
     let settings = &listener.settings;
     let enabled_versions = MQTT_VERSIONS

@@ -1,6 +1,9 @@
 //! Logins of Redis clients, and their review after a reload or a change to their user.
 //!
 //! A client may log in more than once. Its session then passes to the new user.
+//!
+//! Each Redis connection is served as a clean MQTT session, so it uses MQTT's logins, permissions
+//! and limits.
 
 use std::sync::Arc;
 
@@ -50,14 +53,15 @@ impl Connection {
             step: None,
             is_renewal: false,
         };
-        let outcome = match self.identify(&login).await? {
+        let outcome = match self.check_credentials(&login).await? {
             Ok(identity) => self.open(identity).await,
             Err(refused) => Err(refused),
         };
         Some(outcome.map_err(|refused| self.refuse(&login, refused)))
     }
 
-    async fn identify(&mut self, login: &Login) -> Option<Result<Identity, Refused>> {
+    /// Authenticates the client. Returns `None` if the connection has ended meanwhile.
+    async fn check_credentials(&mut self, login: &Login) -> Option<Result<Identity, Refused>> {
         let service = Arc::clone(&self.client.service);
         if self.state.node.refuses(&self.state.connection) && !self.client.has_session {
             return Some(Err(unavailable("the node is in maintenance mode")));
@@ -66,6 +70,7 @@ impl Connection {
             return Some(Err(unavailable("mqtt_connects_per_second is exceeded")));
         }
         let from = self.state.connection.peer.ip();
+        // A Redis login has neither a SCRAM challenge nor an MQTT session to name.
         match login::check(self, &service, login, None, from, None).await? {
             Ok(Progress::Authenticated(identity, _)) => Some(Ok(identity)),
             Ok(Progress::Challenged(..)) => Some(Err(unavailable("SCRAM is not supported"))),
@@ -80,8 +85,9 @@ impl Connection {
             client_id: Some(self.client.id.as_ref()),
             ..PermissionCheck::virtual_host(vhost.as_bytes())
         };
-        // Release the previous slot, so that the connection does not count twice. If it gets no new
-        // slot, `refuse` closes it.
+        // A slot is the connection's share of the connection limits. Release the previous user's
+        // slot, so that the connection does not count twice. If it gets no new slot, `refuse`
+        // closes it.
         self.state.slot = None;
         let slot = ConnectionSlot::take(&self.state.node, &self.state.connection, &identity, check)
             .await?;
@@ -98,6 +104,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Opens the MQTT session that holds the client's subscriptions, and ends with the connection.
     fn open_session(&mut self, identity: &Identity) -> Result<(), Refused> {
         let node = &self.state.node;
         let connection = &self.state.connection;
@@ -157,6 +164,7 @@ impl Connection {
             self.client.must_authenticate = true;
             NOAUTH.to_owned()
         };
+        // A repeated login has given up the previous slot without getting a new one.
         if self.client.has_session && self.state.slot.is_none() {
             if let Some(outbound) = connection.outbound().resp() {
                 outbound.reply(menzil_resp::Reply::Error(&reply));
@@ -213,7 +221,8 @@ impl Connection {
         }
     }
 
-    /// Suspends and resumes subscriptions. Whatever awaits the backend's answer is unchanged.
+    /// Applies the permissions to the session, which suspends or resumes its subscriptions. Those
+    /// that await the authorization backend's answer are unchanged.
     pub(super) fn review_session(&mut self) {
         let node = &self.state.node;
         let connection = &self.state.connection;
@@ -228,6 +237,7 @@ impl Connection {
         if let Some(id) = batch.shard().session_of_connection(connection.id) {
             batch.set_session_owner(id, &owner, flush_list);
             batch.review_rules(id, access.topics.clone(), flush_list);
+            // The argument `false` allows suspended subscriptions to be resumed.
             access.review_session(id, false, &mut batch, flush_list);
         }
         drop(batch);
@@ -235,6 +245,7 @@ impl Connection {
     }
 }
 
+/// Returns a temporary refusal, after which the client should try again.
 fn unavailable(advice: &'static str) -> Refused {
     Refused {
         reason: ReasonCode::ServerUnavailable,

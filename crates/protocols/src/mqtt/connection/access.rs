@@ -1,4 +1,8 @@
 //! Opens a virtual host for an MQTT client, and applies its permissions to its session.
+//!
+//! A listener's *scope* is its name if it has its own users, rules or mount point, and is otherwise
+//! empty. A *backend* is an external authorization service, whose answers must be awaited. A
+//! session that is *on hold* is kept from expiring while its client may not resume it.
 
 use std::sync::Arc;
 
@@ -22,6 +26,7 @@ impl Connection {
     /// Returns the listener's virtual host or, as in RabbitMQ, the one in a user name `VHOST:USER`.
     /// The prefix is then removed from the user name.
     pub(super) fn virtual_host_of(&self, login: &mut Login) -> Name {
+        // A login with a `step` uses enhanced authentication, which has no such prefix.
         if !self.service.is_confined
             && login.step.is_none()
             && let Some(full_name) = &login.user
@@ -78,8 +83,9 @@ impl Connection {
         self.state.connection.set_identity(Arc::clone(&identity));
         self.authorize(identity);
         self.check_session().await?;
-        // Earlier denials are checked again now, so that a device that connects only briefly still
-        // gets the messages that wait behind denied ones.
+        // The backend is asked again about its earlier denials. The session's messages can wait
+        // behind a denied one until the denial is confirmed, and a device that connects only
+        // briefly would otherwise never get them.
         if self
             .access
             .permission_cache()
@@ -98,11 +104,13 @@ impl Connection {
         if let Some(permissions) = &mut self.access.permissions
             && let Some(topic) = self.inbound.busy().and_then(Inbound::will_topic)
         {
+            // `None` means that the backend has not answered yet.
             while permissions.may(Right::Write, topic).is_none() {
                 permissions.cache.look_up().await?;
             }
         }
-        // Refuse rather than discard the session: the denial may be a mistake.
+        // Refuse the connection instead of discarding the session, because the denial may be a
+        // mistake.
         if self.resumes_deliveries()
             && let Some(permissions) = &mut self.access.permissions
             && !permissions.may_consume().await?
@@ -165,13 +173,16 @@ impl Connection {
             .all(|subscription| plain_filter(&subscription.filter).starts_with(mount_point))
     }
 
-    /// The owner of the client's session, as it is stored. The login has checked its length.
+    /// Returns the owner of the client's session in its stored form. The fallback to an empty name
+    /// is never used, because the login refuses names that are too long.
     pub(super) fn stored_owner(&self, identity: &Identity) -> Name {
         anonymous::stored_owner(&self.state.node, identity).unwrap_or_else(Name::empty)
     }
 
     /// Applies the client's permissions to the session that it resumes, before any delivery.
     async fn prepare_session(&mut self) -> Result<(), Refused> {
+        // Each review of the resumed session may raise new questions for the backend. Repeat it
+        // until all of them are answered.
         loop {
             self.review_session(true);
             match self
@@ -200,15 +211,16 @@ impl Connection {
         }
     }
 
-    /// Applies the permissions to the session. Whatever awaits the backend's answer is unchanged.
+    /// Applies the permissions to the session of a client that is already connected. Subscriptions
+    /// that await the backend's answer are unchanged.
     pub(super) fn review_subscriptions(&mut self) {
         begin_review(self.access.permission_cache());
         self.review_session(false);
         end_review(self.access.permission_cache(), &mut self.state);
     }
 
-    /// After the connection has ended: applies permission changes that it had not seen yet, because
-    /// the review of offline sessions may have skipped its session.
+    /// Applies the permission changes that the connection had not seen when it ended. The node's
+    /// review of offline sessions may have skipped this session, because it was still connected.
     pub(super) fn review_after_leaving(&mut self) {
         let is_due =
             self.state.connection.take_permission_check() || self.service.reloads() != self.reloads;
@@ -242,6 +254,7 @@ impl Connection {
             let flush_list = &mut self.state.flush_list;
             let changes_listener =
                 client.connection.is_none() && client.listener != self.service.scope;
+            // If this is set, denials take effect, but no suspended subscription is resumed.
             let only_suspends =
                 is_resuming && client.connection.is_some() && node.topic_rules.lock().is_some();
             if is_resuming {
@@ -267,6 +280,7 @@ impl Connection {
 
             access.review_session(id, only_suspends, &mut batch, flush_list);
             if only_suspends {
+                // The full review follows once this connection has taken the session over.
                 connection.request_permission_check();
             }
         }

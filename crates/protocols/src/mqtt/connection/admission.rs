@@ -1,4 +1,8 @@
 //! Admits an MQTT client, and checks it again after a reload or a change to its user.
+//!
+//! The *shard* is the state of the virtual host. In a cluster, a client whose virtual host is led
+//! by another node is *tunnelled*, which means that its bytes are forwarded to that leader. A
+//! *renewal* is the re-authentication of a connected client.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -35,7 +39,8 @@ impl Connection {
             self.redirect_or(ReasonCode::ServerUnavailable);
             return;
         }
-        // Checked before the password, whose hashing is the main cost of a connection storm.
+        // The connection rate is checked before the password, because hashing passwords is the main
+        // cost when many clients connect at once.
         let is_connect = !login.is_renewal && self.pending().challenge.is_none();
         if is_connect && !self.service.try_count_connect(self.state.now_ms()) {
             let reason = ReasonCode::ConnectionRateExceeded;
@@ -86,6 +91,7 @@ impl Connection {
         let now_ms = self.state.now_ms();
         let opens_session = !login.is_renewal && matches!(admission, Admission::Granted { .. });
         if opens_session {
+            // The ticket describes the login to a later leader, and must precede CONNACK.
             self.send_ticket();
         }
 
@@ -97,7 +103,7 @@ impl Connection {
             }
         });
         if opens_session && let Some(shard) = self.state.connection.shard().cloned() {
-            self.renew_if_refused(&shard, &Arc::clone(&self.access.identity));
+            self.restart_expiry_if_refused(&shard, &Arc::clone(&self.access.identity));
         }
         if is_full {
             self.refuse_by_limit(login, ReasonCode::QuotaExceeded, "mqtt_sessions_max");
@@ -114,11 +120,12 @@ impl Connection {
             self.state.set_open(self.access.user().clone(), handshake);
         }
         self.review(opens_session);
+        // Continue with the packets that the client sent after its login.
         self.decode(&[]);
     }
 
-    /// Authenticates the client and opens its virtual host. `None` if the connection has ended
-    /// here, or is tunnelled.
+    /// Authenticates the client and opens its virtual host. Returns `None` if the connection has
+    /// ended or was tunnelled, so that no answer is needed from this node.
     async fn log_in(&mut self, login: &mut Login) -> Option<Result<Progress, Refused>> {
         if !login.is_renewal
             && let Err(reason) = await_catalog(&self.state.node, &self.state.connection).await
@@ -154,7 +161,7 @@ impl Connection {
             }
             if let Err(refused) = self.open_virtual_host(identity.clone(), &vhost).await {
                 if let Some(shard) = self.state.node.shards.get(vhost.as_bytes()) {
-                    self.renew_if_refused(&shard, identity);
+                    self.restart_expiry_if_refused(&shard, identity);
                 }
                 if !is_led_elsewhere(&self.state.node, &vhost) {
                     return Some(Err(refused));
@@ -166,8 +173,9 @@ impl Connection {
         Some(progress)
     }
 
-    /// Restarts the expiry of an authenticated client's session if its CONNECT has left it offline.
-    fn renew_if_refused(&mut self, shard: &ShardDriver, identity: &Identity) {
+    /// Restarts the expiry interval of an authenticated client's session if the session is still
+    /// offline after its CONNECT. A session must not expire because the broker refuses its client.
+    fn restart_expiry_if_refused(&mut self, shard: &ShardDriver, identity: &Identity) {
         let node = &self.state.node;
         let mut batch = shard.batch(node);
         if let Some(id) = offline_session(node, batch.shard(), identity, self.inbound.client_id()) {
@@ -187,11 +195,13 @@ impl Connection {
         false
     }
 
+    /// Closes the connection for a temporary reason, so that the client connects again.
     pub(super) fn close_for_now(&mut self, text: &str) {
         let now_ms = self.state.now_ms();
         self.in_batch(|inbound, executor| inbound.close_for_now(now_ms, text, executor));
     }
 
+    /// Refuses a login because the limit of the named setting is reached.
     fn refuse_by_limit(&mut self, login: &Login, reason: ReasonCode, setting: &str) {
         let clock = self.state.node.clock;
         if self.service.may_log_denial(clock.uptime_ms()) {
@@ -218,6 +228,7 @@ impl Connection {
         }
         self.reloads = reloads;
         if let Some(reason) = failover_reason(node, connection) {
+            // This node no longer leads, so output that waits for a commit can never be sent.
             connection::discard_uncommitted(node, connection);
             return self.close_for_now(&reason);
         }
@@ -243,6 +254,7 @@ impl Connection {
                 None
             };
 
+        // The permissions are applied even if the connection closes, because its session remains.
         if is_outdated {
             self.authorize(identity);
         }
@@ -255,7 +267,8 @@ impl Connection {
         }
     }
 
-    /// Where a drain sends the client: to the configured server, or else to another cluster node.
+    /// Returns the server to which the client is sent while this node is drained for maintenance.
+    /// That is the configured server, or else another node of the cluster.
     pub(super) fn other_server(&self) -> Option<String> {
         let node = &self.state.node;
         let connection = &self.state.connection;
@@ -287,13 +300,15 @@ impl Connection {
         self.redirect(reason, &reloadable);
     }
 
+    /// Disconnects the client with this reason code and the configured server reference, if any.
     pub(super) fn redirect(&mut self, reason: ReasonCode, reloadable: &Reloadable) {
         let now_ms = self.state.now_ms();
         let server = reloadable.server_reference.as_deref();
         self.in_batch(|inbound, executor| inbound.redirect(now_ms, reason, server, executor));
     }
 
-    /// The client's address for access checks.
+    /// Returns the client's address for access checks. A WebSocket client that must not count as a
+    /// loopback client gets the unspecified address.
     pub(super) fn address(&self) -> IpAddr {
         match self.non_local_reason() {
             Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -312,7 +327,8 @@ impl Connection {
         }
     }
 
-    /// Counts every denial, and logs a connection's first, subject to a rate limit.
+    /// Counts denied publishes. Only the first denial of each connection is logged, subject to a
+    /// rate limit.
     pub(super) fn log_denied_publish(&mut self, count: u64, topic: &[u8]) {
         let node = &self.state.node;
         node.mqtt_denied.fetch_add(count, Ordering::Relaxed);

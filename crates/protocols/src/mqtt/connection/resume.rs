@@ -1,4 +1,8 @@
 //! Suspends an MQTT connection for a move, and restores it on the next leader (ADR 0037).
+//!
+//! A *move* is a planned change of a virtual host's leader. The client stays connected to its
+//! *entry node*, where a *relay* follows its traffic, so that it can also be restored after a
+//! crash. Its *ticket* describes its login and handshake to the next leader.
 
 use std::sync::Arc;
 
@@ -20,7 +24,8 @@ use crate::connection::{Arrival, Negotiation, Origin, Restored, Suspended};
 const UNREADABLE: &str = "the new leader cannot read the state of the connection; reconnect";
 
 impl Connection {
-    /// See [`crate::Service::restore`].
+    /// Rebuilds the connection of a client of the previous leader, and starts its task. An error is
+    /// the reason that the client is given.
     pub(in crate::mqtt) fn restore(service: Arc<Service>, arrival: Arrival) -> Result<(), String> {
         let (Origin::Move(state) | Origin::Crash(state)) = &arrival.origin;
         let suspended = SuspendedState::decode(state).ok_or(UNREADABLE)?;
@@ -60,6 +65,7 @@ impl Connection {
         let mut handler = Self::new(state, service);
         // The entry node decodes the client's WebSocket frames.
         handler.websocket = None;
+        // After a crash, `rejoin_shard` sets the limits instead.
         if !is_crash && let Some(shard) = connection.shard() {
             shard
                 .batch(&handler.state.node)
@@ -67,6 +73,7 @@ impl Connection {
         }
         handler.inbound = CompactInbound::new(inbound);
         handler.pending().in_flight = is_crash.then(|| Box::new(suspended.in_flight));
+        // The addresses differ only if the first leader did not count this as a loopback client.
         if address != connection.peer.ip() {
             handler.pending().non_local_reason = Some("its WebSocket request was not local".into());
         }
@@ -80,7 +87,8 @@ impl Connection {
         Ok(())
     }
 
-    /// What the handshake has established, or will once the login is granted.
+    /// Returns the results of the handshake that the client's ticket contains. They are known even
+    /// before the login is granted.
     pub(super) fn describe_handshake(&mut self) -> Option<Negotiation> {
         Some(Negotiation {
             parameters: self.parameters()?.encode(),
@@ -106,6 +114,7 @@ impl Connection {
 
     /// Whether the client is connected, and is not re-authenticating or closing.
     pub(super) fn may_move_now(&self) -> bool {
+        // `busy` is `None` for an idle connection, which can always move.
         self.inbound.busy().is_none_or(Inbound::can_suspend)
             && self
                 .pending
