@@ -6,6 +6,12 @@
 //! ```
 //! Invariant: each client either gets a connection or is removed from the shard, within a bounded
 //! time. Only the node that its record names is asked for it.
+//!
+//! A client stays connected to its *entry node*, which the leader reaches over a *trunk*, a
+//! multiplexed connection between nodes. *Moved* clients were handed over in a planned change of
+//! leader. *Pending* clients are known only from their records in the shard, the state of the
+//! virtual host. A record's *progress* says how much input was executed, and a *ticket* describes
+//! the client's login.
 
 mod former_leaders;
 
@@ -41,11 +47,12 @@ const TRUNK_TIMEOUT: Duration = Duration::from_millis(500);
 
 const UNREADABLE: &str = "the new leader cannot verify the connection; reconnect";
 
-/// The takeover of one virtual host's clients after a promotion.
+/// The takeover of one virtual host's clients after this node has become its leader.
 struct Takeover {
     node: Arc<Node>,
     services: Arc<Services>,
     shard: Arc<ShardDriver>,
+    /// The Raft term of this leadership.
     term: u64,
 }
 
@@ -81,6 +88,7 @@ impl Takeover {
         pending: Vec<(ClientId, Progress)>,
         lost_leader: Option<u64>,
     ) {
+        // The barrier delays the input of each restored connection until the others are ready.
         let barrier = StartBarrier::new();
         let mut lost = Vec::new();
         for (client, progress) in pending {
@@ -115,6 +123,7 @@ impl Takeover {
             }
         };
         if check_alive().is_err() {
+            // The other connections must not wait for a node that may never return.
             barrier.arrive();
             cluster.wait_for(NODE_TIMEOUT, check_alive).await.ok()?;
         }
@@ -163,6 +172,7 @@ impl Takeover {
                     .close_imported(&self.node, moved_client.connection);
                 continue;
             };
+            // An offer without progress tells the entry node that this is a planned move.
             let offered = self.offer(moved_client.client, None, substream);
             if let Err(reason) = self.restore_moved(&moved_client, offered.clone(), barrier.clone())
             {
@@ -191,6 +201,7 @@ impl Takeover {
         self.restore(client.connection, &moved.ticket, origin, start)
     }
 
+    /// Sends the entry node the offer to take over a client.
     fn offer(&self, client: ClientId, progress: Option<Progress>, substream: Substream) -> Offered {
         let offer = TunnelMessage::Offer {
             client,

@@ -21,6 +21,7 @@ pub(crate) fn look_up(connection: &Arc<ConnectionHandle>) {
     let weak = Arc::downgrade(connection);
     tokio::spawn(async move {
         let _permits = (pending_permit, RUNNING.acquire().await);
+        // The connection has ended while the lookup waited.
         if weak.strong_count() == 0 {
             return;
         }

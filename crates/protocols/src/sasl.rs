@@ -24,7 +24,8 @@ pub(crate) struct Response {
 }
 
 impl Response {
-    /// The claimed user name; empty if the certificate names none.
+    /// Returns the user name that the client claims. It is empty for a certificate that names no
+    /// user.
     pub(crate) fn user(&self, node: &Node, connection: &ConnectionHandle) -> Vec<u8> {
         let anonymous = &node.settings.amqp_anonymous_user;
         match self.mechanism {
@@ -67,6 +68,7 @@ impl Response {
         }
     }
 
+    /// Verifies the credentials, and returns the identity that they prove.
     async fn check(
         self,
         node: &Node,
@@ -86,15 +88,18 @@ impl Response {
         let protocol = connection.client_protocol();
         let password = match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.password,
-            // This grants nothing beyond RabbitMQ's well-known default login.
+            // Without a configured anonymous user, the client logs in as `guest` with the default
+            // password. That grants nothing beyond RabbitMQ's well-known default login.
             Mechanism::Anonymous if node.settings.amqp_anonymous_user.is_empty() => {
                 Secret::new(GUEST)
             }
             Mechanism::Anonymous => {
+                // The configured anonymous user needs no password.
                 return login_proved(node, user, from, protocol).await;
             }
             Mechanism::External => {
                 let certificate = connection.certificate().ok_or(LoginRefused::Credentials)?;
+                // There is no MQTT session, and the certificate must name a known user.
                 return login_certified(node, certificate, from, protocol, None, false).await;
             }
         };
@@ -114,6 +119,7 @@ impl Response {
         }
         if let Some(shard) = connection.shard() {
             let check = PermissionCheck::virtual_host(shard.name.as_bytes());
+            // The answer is `None` if the authorization backend is unavailable.
             let has_access = identity
                 .may(&node.users, check)
                 .await
@@ -142,7 +148,8 @@ pub(crate) fn offered(settings: &Settings, has_certificate: bool) -> Vec<Mechani
         .collect()
 }
 
-/// The listener's configuration, with the mechanisms offered on this connection.
+/// Returns the listener's configuration for one connection. A client with a certificate gets a copy
+/// that may also offer the mechanism EXTERNAL.
 pub(crate) fn session_config(
     node: &Node,
     common: &Arc<SessionConfig>,

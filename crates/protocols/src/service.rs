@@ -40,13 +40,14 @@ pub struct Incoming<'a> {
     pub peer: SocketAddr,
     /// The listener's name.
     pub listener: &'a str,
-    /// `Some` if the stream is a tunnel from another node.
+    /// The node that the client is connected to, if that node forwards the client to this one.
     pub entry: Option<Box<TunnelOrigin>>,
 }
 
 impl Incoming<'_> {
-    /// Counts and registers the connection. `None` if the node is at its `connections_max` or at
-    /// the protocol's limit, or if `limit_reached` holds a limit of the listener.
+    /// Counts the connection and registers it with the node. Returns `None` if a connection limit
+    /// of the node or the protocol is reached. If the listener's own limit is reached, the caller
+    /// passes that limit as `limit_reached`, and the connection is refused too.
     pub(crate) fn admit<R>(
         self,
         protocol: Protocol,
@@ -95,13 +96,16 @@ fn reached_limit_of(node: &Node, protocol: Protocol) -> Option<usize> {
         return Some(node.settings.connections_max);
     }
 
+    // The setting names protocols as the statistics do.
     let mut limits = pairs(&node.settings.protocol_connections_max);
     let (_, limit_text) = limits.find(|(name, _)| Some(*name) == protocol.names().stats)?;
     let limit = limit_text.parse().ok()?;
     let connections = node.connections.lock();
+    // Avoid counting by protocol while even the total is below the limit.
     if connections.len() < limit {
         return None;
     }
+    // A tunnel from this same node is skipped, because its client's socket already counts.
     let count = connections
         .values()
         .filter(|connection| connection.protocol == protocol && !node.is_own_tunnel(connection))

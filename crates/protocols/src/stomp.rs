@@ -21,7 +21,7 @@ pub(crate) struct Service {
     protocol: Protocol,
     config: Arc<Config>,
     framing: Framing,
-    /// `None` for TCP.
+    /// The WebSocket options, or `None` for a plain TCP listener.
     websocket: Option<Arc<websocket::Options>>,
 }
 

@@ -1,4 +1,5 @@
-//! The Redis side of the connection loop.
+//! The Redis side of the connection loop. Each connection is served as a clean MQTT session, in
+//! which a Redis channel is a topic.
 //!
 //! Invariant: a request stays in the input until it is answered. One that needs a login, a
 //! backend's answer or the end of an alarm stops the reading, and is then executed again.
@@ -21,15 +22,17 @@ use crate::connection::{
 };
 use crate::mqtt::{Authorization, Service};
 
-/// The level and the text for the log.
+/// Why a connection was closed, as the log level and the text to log.
 pub(super) type CloseReason = (Logger, String);
 
 /// One Redis connection.
 pub(super) struct Connection {
     pub(super) state: ConnectionState<CloseReason>,
     pub(super) client: Client,
+    /// What the buffered input is waiting for, if anything.
     pub(super) wait: Option<Wait<AuthRequest>>,
-    /// When a client must have logged in, and after that when its buffers are next freed.
+    /// When the timer fires next. At first this is the deadline for the login, and later it is the
+    /// time to free idle buffers.
     pub(super) timer_at_ms: u64,
     /// Requests that are not answered yet; the last may be incomplete.
     input: Vec<u8>,
@@ -39,17 +42,19 @@ pub(super) struct Connection {
 /// The state that a client's commands read and change.
 pub(super) struct Client {
     pub(super) service: Arc<Service>,
-    /// The client identifier of its session. It is random, so no MQTT client can take that over.
+    /// The client identifier of the connection's MQTT session. It is random, so that no MQTT client
+    /// can take the session over.
     pub(super) id: Bytes,
     /// The name that was set with `CLIENT SETNAME`.
     pub(super) name: Bytes,
     pub(super) access: Authorization,
     pub(super) has_session: bool,
-    /// False before the first login and after `RESET`.
+    /// Whether the client is logged in. This is false before the first login and after `RESET`.
     pub(super) is_logged_in: bool,
-    /// An anonymous login was refused, and is not tried again.
+    /// Whether an anonymous login was refused, so that the client must send `AUTH`.
     pub(super) must_authenticate: bool,
-    /// The outcome of the login that the first request waited for; an error is its reply.
+    /// The outcome of the login that the first buffered request was waiting for. An error is the
+    /// reply to that request.
     pub(super) verdict: Option<Result<(), String>>,
     pub(super) has_logged_denial: bool,
     /// The transaction that `MULTI` has opened.
@@ -58,7 +63,7 @@ pub(super) struct Client {
 
 /// A decision that the input waits for.
 pub(super) enum AuthRequest {
-    /// With a user name and password, or anonymously.
+    /// A login with a user name and password, or an anonymous login if they are `None`.
     Login(Option<(Bytes, Secret)>),
     /// The client has not logged in in time. It may stay only as an anonymous client.
     LateLogin,
@@ -87,6 +92,7 @@ impl Handler for Connection {
         self.wait.is_some()
     }
 
+    /// Does nothing, because the protocol has no heartbeat timeout to suspend.
     fn set_paused(&mut self, _now_ms: u64, _is_paused: bool) {}
 
     fn receive(&mut self, bytes: &mut [u8]) {
@@ -120,15 +126,18 @@ impl Handler for Connection {
         } else if let Some(Wait::Auth(AuthRequest::Login(credentials))) = wait {
             let has_credentials = credentials.is_some();
             let verdict = self.log_in(credentials).await;
-            // An anonymous login must not answer an AUTH that was too large to be read without it.
+            // An anonymous login may have been tried only to raise the size limit for a large
+            // request. That request could be an `AUTH`, so the success must not count as its
+            // result.
             self.client.verdict = match verdict {
                 Some(Ok(())) if !has_credentials => None,
                 other => other,
             };
             self.execute_buffered();
-            // One read may hold thousands of logins.
+            // Let other tasks run, because one read may hold thousands of logins.
             tokio::task::yield_now().await;
         } else if let Some(Err(_)) = self.log_in(None).await {
+            // The login deadline has passed (`LateLogin`), and an anonymous login was refused.
             self.end(log::info, "timed out waiting for AUTH");
         }
     }
@@ -150,6 +159,7 @@ impl Handler for Connection {
     }
 
     fn handle_alarms(&mut self) -> bool {
+        // The closure returns false because Redis has no connection limit of its own to check.
         match self.state.check_alarms(|| false) {
             Some(CloseCause::NearLimit) => {
                 self.end(log::info, "blocked by an alarm near a connection limit");
@@ -184,8 +194,9 @@ impl Handler for Connection {
         let _ = connection::enable_keepalive(&self.state.connection);
     }
 
-    /// Ends the connection. The protocol has no closing handshake. Except for a transfer, no error
-    /// is sent either, because clients would take it for a reply.
+    /// Ends the connection. The protocol has no closing handshake. An error is sent only if the
+    /// leader changes or a backend is unavailable, because clients take it for the reply to a
+    /// request.
     fn close(&mut self, cause: ServerClose<'_>) {
         let reason = match cause {
             ServerClose::Shutdown => "shutdown",
@@ -264,6 +275,8 @@ impl Connection {
         self.end(log::debug, text);
     }
 
+    /// Returns whether this node serves the client. Otherwise the client has been forwarded to the
+    /// leader of the virtual host, or closed.
     async fn is_served_here(&mut self) -> bool {
         let route = match await_catalog(&self.state.node, &self.state.connection).await {
             Ok(()) => self.state.route(&self.client.service.vhost).await,
@@ -294,6 +307,7 @@ impl Connection {
         let mut executor = Executor::new(batch, &mut self.client);
         let mut used = 0;
         let work = || used = executor.run(&mut self.framer, &self.input);
+        // A panic in the protocol code ends only this connection.
         let has_survived = isolation::survives(connection, work);
         let (wait, end) = executor.finish();
         node.flush(&mut self.state.flush_list);

@@ -1,4 +1,8 @@
 //! Executes the Redis commands of one read.
+//!
+//! Commands are translated into requests of an MQTT session on the shard, which is the state of the
+//! virtual host. Those requests need a packet identifier, which is always 1 here. The [`Outbound`]
+//! encodes the connection's replies and tracks its subscriptions.
 
 mod transaction;
 
@@ -31,6 +35,7 @@ enum Stop {
     /// The command fails with this reply, which aborts an open transaction. Later commands still
     /// run.
     Error(String),
+    /// The command stays in the input, and is executed again after the wait.
     Wait(Wait<AuthRequest>),
     Close(CloseReason),
 }
@@ -51,7 +56,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Executes the complete requests of `input`. Returns the bytes of those that were answered.
+    /// Executes the complete requests of `input`. Returns the number of bytes that were consumed.
     pub(super) fn run(&mut self, framer: &mut Framer, input: &[u8]) -> usize {
         let mut used = 0;
         while self.wait.is_none() && self.end.is_none() {
@@ -74,6 +79,8 @@ impl<'a> Executor<'a> {
             }
             if self.wait.is_none() {
                 used += bytes;
+                // The batch has used up its budget of work, so other connections get the shard
+                // first.
                 if self.batch.is_overdrawn() {
                     self.batch.yield_lock();
                     self.wait = Some(Wait::Yield);
@@ -99,7 +106,9 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Ends the connection, unless an anonymous login raises the size limit.
+    /// Handles input that is malformed or too large, which normally ends the connection. A client
+    /// that has not logged in is first tried as an anonymous client, because a login raises the
+    /// size limit.
     fn reject(&mut self, error: FrameError) -> Result<(), Stop> {
         let reason = match error {
             FrameError::Malformed(reason) => reason,
@@ -124,6 +133,7 @@ impl<'a> Executor<'a> {
             return Ok(());
         };
         let command = Command::parse(name, arguments)?;
+        // A RESP2 connection that has subscriptions may use only a few commands.
         let is_restricted = self.outbound(|outbound| outbound.is_restricted());
         if is_restricted && let Some(refusal) = command.refusal_while_subscribed(name) {
             return Err(refusal.into());
@@ -237,6 +247,7 @@ impl<'a> Executor<'a> {
         self.reply(Reply::Map(fields.as_flattened()));
     }
 
+    /// Checks the size of a message and the permission to publish it.
     fn check_publish(&mut self, topic: &[u8], payload: &[u8]) -> Result<(), Stop> {
         let node = self.batch.node;
         let config = &self.client.service.config;
@@ -246,6 +257,7 @@ impl<'a> Executor<'a> {
                 "ERR the message exceeds message_bytes_max".to_owned(),
             ));
         }
+        // `None` means that the authorization backend has not answered yet.
         if access.is_permitted(Right::Write, topic).is_none() {
             return Err(Stop::Wait(Wait::Permissions));
         }
@@ -262,6 +274,8 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
+    /// Marks the connection as a publisher, and makes the command wait if a resource alarm blocks
+    /// it.
     fn check_alarms(&self) -> Result<(), Stop> {
         let node = self.batch.node;
         let connection = self.batch.connection;
@@ -274,7 +288,7 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
-    /// Publishes with QoS 1. The outbound replies when the core's acknowledgement is committed.
+    /// Publishes with QoS 1, so that the client gets its reply only after the message is committed.
     fn publish(&mut self, topic: &[u8], payload: &[u8]) {
         let connection = self.batch.connection;
         let publish = TopicPublish {
@@ -407,6 +421,7 @@ impl<'a> Executor<'a> {
             let before = Arc::clone(outbound.subscriptions().patterns());
             let request = change(outbound);
             let after = outbound.subscriptions().patterns();
+            // One command only adds or only removes, so an equal count means no change.
             let new_patterns = if before.len() == after.len() {
                 None
             } else {
@@ -462,5 +477,6 @@ impl<'a> Executor<'a> {
     }
 }
 
-/// Retain Handling 2 (MQTT 5.0 §3.8.3.1).
+/// The subscription options for QoS 0 with Retain Handling 2, which sends no retained messages
+/// (MQTT 5.0 §3.8.3.1).
 const QOS_0_WITHOUT_RETAINED: Options = Options(2 << 4);

@@ -13,9 +13,11 @@ const CRLF_BYTES: usize = 2;
 /// Each line is one element of a reply. Only the start of a long line is kept, which is enough.
 pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
     let line = boundary.head.strip_suffix(b"\n")?;
+    // The leader sends this error just before it closes the connection.
     if line.starts_with(b"-LOADING") {
         boundary.is_closed = true;
     }
+    // `elements` counts the elements that remain in the current reply, including nested ones.
     boundary.elements = boundary.elements.saturating_sub(1);
     match (line.first().copied(), parse_count(line)) {
         (Some(BULK_STRING), Some(count)) => return Some(count + CRLF_BYTES),

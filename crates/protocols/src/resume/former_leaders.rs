@@ -1,4 +1,5 @@
-//! Remembers which other node last led each group, because the view forgets a leader that is lost.
+//! Remembers which other node last led each Raft group. The *view*, which is this node's knowledge
+//! of the cluster, lists only current leaders (as `claims`) and forgets a leader that is lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +8,8 @@ use menzil_node::cluster::state::{Cluster, View};
 use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::Mutex;
 
-/// The map is cleared when it has this many groups without a leader. Most of those are deleted.
+/// The map is cleared when it has this many groups without a current leader. Most of those belong
+/// to deleted virtual hosts.
 const UNCLAIMED_MAX: usize = 100_000;
 
 /// The ID of the other node that last led each group.
@@ -17,7 +19,7 @@ pub(super) struct FormerLeaders {
 }
 
 impl FormerLeaders {
-    /// Follows the view until the runtime ends.
+    /// Starts a task that records the leaders of each new view.
     pub(super) fn watch(cluster: &Cluster) -> Self {
         let leaders = Self::default();
         let me = cluster.me();
@@ -39,7 +41,8 @@ impl FormerLeaders {
         leaders
     }
 
-    /// The previous leader of a shard that this node now leads, if that is known and unreachable.
+    /// Returns the previous leader of a shard that this node now leads, if that leader is known and
+    /// unreachable. The group's entry is removed in any case.
     pub(super) fn take_lost(&self, cluster: &Cluster, shard: &ShardDriver) -> Option<u64> {
         let group = shard.marks.leadership()?.group;
         let leader = self.by_group.lock().remove(&group.0)?;

@@ -1,4 +1,8 @@
 //! The STOMP side of the connection loop.
+//!
+//! The [`Session`] turns frames into requests for the shard, which is the state of the virtual
+//! host. They run in a *batch*, during which the shard is locked. The [`Outbound`] encodes the
+//! connection's output.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,7 +32,9 @@ pub(super) struct Connection {
     pub(super) websocket: Option<Box<WebSocket>>,
     /// The end of the WebSocket, which waits until the earlier frames are executed.
     websocket_end: Option<Box<WebSocketEnd>>,
+    /// Whether output is sent as plain bytes, or in binary or text WebSocket messages.
     framing: Framing,
+    /// The buffered input, the reason that it waits, and the user's permissions.
     framed: Framed<Box<Connect>>,
     session: Session,
 }
@@ -76,6 +82,7 @@ impl FrameHandler for Connection {
             && let Some(end) = &self.websocket_end
         {
             let reason = end.reason.clone();
+            // The WebSocket has ended, so no last STOMP frame is written.
             self.finish(|_| {}, log::debug, &reason);
         }
     }
@@ -101,6 +108,7 @@ impl FrameHandler for Connection {
 
     fn apply_permissions(&mut self) {
         self.framed.permissions.begin_review(&mut self.state);
+        // A user without a permission cache may do everything.
         if self.framed.permissions.cache.is_some() {
             self.in_batch(|_, executor| Session::review_subscriptions(executor));
         }
@@ -142,6 +150,7 @@ impl FrameHandler for Connection {
     }
 
     fn handle_alarms(&mut self) -> bool {
+        // The closure returns false because STOMP has no connection limit of its own to check.
         match self.state.check_alarms(|| false) {
             Some(CloseCause::NearLimit) => self.force_close(NEAR_LIMIT_TEXT),
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
@@ -178,6 +187,7 @@ impl FrameHandler for Connection {
     }
 
     fn log_end(&self, end: &End<()>) {
+        // The closure describes a close reason of the protocol, which STOMP never produces.
         self.state.log_end(
             end,
             |()| (log::debug, String::new()),
@@ -216,8 +226,8 @@ impl Connection {
         let Some(websocket) = &mut self.websocket else {
             return;
         };
-        // A tunnel's first input begins with the upgrade, and the entry node has answered all of
-        // it.
+        // If another node forwards this client, the first input repeats the WebSocket upgrade. That
+        // node has already answered it, so the replies are not sent again.
         let is_replayed = self.state.connection.tunnel_origin.is_some() && !websocket.is_open();
         let mut answers = Vec::new();
         while self.websocket_end.is_none()
@@ -256,7 +266,8 @@ impl Connection {
         input.len() - rest.len()
     }
 
-    /// Runs `work` if the connection is open, and acts on why it stopped.
+    /// Runs `work` in a batch if the connection is open. If `work` stops early, the connection
+    /// waits or closes as the reason requires.
     fn in_batch(&mut self, work: impl FnOnce(&mut Session, &mut Executor<'_>) -> Result<(), Stop>) {
         if !self.is_open() {
             return;
@@ -294,8 +305,11 @@ impl Connection {
         self.fail(&amqp_fault(Code::ConnectionForced, text), log::info);
     }
 
+    /// Closes the connection with an ERROR frame, and logs the reason at `level`.
     pub(super) fn fail(&mut self, fault: &Fault, level: Logger) {
         if fault.is_limit() && self.is_open() {
+            // The client did not choose to leave, so its deliveries do not count as failed and its
+            // queues are kept.
             self.state.interrupt();
             self.state.hold_queues();
         }
@@ -355,6 +369,7 @@ impl Connection {
         );
         batch.remove_connection(connection.id);
         drop(batch);
+        // The shard will commit nothing more, so the last frame must not wait for earlier output.
         if shard.marks.is_over() {
             connection::discard_uncommitted(node, connection);
         }

@@ -1,4 +1,8 @@
 //! Executes the requests of a STOMP session on its channel, in one batch.
+//!
+//! The shard, which is the state of the virtual host, treats a STOMP connection as one AMQP
+//! channel. It is locked during a *batch*. A connection is *parked* while one of its requests waits
+//! for the journal, and executes no further frames meanwhile.
 
 use std::num::NonZeroU16;
 use std::sync::atomic::Ordering;
@@ -17,6 +21,7 @@ pub(super) const CHANNEL: ChannelId = ChannelId(NonZeroU16::MIN);
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     channel: ChannelKey,
+    /// The cached permission checks, or `None` if the user may do everything.
     permission_cache: Option<&'a mut PermissionCache>,
     /// The refusals to log after the shard is unlocked.
     denied: Vec<Refusal>,
@@ -38,7 +43,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Unlocks the shard.
+    /// Unlocks the shard, and logs the refusals.
     pub(super) fn finish(self) {
         let connection = self.batch.connection;
         self.batch.finish();
@@ -76,6 +81,7 @@ impl<'a> Executor<'a> {
             Verdict::Permitted => Ok(()),
             Verdict::Unknown => Err(Stop::Permissions),
             Verdict::Denied => {
+                // This normally returns the shard's refusal. The general error below is a fallback.
                 self.check_refusal()?;
                 Err(amqp_fault(Code::AccessRefused, "access refused").into())
             }
@@ -83,7 +89,7 @@ impl<'a> Executor<'a> {
     }
 }
 
-/// An error of AMQP 0-9-1, as RabbitMQ passes it on to STOMP clients.
+/// Converts an AMQP 0-9-1 error into the form in which RabbitMQ sends it to STOMP clients.
 #[cold]
 pub(super) fn amqp_fault(code: Code, text: &str) -> Fault {
     let name = code.name();
@@ -114,6 +120,8 @@ impl Broker for Executor<'_> {
         if alarms.needs_consumers() && alarms.blocked_reason(flow).is_some() {
             return Err(Stop::Blocked);
         }
+        // No check is needed for an exchange that is "open", which means that the user is known to
+        // be allowed to publish to it with any routing key.
         if self
             .permission_cache
             .as_mut()
@@ -134,6 +142,7 @@ impl Broker for Executor<'_> {
         let Some(cache) = &mut self.permission_cache else {
             return false;
         };
+        // A permission that the backend has not decided yet does not count as forbidden.
         let mut may = |subject: Subject<'_>| cache.may(subject) != Some(false);
         batch
             .shard()
@@ -152,11 +161,14 @@ impl Broker for Executor<'_> {
         let channel = self.channel;
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.execute(Command::Request { channel, request }, flush_list);
+            // This parks the connection only if the request must wait for the journal.
             batch.park(connection);
         }
         self.check_refusal()
     }
 
+    /// Publishes a message, and returns whether it was accepted. The shard's count of refused
+    /// messages shows that, because no other client can publish while the shard is locked.
     #[inline]
     fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop> {
         let mut is_accepted = false;

@@ -29,13 +29,14 @@ use crate::connection::{NotOpened, ServerClose, await_catalog, await_login, desc
 const GUEST: &str = "guest";
 
 /// How a client identifies itself.
-enum Claim<'a> {
+enum LoginMethod<'a> {
     Password(Credentials),
     Certificate(&'a Certificate),
+    /// The client has sent no credentials, so it logs in as `stomp_default_user`.
     DefaultUser,
 }
 
-impl Claim<'_> {
+impl LoginMethod<'_> {
     /// The kind of login, as RabbitMQ names it.
     fn mechanism(&self) -> &'static str {
         match self {
@@ -59,7 +60,9 @@ impl Claim<'_> {
 }
 
 impl Connection {
+    /// Answers a CONNECT frame with CONNECTED, or closes the connection.
     pub(super) async fn connect(&mut self, mut connect: Connect) {
+        // The catalog holds the users, and must be current before a login is checked.
         if let Err(reason) = await_catalog(&self.state.node, &self.state.connection).await {
             return self.force_close(&reason);
         }
@@ -75,10 +78,12 @@ impl Connection {
         } else {
             Some(settings.stomp_virtual_host.as_bytes())
         };
-        // No virtual host has an empty name.
+        // A missing or overlong name becomes the empty name, which no virtual host has, so it is
+        // refused below.
         let vhost = requested.and_then(Name::new).unwrap_or_else(Name::empty);
         match self.state.open_virtual_host(&vhost).await {
             Ok(()) => self.enter_shard(&connect, mechanism),
+            // Another node leads the virtual host, and answers the client.
             Err(NotOpened::Tunnelled) => {}
             Err(NotOpened::Refused(OpenError::NotFound | OpenError::Refused)) => {
                 self.refuse(format!("Virtual host '{vhost}' access denied"));
@@ -116,25 +121,27 @@ impl Connection {
     async fn log_in(&mut self, connect: &mut Connect) -> Option<&'static str> {
         let node = Arc::clone(&self.state.node);
         let connection = Arc::clone(&self.state.connection);
-        let claim = if let Some(credentials) = self.take_credentials(connect) {
-            Claim::Password(credentials)
+        let method = if let Some(credentials) = self.take_credentials(connect) {
+            LoginMethod::Password(credentials)
         } else if node.settings.stomp_certificate_login
             && let Some(certificate) = connection.certificate()
         {
-            Claim::Certificate(certificate)
+            LoginMethod::Certificate(certificate)
         } else {
-            Claim::DefaultUser
+            LoginMethod::DefaultUser
         };
-        let mechanism = claim.mechanism();
-        let user = claim.user(&node);
+        let mechanism = method.mechanism();
+        let user = method.user(&node);
 
         let non_local_reason = self.non_local_reason().map(str::to_owned);
+        // The unspecified address keeps such a client from passing as a loopback client.
         let from = match non_local_reason {
             Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             None => connection.peer.ip(),
         };
-        let is_default = matches!(claim, Claim::DefaultUser);
-        let refused = match await_login(self, false, pin!(check(&node, claim, from))).await? {
+        let is_default = matches!(method, LoginMethod::DefaultUser);
+        // The argument `false` says that this is a first login, and not a renewal.
+        let refused = match await_login(self, false, pin!(check(&node, method, from))).await? {
             Ok(identity) => {
                 self.user = identity.name.clone();
                 connection.set_identity(identity);
@@ -174,6 +181,8 @@ impl Connection {
         if let Some(slot) = &mut self.state.slot
             && let Err(limit) = slot.open_channel(CHANNEL)
         {
+            // Restart the expiry period of the user's queues, so that they do not expire while the
+            // channel limit keeps the user out.
             if let Some(shard) = self.state.connection.shard()
                 && let Some(identity) = self.state.connection.identity()
             {
@@ -222,7 +231,8 @@ impl Connection {
         }
 
         self.stage = Stage::Open;
-        // The client keeps its own interval if the announced one is shorter.
+        // The timeout is based on the interval that the client has offered, because the client
+        // never has to send heart-beats more often than that.
         self.heartbeat_seconds = connect.receive_ms.div_ceil(1000);
         let handshake = Handshake {
             protocol: protocol_name(connect.version, self.websocket.is_some()),
@@ -239,15 +249,22 @@ impl Connection {
     }
 }
 
-async fn check(node: &Node, claim: Claim<'_>, from: IpAddr) -> Result<Identity, LoginRefused> {
+/// Verifies a login from the address `from`, and returns the identity that it proves.
+async fn check(
+    node: &Node,
+    method: LoginMethod<'_>,
+    from: IpAddr,
+) -> Result<Identity, LoginRefused> {
     let protocol = Protocol::Stomp;
     let settings = &node.settings;
-    let Credentials { user, password } = match claim {
-        Claim::Password(credentials) => credentials,
-        Claim::Certificate(certificate) => {
+    let Credentials { user, password } = match method {
+        LoginMethod::Password(credentials) => credentials,
+        LoginMethod::Certificate(certificate) => {
+            // There is no MQTT session, and the certificate must name a known user.
             return login_certified(node, certificate, from, protocol, None, false).await;
         }
-        Claim::DefaultUser => match (settings.stomp_anonymous, &*settings.stomp_default_user) {
+        LoginMethod::DefaultUser => match (settings.stomp_anonymous, &*settings.stomp_default_user)
+        {
             (Anonymous::Never, _) | (_, "") => {
                 return Err(LoginRefused::Unproved(
                     "there is no default user for STOMP: configure a login in the client",
@@ -264,6 +281,7 @@ async fn check(node: &Node, claim: Claim<'_>, from: IpAddr) -> Result<Identity, 
                 user: GUEST.into(),
                 password: Secret::new(GUEST),
             },
+            // Any other default user was configured explicitly, and needs no password.
             (_, user) => return login_proved(node, user.as_bytes(), from, protocol).await,
         },
     };

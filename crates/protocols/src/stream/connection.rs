@@ -1,4 +1,8 @@
 //! The stream protocol's side of the connection loop.
+//!
+//! The *shard* is the state of the virtual host. In a cluster, a *tunnelled* client is connected to
+//! a node that forwards its bytes to the virtual host's leader. That node tracks which streams the
+//! client uses, so that it can notify the client if the leader is lost.
 
 use std::sync::atomic::Ordering;
 
@@ -20,8 +24,10 @@ pub(super) type CloseReason = std::convert::Infallible;
 pub(super) struct Connection {
     pub(super) state: ConnectionState<CloseReason>,
     pub(super) handshake: Handshake,
+    /// The buffered input, the reason that it waits, and the user's permissions.
     framed: Framed<AuthRequest>,
-    /// The bytes of the first buffered frame's entries that are already published.
+    /// How many bytes of messages in the first buffered frame are already published. A large
+    /// `Publish` frame is executed in several parts.
     published_bytes: usize,
 }
 
@@ -58,6 +64,7 @@ impl FrameHandler for Connection {
             Executor::new(batch, &mut self.handshake, cache, &mut self.published_bytes);
         let mut used = 0;
         let mut stop = None;
+        // A panic in the protocol code ends only this connection.
         let has_survived = isolation::survives(connection, || {
             (used, stop) = executor.run(&self.framed.input);
         });
@@ -65,6 +72,7 @@ impl FrameHandler for Connection {
         node.flush(flush_list);
 
         self.framed.input.drain(..used);
+        // Free the memory that a very large frame needed.
         if used > 2 * PART_BYTES as usize {
             self.framed.input.shrink_to_fit();
         }
@@ -90,7 +98,9 @@ impl FrameHandler for Connection {
         if permissions.cache.is_some() {
             permissions.is_impersonator = false;
             permissions.begin_review(&mut self.state);
-            // A publisher is checked only when it is declared, so a pause would not stop it.
+            // If the authorization backend's answers are overdue, deliveries are paused. That does
+            // not stop a publisher, which is checked only when it is declared, so input is made to
+            // wait for the answers too.
             let is_paused = end_review(permissions.cache.as_deref_mut(), &mut self.state);
             if is_paused && let Some(cache) = &mut permissions.cache {
                 cache.require_review();
@@ -125,6 +135,7 @@ impl FrameHandler for Connection {
     }
 
     fn handle_alarms(&mut self) -> bool {
+        // The closure returns false because streams have no connection limit of their own to check.
         match self.state.check_alarms(|| false) {
             Some(CloseCause::NearLimit) => {
                 self.force_close(
@@ -159,12 +170,14 @@ impl FrameHandler for Connection {
 
     fn on_forwarded(&mut self, bytes: &[u8]) {
         if let Some(streams) = &mut self.handshake.streams {
-            // What followed `Open` has reached the leader with the handshake.
+            // The input that was buffered after `Open` has reached the leader with the handshake,
+            // and is not forwarded again. It must still be scanned for streams.
             streams.follow(&std::mem::take(&mut self.framed.input));
             streams.follow(bytes);
         }
     }
 
+    /// Returns no bytes, because only a protocol error gets a `Close` frame (see `force_close`).
     fn closing_bytes(&self, _is_open: bool, _text: &str) -> Vec<u8> {
         Vec::new()
     }
@@ -260,6 +273,7 @@ impl Connection {
             .shard()
             .is_some_and(|shard| shard.marks.is_over())
         {
+            // The shard will commit nothing more, so this output could never be sent.
             connection::discard_uncommitted(node, connection);
         }
         if let CloseNotice::Error(code) = notice {
@@ -281,7 +295,7 @@ impl Connection {
         self.end(log::debug, reason);
     }
 
-    /// Refuses a request of the handshake for a reason that is expected to pass.
+    /// Refuses a request of the handshake for a temporary reason.
     ///
     /// RabbitMQ's Java client closes a recovering producer or consumer for good after any error
     /// code, but retries after a lost connection. The JavaScript client waits for ever if the

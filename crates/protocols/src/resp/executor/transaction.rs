@@ -28,6 +28,7 @@ impl Executor<'_> {
         self.reply(reply);
     }
 
+    /// Checks a command, and adds it to the open transaction.
     pub(super) fn queue(&mut self, name: &[u8], command: Command<'_>) -> Result<(), Stop> {
         let queued = if let Command::Publish(channel, payload) = command {
             let topic = names::topic(&self.client.service.config, channel)?;
@@ -58,6 +59,7 @@ impl Executor<'_> {
         let Some(transaction) = self.client.transaction.take() else {
             return Err("ERR EXEC without MULTI".to_owned().into());
         };
+        // There are no commands if an earlier error has aborted the transaction.
         let commands = transaction.commands().ok_or_else(|| EXECABORT.to_owned())?;
         match self.check_again(commands) {
             Ok(()) => self.execute_queued(commands),
@@ -65,6 +67,7 @@ impl Executor<'_> {
                 return Err(format!("EXECABORT Transaction discarded because of: {reason}").into());
             }
             Err(stop) => {
+                // `EXEC` is executed again after the wait, so it still needs the transaction.
                 self.client.transaction = Some(transaction);
                 return Err(stop);
             }
