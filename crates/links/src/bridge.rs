@@ -1,4 +1,7 @@
 //! The definition of an MQTT bridge, with mosquitto's keys.
+//!
+//! A bridge is an MQTT client of another broker. It has a session there and a *local session* on
+//! this broker, and forwards the messages that its `topic` lines select.
 
 mod address;
 mod handshake;
@@ -29,14 +32,16 @@ const VERSIONS: [(&str, Version); 3] = [
     ("mqttv311", Version::V3_1_1),
     ("mqttv50", Version::V5),
 ];
-/// The lowest version, and whether it excludes TLS 1.2.
+/// The values of `bridge_tls_version`, which is a minimum, each with whether it requires TLS 1.3.
 const TLS_VERSIONS: [(&str, bool); 3] = [("tlsv1.1", false), ("tlsv1.2", false), ("tlsv1.3", true)];
+/// The values of `start_type`, each with whether the bridge reconnects after a failure.
 const START_TYPES: [(&str, bool); 2] = [("automatic", true), ("once", false)];
 
 #[derive(Clone, PartialEq)]
 pub(crate) struct Bridge {
     addresses: Vec<Address>,
-    /// If false, the bridge returns to the first address when that is reachable again.
+    /// Whether all addresses are equal. If not, the bridge returns to the first address when that
+    /// is reachable again.
     is_round_robin: bool,
     bind_address: Option<String>,
     tls: Option<BridgeTls>,
@@ -46,7 +51,9 @@ pub(crate) struct Bridge {
     local_client_id: String,
     user: Option<String>,
     password: Option<String>,
+    /// Whether each connection starts a clean session on the other broker.
     is_clean: bool,
+    /// Whether each connection starts a clean local session.
     is_locally_clean: bool,
     session_expiry_seconds: u32,
     keepalive_seconds: u16,
@@ -55,21 +62,26 @@ pub(crate) struct Bridge {
     packet_bytes_max: u32,
     /// Whether the bridge identifies itself as one, so that its messages are not echoed back.
     is_private: bool,
+    /// Whether outgoing messages keep their retain flag.
     keeps_retain: bool,
+    /// Whether the bridge removes old remote subscriptions for lines that are now `out`.
     unsubscribes: bool,
+    /// Whether one refused subscription makes the connection fail.
     needs_all_subscriptions: bool,
-    /// The topic of the retained `1` or `0`, and whether the other broker has it too.
+    /// The topic on which the bridge publishes a retained `1` while it is connected and `0`
+    /// otherwise, and whether it also publishes that on the other broker.
     state_topic: Option<(String, bool)>,
     reconnects: bool,
     /// The shortest and longest pause between attempts to connect.
     pause_min: Duration,
     pause_max: Duration,
-    /// Messages per second, in each direction.
+    /// The limit in messages per second for each direction, if there is one.
     rate_limit: Option<u32>,
 }
 
 impl Bridge {
-    /// Parses a definition, whose keys are mosquitto's with `-` in place of `_`.
+    /// Parses a definition, whose keys are mosquitto's with `-` in place of `_`. The bridge's
+    /// `name` and this machine's `host` name form the default client identifier.
     pub(crate) fn read(value: &Value, name: &str, host: &str) -> Result<Self, String> {
         let mut definition = Keys::of(value)?;
         let keys = &mut definition;
@@ -95,8 +107,8 @@ impl Bridge {
         let lines = lines
             .ok_or_else(|| keys.missing("topic", "it is required, such as \"sensors/# out 1\""))?;
 
-        let pauses = keys.take("restart-timeout", pauses)?;
-        let [pause_min, pause_max] = pauses.unwrap_or([0, 30]).map(Duration::from_secs);
+        let parse_pauses_or = keys.take("restart-timeout", parse_pauses_or)?;
+        let [pause_min, pause_max] = parse_pauses_or.unwrap_or([0, 30]).map(Duration::from_secs);
         let is_clean = keys.flag_or("cleansession", false)?;
         let expiry = keys.number("bridge-session-expiry-interval", 0, u32::MAX)?;
         let packet_bytes_max = keys.number("bridge-max-packet-size", 0, u32::MAX)?;
@@ -118,8 +130,8 @@ impl Bridge {
             is_clean,
             is_locally_clean: keys.flag_or("local-cleansession", is_clean)?,
             session_expiry_seconds: expiry.unwrap_or(if is_clean { 0 } else { u32::MAX }),
-            keepalive_seconds: short(keys, "keepalive-interval", 5)?.unwrap_or(60),
-            receive_max: short(keys, "bridge-receive-maximum", 1)?,
+            keepalive_seconds: read_u16(keys, "keepalive-interval", 5)?.unwrap_or(60),
+            receive_max: read_u16(keys, "bridge-receive-maximum", 1)?,
             packet_bytes_max: packet_bytes_max.filter(|max| *max > 0).unwrap_or(u32::MAX),
             is_private: keys.flag_or("try-private", true)?,
             keeps_retain: keys.flag_or("bridge-outgoing-retain", true)?,
@@ -134,7 +146,7 @@ impl Bridge {
         Ok(bridge)
     }
 
-    /// The local end and the remote one.
+    /// Describes the local end and the remote end, in that order, for the HTTP API.
     pub(crate) fn endpoints(&self) -> [Endpoint; 2] {
         let filters = |direction| {
             self.routes(direction)
@@ -167,7 +179,7 @@ impl Bridge {
             .filter(move |route| route.direction == direction)
     }
 
-    /// The topic on the other side, if a line matches.
+    /// Returns the topic under which a message is forwarded, or `None` if no `topic` line matches.
     fn map(&self, direction: Direction, topic: &[u8]) -> Option<Vec<u8>> {
         topic::map(self.routes(direction), topic)
     }
@@ -179,7 +191,8 @@ impl Bridge {
     }
 }
 
-/// As in mosquitto, only a key that names certificates turns TLS on.
+/// Reads the TLS options. As in mosquitto, TLS is on only if a key names certificates or selects
+/// those of the system. Otherwise this returns `None`.
 fn tls(keys: &mut Keys) -> Result<Option<BridgeTls>, String> {
     let files = ["cafile", "capath", "certfile", "keyfile"];
     let has_file = files.iter().any(|key| keys.has(&format!("bridge-{key}")));
@@ -204,6 +217,7 @@ fn tls(keys: &mut Keys) -> Result<Option<BridgeTls>, String> {
     Ok((has_file || tls.trusts_system).then_some(tls))
 }
 
+/// Reads the notification keys into the form of [`Bridge::state_topic`].
 fn state_topic(keys: &mut Keys, client_id: &str) -> Result<Option<(String, bool)>, String> {
     let topic = text(keys, "notification-topic")?
         .unwrap_or_else(|| format!("$SYS/broker/connection/{client_id}/state"));
@@ -216,8 +230,8 @@ fn state_topic(keys: &mut Keys, client_id: &str) -> Result<Option<(String, bool)
     Ok(Some((topic, is_shared)))
 }
 
-/// The shortest and the longest pause, in seconds.
-fn pauses(value: &Value) -> Result<[u64; 2], String> {
+/// Parses `restart_timeout` into the shortest and the longest pause between attempts, in seconds.
+fn parse_pauses_or(value: &Value) -> Result<[u64; 2], String> {
     let seconds = |value: &Value| {
         value
             .as_u64()
@@ -242,11 +256,12 @@ fn text(keys: &mut Keys, key: &str) -> Result<Option<String>, String> {
     })
 }
 
-fn short(keys: &mut Keys, key: &str, min: u32) -> Result<Option<u16>, String> {
+fn read_u16(keys: &mut Keys, key: &str, min: u32) -> Result<Option<u16>, String> {
     let number = keys.number(key, min, u16::MAX.into())?;
     Ok(number.and_then(|number| number.try_into().ok()))
 }
 
+/// Parses a string, or a list of strings that is not empty.
 fn texts(value: &Value) -> Result<Vec<&str>, &'static str> {
     let values = value
         .as_array()

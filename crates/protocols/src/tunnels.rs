@@ -1,6 +1,11 @@
 //! The leader's end of tunnels: each becomes a connection of the listener that the client used.
 //!
 //! Invariant: a client that came through a tunnel is never tunnelled further.
+//!
+//! A *tunnel* carries the bytes of a client from its *entry node*, which holds the socket, to the
+//! leader of its virtual host. It begins with a *handover*, which describes the client. Tunnels are
+//! normally substreams of a *trunk*, a multiplexed connection between two nodes. An *offer* goes
+//! the other way: a new leader asks an entry node for a client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +25,8 @@ use crate::connection::accept_offer;
 use crate::handover::{self, Handover};
 use crate::service::{Incoming, Service, Services};
 
-/// How long a tunnel waits for its shard. Other nodes may learn of a leader before that has
-/// started.
+/// How long a tunnel waits for its virtual host to start on this node. Other nodes may learn that
+/// this node leads before it is ready.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -63,7 +68,8 @@ fn serve_connections(cluster: &Cluster, node: Arc<Node>, services: Arc<Services>
     });
 }
 
-/// Handles a substream that starts with `Offer` or `Open`. Any other is dropped, which resets it.
+/// Handles a substream that starts with `Offer` or `Open`. Otherwise this returns `None` and drops
+/// the substream, which resets it.
 async fn dispatch(
     node: &Arc<Node>,
     services: &Services,
@@ -91,6 +97,7 @@ async fn dispatch(
         return None;
     };
     let mut client = Handover::decode(from, &handover)?;
+    // Only a client that can continue on a later leader has a number.
     client.entry.resumption = number.map(|number| Resumption::new(ClientId { node: from, number }));
     match choose_service(node, node.cluster.as_ref()?, services, &client).await {
         Ok(service) => {
@@ -102,7 +109,8 @@ async fn dispatch(
     Some(())
 }
 
-/// Accepts a tunnel that has a connection of its own, as below feature level 2.
+/// Accepts a tunnel on a TCP connection of its own, as nodes before release 0.3 open them. Returns
+/// `None` if the handover fails or is refused.
 async fn accept(
     node: &Arc<Node>,
     services: &Services,
@@ -112,6 +120,7 @@ async fn accept(
     let bytes_max = handover::input_bytes_max(&node.settings) + handover::DETAILS_BYTES_MAX;
     let client = Handover::decode(from, &read_frame(&mut stream, bytes_max).await.ok()?)?;
     let service = choose_service(node, node.cluster.as_ref()?, services, &client).await;
+    // An empty answer accepts the client.
     let answer = match &service {
         Ok(_) => "",
         Err(reason) => reason.as_str(),
@@ -129,6 +138,7 @@ async fn accept(
     Some(())
 }
 
+/// Starts the client's connection, which first processes the recorded handshake.
 fn start(node: &Arc<Node>, service: Arc<dyn Service>, mut client: Handover, stream: Stream) {
     let incoming = Incoming {
         node,
@@ -140,7 +150,8 @@ fn start(node: &Arc<Node>, service: Arc<dyn Service>, mut client: Handover, stre
     service.accept(incoming, &mut client.input);
 }
 
-/// The service for a client, or why this node does not take it.
+/// Returns the service of the client's listener, or the reason that this node does not take the
+/// client. The entry node quotes the reason, in which "it" is this node.
 async fn choose_service(
     node: &Node,
     cluster: &Cluster,
@@ -152,6 +163,7 @@ async fn choose_service(
         .iter()
         .find(|(name, _)| name == listener)
         .ok_or_else(|| format!("it has no listener named {listener}"))?;
+    // Also wait until the entry node counts as reachable, or the connection would end at once.
     let find = || {
         let is_entry_alive = cluster.view().alive.contains(&client.entry.node);
         let leader = cluster.leader_of(client.vhost.as_bytes())?;

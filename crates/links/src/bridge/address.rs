@@ -1,4 +1,4 @@
-//! An address of the other broker, and the socket to it.
+//! The address of the broker that an MQTT bridge connects to, and the opening of a socket to it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,6 +21,7 @@ impl Address {
     /// Parses `HOST` or `HOST:PORT`. Mosquitto writes an IPv6 address without brackets, and then
     /// always with a port.
     pub(super) fn read(text: &str, is_tls: bool) -> Result<Self, String> {
+        // In `[::1]`, the last colon is part of the host and does not begin a port.
         let (host, port) = text
             .rsplit_once(':')
             .filter(|(_, port)| !port.ends_with(']'))
@@ -62,6 +63,7 @@ impl Address {
         })
     }
 
+    /// Connects from the local address `source`, trying each address of the broker in turn.
     async fn connect_from(&self, source: &str) -> io::Result<TcpStream> {
         let unusable = |reason: &dyn std::fmt::Display| {
             io::Error::other(format!("cannot use bridge_bind_address {source}: {reason}"))

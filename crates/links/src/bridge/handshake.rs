@@ -15,9 +15,12 @@ use super::{Bridge, Direction};
 use crate::end::Fault;
 use crate::status::Link;
 
-/// Messages in flight. mosquitto takes 20 of QoS 2, and cannot say so before MQTT 5.0.
+/// The most messages that a bridge keeps in flight.
 const IN_FLIGHT_MAX: u16 = 100;
+/// The limit for QoS 2. Mosquitto accepts only 20 such messages, and cannot announce that before
+/// MQTT 5.0.
 pub(super) const IN_FLIGHT_QOS_2_MAX: u16 = 20;
+/// An encoded PINGREQ.
 const PING: [u8; 2] = [0xC0, 0];
 /// The CONNACK of MQTT 3 that refuses the protocol version.
 const VERSION_REFUSED: [u8; 4] = [0x20, 2, 0, UNACCEPTABLE_VERSION];
@@ -29,16 +32,19 @@ pub(super) struct Limits {
     pub(super) in_flight_max: u16,
     pub(super) qos_max: Qos,
     pub(super) packet_bytes_max: usize,
+    /// Whether outgoing messages may have the retain flag.
     pub(super) retains: bool,
     pub(super) has_wildcards: bool,
     pub(super) has_shared_subscriptions: bool,
     pub(super) is_session_present: bool,
-    /// MQTT 3.1 does not report whether the session is present.
+    /// Whether the broker may have resumed the session. MQTT 3.1 does not report that, so it is
+    /// assumed there unless the session is clean.
     pub(super) may_be_resumed: bool,
 }
 
 impl Limits {
-    /// Whether the last `bytes` of the output fit into one packet. If not, they are removed.
+    /// Checks the packet that was just appended to `out`, which has `bytes` bytes. If it exceeds
+    /// the size limit, this removes it and returns false.
     pub(super) fn keeps_packet(&self, out: &mut Vec<u8>, bytes: usize) -> bool {
         let fits = bytes <= self.packet_bytes_max;
         if !fits {
@@ -48,11 +54,13 @@ impl Limits {
     }
 }
 
-/// The CONNECT for one address. What the broker refuses is left out from then on.
+/// The options with which a bridge connects to one address. A feature that the broker refuses is
+/// left out of later attempts.
 pub(super) struct Handshake<'a> {
     bridge: &'a Bridge,
     pub(super) address: &'a Address,
     version: Version,
+    /// Whether CONNECT marks the client as a bridge (mosquitto's `try_private`).
     is_private: bool,
     will_qos: Qos,
     retains: bool,
@@ -62,11 +70,13 @@ pub(super) struct Handshake<'a> {
     warnings: Vec<String>,
 }
 
+/// Which client identifier the next CONNECT uses.
 enum ClientId {
     Configured,
+    /// The identifier that the broker has assigned in an earlier CONNACK.
     Assigned(Vec<u8>),
-    /// The broker derives its identifier from the one that it gets, so only the configured one
-    /// resumes the session.
+    /// The configured identifier, even if the broker assigns another. This broker has refused or
+    /// replaced its own assigned identifier, so only the configured one resumes the session.
     AlwaysConfigured,
 }
 
@@ -95,11 +105,12 @@ impl<'a> Handshake<'a> {
         loop {
             let mut transport = self.address.open(self.bridge).await?;
             self.encode(node, transport.output())?;
+            // An MQTT 3 broker refuses MQTT 5.0 in its own format, which the decoder would reject.
             while !transport.input().starts_with(&VERSION_REFUSED)
                 && decode(transport.input(), self.version, node)?.is_none()
             {
                 let transferred = transport.transfer().await;
-                transferred.map_err(|error| self.unanswered(&error.text))?;
+                transferred.map_err(|error| self.describe_missing_connack(&error.text))?;
             }
             if self.version.is_5() && transport.input().starts_with(&VERSION_REFUSED) {
                 self.version = Version::V3_1_1;
@@ -119,7 +130,7 @@ impl<'a> Handshake<'a> {
 
             let limits = self.limits(&connack);
             self.warn(link, &connack, &limits);
-            let keepalive = short(&connack, PropertyId::ServerKeepAlive)
+            let keepalive = u16_property(&connack, PropertyId::ServerKeepAlive)
                 .filter(|seconds| *seconds > 0)
                 .unwrap_or(self.bridge.keepalive_seconds);
             transport.input().advance(bytes);
@@ -141,12 +152,14 @@ impl<'a> Handshake<'a> {
         let default_max = IN_FLIGHT_MAX.min(node.settings.mqtt_receive_max);
         let receive_max = bridge.receive_max.unwrap_or(default_max);
         properties.push(Property::Short(PropertyId::ReceiveMaximum, receive_max));
+        // This property tells a Menzil broker that the bridge sends refused messages again.
         properties.push(Property::REPEATS_REFUSED);
         if bridge.session_expiry_seconds > 0 {
             let seconds = bridge.session_expiry_seconds;
             properties.push(Property::Long(PropertyId::SessionExpiryInterval, seconds));
         }
 
+        // The will publishes the state `0`, which means that the bridge is disconnected.
         let will = |topic| Will {
             qos: self.will_qos,
             retain: self.retains,
@@ -173,7 +186,7 @@ impl<'a> Handshake<'a> {
     ///
     /// A broker before MQTT 5.0 can refuse a CONNECT only by closing the socket, and with TLS 1.3 it
     /// refuses a certificate after the handshake.
-    fn unanswered(&self, error: &str) -> String {
+    fn describe_missing_connack(&self, error: &str) -> String {
         let tls = if self.bridge.tls.is_some() {
             "check bridge_certfile"
         } else {
@@ -185,7 +198,8 @@ impl<'a> Handshake<'a> {
         )
     }
 
-    /// Changes the next CONNECT as the answer demands. Returns whether to send it now.
+    /// Adjusts the options to the broker's CONNACK. Returns whether an option was given up, so that
+    /// the bridge should connect again at once.
     fn adapt(&mut self, connack: &ConnAck<'_>) -> bool {
         let assigned = connack
             .properties
@@ -203,13 +217,14 @@ impl<'a> Handshake<'a> {
         }
 
         match reason {
+            // Turn the retain flag off, and retry only if it was on.
             Some(ReasonCode::RetainNotSupported) => std::mem::take(&mut self.retains),
             Some(ReasonCode::QosNotSupported) => {
                 let is_lowered = self.will_qos != Qos::AtMostOnce;
                 self.will_qos = Qos::AtMostOnce;
                 is_lowered
             }
-            // Only some brokers know the protocol level of a bridge.
+            // A bridge is marked by a nonstandard protocol level, which only some brokers accept.
             _ if connack.code == UNACCEPTABLE_VERSION && self.is_private => {
                 self.is_private = false;
                 true
@@ -235,7 +250,7 @@ impl<'a> Handshake<'a> {
         let bytes_max = number(PropertyId::MaximumPacketSize).unwrap_or(u32::MAX);
         Limits {
             version: self.version,
-            in_flight_max: short(connack, PropertyId::ReceiveMaximum)
+            in_flight_max: u16_property(connack, PropertyId::ReceiveMaximum)
                 .map_or(default_max, |count| count.clamp(1, IN_FLIGHT_MAX)),
             qos_max,
             packet_bytes_max: bytes_max.min(bridge.packet_bytes_max) as usize,
@@ -288,7 +303,7 @@ impl<'a> Handshake<'a> {
     }
 }
 
-fn short(connack: &ConnAck<'_>, id: PropertyId) -> Option<u16> {
+fn u16_property(connack: &ConnAck<'_>, id: PropertyId) -> Option<u16> {
     connack.properties.number(id)?.try_into().ok()
 }
 

@@ -1,7 +1,8 @@
-//! A bridge's local session, and when it sends the retained messages again.
+//! The MQTT session that a bridge has on this broker, in which outgoing messages wait.
 //!
-//! As in mosquitto, every connection sends the retained messages of the `out` lines. Those of a
-//! `both` line could overwrite newer ones, so they are sent only if the other broker may lack some.
+//! As in mosquitto, every connection sends the retained messages of the bridge's `topic` lines with
+//! the direction `out`. The retained messages of a `both` line could overwrite newer ones, so they
+//! are sent only if the other broker may lack some.
 
 use std::sync::Arc;
 
@@ -20,12 +21,14 @@ pub(super) struct Local<'a> {
     pub(super) bridge: &'a Bridge,
     pub(super) node: &'a Arc<Node>,
     shard: &'a Arc<ShardDriver>,
-    /// The other broker may lack retained messages that do not wait in the session.
+    /// Whether the other broker may lack retained messages that the session will not deliver by
+    /// itself.
     pub(super) is_remote_behind: bool,
-    /// The session was created after the bridge last subscribed on the other broker.
+    /// Whether the session was created after the bridge last subscribed on the other broker.
     pub(super) is_new: bool,
-    /// The last connection soon ended with an unanswered message. If that repeats, each attempt must
-    /// not add the retained messages to the session.
+    /// Whether the next connection waits before it sends the retained messages. This is set if the
+    /// last connection ended quickly with an unanswered message. Repeated failures would otherwise
+    /// add the retained messages to the session at every attempt.
     pub(super) delays_retained: bool,
     /// The session's count of the QoS 0 messages that it dropped without a connection.
     dropped_offline: u64,
@@ -89,10 +92,12 @@ impl<'a> Local<'a> {
                 filters: old_filters,
             }]);
         }
+        // These subscriptions send no retained messages. `send_retained` does that later.
         subscribe(&session, routes(), RetainHandling::Keep);
         session
     }
 
+    /// Queues the retained messages in the session, by subscribing again.
     pub(super) fn send_retained(&mut self, session: &Session) {
         let is_behind = std::mem::take(&mut self.is_remote_behind);
         let routes = self
@@ -102,7 +107,7 @@ impl<'a> Local<'a> {
         subscribe(session, routes, RetainHandling::Send);
     }
 
-    /// Publishes the bridge's state locally.
+    /// Publishes the bridge's state on this broker: `1` if it is connected, and `0` if not.
     pub(super) fn announce(&self, session: &Session, state: &[u8]) {
         if let Some((topic, _)) = &self.bridge.state_topic {
             session.publish(&TopicPublish {
@@ -125,6 +130,7 @@ fn subscribe<'a>(
 ) {
     let filter = |route: &Route| Filter {
         filter: route.filter.clone().into(),
+        // Retain Handling is in bits 4 and 5 of the options, and the QoS in bits 0 and 1.
         options: Options(Options::BRIDGE.0 | (handling as u8) << 4 | route.qos.number()),
         refused: None,
     };

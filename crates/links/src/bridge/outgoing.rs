@@ -2,6 +2,9 @@
 //!
 //! Invariant: a message leaves the session when the broker has acknowledged it, when it was sent
 //! with QoS 0, or when it can never be sent and that has been reported.
+//!
+//! The *local session* is the MQTT session that a bridge has on this broker. A *copy* is one
+//! message as that session delivers it, with its QoS and packet identifier.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,9 +34,11 @@ pub(super) struct Outgoing<'a> {
     limits: &'a Limits,
     /// The messages without PUBACK or PUBREC, by packet identifier.
     unanswered: BTreeMap<u16, OwnedCopy>,
+    /// Whether the broker has answered any message on this connection.
     has_answers: bool,
-    /// The broker has answered a message of QoS 2 with PUBACK.
+    /// Whether the broker has answered a message of QoS 2 with PUBACK, which is logged once.
     lacks_qos_2: bool,
+    /// When a dropped message was last logged.
     logged_at: Option<Instant>,
 }
 
@@ -58,7 +63,10 @@ impl<'a> Outgoing<'a> {
         self.unanswered.contains_key(&packet_id)
     }
 
+    /// Appends a message to `out` as a PUBLISH, or discards it if it can never be sent.
     pub(super) fn publish(&mut self, session: &Session, copy: OwnedCopy, out: &mut Vec<u8>) {
+        // The notes are the message's MQTT topic and properties. Only they are read, so the
+        // connection and the journal index are placeholders.
         let borrowed = copy.borrowed(ConnectionId(0), 0);
         let notes = borrowed.notes();
         // The bridge sends its state itself, and the retained copy may be out of date.
@@ -108,7 +116,8 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// Sends PUBREL, unless the broker no longer has QoS 2.
+    /// Sends PUBREL. If the broker no longer supports QoS 2, the message is completed locally
+    /// instead.
     pub(super) fn release(
         &self,
         session: &Session,
@@ -145,6 +154,7 @@ impl<'a> Outgoing<'a> {
                     "the broker refuses a message: {reason}{details}: {message}"
                 ));
             }
+            // The error is for a packet identifier that is not in flight, so it is ignored.
             _ if ack.reason.is_error() => {}
             _ if is_pubrec => session.send([SessionRequest::Received {
                 packet_id,
@@ -212,6 +222,7 @@ fn settle(session: &Session, copy: &OwnedCopy) {
     match copy.qos {
         0 => {}
         1 => session.send([SessionRequest::Acknowledge { packet_id }]),
+        // A PUBREC that refuses the message ends its exchange at once.
         _ => session.send([SessionRequest::Received {
             packet_id,
             is_refused: true,

@@ -1,4 +1,5 @@
-//! Decodes the other broker's packets, and checks the parts of a bridge's own.
+//! Decodes the packets that an MQTT bridge receives, and validates the identifiers and topics of
+//! those that it sends.
 
 use std::fmt::Write as _;
 
@@ -30,6 +31,7 @@ pub(super) fn id(number: u16) -> Result<PacketId, Fault> {
     PacketId::new(number).ok_or_else(|| "a packet has no identifier".into())
 }
 
+/// Shortens and quotes text for an error message.
 pub(super) fn quoted(text: &[u8]) -> String {
     let text: String = text_of(text).chars().take(QUOTED_CHARACTERS_MAX).collect();
     format!("{text:?}")
@@ -40,6 +42,7 @@ pub(super) fn topic_name(topic: &[u8]) -> Result<TopicName<'_>, Fault> {
         .map_err(|_| format!("{} is not a valid topic", quoted(topic)).into())
 }
 
+/// Returns the topic for the bridge's connection state, if that is published on the other broker.
 pub(super) fn shared_state_topic(bridge: &Bridge) -> Result<Option<TopicName<'_>>, Fault> {
     match &bridge.state_topic {
         Some((topic, is_shared)) if *is_shared => topic_name(topic.as_bytes()).map(Some),
@@ -58,7 +61,8 @@ pub(super) fn explanation(properties: &Properties<'_>) -> String {
     details
 }
 
-/// The first packet of the input, and its size.
+/// Decodes the first packet of the input, and returns it with its size. Returns `None` if the
+/// packet is incomplete.
 pub(super) fn decode<'a>(
     input: &'a [u8],
     version: Version,
@@ -75,7 +79,9 @@ pub(super) fn decode<'a>(
         Ok(Decoded::Incomplete(_)) => return Ok(None),
         Err(violation) => violation,
     };
-    // For `message_size_limit`, mosquitto uses a reason code that PUBACK and PUBREC do not have.
+    // Mosquitto refuses a message above its `message_size_limit` with a reason code that the
+    // standard does not allow in PUBACK or PUBREC. Such a packet is decoded by hand: it has the
+    // type, a one-byte length, the packet identifier and the code.
     if let [PUBACK | PUBREC, length @ 3..0x80, high, low, TOO_LARGE, ..] = *input
         && input.len() >= 2 + usize::from(length)
     {

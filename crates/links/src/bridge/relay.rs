@@ -2,6 +2,10 @@
 //!
 //! The relay stores nothing. Packet identifiers and acknowledgements pass through in both
 //! directions, so each side keeps a message until the other has taken it, also with QoS 2.
+//!
+//! The bridge's *state* is a retained message, which is `1` while it is connected and `0`
+//! otherwise. A *release* is the PUBREL of QoS 2, and a *copy* is a message that the local session
+//! delivers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,8 +32,10 @@ use crate::pump::Ending;
 use crate::status::{Link, Sample, State};
 use crate::task::until;
 
+/// How long a stopping bridge may take to finish the messages in flight and disconnect.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const BLOCKED_POLL: Duration = Duration::from_millis(20);
+/// How often the bridge's rate is measured. A connection that ends sooner counts as short-lived.
 pub(super) const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 
 pub(super) struct Relay<'a, 'b> {
@@ -42,21 +48,24 @@ pub(super) struct Relay<'a, 'b> {
     session: Session,
     subscriptions: Subscriptions<'a>,
     outgoing: Outgoing<'a>,
-    /// Messages of QoS 1 and 2 that the local session has not answered.
+    /// The number of incoming messages of QoS 1 and 2 that the local session has not answered.
     incoming: u64,
     /// Incoming messages of QoS 2 that were published and have no PUBCOMP yet.
     incomplete: BTreeSet<u16>,
-    /// Answers to releases that the other broker did not send.
+    /// The number of releases that `start` has made up and the local session has yet to answer.
+    /// Those answers must not be sent to the other broker.
     own_releases: usize,
     is_stopping: bool,
     /// Why a message was refused. The bridge then stops cleanly: otherwise the messages that were
     /// accepted would lose their answers, and come again with every connection.
     refusal: Option<String>,
-    /// The first requests for subscriptions are answered, and the state is announced.
+    /// Whether the initial subscriptions are answered and the bridge has announced that it is
+    /// connected.
     is_running: bool,
-    /// When to send the retained messages, until that is done.
+    /// When to send the retained messages, or `None` once they are sent.
     retained_at: Option<Instant>,
-    /// Messages that wait, so that the acknowledgements of the other direction can pass them.
+    /// The messages that wait in each direction. They are buffered here, so that a blocked
+    /// direction does not hold up the acknowledgements of the other.
     waiting_out: Waiting<SessionOutput>,
     waiting_in: Waiting<Bytes>,
 }
@@ -134,8 +143,9 @@ impl<'a, 'b> Relay<'a, 'b> {
     }
 
     fn start(&mut self) -> Result<(), Fault> {
-        // A broker that has lost the session reuses the identifiers of unfinished messages of QoS 2,
-        // and the local session would take the new messages for repetitions.
+        // A broker that has lost the session reuses the identifiers of unfinished messages of QoS
+        // 2, and the local session would take the new messages for repetitions. All identifiers are
+        // therefore released first.
         let mut routes = self.bridge.routes(Direction::In);
         if !self.limits.may_be_resumed && routes.any(|route| route.qos == Qos::ExactlyOnce) {
             self.own_releases = u16::MAX.into();
@@ -146,7 +156,7 @@ impl<'a, 'b> Relay<'a, 'b> {
         self.subscribe().map(drop)
     }
 
-    /// Makes the subscriptions that are due on both sides, and returns when the next are.
+    /// Makes the subscriptions that are due on both brokers, and returns when more are due.
     fn subscribe(&mut self) -> Result<Option<Instant>, Fault> {
         if self.is_stopping {
             return Ok(None);
@@ -187,6 +197,7 @@ impl<'a, 'b> Relay<'a, 'b> {
     fn send(&mut self, packet: &Packet<'_>) -> Result<(), Fault> {
         let out = self.transport.output();
         let bytes = packet.encode(self.limits.version, out)?;
+        // This removes the packet again if it exceeds the broker's size limit.
         self.limits.keeps_packet(out, bytes);
         Ok(())
     }
@@ -199,6 +210,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             forwarded: self.link.status.lock().forwarded,
         };
         loop {
+            // Wait if too many published bytes have yet to be committed.
             self.session.wait_for_turn().await;
             self.read()?;
             while self.waiting_out.has_room()
@@ -226,7 +238,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                 continue;
             }
 
-            let report_at = self.report(&mut sample, blocked);
+            let report_at = self.update_status(&mut sample, blocked);
             let times = [report_at, subscribe_at, publish_at, forward_at];
             let wake_at = times.into_iter().flatten().min();
             let may_take_output = self.waiting_out.has_room() && !self.transport.is_full();
@@ -235,6 +247,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                 if may_read {
                     transport.transfer().await
                 } else {
+                    // Keep the connection alive without reading. This returns only if it fails.
                     Err(transport.hold().await)
                 }
             };
@@ -247,7 +260,7 @@ impl<'a, 'b> Relay<'a, 'b> {
     }
 
     /// Updates the status, and returns when to do so again.
-    fn report(&self, sample: &mut Sample, blocked: Option<&str>) -> Option<Instant> {
+    fn update_status(&self, sample: &mut Sample, blocked: Option<&str>) -> Option<Instant> {
         let now = Instant::now();
         let mut status = self.link.status.lock();
         let waiting = self.waiting_out.len() + self.waiting_in.len();
@@ -264,6 +277,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         is_busy.then(|| sample.at + SAMPLE_PERIOD)
     }
 
+    /// Finishes the messages in flight, and sends DISCONNECT. It ends with an error when the socket
+    /// closes.
     async fn disconnect(&mut self) -> Result<(), Fault> {
         self.relay().await?;
         self.send_state(b"0")?;
@@ -278,6 +293,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         }
     }
 
+    /// Handles the packets that have arrived. Each PUBLISH is queued, and other packets take effect
+    /// at once.
     fn read(&mut self) -> Result<(), Fault> {
         let mut input = std::mem::take(self.transport.input());
         while self.waiting_in.has_room()
@@ -308,6 +325,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             if let Some(at) = self.waiting_in.pause() {
                 return Ok((None, Some(at)));
             }
+            // Every item here is a message, and so counts against the rate limit.
             let packet = self.waiting_in.pop(|_| true).unwrap_or_default();
             if let Some((Packet::Publish(publish), _)) =
                 decode(&packet, self.limits.version, self.node)?
@@ -320,8 +338,9 @@ impl<'a, 'b> Relay<'a, 'b> {
 
     /// Whether incoming messages must wait for the PUBREL of earlier ones.
     ///
-    /// A restarted mosquitto knows only 20 messages as in flight, and publishes the others again,
-    /// even those that it has released. Without room, the bridge cannot read up to the PUBREL.
+    /// A restarted mosquitto remembers only 20 messages as in flight, and publishes the others
+    /// again, even those that it has released. The bridge does not wait if its input buffer is
+    /// full, because it could then not read as far as the PUBREL.
     fn awaits_release(&self) -> bool {
         self.incomplete.len() >= IN_FLIGHT_QOS_2_MAX.into()
             && self.waiting_in.has_room()
@@ -331,7 +350,8 @@ impl<'a, 'b> Relay<'a, 'b> {
     /// Sends the outgoing messages that wait. Returns when to continue if the rate limit is
     /// reached.
     fn forward_waiting(&mut self) -> Result<Option<Instant>, Fault> {
-        // A message could have the packet identifier of an unanswered SUBSCRIBE.
+        // Messages wait until all subscriptions are answered, because a message could have the same
+        // packet identifier as a SUBSCRIBE.
         while self.subscriptions.is_settled()
             && !self.transport.is_full()
             && self.waiting_out.len() > 0
@@ -343,7 +363,8 @@ impl<'a, 'b> Relay<'a, 'b> {
                 .waiting_out
                 .pop(|output| matches!(output, SessionOutput::Copy(_)))
             {
-                // When the bridge stops, the others stay in the session.
+                // A stopping bridge sends only messages of QoS 0. Those of a higher QoS stay in the
+                // session.
                 Some(SessionOutput::Copy(copy)) if !self.is_stopping || copy.qos == 0 => {
                     self.outgoing
                         .publish(&self.session, copy, self.transport.output());
@@ -405,7 +426,8 @@ impl<'a, 'b> Relay<'a, 'b> {
             .map(Direction::In, topic)
             .filter(|mapped| topic_name(mapped).is_ok());
         let topic = mapped.as_deref().unwrap_or(topic);
-        // The other broker's copy of the state may be the will of the last connection.
+        // The other broker's retained state may be the `0` of the last connection's will. It is
+        // corrected, because the bridge is connected now.
         let payload: &[u8] = if publish.retain && self.bridge.is_state_topic(topic) {
             b"1"
         } else {
@@ -446,11 +468,13 @@ impl<'a, 'b> Relay<'a, 'b> {
         Ok(())
     }
 
+    /// Handles a message or an acknowledgement from the local session.
     fn on_output(&mut self, output: SessionOutput) -> Result<(), Fault> {
         let ack = |packet_id| id(packet_id).map(Ack::success);
         match output {
             SessionOutput::Copy(ref copy) => {
-                // Nothing confirms that it arrives.
+                // A retained message that is sent with QoS 0 may be lost, so the next connection
+                // must send the retained messages again.
                 let is_unconfirmed = copy.qos.min(self.limits.qos_max.number()) == 0;
                 self.local.is_remote_behind |= copy.retain && is_unconfirmed;
                 let bytes = copy.message.total_bytes();

@@ -1,4 +1,5 @@
-//! A bridge's subscriptions on the other broker.
+//! A bridge's subscriptions on the other broker. There is one for each *route*, which is a `topic`
+//! line of the bridge's settings, with the direction `in` or `both`.
 //!
 //! Each filter has its own packet, because brokers limit the size of a packet and the number of its
 //! filters. A filter that is refused does not stop the others, and is requested again later.
@@ -23,11 +24,11 @@ pub(super) struct Subscriptions<'a> {
     bridge: &'a Bridge,
     link: &'a Link,
     limits: &'a Limits,
-    /// The local broker may have none of the other's retained messages.
+    /// Whether to request all retained messages, because this broker may have none of them.
     wants_all_retained: bool,
     /// The route of each unanswered request by packet identifier, or `None` for an UNSUBSCRIBE.
     unanswered: BTreeMap<u16, Option<&'a Route>>,
-    /// The lines to request at `due_at`.
+    /// The routes to subscribe to at `due_at`.
     due: Vec<&'a Route>,
     due_at: Option<Instant>,
     /// For each filter that has no subscription, the reason.
@@ -53,12 +54,12 @@ impl<'a> Subscriptions<'a> {
         }
     }
 
-    /// Whether no packet identifier is in use here.
+    /// Whether every SUBSCRIBE and UNSUBSCRIBE has been answered.
     pub(super) fn is_settled(&self) -> bool {
         self.unanswered.is_empty()
     }
 
-    /// Why a line does not work.
+    /// Returns why a route has no subscription, if there is such a route.
     pub(super) fn problem(&self) -> Option<&str> {
         self.problems.values().next().map(String::as_str)
     }
@@ -90,7 +91,8 @@ impl<'a> Subscriptions<'a> {
         Ok(())
     }
 
-    /// Sends the requests that are due, and returns when the next are.
+    /// Sends the SUBSCRIBE packets if they are due, and otherwise returns when they are.
+    /// `is_in_use` says whether an outgoing message has a packet identifier.
     pub(super) fn subscribe(
         &mut self,
         is_in_use: impl Fn(u16) -> bool,
@@ -129,9 +131,11 @@ impl<'a> Subscriptions<'a> {
 
     /// Handles SUBACK or UNSUBACK.
     pub(super) fn on_answer(&mut self, answer: &SubAck<'_>) -> Result<(), Fault> {
+        // The answer to an UNSUBSCRIBE, or to an unknown request, needs no action.
         let Some(Some(route)) = self.unanswered.remove(&answer.packet_id.number()) else {
             return Ok(());
         };
+        // Reason codes from 0x80 on are failures.
         let Some(code) = answer.codes.iter().find(|code| **code >= 0x80) else {
             self.problems.remove(route.filter.as_str());
             return Ok(());
@@ -145,6 +149,7 @@ impl<'a> Subscriptions<'a> {
         )
     }
 
+    /// Parses a topic filter, and checks that the other broker supports it.
     fn filter<'t>(&self, text: &'t str) -> Result<TopicFilter<'t>, &'static str> {
         let filter = TopicFilter::parse(text.as_bytes(), TextPolicy::default(), u16::MAX)
             .map_err(|_| "it is not a topic filter")?;
@@ -161,9 +166,11 @@ impl<'a> Subscriptions<'a> {
         let qos = route.qos.min(self.limits.qos_max);
         let mut options = SubscriptionOptions::of(qos);
         if self.limits.version.is_5() {
+            // No Local is a protocol error on a shared subscription (MQTT-3.8.3-4).
             options.no_local = filter.group().is_none();
             options.retain_as_published = true;
-            // The session carries the changes, and older values would overwrite the local ones.
+            // A resumed session already delivers every change to a retained message. Requesting
+            // them all again could overwrite newer local values.
             if route.is_two_way && qos.number() > 0 && !self.wants_all_retained {
                 options.retain_handling = RetainHandling::SendIfNew;
             }
@@ -171,7 +178,8 @@ impl<'a> Subscriptions<'a> {
         options
     }
 
-    /// Records that a line has no subscription. That is an error if no other line is left.
+    /// Records that a route has no subscription. This fails the connection if the bridge needs all
+    /// subscriptions, or if it has no working route left.
     fn fail(&mut self, route: &'a Route, reason: &str) -> Result<(), Fault> {
         let filter = quoted(route.filter.as_bytes());
         let reason = format!("the broker refuses the subscription {filter}: {reason}");

@@ -1,4 +1,5 @@
-//! The task of a bridge: it keeps the local session, and connects until it is stopped.
+//! The task of an MQTT bridge. It keeps the bridge's session on this broker, and reconnects to the
+//! other broker until it is stopped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +19,10 @@ use crate::status::{Link, State};
 use crate::task::{Backoff, Order, interrupted};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a bridge that uses another address tries the first.
+/// How often a bridge that is connected to a fallback address checks its first, primary address.
 const PRIMARY_PERIOD: Duration = Duration::from_secs(5);
 
+/// Runs the bridge until the supervisor's `order` stops it.
 pub(crate) async fn run(
     link: &Link,
     bridge: &Bridge,
@@ -29,6 +31,7 @@ pub(crate) async fn run(
     shard: &Arc<ShardDriver>,
     order: &watch::Receiver<Order>,
 ) {
+    // A bridge that already has a stored session keeps that session's client identifier.
     let bridge = &Box::new(Bridge {
         local_client_id: Bridges::of(node, shard).session_of(&bridge.local_client_id),
         ..bridge.clone()
@@ -46,17 +49,19 @@ pub(crate) async fn run(
     }
 }
 
-/// Keeps the lag in the status current, and never returns. Only outgoing messages can be counted.
+/// Keeps the number of waiting outgoing messages in the link's status current. It never returns.
 async fn measure_lag(link: &Link, bridge: &Bridge, shard: &ShardDriver) {
     loop {
         sleep(SAMPLE_PERIOD).await;
         let session = shard.inspect(|shard| shard.view_session(bridge.local_client_id.as_bytes()));
         let mut status = link.status.lock();
+        // The messages that the bridge holds are already counted as pending.
         status.source_length =
             session.map(|session| session.ready + session.in_flight.saturating_sub(status.pending));
     }
 }
 
+/// Connects to the bridge's addresses in turn, and relays messages while it is connected.
 async fn keep_connected(
     link: &Link,
     bridge: &Bridge,
@@ -65,7 +70,9 @@ async fn keep_connected(
     order: &watch::Receiver<Order>,
 ) {
     let mut local = Local::new(bridge, node, shard);
-    // From now on the session collects messages, also while the other broker is down.
+    // Open the local session once, so that it collects messages even while the other broker is
+    // down. No message is taken, so a Receive Maximum of 1 is enough. The state `0` means
+    // disconnected.
     let session = local.open(1);
     local.announce(&session, b"0");
     drop(session);
@@ -84,6 +91,7 @@ async fn keep_connected(
         uri.clone_into(&mut link.status.lock().destination_uri);
 
         let mut stop = Box::pin(interrupted(link, order, None));
+        // The guard tells a test that controls the clock that timed work is in progress.
         let round = node.clock.begin_round();
         let connected = tokio::select! {
             biased;
@@ -107,8 +115,9 @@ async fn keep_connected(
                 let forwarded = link.status.lock().forwarded;
                 let relay = Relay::new(&mut local, link, transport, &limits);
                 let (ending, is_refused) = Box::pin(relay.run(&mut leave)).await;
-                // A destination that was only full is worth another try soon. Other progress does
-                // not count, because it may be the same messages on every connection.
+                // If messages were forwarded before one was refused, the destination was only full,
+                // so the next attempt follows soon. Progress before other failures does not count,
+                // because it may be the same messages on every connection.
                 let has_progress = is_refused && link.status.lock().forwarded > forwarded;
                 if has_progress || node.clock.since(started_ms) > SAMPLE_PERIOD {
                     backoff.reset();
@@ -143,6 +152,7 @@ async fn keep_connected(
 
 /// Completes when the first address accepts a connection.
 async fn primary_is_back(bridge: &Bridge) {
+    // This repeats the first address forever.
     for primary in bridge.addresses.iter().take(1).cycle() {
         sleep(PRIMARY_PERIOD).await;
         if let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, Box::pin(primary.open(bridge))).await {

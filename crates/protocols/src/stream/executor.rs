@@ -1,4 +1,7 @@
 //! Executes the stream protocol's frames from one read.
+//!
+//! The frames run in one *batch*, during which the shard (the state of the virtual host) is locked.
+//! A [`Tag`] identifies the request that a response answers.
 
 use std::sync::atomic::Ordering;
 
@@ -16,13 +19,16 @@ use crate::connection::{LazyBatch, Wait};
 /// frame is stored in parts, and no other command may be larger.
 pub(super) const PART_BYTES: u32 = 1 << 20;
 
+/// The command key with which a `Publish` frame begins.
 const PUBLISH_KEY: [u8; 2] = [0, 2];
 
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     handshake: &'a mut Handshake,
+    /// The cached permission checks, or `None` if the user may do everything.
     permission_cache: Option<&'a mut PermissionCache>,
-    /// The bytes of the next frame's entries that are already published.
+    /// How many bytes of messages in the next frame are already published, if it is stored in
+    /// parts.
     published_bytes: &'a mut usize,
     /// The last failed request and its error, which are logged after the shard is unlocked.
     failure: Option<(String, StreamError)>,
@@ -39,6 +45,7 @@ pub(super) enum Stop {
         code: Code,
         reason: &'static str,
     },
+    /// A command is not allowed at this stage of the handshake.
     OutOfOrder,
     /// A command other than `Publish` exceeds [`PART_BYTES`].
     LargeRequest,
@@ -51,9 +58,9 @@ impl From<FrameError> for Stop {
     }
 }
 
-/// The entries of consecutive frames from one publisher, which are stored together.
+/// A run of messages from consecutive frames of one publisher, which are stored together.
 #[derive(Default)]
-struct Run<'i> {
+struct PendingPublishes<'i> {
     publisher: u8,
     publishes: Vec<StreamPublish<'i>>,
 }
@@ -78,7 +85,7 @@ impl<'a> Executor<'a> {
     /// execution stopped early.
     pub(super) fn run(&mut self, input: &[u8]) -> (usize, Option<Stop>) {
         let mut rest = input;
-        let mut run = Run::default();
+        let mut run = PendingPublishes::default();
         let stop = loop {
             let (frame, after_frame) = match split_frame(rest, self.handshake.frame_bytes_max()) {
                 Ok(Some(parts)) => parts,
@@ -137,7 +144,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    fn execute<'i>(&mut self, frame: &'i [u8], run: &mut Run<'i>) -> Result<(), Stop> {
+    fn execute<'i>(&mut self, frame: &'i [u8], run: &mut PendingPublishes<'i>) -> Result<(), Stop> {
         if frame.len() > PART_BYTES as usize && !frame.starts_with(&PUBLISH_KEY) {
             return Err(Stop::LargeRequest);
         }
@@ -148,6 +155,7 @@ impl<'a> Executor<'a> {
             return self.add_publishes(publishes, run);
         }
 
+        // Earlier messages are stored first, so that this command does not overtake them.
         self.publish(run);
         let pending_bytes = self
             .batch
@@ -161,6 +169,7 @@ impl<'a> Executor<'a> {
             (Command::Request(tag, action), true) => self.request(tag, &action)?,
             (Command::Versions(tag, deliver_version), true) => self.batch.send(|outbound| {
                 let outbound = outbound.stream()?;
+                // Version 2 of `Deliver` also carries the ID of the last committed chunk.
                 outbound.delivers_committed = deliver_version >= 2;
                 outbound.send(Outgoing::Versions(tag));
                 Some(())
@@ -170,10 +179,12 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
+    /// Adds the messages of a `Publish` frame to the run, unless a resource alarm blocks
+    /// publishers.
     fn add_publishes<'i>(
         &mut self,
         publishes: &Publishes<'i>,
-        run: &mut Run<'i>,
+        run: &mut PendingPublishes<'i>,
     ) -> Result<(), Stop> {
         let alarms = &self.batch.node.alarms;
         let flow = &self.batch.connection.flow;
@@ -189,6 +200,7 @@ impl<'a> Executor<'a> {
         if let Some(next_offset) =
             publishes.read_part_into(offset, PART_BYTES as usize, &mut run.publishes)?
         {
+            // The frame has further parts. Store this one, and let other connections use the shard.
             *self.published_bytes = next_offset;
             self.publish(run);
             self.batch.yield_lock();
@@ -197,7 +209,8 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
-    fn publish(&mut self, run: &mut Run<'_>) {
+    /// Stores the messages of the run, and empties it.
+    fn publish(&mut self, run: &mut PendingPublishes<'_>) {
         let connection = self.batch.connection.id;
         if !run.publishes.is_empty()
             && let Some((batch, flush_list)) = lock_if_leading(&mut self.batch)
@@ -221,6 +234,7 @@ impl<'a> Executor<'a> {
         };
         match batch.stream_request(connection, tag.0, action, &mut may, flush_list) {
             StreamOutcome::Done => {
+                // Track the client's streams, so that it can be notified of a change of leader.
                 if let Some(streams) = &mut self.handshake.streams {
                     streams.note(action);
                 }
@@ -249,7 +263,7 @@ fn lock_if_leading<'b, 'a>(
     Some(locked)
 }
 
-/// What a request does, and to which stream.
+/// Describes a request for the log, as a verb and the name of its stream.
 fn describe(action: &StreamAction<'_>) -> String {
     let (verb, name): (_, &[u8]) = match *action {
         StreamAction::DeclarePublisher { stream, .. } => ("publish to", stream),

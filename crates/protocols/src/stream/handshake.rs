@@ -1,5 +1,8 @@
-//! The handshake: properties, SASL, `Tune` and `Open`. SASL may be repeated later, with a new
-//! secret.
+//! The stream protocol's handshake: peer properties, SASL, `Tune` and `Open`. SASL may be repeated
+//! later, with a new secret.
+//!
+//! In a cluster, the client may be connected to an *entry node* that forwards it to the leader of
+//! its virtual host. The leader then *replays* the recorded handshake.
 
 use menzil_amqp::{Mechanism, OpenError};
 use menzil_base::config::{Protocol, Settings};
@@ -16,10 +19,12 @@ use super::executor::Stop;
 use crate::connection::{LazyBatch, NotOpened, Wait, await_catalog, describe_open_error};
 use crate::sasl::{self, OTHER_USER, Response};
 
-/// A smaller frame could not hold the replies of the handshake.
+/// The smallest frame size that a client can negotiate. A smaller frame could not hold the replies
+/// of the handshake.
 const FRAME_BYTES_MIN: u32 = 1024;
 
-/// The part of a frame that is not available to its chunk.
+/// The bytes of a `Deliver` frame that are reserved for headers, and not available to its chunk of
+/// messages.
 const CHUNK_OVERHEAD_BYTES: u32 = 128;
 
 /// A chunk ends at this size, unless the client's frames are smaller.
@@ -28,12 +33,15 @@ const CHUNK_BYTES: u32 = 256 << 10;
 /// What has been negotiated so far.
 pub(super) struct Handshake {
     stage: Stage,
-    /// Another node has answered everything before `Open`.
+    /// Whether the handshake is replayed, so that the entry node has answered everything before
+    /// `Open`.
     is_replayed: bool,
-    /// Empty before the login.
+    /// The user's name, which is empty before the login.
     pub(super) user: Name,
     mechanism: Mechanism,
     properties: Table,
+    /// Whether the client is RabbitMQ's Java client, which needs temporary refusals in another
+    /// form.
     pub(super) is_java_client: bool,
     /// The streams that the client uses, or `None` if it is not told when the leader changes.
     pub(super) streams: Option<StreamsInUse>,
@@ -51,13 +59,14 @@ pub(super) struct Handshake {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Login,
+    /// The server has sent `Tune`, and waits for the client's answer.
     Tune,
     Tuned,
     Open,
     Ended,
 }
 
-/// A request whose answer takes time.
+/// A request that is answered asynchronously, because it may need an authentication backend.
 pub(super) enum AuthRequest {
     Login(Tag, Response),
     Open(Tag, Name),
@@ -65,6 +74,7 @@ pub(super) enum AuthRequest {
 
 /// Returns the heartbeat interval that the server proposes, in seconds; 0 turns heartbeats off.
 fn proposed_heartbeat(settings: &Settings) -> u16 {
+    // In the setting, 0 selects the general heartbeat interval, and the maximum means off.
     match settings.stream_heartbeat_seconds {
         0 => settings.heartbeat_seconds,
         u16::MAX => 0,
@@ -119,7 +129,8 @@ impl Handshake {
         }
     }
 
-    /// Handles a command of the handshake.
+    /// Handles a command of the handshake. A login or an `Open` is returned as [`Stop::Wait`], for
+    /// the connection to answer.
     pub(super) fn receive(
         &mut self,
         command: Command<'_>,
@@ -131,8 +142,9 @@ impl Handshake {
             (Command::PeerProperties(tag, properties), Stage::Login) => {
                 self.properties = menzil_core::table_of(&properties);
                 self.is_java_client = properties.contains(&(b"platform", b"Java"));
-                // The JavaScript client would discard its publishers and consumers, and then throw
-                // an uncaught exception, because it expects its connections to stay open.
+                // The JavaScript client is not notified of a change of leader. It would discard its
+                // publishers and consumers, and then throw an uncaught exception, because it
+                // expects its connections to stay open.
                 let is_javascript = properties.contains(&(b"platform", b"javascript"));
                 self.streams = if node.cluster.is_some() && !is_javascript {
                     Some(StreamsInUse::default())
@@ -231,6 +243,7 @@ impl Connection {
             return self.refuse_for_now(tag, &reason);
         }
         match response.log_in(self, is_renewal).await {
+            // The connection has ended during the check.
             None => {}
             Some(Ok(user)) => {
                 self.handshake.user = user;
@@ -300,6 +313,7 @@ impl Connection {
         self.send(Outgoing::Properties(tag, &properties));
     }
 
+    /// Adds the connection to the shard of its virtual host, and makes it visible in listings.
     fn enter_shard(&mut self) {
         let state = &self.state;
         let handshake = &mut self.handshake;
@@ -325,8 +339,8 @@ impl Connection {
             channels: Some(Box::new(negotiated)),
         };
         state.set_open(handshake.user.clone(), listing);
-        // The virtual host may have been deleted, or lost its leader, before the connection was
-        // listed.
+        // Check the access again, because the virtual host may have been deleted or lost its leader
+        // before the connection was listed.
         state.connection.request_permission_check();
     }
 }
@@ -359,6 +373,7 @@ fn endpoint(node: &Node, connection: &ConnectionHandle) -> (String, u16) {
             .map(|address| address.ip().to_canonical().to_string())
             .unwrap_or_default();
     } else if connection.tunnel_origin.is_some() {
+        // The local port is the entry node's, so use this node's own port with its host.
         let listening = node.listening.lock();
         let listener = listening
             .iter()
