@@ -1,4 +1,5 @@
-//! Opens `backup_url` at the start, and restores from it if the data directory is empty.
+//! Opens the backup store that the setting `backup_url` names when the server starts, and restores
+//! from it if the data directory is empty.
 //!
 //! Invariant: a server starts empty only if the store has answered that it has no backup.
 
@@ -41,9 +42,11 @@ pub(crate) fn open(settings: &Settings) -> Result<Option<Archive>, String> {
                 "backup_url: {archive} is inside the data directory and would be lost with it: choose a directory outside"
             ));
         }
-        // With `restore_if_empty`, a missing directory may be a volume that is not mounted.
+        // Create the directory, unless `restore_if_empty` is set. A missing directory may then be a
+        // volume that is not mounted, and must not pass for an empty backup.
         Some(directory) if !settings.restore_if_empty => {
-            // The backup reports a directory that it cannot use.
+            // A failure is ignored here, because the running backup reports a directory that it
+            // cannot use.
             let _ = DirBuilder::new()
                 .recursive(true)
                 .mode(0o700)
@@ -87,6 +90,7 @@ pub(crate) fn restore_if_empty(
         },
     };
     let failed = |reason: &dyn Display| restore_error(settings, archive, reason);
+    // No particular backup is requested, so the newest one is selected.
     let Some(selection) = restore.select(None).map_err(|error| failed(&error))? else {
         log::warn(
             "restore_if_empty found no backup; starting empty",
@@ -98,6 +102,7 @@ pub(crate) fn restore_if_empty(
         return Err(failed(&"the newest backup is of a cluster"));
     }
 
+    // The callback has nothing to add to the restored directory of a single server.
     let restored = restore
         .into_directory(&selection, data_dir, &|_| Ok(()))
         .map_err(|error| failed(&error))?;

@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use menzil_base::config::Listener;
 use tokio::net::{TcpListener, TcpSocket};
 
-/// Connections that may wait to be accepted, as when a fleet reconnects. The kernel lowers it to
-/// `net.core.somaxconn`.
+/// How many connections may wait to be accepted. It is large because many devices may reconnect at
+/// once. The kernel lowers it to `net.core.somaxconn`.
 const BACKLOG: i32 = 65_535;
 /// The standard library's backlog.
 const DEFAULT_BACKLOG: u32 = 128;
@@ -22,7 +22,7 @@ pub(crate) async fn bind(listener: &Listener) -> Result<Vec<TcpListener>, String
         sockets.extend(bound);
     }
     for socket in &sockets {
-        // If this fails, the default backlog stays.
+        // Calling `listen` again raises the backlog. If that fails, the default backlog stays.
         let _ = rustix::net::listen(socket, BACKLOG);
     }
     Ok(sockets)
@@ -37,7 +37,7 @@ async fn bind_address(address: &str) -> io::Result<Vec<TcpListener>> {
             match bind_ipv6(ipv4.local_addr()?.port()) {
                 Ok(ipv6) => Ok(vec![ipv4, ipv6]),
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse && port != 0 => Err(error),
-                // The machine has no IPv6.
+                // The machine has no IPv6, or the port that was picked for IPv4 is not free there.
                 Err(_) => Ok(vec![ipv4]),
             }
         }
@@ -59,6 +59,7 @@ fn bind_ipv6(port: u16) -> io::Result<TcpListener> {
     socket.listen(DEFAULT_BACKLOG)
 }
 
+/// Describes a failure to bind, with advice for the operator.
 fn explain(listener: &Listener, address: &str, error: &io::Error) -> String {
     let option = listener.address_option();
     let advice = if error.kind() == io::ErrorKind::AddrInUse {

@@ -19,9 +19,11 @@ pub(crate) struct Acceptor {
     pub(crate) node: Arc<Node>,
     /// The listener's name.
     pub(crate) name: String,
+    /// The PROXY header and TLS handshake that precede the protocol, if the listener uses either.
     pub(crate) preamble: Option<Preamble>,
     /// The HTTP service, which gets every connection except WebSocket upgrades for `messaging`.
     pub(crate) http: Option<http::Service>,
+    /// The service of the listener's messaging protocol, such as AMQP or MQTT.
     pub(crate) messaging: Option<Arc<dyn Service>>,
 }
 
@@ -47,6 +49,7 @@ impl Acceptor {
         }
     }
 
+    /// Sets up an accepted socket and runs its preamble, before it is dispatched.
     fn prepare(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr) {
         // Output is already batched, so Nagle's algorithm would only delay it.
         if let Err(error) = stream.set_nodelay(true) {
@@ -59,8 +62,8 @@ impl Acceptor {
         if self.preamble.is_none() {
             return self.dispatch(Stream::Plain(stream), peer);
         }
-        // The handshake runs in a task of its own, so that it does not enlarge the connection's
-        // task.
+        // The PROXY and TLS handshakes run in a task of their own, so that their state does not
+        // enlarge the long-lived task of the connection.
         let acceptor = Arc::clone(self);
         tokio::spawn(async move {
             if let Some(preamble) = &acceptor.preamble
@@ -71,10 +74,14 @@ impl Acceptor {
         });
     }
 
+    /// Passes a connection to the HTTP service if the listener has one, and otherwise to its
+    /// messaging protocol.
     fn dispatch(self: &Arc<Self>, stream: Stream, peer: SocketAddr) {
         let Some(http) = self.http.clone() else {
             return self.start_messaging(stream, peer, &mut []);
         };
+        // There is no slot if the limit on HTTP connections is reached. A refused connection also
+        // counts as accepted.
         let Some(slot) = http.slot(peer.ip()) else {
             self.node
                 .connections_accepted
@@ -112,11 +119,14 @@ impl Acceptor {
             )
             .await
         {
+            // The client has asked for a WebSocket. MQTT gets the upgrade request as its first
+            // input.
             limit_unsent(&stream, 0);
             self.start_messaging(stream, peer, &mut upgrade);
         }
     }
 
+    /// Starts a messaging connection. `first` is the input that was already read from the stream.
     fn start_messaging(&self, stream: Stream, peer: SocketAddr, first: &mut [u8]) {
         if let Some(service) = self.messaging.clone() {
             let incoming = Incoming {
@@ -146,8 +156,9 @@ fn limit_unsent(stream: &Stream, bytes: u32) {
 #[cfg(not(target_os = "linux"))]
 fn limit_unsent(_: &Stream, _: u32) {}
 
-/// Without this limit, Linux reports a socket as writable only after megabytes have drained, and a
-/// client that reads steadily would count as stalled.
+/// The most unsent bytes in an HTTP socket's buffer. Without this limit, Linux reports a socket as
+/// writable only after megabytes have drained, and a client that reads steadily would count as
+/// stalled.
 const HTTP_UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);

@@ -19,12 +19,13 @@ use crate::listener::Acceptor;
 
 pub(crate) struct Listeners {
     bound: Vec<BoundListener>,
+    /// The rules that restrict MQTT clients' access to topics, if any are configured.
     rules: Option<Arc<TopicRules>>,
 }
 
 struct BoundListener {
     listener: Listener,
-    /// A listener that is off has no socket.
+    /// The bound sockets. There are none if the listener is off.
     sockets: Vec<TcpListener>,
 }
 
@@ -32,6 +33,7 @@ struct BoundListener {
 pub(crate) type Services = Vec<(String, Arc<dyn Service>)>;
 
 impl Listeners {
+    /// Loads the topic rules, and binds the sockets of all listeners.
     pub(crate) async fn bind(settings: &Settings) -> Result<Self, String> {
         let rules = TopicRules::load(settings)?.map(Arc::new);
         let mut bound: Vec<_> = settings
@@ -57,8 +59,8 @@ impl Listeners {
         Ok(Self { bound, rules })
     }
 
-    /// Each listener with its bound addresses, in the order of the ready line: `amqp`, those that
-    /// accept MQTT, then the rest.
+    /// Returns each listener with its bound addresses, in the order in which the server prints them
+    /// when it is ready: `amqp`, then those that accept MQTT, then the rest.
     pub(crate) fn each(&self) -> impl Iterator<Item = (&Listener, Vec<SocketAddr>)> {
         let mut listeners: Vec<_> = self
             .bound
@@ -80,7 +82,8 @@ impl Listeners {
         self.rules.clone()
     }
 
-    /// Starts accepting connections.
+    /// Starts accepting connections, and adds the accepting tasks to `tasks`. Returns the services
+    /// of the messaging listeners.
     pub(crate) fn serve(
         self,
         admin: &http::Admin,
@@ -90,7 +93,8 @@ impl Listeners {
         let node = &admin.node;
         let mut services = Services::new();
         for BoundListener { listener, sockets } in self.bound {
-            // A listener that is off here may be on at a node that tunnels its clients.
+            // In a cluster, even a listener that is off needs its service. It may be on at another
+            // node, which forwards its clients to this one.
             if sockets.is_empty() && node.cluster.is_none() {
                 continue;
             }
@@ -140,9 +144,10 @@ impl Listeners {
     }
 }
 
-/// Returns the position at which a protocol is bound. Metrics come late, so that a port conflict
-/// names a listener for clients first. Streams come last, because their default address yields to
-/// any other use.
+/// Returns the rank by which listeners are bound, lowest first. If two listeners have the same
+/// port, the later one fails. Metrics come late, so that a conflict with another program is
+/// reported for a client listener first. Streams come last, because the server can start without
+/// their default address.
 fn bind_order(protocol: Protocol) -> u8 {
     if protocol == Protocol::Stream {
         return 2;

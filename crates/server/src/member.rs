@@ -2,6 +2,10 @@
 //!
 //! Invariant: a directory belongs to a member once it has credentials. The first member then starts
 //! once more as a single node, to add itself to its catalog.
+//!
+//! To *found* a cluster is to create it, with this node as its first member. A member's
+//! *credentials* identify it to the other nodes, and the *catalog* is the cluster's metadata, which
+//! lists the members.
 
 mod joining;
 
@@ -22,7 +26,7 @@ use crate::signals::Signals;
 
 pub(crate) use joining::wait_for_second_voter;
 
-/// The port that a node's name need not mention.
+/// The default cluster port, which is left out of generated node names.
 const USUAL_PORT: &str = "25672";
 
 /// Turns an empty directory, or a stopped node's, into the first member of a new cluster.
@@ -30,7 +34,8 @@ pub fn init(data_dir: &Path, address: &str) -> Result<(), String> {
     let credentials = Credentials::found(&name_for(address), address)?;
     check_owner(data_dir)?;
     if !data_dir.exists() {
-        // A refusal must not leave a new directory behind.
+        // Check the address before the lock creates the directory, so that a refusal leaves nothing
+        // behind. For an existing directory, the check follows that of its membership.
         menzil_peers::check_address(address)?;
     }
     let _locked = lock_directory(data_dir)?;
@@ -74,8 +79,8 @@ fn store_founder(data_dir: &Path, credentials: &Credentials) -> Result<(), Strin
     credentials.store(data_dir)
 }
 
-/// Binds the cluster port of a member, which joins first if the settings say so. Returns `None` for
-/// a single node. `signals` is set if the node has waited for others.
+/// Binds the cluster port of a member. A node that is not a member yet first joins a cluster, if
+/// the settings say so. Returns `None` for a single node.
 pub(crate) fn connect(
     settings: &Settings,
     runtime: &Runtime,
@@ -93,6 +98,8 @@ pub(crate) fn connect(
     let credentials = match stored {
         Some(credentials) => credentials,
         None if joining::has_cluster_settings(settings) => {
+            // Joining installs the signal handlers, and leaves them in `signals` for the server to
+            // reuse.
             runtime.block_on(joining::become_member(settings, signals))?
         }
         None => {
@@ -166,7 +173,8 @@ fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Crede
     Ok(renamed)
 }
 
-/// The exit is immediate, because a refused node can neither commit nor hand anything over.
+/// Ends the process because the cluster has refused this node. There is no orderly stop, because
+/// such a node can neither commit nor hand anything over.
 fn exit_refused(refusal: &Refusal) -> ! {
     log::error(
         "the cluster has refused this node; stopping",
@@ -176,10 +184,12 @@ fn exit_refused(refusal: &Refusal) -> ! {
     std::process::exit(1)
 }
 
-/// Runs the first member as a single node, without clients, to seed the catalog from the settings.
+/// Founds the cluster. This runs the first member as a single node, without clients, to fill the
+/// catalog from the settings and add the member to it.
 fn found(settings: &Settings, credentials: &Credentials) -> Result<(), String> {
     let startup = Startup::new(settings.clone())?;
     let mut definitions = at_start::read(settings, &startup.users)?;
+    // The closure checks the definitions to import against the recovered data.
     let (node, threads) = startup.open(|settings, users, recovered| match &mut definitions {
         Some(parsed) => at_start::check(settings, users, parsed, recovered),
         None => Ok(()),
@@ -189,6 +199,7 @@ fn found(settings: &Settings, credentials: &Credentials) -> Result<(), String> {
         .and_then(|()| {
             prepare_first_member(&node, &credentials.peer()).map_err(|reason| reason.to_string())
         });
+    // The threads are stopped even if the preparation has failed.
     threads.stop(&node);
     prepared?;
     remove_founding_marker(&settings.data_dir)?;

@@ -1,4 +1,5 @@
-//! Starts a new cluster from a member's data: forced recovery, and a restored backup.
+//! Creates a new cluster from the data of one member, which is called *refounding*. This happens in
+//! a forced recovery, and after the backup of a member is restored.
 //!
 //! Invariant: a marker file keeps the server from using the directory until both its credentials
 //! and its journal are those of the new cluster.
@@ -14,7 +15,9 @@ use menzil_model::Name;
 use menzil_node::startup::Refounding;
 use menzil_peers::Credentials;
 
+/// The marker file of a forced recovery that is in progress.
 const RECOVERING: &str = "recovering";
+/// The marker file of a directory that was restored from a member's backup.
 const RESTORED: &str = "restored";
 /// Files about the old cluster that would affect the new one.
 const OBSOLETE: [&str; 2] = ["founding", "refused-as-copy"];
@@ -27,7 +30,8 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Reads the directory, which stays a member of its cluster.
+    /// Locks and reads the directory. It remains a member of its old cluster until
+    /// [`Recovery::run`] is called.
     pub fn open(data_dir: &Path) -> Result<Self, String> {
         let credentials = Credentials::load(data_dir)?.ok_or_else(|| {
             format!(
@@ -56,10 +60,11 @@ impl Recovery {
     pub fn run(self) -> Result<String, String> {
         let data_dir = &self.data_dir;
         let credentials = self.credentials.refound()?;
-        mark(data_dir, RECOVERING).map_err(|error| failed(data_dir, &error))?;
+        mark(data_dir, RECOVERING).map_err(|error| describe_io_error(data_dir, &error))?;
         credentials.store(data_dir)?;
+        // The directory stays locked until the marker is removed.
         let _lock = self.journal.commit(&credentials.peer())?;
-        unmark(data_dir, RECOVERING).map_err(|error| failed(data_dir, &error))?;
+        unmark(data_dir, RECOVERING).map_err(|error| describe_io_error(data_dir, &error))?;
         Ok(credentials.peer().name)
     }
 }
@@ -69,13 +74,14 @@ pub fn is_member(data_dir: &Path) -> bool {
     !matches!(Credentials::load(data_dir), Ok(None))
 }
 
-/// Notes that the journal in that directory comes from a member's backup.
+/// Creates the marker that says that the directory's journal comes from a member's backup.
 pub fn mark_restored(data_dir: &Path) -> io::Result<()> {
     mark(data_dir, RESTORED)
 }
 
-/// At every start: completes the restore of a member's backup, and refuses a directory that is not
-/// ready.
+/// Completes the refounding of a directory that was restored from a member's backup. This is called
+/// at every start. It fails if a recovery was interrupted, or if a restored directory has no new
+/// credentials yet.
 pub(crate) fn complete(settings: &Settings) -> Result<(), String> {
     let data_dir = &settings.data_dir;
     let dir = settings.data_dir.display();
@@ -101,7 +107,7 @@ pub(crate) fn complete(settings: &Settings) -> Result<(), String> {
         );
     }
     let _lock = journal.commit(&credentials.peer())?;
-    unmark(data_dir, RESTORED).map_err(|error| failed(data_dir, &error))?;
+    unmark(data_dir, RESTORED).map_err(|error| describe_io_error(data_dir, &error))?;
     log::info("cluster founded", &[("cluster", &credentials.cluster_id())]);
     Ok(())
 }
@@ -130,6 +136,6 @@ fn unmark(data_dir: &Path, marker: &str) -> io::Result<()> {
     Ok(())
 }
 
-fn failed(data_dir: &Path, error: &io::Error) -> String {
+fn describe_io_error(data_dir: &Path, error: &io::Error) -> String {
     format!("{}: {error}", data_dir.join("cluster").display())
 }

@@ -1,4 +1,5 @@
-//! Reloads users, TLS files, topic rules and redirections on SIGHUP: all of them, or none.
+//! Reloads users, TLS files, topic rules and MQTT redirections on SIGHUP. If any of them cannot be
+//! loaded, nothing changes.
 
 use std::sync::Arc;
 
@@ -25,7 +26,8 @@ pub(crate) fn reload(node: &Node, services: &Services, sources: &Sources) {
 fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(), String> {
     let settings = config::load(sources).map_err(|error| error.to_string())?;
     let listeners = settings.listeners()?;
-    // A running listener would otherwise get another listener's users and rules, or none.
+    // A listener's own users and rules are found by its scope. If the scopes changed, a running
+    // listener would get another listener's users and rules, or none.
     if scopes(&settings)? != scopes(&node.settings)? {
         let reason = "the listeners that have their own files or mount point have changed: restart";
         return Err(reason.to_owned());
@@ -51,6 +53,8 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     for connection in node.connections.lock().values() {
         connection.request_permission_check();
     }
+    // Keep the MQTT sessions of removed users from expiring, and apply the new rules to the
+    // sessions that have no connection.
     review::hold_sessions_of_removed(node, &previous_users);
     review::after_reload(node, rules.as_deref());
 
@@ -66,6 +70,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
 /// The properties of a listener with its own files or mount point that a reload must not change.
 #[derive(PartialEq)]
 struct ListenerScope {
+    /// The name under which the listener's own users and rules are stored.
     scope: String,
     address: String,
     mount_point: String,
@@ -83,10 +88,11 @@ fn scopes(settings: &Settings) -> Result<Vec<ListenerScope>, String> {
     Ok(scopes)
 }
 
-/// The settings that only a restart changes.
+/// Returns the settings that only a restart changes, as a table for comparison.
 fn restart_settings(settings: &Settings) -> Table {
     let mut table = Table::try_from(settings).unwrap_or_default();
     table.retain(|key, _| !config::is_reloadable(key));
+    // A listener's overrides have the names of the general settings without the prefix `mqtt_`.
     if let Some(Value::Table(listeners)) = table.get_mut("mqtt_listeners") {
         for (_, listener) in listeners {
             if let Value::Table(overrides) = listener {

@@ -1,4 +1,7 @@
 //! The server's life cycle: start, serve and stop.
+//!
+//! A *standby* follows another server's backup, and starts serving only after its *promotion*. A
+//! *member* is a node of a cluster.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -68,7 +71,9 @@ pub struct Ready {
 /// A server with its threads.
 pub struct Server {
     node: Arc<Node>,
+    /// The task that stores messages in document collections.
     ingest: Arc<Ingest>,
+    /// The shovels, federation links and MQTT bridges.
     links: Arc<Links>,
     runtime: Runtime,
     listeners: Listeners,
@@ -77,10 +82,11 @@ pub struct Server {
     signals: Option<Signals>,
     /// The definitions that a member imports once its cluster is available.
     definitions: Option<Parsed>,
+    /// The store of the continuous backup, if `backup_url` is set.
     archive: Option<menzil_backup::Archive>,
     /// Whether `restore_if_empty` found no backup.
     started_empty: bool,
-    /// Whether it is a single server whose data directory was created at this start.
+    /// Whether this is a single server whose data directory was created at this start.
     is_new: bool,
 }
 
@@ -116,6 +122,7 @@ impl Server {
         &self.node
     }
 
+    /// Performs the start. `time` replaces the real clock in tests.
     fn open(
         settings: Settings,
         standing_by: &dyn Fn(Option<SocketAddr>),
@@ -140,7 +147,8 @@ impl Server {
         let mut promotion = None;
         if !settings.standby.is_empty() {
             promotion = runtime.block_on(standby::run(settings, &mut signals, standing_by))?;
-            // The files that the settings name may have changed meanwhile.
+            // A standby may have waited for a long time, so the files that the settings name are
+            // read again.
             startup = Startup::new(startup.settings)?;
             definitions = at_start::read(&startup.settings, &startup.users)?;
         }
@@ -151,8 +159,10 @@ impl Server {
         warn_about_platform();
 
         let started_empty = backup::restore_if_empty(settings, archive.as_ref())?;
+        // A directory "needs a restore" while it has no data yet.
         let is_new =
             settings.cluster.is_empty() && menzil_backup::needs_restore(&settings.data_dir);
+        // If the directory was restored from a cluster's backup, it becomes a new cluster now.
         crate::refounding::complete(settings)?;
         let peers = match member::connect(settings, &runtime, &mut signals) {
             Ok(peers) => peers,
@@ -163,6 +173,7 @@ impl Server {
             }
         };
 
+        // A member imports its definitions later, when its cluster is available.
         let cluster_definitions = if peers.is_some() {
             definitions.take()
         } else {
@@ -173,6 +184,7 @@ impl Server {
         if let Some(time) = time {
             startup.clock = Clock::manual(time);
         }
+        // This recovers the journal. The closure checks the definitions against the recovered data.
         let (node, threads) =
             startup.open(|settings, users, recovered| match &mut definitions {
                 Some(parsed) => at_start::check(settings, users, parsed, recovered),
@@ -200,6 +212,7 @@ impl Server {
         if let Some(record) = promotion
             && node.is_auditing()
         {
+            // The promotion is recorded only now, because a standby has no audit trail.
             menzil_node::audit::collector::append(&node, None, &record);
         }
         Ok(Self {
@@ -233,6 +246,7 @@ impl Server {
             started_empty,
             is_new,
         } = self;
+        // The block returns the path of the control socket, which is removed after the stop.
         let socket_path = runtime.block_on(async {
             let mut stop = match signals {
                 Some(signals) => signals,
@@ -241,6 +255,7 @@ impl Server {
             let mut tasks = spawn_tasks(&node);
             tasks.push(tokio::spawn(Arc::clone(&ingest).run()));
             if !member::wait_for_second_voter(&node, &mut stop).await {
+                // A signal has arrived before the cluster was ready for clients.
                 node.begin_stop();
                 return Ok(None);
             }
@@ -281,6 +296,7 @@ impl Server {
             let services = listeners.serve(&admin, &api, &mut tasks);
             tasks.push(tokio::spawn(Arc::clone(&links).run()));
             ready(&listening);
+            // This tells systemd that the service has started.
             notify("READY=1");
 
             let signal = tokio::select! {
@@ -302,6 +318,7 @@ impl Server {
         runtime.shutdown_timeout(Duration::from_secs(1));
         ingest.stop();
         threads.stop(&node);
+        // Write the pending log lines about discarded messages.
         node.discards.flush();
         menzil_node::audit::collector::discard_deferred(&node);
         log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);
@@ -438,11 +455,15 @@ async fn shut_down(admin: &Admin, tasks: Vec<JoinHandle<()>>, signals: &mut Sign
     }
 }
 
-/// Hands the leaderships over and closes the connections, each within a time limit.
+/// Hands this node's virtual hosts over to other leaders and closes the connections, each within a
+/// time limit. Clients are *interrupted* first, which tells their virtual hosts that the broker
+/// causes the close, so that no delivery counts as failed.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
     menzil_node::monitoring::traces::review_before_stop(node).await;
     if node.keeps_connections() {
+        // Connections can follow their virtual host to the next leader, so the handover comes
+        // before the remaining clients are closed.
         moves::interrupt_in_process_clients(node);
         admin.links.stop().await;
         moves::hand_over(node).await;

@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Whether no [`Signals`] has existed yet.
+/// Whether the server has yet to create its first [`Signals`].
 static IS_STARTING: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// Makes SIGTERM and SIGINT end process 1 of a container until the server handles them. The kernel
@@ -18,6 +18,7 @@ pub fn exit_on_early_signal() -> io::Result<()> {
     use signal_hook::consts::{SIGINT, SIGTERM};
     if std::process::id() == 1 {
         for signal in [SIGTERM, SIGINT] {
+            // The handler exits with status 0 while `IS_STARTING` is true.
             signal_hook::flag::register_conditional_shutdown(signal, 0, Arc::clone(&IS_STARTING))?;
         }
     }

@@ -1,4 +1,5 @@
-//! Runs a standby until it is promoted. The server then starts as on any restored directory.
+//! Runs a standby, which keeps a copy of another server's backup up to date and serves no clients.
+//! When an operator *promotes* it, the server starts on that copy as on any restored directory.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -21,7 +22,8 @@ use crate::listeners::is_optional;
 use crate::signals::Signals;
 
 /// Follows the backup until the standby is promoted. `ready` receives the address of the metrics.
-/// Returns the audit record of the promotion, unless that happened in an earlier run.
+/// Returns the audit record of the promotion, unless that happened in an earlier run. The signal
+/// handlers that this installs are left in `signals` for the server to reuse.
 pub(crate) async fn run(
     settings: &Settings,
     signals: &mut Option<Signals>,
@@ -50,25 +52,29 @@ pub(crate) async fn run(
     let standby = Arc::new(standby);
     let stop = signals.insert(Signals::new()?);
     let mut tasks = JoinSet::new();
+    // The control socket passes promotion requests over this channel.
     let (sender, mut promotions) = mpsc::channel(1);
 
-    // A standby serves only metrics. It has no users, so it cannot serve those that need a login.
+    // A standby serves only metrics. It has no users, so it leaves out a metrics listener that
+    // needs a login, and also one that uses TLS.
     let (metrics_listeners, server_listeners): (Vec<_>, Vec<_>) =
         settings.listeners()?.into_iter().partition(|listener| {
             listener.protocol == Protocol::Metrics && !listener.is_tls && !settings.metrics_login
         });
-    let mut ports = Vec::new();
+    let mut metrics_sockets = Vec::new();
     for listener in metrics_listeners {
-        ports.extend(bind(&listener).await?);
+        metrics_sockets.extend(bind(&listener).await?);
     }
-    let address = ports.first().and_then(|port| port.local_addr().ok());
+    let address = metrics_sockets
+        .first()
+        .and_then(|port| port.local_addr().ok());
 
     let socket =
         Socket::bind(&data_dir).ok_or_else(|| "a standby needs its control socket".to_owned())?;
     socket.link_at(&settings.socket_link);
     let socket_path = socket.path();
     tasks.spawn(serve_socket(socket, Arc::clone(&standby), sender));
-    for port in ports {
+    for port in metrics_sockets {
         let metrics_path = settings.metrics_path.as_str().into();
         tasks.spawn(serve_metrics(port, Arc::clone(&standby), metrics_path));
     }
@@ -79,8 +85,10 @@ pub(crate) async fn run(
         .spawn(move || follower.follow())
         .map_err(|error| format!("cannot start threads: {error}"))?;
     ready(address);
+    // This tells systemd that the service has started.
     notify("READY=1");
 
+    // After a failed promotion, the standby waits for another request. SIGHUP is ignored.
     let outcome = loop {
         let promotion = tokio::select! {
             Some(promotion) = promotions.recv() => promotion,
@@ -94,7 +102,9 @@ pub(crate) async fn run(
         // The promotion stands even if the requesting command has disconnected.
         let _ = promotion.outcome.send(promoted);
         if is_promoted {
+            // The downloaded files are deleted in the background, so that the start is not delayed.
             let _ = thread::Builder::new().spawn(move || delete_downloads(&data_dir));
+            // The audit record names the requester, and has no virtual host or object.
             break Ok(promotion.by.record("standby.promoted", None, b""));
         }
     };

@@ -16,10 +16,13 @@ use super::{name_for, remove_founding_marker, store_founder};
 use crate::error::NotStarted;
 use crate::signals::Signals;
 
-const CHECK_EVERY: Duration = Duration::from_millis(50);
+const VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How the node proves that it may join.
 enum Method {
+    /// A join token that an existing cluster has issued.
     Token(Token),
+    /// The secret that all nodes of `cluster_peers` share.
     Secret(String),
 }
 
@@ -30,7 +33,8 @@ pub(super) fn has_cluster_settings(settings: &Settings) -> bool {
         || !settings.cluster_peers.is_empty()
 }
 
-/// Joins or founds a cluster, and returns the credentials that were stored.
+/// Joins a cluster or creates a new one, and returns the credentials that were stored. The signal
+/// handlers that this installs are left in `signals` for the server to reuse.
 pub(super) async fn become_member(
     settings: &Settings,
     signals: &mut Option<Signals>,
@@ -47,9 +51,10 @@ pub(super) async fn become_member(
             dir = data_dir.display()
         )));
     }
-    // An interrupted `init` may have left the marker behind.
+    // An interrupted `menzil cluster init` may have left the file that marks a first member.
     remove_founding_marker(data_dir)?;
-    // Process 1 of a container ignores a signal that has no handler.
+    // Install the handlers before the wait, because process 1 of a container ignores a signal that
+    // has no handler. SIGHUP does nothing meanwhile.
     let stop = signals.insert(Signals::new()?);
     tokio::select! {
         credentials = Box::pin(join(settings, &method)) => Ok(credentials?),
@@ -104,6 +109,7 @@ async fn join(settings: &Settings, method: &Method) -> Result<Credentials, Strin
             log::info("cluster joined", &[("cluster", &credentials.cluster_id())]);
             Ok(credentials)
         }
+        // No cluster exists yet, and this node is to create it.
         Formed::Found => {
             let credentials = Credentials::found(&name, address)?;
             store_founder(data_dir, &credentials)?;
@@ -112,8 +118,9 @@ async fn join(settings: &Settings, method: &Method) -> Result<Credentials, Strin
     }
 }
 
-/// If `cluster_peers` lists other nodes, waits while this node alone could confirm a message.
-/// Returns false if a signal stops the server first.
+/// If `cluster_peers` lists other nodes, waits until every Raft group has a second voter. Before
+/// that, a confirmed message would have only one copy. Returns false if a signal stops the server
+/// first.
 pub(crate) async fn wait_for_second_voter(node: &Node, stop: &mut Signals) -> bool {
     let has_peers = node.settings.cluster_peers.len() > 1;
     let must_wait = || has_peers && node.cluster.as_ref().is_some_and(is_only_voter);
@@ -125,7 +132,7 @@ pub(crate) async fn wait_for_second_voter(node: &Node, stop: &mut Signals) -> bo
         );
     }
     while must_wait() {
-        let signal = tokio::time::timeout(CHECK_EVERY, stop.next(|| ())).await;
+        let signal = tokio::time::timeout(VOTER_CHECK_INTERVAL, stop.next(|| ())).await;
         if signal.is_ok() {
             return false;
         }
