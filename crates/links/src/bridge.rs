@@ -107,8 +107,8 @@ impl Bridge {
         let lines = lines
             .ok_or_else(|| keys.missing("topic", "it is required, such as \"sensors/# out 1\""))?;
 
-        let parse_pauses_or = keys.take("restart-timeout", parse_pauses_or)?;
-        let [pause_min, pause_max] = parse_pauses_or.unwrap_or([0, 30]).map(Duration::from_secs);
+        let pauses = keys.take("restart-timeout", parse_pauses)?;
+        let [pause_min, pause_max] = pauses.unwrap_or([0, 30]).map(Duration::from_secs);
         let is_clean = keys.flag_or("cleansession", false)?;
         let expiry = keys.number("bridge-session-expiry-interval", 0, u32::MAX)?;
         let packet_bytes_max = keys.number("bridge-max-packet-size", 0, u32::MAX)?;
@@ -231,7 +231,7 @@ fn state_topic(keys: &mut Keys, client_id: &str) -> Result<Option<(String, bool)
 }
 
 /// Parses `restart_timeout` into the shortest and the longest pause between attempts, in seconds.
-fn parse_pauses_or(value: &Value) -> Result<[u64; 2], String> {
+fn parse_pauses(value: &Value) -> Result<[u64; 2], String> {
     let seconds = |value: &Value| {
         value
             .as_u64()
