@@ -156,6 +156,7 @@ pub(crate) fn login_refused(mechanism: &str, error: AuthError) -> Violation {
 pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Violation {
     let vhost = vhost.as_bytes();
     let user = user.as_bytes();
+    // Shovels and federation links of released brokers depend on the wording "refused for user".
     let access = [
         b"access to vhost '",
         vhost,
@@ -182,6 +183,7 @@ pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Viola
         OpenError::UserLimit(limit) => (
             Code::NotAllowed,
             [
+                // Released brokers depend on the wording "refused for user" here too.
                 b"connection refused for user '",
                 user,
                 format!("': user connection limit ({limit}) is reached").as_bytes(),

@@ -138,6 +138,7 @@ impl Violation {
 
     /// Returns the reply text, `NAME - detail`, truncated to fit in a short string.
     pub fn text(&self) -> Vec<u8> {
+        // Released versions of `menzil-client` and `menzil migrate` depend on this format.
         let mut text = self.code.name().as_bytes().to_vec();
         if !self.detail.is_empty() {
             text.extend_from_slice(b" - ");

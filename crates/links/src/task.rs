@@ -113,6 +113,8 @@ impl Context {
     /// Returns the fault with the side's name and URI added to its text.
     pub(crate) fn describe(&self, side: Side, fault: &Fault) -> Fault {
         let status = self.link.status.lock();
+        // Released versions of `menzil migrate` depend on the wording: they match the prefixes
+        // "source" and "destination", and ": 404 NOT_FOUND" where the fault's text begins.
         let text = match side {
             Side::Source => format!("source {}: {}", status.source_uri, fault.text),
             Side::Destination if fault.cause == Cause::UserIdMismatch => format!(

@@ -117,6 +117,8 @@ impl TransferError {
                  discard messages (random or delayed exchange, TTL of 0, a size limit, or only \
                  a collection); choose another queue"
             ),
+            // Released versions of `menzil-client` depend on the wording: they stop retrying if the
+            // text starts with "stream ".
             Self::StreamFull => format!(
                 "stream '{target}' is full of this run's messages, and another run would discard \
                  them; read them first, or raise its x-max-length-bytes"

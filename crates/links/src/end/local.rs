@@ -30,6 +30,7 @@ impl From<Failure> for Fault {
             Failure::Refused(violation) => {
                 let code = violation.code.number();
                 let text = violation.text();
+                // Released versions of `menzil migrate` depend on the wording "404 NOT_FOUND".
                 let text = format!("{code} {}", String::from_utf8_lossy(&text));
                 Self::of_reply(Some(code), text)
             }

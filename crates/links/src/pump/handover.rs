@@ -52,8 +52,8 @@ pub(super) async fn wait_until_unused(
     let deadline = Instant::now() + wait;
     let mut counts = source.counts(queue).await?;
     if counts.consumers > 0 {
-        // The error shows the wait in the link's status. `menzil migrate` recognizes it by the
-        // prefix `src-consumer-wait`.
+        // The error shows the wait in the link's status. Released versions of `menzil migrate`
+        // depend on the prefix `src-consumer-wait`.
         cx.link.fail(
             Cause::Other,
             &format!(

@@ -295,6 +295,7 @@ async fn check_access(
     match answer {
         Some(true) => Ok(()),
         Some(false) => Err(format!(
+            // The links of released brokers depend on the wording "refused for user".
             "access to vhost '{vhost}' refused for user '{}'",
             identity.name
         )),

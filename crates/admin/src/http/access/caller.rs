@@ -217,6 +217,7 @@ impl Caller {
     /// Creates the caller for an identity that may use the API. An external backend is asked about
     /// every virtual host now, so that later access checks need not wait.
     async fn of(node: &Node, identity: Identity) -> Result<Self, ApiError> {
+        // Released versions of `menzil ctl` depend on this exact wording.
         allowed(identity.tags.has(Tag::Management), "Not management user")?;
         let mut granted = Vec::new();
         if !identity.tags.has(Tag::Administrator) {

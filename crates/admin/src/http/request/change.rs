@@ -103,6 +103,8 @@ impl Change {
 
 /// Returns a 404 with a reason, for a missing object that the request refers to.
 pub(crate) fn missing(reason: &str) -> ApiError {
+    // Released versions of `menzil ctl` depend on the wording "not_found", and on a reason of
+    // several words, to distinguish this response from a generic 404.
     ApiError::new(StatusCode::NOT_FOUND, "not_found", reason)
 }
 

@@ -51,6 +51,8 @@ impl fmt::Display for Unavailable {
                 nodes,
             } => (vhost, reachable, nodes),
         };
+        // Released clients depend on the wording: `menzil ctl` and the console match the prefix
+        // "no quorum", and the console also matches "no quorum: this node ".
         if 2 * reachable <= *nodes {
             f.write_str("no quorum")?;
         } else {
