@@ -105,7 +105,7 @@ async fn has_permission(
         ..PermissionCheck::virtual_host(vhost)
     };
     Ok(identity
-        .has_permission(&node.users, check)
+        .may(&node.users, check)
         .await
         .ok_or(LoginRefused::Unreachable)?)
 }

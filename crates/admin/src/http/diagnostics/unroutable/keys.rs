@@ -42,7 +42,7 @@ pub(super) fn of(
     let mut candidates: Map<Name, Vec<Taken>> = Map::default();
     let keys = unroutable.keys.iter().map(|entry| {
         // Route the key on trial. If it is still unroutable, keep the result and the type of the
-        // last exchange that has bindings.
+        // last exchange that is not an alternate exchange.
         let unrouted = shard.inspect(|shard| {
             let topology = shard.topology();
             let probe = topology.probe(&unroutable.exchange, &entry.key, Some(CAPTURE_PREFIX))?;
