@@ -1,5 +1,9 @@
 //! Numeric identifiers. Ids are never reused within a data directory, so a fact can refer
 //! unambiguously to an object that is deleted or not yet declared.
+//!
+//! A *fact* is the content of a journal record. Two kinds of queue are hidden from clients: a
+//! *store* holds messages for an exchange, and a *backlog* holds messages until they are written to
+//! a document collection. The top two bits of a queue id mark these kinds.
 
 use std::fmt;
 use std::num::NonZeroU16;
@@ -23,11 +27,11 @@ id! {
     ShardId(u32)
 }
 id! {
-    /// A queue. Never reused.
+    /// Identifies a queue. The id of a deleted queue is never reused.
     QueueId(u64)
 }
 id! {
-    /// An exchange. Never reused.
+    /// Identifies an exchange. The id of a deleted exchange is never reused.
     ExchangeId(u64)
 }
 id! {
@@ -55,9 +59,9 @@ id! {
 /// Why an exchange stores messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum StorePurpose {
-    /// To replay them to later bindings.
+    /// The exchange keeps messages to replay them to later bindings.
     Retention,
-    /// To hold them until their delay ends.
+    /// The exchange holds messages until their delay ends.
     Delay,
 }
 

@@ -1,4 +1,8 @@
 //! A published message: immutable, shared by every queue that it reached.
+//!
+//! The *envelope* is the exchange, routing key and properties. *Notes* are metadata that the broker
+//! adds, such as an MQTT topic. A body is either *inline*, stored directly after those fields, or a
+//! list of separate *chunks*.
 
 use std::sync::Arc;
 
@@ -28,14 +32,15 @@ const SHORT_BYTES_MAX: usize = 134;
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Lengths(u64);
 
-const PART_BYTES_MAX: usize = (1 << 24) - 1;
+/// The maximum length of the properties and of the notes, which is also the mask of their 24 bits.
+const FIELD_BYTES_MAX: usize = (1 << 24) - 1;
 
 impl Lengths {
     /// Caps the exchange and routing key lengths at 255. Returns `None` if the properties or notes
     /// are too long, which cannot happen with a valid frame.
     #[inline]
     fn new(exchange: usize, routing_key: usize, properties: usize, notes: usize) -> Option<Self> {
-        if properties > PART_BYTES_MAX || notes > PART_BYTES_MAX {
+        if properties > FIELD_BYTES_MAX || notes > FIELD_BYTES_MAX {
             return None;
         }
         let exchange = exchange.min(Name::BYTES_MAX) as u64;
@@ -57,7 +62,7 @@ impl Lengths {
 
     #[inline]
     fn properties(self) -> usize {
-        (self.0 >> 16) as usize & PART_BYTES_MAX
+        (self.0 >> 16) as usize & FIELD_BYTES_MAX
     }
 
     #[inline]
@@ -86,6 +91,7 @@ impl PartialEq for Data {
 impl Eq for Data {}
 
 impl Data {
+    /// Concatenates up to four slices. Callers with fewer pass empty slices for the rest.
     #[inline]
     fn from_parts(parts: [&[u8]; 4]) -> Self {
         let length: usize = parts.iter().map(|part| part.len()).sum();
@@ -163,6 +169,7 @@ fn checked_lengths<'a>(
     routing_key: &[u8],
     properties: &'a [u8],
 ) -> (&'a [u8], Lengths) {
+    // A new message has no notes, so their length is 0.
     let lengths = |properties| Lengths::new(exchange.len(), routing_key.len(), properties, 0);
     match lengths(properties.len()) {
         Some(found) => (properties, found),
@@ -226,7 +233,7 @@ impl Message {
         }
     }
 
-    /// As [`Message::copied`], but overwrites this message and reuses its memory. Returns false and
+    /// Overwrites this message with the given fields, and reuses its memory. Returns false and
     /// changes nothing if the memory cannot be reused.
     pub fn become_copied(
         &mut self,
@@ -252,8 +259,8 @@ impl Message {
         true
     }
 
-    /// As [`Message::copied`], but reuses `spare` if it is unshared, with its buffer if that has a
-    /// suitable size.
+    /// Creates a shared message with an inline body. `spare` is a message that is no longer needed:
+    /// if nothing else refers to it, its allocation is reused, as is its buffer if the size fits.
     pub fn copied_into(
         spare: Option<Arc<Self>>,
         exchange: &[u8],
@@ -272,9 +279,11 @@ impl Message {
         Arc::new(Self::copied(exchange, routing_key, properties, body))
     }
 
-    /// As [`Message::copied_into`], for a message with notes and no envelope.
+    /// Creates a shared message that has only notes and a body. It reuses `spare` as
+    /// [`Message::copied_into`] does.
     pub fn noted_into(spare: Option<Arc<Self>>, notes: &[u8], body: &[u8]) -> Arc<Self> {
-        // Copy the notes as if they were properties, then correct the lengths.
+        // Copy the notes in place of the properties, with an empty exchange and routing key. They
+        // are then at the right offset, and only their length must move to the notes field.
         let mut message = Self::copied_into(spare, b"", b"", notes, body);
         let unshared = Arc::make_mut(&mut message);
         unshared.lengths =

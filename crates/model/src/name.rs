@@ -4,10 +4,11 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 
-/// A short string of AMQP 0-9-1 (§4.2.5.3): at most 255 bytes, any bytes. Cheap to clone.
+/// A short string of AMQP 0-9-1 (§4.2.5.3), which has at most 255 bytes and need not be UTF-8. It
+/// is cheap to clone.
 ///
-/// Clients choose these, so `Display` escapes what is not printable ASCII or valid UTF-8 text;
-/// use [`Name::as_bytes`] for the wire.
+/// Names come from clients, so `Display` escapes control characters and invalid UTF-8. Use
+/// [`Name::as_bytes`] for the unchanged bytes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name(Arc<[u8]>);
 
@@ -85,6 +86,7 @@ impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for chunk in self.0.utf8_chunks() {
             for character in chunk.valid().chars() {
+                // U+2028 and U+2029 are Unicode's line and paragraph separators.
                 if character.is_control() || matches!(character, '\\' | '\u{2028}' | '\u{2029}') {
                     write!(f, "{}", character.escape_default())?;
                 } else {

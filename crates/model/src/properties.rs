@@ -39,7 +39,7 @@ pub struct Properties<'a> {
     pub content_encoding: Option<&'a [u8]>,
     /// The validated content of the headers table.
     pub headers: Option<&'a [u8]>,
-    /// 2 is persistent, anything else transient.
+    /// The delivery mode: 2 means persistent, and any other value transient.
     pub delivery_mode: Option<u8>,
     /// The priority, from 0 to 255.
     pub priority: Option<u8>,
@@ -51,7 +51,7 @@ pub struct Properties<'a> {
     pub expiration: Option<&'a [u8]>,
     /// The application's message id.
     pub message_id: Option<&'a [u8]>,
-    /// Seconds since 1970.
+    /// The message's timestamp, in seconds since 1970.
     pub timestamp: Option<u64>,
     /// The application's message type (the `type` property).
     pub kind: Option<&'a [u8]>,
@@ -59,7 +59,7 @@ pub struct Properties<'a> {
     pub user_id: Option<&'a [u8]>,
     /// The application that published the message.
     pub app_id: Option<&'a [u8]>,
-    /// Deprecated.
+    /// The cluster id, which AMQP 0-9-1 has deprecated.
     pub cluster_id: Option<&'a [u8]>,
 }
 
@@ -78,6 +78,7 @@ const TYPE_BIT: u16 = 5;
 const USER_ID_BIT: u16 = 4;
 const APP_ID_BIT: u16 = 3;
 const CLUSTER_ID_BIT: u16 = 2;
+/// The two lowest flag bits, which belong to no property.
 const FLAGS_UNKNOWN: u16 = 0b11;
 
 /// The length of the marker and the size that precede an extension.
@@ -87,7 +88,8 @@ impl<'a> Properties<'a> {
     /// The marker that starts an extension. These bytes are not valid property flags.
     pub const EXTENSION: [u8; 2] = [0x00, 0x02];
 
-    /// Splits stored properties into their extension with its marker and size, and the rest.
+    /// Splits stored properties into the extension, including its marker and size, and the AMQP
+    /// 0-9-1 flags and list. The first slice is empty if there is no extension.
     #[inline]
     pub fn split(stored: &[u8]) -> (&[u8], &[u8]) {
         let size = stored
@@ -161,7 +163,8 @@ impl<'a> Properties<'a> {
         }
         if has(HEADERS_BIT) {
             let headers = reader.long_string()?;
-            check_fields(headers, 0, each_name).map_err(PropertiesError::Headers)?;
+            let depth = 0;
+            check_fields(headers, depth, each_name).map_err(PropertiesError::Headers)?;
             parsed.headers = Some(headers);
         }
         if has(DELIVERY_MODE_BIT) {

@@ -96,7 +96,8 @@ impl std::fmt::Debug for Table {
     }
 }
 
-/// Validates table content in place, without creating a [`Table`].
+/// Validates table content in place, without creating a [`Table`]. `depth` is the number of tables
+/// and arrays that enclose it, so it is 0 for a top-level table.
 pub fn check_table(content: &[u8], depth: usize) -> Result<(), TableError> {
     check_fields(content, depth, |_| ())
 }
@@ -111,11 +112,12 @@ pub(crate) fn check_fields(
     let mut reader = Reader::new(content);
     while !reader.is_empty() {
         each_name(reader.short_string()?);
-        // Most headers are strings. The copy lets the compiler keep `reader` in registers.
+        // Most headers are long strings (type `S`), so they are skipped here directly.
         if let [b'S', rest @ ..] = reader.rest() {
             reader = Reader::new(rest);
             reader.long_string()?;
         } else {
+            // Passing a copy lets the compiler keep `reader` itself in registers.
             let mut value = reader;
             check_value(&mut value, depth)?;
             reader = value;
@@ -161,7 +163,7 @@ pub struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// The name of each field, and the whole field as it is encoded.
+    /// Iterates over the fields, and yields the name and the complete encoding of each.
     pub fn encoded(mut self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         std::iter::from_fn(move || {
             let before = self.rest();
@@ -185,7 +187,7 @@ impl<'a> Fields<'a> {
 
 #[expect(
     clippy::copy_iterator,
-    reason = "a value holds one and is itself `Copy`"
+    reason = "`Value` contains this iterator and is `Copy`"
 )]
 impl<'a> Iterator for Fields<'a> {
     type Item = (&'a [u8], Value<'a>);
@@ -215,7 +217,7 @@ impl<'a> Items<'a> {
 
 #[expect(
     clippy::copy_iterator,
-    reason = "a value holds one and is itself `Copy`"
+    reason = "`Value` contains this iterator and is `Copy`"
 )]
 impl<'a> Iterator for Items<'a> {
     type Item = Value<'a>;

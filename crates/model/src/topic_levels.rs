@@ -1,4 +1,5 @@
-//! Names for the levels of a topic or a routing key.
+//! Patterns that give names to the levels of a topic or a routing key. For example, the pattern
+//! `site/{site}/{device}` extracts `site = a` and `device = b` from the topic `site/a/b`.
 
 use std::str::FromStr;
 
@@ -34,7 +35,7 @@ enum Level {
 }
 
 impl TopicLevels {
-    /// The names, in order.
+    /// Returns the names of the pattern's named levels, in order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(|level| match level {
             Level::Named(name) => Some(name.as_str()),
@@ -42,11 +43,12 @@ impl TopicLevels {
         })
     }
 
-    /// Whether a topic that matches an MQTT filter can have a named level.
+    /// Whether the pattern can extract a named level from some topic that matches the MQTT filter.
     pub fn can_name(&self, filter: &str) -> bool {
         let mut has_name = false;
         for (value, level) in filter.split('/').zip(&self.0) {
             match level {
+                // `#` matches all remaining levels, and every pattern has at least one named level.
                 _ if value == "#" => return true,
                 Level::Literal(literal) if value != "+" && literal != value => return false,
                 Level::Named(_) => has_name = true,

@@ -1,5 +1,10 @@
 //! Decoding of facts. Any input yields a fact or an error: decoding never panics, and never
 //! allocates based on an unchecked length.
+//!
+//! A *fact* is the content of a journal record, and a *group* holds several facts, its *parts*. A
+//! message's *envelope* is its exchange, routing key and properties, and its *notes* are
+//! protocol-specific metadata. Its *extent* gives its size and, for a large body, the *chunk*
+//! records that hold the body.
 
 use std::sync::Arc;
 
@@ -79,6 +84,7 @@ impl Fact {
     }
 }
 
+/// Decodes a fact from its tag on. `depth` is the number of groups that enclose it.
 fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fact, FactError> {
     let fact = match reader.u8()? {
         tag::VIRTUAL_HOST_CREATED => Fact::VirtualHostCreated {
@@ -224,6 +230,7 @@ fn decode_with_notes(mut reader: Reader<'_>, content: Content) -> Result<Fact, F
     {
         return Ok(Fact::Published(published));
     }
+    // Passing the maximum depth rejects a group in place of the message.
     let Fact::Published(mut published) = decode_body(reader, content, GROUP_DEPTH_MAX)? else {
         return Err(FactError::Invalid("annotations without a message"));
     };
@@ -367,12 +374,15 @@ fn decode_seen(reader: &mut Reader<'_>) -> Result<Vec<SeenKey>, FactError> {
     let mut last = 0_u64;
     for _ in 0..count {
         let key = decode_key(reader)?;
+        // Each time is stored as the difference from the previous one.
         last = last.wrapping_add(reader.varint()?);
         keys.push(SeenKey { key, at: last });
     }
     Ok(keys)
 }
 
+/// Decodes a message that fills the rest of the input. If `spare` is given, its allocation is
+/// reused where possible.
 pub(super) fn decode_message(
     reader: &mut Reader<'_>,
     spare: Option<Arc<Message>>,
@@ -428,6 +438,7 @@ pub(super) fn decode_time(reader: &mut Reader<'_>) -> Result<Option<u64>, FactEr
     }
 }
 
+/// Decodes ranges of sequence numbers. Each bound is stored as the difference from the one before.
 fn decode_ranges(reader: &mut Reader<'_>) -> Result<Ranges, FactError> {
     let overflow = FactError::Invalid("range");
     let count = reader.varint()?;
@@ -520,7 +531,7 @@ pub fn read_short_message(
         return Err(FactError::Invalid("chunks do not match the message body"));
     }
     for _ in 0..reader.varint()? {
-        // The queue, sequence and expiry time of an entry.
+        // Skip the queue, sequence number and expiry time of each queue entry.
         reader.varint()?;
         reader.varint()?;
         decode_time(&mut reader)?;

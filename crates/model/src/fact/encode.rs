@@ -1,4 +1,8 @@
 //! Encoding of facts. Each function writes its fields in the order of the stored layout.
+//!
+//! A *fact* is the content of a journal record, and its *tag* is the byte that gives its type. For
+//! a published message, the *notes* are protocol-specific metadata, the *extent* is its size and
+//! the location of a large body, and an *entry* is its place in one queue.
 
 use super::{
     Binding, Destination, Entries, ExchangeDefinition, Extent, FORMAT_VERSION, Fact, Packed,
@@ -280,13 +284,14 @@ fn put_notes(notes: &[u8], out: &mut Vec<u8>) {
 /// Writes the tag and keys, the extent and the durable entries, and then the message. The message
 /// comes last, so that an index can be rebuilt without reading it.
 fn encode_published(published: &Published, out: &mut Vec<u8>) {
-    encode_keys(published, out);
+    encode_tag_and_keys(published, out);
     encode_extent(&published.extent, out);
     encode_entries(&published.entries, out);
     if let Some(message) = &published.message {
         out.put_short_string(message.exchange());
         out.put_short_string(message.routing_key());
         out.put_long_string(message.properties());
+        // If the extent lists chunk records, the body is stored in those instead.
         if published.extent.chunks.count == 0 {
             out.put(message.inline_body());
             for part in message.chunks() {
@@ -297,7 +302,7 @@ fn encode_published(published: &Published, out: &mut Vec<u8>) {
 }
 
 /// Writes the tag and any deduplication keys: the time, then the queue and key of each.
-fn encode_keys(published: &Published, out: &mut Vec<u8>) {
+fn encode_tag_and_keys(published: &Published, out: &mut Vec<u8>) {
     let Some(keys) = &published.keys else {
         out.put_u8(tag::PUBLISHED);
         return;
@@ -352,12 +357,14 @@ fn encode_sequence(sequence: u64, out: &mut Vec<u8>) {
 /// Spreads the low 56 bits over eight bytes, seven in each.
 #[inline]
 fn spread_over_bytes(bits: u64) -> u64 {
+    // Split the bits into groups of 28, then 14, then 7, and move each upper group up to the next
+    // boundary of 32, 16 or 8 bits.
     let halves = (bits & 0x0FFF_FFFF) | ((bits & 0x00FF_FFFF_F000_0000) << 4);
     let quarters = (halves & 0x0000_3FFF_0000_3FFF) | ((halves & 0x0FFF_C000_0FFF_C000) << 2);
     (quarters & 0x007F_007F_007F_007F) | ((quarters & 0x3F80_3F80_3F80_3F80) << 1)
 }
 
-/// The times whose varint has six bytes: the years 1971 to 2109.
+/// The times, in milliseconds since 1970, whose varint has six bytes: the years 1971 to 2109.
 const SIX_BYTE_TIMES: std::ops::Range<u64> = 1 << 35..1 << 42;
 
 /// Writes an optional time: a flag and, if it is set, a varint. Times of the usual length have a

@@ -9,6 +9,10 @@
 //! fact := version:u8 tag:u8 fields        numbers are varints unless noted
 //! name := short string   table := long string   option := 0 | 1 value
 //! ```
+//!
+//! A *shard* is the state of one virtual host, and a *checkpoint* stores that state as a list of
+//! facts. An *entry* is a message's place in one queue, and its *sequence* is its number in that
+//! queue's order. The *catalog* holds the node's users, permissions and parameters.
 
 mod decode;
 mod encode;
@@ -283,13 +287,13 @@ pub struct Published {
 /// A borrowed form of [`Published`], which is encoded without first copying the message.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishedRef<'a> {
-    /// As in [`Message::exchange`].
+    /// The exchange that the message was published to.
     pub exchange: &'a [u8],
-    /// As in [`Message::routing_key`].
+    /// The routing key that the message was published with.
     pub routing_key: &'a [u8],
-    /// As in [`Message::properties`].
+    /// The encoded AMQP 0-9-1 property flags and list.
     pub properties: &'a [u8],
-    /// As in [`Message::notes`].
+    /// The broker's metadata about the message; see [`Message::notes`].
     pub notes: &'a [u8],
     /// The whole body, which is never chunked.
     pub body: &'a [u8],
@@ -488,8 +492,8 @@ pub enum Fact {
     /// The random number that makes the message identifiers of this virtual host unique. Also
     /// written in checkpoints.
     Identity(u64),
-    /// Messages from a shovel or federation link were stored in the same record. Also written in
-    /// checkpoints.
+    /// The identifiers of messages that a shovel or federation link has forwarded. The messages are
+    /// stored in the same record. Also written in checkpoints.
     Forwarded {
         /// The link.
         link: u64,
@@ -508,23 +512,24 @@ pub enum Fact {
         /// The next queue id.
         queue: u64,
     },
-    /// Checkpoint: a queue's sequence counters.
+    /// A queue's sequence counters, as stored in a checkpoint.
     QueueState {
         /// The queue.
         queue: QueueId,
         /// The next sequence to allocate.
         next: Sequence,
-        /// As in `Delivering`.
+        /// The first sequence that was certainly not delivered.
         below: Sequence,
     },
-    /// Checkpoint: entries of a queue, which refer to messages in earlier records.
+    /// Entries of a queue, as stored in a checkpoint. They refer to messages in earlier records.
     Page {
         /// The queue.
         queue: QueueId,
         /// The entries.
         entries: Packed,
     },
-    /// Checkpoint: a queue's deduplication keys, oldest first. Further facts may continue the list.
+    /// A queue's deduplication keys, oldest first, as stored in a checkpoint. Further facts may
+    /// continue the list.
     Seen {
         /// The queue.
         queue: QueueId,

@@ -12,6 +12,12 @@
 //! ```
 //!
 //! Invariant: sequences ascend, and there is at least one entry. [`Packed::read`] checks it.
+//!
+//! An *entry* is a message's place in a queue, and its *sequence* is its number in the queue's
+//! order. Its *part* is the message's position in a journal record that holds several. A *symbol*
+//! is one number in a column, and a *run* is a symbol that repeats. Signed differences are zigzag
+//! encoded; `unzigzag(base, symbol)` adds the difference to `base`, so a base of 0 gives the
+//! difference itself.
 
 #[cfg(test)]
 mod tests;
@@ -132,6 +138,8 @@ impl Packed {
 
     /// Computes the summary. The cost depends on the number of runs, not of entries.
     pub fn summary(&self) -> PackedSummary {
+        // The bytes were validated or produced by this module, so the check is not expected to
+        // fail.
         self.check().unwrap_or(PackedSummary {
             count: 0,
             first: Sequence(0),
@@ -236,38 +244,41 @@ impl Packed {
         }
     }
 
-    /// Calls `each` with the first index and length of every run of records that the entries refer
-    /// to, including body chunks. A record is reported once per entry that refers to it.
+    /// Calls `each` with the first index and the length of every range of consecutive journal
+    /// records that the entries refer to, including body chunks. A record is reported once for each
+    /// entry that refers to it.
     pub fn needs(&self, each: &mut dyn FnMut(u64, u64)) {
         let Ok(columns) = Columns::read(&self.0) else {
             return;
         };
         let mut column = columns.records;
-        let mut run_first = 0_u64;
-        let mut run_length = 0_u64;
+        let mut range_first = 0_u64;
+        let mut range_length = 0_u64;
         let mut record = 0_u64;
         while let Some((symbol, times)) = column.next_run() {
-            if symbol == NEXT_RECORD && run_first.wrapping_add(run_length) == record.wrapping_add(1)
+            // A run of +1 steps extends the current range without visiting each entry.
+            if symbol == NEXT_RECORD
+                && range_first.wrapping_add(range_length) == record.wrapping_add(1)
             {
-                run_length += times;
+                range_length += times;
                 record = record.wrapping_add(times);
                 continue;
             }
             for _ in 0..times {
                 record = unzigzag(record, symbol);
-                if run_length > 0 && run_first.wrapping_add(run_length) == record {
-                    run_length += 1;
+                if range_length > 0 && range_first.wrapping_add(range_length) == record {
+                    range_length += 1;
                 } else {
-                    if run_length > 0 {
-                        each(run_first, run_length);
+                    if range_length > 0 {
+                        each(range_first, range_length);
                     }
-                    run_first = record;
-                    run_length = 1;
+                    range_first = record;
+                    range_length = 1;
                 }
             }
         }
-        if run_length > 0 {
-            each(run_first, run_length);
+        if range_length > 0 {
+            each(range_first, range_length);
         }
         if columns.chunks.is_some() {
             let chunks = self.entries().map(|entry| entry.extent.chunks);
@@ -299,6 +310,7 @@ fn check_sequences(mut column: Column<'_>, count: u64) -> Option<(Sequence, Sequ
         seen = seen.checked_add(times)?;
         first.get_or_insert(step);
         last = last.checked_add(step.checked_mul(times)?)?;
+        // The first step is the first sequence itself. Any later step of 0 would repeat a sequence.
         if seen > 1 && step == 0 {
             return None;
         }
@@ -462,6 +474,7 @@ pub(super) struct PackWriter {
     expiries: Runs,
     count: u64,
     flags: u8,
+    /// The sequence of the last entry. It and the next two fields are the bases for differences.
     sequence: u64,
     record: u64,
     expiry: Expiry,

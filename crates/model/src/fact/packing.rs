@@ -1,5 +1,6 @@
-//! An append buffer for entries that will be packed into a page: the tail of a growing queue, or
-//! entries inserted into an existing page.
+//! An append buffer for queue entries that will later be encoded as a [`Packed`] page. It holds the
+//! tail of a growing queue, or entries inserted into an existing page. An *entry* is a message's
+//! place in a queue: its sequence number, and the index of its journal record.
 //!
 //! Each row stores only how an entry differs from the previous one. A fully predictable entry (next
 //! sequence, same record step, same size) is only counted. An entry therefore takes a few bytes or
@@ -13,6 +14,9 @@
 //!
 //! Entries may be added in any order, but must be in sequence order to be packed. The encoding is
 //! never stored or sent.
+//!
+//! A *step* is the difference between the values of successive entries. A *symbol* is a signed
+//! difference in zigzag encoding: `zigzag(from, to)` computes it, and `unzigzag` applies it.
 
 use super::packed::{Expiry, PackWriter};
 use super::runs::{unzigzag, zigzag};
@@ -44,17 +48,18 @@ pub struct Packing {
     /// The number of fully predictable entries that follow `rows`.
     repeated: u32,
     count: u32,
-    last: Last,
+    last: PreviousEntry,
 }
 
 /// The previous entry's values, against which the next row is encoded.
 #[derive(Clone, Copy, Debug, Default)]
-struct Last {
+struct PreviousEntry {
     sequence: u64,
     record: u64,
     /// The last record step, encoded as in the columns of [`Packed`].
     record_symbol: u64,
     body_bytes: u64,
+    /// The message's total size minus its body size, as a symbol.
     overhead_symbol: u64,
     expiry: Expiry,
     expiry_symbol: u64,
@@ -171,7 +176,7 @@ impl Packing {
         self.rows.clear();
         self.repeated = 0;
         self.count = 0;
-        self.last = Last::default();
+        self.last = PreviousEntry::default();
     }
 
     /// The entries, in the order in which they were added.
@@ -193,6 +198,8 @@ impl Packing {
         let mut writer = PackWriter::default();
         let mut rows = Rows::of(self);
         while let Some((row, times)) = rows.next() {
+            // Add the row's first entry, then its repetitions all at once, and move the cursor past
+            // them.
             writer.add(&rows.entry(row));
             writer.repeat(times - 1);
             rows.skip(times - 1);
@@ -230,7 +237,7 @@ const NEXT_SEQUENCE: u64 = 2;
 struct Rows<'a> {
     reader: Reader<'a>,
     repeated: u32,
-    last: Last,
+    last: PreviousEntry,
 }
 
 impl<'a> Rows<'a> {
@@ -238,7 +245,7 @@ impl<'a> Rows<'a> {
         Self {
             reader: Reader::new(&packing.rows),
             repeated: packing.repeated,
-            last: Last::default(),
+            last: PreviousEntry::default(),
         }
     }
 
@@ -246,6 +253,7 @@ impl<'a> Rows<'a> {
     fn next(&mut self) -> Option<(Row, u64)> {
         let mut row = Row::default();
         if self.reader.is_empty() {
+            // The predictable entries after the last row are only counted, and have no row.
             let times = std::mem::take(&mut self.repeated);
             return (times > 0).then_some((row, times.into()));
         }

@@ -3,6 +3,9 @@
 //! When a consumer disconnects, all its unacknowledged entries are requeued at once, without
 //! reserving journal space. To keep the fact small, entries with equal state and evenly spaced
 //! sequences are written as one run.
+//!
+//! An *entry* is a message's place in a queue, and its *sequence* is its number in the queue's
+//! order. A *fact* is the content of a journal record, and its *tag* selects one of three layouts.
 
 use super::decode::decode_time;
 use super::encode::encode_time;
@@ -15,6 +18,7 @@ const RUN_ENTRIES_MAX: usize = 1024;
 
 /// Encodes the fact with its tag. Message groups are written only if an entry has one.
 pub(super) fn encode(queue: QueueId, entries: &[Returned], out: &mut Vec<u8>) {
+    // A run has two extra fields, so runs are used only if they average more than two entries.
     let fact_tag = if entries.iter().any(|entry| entry.group.is_some()) {
         tag::RETURNED_GROUPED
     } else if entries.len() <= RUN_ENTRIES_MAX && 2 * runs(entries).count() < entries.len() {
@@ -37,6 +41,8 @@ pub(super) fn encode(queue: QueueId, entries: &[Returned], out: &mut Vec<u8>) {
     for entry in entries {
         encode_entry(entry, out);
         if fact_tag == tag::RETURNED_GROUPED {
+            // A message group is an optional number, so it has the same encoding as an optional
+            // time.
             encode_time(entry.group, out);
         }
     }

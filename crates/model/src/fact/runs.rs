@@ -1,4 +1,5 @@
-//! Run-length encoded columns of numbers.
+//! Run-length encoded columns of numbers. A *symbol* is one number of a column, and a *run* is a
+//! symbol with the number of times that it repeats. Short runs are written out as *literals*.
 //!
 //! ```text
 //! column := group*
@@ -89,7 +90,7 @@ impl<'a> Column<'a> {
     /// the end or on invalid input.
     #[inline]
     pub(super) fn next_run(&mut self) -> Option<(u64, u64)> {
-        self.fill()?;
+        self.load_symbol()?;
         let count = if self.is_literal { 1 } else { self.left };
         self.left -= count;
         Some((self.symbol, count))
@@ -98,14 +99,15 @@ impl<'a> Column<'a> {
     /// The next symbol.
     #[inline]
     pub(super) fn next_symbol(&mut self) -> Option<u64> {
-        self.fill()?;
+        self.load_symbol()?;
         self.left -= 1;
         Some(self.symbol)
     }
 
-    /// Loads the next symbol, reading a new group header if needed.
+    /// Loads the next symbol, and reads a new group header first if needed. Returns `None` at the
+    /// end of the column or on invalid input.
     #[inline]
-    fn fill(&mut self) -> Option<()> {
+    fn load_symbol(&mut self) -> Option<()> {
         if self.left == 0 {
             let header = self.reader.varint().ok()?;
             self.left = header >> 1;
@@ -133,6 +135,7 @@ impl<'a> Column<'a> {
 #[inline]
 pub(super) fn zigzag(from: u64, to: u64) -> u64 {
     let difference = to.wrapping_sub(from);
+    // `sign` is all ones for a negative difference, so 0, -1, 1, -2 become 0, 1, 2, 3.
     let sign = (difference >> 63).wrapping_neg();
     (difference << 1) ^ sign
 }

@@ -2,6 +2,10 @@
 //!
 //! A session is an unnamed queue, and is identified by that queue's id. Its pending messages are
 //! ordinary queue entries. This module covers the rest of its state.
+//!
+//! An *entry* is a message's place in a queue, and its *sequence* is its number in the queue's
+//! order. A shared subscription has its own queue, whose entries are *lent* (assigned) to the
+//! sessions of its members, and *given back* if they must be requeued.
 
 use std::sync::Arc;
 
@@ -88,7 +92,8 @@ pub enum SessionChange {
     },
 }
 
-/// The offset between the counters of a session's entries and their packet identifiers.
+/// An offset that is applied when the packet identifiers of deliveries are derived from their
+/// sequences. It changes when identifiers that are still in use must be skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shift {
     /// The first sequence that the offset applies to. It applies until the next shift.
@@ -144,7 +149,7 @@ pub struct SessionState {
 /// A will message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Will {
-    /// The message, with its topic in its notes.
+    /// The message. Its topic is stored in its metadata, [`Message::notes`].
     pub message: Arc<Message>,
     /// The QoS to publish with.
     pub qos: u8,
@@ -366,9 +371,11 @@ impl SessionState {
 impl Will {
     fn encode(&self, out: &mut Vec<u8>) {
         let message = &self.message;
+        // The 1 says that a will is present; a session without one stores 0 here.
         out.put_u8(1);
         out.put_u8(self.qos << 1 | u8::from(self.retain));
         out.put_varint(self.delay.into());
+        // The interval is an optional number, so it has the same encoding as an optional time.
         encode_time(self.expiry.map(u64::from), out);
         out.put_varint(message.notes().len() as u64);
         out.put(message.notes());

@@ -1,4 +1,5 @@
-//! The durable state of a stream, apart from its entries.
+//! The durable state of a stream, apart from its messages. These are stored in *entries*, each of
+//! which covers one or more consecutive offsets. A *record* is a record of the journal.
 
 use super::FactError;
 use crate::Name;
@@ -7,14 +8,15 @@ use crate::wire::{Reader, Writer as _};
 /// A change to a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamChange {
-    /// Checkpoint: offsets that cannot be derived from the entries.
+    /// The offsets that cannot be derived from the entries, as stored in a checkpoint.
     Offsets {
         /// The first retained offset.
         first: u64,
         /// The first offset of the newest entry.
         last_entry: u64,
     },
-    /// A named publisher stored messages in the same record, or its state was removed.
+    /// The last message of a named publisher was set or removed. When a publish sets it, the
+    /// messages are stored in the same record.
     Publisher {
         /// The publisher's name.
         name: Name,

@@ -1,8 +1,9 @@
 //! Converts between Redis channel names, which are any bytes, and MQTT topic names.
 //!
-//! A byte that a topic name cannot contain becomes the private-use character U+F000 plus its value.
-//! So do the bytes of these characters themselves, and the `$` of a leading `$share/`. The empty
-//! channel is U+F100.
+//! A byte that a topic name cannot contain is *escaped*: it becomes the private-use character
+//! U+F000 plus its value. If a channel name contains such a character, its bytes are escaped too.
+//! So is the `$` of a leading `$share/`, which would denote a shared subscription. The empty
+//! channel name becomes U+F100.
 //!
 //! Invariant: different channels have different topics, and a channel has the levels of its topic.
 //! So a permission for a topic never applies to two channels, or to a channel at another level.
@@ -47,7 +48,8 @@ pub fn topic_of_channel(channel: &[u8]) -> Cow<'_, [u8]> {
     topic.into_bytes().into()
 }
 
-/// Returns the channel that has this topic name. Any other topic is returned unchanged.
+/// Returns the channel name for a topic name. A topic that [`topic_of_channel`] cannot produce is
+/// returned unchanged.
 pub fn channel_of_topic(topic: &[u8]) -> Cow<'_, [u8]> {
     if !topic.contains(&ESCAPE_LEAD_BYTE) {
         return topic.into();

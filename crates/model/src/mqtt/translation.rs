@@ -1,9 +1,10 @@
 //! Translation between topics and routing keys.
 //!
-//! A topic level may contain `.` and `*`, and a word of a routing key `/`, `+` and `#`. A character
-//! that is special on the other side is escaped there as `%` and two hexadecimal digits. Text that
-//! already looks like an escape, such as `%2E` in a topic, gets one more `25` after its `%`, so the
-//! translation is reversible in both directions.
+//! An MQTT topic level may contain `.` and `*`, which are special in AMQP routing keys. A word of a
+//! routing key may contain `/`, `+` and `#`, which are special in topics. Such a character is
+//! escaped as `%` and two hexadecimal digits. In text that already looks like an escape, the `%` is
+//! itself escaped as `%25`, so that `%2E` becomes `%252E`. This makes the translation reversible in
+//! both directions.
 
 use std::borrow::Cow;
 
@@ -49,11 +50,11 @@ impl Translation {
     /// Appends the routing key of a topic or the binding key of a filter, however long it is.
     pub fn write_key(self, text: &[u8], out: &mut Vec<u8>) {
         if self == Self::Plain {
-            out.extend(text.iter().copied().map(swapped));
+            out.extend(text.iter().copied().map(swap_special_character));
             return;
         }
         if self == Self::Sparkplug {
-            out.extend(with_sparkplug(text, b".", b'/', b"___"));
+            out.extend(translate_sparkplug(text, b".", b'/', b"___"));
             return;
         }
         for level in text.split(|byte| *byte == b'/') {
@@ -63,6 +64,7 @@ impl Translation {
             }
             out.push(b'.');
         }
+        // Remove the separator after the last level.
         out.pop();
     }
 
@@ -72,8 +74,8 @@ impl Translation {
         let key = match self {
             _ if topic.iter().all(is_plain) => Cow::Borrowed(topic),
             Self::Reversible => Cow::Owned(translate(topic, &TOPIC_SYNTAX, &KEY_SYNTAX)),
-            Self::Plain => Cow::Owned(topic.iter().copied().map(swapped).collect()),
-            Self::Sparkplug => Cow::Owned(with_sparkplug(topic, b".", b'/', b"___")),
+            Self::Plain => Cow::Owned(topic.iter().copied().map(swap_special_character).collect()),
+            Self::Sparkplug => Cow::Owned(translate_sparkplug(topic, b".", b'/', b"___")),
         };
         (key.len() <= Name::BYTES_MAX).then_some(key)
     }
@@ -85,8 +87,8 @@ impl Translation {
         let topic = match self {
             _ if key.iter().all(is_plain) => Cow::Borrowed(key),
             Self::Reversible => Cow::Owned(translate(key, &KEY_SYNTAX, &TOPIC_SYNTAX)),
-            Self::Plain => Cow::Owned(key.iter().copied().map(swapped).collect()),
-            Self::Sparkplug => Cow::Owned(with_sparkplug(key, b"___", b'.', b".")),
+            Self::Plain => Cow::Owned(key.iter().copied().map(swap_special_character).collect()),
+            Self::Sparkplug => Cow::Owned(translate_sparkplug(key, b"___", b'.', b".")),
         };
         let is_topic = !topic.is_empty()
             && !topic.iter().any(|byte| matches!(byte, 0 | b'+' | b'#'))
@@ -95,7 +97,7 @@ impl Translation {
     }
 }
 
-fn swapped(byte: u8) -> u8 {
+fn swap_special_character(byte: u8) -> u8 {
     match byte {
         b'/' => b'.',
         b'.' => b'/',
@@ -108,12 +110,14 @@ fn swapped(byte: u8) -> u8 {
 /// Swaps separators. If the first level is a Sparkplug namespace that is followed by `separator`,
 /// the `dot` of its version becomes `new_dot`.
 #[inline(never)]
-fn with_sparkplug(text: &[u8], dot: &[u8], separator: u8, new_dot: &[u8]) -> Vec<u8> {
+fn translate_sparkplug(text: &[u8], dot: &[u8], separator: u8, new_dot: &[u8]) -> Vec<u8> {
     let Some((major, rest)) = split_sparkplug_version(text, dot, separator) else {
-        return text.iter().copied().map(swapped).collect();
+        return text.iter().copied().map(swap_special_character).collect();
     };
     let namespace = major.iter().chain(new_dot).copied();
-    namespace.chain(rest.iter().copied().map(swapped)).collect()
+    namespace
+        .chain(rest.iter().copied().map(swap_special_character))
+        .collect()
 }
 
 /// Returns the text before and after the `dot` in the version of a leading Sparkplug namespace, or
@@ -166,6 +170,7 @@ fn unescape<'a>(part: &'a [u8], escapes: &[Escape]) -> Cow<'a, [u8]> {
         rest = following;
         match parse_escape(byte, following, escapes) {
             None => out.push(byte),
+            // Without any `25`, this is a real escape. With some, one `25` is removed below.
             Some((0, character)) => {
                 out.push(character);
                 rest = following.get(2..).unwrap_or_default();
