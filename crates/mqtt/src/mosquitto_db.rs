@@ -68,9 +68,9 @@ pub struct Message<'a> {
     pub properties: &'a [u8],
     /// The QoS that it was published with.
     pub qos: u8,
-    /// When it expires, in seconds since 1970.
+    /// The time at which the message expires, in seconds since 1970.
     pub expires_at: Option<u64>,
-    /// Who published it. Format 3 has only the identifier.
+    /// The client that published the message. Format 3 stores only its identifier.
     pub publisher: Client<'a>,
 }
 
@@ -81,11 +81,11 @@ pub struct Session<'a> {
     pub client: Client<'a>,
     /// The session expiry interval in seconds; `u32::MAX` means never.
     pub expiry: u32,
-    /// When it expires, in seconds since 1970.
+    /// The time at which the session expires, in seconds since 1970.
     pub expires_at: Option<u64>,
-    /// Its subscriptions. Mosquitto does not store shared ones.
+    /// The session's subscriptions. Mosquitto does not store shared subscriptions.
     pub subscriptions: Vec<Subscription<'a>>,
-    /// Its messages in order, of which those that were sent come first.
+    /// The session's messages, in order. Those that were already sent come first.
     pub queue: Vec<Entry>,
     /// The packet identifiers of the client's QoS 2 messages that await PUBREL.
     pub received: Vec<u16>,
@@ -132,7 +132,7 @@ pub enum Error {
     TooManyCopies,
 }
 
-/// Identifies a file by its content.
+/// Returns the first 128 bits of the file's SHA-256 hash, which identify its contents.
 pub fn digest(file: &[u8]) -> u128 {
     let hash = Sha256::digest(file);
     u128::from_be_bytes(hash.first_chunk().copied().unwrap_or_default())
@@ -144,6 +144,7 @@ impl<'a> Database<'a> {
         let mut reader = Reader::new(file);
         let mut builder = Builder::default();
         builder.database.format = read_header(&mut reader)?;
+        // The settings chunk is required, so a file that ends before it is reported as truncated.
         while !reader.is_empty() || !builder.has_settings {
             let offset = file.len() - reader.rest().len();
             let (kind, content) = chunk::split(&mut reader, builder.database.format)
@@ -155,7 +156,8 @@ impl<'a> Database<'a> {
         builder.finish()
     }
 
-    /// Forwards a QoS 2 message that awaits PUBREL, and returns the number of entries added.
+    /// Routes a QoS 2 message that awaits PUBREL to the matching sessions, and returns the number
+    /// of queue entries added. `position` is the message's position in `messages`.
     ///
     /// This is needed because mosquitto forwards such a message at PUBREL, and Menzil at PUBLISH.
     fn forward(&mut self, position: usize, retain: bool) -> usize {
@@ -174,6 +176,7 @@ impl<'a> Database<'a> {
         let mut count = 0;
         for session in self.sessions.values_mut() {
             let is_publisher = session.client.id == message.publisher.id;
+            // A session gets one copy, with the highest QoS of its matching subscriptions.
             let best = session
                 .subscriptions
                 .iter()

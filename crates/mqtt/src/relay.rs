@@ -1,5 +1,7 @@
-//! The relay, which tracks a tunnelled connection on its entry node, so that the connection can
-//! continue on another leader (ADR 0037).
+//! The relay, which lets an MQTT connection survive a change of leader (ADR 0037). It runs on the
+//! node that has the client's socket, and tracks the packets that pass between the client and the
+//! *leader*, the node that runs the virtual host. The leader reports its *progress*: how many of
+//! the client's publishes and requests it has executed.
 //!
 //! Input is passed on at once, except while the connection waits for a leader. It is then only
 //! buffered, so no leader has seen it, and acknowledgements that arrive during an election still
@@ -33,11 +35,13 @@ pub struct MqttRelay {
     version: Version,
     keep_alive_s: u16,
     receive_max: u16,
+    /// Whether the client sends a refused publish again, as clients before MQTT 5.0 do.
     repeats_refused: bool,
     is_authenticating: bool,
     /// Why the connection cannot be resumed. Input is then only passed on.
     unresumable_reason: Option<&'static str>,
-    /// The client's incomplete packet, and during a wait its later input.
+    /// The client's input that is not tracked yet: an incomplete packet and, while the connection
+    /// waits for a leader, everything after it.
     unread: Vec<u8>,
     /// The number of bytes of `unread` that the leader has been sent.
     forwarded_bytes: usize,
@@ -52,6 +56,7 @@ pub struct MqttRelay {
     pings_at_leader: u64,
     /// How many of the leader's next PINGRESP packets the relay has already sent.
     pings_answered: u64,
+    /// The time at which to free the buffers that are not in use.
     shrink_at_ms: Option<u64>,
 }
 
@@ -97,6 +102,7 @@ impl MqttRelay {
         state: &SuspendedState,
         mut in_flight: ClientInFlight,
     ) -> Self {
+        // The client never received the withheld deliveries, so it will not acknowledge them.
         let is_withheld = |packet_id| {
             state
                 .withheld
@@ -127,7 +133,7 @@ impl MqttRelay {
         if self.unresumable_reason.is_none() {
             for_each_packet(&mut unread, bytes, |packet| self.on_client_packet(&packet));
             if !self.is_valid_packet_start(&unread) {
-                self.give_up(INVALID_PACKET);
+                self.mark_unresumable(INVALID_PACKET);
             }
         }
         if self.unresumable_reason.is_none() {
@@ -151,15 +157,16 @@ impl MqttRelay {
 
     fn on_client_packet(&mut self, packet: &RawPacket<'_>) {
         if self.unresumable_reason.is_some() {
-            return self.give_up(INVALID_PACKET);
+            // An earlier packet of this input made the connection unresumable. That reason is kept.
+            return self.mark_unresumable(INVALID_PACKET);
         }
         let Some(kind) = PacketType::of(packet.first) else {
-            return self.give_up(INVALID_PACKET);
+            return self.mark_unresumable(INVALID_PACKET);
         };
         match kind {
             PacketType::Publish => match packet.publish_head() {
                 Some(head) => self.input.keep_publish(packet.bytes, &head, self.version),
-                None => self.give_up(INVALID_PACKET),
+                None => self.mark_unresumable(INVALID_PACKET),
             },
             PacketType::PubAck => self.deliveries.on_puback(packet.packet_id()),
             PacketType::PubRec => {
@@ -178,14 +185,14 @@ impl MqttRelay {
             | PacketType::ConnAck
             | PacketType::SubAck
             | PacketType::UnsubAck
-            | PacketType::PingResp => self.give_up(INVALID_PACKET),
+            | PacketType::PingResp => self.mark_unresumable(INVALID_PACKET),
         }
     }
 
     fn on_connect(&mut self, packet: &RawPacket<'_>) {
         let Ok(Decoded::Packet(connect, _)) = decode_connect(packet.bytes, &rules(Peer::Client))
         else {
-            return self.give_up(INVALID_PACKET);
+            return self.mark_unresumable(INVALID_PACKET);
         };
         let receive_max = connect.properties.number(PropertyId::ReceiveMaximum);
         self.version = connect.version;
@@ -220,6 +227,8 @@ impl MqttRelay {
                 }
             }
             PacketType::PubRel => self.deliveries.on_pubrel(packet_id),
+            // PUBACK answers QoS 1, and PUBREC answers QoS 2. A refusal matters only for QoS 2,
+            // where it means that no PUBREL will follow.
             PacketType::PubAck => input.on_publish_answered(packet_id, 1, false),
             PacketType::PubRec => input.on_publish_answered(packet_id, 2, packet.is_refusal()),
             PacketType::PubComp => input.on_request_answered(PacketType::PubRel, packet_id),
@@ -255,7 +264,9 @@ impl MqttRelay {
         }
     }
 
-    /// During a wait, answers every PINGREQ that has no answer yet. The leader still gets them.
+    /// Answers every outstanding PINGREQ while the connection waits for a leader, so that the
+    /// client does not time out. Buffered requests are still forwarded later, and the leader's
+    /// responses to them are dropped.
     fn answer_pings(&mut self, out: &mut RelayOutput) {
         if self.phase != Phase::Open {
             return;
@@ -279,7 +290,7 @@ impl MqttRelay {
     /// Marks the connection as not resumable, and drops the state that was kept for resuming it.
     /// The caller remains responsible for forwarding `unread`.
     #[cold]
-    fn give_up(&mut self, reason: &'static str) {
+    fn mark_unresumable(&mut self, reason: &'static str) {
         self.unresumable_reason.get_or_insert(reason);
         self.input = KeptInput::default();
         self.deliveries = Deliveries::default();
@@ -309,7 +320,7 @@ impl Relay for MqttRelay {
         self.partial_output = partial;
         // Only a client that acknowledges messages before it has them can exceed the limit.
         if self.deliveries.len() > usize::from(self.config.in_flight_max) + HELD_EXCESS_MAX {
-            self.give_up("the client has too many messages in flight");
+            self.mark_unresumable("the client has too many messages in flight");
         }
     }
 
@@ -317,19 +328,21 @@ impl Relay for MqttRelay {
         if self.unresumable_reason.is_some() {
             return;
         }
+        // MQTT has no channels, so its progress is reported as that of a single channel.
         let Some(progress) = progress.channels.first() else {
             return;
         };
         if !self.input.on_progress(progress, self.version, &self.config) {
-            self.give_up("the leader has counted more publishes than the client has sent");
+            self.mark_unresumable("the leader has counted more publishes than the client has sent");
         } else if self.input.unanswered_count() > UNANSWERED_MAX {
-            self.give_up("the client has too many publishes in flight");
+            self.mark_unresumable("the client has too many publishes in flight");
         }
     }
 
     fn set_waiting(&mut self, _now_ms: u64, is_waiting: bool, out: &mut RelayOutput) {
         if !is_waiting {
             self.searched_bytes = None;
+            // There is no new input; this forwards what was buffered during the wait.
             self.forward(&[], out);
         } else if self.unresumable_reason.is_none() {
             self.searched_bytes.get_or_insert(0);
@@ -372,7 +385,7 @@ impl Relay for MqttRelay {
     }
 
     fn stop_keeping(&mut self) {
-        self.give_up("the leader does not resume this connection");
+        self.mark_unresumable("the leader does not resume this connection");
     }
 
     fn silence_ms_max(&self) -> Option<u64> {
@@ -380,7 +393,8 @@ impl Relay for MqttRelay {
     }
 
     fn wants_input(&self) -> bool {
-        // A packet of any allowed size can be completed.
+        // Keep reading if only one incomplete packet is buffered, because a valid packet may be
+        // larger than the limit.
         let is_one_partial_packet = self.input.bytes() == 0 && self.searched_bytes.is_none();
         self.input.bytes() + self.unread.len() < KEPT_BYTES_MAX || is_one_partial_packet
     }
@@ -454,7 +468,7 @@ fn rules(peer: Peer) -> Rules {
 /// The code of a successful CONNACK or AUTH.
 const SUCCESS: u8 = 0;
 const INVALID_PACKET: &str = "the client has sent an invalid packet";
-/// The client is not read while this much of its input is kept.
+/// The amount of kept input at which the relay stops reading from the client.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 /// How far the deliveries in flight may exceed this node's `mqtt_in_flight_max`, because the
 /// leader's setting may be higher.

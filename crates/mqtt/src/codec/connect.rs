@@ -32,7 +32,8 @@ pub struct Connect<'a> {
     pub keep_alive_s: u16,
     /// The properties; empty before 5.0.
     pub properties: Properties<'a>,
-    /// UTF-8; may be empty (§3.1.3.1). The session decides whether to allow that.
+    /// The client identifier, in UTF-8. The codec accepts an empty one (§3.1.3.1), and the session
+    /// decides whether to allow it.
     pub client_id: &'a [u8],
     /// The will message (§3.1.2.5).
     pub will: Option<Will<'a>>,
@@ -43,7 +44,8 @@ pub struct Connect<'a> {
 }
 
 impl Connect<'_> {
-    /// Whether the client resends a refused publish.
+    /// Whether the client sends a refused publish again. Clients before MQTT 5.0 do, because they
+    /// get no acknowledgement for it. A 5.0 client can announce it with a user property.
     pub(crate) fn repeats_refused(&self) -> bool {
         !self.version.is_5()
             || self
@@ -115,6 +117,7 @@ pub fn decode_connect<'a>(
 /// Reads the protocol version and the bridge flag. A wrong name is reported before a wrong level.
 fn read_version(reader: &mut Reader<'_>) -> Result<(Version, bool), Rule> {
     let name = read_field(reader).map_err(|_| Rule::ProtocolName)?;
+    // MQTT 3.1.1 has the same protocol name as 5.0.
     if name != Version::V3_1.protocol_name() && name != Version::V5.protocol_name() {
         return Err(Rule::ProtocolName);
     }
@@ -134,6 +137,7 @@ fn read_connect<'a>(
     header: &FixedHeader,
     rules: &Rules,
 ) -> Result<Connect<'a>, Rule> {
+    // The four flag bits of the fixed header must be 0, except in MQTT 3.1, which ignores them.
     if version != Version::V3_1 && header.first & 0x0F != 0 {
         return Err(Rule::ReservedFlags);
     }

@@ -1,4 +1,6 @@
-//! Decodes packets.
+//! Decodes the packets that follow CONNECT. Section numbers refer to MQTT 5.0 unless they name
+//! another version. [`Rules`] holds the decoder's settings, whereas a [`Rule`] is an error: it
+//! names the requirement of the standard that a packet violates.
 
 use menzil_model::wire::Reader;
 
@@ -65,8 +67,8 @@ impl Rules {
 pub enum Decoded<T> {
     /// The decoded value and the number of bytes consumed.
     Packet(T, usize),
-    /// The input is incomplete, and must have this many bytes before decoding can progress. For a
-    /// whole packet, a value above 5 is its full length.
+    /// The input is incomplete, and must have this many bytes before decoding can continue. Once
+    /// the fixed header (at most 5 bytes) is complete, [`decode`] reports the packet's full length.
     Incomplete(usize),
 }
 
@@ -92,7 +94,8 @@ pub fn decode<'a>(
     if first >> 4 != PacketType::Publish as u8 {
         return decode_other(input, version, rules).map_err(refuse);
     }
-    // Inlined for PUBLISH, so that the result is built once, directly in the caller's memory.
+    // PUBLISH is the most frequent packet, so it is decoded here rather than in `decode_other`.
+    // That lets the compiler build the result directly in the caller's memory.
     let Some(header) = fixed_header(input).map_err(refuse)? else {
         return Ok(Decoded::Incomplete(header_bytes_needed(input)));
     };
@@ -263,6 +266,7 @@ fn read_conn_ack<'a>(
 ) -> Result<ConnAck<'a>, Rule> {
     let flags = read_u8(reader)?;
     let code = read_u8(reader)?;
+    // Only bit 0, Session Present, is defined.
     if flags > 1 {
         return Err(Rule::ConnAckFlags);
     }
@@ -317,6 +321,7 @@ fn read_sub_ack<'a>(
     if has_codes && codes.is_empty() {
         return Err(Rule::Truncated);
     }
+    // Before MQTT 5.0, a code is either the granted QoS or 0x80 for a failure.
     for &code in codes {
         if version.is_5() {
             parse_reason(code, packet, rules)?;

@@ -67,11 +67,13 @@ impl Packet<'_> {
             return Err(Oversize { packet_bytes });
         };
         let kept = properties.without_diagnostics();
+        // The packet now has no diagnostic properties, so this recurses only once.
         self.with_properties(kept.as_properties())
             .encode_within(version, packet_bytes_max, out)
     }
 
-    /// Returns the properties of packet types whose diagnostic properties may be omitted.
+    /// Returns the properties if this packet type may omit its *diagnostic* properties, which are
+    /// the reason string and the user properties.
     fn properties(&self) -> Option<Properties<'_>> {
         match self {
             Self::ConnAck(inner) => Some(inner.properties),
@@ -229,6 +231,7 @@ pub(super) fn put_publish_head(
     } else {
         0
     };
+    // The topic's length prefix and the packet identifier take two bytes each.
     let mut body_bytes = 2 + parts.topic.len() + parts.payload_bytes;
     if parts.packet_id.is_some() {
         body_bytes += 2;
@@ -241,6 +244,7 @@ pub(super) fn put_publish_head(
             packet_bytes: body_bytes,
         });
     }
+    // The fixed header is one byte plus at most four for the remaining length.
     out.reserve(1 + 4 + body_bytes);
     out.put_u8(first);
     out.put_varint(body_bytes as u64);
@@ -272,6 +276,8 @@ impl Ack<'_> {
     ) -> Result<usize, Oversize> {
         let is_short = self.reason == ReasonCode::Success && self.properties.is_empty();
         if is_short || !version.is_5() {
+            // The short form has only the packet identifier: a remaining length of 2, and 4 bytes
+            // in all.
             let [high, low] = self.packet_id.number().to_be_bytes();
             out.put(&[packet.first_byte(), 2, high, low]);
             return Ok(4);
@@ -407,6 +413,7 @@ impl Auth<'_> {
     }
 }
 
+/// Appends a packet without a body, and returns its size.
 fn put_empty(packet: PacketType, out: &mut Vec<u8>) -> usize {
     out.put(&[packet.first_byte(), 0]);
     2

@@ -118,18 +118,18 @@ impl PacketType {
 /// The fixed header that starts every packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FixedHeader {
-    /// Type and flags.
+    /// The first byte, with the packet type in its high four bits and the flags in the low four.
     pub first: u8,
     /// The number of bytes after the fixed header.
     pub remaining_bytes: u32,
-    /// Bytes of the fixed header, 2 to 5.
+    /// The length of the fixed header, from 2 to 5 bytes.
     pub header_bytes: usize,
     /// Whether the remaining length is minimally encoded, as 5.0 requires (MQTT-1.5.5-1).
     pub is_minimal: bool,
 }
 
 impl FixedHeader {
-    /// Bytes of the whole packet.
+    /// Returns the length of the whole packet in bytes.
     #[inline]
     pub fn packet_bytes(&self) -> usize {
         self.header_bytes + self.remaining_bytes as usize
@@ -157,6 +157,7 @@ pub fn fixed_header(input: &[u8]) -> Result<Option<FixedHeader>, Rule> {
     }
 }
 
+/// Decodes a fixed header whose remaining length takes more than one byte.
 #[inline]
 fn long_header(first: u8, rest: &[u8]) -> Result<Option<FixedHeader>, Rule> {
     let (remaining_bytes, length_bytes, is_minimal) = match integer(rest) {
@@ -198,6 +199,7 @@ fn long_integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
     for (index, &byte) in bytes.iter().take(4).enumerate() {
         value |= u32::from(byte & 0x7F) << (7 * index);
         if byte & 0x80 == 0 {
+            // A final byte of 0 adds nothing to the value, so a shorter encoding exists.
             return match byte {
                 0 if index > 0 => Err(IntegerError::NotMinimal(value, index + 1)),
                 _ => Ok((value, index + 1)),

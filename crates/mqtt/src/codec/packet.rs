@@ -11,11 +11,11 @@ use super::subscribe::{Subscribe, Unsubscribe};
 /// The protocol version, which CONNECT selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Version {
-    /// `MQIsdp`, level 3.
+    /// MQTT 3.1, with the protocol name `MQIsdp` and protocol level 3.
     V3_1,
-    /// `MQTT`, level 4.
+    /// MQTT 3.1.1, with the protocol name `MQTT` and protocol level 4.
     V3_1_1,
-    /// `MQTT`, level 5.
+    /// MQTT 5.0, with the protocol name `MQTT` and protocol level 5.
     V5,
 }
 
@@ -183,8 +183,8 @@ pub struct SubAck<'a> {
     pub packet_id: PacketId,
     /// The properties; empty before 5.0.
     pub properties: Properties<'a>,
-    /// A [`ReasonCode`] for each filter, in order. Before 5.0: 0, 1, 2 or 0x80 in SUBACK, none in
-    /// UNSUBACK.
+    /// One [`ReasonCode`] for each filter, in order. Before 5.0, SUBACK has the granted QoS or 0x80
+    /// for a failure, and UNSUBACK has no codes.
     pub codes: &'a [u8],
 }
 

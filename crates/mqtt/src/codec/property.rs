@@ -100,6 +100,7 @@ impl<'a> Properties<'a> {
 
     /// Names and values of the user properties, in order, with duplicates.
     pub fn user(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        // Avoid scanning the properties if none of them is a user property.
         let properties = if self.has(PropertyId::UserProperty) {
             self.iter()
         } else {

@@ -58,10 +58,11 @@ pub struct Publish<'a> {
     pub retain: bool,
     /// The topic name. In 5.0 it is [`TopicName::ALIASED`] if a topic alias replaces it.
     pub topic: TopicName<'a>,
-    /// Present only for QoS 1 and 2.
+    /// The packet identifier, which is present only for QoS 1 and 2.
     pub packet_id: Option<PacketId>,
-    /// Empty before 5.0. A client must not send a subscription identifier (MQTT-3.3.4-6), but
-    /// common brokers allow it, so the codec accepts one and the session decides.
+    /// The properties, which are empty before 5.0. A client must not send a subscription identifier
+    /// (MQTT-3.3.4-6), but common brokers allow it, so the codec accepts one and the session
+    /// decides.
     pub properties: Properties<'a>,
     /// The payload.
     pub payload: &'a [u8],
@@ -72,7 +73,7 @@ pub struct Publish<'a> {
 pub struct PublishStart<'a> {
     /// The packet, with the part of the payload received so far.
     pub publish: Publish<'a>,
-    /// Bytes of the whole payload.
+    /// The length of the whole payload in bytes.
     pub payload_bytes: usize,
 }
 
@@ -188,7 +189,8 @@ fn read_start<'a>(
     Ok(Decoded::Packet(start, head_bytes))
 }
 
-/// Returns the size of the variable header, or `Err` with the bytes needed to determine it.
+/// Returns the size of the variable header: the topic name, packet identifier and properties. If
+/// `body` is too short, returns `Err` with the length that it must have for the next attempt.
 fn variable_header_bytes(
     body: &[u8],
     header: &FixedHeader,
@@ -196,6 +198,7 @@ fn variable_header_bytes(
     version: Version,
 ) -> Result<usize, usize> {
     let remaining = header.remaining_bytes as usize;
+    // The topic's length prefix and the packet identifier take two bytes each.
     let topic_bytes = body.first_chunk::<2>().ok_or(2_usize)?;
     let mut end = 2 + usize::from(u16::from_be_bytes(*topic_bytes));
     if qos != Qos::AtMostOnce {

@@ -2,6 +2,7 @@
 
 use super::header::PacketType;
 
+/// Defines `ReasonCode` from a table of each variant, its number and its name in the standard.
 macro_rules! reason_codes {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $text:literal;)*) => {
         /// The result of an operation in MQTT 5.0. If the standard has several names for one code
@@ -137,7 +138,8 @@ impl ReasonCode {
         self.number() >= 0x80
     }
 
-    /// Whether the code is allowed in this packet type (the tables of §3).
+    /// Whether the code is allowed in this packet type. The numbers are those in the table of
+    /// reason codes that §3 of the standard gives for each packet.
     pub fn is_for(self, packet: PacketType, is_from_client: bool) -> bool {
         let code = self.number();
         match packet {

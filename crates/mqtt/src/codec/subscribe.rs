@@ -67,7 +67,7 @@ pub struct SubscriptionOptions {
     pub qos: Qos,
     /// Do not deliver messages that this client published.
     pub no_local: bool,
-    /// RETAIN stays as it was published.
+    /// Whether deliveries keep the RETAIN flag with which the message was published.
     pub retain_as_published: bool,
     /// Whether retained messages are sent on subscribing.
     pub retain_handling: RetainHandling,
@@ -180,6 +180,7 @@ impl<'a> Subscriptions<'a> {
         let mut reader = Reader::new(self.bytes);
         let version = self.version;
         std::iter::from_fn(move || {
+            // `parse` has already validated the filters, so no limits are applied here.
             read_subscription(&mut reader, version, TextPolicy::Any, u16::MAX).ok()
         })
     }
@@ -244,6 +245,7 @@ impl<'a> Filters<'a> {
         let mut reader = Reader::new(self.bytes);
         std::iter::from_fn(move || {
             let filter = read_field(&mut reader).ok()?;
+            // `parse` has already validated the filters, so no limits are applied here.
             TopicFilter::parse(filter, TextPolicy::Any, u16::MAX).ok()
         })
     }

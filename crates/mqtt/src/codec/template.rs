@@ -17,6 +17,7 @@ pub struct PublishTemplate {
     bytes: Vec<u8>,
     /// The offset of the packet identifier, if there is one.
     id_at: Option<usize>,
+    /// The length of a payload that the caller sends separately, or 0 if it is in `bytes`.
     external_payload_bytes: usize,
 }
 
@@ -29,7 +30,7 @@ pub struct Delivery {
     pub qos: Qos,
     /// The RETAIN flag (§3.3.1.3).
     pub retain: bool,
-    /// Must be present exactly if the template was prepared with a packet identifier.
+    /// The packet identifier. It must be present if and only if the template was prepared with one.
     pub packet_id: Option<PacketId>,
 }
 
@@ -75,7 +76,7 @@ impl PublishTemplate {
             Payload::Apart(count) => (&[][..], count),
         };
         self.external_payload_bytes = external_bytes;
-        // `write` replaces this identifier for each receiver.
+        // `write` replaces this identifier, and the flags in the first byte, for each receiver.
         let placeholder_id = if has_packet_id {
             PacketId::new(1)
         } else {

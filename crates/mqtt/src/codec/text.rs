@@ -22,6 +22,7 @@ pub(super) fn is_simple(bytes: &[u8]) -> bool {
     let Some(last) = bytes.last_chunk::<8>() else {
         return special_byte_flags(short_word(bytes)) & HIGH_BITS == 0;
     };
+    // The last eight bytes cover whatever the loop leaves over. The overlap does no harm.
     let mut special = special_byte_flags(u64::from_le_bytes(*last));
     let mut rest = bytes;
     while let Some((word, remainder)) = rest.split_first_chunk::<8>() {
@@ -31,7 +32,8 @@ pub(super) fn is_simple(bytes: &[u8]) -> bool {
     special & HIGH_BITS == 0
 }
 
-/// Packs fewer than eight bytes into a word, filling it with repeated bytes or letters.
+/// Packs fewer than eight bytes into a word. The rest of the word repeats input bytes or holds the
+/// letter `a`, so it cannot change the result of the check.
 #[inline]
 fn short_word(bytes: &[u8]) -> u64 {
     if let (Some(first), Some(last)) = (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
@@ -46,6 +48,8 @@ fn short_word(bytes: &[u8]) -> u64 {
 /// which differ in one bit.
 #[inline]
 fn special_byte_flags(word: u64) -> u64 {
+    // `#` and `+` differ only in bit 3. Clearing that bit and comparing with `#` turns both into a
+    // zero byte, which gets its high bit when 1 is subtracted below.
     let zero_for_wildcards = (word & (0xF7 * ONES)) ^ (0x23 * ONES);
     word | word.wrapping_sub(0x20 * ONES)
         | word.wrapping_add(ONES)
@@ -55,6 +59,7 @@ fn special_byte_flags(word: u64) -> u64 {
 /// The maximum string length, which a two-byte length prefix allows (§1.5.4).
 pub(super) const TEXT_BYTES_MAX: usize = 65_535;
 
+/// A word with 1 in every byte. Multiplying it by a byte value repeats that value eight times.
 const ONES: u64 = 0x0101_0101_0101_0101;
 const HIGH_BITS: u64 = 0x80 * ONES;
 /// A word filled with the letter `a`.

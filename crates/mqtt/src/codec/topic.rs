@@ -19,6 +19,7 @@ impl<'a> TopicName<'a> {
     /// levels.
     #[inline]
     pub fn parse(bytes: &'a [u8], policy: TextPolicy, levels_max: u16) -> Result<Self, Rule> {
+        // Printable ASCII without wildcards needs no further check of its characters.
         if !is_simple(bytes) {
             check_text_slow(bytes, policy)?;
             if bytes.iter().any(|byte| is_wildcard(*byte)) {
@@ -37,7 +38,7 @@ impl<'a> TopicName<'a> {
         Ok(Self(bytes))
     }
 
-    /// The name, UTF-8.
+    /// Returns the topic name as UTF-8 bytes.
     #[inline]
     pub fn as_bytes(self) -> &'a [u8] {
         self.0
@@ -94,7 +95,7 @@ impl<'a> TopicFilter<'a> {
         self.whole
     }
 
-    /// The group of a shared subscription.
+    /// Returns the share name of a shared subscription, or `None` if the filter is not shared.
     #[inline]
     pub fn group(&self) -> Option<&'a [u8]> {
         self.whole
@@ -126,6 +127,7 @@ fn shared_prefix(whole: &[u8]) -> Result<usize, Rule> {
     if group.is_empty() || group.iter().any(|byte| is_wildcard(*byte)) {
         return Err(Rule::SharedGroup);
     }
+    // `filter` still starts with the `/` that ends the share name.
     if filter.len() <= 1 {
         return Err(Rule::SharedWithoutFilter);
     }
@@ -133,13 +135,13 @@ fn shared_prefix(whole: &[u8]) -> Result<usize, Rule> {
 }
 
 fn check_wildcards(filter: &[u8]) -> Result<(), Rule> {
-    let mut has_ended = false;
+    let mut follows_multi_level_wildcard = false;
     for level in filter.split(|byte| *byte == b'/') {
         let is_partial_wildcard = level.len() > 1 && level.iter().any(|byte| is_wildcard(*byte));
-        if has_ended || is_partial_wildcard {
+        if follows_multi_level_wildcard || is_partial_wildcard {
             return Err(Rule::FilterWildcard);
         }
-        has_ended = level == b"#";
+        follows_multi_level_wildcard = level == b"#";
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ pub enum Rule {
     SecondConnect,
     /// A reserved packet type: 0, or 15 before 5.0.
     ReservedType,
-    /// A type that only the other side sends.
+    /// The packet has a type that only the other side of the connection may send.
     WrongDirection,
     /// An AUTH packet, although CONNECT named no authentication method.
     AuthUnexpected,
@@ -30,7 +30,7 @@ pub enum Rule {
     LengthTooLong,
     /// The remaining length is not minimally encoded.
     LengthNotMinimal,
-    /// An integer inside the packet of more than four bytes.
+    /// A variable byte integer inside the packet has more than four bytes.
     IntegerTooLong,
     /// An integer inside the packet is not minimally encoded.
     IntegerNotMinimal,
@@ -60,7 +60,7 @@ pub enum Rule {
     TopicLevels,
     /// A topic filter of too many levels.
     FilterLevels,
-    /// A wildcard that does not stand alone, or `#` before the end.
+    /// A wildcard does not fill its topic level, or `#` is not the last level.
     FilterWildcard,
     /// A shared subscription whose group is empty or has a wildcard.
     SharedGroup,
@@ -80,9 +80,9 @@ pub enum Rule {
     PropertyMisplaced(PropertyId),
     /// A duplicate property.
     PropertyTwice(PropertyId),
-    /// A value out of its range.
+    /// The value of a property is outside its valid range.
     PropertyValue(PropertyId),
-    /// Authentication data, or an AUTH, without a method.
+    /// Authentication data or an AUTH packet was sent without an authentication method.
     AuthWithoutMethod,
     /// A protocol that is not MQTT.
     ProtocolName,
@@ -224,7 +224,8 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// The reason code for DISCONNECT, or for CONNACK where a CONNECT was refused.
+    /// Returns the reason code for DISCONNECT, or for CONNACK if the packet was a CONNECT. For some
+    /// property errors, the code also depends on the property or the packet type.
     pub fn reason(&self) -> ReasonCode {
         match (self.rule, self.packet) {
             (Rule::PropertyValue(PropertyId::TopicAlias), _) => ReasonCode::TopicAliasInvalid,

@@ -3,6 +3,9 @@
 //! Up to format 4, each string follows its length. From format 5, a chunk is a C structure with all
 //! lengths, then the strings. The structure's padding depends on the processor. Message numbers and
 //! times have the processor's byte order; other numbers are big-endian.
+//!
+//! Each function below is named after the chunk or field that it reads. Those with the prefix
+//! `old_` read formats 3 and 4.
 
 use menzil_core::Options;
 use menzil_core::mqtt_import::Stage;
@@ -15,9 +18,11 @@ pub(super) type MessageId = u64;
 
 pub(super) enum Chunk<'a> {
     Settings {
+        /// Whether mosquitto wrote the file while it was shutting down.
         is_final: bool,
     },
     Message(MessageId, Message<'a>),
+    /// A reference from a client's session to a queued or in-flight message.
     Entry {
         client_id: &'a [u8],
         id: MessageId,
@@ -31,7 +36,8 @@ pub(super) enum Chunk<'a> {
     Session(Session<'a>),
 }
 
-/// What is wrong with a chunk, as the predicate of a sentence.
+/// The reason why a chunk is invalid. The text completes a sentence about the chunk, as in "has an
+/// unknown type".
 pub(super) struct Invalid(pub(super) &'static str);
 
 const WRONG_LENGTH: &str = "has the wrong length for its content";
@@ -94,6 +100,7 @@ impl<'a> Chunk<'a> {
 }
 
 fn settings<'a>(reader: &mut Reader<'a>, is_structured: bool) -> Result<Chunk<'a>, Invalid> {
+    // The last message number is not needed. It comes first from format 5, and last before that.
     if is_structured {
         reader.u64()?;
     }
@@ -104,6 +111,7 @@ fn settings<'a>(reader: &mut Reader<'a>, is_structured: bool) -> Result<Chunk<'a
         "does not announce message numbers of 8 bytes",
     )?;
     if is_structured {
+        // Skip the padding. This chunk has no strings after it.
         after_padding(reader, [])?;
     } else {
         reader.u64()?;
@@ -200,7 +208,8 @@ fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     let id_bytes = reader.u16()?;
     let [qos, state, flags, direction] = reader.u32()?.to_be_bytes();
     let client_id = reader.bytes(id_bytes.into())?;
-    // These are subscription identifiers, which Menzil takes from the subscriptions.
+    // Skip the properties. They hold subscription identifiers, which Menzil takes from the
+    // subscriptions instead.
     properties(reader)?;
     let fields = EntryFields {
         packet_id,
@@ -277,6 +286,7 @@ fn subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
 fn old_session<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     let id = string(reader)?;
     let _last_packet_id = reader.u16()?;
+    // The time of the disconnection is not used. Its size depends on the platform.
     let disconnected_at = reader.bytes(reader.rest().len())?;
     require(matches!(disconnected_at.len(), 4 | 8), WRONG_LENGTH)?;
     Ok(Chunk::Session(Session {
@@ -295,6 +305,7 @@ fn session<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, Invali
     let _last_packet_id = reader.u16()?;
     let id_bytes = reader.u16()?;
     let (port, user_bytes) = match format {
+        // Format 5 stores neither the listener's port nor the user name.
         STRUCTURED => (0, 0),
         _ => (reader.u16()?, reader.u16()?),
     };

@@ -1,4 +1,6 @@
-//! The QoS 1 and 2 deliveries whose packet identifiers a client holds.
+//! Tracks the QoS 1 and 2 deliveries that a client has received but not yet completed. The node
+//! that has the client's socket keeps this list, so that it can describe them to a new *leader*,
+//! the node that runs the virtual host.
 
 use std::collections::VecDeque;
 
@@ -11,7 +13,8 @@ use crate::codec::PacketType;
 pub(super) struct Deliveries {
     /// The packet identifier of each delivery and the packet that it awaits, oldest first.
     held: VecDeque<(u16, Awaited)>,
-    /// As in [`ClientInFlight::has_earlier_releases`].
+    /// Whether the client has already been sent every PUBREL that its earlier connections left in
+    /// flight. See [`ClientInFlight::has_earlier_releases`].
     pub(super) has_earlier_releases: bool,
 }
 
@@ -56,7 +59,8 @@ impl Deliveries {
             1 => Awaited::Ack,
             _ => Awaited::Rec,
         };
-        // What earlier connections left in flight is sent before the first new message.
+        // The leader resends the packets of earlier connections before any new message, so a
+        // PUBLISH without DUP shows that all of them have been sent.
         if !head.is_duplicate {
             self.has_earlier_releases = true;
         }
@@ -74,6 +78,7 @@ impl Deliveries {
     pub(super) fn on_pubrel(&mut self, packet_id: u16) {
         match self.find(packet_id) {
             Some(awaited) => *awaited = Awaited::Comp,
+            // The PUBLISH of this delivery was sent on an earlier connection.
             None => self.held.push_back((packet_id, Awaited::Comp)),
         }
     }
@@ -113,6 +118,7 @@ impl Deliveries {
             });
             if awaited == Awaited::Rel {
                 let [high, low] = packet_id.to_be_bytes();
+                // The 2 is the packet's remaining length.
                 to_leader.extend([PacketType::PubRec.first_byte(), 2, high, low]);
             }
         }

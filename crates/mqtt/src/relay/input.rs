@@ -1,8 +1,13 @@
 //! The client's packets that a new leader may need again, and the answers that the client awaits.
 //!
-//! Every PUBLISH has a number, from 1. It is kept until progress or its answer shows that it was
-//! executed; an answer implies progress, because the leader sends it after that is committed. Other
-//! requests can be executed twice, so they are simply kept until they are answered.
+//! The publishes of a connection are numbered from 1. Each is kept until the leader's *progress*
+//! report or its *answer* (PUBACK or PUBREC) shows that it was executed. An answer is sufficient,
+//! because the leader sends it only after the progress is committed. Other requests can safely be
+//! executed twice, so they are kept until they are answered.
+//!
+//! The *relay* runs on the node that has the socket of a client. It forwards packets to and from
+//! the *leader*, the node that runs the virtual host, and keeps what is needed to continue on
+//! another leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -25,7 +30,7 @@ pub(super) struct KeptInput {
     unanswered: VecDeque<Answer>,
     /// The topic aliases that the executed publishes have set.
     aliases: BTreeMap<u16, Box<[u8]>>,
-    /// QoS 2 publishes between PUBREC and PUBCOMP.
+    /// The packet identifiers of the QoS 2 publishes that are between PUBREC and PUBCOMP.
     received: BTreeSet<u16>,
     requests: VecDeque<KeptRequest>,
     request_bytes: usize,
@@ -37,6 +42,7 @@ pub(super) struct KeptInput {
 
 #[derive(Debug)]
 struct KeptPublish {
+    /// The length of the packet in `publish_bytes`.
     bytes: usize,
     packet_id: u16,
     qos: u8,
@@ -64,6 +70,7 @@ struct KeptRequest {
 }
 
 impl KeptInput {
+    /// Creates the state for a client whose own node was the leader until a planned leader change.
     pub(super) fn after_move(aliases: &[(u16, Box<[u8]>)], in_flight: &ClientInFlight) -> Self {
         Self {
             executed: in_flight.publishes,
@@ -143,6 +150,8 @@ impl KeptInput {
             .iter()
             .position(|publish| publish.packet_id == packet_id && publish.qos == qos)
         {
+            // The answer arrived before the progress report. It shows that this publish and all
+            // earlier ones were executed.
             self.unanswered.clear();
             for _ in 0..=index {
                 self.release_publish();
@@ -185,7 +194,8 @@ impl KeptInput {
             let reason = reason_of(progress, self.executed);
             let closes_connection = reason == Some(ReasonCode::QuotaExceeded)
                 && config.refused_before_5 == Denied::Close;
-            // Before 5.0, a refused publish gets no answer.
+            // Before MQTT 5.0, a refused publish gets no answer. A refusal that must close the
+            // connection is still kept, so that `resume` fails on it.
             if version.is_5() || closes_connection || !reason.is_some_and(ReasonCode::is_error) {
                 self.unanswered.push_back(Answer {
                     packet_id,
@@ -197,7 +207,8 @@ impl KeptInput {
         true
     }
 
-    /// Answers the executed publishes, sends everything else again, and fills in the state.
+    /// Prepares to continue on a new leader: answers the executed publishes, resends the other
+    /// packets, and fills in `state`. The error says why the connection must be closed instead.
     pub(super) fn resume(
         &mut self,
         version: Version,
@@ -285,7 +296,9 @@ impl Answer {
     }
 }
 
-/// Returns the reason code of the publish with that number, if it is known.
+/// Returns the reason code of the publish with that number. The progress report lists only outcomes
+/// other than success, and has dropped those up to number `forgotten`; for these the result is
+/// `None`.
 fn reason_of(progress: &ChannelProgress, number: u64) -> Option<ReasonCode> {
     let index = progress
         .outcomes

@@ -1,4 +1,8 @@
 //! Reads the few fields that the relay needs. The leader validates the packets.
+//!
+//! The *relay* runs on the node that has the socket of a client. It forwards packets to and from
+//! the *leader*, the node that runs the virtual host, and keeps what is needed to continue on
+//! another leader.
 
 use menzil_model::wire::Reader;
 
@@ -47,7 +51,7 @@ impl<'a> RawPacket<'a> {
             .map_or(0, |bytes| u16::from_be_bytes(*bytes))
     }
 
-    /// Whether a PUBREC has a reason code of failure.
+    /// Whether a PUBREC reports a failure. Its reason code follows the two-byte packet identifier.
     pub(super) fn is_refusal(&self) -> bool {
         self.body
             .get(2)
@@ -79,6 +83,7 @@ impl PublishHead<'_> {
         let mut reader = Reader::new(self.rest);
         let length = reader.varint().ok().filter(|length| *length > 0)?;
         let bytes = reader.bytes(usize::try_from(length).ok()?).ok()?;
+        // A PUBLISH with an empty topic name uses an alias instead of setting one.
         if self.topic.is_empty() {
             return None;
         }

@@ -1,4 +1,8 @@
 //! Actions that the inbound half asks the driver to perform, and the driver's replies.
+//!
+//! The *inbound half* of a connection decodes the input, and the *outbound half* encodes the
+//! output. The *driver* is the task that owns the socket and performs the actions that the protocol
+//! code requests. The *core* holds the sessions, subscriptions and messages of a virtual host.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,8 +31,9 @@ pub trait Sink {
         self.action(Action::Publish(Box::new(OwnedPublish::of(publish))));
     }
 
-    /// Handles a PUBLISH that does not reach the core, with its answer if it gets one. Each PUBLISH
-    /// that does not end the connection is passed either to this method or to [`Sink::publish`].
+    /// Handles a PUBLISH that is not passed to the core. `answer` is the acknowledgement to send,
+    /// if any. Each PUBLISH that does not end the connection is passed either to this method or to
+    /// [`Sink::publish`].
     #[doc(hidden)]
     fn discard(&mut self, _reason: ReasonCode, answer: Option<Outgoing>) {
         if let Some(answer) = answer {
@@ -61,9 +66,9 @@ pub trait Sink {
         None
     }
 
-    /// Returns this connection's [`super::Outbound::answered`]. Called occasionally to detect a
-    /// client that exceeds the server's Receive Maximum (MQTT-3.3.4-7). The default disables the
-    /// check.
+    /// Returns the number of the client's publishes that have been completed, from
+    /// [`super::Outbound::answered`]. It is called occasionally to detect a client that exceeds the
+    /// server's Receive Maximum (MQTT-3.3.4-7). The default implementation disables the check.
     fn answered(&mut self) -> u64 {
         u64::MAX
     }
@@ -165,7 +170,7 @@ pub enum Admission {
     },
 }
 
-/// A password. Never shown, and overwritten when it is dropped.
+/// A password, which is omitted from debug output and overwritten when it is dropped.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Vec<u8>);
 
@@ -272,8 +277,8 @@ pub enum Outgoing {
     PingResp,
     /// An encoded packet, which overtakes pending responses.
     Packet(Vec<u8>),
-    /// The final packet: a CONNACK with an error, a DISCONNECT, or empty. Pending output is
-    /// dropped.
+    /// The final packet: a CONNACK with an error, a DISCONNECT, or no bytes at all. Pending
+    /// deliveries are dropped.
     Last(Vec<u8>),
 }
 
@@ -292,9 +297,9 @@ pub struct Accepted {
     pub refused_before_5: Denied,
     /// Whether negative acknowledgements include a reason string.
     pub explains: bool,
-    /// As in [`super::MqttConfig::optional_codes`].
+    /// Whether to send the optional reason codes; see [`super::MqttConfig::optional_codes`].
     pub optional_codes: bool,
-    /// As in [`super::MqttConfig::mount_point`].
+    /// The topic prefix that is hidden from the client; see [`super::MqttConfig::mount_point`].
     #[doc(hidden)]
     pub mount_point: Bytes,
 }

@@ -1,4 +1,6 @@
 //! Settings of the protocol session.
+//!
+//! The *core* holds the sessions, subscriptions and messages of a virtual host.
 
 use bytes::Bytes;
 use menzil_model::Name;
@@ -12,7 +14,7 @@ pub use menzil_model::mqtt::Denied;
 pub struct MqttConfig {
     /// The accepted protocol versions.
     pub versions: Vec<Version>,
-    /// As in [`menzil_core::SessionOpen::exchange`].
+    /// The exchange that the listener's sessions use instead of the default MQTT exchange, if any.
     pub exchange: Option<Name>,
     /// The time allowed from accepting the socket to completing authentication.
     pub connect_ms: u64,
@@ -64,7 +66,7 @@ pub struct MqttConfig {
     /// Whether to send optional 5.0 reason codes: No matching subscribers (0x10) in PUBREC, and
     /// Packet Identifier not found (0x92) in PUBREL and PUBCOMP (§3.6.2.1, §3.7.2.1).
     pub optional_codes: bool,
-    /// Clients may publish to topics that begin with `$`.
+    /// Whether clients may publish to topics that begin with `$`.
     pub dollar_topics: bool,
     /// The response to an unauthorized publish before 5.0, which has no negative acknowledgement.
     pub denied_before_5: Denied,

@@ -10,6 +10,9 @@
 //!     └─────────────┴──────────────┴─> Ended <────┘ DISCONNECT, fault, operator
 //!  * paused: input waits until the driver has answered
 //! ```
+//!
+//! The *driver* is the task that owns the socket and performs the actions that the protocol code
+//! requests. The *core* holds the sessions, subscriptions and messages of a virtual host.
 
 mod alias;
 mod assembly;
@@ -53,7 +56,7 @@ pub struct Inbound {
     phase: Phase,
     /// Buffered input: an incomplete packet, or bytes received while processing is paused.
     buffered: Vec<u8>,
-    /// The buffer length needed before decoding can progress.
+    /// The buffer length that is needed before decoding can continue.
     needed: usize,
     /// The protocol version; [`Version::V3_1_1`] until CONNECT is decoded.
     version: Version,
@@ -83,6 +86,7 @@ pub struct Inbound {
     now_ms: u64,
     last_received_ms: u64,
     is_read_paused: bool,
+    /// Whether input waits for permissions that must be fetched from a remote server.
     precheck: precheck::Precheck,
     alarm: AlarmState,
     throttle: Option<Box<Throttle>>,
@@ -150,6 +154,8 @@ impl Inbound {
     /// Processes bytes read from the socket, which may be split anywhere. After answering
     /// [`crate::Action::Authenticate`], call this again, with an empty slice if necessary, to
     /// process the buffered input.
+    ///
+    /// `entropy` supplies the random number for a client identifier that the server assigns.
     pub fn receive(
         &mut self,
         now_ms: u64,
@@ -180,6 +186,7 @@ impl Inbound {
             buffered.extend_from_slice(taken);
             rest = left;
         }
+        // Decode the remaining bytes in place, so that complete packets are not copied.
         if buffered.is_empty() && !rest.is_empty() {
             let used = self.consume(rest, entropy, out);
             rest = rest.get(used..).unwrap_or_default();
@@ -189,11 +196,13 @@ impl Inbound {
             return;
         }
         buffered.extend_from_slice(rest);
+        // A publish may wait a long time for a resource alarm to clear, so free unused capacity.
         if self.is_blocked() {
             buffered.shrink_to_fit();
         }
         self.buffered = buffered;
-        if self.is_paused() && self.buffered.len() > PAUSED_INPUT_BYTES_MAX {
+        if self.is_waiting_for_authentication() && self.buffered.len() > PAUSED_INPUT_BYTES_MAX {
+            // The client has sent too much during authentication. Close without a final packet.
             self.close_socket(CloseReason::Ahead, None, out);
         }
     }
@@ -215,6 +224,7 @@ impl Inbound {
                     break;
                 }
             }
+            // Stop if the permissions for the next packet have not been fetched yet.
             if self.precheck != precheck::Precheck::Disabled && self.must_wait(rest, out) {
                 break;
             }
@@ -319,13 +329,13 @@ impl Inbound {
     /// Whether the driver should read from the socket. False while input waits for a rate limit, a
     /// resource alarm or a reply from the driver.
     pub fn wants_bytes(&self) -> bool {
-        !self.is_paused()
+        !self.is_waiting_for_authentication()
             && self.precheck != precheck::Precheck::Waiting
             && !self.is_blocked()
             && self.throttled_until_ms().is_none()
     }
 
-    fn is_paused(&self) -> bool {
+    fn is_waiting_for_authentication(&self) -> bool {
         matches!(self.phase, Phase::Authenticating | Phase::Reauthenticating)
     }
 
@@ -393,6 +403,7 @@ impl Inbound {
             "{:?}",
             self.phase
         );
+        // The table is indexed by alias, and alias 0 is unused.
         assert!(self.aliases.len() <= usize::from(self.config.topic_alias_max) + 1);
     }
 }

@@ -7,6 +7,11 @@
 //! CONNACK is sent first. After it, two buffers are each sent in order. One holds responses, so
 //! that PUBACK and PUBREC keep the order of their publishes (MQTT-4.6.0-2, MQTT-4.6.0-3). The other
 //! holds deliveries and PUBREL (MQTT-4.6.0-4).
+//!
+//! The *driver* is the task that owns the socket. *Effects* come from the *core*, which holds the
+//! sessions and messages, and `after` is the journal index that an effect depends on. A *copy* is
+//! one subscriber's delivery of a message. It uses flow-control *credit*, which must be returned to
+//! the core even if the delivery is dropped.
 
 mod aliases;
 mod close;
@@ -51,6 +56,7 @@ pub struct Outbound {
     sends_reason_strings: bool,
     optional_codes: bool,
     phase: Phase,
+    /// The highest journal index that is known to be committed.
     committed: u64,
     /// Pending responses, each with the journal index that it waits for.
     responses: VecDeque<(u64, Response)>,
@@ -65,8 +71,11 @@ pub struct Outbound {
     rights: Option<Arc<TopicRights>>,
     /// State that few connections need.
     extras: Option<Box<Extras>>,
+    /// The acknowledgements to execute on the client's behalf; see [`Outbound::take_requests`].
     requests: Vec<SessionRequest>,
+    /// The credit of dropped deliveries that has not been returned yet, in bytes.
     credit: u64,
+    /// The number of the client's publishes that have been completed.
     answered: u64,
     traffic: Traffic,
     reasons: Reasons,
@@ -76,9 +85,9 @@ pub struct Outbound {
 
 #[derive(Debug, Default)]
 struct Extras {
-    /// As in [`crate::MqttConfig::mount_point`].
+    /// The topic prefix that is hidden from the client; see [`crate::MqttConfig::mount_point`].
     mount_point: Bytes,
-    /// As in [`Outgoing::UnsubscribeDenied`].
+    /// The positions of the filters that the next UNSUBACK must report as not authorized.
     unsubscribe_denied: Vec<usize>,
     /// The final packet, while responses wait for their commit. It may be empty.
     final_packet: Option<Vec<u8>>,
@@ -101,6 +110,7 @@ enum Phase {
 #[derive(Debug)]
 enum PendingDelivery {
     Copy(OwnedCopy),
+    /// A PUBREL. If `is_known` is false, it has the reason code "Packet Identifier not found".
     Release {
         packet_id: u16,
         is_known: bool,
@@ -173,7 +183,7 @@ impl Outbound {
             SessionOutput::Release {
                 packet_id,
                 is_known,
-            } => self.release_packet(after, packet_id, is_known || !self.optional_codes),
+            } => self.enqueue_pubrel(after, packet_id, is_known || !self.optional_codes),
             SessionOutput::Completed {
                 packet_id,
                 is_known,
@@ -237,7 +247,7 @@ impl Outbound {
         }
     }
 
-    fn release_packet(&mut self, after: u64, packet_id: u16, is_known: bool) {
+    fn enqueue_pubrel(&mut self, after: u64, packet_id: u16, is_known: bool) {
         if self.is_closed_or_failed() {
             return;
         }
@@ -246,7 +256,7 @@ impl Outbound {
             is_known,
         };
         self.deliveries.push_back((after, pending));
-        self.release_deliveries();
+        self.write_ready_deliveries();
     }
 
     /// Sends PUBACK or PUBREC once journal index `after` is committed.
@@ -272,7 +282,7 @@ impl Outbound {
         } else {
             self.responses_after = self.responses_after.max(after);
             self.responses.push_back((after, response));
-            self.release_responses();
+            self.write_ready_responses();
         }
     }
 
@@ -295,6 +305,7 @@ impl Outbound {
                 }
                 self.phase = Phase::Accepted(accepted);
             }
+            // A refusal depends on no journal record, so it waits for index 0.
             Outgoing::Refused {
                 packet_id,
                 qos,
@@ -325,8 +336,8 @@ impl Outbound {
     pub fn committed(&mut self, index: u64) {
         if index > self.committed {
             self.committed = index;
-            self.release_responses();
-            self.release_deliveries();
+            self.write_ready_responses();
+            self.write_ready_deliveries();
         }
     }
 
@@ -343,8 +354,8 @@ impl Outbound {
 
     /// Encodes the output that is ready. Call this before [`Outbound::hand_over`].
     pub fn flush(&mut self) {
-        self.release_responses();
-        self.release_deliveries();
+        self.write_ready_responses();
+        self.write_ready_deliveries();
     }
 
     /// Moves pending bytes into `sending` if its previous contents have been sent. The caller
@@ -464,7 +475,7 @@ impl Outbound {
         self.failure.is_some() || matches!(self.phase, Phase::Closed)
     }
 
-    fn release_responses(&mut self) {
+    fn write_ready_responses(&mut self) {
         while let Some((after, response)) = self.responses.front() {
             let is_conn_ack = matches!(self.phase, Phase::Accepted(_))
                 && matches!(response, Response::Opened { .. });
@@ -478,13 +489,14 @@ impl Outbound {
         self.send_deferred_final_packet();
     }
 
-    fn release_deliveries(&mut self) {
+    fn write_ready_deliveries(&mut self) {
         while let Some((after, _)) = self.deliveries.front() {
             if *after > self.committed || !self.is_open() {
                 return;
             }
             match self.deliveries.pop_front() {
                 Some((after, PendingDelivery::Copy(copy))) => {
+                    // The connection ID is only a placeholder; it is not used for encoding.
                     self.write_delivery(&copy.borrowed(ConnectionId(0), after));
                 }
                 Some((
@@ -512,6 +524,7 @@ impl Outbound {
         }
         let mut mount_point_bytes = 0;
         if let Some(extras) = &self.extras {
+            // The client sees only topics below its mount point, and sees them without that prefix.
             let visible = copy.notes().topic.strip_prefix(extras.mount_point.as_ref());
             if visible.is_none_or(<[u8]>::is_empty) {
                 self.withhold(copy);
@@ -547,8 +560,9 @@ impl Outbound {
             }
         });
         if let Payload::Shared(content) = payload {
-            share(&mut self.outbox, content);
+            append_shared_payload(&mut self.outbox, content);
         }
+        // Record the credit that belongs to the bytes of this delivery.
         self.outbox.mark(start, copy.credit_bytes());
     }
 
@@ -594,10 +608,10 @@ impl Outbound {
             self.fail(Fault::new(ReasonCode::PacketTooLarge, text));
         } else if let Response::Opened { .. } = response {
             self.phase = Phase::Open;
-            self.release_responses();
+            self.write_ready_responses();
             // Many clients never have another pending response, so free the buffer.
             self.responses.shrink_to_fit();
-            self.release_deliveries();
+            self.write_ready_deliveries();
         }
     }
 
@@ -632,7 +646,8 @@ impl Outbound {
     }
 }
 
-/// The request that settles a delivery which is not sent.
+/// Returns the request that settles a delivery which is not sent. For QoS 2 this is a failed
+/// PUBREC, which ends the exchange without PUBREL.
 fn acknowledgement_of_withheld(packet_id: u16, qos: u8) -> Option<SessionRequest> {
     match qos {
         0 => None,
@@ -686,7 +701,7 @@ impl<'a> Payload<'a> {
     }
 }
 
-fn share(outbox: &mut Outbox, content: CopyContent<'_>) {
+fn append_shared_payload(outbox: &mut Outbox, content: CopyContent<'_>) {
     match content {
         CopyContent::Stored(message) => {
             for part in message.body_parts() {

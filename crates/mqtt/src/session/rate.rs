@@ -1,4 +1,7 @@
 //! A rate limiter that allows a burst of one second's quota.
+//!
+//! Each unit costs `1 / per_second` seconds. The *debt* is the cost that elapsed time has not *paid
+//! off* yet, and a unit may be taken if the debt then stays within one second.
 
 /// A limit on the number of units, such as packets or bytes, per second.
 #[derive(Clone, Copy, Debug)]

@@ -3,6 +3,11 @@
 //! The state contains no password, token or authentication exchange. The topic aliases that the
 //! server has set are not kept either: the next leader sets them again, which replaces the client's
 //! mappings.
+//!
+//! The *inbound half* of a connection decodes the input, and the *outbound half* encodes the
+//! output. The *relay* runs on the node that has the socket of a client. It forwards packets to and
+//! from the *leader*, the node that runs the virtual host, and keeps what is needed to continue on
+//! another leader.
 
 use std::sync::Arc;
 
@@ -24,7 +29,9 @@ pub struct Parameters {
     pub client_id: Bytes,
     /// The keep alive in seconds.
     pub keep_alive_s: u16,
+    /// The subscription options that apply before MQTT 5.0, where SUBSCRIBE carries only the QoS.
     pub(super) implied_options: Options,
+    /// Whether the session expiry interval is above 0.
     pub(super) has_expiry: bool,
     /// Whether negative acknowledgements include a reason string.
     pub(super) explains: bool,
@@ -44,11 +51,11 @@ pub(super) struct ListenerParameters {
     exchange: Option<Name>,
 }
 
-/// The state that changes during a connection. It comes from the two halves in a planned move, and
-/// from the relay after a crash.
+/// The state that changes during a connection. It comes from the two halves in a planned change of
+/// leader, and from the relay after the leader has crashed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SuspendedState {
-    /// After a crash, the state for the session in the shard.
+    /// The client's messages in flight, from which the session is restored after a crash.
     pub in_flight: ClientInFlight,
     /// The topic aliases that the client has set.
     pub(crate) aliases: Vec<(u16, Box<[u8]>)>,
@@ -58,7 +65,7 @@ pub struct SuspendedState {
     pub(crate) withheld: Vec<WithheldDelivery>,
 }
 
-/// How far a client is ahead of its rate limits on publishes and on bytes.
+/// For each rate limit, the time that the configured rate needs to cover the input so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RateDebts {
     pub(super) publishes_ns: u64,
@@ -153,6 +160,7 @@ impl Parameters {
             return Err("the new leader's listener does not accept this MQTT version".to_owned());
         }
         let mut config = Arc::clone(listener);
+        // Only an MQTT 5.0 client was told the limits, so only it can rely on them.
         if *previous != current && self.version.is_5() {
             let config = Arc::make_mut(&mut config);
             config.receive_max = previous.receive_max;

@@ -41,6 +41,7 @@ impl std::fmt::Debug for ScramCredentials {
 impl ScramCredentials {
     /// Derives credentials from a password (RFC 5802 §3). The cost grows with `iterations`.
     pub fn derive(password: &[u8], salt: &[u8], iterations: u32) -> Self {
+        // This is the function Hi of RFC 5802 §2.2: PBKDF2 with a single output block, number 1.
         let mut block = hmac(password, &[salt, &1_u32.to_be_bytes()]);
         let mut salted = block;
         for _ in 1..iterations {
@@ -102,6 +103,8 @@ impl ScramFirst {
     /// # Errors
     /// [`ScramError::Malformed`].
     pub fn read(message: &[u8]) -> Result<Self, ScramError> {
+        // Both GS2 headers mean no channel binding: with `n` the client does not support it, and
+        // with `y` the client assumes that the server does not.
         let bare = message
             .strip_prefix(b"n,,")
             .or_else(|| message.strip_prefix(b"y,,"))
@@ -149,6 +152,7 @@ impl ScramFirst {
 #[derive(Clone, Debug)]
 pub struct ScramExchange {
     user: Vec<u8>,
+    /// The GS2 header in Base64, which the client must repeat in the `c=` field.
     binding: Vec<u8>,
     /// The client's and the server's first messages, which start the `AuthMessage` of RFC 5802.
     auth_message: Vec<u8>,
@@ -190,6 +194,7 @@ impl ScramExchange {
 
         let auth_message = [&self.auth_message[..], b",", without_proof];
         let client_signature = hmac(&self.credentials.stored_key, &auth_message);
+        // Recover the client key from the proof. Its hash must equal the stored key.
         let key = hash(&xor(proof, &client_signature));
         if !constant_time_eq(&key, &self.credentials.stored_key) {
             return Err(ScramError::WrongProof);

@@ -19,6 +19,7 @@ pub(in crate::codec) fn check(
     policy: TextPolicy,
 ) -> Result<Properties<'_>, Rule> {
     let mut rest = Reader::new(bytes);
+    // This is a bit set of the property identifiers found so far.
     let mut seen = 0;
     let mut error = None;
     while !rest.is_empty() {
@@ -49,7 +50,8 @@ fn read_id(rest: &mut Reader<'_>) -> Result<PropertyId, Rule> {
     PropertyId::new(number).ok_or(Rule::PropertyUnknown(number))
 }
 
-/// Reads a value. Returns `Ok(Some(rule))` if it is well-formed but invalid.
+/// Reads and checks one property value. Returns `Ok(None)` if it is valid, `Ok(Some(rule))` if it
+/// is well-formed but not allowed, and `Err` if it cannot be parsed.
 fn check_value(
     id: PropertyId,
     rest: &mut Reader<'_>,

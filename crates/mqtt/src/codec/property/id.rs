@@ -1,6 +1,7 @@
 //! The property table (§2.2.2.2): identifiers, types and the packets that allow each property.
 
-/// The packet or field that contains properties. Each allows a different set.
+/// The packet or field that contains properties. Each allows a different set of properties. The
+/// values are single bits, so that the table below can combine them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]
 pub enum Place {
@@ -55,6 +56,8 @@ pub(super) enum Kind {
     Pair,
 }
 
+/// Defines `PropertyId` from a table. Each row has the variant, its identifier, its name in the
+/// standard, its data type, the places that allow it, and the clause that defines its values.
 macro_rules! properties {
     ($($(#[$doc:meta])* $name:ident = $id:literal, $text:literal, $kind:ident, $places:expr, $clause:literal;)*) => {
         /// Identifiers of properties.
@@ -109,7 +112,7 @@ macro_rules! properties {
 }
 
 properties! {
-    /// 1: the payload is UTF-8.
+    /// Whether the payload is UTF-8 text.
     PayloadFormatIndicator = 1, "Payload Format Indicator", Flag, PUBLISH | WILL, "§3.3.2.3.2";
     /// The lifetime of the message in seconds.
     MessageExpiryInterval = 2, "Message Expiry Interval", Long, PUBLISH | WILL, "§3.3.2.3.3";
@@ -131,11 +134,12 @@ properties! {
     AuthenticationMethod = 21, "Authentication Method", Text, CONNECT | CONNACK | AUTH, "§3.1.2.11.9";
     /// Data defined by the authentication method.
     AuthenticationData = 22, "Authentication Data", Binary, CONNECT | CONNACK | AUTH, "§3.1.2.11.10";
-    /// 0: send reason strings and user properties only in PUBLISH, CONNACK and DISCONNECT.
+    /// Whether the client accepts reason strings and user properties in packets other than PUBLISH,
+    /// CONNACK and DISCONNECT.
     RequestProblemInformation = 23, "Request Problem Information", Flag, CONNECT, "§3.1.2.11.7";
-    /// Seconds between the end of a connection and its will.
+    /// The delay in seconds between the end of a connection and the publication of its will.
     WillDelayInterval = 24, "Will Delay Interval", Long, WILL, "§3.1.3.2.2";
-    /// 1: response information is wanted.
+    /// Whether the client asks for Response Information in CONNACK.
     RequestResponseInformation = 25, "Request Response Information", Flag, CONNECT, "§3.1.2.11.6";
     /// The basis from which the client builds response topics.
     ResponseInformation = 26, "Response Information", Text, CONNACK, "§3.2.2.3.15";
@@ -149,19 +153,19 @@ properties! {
     TopicAliasMaximum = 34, "Topic Alias Maximum", Short, CONNECT | CONNACK, "§3.1.2.11.5";
     /// A number in place of a topic name.
     TopicAlias = 35, "Topic Alias", Short, PUBLISH, "MQTT-3.3.2-8";
-    /// 0 or 1; if absent, the maximum QoS is 2.
+    /// The highest QoS that the server supports, 0 or 1. If the property is absent, that is 2.
     MaximumQos = 36, "Maximum QoS", Flag, CONNACK, "§3.2.2.3.4";
-    /// 0: no retained messages.
+    /// Whether the server supports retained messages.
     RetainAvailable = 37, "Retain Available", Flag, CONNACK, "§3.2.2.3.5";
     /// A name and a value; may be repeated.
     UserProperty = 38, "User Property", Pair, EVERYWHERE, "§3.1.2.11.8";
     /// The maximum packet size in bytes.
     MaximumPacketSize = 39, "Maximum Packet Size", Long, CONNECT | CONNACK, "§3.1.2.11.4";
-    /// 0: no wildcards.
+    /// Whether the server supports wildcard subscriptions.
     WildcardSubscriptionAvailable = 40, "Wildcard Subscription Available", Flag, CONNACK, "§3.2.2.3.11";
-    /// 0: no subscription identifiers.
+    /// Whether the server supports subscription identifiers.
     SubscriptionIdentifierAvailable = 41, "Subscription Identifier Available", Flag, CONNACK, "§3.2.2.3.12";
-    /// 0: no shared subscriptions.
+    /// Whether the server supports shared subscriptions.
     SharedSubscriptionAvailable = 42, "Shared Subscription Available", Flag, CONNACK, "§3.2.2.3.13";
 }
 

@@ -87,6 +87,7 @@ impl Property<'_> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PropertyList {
     bytes: Vec<u8>,
+    /// A bit set of the property identifiers in the list.
     seen: u64,
 }
 

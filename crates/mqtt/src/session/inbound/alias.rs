@@ -6,7 +6,7 @@ use crate::session::fault::Fault;
 /// The client's mapping from topic alias to topic name.
 #[derive(Debug, Default)]
 pub(super) struct TopicAliases {
-    /// Topic names indexed by alias; index 0 is unused.
+    /// The topic names, indexed by alias. An empty name marks an alias that is not set.
     topics: Vec<Box<[u8]>>,
 }
 

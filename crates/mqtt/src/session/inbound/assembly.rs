@@ -10,10 +10,10 @@ pub(super) struct Assembly {
     publish: OwnedPublish,
     /// The packet up to its payload, as it was received.
     head: Vec<u8>,
-    /// Bytes that are still to come.
+    /// The number of payload bytes that have not been received yet.
     missing: usize,
     /// The chunk that is being filled.
-    part: Vec<u8>,
+    chunk: Vec<u8>,
     chunk_bytes: usize,
     received: usize,
 }
@@ -30,7 +30,7 @@ impl Assembly {
             publish,
             head: head.to_vec(),
             missing: payload_bytes,
-            part: Vec::new(),
+            chunk: Vec::new(),
             chunk_bytes: chunk_bytes.max(1),
             received: 0,
         }
@@ -52,27 +52,29 @@ impl Assembly {
         let taken = payload.len();
         self.received += taken;
         while !payload.is_empty() {
-            let part_bytes = (self.part.len() + self.missing).min(self.chunk_bytes);
-            let room = part_bytes - self.part.len();
+            // Every chunk has the full size, except that the last holds only the rest of the
+            // payload.
+            let target_bytes = (self.chunk.len() + self.missing).min(self.chunk_bytes);
+            let room = target_bytes - self.chunk.len();
             let (piece, rest) = payload.split_at_checked(room).unwrap_or((payload, &[]));
-            self.grow(piece.len(), part_bytes);
-            self.part.extend_from_slice(piece);
+            self.grow(piece.len(), target_bytes);
+            self.chunk.extend_from_slice(piece);
             self.missing -= piece.len();
             payload = rest;
-            if self.part.len() == part_bytes {
-                let part = std::mem::take(&mut self.part);
-                self.publish.payload.push(Bytes::from(part));
+            if self.chunk.len() == target_bytes {
+                let chunk = std::mem::take(&mut self.chunk);
+                self.publish.payload.push(Bytes::from(chunk));
             }
         }
         taken
     }
 
     /// Grows the chunk in steps, so that an announced size alone allocates no memory.
-    fn grow(&mut self, more: usize, part_bytes: usize) {
-        let needed = self.part.len() + more;
-        if needed > self.part.capacity() {
-            let capacity = needed.saturating_mul(GROWTH_FACTOR).min(part_bytes);
-            self.part.reserve_exact(capacity - self.part.len());
+    fn grow(&mut self, more: usize, target_bytes: usize) {
+        let needed = self.chunk.len() + more;
+        if needed > self.chunk.capacity() {
+            let capacity = needed.saturating_mul(GROWTH_FACTOR).min(target_bytes);
+            self.chunk.reserve_exact(capacity - self.chunk.len());
         }
     }
 
@@ -89,10 +91,10 @@ impl Assembly {
     pub(super) fn into_input(self) -> Vec<u8> {
         let mut input = self.head;
         input.reserve(self.received);
-        for part in self.publish.payload {
-            input.extend_from_slice(&part);
+        for chunk in self.publish.payload {
+            input.extend_from_slice(&chunk);
         }
-        input.extend_from_slice(&self.part);
+        input.extend_from_slice(&self.chunk);
         input
     }
 

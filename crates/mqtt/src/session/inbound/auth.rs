@@ -1,4 +1,7 @@
 //! Enhanced authentication (§4.12), at CONNECT and on re-authentication.
+//!
+//! The *driver* is the task that owns the socket and performs the actions that the protocol code
+//! requests.
 
 use bytes::Bytes;
 
@@ -13,7 +16,7 @@ pub(super) struct Authentication {
     pub(super) method: Bytes,
     /// The number of the next step.
     round: u32,
-    /// The client has a challenge to answer.
+    /// Whether the server has sent a challenge that the client has not answered yet.
     pub(super) is_challenged: bool,
 }
 
@@ -26,6 +29,7 @@ impl Authentication {
         }
     }
 
+    /// Returns the next step for the driver to check, with the client's `data`, and counts it.
     pub(super) fn step(&mut self, data: &[u8]) -> AuthStep {
         self.is_challenged = false;
         let round = self.round;
@@ -44,6 +48,7 @@ impl Authentication {
         self.push(properties, data);
     }
 
+    /// Adds the Authentication Method property, and Authentication Data if there is any.
     fn push(&self, properties: &mut PropertyList, data: Option<&[u8]>) {
         properties.push(Property::Text(
             PropertyId::AuthenticationMethod,
@@ -109,7 +114,7 @@ impl Inbound {
             }
             Admission::Challenge { data } => self.challenge(&data, out),
             Admission::Granted { .. } | Admission::Refused { .. } => {
-                // MQTT-4.12.1-2.
+                // A failed re-authentication must close the connection (MQTT-4.12.1-2).
                 let text = "AUTH: re-authentication failed, or named another user";
                 self.close_with_error(Fault::new(ReasonCode::NotAuthorized, text), out);
             }

@@ -1,4 +1,7 @@
-//! Closes connections.
+//! The ways in which a connection is closed. The *final packet* tells the client why: it is a
+//! CONNACK with an error before the client is accepted, and a DISCONNECT afterwards (MQTT 5.0
+//! only). Where it is `None`, the socket is closed without a packet. The *driver* is the task that
+//! owns the socket.
 
 use std::sync::Arc;
 
@@ -31,7 +34,7 @@ impl Inbound {
                 } else {
                     ReasonCode::ServerUnavailable
                 };
-                self.conn_ack(in_conn_ack, None)
+                self.encode_conn_ack(in_conn_ack, None)
             }
             Phase::Running | Phase::Reauthenticating => self.disconnect(reason, None),
             Phase::Ended => return,
@@ -48,7 +51,8 @@ impl Inbound {
                 self.refuse(ReasonCode::ServerUnavailable, text, out);
             }
             Phase::Running | Phase::Reauthenticating => {
-                let final_packet = self.unavailable(true, text);
+                let has_conn_ack = true;
+                let final_packet = self.unavailable(has_conn_ack, text);
                 self.close_socket(
                     CloseReason::Stopped(ReasonCode::ServerUnavailable),
                     final_packet,
@@ -61,11 +65,13 @@ impl Inbound {
 
     /// Encodes the final packet of [`Inbound::close_for_now`]. DISCONNECT has no reason code
     /// "Server unavailable" (§3.14.2.1), so it uses "Server shutting down".
+    ///
+    /// `has_conn_ack` says whether the client has been accepted. If not, the packet is a CONNACK.
     pub fn unavailable(&self, has_conn_ack: bool, text: &str) -> Option<Vec<u8>> {
         if has_conn_ack {
             self.disconnect(ReasonCode::ShuttingDown, Some(text))
         } else {
-            self.conn_ack(ReasonCode::ServerUnavailable, Some(text))
+            self.encode_conn_ack(ReasonCode::ServerUnavailable, Some(text))
         }
     }
 
@@ -75,6 +81,8 @@ impl Inbound {
         if !self.version.is_5() {
             return None;
         }
+        // `ShuttingDown` is not sent. It only keeps `final_properties` from adding the configured
+        // server reference, because `server` is added instead.
         let mut properties = self.final_properties(ReasonCode::ShuttingDown, Some(text));
         properties.push(Property::Text(
             PropertyId::ServerReference,
@@ -95,6 +103,7 @@ impl Inbound {
         server: Option<&str>,
         out: &mut dyn Sink,
     ) {
+        // This copies the listener's shared settings, so other connections are not affected.
         Arc::make_mut(&mut self.config).server_reference = server.map(str::to_owned);
         self.close(now_ms, reason, out);
     }
@@ -111,9 +120,10 @@ impl Inbound {
         let text = Some(fault.text.as_str());
         let final_packet = match self.phase {
             Phase::Ended => return,
+            // Some errors are not reported to the client, as when it does not speak MQTT.
             _ if !fault.is_told => None,
             Phase::Connect => None,
-            Phase::Authenticating | Phase::Challenged => self.conn_ack(fault.reason, text),
+            Phase::Authenticating | Phase::Challenged => self.encode_conn_ack(fault.reason, text),
             Phase::Running | Phase::Reauthenticating => self.disconnect(fault.reason, text),
         };
         self.close_socket(CloseReason::Violated(fault), final_packet, out);
@@ -122,7 +132,7 @@ impl Inbound {
     /// Refuses a CONNECT.
     pub(super) fn refuse(&mut self, reason: ReasonCode, text: &str, out: &mut dyn Sink) {
         let reason_string = if text.is_empty() { None } else { Some(text) };
-        let final_packet = self.conn_ack(reason, reason_string);
+        let final_packet = self.encode_conn_ack(reason, reason_string);
         self.close_socket(CloseReason::Refused(reason), final_packet, out);
     }
 
@@ -179,7 +189,7 @@ impl Inbound {
     }
 
     /// Encodes a CONNACK with an error (§3.2.2.2; MQTT 3.1.1 §3.2.2.3).
-    fn conn_ack(&self, reason: ReasonCode, text: Option<&str>) -> Option<Vec<u8>> {
+    fn encode_conn_ack(&self, reason: ReasonCode, text: Option<&str>) -> Option<Vec<u8>> {
         let code = if self.version.is_5() {
             reason.number()
         } else {
@@ -193,7 +203,8 @@ impl Inbound {
         }))
     }
 
-    /// Encodes a DISCONNECT, which a server can send only in 5.0.
+    /// Encodes a DISCONNECT with `text` as its reason string. Returns `None` before MQTT 5.0, where
+    /// a server cannot send it, or if it exceeds the client's size limit.
     fn disconnect(&self, reason: ReasonCode, text: Option<&str>) -> Option<Vec<u8>> {
         if self.version != Version::V5 {
             return None;

@@ -1,4 +1,5 @@
-//! An [`Inbound`] that takes little memory between packets.
+//! Reduces the memory of idle connections. An [`Inbound`], the half of a connection that decodes
+//! input, is replaced by a small struct between packets, and rebuilt when it is needed.
 
 use std::sync::Arc;
 
@@ -32,9 +33,11 @@ struct Idle {
     connection: ConnectionId,
     client_id: Bytes,
     user: Name,
+    /// The number of QoS 1 and 2 publishes received.
     published: u64,
     last_received_ms: u64,
-    /// `published` minus `answered`. It saturates only before 5.0, where it is not used.
+    /// The number of those publishes that are not known to be complete. It can saturate only before
+    /// MQTT 5.0, where the Receive Maximum is not enforced and the value is not used.
     unanswered: u32,
     peer_packet_bytes_max: u32,
     keep_alive_seconds: u16,
@@ -64,11 +67,12 @@ impl CompactInbound {
         if let Form::Idle(idle) = &mut self.0 {
             self.0 = Form::Full(Box::new(idle.take_inbound()));
         }
+        // The form is now `Full`, so this call returns at once.
         self.expand()
     }
 
-    /// Returns the inbound half unless it is idle. An idle one wants input, and waits for nothing
-    /// else.
+    /// Returns the inbound half, or `None` if it has been compacted. A compacted connection is only
+    /// waiting for input.
     #[inline]
     pub fn busy(&self) -> Option<&Inbound> {
         match &self.0 {
@@ -77,7 +81,8 @@ impl CompactInbound {
         }
     }
 
-    /// Frees the inbound half if it is idle. Call [`Inbound::take_traffic`] first.
+    /// Compacts the inbound half if it is idle. Call [`Inbound::take_traffic`] first, because a
+    /// connection with uncollected traffic counters is not compacted.
     pub fn compact(&mut self) {
         if let Form::Full(inbound) = &mut self.0
             && let Some(idle) = Idle::take_from(inbound)

@@ -1,4 +1,8 @@
 //! Handles CONNECT (§3.1), up to accepting or refusing the client.
+//!
+//! The *driver* is the task that owns the socket and performs the actions that the protocol code
+//! requests. The *core* holds the sessions, subscriptions and messages of a virtual host. A *mount
+//! point* is a prefix that a listener adds to the topics of its clients, who do not see it.
 
 use std::sync::Arc;
 
@@ -22,6 +26,7 @@ use crate::session::keep_alive_timeout_ms;
 /// The parameters of CONNECT, stored until authentication completes.
 #[derive(Debug)]
 pub(super) struct PendingConnect {
+    /// The request that opens the session in the core once the client is accepted.
     pub(super) open: SessionOpen,
     /// CONNACK's properties so far.
     properties: PropertyList,
@@ -55,7 +60,8 @@ impl Inbound {
             }
             Err(violation) => {
                 if let Rule::ProtocolLevel(_) = violation.rule {
-                    // For an unknown version, reply in the oldest CONNACK format.
+                    // For an unknown version, reply in the oldest CONNACK format, which has no
+                    // reason string.
                     self.refuse(ReasonCode::UnsupportedVersion, "", out);
                     return Ok(input.len());
                 }
@@ -72,6 +78,8 @@ impl Inbound {
     ) {
         self.version = connect.version;
         if connect.is_bridge {
+            // A bridge's subscriptions get No Local and Retain As Published, which SUBSCRIBE cannot
+            // request before MQTT 5.0.
             self.implied_options = Options::BRIDGE;
         }
         self.peer_packet_bytes_max = connect
@@ -147,6 +155,7 @@ impl Inbound {
 
     fn check_will(&self, will: &Will<'_>) -> Result<(), Fault> {
         super::publish::check_properties(&will.properties)?;
+        // This only checks that the topic is still valid with the mount point before it.
         mount::topic(&self.config, will.topic.as_bytes())?;
         if will.qos > self.config.qos_max {
             let text = "CONNECT: Will QoS exceeds the maximum QoS [MQTT-3.2.2-12]";
@@ -171,6 +180,7 @@ impl Inbound {
         let receive_max = short_property(connect, PropertyId::ReceiveMaximum).unwrap_or(u16::MAX);
         let topic_alias_max = short_property(connect, PropertyId::TopicAliasMaximum).unwrap_or(0);
         PendingConnect {
+            // `accept_client` fills in the user and the permissions after authentication.
             open: SessionOpen {
                 repeats_refused: connect.repeats_refused(),
                 client_id: self.client_id.clone(),
@@ -334,7 +344,7 @@ impl Inbound {
         }
     }
 
-    /// Gives the client the whole connect timeout again, if it waits for [`Self::authenticated`].
+    /// Restarts the connect timeout of a client that is waiting for [`Self::authenticated`].
     pub fn restart_connect_timer(&mut self, now_ms: u64) {
         if self.phase == Phase::Authenticating {
             self.connect_deadline_ms = Some(now_ms + self.config.connect_ms);
@@ -385,6 +395,8 @@ impl Inbound {
             keep_alive_s,
             ..
         } = *pending_connect;
+        // Check that the client may publish its will. The will's topic is stored in the message's
+        // notes, which hold protocol-specific metadata.
         if let Some(will) = &open.will
             && let Some(notes) = menzil_core::TopicNotes::read(will.message.notes())
             && !may_publish(self.config.dollar_topics, notes.topic, out)
@@ -394,8 +406,8 @@ impl Inbound {
                 self.refuse(ReasonCode::NotAuthorized, text, out);
                 return;
             }
-            // Bridges set this will by default, and mosquitto accepts them without an ACL rule for
-            // it.
+            // By default, a mosquitto bridge sets a will on its state topic, and mosquitto accepts
+            // the bridge without an ACL rule for that topic. Accept the client, but drop the will.
             out.action(Action::Denied {
                 topic: Bytes::copy_from_slice(notes.topic),
                 qos: will.qos,

@@ -1,4 +1,5 @@
-//! Puts a listener's mount point before the topics and filters that a client sends.
+//! Adds a listener's *mount point*, a topic prefix that its clients do not see, to the topics and
+//! filters that a client sends. The result is called *mounted*.
 //!
 //! Invariant: permissions and the core see only mounted topics. The outbound half removes the mount
 //! point again, and withholds whatever lies outside it.

@@ -1,4 +1,7 @@
 //! Dispatches packets after CONNECT, and handles those other than PUBLISH.
+//!
+//! A *mount point* is a prefix that a listener adds to the topics of its clients, who do not see
+//! it.
 
 use menzil_core::{Filter, Options, SessionRequest};
 
@@ -26,6 +29,7 @@ impl Inbound {
             }
             Decoded::Incomplete(needed) => {
                 self.needed = needed;
+                // A large PUBLISH is assembled in chunks instead of being buffered whole.
                 if needed > self.config.chunk_bytes && self.phase == Phase::Running {
                     return self.publish_start(input);
                 }
@@ -45,7 +49,7 @@ impl Inbound {
             Packet::PubAck(ack) => out.request(SessionRequest::Acknowledge {
                 packet_id: ack.packet_id.number(),
             }),
-            Packet::PubRec(ack) => out.request(received(ack)),
+            Packet::PubRec(ack) => out.request(pubrec_request(ack)),
             Packet::PubRel(ack) => out.request(SessionRequest::Release {
                 packet_id: ack.packet_id.number(),
             }),
@@ -76,10 +80,14 @@ impl Inbound {
         for subscription in subscribe.subscriptions.iter() {
             let mounted = mount::filter(&self.config, &subscription.filter);
             let refused = match &mounted {
-                Some(mounted) => self.refusal(&subscription, mounted, id.is_some(), out),
+                Some(mounted) => {
+                    self.subscription_refusal_code(&subscription, mounted, id.is_some(), out)
+                }
                 None => Some(ReasonCode::TopicFilterInvalid),
             };
             let qos = subscription.options.qos.min(self.config.qos_max);
+            // Before MQTT 5.0, SUBSCRIBE carries only the QoS, and CONNECT implies the other
+            // options. A shared subscription must not have No Local.
             let options = if self.version.is_5() {
                 Options(subscription.options.to_byte())
             } else if subscription.filter.group().is_some() {
@@ -101,7 +109,7 @@ impl Inbound {
     }
 
     /// Returns the reason code if the subscription must be refused.
-    fn refusal(
+    fn subscription_refusal_code(
         &self,
         subscription: &Subscription<'_>,
         mounted: &[u8],
@@ -135,6 +143,7 @@ impl Inbound {
             .map(Option::unwrap_or_default)
             .collect();
         let rights = out.rights();
+        // Only permissions in the form of ordered rules can forbid an UNSUBSCRIBE.
         if let Some(rights) = &rights
             && let Some(rules) = &rights.ordered
         {
@@ -171,7 +180,7 @@ impl Inbound {
     }
 }
 
-fn received(ack: &Ack<'_>) -> SessionRequest {
+fn pubrec_request(ack: &Ack<'_>) -> SessionRequest {
     SessionRequest::Received {
         packet_id: ack.packet_id.number(),
         is_refused: ack.reason.is_error(),

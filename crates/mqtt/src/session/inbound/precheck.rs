@@ -1,4 +1,8 @@
 //! Pauses input while the driver fetches a packet's permissions from a remote server.
+//!
+//! The *driver* is the task that owns the socket and performs the actions that the protocol code
+//! requests. A *mount point* is a prefix that a listener adds to the topics of its clients, who do
+//! not see it.
 
 use menzil_core::Right;
 
@@ -16,9 +20,9 @@ pub(super) enum Precheck {
 }
 
 impl Inbound {
-    /// Calls [`Sink::can_answer`] before each later packet that needs a permission. If that returns
-    /// false, the driver stops reading and fetches the permissions. It then calls this method
-    /// again, followed by [`Inbound::receive`].
+    /// Makes the connection call [`Sink::can_answer`] before each packet that needs a permission.
+    /// If that returns false, the driver stops reading and fetches the permissions. It then calls
+    /// this method again to end the wait, followed by [`Inbound::receive`].
     pub fn enable_permission_precheck(&mut self) {
         self.precheck = Precheck::Enabled;
     }
@@ -44,6 +48,7 @@ impl Inbound {
     /// Whether the permissions for the first packet are available. Invalid packets return true, so
     /// that normal processing reports the error.
     fn has_permissions_ready(&mut self, input: &[u8], out: &mut dyn Sink) -> bool {
+        // The input continues the payload of a large PUBLISH, whose topic is already known.
         if let Some(assembly) = &self.assembly {
             return out.can_answer(Right::Write, assembly.topic());
         }

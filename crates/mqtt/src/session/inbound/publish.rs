@@ -1,4 +1,7 @@
 //! Handles PUBLISH (§3.3): checks limits and permissions, and passes the message to the core.
+//!
+//! The *core* holds the sessions, subscriptions and messages of a virtual host. A *mount point* is
+//! a prefix that a listener adds to the topics of its clients, who do not see it.
 
 use bytes::Bytes;
 
@@ -28,6 +31,7 @@ impl Inbound {
         self.traffic.count_publish(publish.payload.len());
         self.count_publish(publish.qos, out)?;
 
+        // Collect the properties that are forwarded to subscribers in a reused buffer.
         self.scratch.clear();
         publish.properties.write_forwarded(&mut self.scratch);
         let topic = self
@@ -106,6 +110,7 @@ impl Inbound {
         if self.published.saturating_sub(self.answered) <= max || !self.version.is_5() {
             return Ok(());
         }
+        // The cached number of completed publishes may be stale, so refresh it before failing.
         self.answered = out.answered();
         if self.published.saturating_sub(self.answered) <= max {
             return Ok(());
@@ -120,6 +125,8 @@ impl Inbound {
         let (start, head_bytes) = match decode_publish_start(input, self.version, &self.rules)? {
             Decoded::Packet(start, head_bytes) => (start, head_bytes),
             Decoded::Incomplete(needed) => {
+                // Try again as soon as the header can be complete, without waiting for the whole
+                // packet.
                 self.needed = needed.max(input.len() + 1).min(self.needed);
                 return Ok(0);
             }
@@ -184,8 +191,9 @@ impl Inbound {
         Ok(())
     }
 
-    /// Handles an unauthorized publish: reports the error in 5.0, and otherwise applies
-    /// `denied_before_5`.
+    /// Handles an unauthorized publish. MQTT 5.0 reports the error in the acknowledgement. Earlier
+    /// versions cannot, so the settings decide whether to acknowledge the discarded message, to
+    /// ignore it, or to close the connection.
     #[cold]
     fn deny(&mut self, packet_id: u16, qos: u8, topic: Bytes, out: &mut dyn Sink) {
         let is_bridge_state = qos < 2 && mount::is_bridge_state_topic(&self.config, &topic);
@@ -193,8 +201,8 @@ impl Inbound {
         let reason = if self.version.is_5() {
             ReasonCode::NotAuthorized
         } else if is_bridge_state || self.config.acknowledges_denied {
-            // A bridge sends its state after every CONNACK, so closing would cause a reconnect
-            // loop.
+            // A mosquitto bridge publishes its connection state after every CONNACK, so closing
+            // would cause a reconnect loop.
             ReasonCode::Success
         } else {
             match self.config.denied_before_5 {
@@ -217,6 +225,8 @@ fn expiry_of(publish: &Publish<'_>) -> Option<u32> {
     publish.properties.number(PropertyId::MessageExpiryInterval)
 }
 
+/// Whether the client may publish to the topic. Unless `dollar_topics` is set, topics that begin
+/// with `$` are refused, except for the state topic of a mosquitto bridge.
 #[inline]
 pub(super) fn may_publish(dollar_topics: bool, topic: &[u8], out: &mut dyn Sink) -> bool {
     let is_reserved = !dollar_topics && topic.first() == Some(&b'$') && !is_bridge_state(topic);
@@ -244,6 +254,7 @@ fn is_well_formed(publish: &TopicPublish<'_>) -> bool {
 #[cold]
 fn refuse_format(packet_id: u16, qos: u8, out: &mut dyn Sink) -> Result<(), Fault> {
     let reason = ReasonCode::PayloadFormatInvalid;
+    // QoS 0 has no acknowledgement that could carry the error, so close the connection.
     if qos == 0 {
         let text = "PUBLISH: the payload is not UTF-8 [§3.3.2.3.2]";
         return Err(Fault::new(reason, text));

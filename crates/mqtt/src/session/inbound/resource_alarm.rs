@@ -1,5 +1,8 @@
 //! Blocks publishes during a resource alarm, and scans the remaining input of a blocked client that
 //! has disconnected.
+//!
+//! The *driver* is the task that owns the socket and performs the actions that the protocol code
+//! requests.
 
 use super::Inbound;
 use crate::codec::{Decoded, Packet, PacketType, RETAIN, decode, fixed_header};
@@ -54,6 +57,7 @@ impl Inbound {
             self.alarm = AlarmState::ScanningForDisconnect(
                 partial.map_or(0, |partial| partial.missing_bytes()),
             );
+            // Skipped packets need neither rate limits nor permissions.
             self.throttle = None;
             self.precheck = super::precheck::Precheck::Disabled;
         }
@@ -76,7 +80,8 @@ impl Inbound {
         self.is_scanning_for_disconnect()
     }
 
-    /// Like [`Inbound::packet`], during an alarm or while scanning for DISCONNECT.
+    /// Handles the first packet of the input during an alarm or while scanning for DISCONNECT.
+    /// Returns the number of bytes consumed, which is 0 if the packet is blocked or incomplete.
     #[cold]
     pub(super) fn packet_during_alarm(
         &mut self,

@@ -1,4 +1,7 @@
 //! Suspends a connection for a change of leader, and rebuilds it.
+//!
+//! The *inbound half* of a connection decodes the input, and the *outbound half* encodes the
+//! output. The *core* holds the sessions, subscriptions and messages of a virtual host.
 
 use std::sync::Arc;
 
@@ -44,7 +47,8 @@ impl Inbound {
         Some(parameters)
     }
 
-    /// Whether the client is connected, and is neither re-authenticating nor gone.
+    /// Whether the connection can be suspended: the client has been accepted, is not
+    /// re-authenticating, and has not closed its socket.
     #[doc(hidden)]
     pub fn can_suspend(&self) -> bool {
         self.phase == Phase::Running
@@ -56,8 +60,8 @@ impl Inbound {
     }
 
     /// Stops processing input without telling the core or the client. Returns the state for
-    /// [`Inbound::restore`], and the input that was not executed. `None`, with no change, unless
-    /// the connection can be suspended and all its output is encoded.
+    /// [`Inbound::restore`], and the input that was not executed. Returns `None` and changes
+    /// nothing if the connection cannot be suspended or has output that is not encoded yet.
     #[doc(hidden)]
     pub fn suspend(
         &mut self,
@@ -82,6 +86,7 @@ impl Inbound {
             None => Vec::new(),
         };
         input.append(&mut self.buffered);
+        // Clearing this flag prevents a later `Leave` request, which would publish the will.
         self.is_registered = false;
         self.clear_state();
         Some((state, input))
@@ -107,6 +112,8 @@ impl Inbound {
             peer_packet_bytes_max: parameters.peer_packet_bytes_max,
             has_expiry: parameters.has_expiry,
             authentication: method.map(|method| Box::new(Authentication::new(method))),
+            // The new outbound half counts completed publishes from 0, so count only the open ones
+            // here.
             published: state.open_publishes.min(u16::MAX.into()),
             keep_alive_timeout_ms: keep_alive_timeout_ms(parameters.keep_alive_s),
             connect_deadline_ms: None,

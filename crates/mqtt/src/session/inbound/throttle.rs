@@ -1,5 +1,8 @@
 //! Per-connection rate limits. When a client exceeds one, processing pauses between packets, input
 //! stays buffered, and the driver stops reading.
+//!
+//! The *driver* is the task that owns the socket and performs the actions that the protocol code
+//! requests.
 
 use super::Inbound;
 use crate::session::config::MqttConfig;
@@ -37,7 +40,8 @@ impl Throttle {
         self.until_ms.is_some()
     }
 
-    /// Returns how far the client is ahead of each limit.
+    /// Returns, for each limit, the time that the configured rate needs to cover the input so far.
+    /// These *debts* carry the limits over when the connection moves to another leader.
     pub(super) fn debts(&self, now_ms: u64) -> RateDebts {
         RateDebts {
             publishes_ns: self.publishes.debt_ns(now_ms),

@@ -5,7 +5,7 @@
 pub(super) struct Aliases {
     /// The lower of the client's and the server's alias limit; never 0.
     pub(super) max: u16,
-    /// Topic and alias, the most recently used last.
+    /// Each topic with its alias, ordered from the least to the most recently used.
     used: Vec<(Box<[u8]>, u16)>,
 }
 

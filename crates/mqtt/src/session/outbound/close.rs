@@ -1,7 +1,11 @@
-//! The final packet of a connection.
+//! Sends the final packet of a connection, which is a DISCONNECT or a CONNACK with an error.
+//! Responses such as PUBACK may still be waiting for a journal commit at that time.
 //!
 //! Invariant: the final packet follows all responses, unless the driver stops waiting for their
 //! commit.
+//!
+//! The *driver* is the task that owns the socket and performs the actions that the protocol code
+//! requests. The *core* holds the sessions, subscriptions and messages of a virtual host.
 
 use menzil_core::EndReason;
 use menzil_model::wire::Writer as _;
@@ -10,14 +14,16 @@ use super::{Outbound, Phase, response};
 use crate::codec::{Disconnect, Properties, ReasonCode, Version};
 
 impl Outbound {
-    /// Drops the output that waits for a commit, and sends the final packet if that waited too.
+    /// Drops the output that is waiting for a commit. If the final packet was deferred behind that
+    /// output, it is sent now.
     #[doc(hidden)]
     pub fn discard_waiting(&mut self) {
         self.drop_waiting();
         self.send_deferred_final_packet();
     }
 
-    /// Ends the output with a packet, which may be empty.
+    /// Ends the output with `packet`, which is empty if nothing is to be sent. If responses are
+    /// pending, the packet is deferred until they have been sent.
     pub(super) fn close(&mut self, packet: Vec<u8>) {
         if self.is_open() && !self.responses.is_empty() {
             self.drop_deliveries();
@@ -25,7 +31,8 @@ impl Outbound {
             extras.final_packet.get_or_insert(packet);
             return;
         }
-        // No packet may precede CONNACK (MQTT-3.2.0-1).
+        // An accepted client that has no CONNACK yet gets no packet, because none may precede
+        // CONNACK (MQTT-3.2.0-1).
         if matches!(self.phase, Phase::Connecting | Phase::Open) {
             self.write_final(&packet);
         }
@@ -44,6 +51,7 @@ impl Outbound {
 
     /// Ends the output after the core has ended the connection.
     pub(super) fn ended(&mut self, reason: EndReason) {
+        // The disk had no room for the session, so the client is refused with a CONNACK.
         if reason == EndReason::NoRoom && !matches!(self.phase, Phase::Closed) {
             self.write_final(&response::conn_ack_disk_full(
                 self.version,

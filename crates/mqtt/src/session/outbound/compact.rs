@@ -1,4 +1,6 @@
-//! An [`Outbound`] that takes little memory while it has nothing to send.
+//! Reduces the memory of idle connections. An [`Outbound`], the half of a connection that encodes
+//! output, is replaced by a small struct while it has nothing to send. A connection with *sparse*
+//! (infrequent) writes is compacted at once, and any other only after a pause.
 
 use std::sync::Arc;
 
@@ -22,24 +24,26 @@ enum Form {
     Idle(Idle),
 }
 
-/// An open connection without output.
+/// The state of an open connection without output. Except for `optional` and `writes`, the fields
+/// are those of [`Outbound`].
 #[derive(Debug)]
 struct Idle {
     committed: u64,
     answered: u64,
     last_sent_ms: u64,
-    optional: Option<Box<Optional>>,
+    optional: Option<Box<UncommonState>>,
     packet_bytes_max: u32,
     version: Version,
     refused_before_5: Denied,
     sends_reason_strings: bool,
     optional_codes: bool,
+    /// The number of socket writes since the last pause of [`PAUSE_MS`].
     writes: u8,
 }
 
 /// The state that only some idle connections have.
 #[derive(Debug, Default)]
-struct Optional {
+struct UncommonState {
     aliases: Option<Box<Aliases>>,
     rights: Option<Arc<TopicRights>>,
     extras: Option<Box<Extras>>,
@@ -65,6 +69,7 @@ impl CompactOutbound {
         if let Form::Idle(idle) = &mut self.0 {
             self.0 = Form::Full(Box::new(idle.take_outbound()), idle.writes);
         }
+        // The form is now `Full`, so this call returns at once.
         self.expand()
     }
 
@@ -86,8 +91,9 @@ impl CompactOutbound {
         }
     }
 
-    /// Frees the outbound half if it has no output, unless it writes so often that it would soon
-    /// be rebuilt. Returns whether it is now idle. Take its counters and credit first.
+    /// Compacts the outbound half if it has no output, unless it writes so often that it would soon
+    /// be rebuilt. Returns whether it is now compacted. Collect its counters and flow-control
+    /// credit first, because it is not compacted while it has any.
     pub fn compact_if_sparse(&mut self) -> bool {
         if let Form::Full(outbound, writes) = &mut self.0
             && *writes <= SPARSE_WRITES_MAX
@@ -198,7 +204,7 @@ impl Idle {
             answered: outbound.answered,
             last_sent_ms: outbound.last_sent_ms,
             optional: has_optional.then(|| {
-                Box::new(Optional {
+                Box::new(UncommonState {
                     aliases: outbound.aliases.take(),
                     rights: outbound.rights.take(),
                     extras: outbound.extras.take(),
@@ -232,7 +238,7 @@ impl Idle {
     }
 }
 
-/// A connection that has not written for this long no longer counts as busy.
+/// The time without a write that counts as a pause.
 const PAUSE_MS: u64 = 500;
 /// A connection with more writes than this is compacted only after a pause. The limit is enough for
 /// a client to connect, subscribe and exchange a few messages.

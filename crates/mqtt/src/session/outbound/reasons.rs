@@ -55,6 +55,7 @@ impl Reasons {
 
     fn count(&mut self, packet: PacketType, codes: &[u8]) {
         for code in codes {
+            // The codes 0 to 2 mean success: in SUBACK, they are the granted QoS.
             if *code > ReasonCode::GrantedQos2.number() {
                 self.add(packet, *code, 1);
             }

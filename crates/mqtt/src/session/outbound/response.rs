@@ -19,7 +19,7 @@ pub(super) enum Response {
         qos: u8,
         reason: ReasonCode,
     },
-    /// PUBREL
+    /// PUBREL. `is_known` says whether the packet identifier was found, here and in PUBCOMP.
     Release { packet_id: u16, is_known: bool },
     /// PUBCOMP
     Completed { packet_id: u16, is_known: bool },
@@ -76,7 +76,7 @@ impl Response {
                 is_known,
             } => (PacketType::PubComp, *packet_id, packet_id_reason(*is_known)),
             Self::Subscribed { packet_id, codes } => {
-                return sub_ack(
+                return encode_subscription_ack(
                     PacketType::SubAck,
                     *packet_id,
                     codes,
@@ -86,7 +86,7 @@ impl Response {
                 );
             }
             Self::Unsubscribed { packet_id, codes } => {
-                return sub_ack(
+                return encode_subscription_ack(
                     PacketType::UnsubAck,
                     *packet_id,
                     codes,
@@ -99,12 +99,15 @@ impl Response {
                 out.put(packet);
                 return true;
             }
+            // CONNACK needs the connection's settings, so `conn_ack` encodes it instead.
             Self::Opened { .. } => return false,
         };
+        // Packet identifier 0 cannot be acknowledged, so there is nothing to send.
         let Some(packet_id) = PacketId::new(packet_id) else {
             return true;
         };
         if reason == ReasonCode::Success && packet_bytes_max >= ACK_BYTES {
+            // A successful acknowledgement omits the reason code, so its remaining length is 2.
             let [high, low] = packet_id.number().to_be_bytes();
             out.put(&[kind.first_byte(), 2, high, low]);
             return true;
@@ -114,7 +117,7 @@ impl Response {
         } else {
             None
         };
-        ack_with_reason(
+        encode_ack_with_reason(
             kind,
             packet_id,
             reason,
@@ -140,7 +143,7 @@ fn packet_id_reason(is_known: bool) -> ReasonCode {
 }
 
 /// Appends an acknowledgement with a reason code and an optional reason string.
-fn ack_with_reason(
+fn encode_ack_with_reason(
     kind: PacketType,
     packet_id: PacketId,
     reason: ReasonCode,
@@ -171,7 +174,7 @@ fn ack_with_reason(
 }
 
 /// Appends SUBACK or UNSUBACK. Returns false if it exceeds the client's size limit.
-fn sub_ack(
+fn encode_subscription_ack(
     packet: PacketType,
     packet_id: u16,
     codes: &[u8],
@@ -186,6 +189,7 @@ fn sub_ack(
     let codes = if version.is_5() {
         codes
     } else {
+        // All failure codes are at least 0x80, so this maps each of them to `FAILURE`.
         return_codes = codes.iter().map(|&code| code.min(FAILURE)).collect();
         &return_codes
     };

@@ -1,4 +1,9 @@
 //! Suspends the outbound half for a change of leader, and rebuilds it.
+//!
+//! The *inbound half* of a connection decodes the input, and the *outbound half* encodes the
+//! output. The *driver* is the task that owns the socket and performs the actions that the protocol
+//! code requests. A *withheld* delivery is one that was not sent, because it is too large for the
+//! client or the client may not read it. The server acknowledges it in place of the client.
 
 use menzil_core::SessionRequest;
 
@@ -19,6 +24,8 @@ impl Outbound {
         now_ms: u64,
     ) -> Self {
         let mut outbound = Self::new(now_ms);
+        // This only applies the connection's settings. No second CONNACK is sent, because the phase
+        // is set to `Open` below.
         outbound.send(Outgoing::Accepted(Box::new(Accepted {
             version: parameters.version,
             properties: PropertyList::default(),
@@ -61,7 +68,8 @@ impl Outbound {
         self.sends_reason_strings
     }
 
-    /// Takes the withheld deliveries that are not settled yet. `None` unless all output is encoded.
+    /// Takes the withheld deliveries that are not acknowledged yet. Returns `None` if the
+    /// connection is not open, or has output that is not encoded yet.
     pub(in crate::session) fn suspend(&mut self) -> Option<Vec<WithheldDelivery>> {
         if !self.is_open() || !self.responses.is_empty() || !self.deliveries.is_empty() {
             return None;

@@ -5,6 +5,10 @@
 //! │ type, DUP, QoS, RETAIN │ length │ topic name │ packet identifier │ properties │ payload │
 //!   ^^^^^^^^^^^^^^^^^^^^^^   ^^^^^^                ^^^^^^^^^^^^^^^^^                  ^^^^^^^
 //! ```
+//!
+//! A *copy* is one subscriber's delivery of a message, and its *notes* hold the
+//! topic and the publisher's properties. A *mount point* is a topic prefix that is hidden from the
+//! client.
 
 use menzil_core::{Copy, CopyContent};
 use menzil_model::wire::{Writer, is_same};
@@ -14,7 +18,8 @@ use crate::codec::{Property, PropertyId, Version};
 
 #[derive(Debug, Default)]
 pub(super) struct Template {
-    /// The envelope number from [`CopyContent::Passing`], or 0 for a stored message.
+    /// A number that is equal only for messages with the same topic and properties, from
+    /// [`CopyContent::Passing`]. It is 0 for a stored message, whose fields must be compared.
     envelope: u64,
     topic: Vec<u8>,
     /// The length of the mount point in `topic`.
@@ -105,6 +110,7 @@ impl Template {
         put_field(head, topic);
         self.packet_id_offset = head.len();
         if self.has_packet_id {
+            // This reserves the space for the packet identifier, which `write` fills in.
             head.put_u16(0);
         }
         if !version.is_5() {
@@ -135,6 +141,7 @@ impl Template {
     #[inline]
     pub(super) fn packet_bytes(&self, payload_bytes: usize) -> usize {
         let remaining = self.head.len() + payload_bytes;
+        // The fixed header is one byte, followed by the remaining length with seven bits per byte.
         let length = match remaining {
             0..0x80 => 1,
             0x80..0x4000 => 2,
