@@ -48,10 +48,12 @@ impl<F: DiskFile> CompactedFileWriter<F> {
             self.write_batch()?;
         }
         if self.records == 0 {
+            // Leave space for the batch header, which `write_batch` fills in.
             self.batch.resize(to_usize(batch::HEADER_BYTES), 0);
         }
         let start = self.batch.len();
         let offset = self.contents.end + start as u64;
+        // The copy starts with 0 references. They are moved to it once the file is complete.
         self.batch.extend_from_slice(&header.encode(0));
         self.batch.extend_from_slice(payload);
         self.batch.resize(start + to_usize(size), 0);
@@ -69,6 +71,7 @@ impl<F: DiskFile> CompactedFileWriter<F> {
             return Ok(());
         }
         self.batches += 1;
+        // A batch of a cold file is not part of the log, so it has no previous segment or time.
         let header = BatchHeader {
             classes: self.classes,
             salt: self.segment.salt,

@@ -1,4 +1,6 @@
 //! The errors of writing, opening and reading a journal.
+//!
+//! A *topology record* stores definitions, such as those of queues, exchanges and bindings.
 
 use std::fmt;
 use std::io;
@@ -164,6 +166,8 @@ pub enum OpenError {
 }
 
 impl OpenError {
+    /// Returns a function for `map_err` that adds the name of the operation or file to an I/O
+    /// error.
     pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let what = what.into();
         move |error| Self::Io { what, error }

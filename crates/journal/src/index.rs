@@ -8,6 +8,10 @@
 //! shard → first index → segment, and its cold files
 //! file  → shard → run                                                   see contents.rs
 //! ```
+//!
+//! A record's *rank* is its ordinal among its shard's records in the file. A record is *live* while
+//! its reference count is above zero. A *cold file* holds the records that compaction has copied
+//! out of other files.
 
 pub(crate) mod contents;
 pub(crate) mod pins;
@@ -65,7 +69,7 @@ pub(crate) struct FileEntry<F> {
     pub(crate) kind: FileKind,
     /// Whether compaction is still moving reference counts from the old files to this one. If so,
     /// it must not be freed even if it has no references.
-    filling: bool,
+    is_compaction_target: bool,
 }
 
 /// The space usage of a segment or a cold (compacted) file.
@@ -137,7 +141,7 @@ impl<F> LocationIndex<F> {
             segment,
             contents,
             kind,
-            filling: false,
+            is_compaction_target: false,
         };
         if kind != FileKind::Open {
             entry
@@ -149,7 +153,9 @@ impl<F> LocationIndex<F> {
         self.files.insert(id, entry);
     }
 
-    /// Adds the records of a batch that was committed to a segment.
+    /// Adds the records of a batch that was committed to a segment. `number` is the batch's
+    /// sequence number, `previous` is the segment of the preceding batch, and `end` is the offset
+    /// after the batch.
     pub(crate) fn add_committed_batch<'a>(
         &mut self,
         segment: &Segment<F>,
@@ -166,7 +172,7 @@ impl<F> LocationIndex<F> {
                 ..FileIndex::default()
             },
             kind: FileKind::Open,
-            filling: false,
+            is_compaction_target: false,
         });
         entry.contents.end = end;
         entry.contents.last_number = number;
@@ -222,6 +228,7 @@ impl<F> LocationIndex<F> {
         let mut missed = Vec::new();
         for change in changes {
             self.change_references_in_segments(change, &mut missed);
+            // Apply to the cold files whatever could not be applied to a segment.
             for (index, count) in missed.drain(..) {
                 unknown += u64::from(match change.direction {
                     ReferenceDirection::Down => {
@@ -346,9 +353,9 @@ impl<F> LocationIndex<F> {
 
     /// Sets whether compaction is still moving reference counts from the old files to this one,
     /// which protects it from being freed.
-    pub(crate) fn set_compaction_target(&mut self, file: u64, filling: bool) {
+    pub(crate) fn set_compaction_target(&mut self, file: u64, is_compaction_target: bool) {
         if let Some(entry) = self.files.get_mut(&file) {
-            entry.filling = filling;
+            entry.is_compaction_target = is_compaction_target;
         }
     }
 
@@ -360,6 +367,7 @@ impl<F> LocationIndex<F> {
         let Some(rank) = run.ordinal_in_file(index) else {
             return;
         };
+        // A count of `u32::MAX` removes all references of the record.
         let count = run.remove_record_references(index, rank, u32::MAX);
         if count == 0 {
             return;
@@ -440,12 +448,15 @@ impl<F> LocationIndex<F> {
             .filter(|entry| entry.is_unneeded_by_all_shards())
             .collect();
         self.pins.revoke_pins_above_limit(&unneeded);
-        let dead: Vec<u64> = unneeded
+        let removable: Vec<u64> = unneeded
             .iter()
             .filter(|entry| !self.pins.is_pinned(entry))
             .map(|entry| entry.segment.id)
             .collect();
-        dead.into_iter().filter_map(|id| self.remove(id)).collect()
+        removable
+            .into_iter()
+            .filter_map(|id| self.remove(id))
+            .collect()
     }
 
     pub(crate) fn file_usage(&self) -> Vec<SegmentUse> {
@@ -583,6 +594,7 @@ impl<F> LocationIndex<F> {
     ) -> u64 {
         let mut found = 0;
         for (newer_files, file) in cold.iter().enumerate() {
+            // Take the entry out of the map, so that it can be changed while newer files are read.
             let Some(mut entry) = self.files.remove(file) else {
                 continue;
             };
@@ -643,7 +655,7 @@ impl<F> FileEntry<F> {
     /// Whether the file is no longer written and receives no references from other files, so that
     /// its unreferenced records stay unreferenced.
     fn is_immutable(&self) -> bool {
-        self.kind != FileKind::Open && !self.filling
+        self.kind != FileKind::Open && !self.is_compaction_target
     }
 
     fn is_unneeded_by_all_shards(&self) -> bool {

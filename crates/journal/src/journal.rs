@@ -1,6 +1,10 @@
 //! The open journal: appending records, counting references and querying commit progress.
 //!
 //! Invariant: a failure of the journal is permanent.
+//!
+//! A record's *references* count its uses by the caller, such as the queues that hold a message.
+//! The counts are not stored, so the caller restores them after each recovery. A [`Batch`] in this
+//! module is a group of appends under one lock, not a batch on disk.
 
 pub(crate) mod checkpoint;
 pub(crate) mod commit_loop;
@@ -69,7 +73,9 @@ pub struct Journal<D: Disk> {
     pub(crate) inventory: Mutex<FileInventory>,
     /// Whether the caller has restored the reference counts after opening.
     pub(crate) needs_known: AtomicBool,
+    /// The last appended and the last committed index of each shard.
     pub(crate) marks: CommitProgress,
+    /// The free space in the segments that are already allocated.
     pub(crate) room: SegmentSpace,
     pub(crate) counts: AtomicCounters,
     pub(crate) offsets: sparse::RecordOffsetCache,
@@ -327,6 +333,7 @@ impl std::fmt::Debug for SpaceAvailableHook {
 /// The pending buffer, locked for several appends.
 #[derive(Debug)]
 pub struct Batch<'a> {
+    /// The lock guard. It is `None` only in `drop`, which unlocks before it wakes the writer.
     pending: Option<MutexGuard<'a, PendingAppends>>,
     wake: &'a Condvar,
     marks: &'a CommitProgress,
@@ -472,7 +479,8 @@ impl Drop for Batch<'_> {
     }
 }
 
-// Poisoning is ignored: a panic under one of these locks leaves consistent data (see `pending`).
+// These functions ignore poisoning, because a panic under one of these locks leaves consistent
+// data. In particular, the pending buffer discards a partly encoded record.
 
 pub(crate) fn lock_mutex<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

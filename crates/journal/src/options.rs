@@ -1,4 +1,7 @@
 //! The journal's size limits, reserves and delays.
+//!
+//! *Space reclamation*, called evacuation in the field names, copies the records that are still
+//! referenced out of mostly unused files, so that those files can be freed.
 
 use std::time::Duration;
 

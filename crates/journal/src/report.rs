@@ -16,7 +16,7 @@ pub struct OpenReport {
     pub segments: u64,
     /// The number of segments that had to be read.
     pub segments_read: u64,
-    /// Checkpoints that were replayed.
+    /// The checkpoints that were replayed, each as its shard and the last record index it covers.
     pub checkpoints: Vec<(ShardId, u64)>,
     /// Newer checkpoints that were ignored because they are damaged.
     pub checkpoints_damaged: Vec<String>,
@@ -125,7 +125,7 @@ pub struct Report {
     pub bytes: u64,
     /// Records that an earlier repair dropped.
     pub dropped: u64,
-    /// Valid checkpoints.
+    /// The valid checkpoints, each as its shard and the last record index it covers.
     pub checkpoints: Vec<(ShardId, u64)>,
     /// Damaged checkpoints, by file name.
     pub checkpoints_damaged: Vec<String>,

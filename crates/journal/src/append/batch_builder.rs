@@ -1,8 +1,9 @@
 //! Splits the records of a commit into batches, and computes their checksums for their offsets.
 //!
 //! This module does no I/O. Invariant: a batch takes whole records in order, as many as fit in the
-//! segment and in [`BATCH_BYTES_MAX`], and [`BatchBuilder::seal`] gives every record in it its
-//! checksums. They are computed beforehand, so that readers of the buffer need not wait for that.
+//! segment and in [`BATCH_BYTES_MAX`]. The checksums are computed while the batch is filled, which
+//! needs only read access to the record buffer. [`BatchBuilder::seal`] then copies them into the
+//! records, so that readers of the buffer are blocked only briefly.
 
 use std::io::IoSlice;
 
@@ -18,6 +19,7 @@ use crate::layout::{PAGE, to_u32, to_usize};
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BufferCursor {
     chunk: usize,
+    /// The byte offset within the chunk.
     at: usize,
 }
 
@@ -25,6 +27,7 @@ pub(crate) struct BufferCursor {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteTarget {
     pub(crate) segment: u64,
+    /// The segment's random number, which the checksum of each record header covers.
     pub(crate) salt: u64,
     pub(crate) offset: u64,
     /// Bytes from `offset` to the end of the segment.
@@ -48,13 +51,14 @@ pub(crate) struct BatchBuilder {
     checksums: Vec<(record::Checksums, usize)>,
     /// The offsets and reference counts of each shard's records. Only the first `used` elements are
     /// valid; the rest are kept for their allocations.
-    runs: Vec<(ShardId, ShardRecords)>,
+    shard_lists: Vec<(ShardId, ShardRecords)>,
     used: usize,
-    /// The position of each shard in `runs`.
+    /// The position of each shard in `shard_lists`.
     shards: Map<ShardId, usize>,
-    /// The position in `runs`, the per-shard lists, of the shard whose record was added last.
+    /// The position in `shard_lists` of the shard whose record was added last.
     recent: usize,
     pub(crate) records: u32,
+    /// The length of the batch in bytes, including its header.
     pub(crate) length: u64,
     classes: RecordClassSet,
     /// The size of the first record that did not fit, or 0 if all did.
@@ -62,7 +66,8 @@ pub(crate) struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Returns an empty batch, which serves to prove that the previous batch was synced.
+    /// Returns a batch without records. A batch is written only after the previous one was synced,
+    /// so an empty batch proves to recovery that the previous one was durable.
     pub(crate) fn empty() -> Self {
         Self {
             length: batch::HEADER_BYTES,
@@ -83,7 +88,7 @@ impl BatchBuilder {
         self.used = 0;
         self.recent = 0;
         self.shards.clear();
-        self.runs.truncate(SHARD_BUFFERS_KEPT);
+        self.shard_lists.truncate(SHARD_BUFFERS_KEPT);
         self.length = batch::HEADER_BYTES;
         self.classes = RecordClassSet::default();
         self.overflow_bytes = 0;
@@ -121,9 +126,9 @@ impl BatchBuilder {
             let (checksums, references) = computed.unwrap_or_default();
             self.checksums.push((checksums, to_usize(header.size())));
             let slot = self.find_or_add_shard(header.position.shard);
-            if let Some((_, run)) = self.runs.get_mut(slot) {
+            if let Some((_, list)) = self.shard_lists.get_mut(slot) {
                 let offset = to_u32(to_usize(offset));
-                run.push(header.position.index, offset, header.size(), references);
+                list.push(header.position.index, offset, header.size(), references);
             }
             self.records += 1;
             self.classes.insert(header.class);
@@ -150,30 +155,33 @@ impl BatchBuilder {
 
     /// Returns each shard in the batch, with the offsets and reference counts of its records.
     pub(crate) fn records_by_shard(&self) -> impl Iterator<Item = (ShardId, &ShardRecords)> {
-        let used = self.runs.iter().take(self.used);
-        used.map(|(shard, run)| (*shard, run))
+        let used = self.shard_lists.iter().take(self.used);
+        used.map(|(shard, list)| (*shard, list))
     }
 
-    /// Returns the position of the shard's record list in `runs`, adding a list if necessary.
+    /// Returns the position of the shard's list in `shard_lists`, adding a list if necessary.
     fn find_or_add_shard(&mut self, shard: ShardId) -> usize {
-        let used = self.runs.get(..self.used);
-        let recent = used.and_then(|runs| runs.get(self.recent));
-        if recent.is_none_or(|(run_shard, _)| *run_shard != shard) {
+        let used = self.shard_lists.get(..self.used);
+        let recent = used.and_then(|shard_lists| shard_lists.get(self.recent));
+        if recent.is_none_or(|(list_shard, _)| *list_shard != shard) {
             self.recent = *self.shards.entry(shard).or_insert(self.used);
         }
+        // If the shard is new to this batch, it takes the first unused list.
         if self.recent == self.used {
             self.used += 1;
-            match self.runs.get_mut(self.recent) {
-                Some((run_shard, run)) => {
-                    *run_shard = shard;
-                    run.clear();
+            match self.shard_lists.get_mut(self.recent) {
+                Some((list_shard, list)) => {
+                    *list_shard = shard;
+                    list.clear();
                 }
-                None => self.runs.push((shard, ShardRecords::default())),
+                None => self.shard_lists.push((shard, ShardRecords::default())),
             }
         }
         self.recent
     }
 
+    /// Builds the batch's header. `number` is the batch's sequence number, `previous` is the
+    /// segment that holds the preceding batch, and `seconds` is the Unix time of the write.
     pub(crate) fn build_header(
         &self,
         target: WriteTarget,

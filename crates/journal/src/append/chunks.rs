@@ -2,6 +2,8 @@
 //!
 //! The writer completes the checksums, because they depend on a record's offset. Invariant: no
 //! record spans two chunks.
+//!
+//! The memory is a list of *chunks*, which are byte vectors that are reused between commits.
 
 use menzil_model::{Class, Position, ShardId};
 
@@ -107,7 +109,7 @@ impl Chunks {
     /// Appends the records of one chunk of `source`, and returns the place of the first. A short
     /// chunk is copied. A longer one is moved, and `source` gets an empty chunk in exchange.
     pub(crate) fn take_chunk(&mut self, source: &mut Self, number: usize) -> Option<Place> {
-        // This call only discards a partial record, as does the one before the move below.
+        // `open_chunk` is called here only to discard a partial record at the end of `source`.
         source.open_chunk();
         let records = source.chunks.get_mut(number)?;
         if records.len() <= COPIED_BYTES_MAX
@@ -120,6 +122,7 @@ impl Chunks {
             return Some(Place { chunk, offset });
         }
 
+        // Discard any partial record before another chunk is placed after it.
         self.open_chunk();
         let chunk = self.used;
         self.tail = records.len();
@@ -131,10 +134,11 @@ impl Chunks {
         Some(Place { chunk, offset: 0 })
     }
 
-    /// Removes all records, and keeps chunks for about `kept_bytes` of later ones.
+    /// Removes all records, and keeps enough empty chunks for about `kept_bytes` of future records.
     pub(crate) fn clear(&mut self, kept_bytes: usize) {
         let mut bytes = 0;
         self.chunks.retain_mut(|chunk| {
+            // A nearly empty chunk still occupies memory, so it counts as a quarter of a chunk.
             bytes += chunk.len().clamp(CHUNK_BYTES / 4, CHUNK_BYTES);
             chunk.clear();
             bytes <= kept_bytes && (CHUNK_BYTES..=2 * CHUNK_BYTES).contains(&chunk.capacity())

@@ -13,7 +13,8 @@ use menzil_model::{Map, ShardId};
 pub struct Marks {
     appended: AtomicU64,
     committed: AtomicU64,
-    /// Held by the shard's `ShardBatch`, whose records are appended but not yet pending.
+    /// The lock that a `ShardBatch` holds while it has records that it has not yet handed over to
+    /// the writer's buffer.
     staging: Mutex<()>,
 }
 
@@ -32,6 +33,8 @@ impl Marks {
     /// The caller must not hold a batch of the shard.
     #[doc(hidden)]
     pub fn wait_for_hand_over(&self) {
+        // A batch holds this lock until it has handed over its records, so acquiring it is the
+        // wait.
         drop(self.lock_staging());
     }
 

@@ -6,6 +6,9 @@
 //! chunk 0: │ header 0 │ payload │ header │ payload │ …      chunk 1: │ header │ …
 //! runs:    shard → first index, [chunk, offset] of some of its records
 //! ```
+//!
+//! Records are either encoded directly into this buffer, or *staged*: encoded in a separate buffer
+//! of one shard, and moved here later. A *run* is the buffered records of one shard.
 
 use std::sync::Arc;
 
@@ -59,6 +62,7 @@ pub(crate) enum WriterWaitCondition {
 struct ShardIndexCounter {
     shard: ShardId,
     index: u64,
+    /// The shard's last appended and last committed index, which other threads read.
     marks: Arc<Marks>,
 }
 
@@ -84,7 +88,8 @@ impl PendingAppends {
         (position, bytes)
     }
 
-    /// Takes over staged records, which start at `first`, and their reference changes.
+    /// Moves staged records and their reference count changes into this buffer. `first` is the
+    /// position of the first staged record.
     pub(crate) fn accept(
         &mut self,
         progress: &CommitProgress,
@@ -98,14 +103,16 @@ impl PendingAppends {
         }
         let slot = self.find_or_add_shard(progress, first.shard, Some(first.index));
         if let Some(next) = self.shards.get_mut(slot) {
+            // A gap or an overlap in the shard's indexes fails the journal.
             self.buffer.chunks.is_corrupted |= next.index != first.index;
             next.index += staged.index.records();
         }
         self.buffer.extend(first, staged);
     }
 
-    /// Records that a caller waits for a record, and with it for `deferred` records. Returns false
-    /// if that record is already being written.
+    /// Notes that a caller waits for the commit of the record at `position`. `deferred` is the
+    /// number of records that the caller appended without requesting a commit, which now count as
+    /// awaited. Returns false if the writer has already taken the record from this buffer.
     pub(crate) fn wait_for(&mut self, position: Position, deferred: u64) -> bool {
         let is_pending = self.buffer.contains(position);
         if is_pending {
@@ -131,7 +138,8 @@ impl PendingAppends {
         self.awaited > 0 || self.commit_requested
     }
 
-    /// Whether the waiting writer must be woken for the records just appended.
+    /// Returns whether the writer must be woken for the records just appended. If so, this clears
+    /// the wait condition, so that only one caller wakes the writer.
     pub(crate) fn should_wake_writer(&mut self) -> bool {
         let wake = match self.waiting {
             WriterWaitCondition::No => false,
@@ -183,10 +191,12 @@ pub(crate) struct RecordBuffer {
     runs: Vec<BufferedShardRecords>,
     /// For each shard, the position of its record list in `runs`.
     shards: Map<ShardId, usize>,
+    /// The position in `runs` that was used last, which usually saves a lookup in `shards`.
     recent: usize,
     bytes: u64,
 }
 
+/// The run of one shard: the index of its first record, and the locations of its records.
 #[derive(Debug)]
 struct BufferedShardRecords {
     shard: ShardId,

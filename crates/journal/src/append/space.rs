@@ -12,6 +12,8 @@
 //! active: │ written │ left │   prepared: │ segment │ … │   last prepared: │ reserve │
 //!                    └─────── publishes ───────────────┘ └ acknowledgements only ──┘
 //! ```
+//!
+//! A *prepared* segment is a file that has been allocated, but has no batches yet.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -39,7 +41,8 @@ pub(crate) struct SegmentSpace {
     reserve: AtomicU64,
     /// The bytes that are appended but not yet committed.
     unwritten: AtomicU64,
-    /// The free bytes that callers have set aside with a [`Reservation`], or for staged records.
+    /// The free bytes that are set aside for a [`Reservation`], or for records that a shard has
+    /// encoded but not yet handed to the writer. They are unrelated to the reserve segment.
     promised: AtomicU64,
     full: AtomicBool,
     is_emergency: AtomicBool,
@@ -122,6 +125,7 @@ impl SegmentSpace {
             return false;
         }
         let space_needed = disk_space_for_payload(bytes);
+        // The first sector of a segment holds its header.
         if space_needed > segment_bytes - SECTOR {
             // An oversized record gets its own segment, which is allocated only when it is needed.
             return self.disk_space_state() == Space::Ample;
@@ -130,7 +134,7 @@ impl SegmentSpace {
         // Space reserved by other callers counts only on a full disk; otherwise they can allocate
         // more.
         let promised = if self.disk_space_state() == Space::Full {
-            self.reserved_bytes()
+            self.promised_bytes()
         } else {
             0
         };
@@ -144,18 +148,23 @@ impl SegmentSpace {
         let space_needed = disk_space_for_payload(bytes.saturating_add(bytes / 4));
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
         self.reserve.load(Ordering::Acquire) > 0
-            && self.unwritten_bytes() + self.reserved_bytes() + space_needed <= left
+            && self.unwritten_bytes() + self.promised_bytes() + space_needed <= left
     }
 
     /// Reserves space for `bytes` in the preallocated segments, as
     /// [`fits_in_prepared_segments`](Self::fits_in_prepared_segments) counts it, so that later
     /// callers cannot use it.
     pub(crate) fn reserve_bytes(&self, bytes: u64) -> Reservation<'_> {
+        // Add the same allowance for wasted space as `fits_in_prepared_segments` does.
         let bytes = bytes.saturating_add(bytes / 4);
         self.promise_bytes(bytes);
-        Reservation { room: self, bytes }
+        Reservation {
+            space_counters: self,
+            bytes,
+        }
     }
 
+    /// Sets `bytes` of the free space aside until `withdraw_promise` returns them.
     pub(crate) fn promise_bytes(&self, bytes: u64) {
         self.promised.fetch_add(bytes, Ordering::AcqRel);
     }
@@ -164,7 +173,7 @@ impl SegmentSpace {
         self.promised.fetch_sub(bytes, Ordering::AcqRel);
     }
 
-    fn reserved_bytes(&self) -> u64 {
+    fn promised_bytes(&self) -> u64 {
         self.promised.load(Ordering::Acquire)
     }
 
@@ -185,13 +194,13 @@ impl SegmentSpace {
 /// dropped.
 #[derive(Debug)]
 pub struct Reservation<'a> {
-    room: &'a SegmentSpace,
+    space_counters: &'a SegmentSpace,
     bytes: u64,
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.room.withdraw_promise(self.bytes);
+        self.space_counters.withdraw_promise(self.bytes);
     }
 }
 

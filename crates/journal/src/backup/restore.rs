@@ -23,8 +23,8 @@ pub fn restore<D: Disk>(backup: &D, target: &D, until: Until) -> Result<Option<u
     restore_with(backup, target, until, &mut || Ok(()))
 }
 
-/// As [`restore`]. `complete` adds other files once the journal is in `target`; no server can start
-/// there unless it succeeds.
+/// Restores the backup as [`restore`] does, and calls `complete` to add other files once the
+/// journal is in `target`. No server can start there unless that callback succeeds.
 pub fn restore_with<D: Disk>(
     backup: &D,
     target: &D,
@@ -84,6 +84,7 @@ fn copy_last_segment<D: Disk>(
     let length = bytes.len();
     bytes.truncate(to_usize(last_batch.offset + u64::from(last_batch.length)));
     bytes.resize(length, 0);
+    // The restore point may be inside the batch, so write a header with the shortened length.
     write_field(
         &mut bytes,
         to_usize(last_batch.offset),

@@ -2,6 +2,10 @@
 //! began.
 //!
 //! Invariant: no commit waits for a backup's reads.
+//!
+//! A *pin* prevents the reuse of the segments that a backup has not copied yet. A *floor*
+//! identifies a segment by the number of its first batch. A *cold file* holds the records that
+//! compaction has copied out of other files.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +26,9 @@ use crate::layout::to_usize;
 /// the disk is full.
 pub struct Sender<'a, D: Disk> {
     journal: &'a Journal<D>,
+    /// The ID of this backup's pin.
     pin: u64,
+    /// The byte ranges of files that remain to be sent in this round.
     pub(super) extents: VecDeque<Extent<D::File>>,
     has_sent_format: bool,
     is_in_round: bool,
@@ -61,6 +67,8 @@ impl<D: Disk> Journal<D> {
             let is_intact =
                 |name: &FileName| matches!(checkpoint_file::read(&self.disk, *name), Ok(Some(_)));
             let name = FileName::Checkpoint(*shard, *index);
+            // Read whichever copy of the checkpoint is intact, but send it under the first copy's
+            // name.
             let source = files.into_iter().find(is_intact).unwrap_or(name);
             let file = Arc::new(self.disk.open(&source.to_string())?);
             let length = file.len()?;
@@ -78,6 +86,7 @@ impl<D: Disk> Journal<D> {
         let cold = locations
             .file_entries()
             .filter(|entry| entry.kind == FileKind::Cold);
+        // Cold files are sent from offset 0. Their floor is 0 too, so every segment stays pinned.
         extents.extend(cold.map(|entry| Extent::of(entry, 0, 0)));
         Ok(Sender {
             journal: self,
@@ -98,6 +107,7 @@ impl<D: Disk> Sender<'_, D> {
         }
         if !self.has_sent_format {
             self.has_sent_format = true;
+            // A floor of 0 releases nothing. The call only checks that the pin is still valid.
             self.unpin_segments_before(0)?;
             // A backup has a manifest instead of the journal's list of required files.
             let data = format_file_content(FORMAT_WITHOUT_INVENTORY).into_bytes();
@@ -113,6 +123,7 @@ impl<D: Disk> Sender<'_, D> {
         let Some(mut extent) = self.extents.pop_front() else {
             self.is_in_round = false;
             self.unpin_segments_before(self.end.floor)?;
+            // A chunk without a name ends the round. Its offset field holds the last batch number.
             let last = Chunk {
                 offset: self.end.batch,
                 ..Chunk::default()
@@ -170,6 +181,8 @@ impl<D: Disk> Sender<'_, D> {
         }
     }
 
+    /// Allows the segments before `floor` to be reused. Fails with [`BackupError::Overtaken`] if
+    /// the journal has revoked the pin to free disk space.
     fn unpin_segments_before(&self, floor: u64) -> Result<(), BackupError> {
         let is_valid = write_lock(&self.journal.locations)
             .pins

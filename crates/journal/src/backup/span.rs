@@ -48,13 +48,14 @@ pub fn span<D: Disk>(backup: &D) -> Result<Span, BackupError> {
 /// would have if the log ended there.
 pub(super) struct RestorePointSearch {
     until: Until,
+    /// The last record index that each shard's checkpoint covers.
     checkpoints: Map<ShardId, u64>,
     /// The restore point after the last record scanned.
     current: Option<BatchHeader>,
     /// The restore point after the last batch scanned.
     last: Option<BatchHeader>,
     /// The latest valid restore point, used if the next record is the one in [`Until::Before`].
-    latest: Option<BatchHeader>,
+    last_valid_point: Option<BatchHeader>,
     /// The restore point that `until` selects, once the scan has reached it.
     found: Option<BatchHeader>,
     /// The latest batch timestamp so far. It is a maximum because the clock may have been set back.
@@ -75,7 +76,7 @@ pub(super) fn search_restore_points<D: Disk>(
         checkpoints: listing.checkpoints.newest_index_by_shard(),
         current: None,
         last: None,
-        latest: None,
+        last_valid_point: None,
         found: None,
         seconds: 0,
         span: Span::default(),
@@ -125,8 +126,10 @@ impl RestorePointSearch {
             .last
             .is_none_or(|last| last.number + 1 != header.number)
         {
+            // This is the first batch, or the log has a gap before it.
             self.discard_earlier_restore_points();
         } else if self.seconds > 0 && header.seconds > self.seconds {
+            // For any time between the two batches, the restored log ends with the earlier batch.
             let between = self.seconds + 1..=header.seconds;
             if matches!(self.until, Until::Time(time) if between.contains(&time)) {
                 self.found = self.last;
@@ -166,22 +169,23 @@ impl RestorePointSearch {
             .get(&shard)
             .is_some_and(|covered| index <= *covered)
         {
+            // The shard's checkpoint includes this record, so the log cannot end before it.
             self.discard_earlier_restore_points();
         }
         if self.until == Until::Position(found.position()) {
             self.found = self.current;
         } else if self.until == Until::Before(found.position()) {
-            self.found = self.latest;
+            self.found = self.last_valid_point;
         }
 
-        self.latest = self.current;
+        self.last_valid_point = self.current;
         let indexes = self.span.indexes.entry(shard).or_insert(index..=index);
         *indexes = *indexes.start()..=index;
     }
 
     /// Discards all restore points before the current one.
     fn discard_earlier_restore_points(&mut self) {
-        self.latest = None;
+        self.last_valid_point = None;
         self.found = None;
         self.span = Span::default();
     }

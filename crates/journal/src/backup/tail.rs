@@ -4,6 +4,10 @@
 //! Invariant: the bytes of a segment before a [`Mark`] never change, so a base and the log may
 //! overlap. A tail fails if batches or records are missing after its mark, or if a shard's state
 //! was imported and so cannot be rebuilt from the log.
+//!
+//! A *pin* prevents the reuse of the segments that a backup has not copied yet. A *floor*
+//! identifies a segment by the number of its first batch. A *cold file* holds the records that
+//! compaction has copied out of other files.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -39,7 +43,7 @@ pub struct Mark {
     pub batch: u64,
     /// The checksum of the bytes just before the mark. It detects diverged copies of a directory.
     pub checksum: u32,
-    /// The last record of each shard.
+    /// The index of each shard's last record, by shard ID.
     pub ends: BTreeMap<u32, u64>,
     /// The shards that have records in the segment.
     pub open: BTreeSet<u32>,
@@ -119,6 +123,7 @@ impl<D: Disk> Journal<D> {
     #[doc(hidden)]
     pub fn base(&self) -> Result<Base<'_, D>, BackupError> {
         let tail = self.tail();
+        // Start an ordinary backup only to obtain its open checkpoints and cold files.
         let files = std::mem::take(&mut self.backup()?.extents).into_iter();
         let is_cold =
             |extent: &Extent<_>| matches!(FileName::parse(&extent.name), FileName::Cold(_));
@@ -157,6 +162,7 @@ impl<D: Disk> Tail<'_, D> {
                 mark.offset <= extent.range.end
                     && self.checksum(&extent, mark.offset)? == mark.checksum
             }
+            // The segment is no longer present, so only the batch numbers can be compared.
             None => mark.batch <= self.journal.last_batch(),
         };
         if is_same_log {
@@ -194,7 +200,7 @@ impl<D: Disk> Tail<'_, D> {
         };
         let mut mark = self
             .mark
-            .follow(entry, &locations)
+            .advanced_through(entry, &locations)
             .ok_or(BackupError::Overtaken)?;
         let extent = Extent::of(entry, self.mark.start_in(entry), mark.floor);
         drop(locations);
@@ -215,6 +221,7 @@ impl<D: Disk> Tail<'_, D> {
         let Some(Step { extent, mark }) = self.next_step()? else {
             return Ok(None);
         };
+        // The first sector of a segment holds the segment's header, not a batch.
         let offset = extent.range.start.max(SECTOR);
         let header = read_pages(&mut self.buffer, &extent, offset..offset + SECTOR)?;
         let batch = BatchHeader::decode_from_slice(header, offset, mark.segment, Some(extent.salt));
@@ -264,7 +271,8 @@ impl<D: Disk> Base<'_, D> {
         let Some(Extent { name, file, .. }) = self.checkpoints.pop_front() else {
             return Ok(None);
         };
-        // The file of a replaced checkpoint can be reused as a reserve.
+        // Verify the contents, because the file may have been reused to reserve disk space after a
+        // newer checkpoint replaced it.
         let bytes = read_all(&*file)?;
         let position = FileName::parse(&name).checkpoint_position();
         match position.and_then(|(shard, index)| checkpoint_file::decode(&bytes, shard, index)) {
@@ -288,6 +296,7 @@ impl<D: Disk> Base<'_, D> {
             .pins
             .get_mut(tail.pin)
             .ok_or(BackupError::Overtaken)?;
+        // The base does not include later segments, so they need not be pinned.
         pin.ceiling = tail.mark.floor;
         let mut segments: Vec<_> = segments_from(&locations, 0)
             .map(|entry| Extent::of(entry, 0, entry.contents.first_number))
@@ -342,7 +351,11 @@ impl Mark {
 
     /// Returns the mark at the end of the segment, or `None` if batches or records are missing
     /// between this mark and that segment.
-    fn follow<F>(&self, entry: &FileEntry<F>, locations: &LocationIndex<F>) -> Option<Self> {
+    fn advanced_through<F>(
+        &self,
+        entry: &FileEntry<F>,
+        locations: &LocationIndex<F>,
+    ) -> Option<Self> {
         let is_same_segment = entry.segment.id == self.segment;
         if !is_same_segment && entry.contents.first_number != self.batch + 1 {
             return None;
@@ -388,6 +401,7 @@ impl Mark {
 }
 
 impl<F> Extent<F> {
+    /// Returns the extent of a file from offset `start` to the end of its last batch.
     pub(super) fn of(entry: &FileEntry<F>, start: u64, floor: u64) -> Self {
         Self {
             name: file_name(entry.segment.id, entry.kind).to_string(),

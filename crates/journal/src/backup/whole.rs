@@ -29,8 +29,9 @@ pub fn seal(backup: &OsDisk, end: &Mark) -> Result<(), BackupError> {
     Ok(manifest.write(backup)?)
 }
 
-/// Restores a sealed backup to its end, as [`super::restore_with`] does. Files that no server
-/// changes are linked rather than copied, so delete the backup before a server reuses them.
+/// Restores a backup that [`seal`] has completed, as [`super::restore_with`] does. Complete files
+/// are hard-linked rather than copied. Delete the backup afterwards, because a server that reuses
+/// such a file also overwrites it in the backup.
 pub fn restore_downloaded(
     backup: &OsDisk,
     target: &OsDisk,
@@ -54,8 +55,8 @@ pub fn restore_downloaded(
         link_with_sidecar(backup, target, file, FileName::Cold(file.segment.id))?;
     }
     for file in &listing.used {
-        let is_sealed = file.number <= end.batch && file.segment.id != end.segment;
-        if is_sealed {
+        let is_complete_segment = file.number <= end.batch && file.segment.id != end.segment;
+        if is_complete_segment {
             link_with_sidecar(backup, target, file, FileName::Segment(file.segment.id))?;
         }
     }

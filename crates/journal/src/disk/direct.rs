@@ -48,6 +48,7 @@ pub(crate) fn reopen_for_direct_io(_file: &File) -> Option<File> {
 /// readers, so it goes through the page cache for the benefit of the next one.
 #[derive(Debug, Default)]
 pub(crate) struct ReadRegionTracker {
+    /// For each region of `REGION_BYTES`, whether it has been read.
     regions: Mutex<Vec<bool>>,
 }
 
@@ -59,6 +60,7 @@ impl ReadRegionTracker {
             .is_some_and(|was_read| *was_read)
     }
 
+    /// Marks the regions that lie entirely between the offsets `start` and `end` as read.
     fn mark_read(&self, start: u64, end: u64) {
         let first = to_usize(start.div_ceil(REGION_BYTES));
         let after = to_usize(end / REGION_BYTES);
@@ -127,6 +129,7 @@ pub(crate) struct DirectReadSource<'a> {
 /// A cache of the most recently read blocks, for sequential readers.
 #[derive(Debug, Default)]
 pub(crate) struct BlockCache {
+    /// The blocks, from the least to the most recently used.
     cached: Mutex<Vec<CachedBlock>>,
 }
 
@@ -153,6 +156,9 @@ impl BlockCache {
         while !rest.is_empty() {
             let mut block = self.take_block(version, offset);
             if !block.contains(version, offset) {
+                // Test the middle of the range, because regions at its edges may be only partly
+                // read. If this is a repeated read, return the unused block as the first to be
+                // evicted.
                 if source.history.was_read(offset + rest.len() as u64 / 2) {
                     self.lock_blocks().insert(0, block);
                     return Ok(false);
@@ -199,6 +205,7 @@ impl BlockCache {
             return;
         }
         drop(cached);
+        // Data that was read before will be read through the page cache, so do not load it.
         if source.history.was_read(next + REGION_BYTES) {
             return;
         }

@@ -66,7 +66,7 @@ impl MemoryDisk {
         self.lock_state().restart();
     }
 
-    /// The `nth` sync of a file from now on (1 is the next) fails and so do all after it,
+    /// Makes the `nth` file sync from now fail, where 1 is the next sync. All later syncs fail too,
     /// until the disk is restarted by [`crash`](Self::crash) or [`kill`](Self::kill).
     pub fn fail_sync(&self, nth: u64) {
         self.lock_state().syncs_left = Some(nth.saturating_sub(1));
@@ -311,6 +311,7 @@ impl DiskFile for MemoryFile {
     fn zero_fill(&self, length: u64) -> io::Result<()> {
         let mut state = self.lock_state()?;
         state.count_down_to_power_failure()?;
+        // If the disk fills up, zero the part that was allocated before returning the error.
         let grown = state.grow_file(self.inode, length);
         let inode = state.inode(self.inode)?;
         let zeros = vec![0; inode.current.len().min(to_usize(length))];
@@ -339,15 +340,20 @@ impl Drop for MemoryLock {
 #[derive(Clone, Debug, Default)]
 struct MemoryDiskState {
     inodes: BTreeMap<u64, Inode>,
+    /// The directory as reads see it, from file name to inode number.
     names: BTreeMap<String, u64>,
+    /// The directory as of its last sync.
     durable: BTreeMap<String, u64>,
     changes: Vec<DirectoryChange>,
     inodes_made: u64,
     locks: BTreeSet<String>,
+    /// The number of restarts. Handles and locks from an earlier generation are invalid.
     generation: u64,
     entropy: u64,
     syncs: u64,
     capacity: Option<u64>,
+    /// The number of syncs that succeed before a scheduled failure. The next two fields count
+    /// writes and all modifying calls in the same way.
     syncs_left: Option<u64>,
     writes_left: Option<u64>,
     operations_left: Option<u64>,

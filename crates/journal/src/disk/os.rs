@@ -3,6 +3,9 @@
 //! It uses blocking system calls, not `io_uring`. Batches, zero fills and long reads use direct I/O
 //! where it is available (ADR 0007). Invariant: `sync_data` is the platform's real sync
 //! (`fdatasync` on Linux, the only tested platform).
+//!
+//! A *replay* is a sequential read of stored records that other readers may repeat. Replays use the
+//! page cache.
 
 use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
@@ -32,7 +35,7 @@ pub struct OsDisk {
 /// The state shared by all files of a disk.
 #[derive(Debug, Default)]
 struct SharedBuffers {
-    files: AtomicU64,
+    next_file_number: AtomicU64,
     blocks: BlockCache,
     /// The aligned buffer in which batches are assembled for direct writes.
     write_buffer: Mutex<Option<AlignedBuffer>>,
@@ -53,6 +56,7 @@ impl OsDisk {
             {
                 return Err(error);
             }
+            // Sync the parent, so that the new directory survives a power failure.
             if let Some(parent) = path.canonicalize()?.parent() {
                 File::open(parent)?.sync_all()?;
             }
@@ -76,7 +80,7 @@ impl OsDisk {
     fn wrap_file(&self, file: File) -> OsFile {
         OsFile {
             file,
-            number: self.shared.files.fetch_add(1, Ordering::Relaxed),
+            number: self.shared.next_file_number.fetch_add(1, Ordering::Relaxed),
             changes: AtomicU64::new(0),
             end: AtomicU64::new(u64::MAX),
             direct: OnceLock::new(),
@@ -162,6 +166,7 @@ impl Disk for OsDisk {
     }
 
     fn entropy(&self) -> u64 {
+        // The randomness comes from the keys of `RandomState`, which differ on every call.
         RandomState::new().hash_one(std::process::id())
     }
 }
@@ -175,7 +180,7 @@ pub struct OsFile {
     /// A modification count that invalidates cached blocks. It is incremented before and after each
     /// write that is not an append.
     changes: AtomicU64,
-    /// The offset at which the next append starts.
+    /// The offset at which the next append starts, or `u64::MAX` before the first append.
     end: AtomicU64,
     /// The handle for direct I/O, opened on first use.
     direct: OnceLock<Option<File>>,
@@ -213,6 +218,8 @@ impl OsFile {
         })
     }
 
+    /// Runs a write that may change cached bytes. The second increment of the modification count
+    /// invalidates any block that was read while the write was in progress.
     fn overwrite_invalidating_cache<T>(
         &self,
         write: impl FnOnce() -> io::Result<T>,
@@ -294,6 +301,7 @@ impl OsFile {
         direct.write_all_at(rest, offset)
     }
 
+    /// Writes the slices through the page cache, and continues after partial writes.
     fn write_buffered(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let mut offset = offset;
         let mut slices: Vec<&[u8]> = slices.iter().map(|slice| &**slice).collect();
@@ -438,6 +446,7 @@ impl DiskFile for OsFile {
 
         let allocate = || fallocate(&self.file, FallocateFlags::empty(), 0, length);
         match self.overwrite_invalidating_cache(|| Ok(retry_on_intr(allocate)))? {
+            // `fallocate` succeeded, so no zeros had to be written.
             Ok(()) => Ok(0),
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
                 self.zero_fill(length).map(|()| length)
@@ -451,6 +460,8 @@ impl DiskFile for OsFile {
         use rustix::fs::{SeekFrom, seek};
 
         let mut end = 0;
+        // Skip from one data region to the next. `NXIO` means that no data follows. After any other
+        // failure, assume that the whole file has been written.
         loop {
             let data = seek(&self.file, SeekFrom::Data(end));
             match data.and_then(|data| seek(&self.file, SeekFrom::Hole(data))) {

@@ -15,6 +15,9 @@
 //! previous  the segment that holds batch number-1, 0 for none
 //! sec       the time of the write, in seconds since 1970; 0 if unknown
 //! ```
+//!
+//! A file's *salt* is a random number that distinguishes its data from that of an earlier use of
+//! the file.
 
 use menzil_model::Class;
 
@@ -158,7 +161,8 @@ pub(crate) fn starts_with_magic(bytes: &[u8]) -> bool {
 pub(crate) struct RecordClassSet(u16);
 
 impl RecordClassSet {
-    /// All record classes. This is assumed for lost records whose classes are unknown.
+    /// The set of all record classes, which are numbered from 1 to 3. It is assumed for lost
+    /// records whose classes are unknown.
     pub(crate) const ALL: Self = Self(0b1110);
 
     pub(crate) fn insert(&mut self, class: Class) {
@@ -169,8 +173,9 @@ impl RecordClassSet {
         self.0 & (1 << (class as u8)) != 0
     }
 
-    /// Guesses the class (kind) of a lost record from the classes in its batch. Topology takes
-    /// precedence; otherwise `hint`, from the damaged header, is used if the batch has that class.
+    /// Guesses the class of a lost record from the classes in its batch. Topology takes precedence,
+    /// because its loss is the most serious. Otherwise `hint`, the class in the damaged header, is
+    /// used if the batch has that class.
     pub(crate) fn guess_class_of_lost_record(self, hint: Option<Class>) -> Class {
         if self.contains(Class::Topology) {
             return Class::Topology;

@@ -29,6 +29,7 @@ use crate::layout::{PAGE, SECTOR, checksum, to_u32, to_usize, u32_at, u64_at, wr
 pub(crate) struct FileInventory {
     /// The names of the required files, or `None` if neither copy of the inventory can be read.
     listed: Option<BTreeSet<FileName>>,
+    /// The version number of the list, which increases with every write.
     generation: u64,
     files: [InventoryFileState; 2],
     /// Whether the `format` file says that the directory has a list of required files.
@@ -80,6 +81,7 @@ impl FileInventory {
             };
         }
 
+        // If no copy was readable, report a permission error as such rather than as damage.
         match permission_error {
             Some(error) if inventory.listed.is_none() => Err(error),
             Some(_) | None => Ok(inventory),
@@ -159,6 +161,8 @@ impl FileInventory {
         let mut files: Vec<_> = INVENTORIES.into_iter().zip(&mut self.files).collect();
         files.sort_by_key(|(_, state)| **state);
         for (name, state) in files {
+            // A torn or intact file is overwritten in place, and counts as torn until that
+            // succeeds. A missing or damaged file is created again.
             if *state > InventoryFileState::Damaged {
                 *state = InventoryFileState::Torn;
                 overwrite(&disk.open(name)?, &bytes)?;
@@ -224,6 +228,7 @@ fn encode(generation: u64, names: &BTreeSet<FileName>) -> Vec<u8> {
 
 /// Decodes an inventory file into its generation and its list of names.
 fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), InventoryFileState> {
+    // Verify the first sector before trusting the header fields in it.
     verified_sector_data(bytes).ok_or(InventoryFileState::Damaged)?;
     let generation = u64_at(bytes, 0).ok_or(InventoryFileState::Damaged)?;
     let length = u32_at(bytes, 8).ok_or(InventoryFileState::Damaged)?;
@@ -239,6 +244,7 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), InventoryFileState>
         list.extend_from_slice(verified_sector_data(sector).ok_or(InventoryFileState::Damaged)?);
     }
     list.truncate(length as usize);
+    // Every sector is intact, so a mismatch means that they come from different updates.
     if checksum(&list) != crc {
         return Err(InventoryFileState::Torn);
     }

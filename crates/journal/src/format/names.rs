@@ -12,9 +12,13 @@ use crate::disk::{Disk, DiskFile};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FileName {
     Segment(u64),
+    /// A file of records that compaction has copied out of other files.
     Cold(u64),
+    /// The index file of the segment or cold file with this number, named `directory-N`.
     Sidecar(u64),
+    /// A freed segment file that is kept for reuse.
     Spare(u64),
+    /// A shard's checkpoint, with the index of the last record that it covers.
     Checkpoint(ShardId, u64),
     CheckpointCopy(ShardId, u64),
     /// A journal file name with the suffix `.tmp`.

@@ -14,6 +14,9 @@
 //!
 //! Until a record is sealed (its checksums computed), the header checksum field holds its reference
 //! count.
+//!
+//! A file's *salt* is a random number that distinguishes its data from that of an earlier use of
+//! the file.
 
 use menzil_model::{Class, Position, ShardId};
 
@@ -52,16 +55,20 @@ impl RecordHeader {
         align_to_8(HEADER_BYTES + u64::from(self.length))
     }
 
-    /// Encodes the header without its checksums, which are added once the record's file offset is
-    /// known.
+    /// Encodes the header with `references` in the field of the header checksum. The checksum
+    /// replaces it once the record's file offset is known.
     pub(crate) fn encode(&self, references: u32) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
         write_field(&mut bytes, 0, &self.length.to_le_bytes());
         write_field(&mut bytes, 4, &[self.class as u8, self.flags]);
         write_field(&mut bytes, 6, &MAGIC);
         write_field(&mut bytes, 8, &self.position.shard.0.to_le_bytes());
-        write_field(&mut bytes, PAYLOAD_CRC, &self.payload_crc.to_le_bytes());
-        write_field(&mut bytes, HEADER_CRC, &references.to_le_bytes());
+        write_field(
+            &mut bytes,
+            PAYLOAD_CRC_OFFSET,
+            &self.payload_crc.to_le_bytes(),
+        );
+        write_field(&mut bytes, HEADER_CRC_OFFSET, &references.to_le_bytes());
         write_field(&mut bytes, 20, &self.term.to_le_bytes());
         write_field(&mut bytes, 24, &self.position.index.to_le_bytes());
         bytes
@@ -80,7 +87,7 @@ impl RecordHeader {
             flags: *record.get(5)?,
             term: u32_at(record, 20)?,
             length: u32_at(record, 0)?,
-            payload_crc: u32_at(record, PAYLOAD_CRC)?,
+            payload_crc: u32_at(record, PAYLOAD_CRC_OFFSET)?,
         })
     }
 
@@ -112,9 +119,9 @@ impl RecordHeader {
 /// Whether `record` starts with a header whose checksum is valid for this offset in the file.
 #[inline]
 pub(crate) fn has_valid_header_checksum(record: &[u8], offset: u64, salt: u64) -> bool {
-    record
-        .first_chunk::<HEADER>()
-        .is_some_and(|header| u32_at(header, HEADER_CRC) == Some(header_crc(header, offset, salt)))
+    record.first_chunk::<HEADER>().is_some_and(|header| {
+        u32_at(header, HEADER_CRC_OFFSET) == Some(header_crc(header, offset, salt))
+    })
 }
 
 /// Reconstructs a header with one damaged byte by trying every value. Use the result only to
@@ -168,13 +175,16 @@ impl Checksums {
             write_field(&mut header, 8, &word.to_le_bytes());
         }
         let checksums = u64::from(payload_crc) | u64::from(header_crc(&header, offset, salt)) << 32;
-        Some((Self(checksums.to_le_bytes()), u32_at(&header, HEADER_CRC)?))
+        Some((
+            Self(checksums.to_le_bytes()),
+            u32_at(&header, HEADER_CRC_OFFSET)?,
+        ))
     }
 
     /// Seals the record at the start of `record`.
     #[inline]
     pub(crate) fn write(self, record: &mut [u8]) {
-        write_field(record, PAYLOAD_CRC, &self.0);
+        write_field(record, PAYLOAD_CRC_OFFSET, &self.0);
     }
 }
 
@@ -187,19 +197,21 @@ pub(crate) fn write_checksums(record: &mut [u8], offset: u64, salt: u64) -> Opti
     Some(references)
 }
 
-/// Computes the checksum of the payload, which does not depend on the record's offset.
+/// Computes and stores the payload's checksum, which does not depend on the record's offset.
+/// Returns `None` if `record` does not start with a complete record.
 #[inline]
 pub(crate) fn write_payload_checksum(record: &mut [u8]) -> Option<()> {
     let header = RecordHeader::decode_unchecked(record)?;
     let payload_crc = checksum(payload(record, &header)?);
-    write_field(record, PAYLOAD_CRC, &payload_crc.to_le_bytes());
+    write_field(record, PAYLOAD_CRC_OFFSET, &payload_crc.to_le_bytes());
     Some(())
 }
 
 /// Recomputes only the header checksum, for a record that is copied to another file or offset.
+/// Returns `None` if `record` is shorter than a header.
 pub(crate) fn write_header_checksum(record: &mut [u8], offset: u64, salt: u64) -> Option<()> {
     let crc = header_crc(record.first_chunk()?, offset, salt);
-    write_field(record, HEADER_CRC, &crc.to_le_bytes());
+    write_field(record, HEADER_CRC_OFFSET, &crc.to_le_bytes());
     Some(())
 }
 
@@ -220,13 +232,13 @@ fn header_crc(header: &[u8; HEADER], offset: u64, salt: u64) -> u32 {
     write_field(&mut bytes, 16, header);
     // Clear the field as part of a whole word: the checksum reads words, and would stall on one
     // that was written in two parts.
-    let cleared = u64_at(header, HEADER_CRC).unwrap_or(0) & !u64::from(u32::MAX);
-    write_field(&mut bytes, 16 + HEADER_CRC, &cleared.to_le_bytes());
+    let cleared = u64_at(header, HEADER_CRC_OFFSET).unwrap_or(0) & !u64::from(u32::MAX);
+    write_field(&mut bytes, 16 + HEADER_CRC_OFFSET, &cleared.to_le_bytes());
     checksum(&bytes)
 }
 
-const PAYLOAD_CRC: usize = 12;
-const HEADER_CRC: usize = 16;
+const PAYLOAD_CRC_OFFSET: usize = 12;
+const HEADER_CRC_OFFSET: usize = 16;
 const MAGIC: [u8; 2] = *b"mR";
 
 #[cfg(test)]

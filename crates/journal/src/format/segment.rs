@@ -12,6 +12,9 @@
 //! flags bit 0: newly allocated, so the bytes after the log are zeros
 //!       bit 1: a cold file, whose batches are not part of the log's order
 //! ```
+//!
+//! A file's *salt* is a random number that distinguishes its data from that of an earlier use of
+//! the file. A *cold file* holds the records that compaction has copied out of other files.
 
 use std::sync::Arc;
 

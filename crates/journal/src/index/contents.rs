@@ -38,6 +38,7 @@ pub(crate) struct FileIndex {
 /// The locations and reference counts of one shard's records in one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShardRecords {
+    /// The shard's first record index in this file.
     pub(crate) first: u64,
     /// The shard's last record index in this file. A repair may have dropped that record.
     pub(crate) last: u64,
@@ -66,7 +67,7 @@ pub(crate) struct SparseIndexEntry {
 }
 
 impl FileIndex {
-    /// Adds the next record of its shard.
+    /// Adds the next record of its shard, with a reference count of 0.
     pub(crate) fn push(&mut self, position: Position, offset: u32, size: u64) {
         let run = self.runs.entry(position.shard).or_default();
         run.push(position.index, offset, size, 0);
@@ -178,7 +179,9 @@ impl ShardRecords {
         self.references.push(references);
     }
 
-    /// Appends the records of the next batch.
+    /// Appends the records of the next batch. Each index point of the batch is merged into the
+    /// preceding point if that can cover its records, so that small batches do not enlarge the
+    /// index.
     pub(crate) fn extend(&mut self, batch: &Self) {
         if self.is_empty() {
             self.first = batch.first;
@@ -200,7 +203,7 @@ impl ShardRecords {
                 }
                 _ => self.points.push(SparseIndexEntry { rank, ..*point }),
             }
-            end = point.index + u64::from(batch.sparse_entry_record_count(point));
+            end = point.index + u64::from(batch.point_record_count(point));
         }
 
         self.last = batch.last;
@@ -208,6 +211,7 @@ impl ShardRecords {
         self.references.extend(&batch.references);
     }
 
+    /// Removes all records, and keeps the allocations of the index points and reference counts.
     pub(crate) fn clear(&mut self) {
         let Self {
             mut points,
@@ -238,9 +242,9 @@ impl ShardRecords {
     /// Returns the record's ordinal among the shard's records in this file, or `None` if it is
     /// absent.
     pub(crate) fn ordinal_in_file(&self, index: u64) -> Option<u32> {
-        let at = self.sparse_entry_at_or_before(index)?;
+        let at = self.point_at_or_before(index)?;
         let point = self.points.get(at)?;
-        let end = self.end_ordinal_of_sparse_entry(at);
+        let end = self.end_rank_of_point(at);
         if self.deltas.is_empty() {
             let rank = u64::from(point.rank) + (index - point.index);
             return u32::try_from(rank).ok().filter(|rank| *rank < end);
@@ -258,15 +262,15 @@ impl ShardRecords {
         (current == index).then_some(rank)
     }
 
-    /// Returns the byte range of the file that contains the record, and the last index up to which
-    /// the following records are in that range too.
+    /// Returns the byte range of the file that contains the record, and the index of the last
+    /// record known to be in that range. `end` is the offset at which the file's data ends.
     pub(crate) fn byte_range_of(&self, index: u64, end: u64) -> Option<(Range<u64>, u64)> {
         let rank = self.ordinal_in_file(index)?;
-        let at = self.sparse_entry_at_or_before(index)?;
+        let at = self.point_at_or_before(index)?;
         let next = self.points.get(at + 1);
         let end = next.map_or(end, |next| u64::from(next.offset));
         let last = if self.deltas.is_empty() {
-            index + u64::from(self.end_ordinal_of_sparse_entry(at) - rank - 1)
+            index + u64::from(self.end_rank_of_point(at) - rank - 1)
         } else {
             index
         };
@@ -280,24 +284,24 @@ impl ShardRecords {
         first: u64,
         last: u64,
     ) -> impl Iterator<Item = (u64, u32)> + '_ {
-        let from = self.sparse_entry_at_or_before(first).unwrap_or(0);
+        let from = self.point_at_or_before(first).unwrap_or(0);
         let points = self.points.get(from..).unwrap_or_default();
         (from..)
             .zip(points)
             .take_while(move |(_, point)| point.index <= last)
-            .flat_map(move |(at, point)| self.records_of_sparse_entry(at, point))
+            .flat_map(move |(at, point)| self.records_of_point(at, point))
             .filter(move |(index, _)| (first..=last).contains(index))
     }
 
     /// Iterates over the index and ordinal of each record that `point` covers. `at` is its position
     /// in the sparse index.
-    fn records_of_sparse_entry(
+    fn records_of_point(
         &self,
         at: usize,
         point: &SparseIndexEntry,
     ) -> impl Iterator<Item = (u64, u32)> {
         let mut index = point.index;
-        (point.rank..self.end_ordinal_of_sparse_entry(at)).map(move |rank| {
+        (point.rank..self.end_rank_of_point(at)).map(move |rank| {
             if rank > point.rank {
                 // A log segment stores no deltas, because its indexes are consecutive.
                 let delta = self.deltas.get(rank as usize).copied().unwrap_or(1);
@@ -354,7 +358,7 @@ impl ShardRecords {
         let taken = self.references.subtract(rank, count);
         if taken > 0 && self.references.count_of(rank) == 0 {
             let average_bytes =
-                self.average_record_bytes(self.sparse_entry_at_or_before(index).unwrap_or(0));
+                self.average_record_bytes(self.point_at_or_before(index).unwrap_or(0));
             if let Some(bytes) = &mut self.sealed_live_bytes {
                 *bytes = bytes.saturating_sub(average_bytes);
             }
@@ -366,7 +370,7 @@ impl ShardRecords {
     pub(crate) fn add_record_references(&mut self, index: u64, rank: u32, count: u32) {
         if self.references.count_of(rank) == 0 {
             let average_bytes =
-                self.average_record_bytes(self.sparse_entry_at_or_before(index).unwrap_or(0));
+                self.average_record_bytes(self.point_at_or_before(index).unwrap_or(0));
             if let Some(bytes) = &mut self.sealed_live_bytes {
                 *bytes += average_bytes;
             }
@@ -436,11 +440,11 @@ impl ShardRecords {
                 index += 1;
                 continue;
             };
-            let at = self.sparse_entry_at_or_before(index).unwrap_or(0);
+            let at = self.point_at_or_before(index).unwrap_or(0);
             // In a log segment, the records up to the next entry of the sparse index have
             // consecutive indexes, so one lookup serves them all.
             let end = if self.deltas.is_empty() {
-                self.end_ordinal_of_sparse_entry(at)
+                self.end_rank_of_point(at)
             } else {
                 rank + 1
             };
@@ -467,7 +471,7 @@ impl ShardRecords {
         }
         let mut bytes = 0;
         for (at, point) in self.points.iter().enumerate() {
-            let ranks = point.rank..self.end_ordinal_of_sparse_entry(at);
+            let ranks = point.rank..self.end_rank_of_point(at);
             bytes +=
                 self.average_record_bytes(at) * self.references.count_referenced_in_range(ranks);
         }
@@ -479,11 +483,10 @@ impl ShardRecords {
         let Some(first) = self.points.get(point) else {
             return 0;
         };
-        u64::from(first.bytes)
-            / u64::from(self.end_ordinal_of_sparse_entry(point) - first.rank).max(1)
+        u64::from(first.bytes) / u64::from(self.end_rank_of_point(point) - first.rank).max(1)
     }
 
-    fn sparse_entry_at_or_before(&self, index: u64) -> Option<usize> {
+    fn point_at_or_before(&self, index: u64) -> Option<usize> {
         if index > self.last {
             return None;
         }
@@ -492,13 +495,14 @@ impl ShardRecords {
             .checked_sub(1)
     }
 
-    fn end_ordinal_of_sparse_entry(&self, point: usize) -> u32 {
+    /// Returns the rank after the last record that the index point at position `point` covers.
+    fn end_rank_of_point(&self, point: usize) -> u32 {
         self.points
             .get(point + 1)
             .map_or(self.records, |next| next.rank)
     }
 
-    fn sparse_entry_record_count(&self, point: &SparseIndexEntry) -> u32 {
+    fn point_record_count(&self, point: &SparseIndexEntry) -> u32 {
         let next = self
             .points
             .partition_point(|other| other.rank <= point.rank);
@@ -520,6 +524,7 @@ impl SparseIndexEntry {
     #[inline]
     fn can_include_record(&self, rank: u32, offset: u32, bytes: u32) -> bool {
         let records = rank - self.rank;
+        // A large record shares its point neither with earlier records nor with later ones.
         let is_large = bytes >= OWN_POINT_BYTES || (records == 1 && self.bytes >= OWN_POINT_BYTES);
         records < POINT_RECORDS_MAX && offset - self.offset < BATCH_DISTANCE_MAX && !is_large
     }

@@ -18,12 +18,13 @@ pub(crate) struct BackupSegmentPins {
     pub(crate) imports: BTreeMap<ShardId, u64>,
 }
 
-/// The segments that one backup needs, by the numbers of their first batches.
+/// The segments that one backup needs: those whose first batch has a number from `floor` to
+/// `ceiling`, inclusive.
 #[derive(Debug)]
 pub(crate) struct Pin {
     floor: u64,
     pub(crate) ceiling: u64,
-    /// The pin is revoked when it keeps more than this from being freed.
+    /// The maximum size of the otherwise unneeded files that the pin may keep before it is revoked.
     pub(crate) bytes_max: u64,
 }
 

@@ -58,6 +58,7 @@ impl ReferenceCounts {
     /// Adds `count` references to one record. `records` is the number of the shard's records in the
     /// file.
     pub(crate) fn add(&mut self, rank: u32, count: u32, records: u32) {
+        // `shrink_to_fit` frees the counts while all of them are zero, so allocate them again.
         if self.bytes.len() < records as usize {
             self.resize(records);
         }

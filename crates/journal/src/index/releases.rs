@@ -50,7 +50,7 @@ impl ReferenceChange {
 /// A queue of reference count changes. Adjacent changes are merged.
 #[derive(Debug, Default)]
 pub(crate) struct ReferenceChangeQueue {
-    runs: Vec<ReferenceChange>,
+    changes: Vec<ReferenceChange>,
 }
 
 impl ReferenceChangeQueue {
@@ -64,7 +64,7 @@ impl ReferenceChangeQueue {
         if count == 0 || records == 0 {
             return;
         }
-        if let Some(last) = self.runs.last_mut()
+        if let Some(last) = self.changes.last_mut()
             && last.shard == change.shard
             && last.direction == change.direction
         {
@@ -77,40 +77,41 @@ impl ReferenceChangeQueue {
                 return;
             }
         }
-        self.runs.push(change);
+        self.changes.push(change);
     }
 
     /// Adds the changes of another queue.
     pub(crate) fn extend(&mut self, later: &Self) {
-        if let Some((first, rest)) = later.runs.split_first() {
+        if let Some((first, rest)) = later.changes.split_first() {
+            // Only the first change can merge with this queue; the rest are already merged.
             self.push(*first);
-            self.runs.extend_from_slice(rest);
+            self.changes.extend_from_slice(rest);
         }
     }
 
     /// Removes all changes, and keeps memory for those of a usual batch.
     pub(crate) fn clear(&mut self) {
-        self.runs.clear();
-        self.runs.shrink_to(CHANGES_KEPT);
+        self.changes.clear();
+        self.changes.shrink_to(CHANGES_KEPT);
     }
 
     /// Puts reference count changes that could not be applied yet back in the queue.
-    pub(crate) fn put_back(&mut self, runs: Vec<ReferenceChange>) {
-        self.runs = runs;
+    pub(crate) fn put_back(&mut self, changes: Vec<ReferenceChange>) {
+        self.changes = changes;
     }
 
     #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
-        self.runs.is_empty()
+        self.changes.is_empty()
     }
 
     /// Returns the number of queued changes, after merging.
     pub(crate) fn len(&self) -> usize {
-        self.runs.len()
+        self.changes.len()
     }
 
     pub(crate) fn take_all(&mut self) -> Vec<ReferenceChange> {
-        std::mem::take(&mut self.runs)
+        std::mem::take(&mut self.changes)
     }
 }
 
@@ -135,7 +136,7 @@ mod tests {
         }
         releases.push(single_change(2, 10, 1, ReferenceDirection::Down));
         releases.push(single_change(2, 11, 1, ReferenceDirection::Up));
-        let runs: Vec<_> = releases
+        let changes: Vec<_> = releases
             .take_all()
             .iter()
             .map(|run| (run.shard.0, run.first, run.records, run.count))
@@ -148,7 +149,7 @@ mod tests {
             (2, 10, 1, 1),
             (2, 11, 1, 1),
         ];
-        assert_eq!(runs, expected);
+        assert_eq!(changes, expected);
         assert!(releases.is_empty());
     }
 

@@ -1,4 +1,7 @@
 //! Operations on the location index for replicated shards.
+//!
+//! A *run* is the records of one shard in one file. A *cold file* holds the records that compaction
+//! has copied out of other files.
 
 use menzil_model::ShardId;
 

@@ -10,6 +10,10 @@
 //! shards 8 │ for each: shard 4 │ points 4 │ records 4 │ deltas 4 │ first, last index 8+8 │
 //!            points × (index 8 │ offset 4 │ rank 4 │ bytes 4) │ deltas × 1 │ … │ crc 4
 //! ```
+//!
+//! In the layout below, sizes are in bytes. A *run* is the records of one shard in the file, a
+//! *point* is an entry of its sparse index, and a *rank* is a record's ordinal in the run. *Deltas*
+//! are the differences between successive record indexes, which only cold files store.
 
 use menzil_model::ShardId;
 
@@ -92,6 +96,7 @@ pub(crate) fn decode(
 /// Decodes the sidecar (index file) of a missing segment or cold file. Returns that file's name and
 /// record index.
 pub(crate) fn decode_orphaned_index_file(bytes: &[u8], id: u64) -> Option<(FileName, FileIndex)> {
+    // The data file is missing, so accept the sidecar's own salt and any file size.
     let contents = decode(bytes, id, u64_at(bytes, 16)?, u32::MAX.into())?;
     let is_cold = contents.runs.values().any(|run| !run.deltas.is_empty());
     let name = if is_cold {

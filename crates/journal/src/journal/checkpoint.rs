@@ -4,6 +4,8 @@
 //! record is committed and its file and name are durable. Only then is the previous checkpoint
 //! removed, and after that the segments that neither needs. Each checkpoint is written twice,
 //! except on a full disk.
+//!
+//! The *inventory* lists the files that the data directory must have.
 
 use std::fmt;
 use std::io;
@@ -85,7 +87,8 @@ impl Freeze {
     }
 }
 
-/// Returns the checkpoint position with another record index, to inject a bug in a simulation.
+/// Returns `freeze` with another record index. Only the simulation uses this, to check that it
+/// detects a checkpoint taken at the wrong record.
 pub fn freeze_at(freeze: Freeze, index: u64) -> Freeze {
     Freeze { index, ..freeze }
 }
@@ -97,6 +100,7 @@ impl<D: Disk> Journal<D> {
     pub fn freeze(&self, shard: ShardId) -> Freeze {
         let index = self.appended(shard);
         self.apply_committed_ref_changes();
+        // Until the caller has restored the reference counts, every file would appear unneeded.
         let unneeded = if self.needs_known.load(Ordering::Acquire) {
             read_lock(&self.locations).unneeded_files(shard, index)
         } else {
@@ -144,6 +148,7 @@ impl<D: Disk> Journal<D> {
         drop(checkpoints);
         let bytes = payload.iter().map(|part| part.len() as u64).sum();
         self.counts.count_checkpoint(bytes);
+        // The checkpoint may have used one of the files that reserve space for a full disk.
         self.schedule_reserve_file_check();
         self.wake_reclamation_thread();
         let mut locations = write_lock(&self.locations);
@@ -152,10 +157,10 @@ impl<D: Disk> Journal<D> {
             locations.abort_blocking_backups();
         }
 
-        let dead = locations.take_unneeded_files();
+        let freed_files = locations.take_unneeded_files();
         drop(locations);
         self.remove_older_checkpoints(shard, index)
-            .and_then(|()| self.recycle_files(dead))
+            .and_then(|()| self.recycle_files(freed_files))
             .map_err(|error| self.mark_failed(directory_error("recycling segments", error)))
             .map_err(CheckpointError::Storage)
     }
@@ -242,6 +247,7 @@ impl<D: Disk> Journal<D> {
         else {
             return false;
         };
+        // Compare the stored payload with the parts, without concatenating them.
         let rest = payload
             .iter()
             .try_fold(written.as_slice(), |rest, part| rest.strip_prefix(*part));

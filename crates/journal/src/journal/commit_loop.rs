@@ -25,14 +25,16 @@ enum WakeReason {
 /// The target size and the deadline of the next group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct GroupCommit {
+    /// The number of records that callers must be waiting for to start the commit early.
     awaited: u64,
     until: Instant,
 }
 
 impl GroupCommit {
-    /// Predicts the next group commit. Publishers that were just confirmed are likely to send as
-    /// much again. Waiting lets them share a sync with the records that arrived meanwhile, instead
-    /// of the two sets alternating. The wait is at most half the duration of the last commit.
+    /// Plans the next group commit, or returns `None` if it should not be delayed. `waiting` is the
+    /// number of pending records that callers already wait for, and `duration` is the time that
+    /// `commit` took. Publishers that were just confirmed are likely to send as much again, and a
+    /// short delay lets their records share a sync with the pending ones.
     fn predict_next_commit(
         commit: &Commit,
         waiting: u64,
@@ -85,6 +87,7 @@ impl<D: Disk> Journal<D> {
                     );
                 }
             }
+            // The journal is closed. Commit the records that are still pending.
             if let Some(commit) = self.step()? {
                 on_commit(&commit);
             }
@@ -99,8 +102,11 @@ impl<D: Disk> Journal<D> {
         self.wait_for_work(Instant::now().checked_add(timeout), None) == WakeReason::Work
     }
 
+    /// Blocks until a commit is due, the journal is closed, or the optional `deadline` passes. A
+    /// failure of the journal counts as work, so that the next commit reports it.
     fn wait_for_work(&self, deadline: Option<Instant>, group: Option<GroupCommit>) -> WakeReason {
         let mut pending = lock_mutex(&self.pending);
+        // This is the time by which records that no caller waits for must be committed.
         let mut lazy_until: Option<Instant> = None;
         loop {
             if pending.commit_requested || self.failure.get().is_some() {
@@ -108,6 +114,7 @@ impl<D: Disk> Journal<D> {
             }
             let now = Instant::now();
             let is_awaited = pending.awaited > 0;
+            // The group commit delays awaited records only until it is due or the journal closes.
             let group = group.filter(|group| {
                 is_awaited && !pending.closed && !group.is_due(pending.awaited, now)
             });

@@ -9,6 +9,10 @@
 //! read:  format, lock → listing → required files → checkpoints → walk
 //! write: truncate the torn tail → inventory → clean up → prepare → end marker → second copies
 //! ```
+//!
+//! A *torn tail* is a last batch that a crash left incomplete. The *walk* is the pass over the
+//! whole log, the *inventory* lists the required files, and the *end marker* is an empty batch. A
+//! *cold file* holds the records that compaction has copied out of other files.
 
 use std::collections::VecDeque;
 use std::io;
@@ -54,6 +58,7 @@ impl<D: Disk> Journal<D> {
         let mut listing = list_files(&disk)?;
         let (walk, cold) = check_and_replay(&listing, replay)?;
 
+        // A directory without a lock file was read unlocked. Lock it before the first change.
         let lock = ensure_locked(&disk, lock)?;
         let last = listing.used.last();
         if let Some(segment_file) = last {
@@ -95,10 +100,10 @@ impl<D: Disk> Journal<D> {
         };
         let next_id = listing.next_id;
         let found = std::mem::take(&mut listing.checkpoints);
-        let (mut locations, mut sealed) = build_location_index(listing, walk);
+        let (mut locations, mut needs_sidecar) = build_location_index(listing, walk);
         for file in cold {
             if file.is_rebuilt {
-                sealed.push(file.segment.id);
+                needs_sidecar.push(file.segment.id);
             }
             locations.add_file(file.segment, file.contents, FileKind::Cold);
         }
@@ -112,7 +117,7 @@ impl<D: Disk> Journal<D> {
             in_flight_changes: Mutex::default(),
             writer: Mutex::new(writer),
             locations: RwLock::new(locations),
-            preparer: SegmentPreparer::new(ready, spares, sealed, next_id),
+            preparer: SegmentPreparer::new(ready, spares, needs_sidecar, next_id),
             checkpoints: Mutex::new(found.newest_index_by_shard()),
             inventory: Mutex::new(inventory),
             needs_known: AtomicBool::new(false),
@@ -178,10 +183,12 @@ impl<D: Disk> Journal<D> {
                 active.is_below_configured_size(&self.options),
             ),
             None => {
+                // Start the first segment. No record is waiting, so the size that must fit is 0.
                 self.roll_segment(&mut writer, 0)?;
             }
         }
 
+        // Prepare only one segment now, as the reserve for a full disk.
         let space = self.prepare_segments_up_to(1)?;
         self.write_end_marker(&mut writer)?;
         self.room.set_disk_space_state(space);
@@ -291,6 +298,7 @@ fn remove_obsolete_files<D: Disk>(
         } else if is_reusable_segment(segment_file, options) {
             ready.push_back(segment_file.segment.clone());
         } else if length == options.log_reserve_bytes {
+            // This is an unused emergency segment, so it becomes the reserve file again.
             disk.rename(&name, LOG_RESERVE)?;
         } else {
             disk.remove(&name)?;
@@ -332,7 +340,7 @@ fn build_location_index<F>(
     walk: FullLogScan,
 ) -> (LocationIndex<F>, Vec<u64>) {
     let mut locations = LocationIndex::default();
-    let mut sealed = Vec::new();
+    let mut needs_sidecar = Vec::new();
     let mut used = listing.used.into_iter().zip(walk.contents).peekable();
     while let Some((segment_file, contents)) = used.next() {
         let last = used.peek().is_none();
@@ -340,7 +348,7 @@ fn build_location_index<F>(
             continue;
         }
         if !last && segment_file.contents.is_none() {
-            sealed.push(segment_file.segment.id);
+            needs_sidecar.push(segment_file.segment.id);
         }
         let kind = if last {
             FileKind::Open
@@ -349,5 +357,5 @@ fn build_location_index<F>(
         };
         locations.add_file(segment_file.segment, contents, kind);
     }
-    (locations, sealed)
+    (locations, needs_sidecar)
 }

@@ -35,9 +35,11 @@ impl<D: Disk> Journal<D> {
         if !self.is_longer_than_segment(bytes) {
             return true;
         }
+        // This lock keeps the preparer thread from creating files at the same time.
         let _busy = lock_mutex(&self.preparer.busy);
         let created = self.remove_unused_large_segments().and_then(|()| {
             let length = segment_length_for_payload(bytes);
+            // Delete the freed segments that are kept for reuse until the new segment fits.
             while self.free_bytes().is_some_and(|free| free < length) {
                 if !self.remove_spare_segment() {
                     return Err(io::ErrorKind::StorageFull.into());

@@ -10,6 +10,11 @@
 //!    ▲                                                                                   sealed
 //!    └───────────────── rename, sync dir ◄──────── dead ◄──── checkpoint ◄────────────────┘
 //! ```
+//!
+//! A *sealed* segment is no longer written, a *dead* one is no longer needed, and a *spare* is a
+//! dead segment kept for reuse. *Reserve files* hold the space that the journal needs to make
+//! progress on a full disk. One of them becomes the *emergency segment*, in which the log continues
+//! when no other segment is available.
 
 use std::collections::VecDeque;
 use std::io;
@@ -50,7 +55,7 @@ struct PreparerState<F> {
     /// The file numbers of the freed segments kept for reuse.
     spares: Vec<u64>,
     /// The number of segments that the writer has used since spare files were last trimmed.
-    taken: usize,
+    segments_used: usize,
     /// The numbers of the completed segments whose sidecar (index file) is not written yet.
     sealed: Vec<u64>,
     next_id: u64,
@@ -69,7 +74,7 @@ impl<F> SegmentPreparer<F> {
         let state = PreparerState {
             ready,
             spares,
-            taken: 0,
+            segments_used: 0,
             sealed,
             next_id,
             reserve_due: true,
@@ -163,6 +168,8 @@ impl<D: Disk> Journal<D> {
             if self.remove_spare_segment() {
                 continue;
             }
+            // A missing reserve counts as a full disk only if the caller has estimated the size of
+            // its checkpoints. The next call then tries again.
             if self.expected_checkpoint_bytes() > 0 {
                 lock_mutex(&self.preparer.state).reserve_due = true;
                 return Ok(Space::Full);
@@ -218,17 +225,17 @@ impl<D: Disk> Journal<D> {
             let mut state = lock_mutex(&self.preparer.state);
             // If no segment is prepared, keep one spare file to replace the segment reserved for a
             // full disk.
-            let taken = std::mem::take(&mut state.taken);
+            let segments_used = std::mem::take(&mut state.segments_used);
             if state.ready.is_empty() {
-                taken.max(1)
+                segments_used.max(1)
             } else {
-                taken
+                segments_used
             }
         };
         let busy = lock_mutex(&self.preparer.busy);
 
-        // Ignore a failure: if there is no space to create a smaller reserve file, the existing one
-        // stays.
+        // Passing `true` allows the reserve files to shrink. Ignore a failure: if there is no space
+        // to create a smaller file, the existing one stays.
         drop(reserve::ensure_checkpoint_reserve_files(self, true));
         drop(busy);
         self.remove_unused_large_segments()
@@ -290,6 +297,7 @@ impl<D: Disk> Journal<D> {
             return Ok(segment);
         }
         let _busy = lock_mutex(&self.preparer.busy);
+        // The preparer thread may have finished a segment while this thread waited for the lock.
         if let Some(segment) = self.pop_prepared_segment(length) {
             return Ok(segment);
         }
@@ -348,13 +356,15 @@ impl<D: Disk> Journal<D> {
             return None;
         }
         let reservation = self.room.reserve_bytes(bytes);
-        // Check again, because another caller may have reserved the same space meanwhile.
+        // Check again, because another caller may have reserved the same space meanwhile. The
+        // reservation is already counted, so no additional bytes are requested.
         self.make_room(0).then_some(reservation)
     }
 
     /// Enlarges the files that reserve space for checkpoints, if necessary. Without space for a
     /// checkpoint, a full disk could never be freed.
     fn grow_checkpoint_reserve_files(&self) -> Space {
+        // Passing `false` keeps reserve files that are larger than necessary.
         match reserve::ensure_checkpoint_reserve_files(self, false) {
             Err(error) if is_disk_full(&error) && self.expected_checkpoint_bytes() > 0 => {
                 Space::Full
@@ -390,6 +400,7 @@ impl<D: Disk> Journal<D> {
         if bytes <= before && before <= bytes.saturating_mul(4).max(negligible) {
             return;
         }
+        // Store at least 1, because 0 means that there is no estimate.
         self.checkpoint_bytes.store(bytes.max(1), Ordering::Relaxed);
         self.schedule_reserve_file_check();
     }
@@ -521,7 +532,7 @@ impl<D: Disk> Journal<D> {
             let at = state.ready.iter().position(fits)?;
             state.ready.remove(at)?
         };
-        state.taken += 1;
+        state.segments_used += 1;
         self.update_preallocated_space(&state);
         let left = segment.length.saturating_sub(HEADER_BYTES);
         self.room

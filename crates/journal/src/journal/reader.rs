@@ -1,8 +1,9 @@
 //! Reads records by position, combining adjacent records into one read.
 //!
 //! Records that are far apart are first requested from the `sparse` module. Invariant: a returned
-//! record has the requested position and valid checksums. If a segment is recycled during a read,
-//! the salted checksum fails and the record is looked up again.
+//! record has the requested position and valid checksums. Header checksums include the segment's
+//! *salt*, a random number that changes when the file is reused. If that happens during a read, the
+//! checksum fails and the record is looked up again.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -30,7 +31,8 @@ pub(crate) type RecordCallback<'a> =
     dyn FnMut(usize, Result<(RecordHeader, &[u8]), ReadError>) + 'a;
 
 thread_local! {
-    /// The thread's read buffer, of at most [`GROUP_BYTES_MAX`]. A new one would have to be zeroed.
+    /// The thread's read buffer, of at most [`GROUP_BYTES_MAX`] bytes. It is reused because a new
+    /// buffer would have to be zeroed for each read.
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
@@ -177,6 +179,8 @@ impl<D: Disk> Journal<D> {
     /// Reads committed records and passes them to `each`, retrying those that moved during the
     /// read.
     fn visit_records(&self, shard: ShardId, indexes: &[u64], each: &mut RecordCallback<'_>) {
+        // These are the records left to read, each with its offset in the request.
+        // `read_scattered_records` delivers what it can and returns the rest.
         let mut wanted: Vec<(usize, u64)> =
             if indexes.len() >= DENSE_RECORDS_MIN && are_record_indexes_dense(indexes) {
                 (0..).zip(indexes.iter().copied()).collect()
@@ -244,24 +248,24 @@ impl<D: Disk> Journal<D> {
         each: &mut impl FnMut(usize, RecordResult<'_>),
     ) {
         let mut group: Option<AdjacentRecordsRead<D::File>> = None;
-        for &(target, index) in wanted {
+        for &(request_offset, index) in wanted {
             let position = Position { shard, index };
             if let Some(group) = &mut group
                 && index <= group.last_index_in_range
             {
-                group.wanted.push((target, position));
+                group.wanted.push((request_offset, position));
                 continue;
             }
             let Some(location) = read_lock(&self.locations).find_record(position) else {
-                each(target, Err(ReadError::Gone(position)));
+                each(request_offset, Err(ReadError::Gone(position)));
                 continue;
             };
             match &mut group {
                 Some(group) if group.can_add_record(&location) => {
-                    group.add(&location, target, position);
+                    group.add(&location, request_offset, position);
                 }
                 _ => {
-                    let next = AdjacentRecordsRead::new(location, target, position);
+                    let next = AdjacentRecordsRead::new(location, request_offset, position);
                     if let Some(full) = group.replace(next) {
                         self.read_adjacent_records(&full, buffer, each);
                     }
@@ -308,12 +312,12 @@ struct AdjacentRecordsRead<F> {
 }
 
 impl<F: DiskFile> AdjacentRecordsRead<F> {
-    fn new(location: RecordLocation<F>, target: usize, position: Position) -> Self {
+    fn new(location: RecordLocation<F>, request_offset: usize, position: Position) -> Self {
         Self {
             last_index_in_range: last_record_index_in_range(&location),
             extent: limit_read_range(&location.extent),
             segment: location.segment,
-            wanted: vec![(target, position)],
+            wanted: vec![(request_offset, position)],
         }
     }
 
@@ -325,10 +329,10 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
             && end - self.extent.start <= GROUP_BYTES_MAX
     }
 
-    fn add(&mut self, location: &RecordLocation<F>, target: usize, position: Position) {
+    fn add(&mut self, location: &RecordLocation<F>, request_offset: usize, position: Position) {
         self.extent.end = self.extent.end.max(limit_read_range(&location.extent).end);
         self.last_index_in_range = last_record_index_in_range(location);
-        self.wanted.push((target, position));
+        self.wanted.push((request_offset, position));
     }
 
     fn read(&self, buffer: &mut Vec<u8>, each: &mut impl FnMut(usize, RecordResult<'_>)) {
@@ -340,8 +344,8 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
 
         let buffer = buffer.get_mut(..length).unwrap_or_default();
         if let Err(error) = self.segment.file.read_at(buffer, self.extent.start) {
-            for (target, _) in &self.wanted {
-                each(*target, Err(ReadError::Io(clone_error(&error))));
+            for (request_offset, _) in &self.wanted {
+                each(*request_offset, Err(ReadError::Io(clone_error(&error))));
             }
             return;
         }
@@ -355,21 +359,23 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
         // The offsets of the last record found and of the one after it.
         let mut at = 0;
         let mut next = 0;
-        for (target, position) in &self.wanted {
+        for (request_offset, position) in &self.wanted {
             if let Some((header, payload)) = cursor.intact_record_at(*position, next) {
                 at = next;
                 next += header.size();
-                each(*target, Ok((header, payload)));
+                each(*request_offset, Ok((header, payload)));
                 continue;
             }
-            // Damage in an earlier record can make the fast search fail, so search again with
-            // checksums.
+            // First search onward from the last record without verifying headers. Damage in an
+            // earlier record can make that fail, so then search from the start and verify each
+            // header.
             let found = cursor
                 .find(*position, at, false)
                 .or_else(|| cursor.find(*position, 0, true));
             let Some((offset, header)) = found else {
+                // No valid header was found, so both checksums are reported as 0.
                 each(
-                    *target,
+                    *request_offset,
                     Err(self.corruption_error(*position, self.extent.start, 0, 0)),
                 );
                 continue;
@@ -377,8 +383,8 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
             at = offset;
             next = offset + header.size();
             match self.payload(buffer, offset, header, *position) {
-                Ok(payload) => each(*target, Ok((header, &payload))),
-                Err(error) => each(*target, Err(error)),
+                Ok(payload) => each(*request_offset, Ok((header, &payload))),
+                Err(error) => each(*request_offset, Err(error)),
             }
         }
     }
@@ -435,6 +441,7 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
 /// A cursor over the records in a part of a file that has been read into memory.
 pub(crate) struct RecordCursor<'a> {
     pub(crate) bytes: &'a [u8],
+    /// The file offset of the first byte of `bytes`.
     pub(crate) start: u64,
     pub(crate) salt: u64,
 }
@@ -504,6 +511,7 @@ impl RecordCursor<'_> {
         if verify_headers {
             return (at < self.bytes.len() as u64).then_some(at + record::ALIGNMENT);
         }
+        // A batch is padded to either a sector or a page, so try both boundaries.
         [SECTOR, PAGE].into_iter().find_map(|unit| {
             let next = (self.start + at).next_multiple_of(unit) - self.start;
             let header = self.bytes.get(to_usize(next)..)?;

@@ -4,9 +4,10 @@
 //! A later checkpoint frees the source files. Invariant: a file is reclaimed only if checkpoints
 //! cover all of its records. An unreadable record is not moved, and its file is kept.
 //!
-//! The *debt* is the amount by which the dead bytes in such files exceed the allowance: the size of
-//! all live records plus [`TOLERATED_SEGMENTS`] segments. Each step reduces it. While there is no
-//! debt, files that are being drained are skipped, because their records will soon be dead anyway.
+//! The *debt* is the backlog of reclamation: the amount by which the dead (unreferenced) bytes in
+//! such files exceed the size of all live records plus [`TOLERATED_SEGMENTS`] segments. Each step
+//! reduces it. A file is *draining* if it has lost live records since the previous step. While
+//! there is no debt, such files are skipped, because the rest will probably be dead soon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -121,12 +122,14 @@ impl<D: Disk> Journal<D> {
     /// Runs one step of space reclamation, starting with the files that have the smallest share of
     /// referenced records. Returns `None` if no file qualifies or there is no space for the copy.
     pub fn reclaim_step(&self) -> Result<Option<Reclaimed>, StorageError> {
+        // Until the caller has restored the reference counts, every record appears to be dead.
         if !self.needs_known.load(Ordering::Acquire) {
             return Ok(None);
         }
         let mut state = lock_mutex(&self.reclamation.state);
         self.check_not_failed()?;
         let draining = state.find_files_losing_live_records(&read_lock(&self.locations));
+        // First try an ordinary step, which may copy part of a file and uses no reserved space.
         let plan =
             self.plan_reclamation_step(&state, &draining, self.options.evacuate_bytes, false);
         if plan.record_sets.is_empty() {
@@ -142,10 +145,10 @@ impl<D: Disk> Journal<D> {
         }
 
         // The disk is full, so use the space reserved for reclamation, but only for files whose
-        // referenced records all fit in it.
+        // live records all fit in it. Their sizes are estimates, so leave an eighth as a margin.
         let usable_bytes = self.options.evacuation_reserve_bytes / 8 * 7;
-        let room = usable_bytes.saturating_sub(ROOM_FOR_HEADERS);
-        let plan = self.plan_reclamation_step(&state, &draining, room, true);
+        let budget_bytes = usable_bytes.saturating_sub(ROOM_FOR_HEADERS);
+        let plan = self.plan_reclamation_step(&state, &draining, budget_bytes, true);
         let result = if plan.record_sets.is_empty() {
             Ok(Reclaimed::default())
         } else {
@@ -222,14 +225,14 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Updates the reclamation backlog, and selects up to `room` bytes of referenced records to
+    /// Updates the reclamation backlog, and selects up to `budget_bytes` of referenced records to
     /// copy, from the files with the smallest share of them. If `whole_files`, only files that fit
     /// completely are selected.
     fn plan_reclamation_step(
         &self,
         state: &ReclamationState,
         draining: &BTreeSet<u64>,
-        room: u64,
+        budget_bytes: u64,
         whole_files: bool,
     ) -> ReclamationPlan {
         let checkpoints = lock_mutex(&self.checkpoints).clone();
@@ -248,19 +251,20 @@ impl<D: Disk> Journal<D> {
         if debt == 0 {
             sources.retain(|source| !draining.contains(&source.file));
         }
+        // Sort by the share of live bytes, which is scaled to remain an integer.
         sources.sort_by_key(|source| source.live_bytes * 1024 / source.length.max(1));
-        let mut room = room;
+        let mut budget_bytes = budget_bytes;
         let mut plan = ReclamationPlan::default();
         for source in sources.iter().take(FILES_PER_STEP_MAX) {
-            if room == 0 {
+            if budget_bytes == 0 {
                 break;
             }
-            if whole_files && source.live_bytes > room {
+            if whole_files && source.live_bytes > budget_bytes {
                 continue;
             }
             if let Some(entry) = locations.file_entry(source.file) {
                 plan.sources.push(source.file);
-                select_records_to_copy(entry, &mut room, &mut plan.record_sets);
+                select_records_to_copy(entry, &mut budget_bytes, &mut plan.record_sets);
             }
         }
         plan.record_sets
@@ -292,6 +296,7 @@ impl<D: Disk> Journal<D> {
         let mut locations = write_lock(&self.locations);
         let file = segment.id;
         locations.add_file(segment, contents, FileKind::Cold);
+        // The new file has no references yet, so protect it from being freed until they have moved.
         locations.set_compaction_target(file, true);
         drop(locations);
 
@@ -364,26 +369,27 @@ fn group_records_by_shard(record_sets: &[RecordsToCopy]) -> BTreeMap<ShardId, Ve
     shards
 }
 
-/// Selects the referenced records of a file for copying, up to `room` bytes.
+/// Selects the referenced records of a file for copying, up to `budget_bytes`.
 fn select_records_to_copy<F>(
     entry: &FileEntry<F>,
-    room: &mut u64,
+    budget_bytes: &mut u64,
     record_sets: &mut Vec<RecordsToCopy>,
 ) {
     for (shard, run) in &entry.contents.runs {
         let live = run.references.live_record_count();
-        if live == 0 || *room == 0 {
+        if live == 0 || *budget_bytes == 0 {
             continue;
         }
         let average_bytes = (run.live_bytes() / live).max(1);
-        let records_max = usize::try_from((*room).div_ceil(average_bytes)).unwrap_or(usize::MAX);
+        let records_max =
+            usize::try_from((*budget_bytes).div_ceil(average_bytes)).unwrap_or(usize::MAX);
         let indexes: Vec<u64> = run
             .record_indexes_and_ordinals(0, u64::MAX)
             .filter(|(_, rank)| run.references.count_of(*rank) > 0)
             .map(|(index, _)| index)
             .take(records_max)
             .collect();
-        *room = room.saturating_sub(average_bytes * indexes.len() as u64);
+        *budget_bytes = budget_bytes.saturating_sub(average_bytes * indexes.len() as u64);
         record_sets.push(RecordsToCopy {
             shard: *shard,
             file: entry.segment.id,

@@ -3,6 +3,9 @@
 //!
 //! Invariant: these operations change references only for records on disk, and take effect
 //! immediately.
+//!
+//! A record's *references* count its uses by the shard, such as the queues that hold a message. A
+//! record with references is not freed.
 
 use std::io;
 
@@ -120,6 +123,7 @@ impl<D: Disk> Journal<D> {
     /// anything is appended or imported.
     pub fn begin_after(&self, shard: ShardId, index: u64) {
         debug_assert_eq!(self.appended(shard), 0, "the shard is unused");
+        // Tell continuous backups that this shard's state cannot be rebuilt from the log.
         write_lock(&self.locations)
             .pins
             .imports
@@ -130,7 +134,8 @@ impl<D: Disk> Journal<D> {
     /// Stores records that the shard's checkpoint refers to in a new cold (compacted) file, with
     /// reference counts of zero. Their indexes must be ascending.
     pub fn import(&self, shard: ShardId, records: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
-        let mut file = cold::create_compacted_file(&self.disk, self.next_file_id(), false)?;
+        let uses_reserve = false;
+        let mut file = cold::create_compacted_file(&self.disk, self.next_file_id(), uses_reserve)?;
         let written = records.into_iter().try_for_each(|(index, payload)| {
             let header = RecordHeader {
                 position: Position { shard, index },
@@ -165,6 +170,7 @@ impl<D: Disk> Journal<D> {
         }
         if let Some(index) = checkpoints.remove(&shard) {
             let files = FileName::checkpoint_files(shard, index);
+            // Every checkpoint is older than index `u64::MAX`, so this removes all of them.
             self.update_file_inventory(|names| names.retain(|name| !files.contains(name)))
                 .and_then(|()| self.remove_older_checkpoints(shard, u64::MAX))
                 .map_err(|error| {

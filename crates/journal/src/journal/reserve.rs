@@ -23,10 +23,10 @@ use crate::format::names::{
 use crate::journal::{Journal, lock_mutex};
 use crate::layout::PAGE;
 
-/// If the disk has this much free space, and `AMPLE_FACTOR` times the size of the checkpoints, the
-/// checkpoints may grow before space is reserved for them. A disk is unlikely to lose that much
-/// meanwhile.
+/// The free space above which checkpoints may grow before space is reserved for them, because a
+/// disk is unlikely to lose that much in the meantime.
 const AMPLE_FREE_BYTES: u64 = 1 << 30;
+/// The free space must also be this many times the size of the checkpoints to count as ample.
 const AMPLE_FACTOR: u64 = 8;
 
 impl<D: Disk> Journal<D> {
@@ -57,7 +57,8 @@ impl<D: Disk> Journal<D> {
         }
         let _busy = lock_mutex(&self.preparer.busy);
         self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
-        let is_reserved = ensure_checkpoint_reserve_files(self, false).is_ok();
+        let trim = false;
+        let is_reserved = ensure_checkpoint_reserve_files(self, trim).is_ok();
         if !is_reserved {
             self.room.set_disk_space_state(Space::Full);
             self.schedule_reserve_file_check();
@@ -99,6 +100,7 @@ impl<D: Disk> Journal<D> {
         // No reserve file could take the checkpoint, so free reserved space for a new file.
         self.truncate_checkpoint_padding(bytes)?;
         let mut written = write_atomic(&self.disk, name, parts);
+        // Remove the reserve files one by one, longest first, until the checkpoint fits.
         for (_, reserve) in reserves.iter().rev().filter(|(length, _)| *length > 0) {
             if lacks_space(&written) {
                 self.disk.remove(reserve)?;
@@ -160,6 +162,8 @@ impl<D: Disk> Journal<D> {
         if self.options.checkpoint_reserve_bytes == 0 {
             return Vec::new();
         }
+        // Keep one more reserve file than there are shards: a checkpoint may free nothing, and the
+        // next one still needs space.
         let count = self.marks.shard_count().max(1) + 1;
         let mut reserves: Vec<_> = CHECKPOINT_RESERVES
             .into_iter()

@@ -19,7 +19,9 @@ const SKIPPED_BYTES_MIN: u64 = 1 << 20;
 #[derive(Debug)]
 pub struct ResumePoint {
     segment: u64,
+    /// The offset in the segment at which recovery can start reading.
     end: u64,
+    /// The encoded index of the segment's records before `end`.
     sidecar: Vec<u8>,
     /// The journal's total of written bytes at this position.
     bytes: u64,

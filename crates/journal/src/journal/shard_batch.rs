@@ -1,8 +1,9 @@
 //! Appends one shard's records without blocking the appends of other shards.
 //!
-//! The records take their indexes at once, and are encoded into a buffer of the calling thread. The
-//! pending buffer is locked only to hand them over, all together. Invariant: a shard has at most
-//! one such batch at a time, and it is not appended to in any other way meanwhile.
+//! The records get their indexes at once, and are *staged*: encoded into a buffer of the calling
+//! thread. The journal's shared buffer of *pending* records is locked only once, to move them all
+//! there. Invariant: a shard has at most one such batch at a time, and gets no records in any other
+//! way meanwhile.
 //!
 //! ```text
 //! lock order: the shard's `Marks` → pending
@@ -27,24 +28,27 @@ use crate::journal::{Journal, lock_mutex};
 #[derive(Debug)]
 pub struct ShardBatch<'a> {
     shard: ShardId,
+    /// The shard's last appended and last committed index.
     marks: &'a Marks,
     /// `Some` until the batch is dropped.
     staged: Option<Box<StagedAppends>>,
     /// The index of the first record.
     first: u64,
-    /// The staged bytes that are set aside in `room`.
+    /// The number of staged bytes that are already deducted from the journal's free space.
     promised_bytes: u64,
     /// The number of records that trigger a commit.
     awaited: u64,
     /// The number of records that trigger a commit only after `wait_for`.
     deferred: u64,
-    /// The highest index passed to `wait_for`, or 0.
+    /// The highest index passed to `wait_for`, or 0 if it was not called.
     wanted: u64,
     payload_max: u64,
     pending: &'a Mutex<PendingAppends>,
     wake: &'a Condvar,
     progress: &'a CommitProgress,
+    /// The journal's counters of free space.
     room: &'a SegmentSpace,
+    /// The lock that excludes other batches of this shard.
     _staging: MutexGuard<'a, ()>,
 }
 
@@ -96,7 +100,7 @@ impl ShardBatch<'_> {
         self.push_record(class, references, encode)
     }
 
-    /// Appends a record that no caller waits for.
+    /// Appends a record that has no references and triggers no commit, and returns its index.
     pub fn append_lazy(&mut self, class: Class, encode: impl FnOnce(&mut Vec<u8>)) -> u64 {
         self.push_record(class, 0, encode)
     }
@@ -207,6 +211,7 @@ impl Drop for ShardBatch<'_> {
         if self.hand_over(&mut staged) {
             self.wake.notify_all();
         }
+        // The bytes now count as pending, so they need no longer be set aside.
         if self.promised_bytes > 0 {
             self.room.withdraw_promise(self.promised_bytes);
         }
@@ -214,8 +219,9 @@ impl Drop for ShardBatch<'_> {
     }
 }
 
-/// How much of a batch the space checks of other shards may overlook. The segment that is reserved
-/// for a full disk absorbs this error.
+/// The number of staged bytes at which they are deducted from the journal's free space. Until then
+/// other shards overestimate that space, and the segment reserved for a full disk absorbs the
+/// error.
 const UNCOUNTED_BYTES_MAX: u64 = 8 << 10;
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ struct ExtentKey {
 /// A cache of the record offsets in recently read extents.
 #[derive(Debug, Default)]
 pub(crate) struct RecordOffsetCache {
-    layouts: Mutex<Map<ExtentKey, CachedRecordOffsets>>,
+    by_extent: Mutex<Map<ExtentKey, CachedRecordOffsets>>,
     /// The highest file number for which offsets have been cached.
     newest: AtomicU64,
 }
@@ -78,7 +78,7 @@ struct RecordExtent<F> {
 /// A request for one record.
 struct RecordReadRequest<F> {
     /// The record's offset in the caller's list of indexes.
-    target: usize,
+    request_offset: usize,
     position: Position,
     extent: RecordExtent<F>,
 }
@@ -103,15 +103,15 @@ impl<D: Disk> Journal<D> {
     ) -> Vec<(usize, u64)> {
         let mut wanted = Vec::with_capacity(indexes.len());
         let mut unread = Vec::new();
-        for (target, &index) in indexes.iter().enumerate() {
+        for (request_offset, &index) in indexes.iter().enumerate() {
             let position = Position { shard, index };
             match self.file_extent_of_record(position) {
                 Some(extent) => wanted.push(RecordReadRequest {
-                    target,
+                    request_offset,
                     position,
                     extent,
                 }),
-                None => unread.push((target, index)),
+                None => unread.push((request_offset, index)),
             }
         }
 
@@ -131,6 +131,8 @@ impl<D: Disk> Journal<D> {
         let location = locations.find_record(position)?;
         let contents = &locations.file_entry(location.segment.id)?.contents;
         let run = contents.runs.get(&position.shard)?;
+        // Find the entry of the sparse index at which the extent starts. An entry's `rank` is the
+        // ordinal of its record among the shard's records in the file.
         let after = run
             .points
             .partition_point(|point| point.index <= position.index);
@@ -166,6 +168,7 @@ impl<D: Disk> Journal<D> {
             }
         }
 
+        // Fetch each group of adjacent records with one read.
         let mut predicted = predicted.into_iter().peekable();
         let mut group = Vec::new();
         while let Some((first, bytes)) = predicted.next() {
@@ -193,7 +196,7 @@ impl<D: Disk> Journal<D> {
             }
             self.counts.count_read(found, range.end - range.start);
         }
-        missed.sort_unstable_by_key(|request| request.target);
+        missed.sort_unstable_by_key(|request| request.request_offset);
         missed
     }
 
@@ -202,9 +205,9 @@ impl<D: Disk> Journal<D> {
     fn evict_offsets_of_deleted_files(&self, segment: u64) {
         let newest = self.offsets.newest.fetch_max(segment, Ordering::Relaxed);
         if newest < segment {
-            let mut layouts = lock_mutex(&self.offsets.layouts);
+            let mut by_extent = lock_mutex(&self.offsets.by_extent);
             let locations = read_lock(&self.locations);
-            layouts.retain(|key, _| locations.file_entry(key.segment).is_some());
+            by_extent.retain(|key, _| locations.file_entry(key.segment).is_some());
         }
     }
 
@@ -232,7 +235,7 @@ impl<D: Disk> Journal<D> {
             {
                 found += 1;
             } else {
-                unread.push((request.target, request.position.index));
+                unread.push((request.request_offset, request.position.index));
             }
         }
 
@@ -275,7 +278,7 @@ impl<F> RecordReadRequest<F> {
         if checksum(payload) != header.payload_crc {
             return false;
         }
-        each(self.target, Ok((header, payload)));
+        each(self.request_offset, Ok((header, payload)));
         true
     }
 }
@@ -319,6 +322,7 @@ impl<F: DiskFile> RecordExtent<F> {
                 break;
             };
             at = offset + header.size();
+            // Records with flags are placeholders from a repair, which the location index omits.
             if header.position.shard == shard && header.flags == 0 {
                 let units =
                     |bytes: u64| u16::try_from(bytes / RECORD_ALIGNMENT).unwrap_or(u16::MAX);
@@ -353,14 +357,15 @@ impl RecordOffsetCache {
     /// Returns a record's cached byte range. Evicts it and its neighbours after the expected number
     /// of reads.
     fn take_cached_byte_range<F: DiskFile>(&self, extent: &RecordExtent<F>) -> Option<Range<u64>> {
-        let mut layouts = lock_mutex(&self.layouts);
-        let layout = layouts.get_mut(&extent.cache_key())?;
-        let bytes = record_byte_range(&layout.records, extent)?;
-        layout.reads_left -= 1;
-        if layout.reads_left == 0 {
-            layouts.remove(&extent.cache_key());
-            if layouts.is_empty() {
-                *layouts = Map::default();
+        let mut by_extent = lock_mutex(&self.by_extent);
+        let cached = by_extent.get_mut(&extent.cache_key())?;
+        let bytes = record_byte_range(&cached.records, extent)?;
+        cached.reads_left -= 1;
+        if cached.reads_left == 0 {
+            by_extent.remove(&extent.cache_key());
+            if by_extent.is_empty() {
+                // Replace the empty map to free its memory.
+                *by_extent = Map::default();
             }
         }
         Some(bytes)
@@ -368,16 +373,16 @@ impl RecordOffsetCache {
 
     /// Caches the record offsets of an extent. If the cache is full, an arbitrary eighth of it is
     /// evicted.
-    fn insert(&self, key: ExtentKey, layout: CachedRecordOffsets) {
-        let mut layouts = lock_mutex(&self.layouts);
-        if layouts.len() >= EXTENTS_MAX {
+    fn insert(&self, key: ExtentKey, cached: CachedRecordOffsets) {
+        let mut by_extent = lock_mutex(&self.by_extent);
+        if by_extent.len() >= EXTENTS_MAX {
             let mut visited = 0_usize;
-            layouts.retain(|_, _| {
+            by_extent.retain(|_, _| {
                 let is_evicted = visited.is_multiple_of(8);
                 visited += 1;
                 !is_evicted
             });
         }
-        layouts.insert(key, layout);
+        by_extent.insert(key, cached);
     }
 }

@@ -9,6 +9,10 @@
 //! lock order: writer → in_flight_changes → in_flight → pending; in_flight_changes → locations
 //! a record is always in pending, in_flight or locations, and moves only in that order
 //! ```
+//!
+//! Appended records are *pending* until a commit takes them, and *in flight* while it writes them.
+//! A commit writes one or more *batches*, each with its own sync. Committed records are found
+//! through `locations`, the index of the files.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -75,7 +79,7 @@ impl<F: DiskFile> ActiveSegment<F> {
         }
     }
 
-    /// Returns the offset up to which to pad the write of a batch that ends at `end` with zeros.
+    /// Returns the offset up to which zeros are written after a batch that ends at `end`.
     ///
     /// The first write to a block changes the file's metadata, which slows its sync. That matters
     /// only for small batches, so only they write zeros ahead for the following batches.
@@ -116,6 +120,7 @@ impl<F: DiskFile> ActiveSegment<F> {
 }
 
 static ZERO_PAGE: [u8; 4096] = [0; 4096];
+/// The number of batches of typical length for which zeros are written in advance.
 const BATCHES_AHEAD: u64 = 512;
 const ZEROS_AHEAD_BYTES_MAX: u64 = 256 << 10;
 
@@ -187,6 +192,7 @@ impl<D: Disk> Journal<D> {
             .map_err(|error| self.mark_failed(error))?;
         self.write_end_marker(&mut writer)
             .map_err(|error| self.mark_failed(error))?;
+        // Closing is recorded as a failure, so that later commits return `Closed`.
         self.mark_failed(StorageError::Closed);
         Ok(())
     }
@@ -270,11 +276,14 @@ impl<D: Disk> Journal<D> {
             if writer.builder.records > 0 {
                 break;
             }
+            // Not even the first record fits, so try again in a segment that has room for it.
             target = self.roll_segment(writer, writer.builder.overflow_bytes)?;
         }
+        // Copy the computed checksums into the records.
         writer.builder.seal(&mut write_lock(&self.in_flight));
         commit.bytes += self.write_batch(writer, target)?;
         self.advance_committed_indexes(&writer.builder, commit);
+        // If a record did not fit, the commit continues with another batch.
         if writer.builder.overflow_bytes > 0 {
             writer.progress = Some(progress);
             return Ok(());
@@ -407,7 +416,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Switches to the next segment, which has room for a record of `size` bytes.
+    /// Switches to the next segment, which has room for a record of `size` bytes. With a `size` of
+    /// 0, any segment is acceptable.
     pub(crate) fn roll_segment(
         &self,
         writer: &mut Writer<D::File>,

@@ -21,7 +21,8 @@ pub(crate) struct RecoveredCompactedFile<F> {
     pub(crate) is_rebuilt: bool,
 }
 
-/// Whether the contents of the file are completely unknown.
+/// Whether the contents of the file are completely unknown: it is not empty, but has neither a
+/// valid sidecar nor a valid batch (its first batch number is 0).
 pub(crate) fn is_unreadable<F>(segment_file: &SegmentFile<F>) -> bool {
     let is_empty =
         !segment_file.has_damaged_header && segment_file.segment.length == segment::HEADER_BYTES;
@@ -33,6 +34,7 @@ pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
     let length = segment_file.segment.length;
     match &segment_file.contents {
         Some(contents) => length < contents.end,
+        // A cold file is written in whole sectors.
         None => length < round_up_to_sector(length),
     }
 }
@@ -83,38 +85,47 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
     }
 
     let mut contents = FileIndex::default();
-    let scan = segment_file.scanner(&bytes).scan(false, &mut |event| {
-        let found = match event {
-            ScanEvent::Record(found) => found,
-            ScanEvent::Payload(found, damage) => {
-                let position = found.position();
-                let class = found.header.class;
-                report.quarantined.push(Quarantined {
-                    position,
-                    class,
-                    damage: *damage,
-                });
-                visitor.on_damaged_record(position, class, damage);
-                found
+    let is_last_segment = false;
+    let scan = segment_file
+        .scanner(&bytes)
+        .scan(is_last_segment, &mut |event| {
+            let found = match event {
+                ScanEvent::Record(found) => found,
+                ScanEvent::Payload(found, damage) => {
+                    let position = found.position();
+                    let class = found.header.class;
+                    report.quarantined.push(Quarantined {
+                        position,
+                        class,
+                        damage: *damage,
+                    });
+                    visitor.on_damaged_record(position, class, damage);
+                    found
+                }
+                // The lost records are identified later, when the recovered queues refer to them.
+                ScanEvent::Missing(missing) => {
+                    let line = format!("{name} has lost records: {}", missing.damage);
+                    report.segments_damaged.push(line);
+                    return;
+                }
+                ScanEvent::Harmless(damage) => {
+                    report.harmless.push(*damage);
+                    return;
+                }
+                ScanEvent::Batch(_) => return,
+            };
+            let offset = to_u32(to_usize(found.offset));
+            let run = contents.runs.entry(found.position().shard).or_default();
+            // The index needs ascending records. Their reference counts start at 0.
+            if found.position().index > run.last {
+                run.push_nonconsecutive_record(
+                    found.position().index,
+                    offset,
+                    found.header.size(),
+                    0,
+                );
             }
-            // Which records were lost is determined later, when the recovered queues refer to them.
-            ScanEvent::Missing(missing) => {
-                let line = format!("{name} has lost records: {}", missing.damage);
-                report.segments_damaged.push(line);
-                return;
-            }
-            ScanEvent::Harmless(damage) => {
-                report.harmless.push(*damage);
-                return;
-            }
-            ScanEvent::Batch(_) => return,
-        };
-        let offset = to_u32(to_usize(found.offset));
-        let run = contents.runs.entry(found.position().shard).or_default();
-        if found.position().index > run.last {
-            run.push_nonconsecutive_record(found.position().index, offset, found.header.size(), 0);
-        }
-    });
+        });
     contents.end = scan.end;
     contents.first_number = 1;
     contents.last_number = scan.last_number;

@@ -2,6 +2,11 @@
 //!
 //! This module does no I/O. Invariant: every index after a shard's checkpoint is replayed, is
 //! reported as lost, or prevents the start.
+//!
+//! The scan reports damaged places, but often cannot tell which records they held. A later *gap* in
+//! a shard's indexes is matched with that damage. A *hint* is what can still be read from a damaged
+//! record header. In case of doubt, a lost record is assumed to hold topology (definitions such as
+//! queues), because that loss is the most serious.
 
 use menzil_model::{Class, Map, Position, ShardId};
 
@@ -13,9 +18,11 @@ use crate::recovery::scan::{
 /// Tracks record indexes in log order.
 #[derive(Debug, Default)]
 pub(crate) struct ContinuityChecker {
+    /// The last record index that each shard's checkpoint covers.
     checkpoints: Map<ShardId, u64>,
     /// The last record index seen for each shard.
     last: Map<ShardId, u64>,
+    /// The damaged places whose lost records have not been matched with a gap yet.
     missing: Vec<MissingRecords>,
     /// Damage that destroyed an unknown number of records, with each shard's last record index
     /// before it.
@@ -90,10 +97,10 @@ impl ContinuityChecker {
         self.last.insert(position.shard, end);
         // Segments before the checkpoint may have been freed, so missing records there count as
         // lost only if damage explains them.
-        let base = seen.unwrap_or(0).max(covered.min(position.index - 1));
+        let last_accounted_for = seen.unwrap_or(0).max(covered.min(position.index - 1));
 
         // Try to explain the whole gap first, and then only its part after the checkpoint.
-        for last in [seen.unwrap_or(base), base] {
+        for last in [seen.unwrap_or(last_accounted_for), last_accounted_for] {
             let count = (position.index - 1).saturating_sub(last);
             if count == 0 {
                 return Ok(None);
@@ -120,21 +127,21 @@ impl ContinuityChecker {
             .rev()
             .find(|(_, last)| last.get(&position.shard).copied() == seen);
         if let Some((damage, _)) = uncounted_damage
-            && base > 0
+            && last_accounted_for > 0
         {
             return Ok(Some(LostRecords {
                 first: Position {
-                    index: base + 1,
+                    index: last_accounted_for + 1,
                     ..position
                 },
-                count: position.index - 1 - base,
+                count: position.index - 1 - last_accounted_for,
                 class: Class::Topology,
                 damage: *damage,
             }));
         }
         Err(Discontinuity::Gap {
             shard: position.shard,
-            first: base + 1,
+            first: last_accounted_for + 1,
             found: position.index,
         })
     }
@@ -206,6 +213,7 @@ impl ContinuityChecker {
 
         let mut explained: Option<(Class, Damage)> = None;
         let mut unexplained = count;
+        // Make three passes over the damage, from the strongest evidence to the weakest.
         for count_candidates in [
             count_identified_lost_records,
             count_possibly_lost_records,
@@ -251,6 +259,7 @@ impl ContinuityChecker {
                 None => shards.push((shard, 1)),
             }
         }
+        // If no header helped but the log has only one shard, the records are attributed to it.
         if shards.is_empty()
             && let [shard] = known.keys().copied().collect::<Vec<_>>().as_slice()
         {
@@ -279,6 +288,8 @@ fn count_possibly_lost_records(missing: &MissingRecords, first: Position, count:
     count_all_missing_records(missing, first, count).saturating_sub(others.count() as u64)
 }
 
+/// Returns how many records the damage destroyed, or `count` if that is unknown. The unused
+/// parameter gives this function the same signature as the two above.
 fn count_all_missing_records(missing: &MissingRecords, _: Position, count: u64) -> u64 {
     missing.count.unwrap_or(count)
 }

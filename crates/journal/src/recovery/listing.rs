@@ -3,6 +3,10 @@
 //!
 //! Listing changes nothing and leaves all decisions to the caller. Invariant: segments are ordered
 //! by the number of their first batch, because file numbers only identify them.
+//!
+//! The *inventory* lists the files that the data directory must have. A *cold file* holds the
+//! records that compaction has copied out of other files. A file's *salt* is a random number that
+//! distinguishes its data from that of an earlier use of the file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -41,6 +45,7 @@ pub(crate) struct DirectoryListing<F> {
     pub(crate) unused: Vec<SegmentFile<F>>,
     /// Cold (compacted) files, ordered by file number.
     pub(crate) cold: Vec<SegmentFile<F>>,
+    /// The file numbers of the freed segments that are kept for reuse.
     pub(crate) spares: Vec<u64>,
     pub(crate) sidecars: Vec<u64>,
     /// The content of the `resume` file, which tells recovery how much of the last segment it can
@@ -219,6 +224,7 @@ pub(crate) fn lock_or_create_journal<D: Disk>(disk: &D) -> Result<Option<D::Lock
         return lock_existing_journal(disk);
     }
     let lock = disk.lock(LOCK).map_err(lock_error)?;
+    // Check again under the lock, because another process may have initialized the directory.
     if check_format(disk)?.is_none() {
         let text = format_file_content(FORMAT_WITHOUT_INVENTORY);
         write_atomic(disk, FORMAT, &[text.as_bytes()])
@@ -389,6 +395,7 @@ fn load_checkpoint<D: Disk>(
 ) -> Result<(), OpenError> {
     let files = FileName::checkpoint_files(shard, index);
     let newest = listing.checkpoints.newest.last();
+    // If a newer checkpoint of this shard was intact, this one is obsolete and is not read.
     if newest.is_some_and(|checkpoint| checkpoint.shard == shard) {
         let present: Vec<FileName> = files
             .into_iter()
@@ -444,6 +451,7 @@ fn open_segment_file<D: Disk>(
     let salt = header.map(|header| header.salt);
     let mut first = decode_first_batch(&head, length, id, salt);
     if first.is_none() && !is_unwritten_segment(&head, header) {
+        // The first batch header may be damaged, so search every sector for a later one.
         let bytes = read_all(&*file)?;
         first = (1..bytes.len() as u64 / SECTOR)
             .find_map(|sector| BatchHeader::decode(&bytes, sector * SECTOR, id, salt));

@@ -1,7 +1,11 @@
 //! Finds the required files that are missing or unreadable. Changes nothing.
 //!
-//! The inventory says which files are required. A directory written by 0.1.0 has none, so there
-//! the answer is inferred from the files that remain.
+//! The *inventory* is the stored list of required files. A directory written by release 0.1.0 has
+//! none, so its missing files are inferred from those that remain. The *catalog* is shard 0, which
+//! holds users and permissions, and `walk` is the completed pass over the log.
+//!
+//! A *run* is the records of one shard in one file. A *cold file* holds the records that compaction
+//! has copied out of other files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +42,8 @@ pub(crate) fn required_file_problems<F: DiskFile>(
     );
     for segment_file in listing.used.iter().chain(&listing.unused) {
         let name = FileName::Segment(segment_file.segment.id).to_string();
-        let problem = describe_file_problem(segment_file, segment_file.number > 0)
+        let has_batches = segment_file.number > 0;
+        let problem = describe_file_problem(segment_file, has_batches)
             .map_err(OpenError::io(name.as_str()))?;
         let is_harmless =
             has_minor_header_damage(segment_file).map_err(OpenError::io(name.as_str()))?;
@@ -138,6 +143,7 @@ pub(crate) fn describe_missing_file<F>(listing: &DirectoryListing<F>, name: File
     if let Some((shard, _)) = name.checkpoint_position() {
         return format!("{name} is missing ({})", describe_shard_state(shard));
     }
+    // The index file of a missing data file may remain, and then says which records it held.
     let Some(contents) = listing.orphans.get(&name) else {
         return format!("{name} is missing");
     };

@@ -30,6 +30,7 @@ pub(crate) fn decode<F: DiskFile>(
     else {
         return Ok(None);
     };
+    // Reference counts are not stored. Allocate them now, because later records are appended.
     for run in contents.runs.values_mut() {
         run.references.resize(run.records);
     }

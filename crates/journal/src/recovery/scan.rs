@@ -9,6 +9,9 @@
 //!                  │                     └ in the last segment a torn tail, else damage
 //!                  └ resync on record headers up to the next valid batch
 //! ```
+//!
+//! A *torn* batch is one whose write a crash interrupted. It was never acknowledged, so it is not
+//! damage. The *salt* is a random number that changes whenever the file is reused.
 
 use menzil_model::{Class, Position};
 
@@ -142,7 +145,8 @@ impl Scanner<'_> {
         self.scan_from(ScanSummary::new(), is_last, emit)
     }
 
-    /// As [`scan`](Self::scan), but continues after the batches that `scan` already covers.
+    /// Continues a scan after the batches that the given summary already covers. See
+    /// [`scan`](Self::scan) for the other arguments.
     pub(crate) fn scan_from(
         &self,
         mut scan: ScanSummary,
@@ -159,6 +163,8 @@ impl Scanner<'_> {
                     header.classes,
                     Some(header.count),
                 );
+                // A later batch would prove that this one was synced. Without one, this is a torn
+                // write.
                 if !is_intact
                     && is_last
                     && self.find_next_batch(header.next_batch_offset()).is_none()
@@ -170,6 +176,7 @@ impl Scanner<'_> {
                 emit(&ScanEvent::Batch(header));
                 events.iter().for_each(&mut *emit);
             } else if let Some(next) = self.find_next_batch(start + SECTOR) {
+                // The batch header is damaged, but the next valid batch shows where this one ends.
                 self.scan_headerless_batch(start, next)
                     .iter()
                     .for_each(&mut *emit);
@@ -178,6 +185,7 @@ impl Scanner<'_> {
                 && !is_last
                 && end > start
             {
+                // The last batch header is damaged, but the sidecar says where the data ends.
                 self.scan_headerless_batch(start, end)
                     .iter()
                     .for_each(&mut *emit);
@@ -211,6 +219,7 @@ impl Scanner<'_> {
     /// Scans a batch whose header is damaged, up to the `next` valid batch.
     fn scan_headerless_batch(&self, start: u64, next: u64) -> Vec<ScanEvent> {
         let damage = self.new_damage(start, next - start, DamageKind::BatchHeader);
+        // Without the header, the classes and the number of the records are unknown.
         let (mut events, _) =
             self.scan_records(start + batch::HEADER_BYTES, next, RecordClassSet::ALL, None);
         if !events
@@ -290,6 +299,7 @@ impl Scanner<'_> {
             };
             events.insert(at, ScanEvent::Missing(missing));
         } else {
+            // No record is missing. Insert from the back, so that earlier positions stay valid.
             for (at, damage) in damages.into_iter().rev() {
                 events.insert(at, ScanEvent::Harmless(damage));
             }
@@ -314,6 +324,7 @@ impl Scanner<'_> {
             actual,
         };
         let damage = self.new_damage(offset, header.size(), kind);
+        // A placeholder stores its span in the payload, which cannot be trusted here.
         ScanEvent::Payload(ScannedRecord { span: 1, ..found }, damage)
     }
 
@@ -371,6 +382,7 @@ impl Scanner<'_> {
             let written_pages = rest.len().div_ceil(PAGE) - zero_pages.count();
             return rest.len().min(written_pages * PAGE) as u64;
         }
+        // A reused file contains old data, so only a header with the current salt shows a write.
         if BatchHeader::is_partly_written(self.bytes, end, self.salt) {
             SECTOR
         } else {

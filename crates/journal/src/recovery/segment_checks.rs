@@ -1,7 +1,8 @@
 //! Detects and handles segment files that are truncated, unreadable or wrongly named.
 //!
-//! The scan of the log (`walk`) reports their records as missing. Invariant: a file's bytes are
-//! preserved, and no file replaces another.
+//! A segment is *unused* if no valid batch was found in it. To *quarantine* a file is to rename it
+//! so that recovery ignores it; the scan of the log reports its records as missing. Invariant: a
+//! file's bytes are preserved, and no file replaces another.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +19,7 @@ use crate::recovery::listing::{DirectoryListing, SegmentFile, list_files};
 /// that has records is reported by `FullLogScan` instead.
 pub(crate) fn describe_file_problem<F: DiskFile>(
     segment_file: &SegmentFile<F>,
-    used: bool,
+    has_batches: bool,
 ) -> io::Result<Option<String>> {
     let segment = &segment_file.segment;
     let head = read_header_bytes(segment_file)?;
@@ -28,7 +29,7 @@ pub(crate) fn describe_file_problem<F: DiskFile>(
         return Ok((length < original_length)
             .then(|| format!("is truncated to {length} of {original_length} bytes")));
     }
-    if used {
+    if has_batches {
         return Ok(None);
     }
     Ok(Some(match segment_id_from_header(&head) {
@@ -75,6 +76,7 @@ fn read_header_bytes<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<V
 }
 
 fn segment_id_from_header(head: &[u8]) -> Option<u64> {
+    // The segment number is at byte 8. Decoding the header with it verifies the checksum.
     u64_at(head, 8).filter(|id| SegmentHeader::decode(head, *id).is_some())
 }
 
@@ -83,9 +85,12 @@ const INTERMEDIATE_SUFFIX: &str = "-by-its-header";
 /// Renames segment files to the names stored in their headers, unless a correctly named file has
 /// that name. Two files may have been swapped, so the renames go through intermediate names that
 /// recovery ignores.
+///
+/// Returns one message for the operator for each renamed file.
 pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
     let listing = list_files(disk)?;
     let mut renames: BTreeMap<u64, u64> = BTreeMap::new();
+    // Batches contain their segment's number, so a wrongly named file appears to be unused.
     for segment_file in &listing.unused {
         let id = segment_file.segment.id;
         let name = FileName::Segment(segment_file.segment.id);
@@ -148,7 +153,8 @@ pub(crate) fn quarantine_unreadable_segments<D: Disk>(
     for segment_file in &listing.unused {
         let name = FileName::Segment(segment_file.segment.id).to_string();
         let move_file = || -> io::Result<Option<String>> {
-            let Some(problem) = describe_file_problem(segment_file, false)? else {
+            let has_batches = false;
+            let Some(problem) = describe_file_problem(segment_file, has_batches)? else {
                 return Ok(None);
             };
             let target = quarantine_name(disk, &name)?;
@@ -164,11 +170,14 @@ pub(crate) fn quarantine_unreadable_segments<D: Disk>(
 }
 
 /// Accepts the loss of all segments after the last existing one, so that the log continues there.
+///
+/// Returns a message for the operator, or `None` if no segment was missing.
 pub(crate) fn accept_loss_of_last_segments<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
     let Some(id) = list_files(disk)?.segment_with_missing_successor() else {
         return Ok(None);
     };
     let name = FileName::Segment(id);
+    // The sidecar (index file) is the evidence that the log had moved on, so remove it.
     let sidecar = FileName::Sidecar(id).to_string();
     disk.remove(&sidecar)
         .and_then(|()| disk.sync_folder())

@@ -1,7 +1,8 @@
 //! Reads the intact batches of a segment through a small buffer, which makes recovery faster.
 //!
-//! It stops at anything but an intact batch, and leaves damage and torn writes to `scan`.
-//! Invariant: no record is passed on before every checksum of its batch has been verified.
+//! Reading stops at anything but an intact batch, and leaves damage and incomplete writes to the
+//! `scan` module. Invariant: no record is passed on before every checksum of its batch has been
+//! verified.
 
 use std::io;
 use std::sync::mpsc;
@@ -116,6 +117,7 @@ impl<F: DiskFile> SegmentFile<F> {
     ) -> io::Result<bool> {
         let start = scan.end;
         let written = self.segment.file.written_end();
+        // A short segment is read on this thread, with a single window.
         if written.min(self.segment.length) <= start + 2 * WINDOW_BYTES {
             return self.read_verified_batches(start, written, |window| {
                 window.emit_records(scan, &mut emit);
@@ -166,6 +168,8 @@ impl<F: DiskFile> SegmentFile<F> {
         loop {
             let ahead = (offset + WINDOW_BYTES).min(written.max(offset + SECTOR));
             window.read(self, offset, ahead.max(required_end))?;
+            // Verify the batches in the window. The loop yields true if no further intact batch can
+            // follow, and false if the next window must be read.
             let is_done = loop {
                 if offset >= window.end {
                     break window.end >= self.segment.length;
@@ -199,11 +203,14 @@ impl<F: DiskFile> SegmentFile<F> {
         written: u64,
         mut window: ReadWindow,
     ) -> io::Result<bool> {
+        // If the segment has an index file, that says where its data ends.
         if let Some(known) = &self.contents {
             return Ok(known.end == offset);
         }
         while offset < written.min(self.segment.length) {
             window.read(self, offset, written.min(offset + WINDOW_BYTES))?;
+            // A newly allocated file is zero where it is unwritten. A reused file contains old
+            // data, so only a batch header with the current salt shows a write.
             let is_written = |sector: &[u8]| {
                 if self.fresh {
                     sector.iter().fold(0, |any, byte| any | byte) != 0

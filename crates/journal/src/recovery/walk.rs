@@ -1,7 +1,8 @@
 //! The read-only pass over the whole log, shared by recovery, verification and repair.
 //!
-//! Invariant: no inconsistency is silently ignored. It ends the walk or, in lenient mode, is added
-//! to the report.
+//! Invariant: no inconsistency is silently ignored. In *strict* mode, which opens the journal, it
+//! ends the pass with an error. In *lenient* mode, which the offline tools use, it is added to the
+//! report.
 
 use menzil_model::{Class, Position, ShardId};
 
@@ -82,7 +83,9 @@ pub(crate) struct FullLogScan {
     pub(crate) segments_read: u64,
     pub(crate) replayed: u64,
     pub(crate) replayed_bytes: u64,
+    /// The number of the last batch found.
     pub(crate) last_number: u64,
+    /// The time at which the last batch read was written, in seconds since 1970.
     pub(crate) last_seconds: u32,
     /// The record index of each non-empty segment, in log order.
     pub(crate) contents: Vec<FileIndex>,
@@ -138,6 +141,8 @@ impl FullLogScan {
         let mut used = listing.used.iter().peekable();
         while let Some(segment_file) = used.next() {
             let next = used.peek().copied();
+            // Skip a complete segment if it has an index file and checkpoints cover all its
+            // records.
             if let Some(contents) = &segment_file.contents
                 && next.is_some()
                 && !self.lenient
@@ -156,6 +161,7 @@ impl FullLogScan {
                 .iter()
                 .try_for_each(|lost| self.report_lost_records(lost, visitor))?,
             Err(discontinuity) => {
+                // This error carries the location of its damage, so no offset is needed.
                 self.report_discontinuity(discontinuity, SegmentOffset::default())?;
             }
         }
@@ -230,6 +236,7 @@ impl FullLogScan {
             .unwrap_or_default();
         let mut scan = ScanSummary::new();
         if contents.end > 0 {
+            // Continue from the resume point. The skipped batches are counted as one.
             self.skip_segment(&contents);
             scan.batches = 1;
             scan.end = contents.end;
@@ -239,6 +246,7 @@ impl FullLogScan {
 
         let mut bytes = std::mem::take(&mut self.buffer);
         let is_lenient = self.lenient;
+        // The callback cannot return an error, so the first one is kept here.
         let mut outcome = Ok(());
         let mut emit = |event: &ScanEvent, payload: &[u8]| {
             visitor.on_scan_event(id, event);
@@ -422,6 +430,8 @@ impl FullLogScan {
         Ok(())
     }
 
+    /// Reports a damaged or lost record. The loss of a topology record, which holds definitions
+    /// such as queues, is an error unless a checkpoint covers it.
     fn quarantine_record(
         &mut self,
         position: Position,
@@ -435,7 +445,7 @@ impl FullLogScan {
             damage,
         });
         if class == Class::Topology {
-            // Do not replay a record before the checkpoint, which already includes its effect.
+            // The checkpoint already includes the effect of this record, so nothing is lost.
             if position.index <= self.continuity.checkpoint_index(position.shard) {
                 return Ok(());
             }
@@ -459,6 +469,7 @@ impl FullLogScan {
         length: u64,
         visitor: &mut dyn LogVisitor,
     ) {
+        // Segments in between may have been freed, so only a direct successor can be compared.
         let Some(first) = next.first.filter(|first| first.previous == id) else {
             return;
         };

@@ -14,14 +14,17 @@ use crate::recovery::scan::ScanEvent;
 pub(crate) fn repair_compacted_file<D: Disk>(
     disk: &D,
     segment_file: &SegmentFile<D::File>,
-    id: u64,
+    new_id: u64,
 ) -> io::Result<Vec<String>> {
     let old_name = FileName::Cold(segment_file.segment.id).to_string();
     let bytes = segment_file.read()?;
-    let mut cold = create_compacted_file(disk, id, false)?;
+    let uses_reserve = false;
+    let mut cold = create_compacted_file(disk, new_id, uses_reserve)?;
     let mut damaged = false;
     let mut copied = Ok(());
     let mut last_position = None;
+    // Copy only records in ascending order, as a cold file requires. `false` says that this is not
+    // the last segment of the log, so a bad final batch counts as damage.
     segment_file
         .scanner(&bytes)
         .scan(false, &mut |event| match event {
@@ -36,6 +39,7 @@ pub(crate) fn repair_compacted_file<D: Disk>(
                 damaged = true;
             }
         });
+    // If the file turned out to be intact, the copy is not needed.
     if !damaged
         && !segment_file.has_damaged_header
         && !is_unreadable(segment_file)
@@ -56,6 +60,6 @@ pub(crate) fn repair_compacted_file<D: Disk>(
     let kept = contents.record_count();
     Ok(vec![format!(
         "{old_name} quarantined as {target}; {kept} intact records were copied to {}",
-        FileName::Cold(id)
+        FileName::Cold(new_id)
     )])
 }

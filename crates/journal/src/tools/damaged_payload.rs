@@ -14,6 +14,7 @@ pub fn damaged_payload<D: Disk>(disk: &D, damage: &Damage) -> Option<Vec<u8>> {
     let DamageKind::Payload { expected, .. } = damage.kind else {
         return None;
     };
+    // The file number may belong to a log segment or to a cold (compacted) file.
     let names = [
         FileName::Segment(damage.segment),
         FileName::Cold(damage.segment),

@@ -128,7 +128,8 @@ pub fn dump_unlocked<D: Disk>(
         let bytes = segment_file
             .read()
             .map_err(OpenError::io(format!("reading cold file {file}")))?;
-        segment_file.scanner(&bytes).scan(false, &mut |event| {
+        let is_last = false;
+        segment_file.scanner(&bytes).scan(is_last, &mut |event| {
             emit_event(event, &bytes, emit);
         });
     }

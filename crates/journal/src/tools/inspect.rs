@@ -24,7 +24,7 @@ use crate::recovery::walk::{FullLogScan, LogVisitor};
 #[derive(Debug)]
 pub struct Inspection<D: Disk> {
     locations: LocationIndex<D::File>,
-    /// Records and bytes of each class that are in the log, headers included.
+    /// For each record class, the number of records in the log and their size, including headers.
     pub classes: BTreeMap<Class, (u64, u64)>,
     /// The index and size of each shard's newest intact checkpoint.
     pub checkpoints: BTreeMap<ShardId, (u64, u64)>,
@@ -58,6 +58,7 @@ impl<D: Disk> Inspection<D> {
                 })?;
         }
 
+        // A lenient scan reads every segment, and continues after damage.
         let mut walk = FullLogScan::lenient(&listing);
         let mut counter = RecordClassCounter {
             replay,
@@ -94,6 +95,7 @@ impl<D: Disk> Inspection<D> {
 
     /// Returns the usage of each file. Call it after all references have been added.
     pub fn files(&mut self) -> Vec<SegmentUse> {
+        // Compaction may have left two copies of a record. Count it only in the newer file.
         self.locations.resolve_duplicate_records();
         self.locations.file_usage()
     }

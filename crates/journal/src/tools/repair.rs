@@ -8,6 +8,9 @@
 //! │ record 4 │ ✗✗✗✗✗✗✗✗✗✗✗✗✗✗✗ │ record 7 │
 //! │ record 4 │ dropped 5..=6 │ filler │ record 7 │      the same bytes after repair
 //! ```
+//!
+//! A *placeholder* stands for a *run*, which is a range of consecutive lost records of one shard. A
+//! *filler* record has no index, and only occupies the space of damaged bytes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -51,6 +54,7 @@ fn repair_directory<D: Disk>(
     salvage: Option<&mut Salvage<'_>>,
 ) -> Result<Report, OpenError> {
     let _lock = ensure_locked(disk, lock_existing_journal(disk)?)?;
+    // The resume file indexes part of the last segment, which the repair may change.
     resume_file::remove(disk).map_err(OpenError::io(crate::format::names::RESUME))?;
     let renamed = restore_segment_names(disk)?;
     let listing = list_files(disk)?;
@@ -205,6 +209,7 @@ fn repair_segment<D: Disk>(
     let new = patch.bytes;
 
     if is_truncated && let Some(last) = full_length.checked_sub(1) {
+        // Writing the last byte extends the file to its full length.
         segment_file.segment.file.write_at(&[0], last)?;
         segment_file.segment.file.sync_data()?;
         let id = segment_file.segment.id;
@@ -344,6 +349,7 @@ impl<F> SegmentPatch<'_, F> {
                     self.restore_batch_header(damage.offset, last_batch_number);
                 }
                 DamageKind::RecordHeader => {
+                    // No records were lost here, so the region gets only a filler record.
                     self.fill_with_placeholders(damage.offset, damage.length, &[]);
                 }
                 DamageKind::Payload { .. }
@@ -390,6 +396,7 @@ impl<F> SegmentPatch<'_, F> {
             .collect();
         match missing.damage.kind {
             DamageKind::MissingBatches => {
+                // Whole batches are gone, so write one new batch that consists of placeholders.
                 let (start, length) = *missing.regions.first()?;
                 let length = length.max((self.bytes.len() as u64).saturating_sub(start));
                 let needed = batch::HEADER_BYTES + PLACEHOLDER_BYTES * runs.len() as u64;
@@ -424,6 +431,7 @@ impl<F> SegmentPatch<'_, F> {
                 for region in regions {
                     self.fill_with_placeholders(region.offset, region.length, &region.runs)?;
                 }
+                // An unknown record count means that the batch header is damaged too.
                 if missing.count.is_none() {
                     self.restore_batch_header(missing.batch, last_batch_number);
                 }
@@ -439,6 +447,7 @@ impl<F> SegmentPatch<'_, F> {
         run: LostRecordRange,
         regions: &mut [DamagedRegion],
     ) -> Option<()> {
+        // The placeholder must lie between the shard's preceding and following intact records.
         let records = self
             .findings
             .records
@@ -473,6 +482,7 @@ impl<F> SegmentPatch<'_, F> {
         let mut offset = offset;
         for (at, run) in runs.iter().enumerate() {
             let last = at + 1 == runs.len();
+            // The last placeholder takes all the remaining space.
             let size = if last {
                 end.checked_sub(offset)?
             } else {
@@ -574,6 +584,7 @@ pub(crate) fn encode_placeholder(
     };
     let mut bytes = header.encode(0).to_vec();
     bytes.resize(to_usize(size), 0);
+    // The payload holds the count as a `u64`. Without a payload, the count is 1.
     if length >= 8 {
         crate::layout::write_field(
             &mut bytes,

@@ -3,6 +3,9 @@
 //! Invariant: a shard's state is replaced only after the `Salvage` callback was given every record
 //! that can still be read. The inventory is written last, so an interrupted repair can be run
 //! again.
+//!
+//! The *inventory* lists the files that the data directory must have. A *cold file* holds the
+//! records that compaction has copied out of other files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -94,6 +97,7 @@ pub(crate) fn accept_loss_of_missing_files<D: Disk>(
     let filled = write_lost_record_placeholders(disk, &found, &walk, gaps);
     actions.extend(filled.map_err(OpenError::io("replacing a missing segment"))?);
     actions.extend(segment_checks::accept_loss_of_last_segments(disk)?);
+    // A directory with a manifest is a backup, which needs no inventory or second copies.
     if !found.names.contains(MANIFEST) {
         let restored = restore_checkpoints(disk, &list_files(disk)?);
         actions.extend(restored.map_err(OpenError::io("restoring checkpoints"))?);
@@ -104,8 +108,11 @@ pub(crate) fn accept_loss_of_missing_files<D: Disk>(
 
 /// Rewrites the inventory from the existing files, unless it is intact and already lists exactly
 /// those.
+///
+/// Returns a message for the operator if the inventory was missing or damaged.
 pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
     let mut found = list_files(disk)?;
+    // The predicate selects which empty segments to list; here all of them are kept.
     let names = found.required_files(|_| true);
     let is_damaged = found.inventory.required_files().is_none()
         || !found.inventory.problem_descriptions().is_empty();
@@ -149,6 +156,7 @@ fn find_unrecoverable_shards<F>(
     found.extend(without_start.map(|gap| (gap.shard, gap.last)));
     found.extend(missing::shards_without_checkpoint(walk, cold));
     if found.is_empty() && listing.inventory.required_files().is_none() {
+        // The last index of a lost catalog is unknown, so its replacement gets index 1.
         found.extend(missing::infer_missing_user_catalog(listing, walk).map(|shard| (shard, 1)));
     }
 
@@ -179,19 +187,22 @@ fn replace_lost_shard_state<D: Disk>(
     let mut locations = BTreeMap::new();
     for segment_file in listing.used.iter().chain(&listing.cold) {
         let bytes = segment_file.read()?;
-        segment_file.scanner(&bytes).scan(false, &mut |event| {
-            if let ScanEvent::Record(found) = event
-                && found.position().shard == shard
-                && !found.is_lost_record_placeholder()
-            {
-                let start = found.offset + record::HEADER_BYTES;
-                let payload_range = start..start + u64::from(found.header.length);
-                locations.insert(
-                    found.position().index,
-                    (&segment_file.segment.file, payload_range),
-                );
-            }
-        });
+        let may_end_in_torn_write = false;
+        segment_file
+            .scanner(&bytes)
+            .scan(may_end_in_torn_write, &mut |event| {
+                if let ScanEvent::Record(found) = event
+                    && found.position().shard == shard
+                    && !found.is_lost_record_placeholder()
+                {
+                    let start = found.offset + record::HEADER_BYTES;
+                    let payload_range = start..start + u64::from(found.header.length);
+                    locations.insert(
+                        found.position().index,
+                        (&segment_file.segment.file, payload_range),
+                    );
+                }
+            });
     }
 
     let read = |index: u64| {
@@ -219,6 +230,7 @@ fn replace_lost_shard_state<D: Disk>(
         let target = quarantine_name(disk, &name)?;
         write_atomic(disk, &target, &[&bytes])?;
         actions.push(format!("{name} is damaged and was copied to {target}"));
+        // Of the damaged copies, pass the longest to the callback.
         if bytes.len() > damaged.len() {
             damaged = bytes;
         }
@@ -248,7 +260,8 @@ fn write_lost_record_placeholders<'a, D: Disk>(
     walk: &FullLogScan,
     gaps: impl Iterator<Item = &'a RecordGap>,
 ) -> io::Result<Vec<String>> {
-    // For each segment, the last unused batch number before it, for a placeholder segment.
+    // Segments are ordered by their batch numbers, so a placeholder segment needs a number that no
+    // batch has. Find the last such number before each segment.
     let mut unused = BTreeMap::new();
     let mut unused_number = None;
     let mut previous_number = 0;

@@ -2,6 +2,8 @@
 //!
 //! Invariant: the report includes everything that `open` would refuse or quarantine. It also covers
 //! the segments below the checkpoints, which `open` skips.
+//!
+//! A *cold file* holds the records that compaction has copied out of other files.
 
 use crate::disk::Disk;
 use crate::error::OpenError;
@@ -23,12 +25,14 @@ pub fn verify<D: Disk>(disk: &D) -> Result<Report, OpenError> {
 pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report, OpenError> {
     let _lock = lock_existing_journal(disk)?;
     let listing = list_files(disk)?;
+    // A lenient pass adds problems to the report, so the `fail_on` calls below do not stop it.
     let mut walk = FullLogScan::lenient(&listing);
     walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
     walk.replay_checkpoints(&listing, replay)?;
     let mut visitor = replay;
     walk.run(&listing, &mut visitor)?;
     walk.check_last_segment(&listing)?;
+    // Scan every cold file for damage, even if it has a valid index file.
     let mut cold = Vec::new();
     for segment_file in listing
         .cold
@@ -42,8 +46,8 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
         )?);
     }
 
-    // As in `Journal::open`, a record counts as present if its file's index lists it, even if it is
-    // damaged.
+    // Load the cold files again as `Journal::open` does, where a record counts as present if its
+    // file's index lists it. Their damage was reported above, so these findings are discarded.
     let mut no_replay: &mut dyn Replay = &mut NoReplay;
     let loaded = cold_scan::load_compacted_files(&listing, &mut no_replay, &mut Report::default())?;
     let indexes: Vec<_> = loaded.iter().map(|file| &file.contents).collect();
