@@ -126,9 +126,9 @@ fn describe(error: UrlError) -> String {
     match error {
         UrlError::MissingScheme | UrlError::UnknownScheme => SYNTAX_ADVICE.to_owned(),
         UrlError::MissingHost | UrlError::InvalidHost => {
-            format!("the host is missing or malformed; {FORM}")
+            format!("the host is missing or malformed; {SYNTAX_ADVICE}")
         }
-        UrlError::InvalidPort => format!("the port must be from 1 to 65535; {FORM}"),
+        UrlError::InvalidPort => format!("the port must be from 1 to 65535; {SYNTAX_ADVICE}"),
         UrlError::InvalidEscape => ESCAPING_ADVICE.to_owned(),
     }
 }
