@@ -31,7 +31,8 @@ impl MessageAges {
         }
     }
 
-    /// The value of one of the two ages by its name, to sort by.
+    /// Returns the age in the JSON field `path`, for sorting a list, or `None` for any other field.
+    /// `ages` is called only if the value is needed.
     pub(crate) fn field(path: &str, ages: impl FnOnce() -> Self) -> Option<Value> {
         match path {
             "oldest_ready_seconds" => Some(ages().oldest_ready_seconds.into()),
@@ -41,7 +42,8 @@ impl MessageAges {
     }
 }
 
-/// The oldest message of a queue, in any state. The oldest of several is the least.
+/// The oldest ready or unacknowledged message of a queue. Values are ordered by arrival time, so
+/// the minimum over several queues is the oldest message of all.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OldestEntry {
     pub(crate) arrival: Arrival,
@@ -64,7 +66,7 @@ impl OldestEntry {
             .min()
     }
 
-    /// Returns `None` if the queue was deleted meanwhile.
+    /// Describes the message for the API. Returns `None` if its queue has been deleted.
     pub(crate) fn describe(self, shard: &ShardDriver, now_ms: u64) -> Option<OldestMessage> {
         let queue = shard.inspect(|shard| shard.view_queue_by_id(self.queue))?;
         Some(OldestMessage {

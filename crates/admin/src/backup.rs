@@ -1,4 +1,6 @@
-//! Streams a backup on a dedicated thread, at the client's pace (ADR 0023).
+//! Runs a node's backups, each on its own thread. The *continuous* backup uploads to an object
+//! store. A *streamed* backup is sent to a client at that client's pace (ADR 0023), in *rounds*
+//! that each contain everything that has not been sent yet.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +21,7 @@ use tokio::sync::{Semaphore, mpsc};
 pub struct Backups {
     /// Each streamed backup holds one permit.
     permits: Arc<Semaphore>,
-    /// Taken while the continuous backup runs.
+    /// The continuous backup holds this semaphore's only permit, so a shutdown can wait for it.
     uploading: Arc<Semaphore>,
     is_finishing: AtomicBool,
     /// The state of the continuous backup.
@@ -106,7 +108,7 @@ pub fn start(
     start_with(node, None, backups, follows, reader)
 }
 
-/// As [`start`], and with the collections of `ingest`.
+/// Starts a backup like [`start`], and includes the document collections of `ingest`.
 pub(crate) fn start_with(
     node: Arc<Node>,
     ingest: Option<Arc<Ingest>>,
@@ -144,6 +146,7 @@ pub(crate) fn start_with(
     Ok(pieces)
 }
 
+/// Writes a streamed backup to `output`. `reader` is the user who has requested it.
 fn send(
     node: &Node,
     ingest: Option<&Ingest>,
@@ -158,7 +161,7 @@ fn send(
             .map(|cluster| cluster.engine().counters().snapshots_installed)
     };
     let installed = snapshots();
-    let post = |bytes| {
+    let send_bytes = |bytes| {
         // The files of a snapshot are not part of the log that a backup follows.
         if snapshots() != installed {
             return Err(io::Error::other(
@@ -168,6 +171,7 @@ fn send(
         if !follows && *node.stopping.borrow() {
             return Err(io::Error::other("the server is shutting down"));
         }
+        // A backup can run for a long time, so the user's rights are checked before each write.
         let identity = reader.renewed(&node.users, &node.clock);
         if !identity.is_some_and(|identity| identity.tags.has(Tag::Administrator)) {
             return Err(io::Error::other(
@@ -179,20 +183,21 @@ fn send(
             .map_err(|_| io::Error::other("the client disconnected or stopped reading"))
     };
 
-    // A publisher without confirms, or a request over HTTP, may be ahead of its commit.
+    // Messages that were published without confirms or over HTTP may not be committed yet, and the
+    // backup must include them.
     commit_all(node);
     let mut sender = node.journal.backup()?;
     let mut collections = ingest
-        .map(|ingest| menzil_ingest::backup::Sender::start(ingest, &post))
+        .map(|ingest| menzil_ingest::backup::Sender::start(ingest, &send_bytes))
         .transpose()?;
     let mut round = || -> Result<(), BackupError> {
         if let Some(collections) = &mut collections {
-            collections.round(&post)?;
+            collections.round(&send_bytes)?;
         }
         loop {
             match sender.read()? {
-                Next::Part(bytes) => post(bytes)?,
-                Next::Last(bytes) => return Ok(post(bytes)?),
+                Next::Part(bytes) => send_bytes(bytes)?,
+                Next::Last(bytes) => return Ok(send_bytes(bytes)?),
             }
         }
     };
@@ -210,7 +215,7 @@ fn send(
     // Repeat the end marker until the reader disconnects, which proves that it has received
     // everything. Only a write detects the disconnection.
     let end = sender.finish();
-    while post(end.clone()).is_ok() {
+    while send_bytes(end.clone()).is_ok() {
         thread::sleep(END_MARKER_INTERVAL);
     }
     Ok(())
@@ -219,5 +224,6 @@ fn send(
 const STREAMED_BACKUPS_MAX: u8 = 4;
 const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 const END_MARKER_INTERVAL: Duration = Duration::from_millis(20);
-/// Each round costs the other side a few syncs.
+/// The pause between rounds. It is not shorter because the receiver syncs its files after each
+/// round.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);

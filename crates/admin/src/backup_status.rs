@@ -21,7 +21,7 @@ pub(crate) struct BackupStatus {
     pub(crate) error: Option<String>,
     /// Why expired objects could not be deleted. The backup itself continues.
     pub(crate) retention_error: Option<String>,
-    /// Since the node started.
+    /// The bytes uploaded since the node started.
     uploaded_bytes: u64,
     /// Requests and reads that failed since the node started.
     failures: u64,

@@ -22,7 +22,7 @@ pub(crate) use links::{PartialLink, partial_links};
 pub(crate) use readiness::check_served;
 pub(crate) use survey::{Report, Reports, Survey, ask};
 
-/// A single node has only `enabled`.
+/// The status of the cluster. For a server that is not in a cluster, only `enabled` is present.
 #[derive(Default, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ClusterStatus {
@@ -40,7 +40,7 @@ pub(crate) struct ClusterStatus {
     pub(crate) node: String,
     /// Why this node cannot serve clients. Null if it has a quorum and the current catalog.
     pub(crate) unavailable: Option<String>,
-    /// In the order in which they joined.
+    /// The nodes, in the order in which they joined.
     #[serde(default)]
     pub(crate) nodes: Vec<NodeStatus>,
     /// The group that replicates users, permissions and the lists of nodes and virtual hosts.
@@ -59,22 +59,24 @@ pub(crate) struct ClusterStatus {
 pub(crate) struct NodeStatus {
     pub(crate) name: String,
     pub(crate) id: u64,
-    /// Where the other nodes connect.
+    /// The address to which the other nodes connect.
     pub(crate) address: String,
     /// Whether the answering node has heard from it within `cluster_node_timeout_ms`.
     pub(crate) running: bool,
     /// `member`, or `leaving` while it is being removed.
     pub(crate) state: &'static str,
     pub(crate) being_drained: bool,
-    /// Null if it has not connected since the answering node started.
+    /// The node's release. It is null if the node has not connected since the answering node
+    /// started.
     pub(crate) version: Option<String>,
     /// Its clock minus that of the answering node.
     pub(crate) clock_offset_ms: Option<i64>,
-    /// `memory` and `disk`.
+    /// The resources for which the node has an alarm: `memory`, `disk` or both.
     pub(crate) alarms: Vec<String>,
-    /// Null if it is down, has not answered yet, or runs release 0.2.0.
+    /// The node's use of memory and disk. It is null if the node is down, has not answered yet, or
+    /// runs release 0.2.0.
     pub(crate) usage: Option<survey::Usage>,
-    /// As in `/api/overview`. Empty if it is down.
+    /// The node's listeners, as in `/api/overview`. The list is empty if the node is down.
     #[cfg_attr(test, schema(value_type = Vec<Object>))]
     pub(crate) listeners: Vec<serde_json::Value>,
     /// The number of virtual hosts that it leads.
@@ -157,7 +159,7 @@ impl ClusterStatus {
         status
     }
 
-    /// The catalog, then the virtual hosts.
+    /// Returns the Raft groups: first that of the catalog, and then those of the virtual hosts.
     pub(crate) fn groups(&self) -> impl Iterator<Item = &GroupStatus> + Clone {
         std::iter::once(&self.catalog).chain(&self.vhosts)
     }
@@ -168,7 +170,8 @@ impl ClusterStatus {
     }
 }
 
-/// Whether this node can serve clients. An election among a majority does not count against it.
+/// Checks that this node can serve clients. A node that reaches a majority passes even during an
+/// election, but any other node must know the catalog's leader.
 pub(crate) fn availability(node: &Node, cluster: &Cluster) -> Result<(), Unavailable> {
     if 2 * cluster.view().alive.len() <= cluster.peers.members().len() {
         cluster.catalog_leader()?;
@@ -176,7 +179,8 @@ pub(crate) fn availability(node: &Node, cluster: &Cluster) -> Result<(), Unavail
     cluster.check_catalog(node.clock.uptime_ms())
 }
 
-/// The group of a virtual host. `None` on a single node.
+/// Returns the Raft group of a virtual host, or `None` if the virtual host is unknown or this
+/// server is not in a cluster.
 pub(crate) fn vhost_status(node: &Node, vhost: &[u8]) -> Option<(GroupId, GroupStatus)> {
     let reports = Reports::new();
     let groups = Groups::new(node, node.cluster.as_ref()?, &reports);
@@ -198,7 +202,7 @@ fn pinged_alarms(cluster: &Cluster, id: NodeId) -> Vec<String> {
         .collect()
 }
 
-/// Whether a node was draining, and its clock offset.
+/// Returns whether a node was draining at its last ping, and its clock offset in milliseconds.
 fn last_ping(cluster: &Cluster, id: NodeId) -> (bool, Option<i64>) {
     let engine = cluster.engine();
     (engine.is_draining(id), engine.clock_offset_ms(id))

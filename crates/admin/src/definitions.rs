@@ -50,11 +50,14 @@ pub(crate) const CONTENT_BYTES_MAX: usize = 256 << 20;
 /// The reason why definitions were not imported, and its location in the file.
 #[derive(Debug)]
 pub(crate) struct ImportError {
-    /// A line and column, or the name of `entry`.
+    /// The location as text: the entry's name if `entry` is set, and otherwise a line and column or
+    /// a section.
     place: String,
+    /// The section and index of the entry that caused the error.
     entry: Option<Place>,
     /// The line on which `entry` starts, once it has been looked up.
     line: Option<usize>,
+    /// The description of the problem, with secrets masked.
     what: String,
     /// Whether the cause is the server's state, so that a retry with the same file may succeed.
     pub(crate) is_temporary: bool,
@@ -129,11 +132,13 @@ pub struct Parsed {
     /// The objects of the plans as JSON, which the catalog stores until the import has finished.
     /// `None` if nothing needs to be stored.
     objects: Option<String>,
+    /// The sections that the catalog stores, such as users and permissions.
     access: access::Access,
-    passed_over: Vec<Ignored>,
+    ignored_entries: Vec<Ignored>,
     /// The hash of the files, if they are imported only after a change.
     digest: Option<String>,
-    /// The importing user may not create or change operator policies.
+    /// Whether the import must leave operator policies unchanged, because its user may not set
+    /// them.
     pub(crate) keeps_operator_policies: bool,
 }
 
@@ -142,6 +147,7 @@ pub struct Parsed {
 pub(crate) fn parse(bytes: &[u8], vhost: Option<&str>) -> Result<Parsed, ImportError> {
     let mut file = read(bytes)?;
     if let Some(vhost) = vhost {
+        // With `false`, objects that name their own virtual host keep it.
         file.place_in(vhost, false);
     }
     plan::plans(file)
@@ -151,6 +157,7 @@ pub(crate) fn parse(bytes: &[u8], vhost: Option<&str>) -> Result<Parsed, ImportE
 pub(crate) fn parse_into(bytes: &[u8], vhost: &str) -> Result<Parsed, ImportError> {
     let mut file = read(bytes)?;
     file.ignore_global_sections();
+    // With `true`, objects that name another virtual host are moved too.
     file.place_in(vhost, true);
     plan::plans(file)
 }

@@ -1,8 +1,8 @@
 //! Finds problems in a running node, for `GET /api/doctor`.
 //!
-//! An [`Examination`] runs with every history sample, whether or not anybody asks, and stores a
-//! [`Report`]. Requests only filter that report. Each module below has the rules for one kind of
-//! object. Its thresholds are in small state machines that take the time as an argument.
+//! An [`Examination`] runs in the background every [`SAMPLE_SECONDS`], and stores its *findings*,
+//! which are problems with suggested fixes, in a [`Report`]. Requests only filter that report. Each
+//! submodule checks one kind of object, and keeps what it needs from earlier samples.
 
 mod alarms;
 mod backup;
@@ -62,7 +62,8 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Doctor {
     state: Mutex<State>,
     report: watch::Sender<Option<Arc<Report>>>,
-    /// Separate from `state`, so that listing consumers does not wait for an examination.
+    /// The recent progress of each consumer. It has its own lock, so that listing consumers does
+    /// not wait for an examination.
     consumers: RwLock<Map<ShardId, consumers::Tracks>>,
 }
 
@@ -77,6 +78,7 @@ struct State {
     transient_losses: transient_loss::TransientLosses,
 }
 
+/// The state that is kept between examinations for one virtual host.
 #[derive(Default)]
 struct HostState {
     queues: queues::Queues,
@@ -92,6 +94,7 @@ pub(crate) struct Examination<'a> {
     state: MutexGuard<'a, State>,
     /// Seconds since the node started.
     now: u64,
+    /// The queues that use the most memory and disk space, which findings about alarms name.
     holders: alarms::Holders,
 }
 
@@ -162,6 +165,7 @@ impl Examination<'_> {
         let now = self.now;
         let state = &mut *self.state;
         let mut report = Report::default();
+        // These maps are rebuilt, which drops the state of deleted virtual hosts.
         let mut hosts = Map::default();
         let mut consumers = Map::default();
         for shard in node.shards.all() {
@@ -170,6 +174,7 @@ impl Examination<'_> {
             let mut host_state = state.hosts.remove(&shard.id).unwrap_or_default();
             let before = self.doctor.consumers.read();
             let (tracks, stuck) = consumers::examine(&host, before.get(&shard.id), &mut report);
+            // Captures are queues that collect the unroutable messages of an exchange.
             let captures = host_state
                 .exchanges
                 .examine(&host, &host_state.queues, &mut report);

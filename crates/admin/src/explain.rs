@@ -54,6 +54,7 @@ pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String
         return Err(no_virtual_host(&question.vhost, &names));
     }
     let (mut shard, notes) = temporary_shard(&plan.unwrap_or_default(), &question.vhost);
+    // The temporary shard has no clock, so the time is always 0.
     shard.set_ingest_rules(0, rules, &mut NullLog::default());
     let mut answer = answer(&shard, question)?;
     answer.notes = notes;
@@ -66,11 +67,12 @@ pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String
 pub(crate) struct Explained {
     /// The explanation, in lines.
     text: String,
-    /// Always empty.
+    /// This list is always empty, because notes apply only to a definitions file.
     notes: Vec<String>,
-    /// Null if every key reaches a queue, a collection or a bridge.
+    /// The reason why routing fails, or null if every key reaches a queue, a collection or a
+    /// bridge.
     failure: Option<String>,
-    /// Null for a list of `keys`.
+    /// The structured explanation. It is null if the request has a list of `keys`.
     explanation: Option<RouteExplanation>,
 }
 
@@ -92,6 +94,7 @@ pub(crate) fn of_server(
         let explanation = message.explain(shard, exchange, key)?;
         let collections = shard.inspect(|shard| message.collections(shard, exchange, key));
         let mut route = Route::new(explanation, collections);
+        // The shard is locked for one chunk at a time, so that clients are not delayed.
         for chunk in route.explanation.queues.chunks(VIEW_PAGE_SLOTS) {
             route
                 .streams
@@ -183,6 +186,7 @@ fn answer_for_keys(
         if route.is_lost() {
             lost += 1;
         }
+        // The key reaches no queue, so the summary must also name the other kinds of destination.
         if route.explanation.is_unroutable() {
             is_bridged |= !route.forwardings.is_empty();
             destination = if is_bridged {
@@ -214,6 +218,7 @@ fn answer_for_keys(
 /// Decodes a file of routing keys for [`Question::keys`]. The error names the line.
 pub fn keys_of_file(file: &[u8]) -> Result<String, String> {
     let text = Text::decode(file);
+    // Comments may contain invalid text, but not NUL bytes, which indicate a wrong encoding.
     let is_readable =
         |line: &str| text.is_intact(line) || key_line(line).is_none() && !line.contains('\0');
     match (1..)
@@ -250,6 +255,7 @@ fn temporary_shard(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
         let reason = reason
             .split_once(" - ")
             .map_or(reason.as_str(), |(_, reason)| reason);
+        // A refused queue is declared again without its options, so that its bindings still work.
         let is_declared = match definition.queue().map(plain_queue) {
             Some(queue) => {
                 let fallback = menzil_core::Definition::Queue(&queue);
@@ -264,6 +270,7 @@ fn temporary_shard(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
         };
         notes.push(format!("{place} {outcome}:\n  {reason}"));
     }
+    // Policies are applied in portions, and each call of the timer function `expire` does one.
     while shard.is_applying_policies() {
         shard.expire(0, &mut log, &mut effects);
     }

@@ -9,7 +9,7 @@ use serde::Serialize;
 pub(crate) struct Finding {
     pub(crate) kind: Kind,
     pub(crate) severity: Severity,
-    /// Null if the finding concerns the whole node.
+    /// The virtual host, or null if the finding concerns the whole node.
     #[cfg_attr(test, schema(required))]
     pub(crate) vhost: Option<String>,
     /// The name of the exchange, queue, MQTT client or setting.

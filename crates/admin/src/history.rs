@@ -1,6 +1,9 @@
 //! Samples of counters and queue lengths: every 5 seconds for a minute, every minute for an hour
 //! and every 5 minutes for a day.
 //!
+//! A *round* samples all objects once. A *series* holds the samples of one object, and a *figure*
+//! is one value in a sample, which is identified by its index in the object's [`Reading`].
+//!
 //! Only changes are stored, so an idle object uses almost no memory. Above `history_bytes_max` the
 //! longest series lose their oldest samples, down to the two that a rate needs. The series of
 //! virtual hosts and of the node are never shortened.
@@ -70,8 +73,8 @@ impl History {
         slope((store.previous, earlier), (store.latest, later))
     }
 
-    /// The second and the length of a queue at both ends of the period in which growth is measured.
-    /// Messages that a new leader found in the queue are not growth.
+    /// Returns a queue's length at the start and the end of the last [`GROWTH_SECONDS`], or of a
+    /// shorter period if the history does not reach back that far.
     pub(crate) fn growth(&self, queue: Key) -> Option<(Point, Point)> {
         let store = self.0.read();
         let at = |second| {
@@ -87,6 +90,8 @@ impl History {
             .filter_map(|back| store.latest.checked_sub(back * STEP_SECONDS))
             .find_map(at)?;
         let (end, after, entered) = at(store.latest)?;
+        // Growth is limited to the messages that entered, so that those which a new leader found in
+        // the queue do not count.
         let after = after.min(before + entered.saturating_sub(entered_before));
         Some(((start, before), (end, after)))
     }
@@ -115,12 +120,14 @@ impl History {
         }
         store.previous = std::mem::replace(&mut store.latest, second);
         for (key, values) in round {
+            // An object that first appears in a later round had only zero values before.
             let series = store
                 .series
                 .entry(key)
                 .or_insert_with(|| Series::new(!is_first));
             series.record(second, values);
         }
+        // An object that is missing from this round was deleted or has only zero values.
         store.series.retain(|_, series| series.recorded == second);
         store.series.shrink_to(2 * store.series.len());
         store.fit_into(bytes_max);
@@ -128,6 +135,7 @@ impl History {
 }
 
 impl Store {
+    /// Sums a figure over `keys` at a time. Returns `None` if the history does not cover that time.
     fn sum(&self, keys: &[Key], figure: usize, second: u64) -> Option<u64> {
         if second < self.first.max(1) {
             return None;
@@ -142,6 +150,7 @@ impl Store {
         self.series.values().map(Series::bytes).sum()
     }
 
+    /// Shortens the longest series by a quarter at a time, until the history fits into `bytes_max`.
     fn fit_into(&mut self, bytes_max: u64) {
         let mut samples = self
             .series
@@ -199,6 +208,7 @@ pub(crate) async fn sample_loop(
                 );
             } else {
                 for shard in task_node.shards.all() {
+                    // The doctor examines each queue as the iterator yields it.
                     examination.queues(&shard).for_each(drop);
                 }
             }
@@ -209,6 +219,7 @@ pub(crate) async fn sample_loop(
         };
         let _ = tokio::task::spawn_blocking(sample).await;
         drop(sampling);
+        // `lead_ms` converts the calendar time back to the node's own clock.
         let next_ms = (second + STEP_SECONDS) * 1000 + node.clock.lead_ms();
         tokio::select! {
             _ = node.clock.sleep_until(next_ms) => {}

@@ -1,4 +1,5 @@
-//! How the list of links, Explain and the map describe a link.
+//! The API's description of a *link*, which is a shovel, a federation link or an MQTT bridge. The
+//! list of links, the explanation of routes and the topology map share it.
 
 use std::fmt;
 
@@ -53,7 +54,7 @@ pub(crate) enum LinkState {
 #[derive(Clone, Debug, Default, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct LinkEnd {
-    /// The URI that was tried last, without the login.
+    /// The URI that was tried last, without its user name and password.
     pub(crate) uri: String,
     /// Its virtual host, if the end is on this broker.
     pub(crate) vhost: Option<String>,
@@ -92,7 +93,8 @@ impl LinkSummary {
 }
 
 /// Returns the number of messages that wait for a link, if it is known. A bridge counts only
-/// outgoing messages, so while it is down, 0 would hide those on the other broker.
+/// outgoing messages. If it also receives messages and is not running, a count of 0 is treated as
+/// unknown, because messages may wait on the other broker.
 pub(crate) fn lag(link: &Link, status: &Status) -> Option<u64> {
     let receives = !link.endpoints().destination.topics.is_empty();
     let is_partial = receives && status.state != State::Running;
@@ -128,7 +130,7 @@ impl LinkEnd {
     }
 }
 
-/// Such as `shovel 'orders'`.
+/// Formats the link's kind and name, as in `shovel 'orders'`.
 impl fmt::Display for LinkSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, name) = match self.kind {
@@ -143,7 +145,7 @@ impl fmt::Display for LinkSummary {
     }
 }
 
-/// Such as `queue 'orders' at amqp://west`.
+/// Formats the object and its location, as in `queue 'orders' at amqp://west`.
 impl fmt::Display for LinkEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.exchange, &self.queue) {

@@ -1,4 +1,5 @@
-//! The lines of an export and of `--format json`, with the names and encodings of the management API.
+//! Reads and writes messages as JSON lines, for exports and for `--format json`. The field names
+//! and encodings are those of the management API.
 //!
 //! Invariant: reading a line that was written here gives the same message.
 
@@ -15,7 +16,7 @@ pub use self::mark::{MARKED_LINE_START, Mark};
 use self::values::{self as read, Object};
 
 const FIELDS: &str = "exchange, routing_key, properties, payload or payload_encoding";
-/// What the management API adds to a message that it shows, beside `payload_bytes`.
+/// The informational fields that the management API adds to a message. [`read()`] ignores them.
 const API_FIELDS: [&str; 9] = [
     "message_count",
     "redelivered",
@@ -27,6 +28,7 @@ const API_FIELDS: [&str; 9] = [
     "offset",
     "time",
 ];
+/// The description of the `menzil` field's expected value, for error messages.
 const MARK: &str = "what `menzil messages export` of this or an earlier release writes";
 const PROPERTIES: &str = "content_type, content_encoding, headers, delivery_mode, priority, \
     correlation_id, reply_to, expiration, message_id, timestamp, type, user_id, app_id or \
@@ -34,19 +36,21 @@ const PROPERTIES: &str = "content_type, content_encoding, headers, delivery_mode
 
 pub struct ParsedLine {
     pub message: Message,
-    /// `None` unless an export of release 0.4.0 or later wrote the line.
+    /// The export metadata, which only exports of release 0.4.0 and later have.
     pub mark: Option<Mark>,
 }
 
-/// Reads an object. An omitted field is empty, except that the message is persistent.
+/// Parses one line. Omitted fields are empty, and the message is persistent by default.
 pub fn read(line: &[u8]) -> Result<ParsedLine, String> {
     let object: Object<'_> =
         serde_json::from_slice(line).map_err(|error| describe_json_error(&error))?;
+    // The exchange, the routing key and the body start empty.
     let mut message = Message::new("", "", "");
     let mut mark = None;
     let mut is_base64 = false;
     let mut payload_bytes = None;
-    // Without this mark, `{"id": 1}` is more likely a body that was meant as a payload.
+    // The API always includes `payload_bytes`. Without it, a line such as `{"id": 1}` is probably a
+    // message body that was not wrapped in `payload`, and must be refused.
     let is_from_api = object.has("payload_bytes");
     object.each(|name, value| {
         match name {
@@ -87,7 +91,8 @@ fn describe_json_error(error: &serde_json::Error) -> String {
     let cause = if error.is_data() {
         "not an object"
     } else {
-        // The position would be "line 1", and would keep equal errors from forming a range.
+        // The position is removed: it always says line 1, and its column would prevent equal errors
+        // on consecutive lines from being reported together.
         text.rsplit_once(" at line ")
             .map_or(&*text, |(cause, _)| cause)
     };

@@ -29,7 +29,7 @@ pub(crate) use page::{Detail, Labels, Scope};
 
 use page::Page;
 
-/// Returns the metrics of that scope. Scrapes wait for `lock`, so together they use one thread.
+/// Renders the metrics that `scope` selects. `lock` makes concurrent scrapes run one at a time.
 pub(crate) async fn scrape(
     node: Arc<Node>,
     ingest: Arc<Ingest>,

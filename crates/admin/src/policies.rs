@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use crate::definitions::{self, PolicyParts, json_of};
 
-/// Sets a policy. Returns the stored policy, or all of its validation errors.
+/// Sets a policy. The inner result is the stored policy or all of its validation errors. The outer
+/// error means that this node stopped leading the virtual host before the commit.
 pub(crate) fn set(
     node: &Node,
     shard: &ShardDriver,
@@ -25,9 +26,11 @@ pub(crate) fn set(
         Ok(policy) => policy,
         Err(errors) => return Ok(Err(errors)),
     };
-    let mut touched = FlushList::new();
-    let result = shard.batch(node).set_policy(policy.clone(), &mut touched);
-    node.flush(&mut touched);
+    let mut flush_list = FlushList::new();
+    let result = shard
+        .batch(node)
+        .set_policy(policy.clone(), &mut flush_list);
+    node.flush(&mut flush_list);
     if let Err(refusal) = result {
         return Ok(Err(vec![policy_error(&refusal, shard)]));
     }
@@ -42,13 +45,13 @@ pub(crate) fn clear(
     name: &str,
     is_operator: bool,
 ) -> Result<bool, NotLeader> {
-    let mut touched = FlushList::new();
+    let mut flush_list = FlushList::new();
     let existed = Name::new(name.as_bytes()).is_some_and(|name| {
         shard
             .batch(node)
-            .clear_policy(&name, is_operator, &mut touched)
+            .clear_policy(&name, is_operator, &mut flush_list)
     });
-    node.flush(&mut touched);
+    node.flush(&mut flush_list);
     if existed {
         finish(node, shard, "policy cleared", name, is_operator)?;
     }
@@ -68,10 +71,12 @@ pub(crate) struct Policy {
     priority: i64,
     #[cfg_attr(test, schema(value_type = Object))]
     definition: Value,
-    /// With `usage=true`: its position in the order in which the virtual host's policies are tried, from 1.
+    /// The policy's position in the order in which the virtual host's policies are tried, starting
+    /// at 1. It is present only with `usage=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     precedence: Option<usize>,
-    /// With `usage=true`, unless counting takes over half a second.
+    /// The objects that use the policy. It is present only with `usage=true`, and if counting takes
+    /// at most half a second.
     #[serde(skip_serializing_if = "Option::is_none")]
     usage: Option<Usage>,
 }
@@ -107,6 +112,7 @@ pub(crate) fn json_with_usage(
     })
 }
 
+/// Waits until the change is on disk and applies to every object, and then logs `message`.
 fn finish(
     node: &Node,
     shard: &ShardDriver,

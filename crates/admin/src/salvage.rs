@@ -1,6 +1,10 @@
 //! Exports the readable messages of a virtual host whose state `menzil journal repair` cannot
 //! recover, and builds the empty state that replaces it.
 //!
+//! A *shard* is the state of a virtual host, or the *catalog* of users and permissions. A *fact* is
+//! the content of a journal record. An *entry* is a message's place in a queue, and is *settled*
+//! once the message has left that queue.
+//!
 //! Invariant: a lost catalog never grants access. It is replaced by one without users, in which
 //! `guest` is deleted.
 
@@ -39,7 +43,8 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
     if lost.shard == ShardId::CATALOG {
         return Ok(empty_catalog());
     }
-    let remains = Remains::read(lost)?;
+    // The first pass finds the queues' names and the settled entries. The second exports messages.
+    let recovered = RecoveredState::read(lost)?;
     let (path, file) = create(data_dir, lost.shard)?;
     let mut out = BufWriter::new(&file);
     let mut exported = 0_u64;
@@ -49,6 +54,7 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
         let Ok(fact) = Fact::decode(&(lost.read)(*index)?, Content::Keep) else {
             continue;
         };
+        // One record can hold several facts, so a message is identified by record and part.
         for (part, fact) in (0..).zip(fact.parts()) {
             let Fact::Published(published) = fact else {
                 continue;
@@ -57,10 +63,10 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
                 index: *index,
                 part,
             };
-            match remains.line(lost, origin, published)? {
+            match recovered.line(lost, origin, published)? {
                 Some(line) => {
                     exported += 1;
-                    if remains.is_settled(origin, published) {
+                    if recovered.is_settled(origin, published) {
                         settled += 1;
                     }
                     writeln!(out, "{line}")?;
@@ -72,10 +78,11 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
     out.flush()?;
     file.sync_all()?;
 
-    let host = remains.name.map_or_else(
+    let host = recovered.name.map_or_else(
         || format!("the virtual host in shard {} (name unknown)", lost.shard),
         |name| format!("virtual host {:?}", text_of(name.as_bytes())),
     );
+    // The replacement state says only that the virtual host was deleted.
     let mut checkpoint = Vec::new();
     write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut checkpoint);
     let summary = format!(
@@ -93,6 +100,7 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
 fn empty_catalog() -> Salvaged {
     let mut checkpoint = Vec::new();
     for user in [GUEST, ANONYMOUS] {
+        // The section `retired` lists the built-in users that have been deleted.
         let retired = Fact::Catalogued {
             section: Name::from("retired"),
             key: vec![Name::cut(user.as_bytes())],
@@ -126,21 +134,21 @@ fn create(data_dir: &Path, shard: ShardId) -> io::Result<(PathBuf, File)> {
 
 /// What the readable facts say about the messages.
 #[derive(Default)]
-struct Remains {
+struct RecoveredState {
     name: Option<Name>,
     queues: BTreeMap<QueueId, Name>,
     /// The entries that no readable fact settles.
     unsettled: BTreeMap<(QueueId, Sequence), Origin>,
 }
 
-impl Remains {
+impl RecoveredState {
     fn read(lost: &LostShard<'_>) -> io::Result<Self> {
-        let mut remains = Self::default();
+        let mut recovered = Self::default();
         // Only names are taken from the damaged checkpoint, and one of them may be wrong.
         let mut reader = Reader::new(lost.damaged_checkpoint);
         while let Ok(bytes) = reader.long_string() {
             if let Ok(fact) = Fact::decode(bytes, Content::Skip) {
-                remains.learn_name(&fact);
+                recovered.learn_name(&fact);
             }
         }
         for index in lost.records {
@@ -149,11 +157,11 @@ impl Remains {
             };
             for (part, fact) in (0..).zip(fact.parts()) {
                 let index = *index;
-                remains.learn_name(fact);
-                remains.learn_entries(Origin { index, part }, fact);
+                recovered.learn_name(fact);
+                recovered.learn_entries(Origin { index, part }, fact);
             }
         }
-        Ok(remains)
+        Ok(recovered)
     }
 
     fn learn_name(&mut self, fact: &Fact) {
@@ -172,6 +180,7 @@ impl Remains {
         } else if let Fact::Settled { queue, ranges, .. } = fact {
             for range in ranges.iter().filter(|range| range.first <= range.last) {
                 let range = (*queue, range.first)..=(*queue, range.last);
+                // This removes all entries in the range from the map.
                 self.unsettled.extract_if(range, |_, _| true).for_each(drop);
             }
         } else if let Fact::QueueDeleted { id } = fact {
@@ -199,7 +208,7 @@ impl Remains {
         !published.entries.is_empty() && self.queues_of(origin, published).is_empty()
     }
 
-    /// The line for a message; `None` if a part of its body is gone.
+    /// Builds the JSON line of a message. Returns `None` if a part of its body is lost.
     fn line(
         &self,
         lost: &LostShard<'_>,
@@ -210,6 +219,7 @@ impl Remains {
             return Ok(None);
         };
         let mut body: Vec<Bytes> = message.body_parts().collect();
+        // A large body is stored in separate records, of which some may be unreadable.
         for index in published.extent.chunks.indexes() {
             if lost.records.binary_search(&index).is_ok() {
                 body.extend(read_chunk(&(lost.read)(index)?));

@@ -1,6 +1,8 @@
-//! The HTTP interface of a standby, which has no node and no users.
+//! The HTTP interface of a *standby*: a process that keeps a copy of a backup up to date until it
+//! is *promoted* to a normal server. It has no user accounts.
 //!
-//! Invariant: only the socket in the data directory can promote it; a port serves only metrics.
+//! Invariant: only a client of the Unix socket in the data directory can promote the standby. The
+//! TCP port serves only metrics.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -32,13 +34,16 @@ const METRICS_TYPE: [(&str, &str); 1] = [("content-type", "text/plain; version=0
 
 /// A request for a promotion.
 pub struct Promotion {
+    /// The user who requests the promotion, for the audit trail.
     pub by: Actor,
     pub outcome: oneshot::Sender<Result<Restored, String>>,
 }
 
 #[derive(Clone)]
 enum Access {
+    /// A client of the Unix socket, with the channel for promotions and its operating system user.
     Owner(mpsc::Sender<Promotion>, Option<SystemUser>),
+    /// A client of the TCP port, with the path at which metrics are served.
     Metrics(Arc<str>),
 }
 
@@ -74,8 +79,8 @@ pub async fn serve_metrics(port: TcpListener, standby: Arc<Standby>, path: Arc<s
     }
 }
 
-/// Serves one request, so that no connection outlives the standby.
-/// `stream` is `None` if accepting failed.
+/// Spawns a task that serves one request and closes the connection, so that no connection outlives
+/// the standby. If accepting has failed, `stream` is `None`, and this only pauses.
 async fn spawn<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: Option<S>,
     slot: OwnedSemaphorePermit,
@@ -126,7 +131,7 @@ async fn answer(
             );
             (METRICS_TYPE, text).into_response()
         }
-        // A scrape that fails would count as a server that is down.
+        // A standby has no detailed metrics, but an error would make Prometheus report it as down.
         (Access::Metrics(_), Method::GET, _) if path.ends_with("/detailed") => {
             (METRICS_TYPE, "").into_response()
         }
@@ -169,7 +174,7 @@ async fn promote(
         by,
         outcome: sender,
     };
-    // If it is not received, the outcome is an error.
+    // If sending fails, `sender` is dropped, which the last arm below reports.
     let _ = promotions.send(promotion).await;
     match outcome.await {
         Ok(Ok(restored)) => {

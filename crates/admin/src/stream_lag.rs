@@ -10,7 +10,8 @@ use menzil_core::{ReaderKind, ReaderView, Shard, StartOffset, StreamSummary};
 use menzil_model::{Name, Set, Value};
 use menzil_node::driver::shard_driver::ShardDriver;
 
-/// Consumers of one stream whose lag is also given in seconds. Each costs a read of an index page.
+/// The maximum number of a stream's consumers whose lag is also computed in seconds. Each needs a
+/// read of an index page.
 const TIMED_MAX: usize = 100;
 
 /// The position of one named consumer.
@@ -18,13 +19,15 @@ pub(crate) struct ConsumerLag {
     pub(crate) name: Name,
     /// The offset that it resumes at, which is within the stream.
     pub(crate) resume_offset: u64,
-    /// Retained messages from there on.
+    /// The number of retained messages from `resume_offset` on.
     pub(crate) messages: u64,
     /// Unprocessed messages that are no longer retained.
     pub(crate) missed: u64,
-    /// The age of the first of `messages`. `None` beyond [`TIMED_MAX`].
+    /// The age of the first unprocessed message. It is computed only for the [`TIMED_MAX`]
+    /// consumers that are furthest behind, and is 0 for a consumer without lag.
     pub(crate) seconds: Option<u64>,
-    /// `None` if it may be one of the subscriptions that have not given a name.
+    /// Whether the consumer is connected. It is `None` if that is unknown, because the stream has a
+    /// subscription without a name.
     pub(crate) is_connected: Option<bool>,
 }
 
@@ -55,7 +58,7 @@ impl ConsumerLag {
 #[derive(Default)]
 pub(crate) struct Readers {
     names: Set<Name>,
-    /// A client of the stream protocol can store offsets without naming its subscription.
+    /// Whether a subscription has no name. A client of the stream protocol can still store offsets.
     has_unnamed: bool,
 }
 
@@ -92,6 +95,7 @@ pub(crate) fn of_stream(shard: &ShardDriver, stream: &[u8]) -> Vec<ConsumerLag> 
     behind.sort_by_key(|lag| Reverse(lag.messages));
     for lag in behind.into_iter().take(TIMED_MAX) {
         let start = StartOffset::Offset(lag.resume_offset);
+        // One message is enough to find the time at which the oldest unprocessed one was stored.
         let run = shard.inspect(|shard| shard.browse_stream(stream, start, 1));
         let stored_ms =
             run.and_then(|run| run.entries.first().map(|(_, stored_ms, ..)| *stored_ms));

@@ -1,4 +1,7 @@
 //! The leader and the replicas of a virtual host or of the catalog.
+//!
+//! Each of them is a Raft *group*. A *claim* is a leader's announcement that it leads a group, and
+//! lists the group's current members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +23,7 @@ pub(crate) struct GroupStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
     pub(crate) state: GroupState,
-    /// Null if the answering node reaches no leader.
+    /// The leader's name, or null if the answering node reaches no leader.
     pub(crate) leader: Option<String>,
     pub(crate) term: Option<u64>,
     /// The nodes that vote.
@@ -36,7 +39,7 @@ pub(crate) struct GroupStatus {
     pub(crate) lag_entries: BTreeMap<String, u64>,
     /// The replicas that are catching up by snapshot.
     pub(crate) receiving_snapshot: Vec<String>,
-    /// Its leader cannot commit. A finding reports that.
+    /// Whether the leader cannot commit. The API reports this as a finding of the doctor.
     #[serde(skip)]
     pub(crate) is_stalled: bool,
 }
@@ -64,7 +67,7 @@ impl GroupStatus {
         self.members.contains(node) || self.learners.contains(node)
     }
 
-    /// Whether that node votes, and the other online members are no majority.
+    /// Returns whether the group would have no majority of online voters without `node`.
     pub(crate) fn depends_on(&self, node: &String) -> bool {
         let others = self.online.iter().filter(|member| *member != node).count();
         self.members.contains(node) && 2 * others <= self.members.len()
@@ -75,6 +78,7 @@ impl GroupStatus {
         self.leader.is_some() && self.members.contains(node) && !self.online.contains(node)
     }
 
+    /// Classifies the group's health, given the number of voters that the catalog assigns to it.
     fn state_with(&self, intended_voters: usize) -> GroupState {
         let online = self.online.len();
         let voters = self.members.len();
@@ -118,6 +122,8 @@ impl<'a> Groups<'a> {
         }
     }
 
+    /// Describes a group. `intended` are the members that the catalog assigns to it, which are
+    /// shown if no leader has announced the current ones.
     fn status(&self, id: GroupId, intended: &Members) -> GroupStatus {
         let name = |node: &NodeId| Some(self.catalog.member(*node)?.peer.name.clone());
         let claim = self.view.claims.get(&id);

@@ -1,5 +1,6 @@
-//! Compares the links in this node's settings with those of the nodes that can lead their virtual
-//! hosts. Such a link runs only while a node that has it leads.
+//! Finds the *links*, such as shovels and federation upstreams, that are in this node's settings
+//! but missing on other nodes. Such a link runs only while the leader of its virtual host has it in
+//! its settings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,13 @@ type Key = [String; 3];
 /// A link of this node's settings that other replicas of its virtual host lack.
 pub(crate) struct PartialLink {
     pub(crate) key: Key,
-    /// The running voters without it.
+    /// The names of the running voters whose settings lack the link.
     pub(crate) lacking: Vec<String>,
-    /// The leader, if it is one of them.
+    /// The name of the leader, if its settings lack the link.
     pub(crate) lacking_leader: Option<String>,
 }
 
+/// Registers the service through which other nodes ask for this node's links.
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let local_keys = keys(node);
     cluster.peers.answer(SERVICE, move |_, (): ()| {
@@ -54,6 +56,7 @@ pub(crate) fn partial_links(node: &Node, cluster: &Cluster) -> Vec<PartialLink> 
             }
             Some(catalog.member(*id)?.peer.name.clone())
         };
+        // A claim is a node's announcement that it leads the group.
         let claim = view.claims.get(&GroupId(group.id));
         let lacking: Vec<_> = group.voters.iter().filter_map(name_if_lacking).collect();
         let lacking_leader = claim.and_then(|claim| name_if_lacking(&claim.leader));

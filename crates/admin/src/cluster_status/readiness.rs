@@ -1,7 +1,7 @@
 //! Whether a load balancer should send clients to this node.
 //!
-//! Invariant: a virtual host that no node serves makes no node unready while others are served,
-//! because that would take those out of service too.
+//! Invariant: a virtual host that is down on every node does not fail the check, as long as other
+//! virtual hosts are served. Otherwise the load balancer would take those out of service too.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +25,7 @@ pub(crate) fn check_served(
     let view = cluster.view();
     let local_report = Report::of(node);
 
+    // Each virtual host is a Raft group, and its claim names the current leader.
     let is_down_at_leader = |group: &u64| {
         let claim = view.claims.get(&GroupId(*group));
         let leader = claim.and_then(|claim| others.get(&claim.leader));

@@ -20,8 +20,9 @@ use super::availability;
 
 const SERVICE: &str = "status-report";
 const DEADLINE: Duration = Duration::from_secs(3);
-/// The age up to which [`Survey::recent`] uses reports again, and how long it waits for new ones.
+/// The age up to which [`Survey::recent`] reuses stored reports.
 const AGE_MAX: Duration = Duration::from_secs(1);
+/// How long [`Survey::recent`] waits for new reports.
 const TIMEOUT: Duration = Duration::from_millis(250);
 
 /// What a node says about itself.
@@ -30,12 +31,13 @@ const TIMEOUT: Duration = Duration::from_millis(250);
 pub(crate) struct Report {
     pub(crate) name: String,
     pub(crate) is_drained: bool,
-    /// The resources, as RabbitMQ names them.
+    /// The resources for which the node has an alarm, under RabbitMQ's names.
     pub(crate) alarms: Vec<String>,
-    /// Release 0.2.0 does not report it.
+    /// The node's use of memory and disk, which nodes of release 0.2.0 do not report.
     pub(super) usage: Option<Usage>,
-    /// As in `/api/overview`.
+    /// The node's listeners, in the format of `/api/overview`.
     pub(crate) listeners: Vec<Value>,
+    /// The node's HTTP endpoints, in the format of `/api/overview`.
     pub(crate) contexts: Vec<Value>,
     /// Whether the node is not drained, and has a quorum and the current catalog.
     pub(super) is_available: bool,
@@ -47,7 +49,8 @@ pub(crate) struct Report {
     pub(super) lags: BTreeMap<u64, Vec<Lag>>,
     /// The bytes of disk space that its followers need to catch up.
     pub(super) space_needed: BTreeMap<NodeId, u64>,
-    /// Empty if it has no continuous backup. Only in the answer to a survey.
+    /// The location of the node's continuous backup, or an empty string if it has none. It is
+    /// filled in only when the report is sent to another node.
     pub(crate) backup_url: String,
 }
 
@@ -143,7 +146,8 @@ impl Report {
 #[derive(Default)]
 pub(crate) struct Survey {
     reports: Mutex<Reports>,
-    /// When the last round of questions began. Held during a round.
+    /// When the other nodes were last asked for their reports. The lock is held until they have
+    /// answered, so that only one round of requests runs at a time.
     began: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
@@ -175,11 +179,13 @@ impl Survey {
         self.refreshed(node, Duration::ZERO, 2 * DEADLINE).await
     }
 
-    /// As [`Survey::current`], but prefers older reports to a wait.
+    /// Returns reports like [`Survey::current`], but accepts older ones to avoid a long wait.
     pub(crate) async fn recent(self: &Arc<Self>, node: &Arc<Node>) -> Reports {
         self.refreshed(node, AGE_MAX, TIMEOUT).await
     }
 
+    /// Requests new reports unless the stored ones are younger than `age_max`, and waits up to
+    /// `timeout` for them. Returns the latest report of each reachable node.
     async fn refreshed(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -197,7 +203,7 @@ impl Survey {
             }
             let survey = Arc::clone(self);
             let node = Arc::clone(node);
-            // A task, so that the round ends even if this request stops waiting.
+            // The round runs in its own task, so that it completes even if this caller times out.
             let _ = tokio::spawn(async move {
                 *began = Some(Instant::now());
                 let nodes = node

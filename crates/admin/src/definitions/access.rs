@@ -1,4 +1,7 @@
 //! The sections of a definitions file that the catalog stores, such as users and permissions.
+//!
+//! The *catalog* holds the state that is shared by all virtual hosts. An import adds the file's
+//! entries to a *draft*, which is an uncommitted copy of the catalog.
 
 use std::collections::BTreeSet;
 
@@ -71,19 +74,23 @@ pub(super) struct GlobalParameter {
     value: Value,
 }
 
-/// The numbers of entries that changed a draft and that did not, and the ignored entries.
+/// The result of adding a file's entries to a draft.
 #[derive(Default)]
 pub(super) struct Entered {
+    /// The number of entries that changed the draft.
     pub(super) new: u64,
+    /// The number of entries that the draft already had.
     pub(super) kept: u64,
-    pub(super) passed_over: Vec<Ignored>,
+    pub(super) ignored_entries: Vec<Ignored>,
     pub(super) entries: Vec<CatalogEntry>,
 }
 
 /// An entry of the file, and whether it changed the draft.
 #[derive(Clone, Debug)]
 pub(super) struct CatalogEntry {
+    /// The name of the file's section, such as `users`.
     pub(super) list: &'static str,
+    /// The index of the entry in that section.
     number: usize,
     pub(super) differs: bool,
 }
@@ -192,6 +199,7 @@ impl Access {
                 let exists = !entry.differs || catalog.ingest_rules.get([vhost, name]).is_some();
                 (Some(vhost), name, exists)
             }
+            // The only remaining section is `global_parameters`.
             _ => {
                 let name = &self.global_parameters.get(number)?.name;
                 (None, name, catalog.global_parameters.get([name]).is_some())
@@ -224,8 +232,9 @@ impl Access {
         entered: &mut Entered,
     ) -> Result<(), ImportError> {
         for (number, user) in self.users.iter().enumerate() {
+            // A user who is defined in the settings keeps the password and tags given there.
             if draft.check_changeable(&user.name).is_err() {
-                add(&mut entered.passed_over, Ignored::user());
+                add(&mut entered.ignored_entries, Ignored::user());
             }
             if !is_disabled_user(draft, &user.name) {
                 entered.apply(draft, "users", number, &user.name, |draft| {
@@ -278,15 +287,17 @@ impl Access {
                 &parameter.component,
                 &parameter.name,
             ];
+            // Links are shovels and federation upstreams. An invalid link or an unknown parameter
+            // is reported as having no effect, but is still stored.
             let is_link = link::is_link(&parameter.component);
             if is_link {
                 let error = menzil_links::check(key, &parameter.value).err();
                 entered
-                    .passed_over
+                    .ignored_entries
                     .extend(error.map(|error| Ignored::link(key, &error)));
             } else if parameter.component != VHOST_LIMITS {
                 add(
-                    &mut entered.passed_over,
+                    &mut entered.ignored_entries,
                     Ignored::parameter(&parameter.component),
                 );
             }
@@ -294,7 +305,8 @@ impl Access {
                 if !is_link {
                     return draft.set_parameter(key, &parameter.value);
                 }
-                // An import never lifts the restriction of a link that exists.
+                // A link runs with its creator's permissions. If the file names no creator, an
+                // existing link keeps its own, so that the import does not widen its rights.
                 let creator = parameter
                     .created_by
                     .clone()
@@ -370,6 +382,7 @@ impl VirtualHost {
 
 impl User {
     fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
+        // For a user who is defined in the settings, only the limits are imported.
         if draft.check_changeable(&self.name).is_ok() {
             if let Some(password) = &self.password {
                 draft.check_password(password)?;

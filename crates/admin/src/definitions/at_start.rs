@@ -1,7 +1,8 @@
-//! The definitions that a server starts with: a file, a URL, or a directory as one import.
-//! The cluster's name and tags of the settings are set before them.
+//! Imports the `definitions` setting when the server starts. The setting names a file, a URL, or a
+//! directory whose files form one import. The settings `cluster_name` and `cluster_tags` are
+//! applied first.
 //!
-//! Invariant: an error in them neither changes nor creates the data directory.
+//! Invariant: if the definitions have an error, the data directory is neither created nor changed.
 
 use std::path::{Path, PathBuf};
 
@@ -59,6 +60,7 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String
     let mut parsed = plan::plans(combined).map_err(|error| describe_error(settings, &error))?;
     parsed.digest = digest;
     if is_new(&settings.data_dir) {
+        // A new data directory has no recovered virtual hosts.
         check(settings, users, &mut parsed, &[])?;
     }
     Ok(Some(parsed))
@@ -98,12 +100,12 @@ pub(super) fn names_cluster(settings: &Settings) -> bool {
 }
 
 /// Sets the cluster's name and tags that the settings have.
-pub(super) fn name_cluster(node: &Node, by: &Actor) -> Result<(), ChangeError> {
+pub(super) fn name_cluster(node: &Node, actor: &Actor) -> Result<(), ChangeError> {
     let settings = &node.settings;
     if !names_cluster(settings) {
         return Ok(());
     }
-    change(node, by, |draft| {
+    change(node, actor, |draft| {
         if !settings.cluster_name.is_empty() {
             draft.set_global_parameter(CLUSTER_NAME, settings.cluster_name.as_str().into())?;
         }
@@ -119,7 +121,7 @@ pub(crate) fn tags_of(list: &[String]) -> Value {
     pairs(list).collect()
 }
 
-/// The catalog of a node that has not started yet.
+/// Returns an uncommitted copy of the catalog, for checks on a node that has not started yet.
 pub(super) fn draft<'a>(
     settings: &'a Settings,
     users: &Users,
@@ -144,16 +146,17 @@ pub(super) fn draft<'a>(
 
 /// Finishes an import that was cut short, then imports the setting's file.
 pub fn import_setting(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
-    let by = Actor::definitions();
-    if let Err(error) = finish_interrupted(node, &CatalogLock::take(node, &by)) {
-        // On a full disk, which only a running server can drain.
+    let actor = Actor::definitions();
+    if let Err(error) = finish_interrupted(node, &CatalogLock::take(node, &actor)) {
+        // The start continues, because the cause may be a full disk, which consumers can relieve
+        // only while the server runs.
         log::error(
             "cannot finish an interrupted definitions import",
             &[("why", &error.to_string())],
         );
         return Ok(());
     }
-    if let Err(error) = name_cluster(node, &by) {
+    if let Err(error) = name_cluster(node, &actor) {
         log::error(
             "cannot set cluster_name and cluster_tags",
             &[("why", &error.to_string())],
@@ -166,10 +169,12 @@ pub fn import_setting(node: &Node, parsed: Option<Parsed>) -> Result<(), String>
         return Ok(());
     }
     if parsed.digest.is_none() {
-        // After a crash the file itself is imported again.
+        // The catalog need not store the objects for recovery, because the next start imports the
+        // file again anyway.
         parsed.objects = None;
     }
-    import(node, &by, parsed, &mut |_, _| ())
+    // The empty callback ignores the progress reports.
+    import(node, &actor, parsed, &mut |_, _| ())
         .map_err(|error| describe_error(&node.settings, &error))?;
     Ok(())
 }
@@ -214,6 +219,7 @@ fn describe_with_line(settings: &Settings, error: &ImportError) -> Option<String
                 error.line = Some(line);
                 return Some(in_file(&file, &error));
             }
+            // The entry is in a later file, and this file has `count` entries of the section.
             Err(count) => number -= count,
         }
     }

@@ -50,6 +50,7 @@ pub(super) fn read(arguments: &Arguments, exact: Option<&str>) -> Result<Table, 
     let mut others = arguments.clone();
     let mut fields = Vec::new();
     for (name, group) in by_name(exact.fields()) {
+        // The exact fields are used only if the JSON value has not been edited since the export.
         if others.get(&name) == group.last().map(|(_, value)| reread(*value)).as_ref() {
             others.remove(&name);
             fields.extend(group);
@@ -69,6 +70,7 @@ fn by_name<'a>(fields: impl Iterator<Item = Field<'a>>) -> BTreeMap<String, Vec<
     named
 }
 
+/// Returns whether a field has the same encoding after a conversion to JSON and back.
 fn survives_json(key: &[u8], value: Value<'_>) -> bool {
     let table = table_of_fields([(text_of(key).as_str(), &reread(value))].into_iter());
     table.is_ok_and(|table| table.as_bytes() == encoded(key, value))

@@ -29,7 +29,7 @@ use super::json::json_of;
 use super::plan::{OPERATOR_POLICY, QUEUE_TYPE, is_reserved};
 use super::{ImportError, exact, leaders, link_objects};
 
-/// A whole file.
+/// The contents of an exported definitions file.
 #[derive(Serialize)]
 pub(crate) struct Export {
     /// The version of the format. Without it, RabbitMQ assumes a file from before 3.6.
@@ -37,6 +37,7 @@ pub(crate) struct Export {
     rabbitmq_version: &'static str,
     product_name: &'static str,
     product_version: &'static str,
+    /// The top-level fields other than the objects, such as the users or a virtual host's metadata.
     #[serde(flatten)]
     head: Value,
     #[serde(flatten)]
@@ -45,9 +46,11 @@ pub(crate) struct Export {
 
 impl Export {
     /// Exports the whole node or cluster. Blocks the thread until a running import has finished.
-    pub(crate) fn of_node(node: &Node, by: &Name) -> Result<Self, ImportError> {
-        let lock = CatalogLock::take(node, by);
+    pub(crate) fn of_node(node: &Node, user_name: &Name) -> Result<Self, ImportError> {
+        let lock = CatalogLock::take(node, user_name);
         lock.check_granted()?;
+        // A cluster finishes an interrupted import in the background, and the export must not
+        // contain only a part of it.
         if node.cluster.is_some() {
             finish_interrupted(node, &lock)?;
         }
@@ -83,7 +86,7 @@ impl Export {
         Ok(export)
     }
 
-    /// One virtual host's part of [`Export::of_node`].
+    /// Returns the objects of one virtual host, which its leader contributes to a cluster's export.
     pub(super) fn objects_of(node: &Node, shard: &ShardDriver) -> Objects {
         let mut export = Self::new(Value::Null);
         export.add(node, &node.catalog.read(), shard, Some(&text(&shard.name)));
@@ -91,8 +94,8 @@ impl Export {
     }
 
     /// Exports one virtual host, in a form that any virtual host can import. Blocks the thread.
-    pub(crate) fn of_vhost(node: &Node, by: &Name, shard: &ShardDriver) -> Self {
-        let _lock = CatalogLock::take(node, by);
+    pub(crate) fn of_vhost(node: &Node, user_name: &Name, shard: &ShardDriver) -> Self {
+        let _lock = CatalogLock::take(node, user_name);
         let catalog = node.catalog.read();
         let vhost = catalog.vhost(shard.name.as_bytes());
         let mut export = Self::new(json!({
@@ -142,6 +145,7 @@ impl Export {
                         ..parameter
                     }),
             );
+        // `false` selects ordinary policies. Operator policies are among the parameters.
         objects
             .policies
             .extend(policies(shard, false).map(|policy| Policy {
@@ -163,7 +167,8 @@ impl Export {
         self.objects.ingest_rules.extend(rules.map(|rule| {
             let name = rule.name().as_bytes();
             let creator = catalog.creator([shard.name.as_bytes(), INGEST_RULE.as_bytes(), name]);
-            // An administrator's rule belongs to the administrators of the broker that imports it.
+            // A rule runs with its creator's permissions. The creator is exported only if that
+            // restricts the rule; other rules belong to the administrators of the importing broker.
             let is_restricted = !Owner::stored(&node.users, creator).is_administrator()
                 || suspended.iter().any(|(other, _)| other.as_bytes() == name);
             let created_by = match creator {
@@ -187,6 +192,8 @@ impl Export {
     fn add_topology(&mut self, catalog: &Catalog, shard: &ShardDriver, vhost: Option<&str>) {
         let objects = &mut self.objects;
         let vhost = || vhost.map(str::to_owned);
+        // The outline is a copy of the exchanges, queues and bindings. Those that shovels and
+        // federation links have declared for themselves are not exported.
         let mut outline = shard.outline();
         link_objects::omit(&mut outline, catalog);
         outline
@@ -245,6 +252,7 @@ impl Export {
     }
 }
 
+/// Returns a user's entry in the `users` section.
 pub(crate) fn user(directory: Directory<'_>, name: &[u8], account: Account<'_>) -> Value {
     let password = account.password();
     json!({
@@ -258,6 +266,7 @@ pub(crate) fn user(directory: Directory<'_>, name: &[u8], account: Account<'_>) 
 
 /// Lists a user's permissions, ordered by virtual host.
 pub(crate) fn permissions(node: &Node, directory: Directory<'_>, user: &[u8]) -> Vec<Value> {
+    // A user who is defined in the settings can have permissions that the catalog does not list.
     let vhosts: Vec<Name> = if directory.is_of_settings(user) {
         node.vhost_names()
     } else {
@@ -271,7 +280,7 @@ pub(crate) fn permissions(node: &Node, directory: Directory<'_>, user: &[u8]) ->
     vhosts
         .iter()
         .filter_map(|vhost| {
-            Some(granted(
+            Some(permission_json(
                 user,
                 vhost,
                 directory.permission(user, vhost.as_bytes())?,
@@ -285,7 +294,7 @@ pub(crate) fn topic_permissions(directory: Directory<'_>, user: &[u8]) -> Vec<Va
     let entries = directory.catalog.topic_permissions.under(user);
     entries
         .map(|([_, vhost, exchange], permission)| {
-            granted(
+            permission_json(
                 user,
                 vhost,
                 OnExchange {
@@ -297,7 +306,7 @@ pub(crate) fn topic_permissions(directory: Directory<'_>, user: &[u8]) -> Vec<Va
         .collect()
 }
 
-fn granted(user: &[u8], vhost: &Name, permission: impl Serialize) -> Value {
+fn permission_json(user: &[u8], vhost: &Name, permission: impl Serialize) -> Value {
     let user = text_of(user);
     let vhost = text(vhost);
     json!(Granted {
@@ -369,12 +378,13 @@ pub(crate) fn global_parameters(catalog: &Catalog) -> Vec<Value> {
         .collect()
 }
 
-fn policies(shard: &ShardDriver, of_operator: bool) -> impl Iterator<Item = PolicyDefinition> {
+/// Returns either the operator policies or the ordinary policies of a shard, sorted by name.
+fn policies(shard: &ShardDriver, is_operator: bool) -> impl Iterator<Item = PolicyDefinition> {
     let mut policies = shard.policies();
     policies.sort_by(|a, b| a.name.cmp(&b.name));
     policies
         .into_iter()
-        .filter(move |policy| policy.is_operator == of_operator)
+        .filter(move |policy| policy.is_operator == is_operator)
 }
 
 fn parts(policy: &PolicyDefinition) -> PolicyParts {

@@ -13,11 +13,12 @@ use super::ignored::{self, Ignored};
 /// The supported sections of a file, and a list of the ignored ones.
 #[derive(Default)]
 pub(super) struct File {
+    /// The sections that the catalog stores, such as users and permissions.
     pub(super) access: Access,
     pub(super) objects: Objects,
     /// The description in an export of a single virtual host.
     metadata: Option<Description>,
-    pub(super) passed_over: Vec<Ignored>,
+    pub(super) ignored_entries: Vec<Ignored>,
 }
 
 /// The sections whose entries are each in a virtual host.
@@ -113,7 +114,7 @@ impl File {
         for vhost in vhosts.filter(|vhost| moves_all || vhost.is_none()) {
             let previous = vhost.replace(name.to_owned());
             if previous.is_some_and(|previous| previous != name) {
-                ignored::add(&mut self.passed_over, Ignored::other_vhost());
+                ignored::add(&mut self.ignored_entries, Ignored::other_vhost());
             }
         }
         if let Some(metadata) = self.metadata.take() {
@@ -138,9 +139,10 @@ impl File {
             .global_parameters
             .extend(later.access.global_parameters);
         self.objects.append(later.objects);
-        self.passed_over.extend(later.passed_over);
+        self.ignored_entries.extend(later.ignored_entries);
     }
 
+    /// Removes the sections that apply to the whole broker, and reports them as ignored.
     pub(super) fn ignore_global_sections(&mut self) {
         let access = std::mem::take(&mut self.access);
         let counts = [
@@ -152,7 +154,7 @@ impl File {
         ];
         for (section, count) in counts {
             if count > 0 {
-                self.passed_over
+                self.ignored_entries
                     .push(Ignored::global_section(section, count));
             }
         }
@@ -171,7 +173,7 @@ pub(super) struct Rule {
     pub(super) created_by: Option<String>,
 }
 
-/// Deserializing through `flatten` would ignore misspelled fields.
+/// Reads a rule in two steps, because serde's `flatten` would accept misspelled fields.
 impl TryFrom<Arguments> for Rule {
     type Error = String;
 
@@ -196,7 +198,7 @@ pub(crate) struct Parameter {
     /// Whether a shovel or federation upstream is paused. An export has it only if it is true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) paused: Option<bool>,
-    /// The user whose permissions its local ends have.
+    /// The user with whose permissions a shovel or federation link accesses this broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) created_by: Option<String>,
 }
@@ -234,6 +236,7 @@ pub(super) struct Exchange {
     pub(super) internal: bool,
     #[serde(default, deserialize_with = "arguments")]
     pub(super) arguments: Arguments,
+    /// The arguments that JSON cannot represent exactly, as an AMQP field table in base64.
     #[serde(rename = "menzil_arguments", skip_serializing_if = "Option::is_none")]
     pub(super) exact: Option<String>,
 }
@@ -251,6 +254,7 @@ pub(super) struct Queue {
     pub(super) auto_delete: bool,
     #[serde(default, deserialize_with = "arguments")]
     pub(super) arguments: Arguments,
+    /// The arguments that JSON cannot represent exactly, as in [`Exchange::exact`].
     #[serde(rename = "menzil_arguments", skip_serializing_if = "Option::is_none")]
     pub(super) exact: Option<String>,
 }
@@ -266,6 +270,7 @@ pub(super) struct Binding {
     pub(super) routing_key: String,
     #[serde(default, deserialize_with = "arguments")]
     pub(super) arguments: Arguments,
+    /// The arguments that JSON cannot represent exactly, as in [`Exchange::exact`].
     #[serde(rename = "menzil_arguments", skip_serializing_if = "Option::is_none")]
     pub(super) exact: Option<String>,
 }
@@ -326,7 +331,7 @@ impl<'de> Visitor<'de> for FileVisitor {
                 _ => {
                     let ElementCount(count) = map.next_value()?;
                     if count > 0 {
-                        file.passed_over.push(Ignored::section(section, count));
+                        file.ignored_entries.push(Ignored::section(section, count));
                     }
                 }
             }

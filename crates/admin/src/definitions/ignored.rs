@@ -3,16 +3,16 @@
 use menzil_model::Escaped;
 use serde::Serialize;
 
-/// Some of a section, and why.
+/// A group of entries that an import has ignored for the same reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = ImportIgnored))]
 pub(crate) struct Ignored {
     /// The section of the file, and which part of it.
     pub(crate) what: String,
-    /// How many of them.
+    /// The number of ignored entries.
     pub(crate) count: usize,
-    /// Why, in plain words.
+    /// The reason why the entries were ignored.
     pub(crate) why: String,
 }
 
@@ -44,7 +44,7 @@ impl Ignored {
         }
     }
 
-    /// Password and tags of a user that the settings name.
+    /// Reports that a user's password and tags were ignored, because the settings define that user.
     pub(super) fn user() -> Self {
         Self {
             what: "users".to_owned(),
@@ -71,7 +71,7 @@ impl Ignored {
         }
     }
 
-    /// A shovel, upstream or set that is not valid. `error` begins with the key.
+    /// Reports an invalid shovel, federation upstream or upstream set.
     pub(super) fn link([vhost, component, name]: [&str; 3], error: &str) -> Self {
         let why = format!("'{name}' in vhost '{vhost}' is stored, but does not run: {error}");
         Self {

@@ -1,10 +1,12 @@
-//! An import as one transaction.
+//! Imports definitions as one transaction. The *catalog* holds the users, virtual hosts and
+//! parameters, and a *draft* is an uncommitted copy of it. A *plan* lists the objects to declare in
+//! one virtual host: its policies, exchanges, queues and bindings.
 //!
-//! Everything is checked first, and the disk space for it is reserved. Then one record of the catalog
-//! has its users, virtual hosts and the like, and with them the objects that are still to be declared.
-//! Those are declared in batches, so that no shard is held for long. After a crash the next start
-//! declares the rest before any client can connect. In a cluster each virtual host's leader checks
-//! and declares its objects, and the catalog's leader finishes an interrupted import.
+//! Everything is checked first, and disk space is reserved. One commit then stores the changes to
+//! the catalog together with the objects that remain to be declared. The objects are declared in
+//! batches, so that no shard is locked for long. After a crash, the next start declares the rest
+//! before any client can connect. In a cluster, each virtual host's leader checks and declares its
+//! objects, and the catalog's leader finishes an interrupted import.
 
 use menzil_base::log;
 use menzil_core::{Definition, Refusal, Shard, ShardSettings};
@@ -30,6 +32,7 @@ pub(crate) struct Imported {
     pub(super) kept: u64,
     /// The entries that were ignored.
     pub(super) passed_over: Vec<Ignored>,
+    /// The file's catalog entries, each with whether it changed anything. A preview lists them.
     #[serde(skip)]
     pub(super) entries: Vec<CatalogEntry>,
 }
@@ -40,11 +43,11 @@ pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 /// Imports definitions. Blocks the thread until they are on disk and policies apply to every object.
 pub(crate) fn import(
     node: &Node,
-    by: &Actor,
+    actor: &Actor,
     mut parsed: Parsed,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
-    let lock = CatalogLock::take(node, by);
+    let lock = CatalogLock::take(node, actor);
     lock.check_granted()?;
     // The catalog stores only one unfinished import, which this one would overwrite.
     finish_interrupted(node, &lock).map_err(|error| {
@@ -55,9 +58,10 @@ pub(crate) fn import(
     let mut imported = prepare_on(node, &mut draft, &mut parsed)?;
     let _space = reserve(node, &parsed)?;
     if let Some(objects) = parsed.objects.take() {
+        // This table has at most one row, so its key is empty.
         draft.catalog.import.set([], objects);
     }
-    if let Some(record) = audit_record(by, &parsed, &imported) {
+    if let Some(record) = audit_record(actor, &parsed, &imported) {
         lock.record(&mut draft, record);
     }
     lock.commit(draft)?;
@@ -72,14 +76,15 @@ pub(crate) fn import(
     Ok(imported)
 }
 
-/// The import's own record. Its changes to the catalog get their records when they are committed.
-fn audit_record(by: &Actor, parsed: &Parsed, imported: &Imported) -> Option<Record> {
+/// Builds the audit record of the import as a whole. Each change to the catalog gets its own record
+/// when it is committed.
+fn audit_record(actor: &Actor, parsed: &Parsed, imported: &Imported) -> Option<Record> {
     let vhosts: Vec<&str> = parsed.plans.keys().map(String::as_str).collect();
     let only_vhost = match vhosts.as_slice() {
         [vhost] => Some(vhost.as_bytes()),
         _ => None,
     };
-    let mut record = by.record("definitions.imported", only_vhost, b"")?;
+    let mut record = actor.record("definitions.imported", only_vhost, b"")?;
     record.add_detail(
         "objects",
         object_count(parsed) + imported.new + imported.kept,
@@ -112,7 +117,7 @@ pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> Checked
         plan.apply_options(catalog.vhost(vhost.as_bytes()).options());
     }
     leaders::split(node, &mut parsed)?;
-    // The catalog has the objects already.
+    // The catalog already stores the objects, so no space must be reserved for that copy.
     parsed.objects = None;
     let _space = reserve(node, &parsed)?;
     declare_all(
@@ -120,6 +125,7 @@ pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> Checked
         lock,
         &parsed,
         &mut Imported::default(),
+        // No client waits for progress reports.
         &mut |_, _| (),
     )
 }
@@ -132,7 +138,7 @@ fn reserve<'a>(node: &'a Node, parsed: &Parsed) -> Result<Option<ImportSpace<'a>
     ImportSpace::reserve(node, parsed)
 }
 
-/// [`prepare`] with the virtual hosts of a running node.
+/// Runs [`prepare`] against the virtual hosts of a running node.
 pub(super) fn prepare_on(
     node: &Node,
     draft: &mut CatalogDraft<'_>,
@@ -152,12 +158,12 @@ pub(super) fn prepare_on(
     Ok(imported)
 }
 
-/// Enters the catalog's part into the draft and checks the rest. `in_shard` runs a check on a
-/// virtual host, if it is there yet.
+/// Adds the catalog entries to the draft, and checks each plan. `check_in_shard` checks a plan against an
+/// existing virtual host. If it returns `None`, the plan is checked against an empty shard.
 pub(super) fn prepare(
     draft: &mut CatalogDraft<'_>,
     parsed: &mut Parsed,
-    in_shard: impl Fn(&str, &Plan) -> Option<Checked>,
+    check_in_shard: impl Fn(&str, &Plan) -> Option<Checked>,
 ) -> Result<Imported, ImportError> {
     let entered = parsed.access.enter(draft)?;
     let mut settings = ShardSettings::default();
@@ -168,6 +174,7 @@ pub(super) fn prepare(
     let fresh = new_shard(settings, &Name::from("new"), &mut NullLog::default());
     for (vhost, plan) in &mut parsed.plans {
         if !draft.vhosts.contains(vhost.as_bytes()) {
+            // The error is attributed to the first object that names the virtual host.
             return Err(plan.error(0, unknown_vhost(vhost)));
         }
         let mut vhost_options = draft.catalog.vhost(vhost.as_bytes()).options();
@@ -176,12 +183,12 @@ pub(super) fn prepare(
             vhost_options.queues_max = None;
         }
         plan.apply_options(vhost_options);
-        in_shard(vhost, plan).unwrap_or_else(|| check(&fresh, vhost, plan))?;
+        check_in_shard(vhost, plan).unwrap_or_else(|| check(&fresh, vhost, plan))?;
     }
     Ok(Imported {
         new: entered.new,
         kept: entered.kept,
-        passed_over: [entered.passed_over, parsed.passed_over.clone()].concat(),
+        passed_over: [entered.ignored_entries, parsed.ignored_entries.clone()].concat(),
         entries: entered.entries,
     })
 }
@@ -254,6 +261,7 @@ fn declare_all(
     Ok(())
 }
 
+/// Declares the objects on a server that is not in a cluster, and waits until they are on disk.
 fn declare_here(
     node: &Node,
     parsed: &Parsed,
@@ -286,14 +294,14 @@ pub(super) fn declare(
             let reason = "the server is shutting down; the import will finish at the next start";
             return Err(ImportError::temporary(reason.to_owned()));
         }
-        let mut touched = FlushList::new();
+        let mut flush_list = FlushList::new();
         let mut batch = shard.batch(node);
         let results: Vec<_> = chunk
             .iter()
-            .map(|definition| batch.define(*definition, &mut touched))
+            .map(|definition| batch.define(*definition, &mut flush_list))
             .collect();
         batch.yield_lock();
-        node.flush(&mut touched);
+        node.flush(&mut flush_list);
         for result in results {
             match result {
                 Ok(true) => imported.new += 1,
@@ -304,6 +312,7 @@ pub(super) fn declare(
             }
         }
         report_progress(imported.new + imported.kept);
+        // Waiting for the disk limits the memory that unwritten records use.
         if node.journal.pending_bytes() >= node.settings.journal_pending_bytes_max.0 {
             node.log.sync_blocking(&shard.marks)?;
         }

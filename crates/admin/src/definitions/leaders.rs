@@ -1,4 +1,5 @@
-//! The part of an import, a preview or an export that the leader of each virtual host does.
+//! Runs the steps of a definitions import, preview or export on the cluster node that leads each
+//! virtual host. A *plan* lists the objects that an import declares in one virtual host.
 //!
 //! Invariant: every task can be repeated, so one that a change of leader interrupts is sent to the
 //! next leader. A leader answers only after a commit has shown that it still leads.
@@ -27,7 +28,7 @@ use super::space::ImportSpace;
 use super::{ImportError, Parsed, Plan, finish, parse};
 
 const SERVICE: &str = "definitions";
-/// How long a task waits for a leader. Other changes of the catalog wait as long.
+/// How long a task waits for a leader. Other changes of the catalog are blocked during this wait.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -39,9 +40,10 @@ enum Task {
     Declare,
 }
 
-/// The first frame of a request. The second is the file.
+/// The first frame of a request: the task, and the virtual host's options for new queues. The
+/// second frame is a definitions file with that virtual host's objects.
 #[derive(Deserialize, Serialize)]
-struct Question {
+struct TaskRequest {
     vhost: String,
     task: Task,
     queues_max: Option<u64>,
@@ -53,7 +55,8 @@ struct Question {
 /// The result of a task as JSON, or `None` if the node does not lead the virtual host.
 type Answer = Option<Result<Box<RawValue>, String>>;
 
-/// In a cluster, gives each plan its [`Plan::file`].
+/// In a cluster, splits the objects by virtual host, and stores each part in [`Plan::file`] to be
+/// sent to its leader.
 pub(super) fn split(node: &Node, parsed: &mut Parsed) -> Checked {
     if node.cluster.is_none() {
         return Ok(());
@@ -76,7 +79,9 @@ pub(super) fn export(node: &Node, vhost: &str) -> Result<Objects, ImportError> {
 
 /// Has the leader check the plan. Returns `None` if the virtual host is new or the plan is empty.
 pub(super) fn check(node: &Node, vhost: &str, plan: &Plan) -> Option<Checked> {
+    // A plan without a file has no objects to check.
     plan.file.as_ref()?;
+    // The leader returns the index of the first refused object, and the reason.
     let refused = ask::<Option<(usize, String)>>(node, vhost, plan, Task::Check).transpose()?;
     Some(match refused {
         Ok(None) => Ok(()),
@@ -85,6 +90,8 @@ pub(super) fn check(node: &Node, vhost: &str, plan: &Plan) -> Option<Checked> {
     })
 }
 
+/// Asks the leader how each object of the plan compares with the existing one. Returns `None` if
+/// the virtual host is new or the plan is empty.
 pub(super) fn statuses(
     node: &Node,
     vhost: &str,
@@ -128,40 +135,41 @@ fn ask<T: DeserializeOwned>(
     plan: &Plan,
     task: Task,
 ) -> Result<Option<T>, ImportError> {
-    let question = Question {
+    let request = TaskRequest {
         vhost: vhost.to_owned(),
         task,
         queues_max: plan.vhost_options.queues_max,
         prefers_quorum: plan.vhost_options.prefers_quorum,
         prefers_stream: plan.vhost_options.prefers_stream,
     };
-    let answer = ask_with_retries(node, &question, &plan.file.clone().unwrap_or_default())?
+    let answer = ask_with_retries(node, &request, &plan.file.clone().unwrap_or_default())?
         .map(|answer| serde_json::from_str(answer.get()));
     answer.transpose().map_err(failed)
 }
 
 fn ask_with_retries(
     node: &Node,
-    question: &Question,
+    request: &TaskRequest,
     file: &Bytes,
 ) -> Result<Option<Box<RawValue>>, ImportError> {
     let Some(cluster) = &node.cluster else {
         return Ok(None);
     };
-    let vhost = &question.vhost;
+    let vhost = &request.vhost;
     let mut deadline = None;
     loop {
         let answer = match cluster.leader_of(vhost.as_bytes()) {
             Err(Unavailable::NoVirtualHost) => return Ok(None),
             Err(reason) => Err(reason.to_string()),
-            Ok(leader) if leader == cluster.me() => Ok(answer(node, question, file)),
-            Ok(leader) => Ok(send(cluster, leader, question, file.clone())),
+            Ok(leader) if leader == cluster.me() => Ok(answer(node, request, file)),
+            Ok(leader) => Ok(send(cluster, leader, request, file.clone())),
         };
         let reason = match answer {
             Ok(Some(answer)) => return answer.map(Some).map_err(ImportError::temporary),
             Ok(None) => format!("the leader of vhost {vhost:?} does not answer"),
             Err(reason) => reason,
         };
+        // The timeout starts at the first failure, because the task itself may take longer.
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + TIMEOUT);
         if Instant::now() >= deadline || *node.stopping.borrow() {
             return Err(ImportError::temporary(reason));
@@ -170,12 +178,13 @@ fn ask_with_retries(
     }
 }
 
-fn send(cluster: &Cluster, leader: NodeId, question: &Question, file: Bytes) -> Answer {
+/// Sends a task to another node. A network failure gives `None`, so that the caller retries.
+fn send(cluster: &Cluster, leader: NodeId, request: &TaskRequest, file: Bytes) -> Answer {
     let peers = Arc::clone(&cluster.peers);
-    let question = serde_json::to_vec(question).ok()?;
+    let request = serde_json::to_vec(request).ok()?;
     let exchange = Box::pin(async move {
         let mut stream = peers.open(leader, SERVICE).await.ok()?;
-        write_frame(&mut stream, &question).await.ok()?;
+        write_frame(&mut stream, &request).await.ok()?;
         write_frame(&mut stream, &file).await.ok()?;
         read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()
     });
@@ -197,18 +206,20 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     });
 }
 
+/// Reads one request and writes its answer. Returns `None` if the exchange fails.
 async fn answer_peer(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
-    let question = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
-    let question: Question = serde_json::from_slice(&question).ok()?;
+    let request = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
+    let request: TaskRequest = serde_json::from_slice(&request).ok()?;
     let file = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
-    let work = move || serde_json::to_vec(&answer(&node, &question, &file));
+    let work = move || serde_json::to_vec(&answer(&node, &request, &file));
     let answer = tokio::task::spawn_blocking(work).await.ok()?.ok()?;
     write_frame(&mut stream, &answer).await.ok()
 }
 
-fn answer(node: &Node, question: &Question, file: &[u8]) -> Answer {
-    let shard = node.shards.get(question.vhost.as_bytes())?;
-    let result = run_task(node, &shard, question, file);
+/// Runs a task on this node, and then waits for a commit to confirm that the node still leads.
+fn answer(node: &Node, request: &TaskRequest, file: &[u8]) -> Answer {
+    let shard = node.shards.get(request.vhost.as_bytes())?;
+    let result = run_task(node, &shard, request, file);
     match finish(node, &shard) {
         Ok(()) => Some(result.map_err(|error| error.what)),
         Err(NotLeader) => None,
@@ -218,14 +229,14 @@ fn answer(node: &Node, question: &Question, file: &[u8]) -> Answer {
 fn run_task(
     node: &Node,
     shard: &ShardDriver,
-    question: &Question,
+    request: &TaskRequest,
     file: &[u8],
 ) -> Result<Box<RawValue>, ImportError> {
-    let parsed = parsed(question, file)?;
-    let vhost = &question.vhost;
+    let parsed = parsed(request, file)?;
+    let vhost = &request.vhost;
     let empty = Plan::default();
     let plan = parsed.plans.get(vhost).unwrap_or(&empty);
-    let result = match question.task {
+    let result = match request.task {
         Task::Export => to_raw_value(&Export::objects_of(node, shard)),
         Task::Check => to_raw_value(&shard.inspect(|shard| import::refusal(shard, vhost, plan))),
         Task::Compare => to_raw_value(&preview::statuses(shard, plan)),
@@ -244,15 +255,16 @@ fn run_task(
     result.map_err(failed)
 }
 
-fn parsed(question: &Question, file: &[u8]) -> Result<Parsed, ImportError> {
+/// Parses the file of a request, and applies the virtual host's options to its plan.
+fn parsed(request: &TaskRequest, file: &[u8]) -> Result<Parsed, ImportError> {
     let mut parsed = parse(if file.is_empty() { b"{}" } else { file }, None)?;
-    // The catalog has the objects already.
+    // The catalog already stores the objects, so no space must be reserved for that copy.
     parsed.objects = None;
     for plan in parsed.plans.values_mut() {
         plan.apply_options(VirtualHostOptions {
-            queues_max: question.queues_max,
-            prefers_quorum: question.prefers_quorum,
-            prefers_stream: question.prefers_stream,
+            queues_max: request.queues_max,
+            prefers_quorum: request.prefers_quorum,
+            prefers_stream: request.prefers_stream,
         });
     }
     Ok(parsed)

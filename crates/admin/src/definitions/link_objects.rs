@@ -1,5 +1,6 @@
-//! The queues and exchanges that this broker's links declare for themselves. An export omits them:
-//! an imported link gets other names, and nobody would consume from the old queue.
+//! Recognises the queues and exchanges that this broker's *links* (shovels and federation links)
+//! declare for themselves. An export omits them, because an imported link uses other names, and
+//! nobody would consume from the old queue.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +15,7 @@ pub(super) fn omit(outline: &mut Outline, catalog: &Catalog) {
         .iter()
         .map(|(_, link)| format!("{:08x}", link.id))
         .collect();
+    // Federation names its objects `federation: NAME -> CLUSTER`, with an optional suffix.
     let site = format!(" -> {}", catalog.cluster_name());
     let is_named = catalog.global_parameters.get([CLUSTER_NAME]).is_some();
     // A link's ID follows `shovel` or the default cluster name, as a hyphen and 8 hex digits.
@@ -28,6 +30,7 @@ pub(super) fn omit(outline: &mut Outline, catalog: &Catalog) {
         }
         let parts = name.strip_prefix("federation: ");
         match parts.and_then(|rest| rest.rsplit_once(&site)) {
+            // An explicit cluster name identifies this broker, so no link ID follows it.
             Some((_, rest)) if is_named => {
                 matches!(rest, "" | " A" | " B") || rest.starts_with(':')
             }

@@ -1,5 +1,6 @@
-//! What a member of a cluster does with definitions in the background: it imports its `definitions`
-//! setting once the cluster is available, and finishes interrupted imports while it leads the catalog.
+//! The background task for definitions on a cluster member. It imports the `definitions` setting
+//! once the cluster is available, and finishes interrupted imports while this node leads the
+//! catalog.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,28 +23,30 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
         return;
     };
     leaders::serve(&node, cluster);
-    let mut is_due = setting.is_some() || at_start::names_cluster(&node.settings);
+    let mut is_setting_pending = setting.is_some() || at_start::names_cluster(&node.settings);
     let mut pause = PAUSE_MIN;
     while let Some(_round) = node.next_round(pause).await {
         let is_interrupted = node.catalog.read().import.iter().next().is_some()
             && cluster.catalog_leader() == Ok(cluster.me());
-        if !(is_due || is_interrupted) || cluster.check_catalog(node.clock.uptime_ms()).is_err() {
+        if !(is_setting_pending || is_interrupted)
+            || cluster.check_catalog(node.clock.uptime_ms()).is_err()
+        {
             continue;
         }
         let task_node = Arc::clone(&node);
         let parsed = setting.take();
         let attempt = tokio::task::spawn_blocking(move || {
-            let by = Actor::definitions();
-            if is_due {
-                return import_setting(&task_node, &by, parsed);
+            let actor = Actor::definitions();
+            if is_setting_pending {
+                return import_setting(&task_node, &actor, parsed);
             }
-            let lock = CatalogLock::take(&task_node, &by);
+            let lock = CatalogLock::take(&task_node, &actor);
             lock.check_granted()?;
             finish_interrupted(&task_node, &lock)
         });
         match node.until_stopped(attempt).await {
             Some(Ok(Ok(()))) => {
-                is_due = false;
+                is_setting_pending = false;
                 pause = PAUSE_MIN;
             }
             Some(Ok(Err(reason))) => {
@@ -53,15 +56,16 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
                 );
                 pause = PAUSE_MAX.min(2 * pause);
             }
+            // The attempt has panicked, or the server is stopping.
             Some(Err(_)) | None => return,
         }
     }
 }
 
 /// Imports the `definitions` setting. Fails only if a later attempt, which reads the files again,
-/// may succeed.
-fn import_setting(node: &Node, by: &Actor, parsed: Option<Parsed>) -> Result<(), ImportError> {
-    at_start::name_cluster(node, by)?;
+/// may succeed. Permanent errors are only logged.
+fn import_setting(node: &Node, actor: &Actor, parsed: Option<Parsed>) -> Result<(), ImportError> {
+    at_start::name_cluster(node, actor)?;
     let parsed = match parsed {
         Some(parsed) => Ok(Some(parsed)),
         None => at_start::read(&node.settings, &node.users),
@@ -70,7 +74,7 @@ fn import_setting(node: &Node, by: &Actor, parsed: Option<Parsed>) -> Result<(),
         Ok(None) => return Ok(()),
         Err(reason) => reason,
         Ok(Some(parsed)) if at_start::is_unchanged(&parsed, &node.catalog.read()) => return Ok(()),
-        Ok(Some(parsed)) => match import(node, by, parsed, &mut |_, _| ()) {
+        Ok(Some(parsed)) => match import(node, actor, parsed, &mut |_, _| ()) {
             Ok(_) => return Ok(()),
             Err(error) if error.is_temporary => return Err(error),
             Err(error) => at_start::describe_error(&node.settings, &error),

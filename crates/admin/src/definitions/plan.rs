@@ -1,4 +1,8 @@
 //! Converts a definitions file into one plan for each virtual host.
+//!
+//! A *plan* lists the objects to declare. A *place* is an entry's section and index in the file,
+//! which error messages show. The *number* of a definition is its index in the whole plan, in the
+//! order policies, exchanges, queues, exchange bindings, queue bindings and ingest rules.
 
 use std::collections::BTreeMap;
 
@@ -26,10 +30,11 @@ pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
 #[derive(Default)]
 pub(crate) struct Plan {
     pub(crate) definitions: Definitions,
-    /// Set by [`Plan::apply_options`].
+    /// The virtual host's queue limit and default queue type, which [`Plan::apply_options`] sets.
     pub(super) vhost_options: VirtualHostOptions,
     /// In a cluster, the same objects as a file for the leader; `None` if there are none.
     pub(super) file: Option<Bytes>,
+    // Each of these lists has the places of the list with the same name in `definitions`.
     policies: Vec<Place>,
     exchanges: Vec<Place>,
     queues: Vec<Place>,
@@ -67,6 +72,7 @@ impl Plan {
         }
     }
 
+    /// Returns the place and the name of the definition with that number.
     fn entry(&self, number: usize) -> Option<(Place, String)> {
         let name = |name: &Name| name.to_string();
         let definitions = &self.definitions;
@@ -85,13 +91,13 @@ impl Plan {
                 definitions
                     .exchange_bindings
                     .iter()
-                    .map(|binding| pair(&binding.source, &binding.destination)),
+                    .map(|binding| binding_name(&binding.source, &binding.destination)),
             )
             .chain(
                 definitions
                     .queue_bindings
                     .iter()
-                    .map(|binding| pair(&binding.exchange, &binding.queue)),
+                    .map(|binding| binding_name(&binding.exchange, &binding.queue)),
             )
             .chain(self.rules.iter().map(|(_, rule)| rule.name().to_owned()));
         self.places().zip(names).nth(number)
@@ -116,7 +122,8 @@ impl Plan {
         places.chain(&self.queue_bindings).chain(rules).copied()
     }
 
-    /// The number of the first ingest rule that the shard's collections exclude, and the reason.
+    /// Finds the first ingest rule whose collection name differs only in case from another one.
+    /// Returns the rule's number and the error message.
     pub(super) fn refused_rule(&self, shard: &Shard) -> Option<(usize, String)> {
         let collections = self.rules.iter().map(|(_, rule)| rule.collection.as_str());
         let (number, reason) = ingest_rules::case_conflict(shard, collections)?;
@@ -124,13 +131,14 @@ impl Plan {
     }
 }
 
-fn pair(source: &Name, target: &Name) -> String {
+fn binding_name(source: &Name, target: &Name) -> String {
     format!("{source} -> {target}")
 }
 
 /// Sorts a file's objects by virtual host.
 pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
-    // Other nodes need no creators, and those of Menzil 0.2.0 would refuse them.
+    // The serialized objects are sent to other nodes. The rules' creators are left out, because
+    // those nodes do not need them, and Menzil 0.2.0 would refuse the field.
     let rules = file.objects.ingest_rules.clone();
     for entry in &mut file.objects.ingest_rules {
         entry.created_by = None;
@@ -144,7 +152,7 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
     let mut plans = Plans {
         plans: named.collect(),
         access: file.access,
-        passed_over: file.passed_over,
+        ignored_entries: file.ignored_entries,
     };
 
     for (number, entry) in file.objects.policies.into_iter().enumerate() {
@@ -156,7 +164,7 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
     for (number, entry) in rules.into_iter().enumerate() {
         let place = Place("ingest_rules", number);
         let rule = &entry.rule;
-        let plan = plans.of(rule.vhost.clone(), place, rule.name())?;
+        let plan = plans.plan_for(rule.vhost.clone(), place, rule.name())?;
         plan.rules.push((place, rule.clone()));
         plans.access.ingest_rules.push(entry);
     }
@@ -173,14 +181,14 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
     let Plans {
         plans,
         access,
-        passed_over,
+        ignored_entries,
     } = plans;
     let has_objects = plans.values().any(|plan| plan.places().next().is_some());
     Ok(Parsed {
         plans,
         objects: if has_objects { objects } else { None },
         access,
-        passed_over,
+        ignored_entries,
         digest: None,
         keeps_operator_policies: false,
     })
@@ -189,11 +197,13 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
 struct Plans {
     plans: BTreeMap<String, Plan>,
     access: Access,
-    passed_over: Vec<Ignored>,
+    ignored_entries: Vec<Ignored>,
 }
 
 impl Plans {
-    fn of(
+    /// Returns the plan of an entry's virtual host, and creates it if necessary. Fails if the entry
+    /// names no virtual host.
+    fn plan_for(
         &mut self,
         vhost: Option<String>,
         place: Place,
@@ -214,7 +224,7 @@ impl Plans {
         let place = Place("policies", number);
         let policy = imported_policy(&entry.name, false, &entry.parts)
             .map_err(|reason| error(place, &entry.name, reason))?;
-        let plan = self.of(entry.vhost, place, &entry.name)?;
+        let plan = self.plan_for(entry.vhost, place, &entry.name)?;
         plan.definitions.policies.push(policy);
         plan.policies.push(place);
         Ok(())
@@ -223,7 +233,8 @@ impl Plans {
     fn parameter(&mut self, number: usize, entry: Parameter) -> Result<(), ImportError> {
         let place = Place("parameters", number);
         if entry.component != OPERATOR_POLICY {
-            self.of(entry.vhost.clone(), place, &entry.name)?;
+            // The catalog stores this parameter. The call ensures that it names a virtual host.
+            self.plan_for(entry.vhost.clone(), place, &entry.name)?;
             self.access.parameters.push((number, entry));
             return Ok(());
         }
@@ -231,7 +242,7 @@ impl Plans {
         let parts = parts.map_err(|reason| error(place, &entry.name, reason.to_string()))?;
         let policy = imported_policy(&entry.name, true, &parts)
             .map_err(|reason| error(place, &entry.name, reason))?;
-        let plan = self.of(entry.vhost, place, &entry.name)?;
+        let plan = self.plan_for(entry.vhost, place, &entry.name)?;
         plan.definitions.policies.push(policy);
         plan.policies.push(place);
         Ok(())
@@ -250,9 +261,9 @@ impl Plans {
             nowait: true,
             arguments: arguments_of(place, &entry.name, &entry.arguments, entry.exact.as_deref())?,
         };
-        let plan = self.of(entry.vhost, place, &entry.name)?;
+        let plan = self.plan_for(entry.vhost, place, &entry.name)?;
         if is_reserved(&entry.name) {
-            add(&mut self.passed_over, Ignored::reserved("exchanges"));
+            add(&mut self.ignored_entries, Ignored::reserved("exchanges"));
         } else {
             plan.definitions.exchanges.push(declare);
             plan.exchanges.push(place);
@@ -278,11 +289,12 @@ impl Plans {
             auto_delete: entry.auto_delete,
             nowait: true,
             arguments: arguments_of(place, &entry.name, &entry.arguments, entry.exact.as_deref())?,
+            // Randomness is needed only for server-generated names, which an import never requests.
             entropy: 0,
         };
-        let plan = self.of(entry.vhost, place, &entry.name)?;
+        let plan = self.plan_for(entry.vhost, place, &entry.name)?;
         if is_reserved(&entry.name) {
-            add(&mut self.passed_over, Ignored::reserved("queues"));
+            add(&mut self.ignored_entries, Ignored::reserved("queues"));
         } else {
             plan.definitions.queues.push(declare);
             plan.queues.push(place);
@@ -297,11 +309,11 @@ impl Plans {
         let target = name_of(place, &entry.destination)?;
         let routing_key = name_of(place, &entry.routing_key)?;
         let arguments = arguments_of(place, &between, &entry.arguments, entry.exact.as_deref())?;
-        let plan = self.of(entry.vhost, place, &between)?;
+        let plan = self.plan_for(entry.vhost, place, &between)?;
         match entry.destination_type.as_str() {
             "queue" if entry.source.is_empty() || is_reserved(&entry.destination) => {
                 let is_of_default = entry.source.is_empty();
-                add(&mut self.passed_over, Ignored::binding(is_of_default));
+                add(&mut self.ignored_entries, Ignored::binding(is_of_default));
             }
             "queue" => {
                 plan.definitions.queue_bindings.push(QueueBind {
@@ -415,6 +427,7 @@ pub(crate) fn policy_of(
     request.check()
 }
 
+/// Extracts a value from the result of `field_of`, a table with one field whose key is empty.
 fn value_of(field: Option<&Table>) -> Option<Value<'_>> {
     field?.find(b"")
 }

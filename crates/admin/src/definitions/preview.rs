@@ -35,7 +35,7 @@ struct ImportKind {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ImportEntries {
     count: usize,
-    /// The first 20.
+    /// The first 20 entries.
     items: Vec<ImportEntry>,
 }
 
@@ -54,14 +54,17 @@ pub(super) struct Status {
     differs: bool,
 }
 
-/// Fails as the import would, except for lack of disk space. Blocks the thread.
+/// Reports what an import would change. It fails where the import would, except that disk space is
+/// not checked. Blocks the thread.
 pub(crate) fn preview(
     node: &Node,
-    by: &Name,
+    user_name: &Name,
     mut parsed: Parsed,
 ) -> Result<ImportPreview, ImportError> {
-    let lock = CatalogLock::take(node, by);
+    let lock = CatalogLock::take(node, user_name);
     lock.check_granted()?;
+    // The import is applied to a draft of the catalog that is then discarded. A second, unchanged
+    // draft shows which entries exist now.
     let imported = prepare_on(node, &mut lock.draft(), &mut parsed)?;
     let current = lock.draft();
     let mut preview = ImportPreview {
@@ -119,7 +122,8 @@ fn statuses_on(node: &Node, vhost: &str, plan: &Plan) -> Result<Vec<Status>, Imp
 }
 
 impl ImportPreview {
-    /// `statuses` is empty if the virtual host does not exist yet.
+    /// Adds the objects of one virtual host. `statuses` has one element for each object, or is
+    /// empty if the virtual host does not exist yet.
     fn add_objects(&mut self, vhost: &str, plan: &Plan, statuses: &[Status]) {
         for (number, definition) in plan.definitions.iter().enumerate() {
             let (kind, source, name) = describe(definition);
@@ -146,6 +150,7 @@ impl ImportPreview {
                 kind,
                 ..ImportKind::default()
             });
+            // The kind is now in the list, so this call recurses only once.
             return self.add(kind, status, vhost, name);
         };
         let entries = match (status.differs, status.exists) {
@@ -175,7 +180,8 @@ pub(super) fn statuses(shard: &ShardDriver, plan: &Plan) -> Vec<Status> {
     found
 }
 
-/// Only a policy can be modified: an import refuses an exchange or queue that is not equivalent.
+/// Compares a definition with the shard. `exists` only distinguishes a change from a creation, so
+/// it is set only for policies: an import cannot change any other object.
 fn status(shard: &Shard, definition: Definition<'_>) -> Status {
     let exists = matches!(definition, Definition::Policy(policy) if shard
         .policies()

@@ -1,8 +1,8 @@
 //! Finds every entry of a definitions file that an import would refuse or ignore.
 //!
-//! An import stops at its first error. Here each entry passes the import's own checks alone, and is
-//! then declared in a catalog and in shards that write nothing. What remains can be imported into a
-//! new server with the default settings.
+//! An import stops at its first error. To find all errors, this module imports each entry
+//! separately into a catalog and shards that exist only in memory. The entries that remain can be
+//! imported into a new server with the default settings.
 
 use std::collections::BTreeMap;
 
@@ -65,6 +65,7 @@ impl Screened {
     }
 }
 
+/// The in-memory server into which the entries are imported.
 struct Trial<'a> {
     draft: CatalogDraft<'a>,
     users: &'a Users,
@@ -73,6 +74,7 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
+    /// Imports one entry and records any objection. Returns whether the entry stays in the file.
     fn accepts(&mut self, section: &'static str, entry: &Value) -> bool {
         let objection = |reason| Objection {
             section,
@@ -97,7 +99,8 @@ impl Trial<'_> {
             .map_err(|error| menzil_base::masked(&error.to_string()))?;
         let mut parsed = plan::plans(file).map_err(|error| error.what)?;
         if matches!(section, "vhosts" | "users") {
-            // These are entered in several steps, and a refused one must leave nothing behind.
+            // These entries are applied in several steps. They are first tried on an empty catalog,
+            // so that a refused entry leaves no partial change in the real draft.
             let mut empty = draft(self.draft.settings, self.users, &[]);
             parsed
                 .access
@@ -111,7 +114,7 @@ impl Trial<'_> {
         for (vhost, plan) in &mut parsed.plans {
             self.declare(vhost, plan)?;
         }
-        Ok([entered.passed_over, parsed.passed_over].concat())
+        Ok([entered.ignored_entries, parsed.ignored_entries].concat())
     }
 
     fn declare(&mut self, vhost: &str, plan: &mut Plan) -> Result<(), String> {
@@ -128,6 +131,7 @@ impl Trial<'_> {
         let shard = shard.or_insert_with(|| new_shard(ShardSettings::default(), &name, log));
         check(shard, vhost, plan).map_err(|error| error.what)?;
         for definition in plan.definitions.iter() {
+            // The time (0) and the effects of the declaration do not matter for a trial.
             let defined = shard.define(0, definition, log, &mut Vec::new());
             defined.map_err(|refusal| text_of(&refusal, vhost))?;
         }
@@ -135,7 +139,7 @@ impl Trial<'_> {
     }
 }
 
-/// Each section depends only on earlier ones.
+/// The sections in the order in which they are imported. Each depends only on earlier ones.
 const SECTIONS: [&str; 11] = [
     "vhosts",
     "users",

@@ -1,4 +1,7 @@
 //! The disk space of an import, which is reserved before anything is changed.
+//!
+//! An import needs space for its journal records. It also makes checkpoints larger, so it needs
+//! space in the *reserves*, which the journal sets aside for writing checkpoints on a full disk.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +12,7 @@ use menzil_node::driver::Node;
 use super::import::OBJECTS_PER_BATCH;
 use super::{ImportError, Parsed};
 
-/// Room in the journal and in the checkpoints' reserves, until it is dropped.
+/// A reservation of disk space for one import, which is released when this value is dropped.
 pub(super) struct ImportSpace<'a> {
     node: &'a Node,
     _records: Reservation<'a>,
@@ -40,7 +43,8 @@ impl<'a> ImportSpace<'a> {
         checkpoint_bytes += parsed.objects.as_ref().map_or(0, String::len) as u64;
         let journal = &node.journal;
         let needed = record_bytes + RESERVE_COPIES * checkpoint_bytes;
-        // An attempt that must fail would fill the disk for a moment, and block publishers.
+        // If the reserves are too small, they are enlarged. The free space is checked first,
+        // because a failing attempt would fill the disk for a moment and block publishers.
         let has_reserves = journal.admit_checkpoint_bytes(checkpoint_bytes)
             || journal.free_bytes().is_none_or(|free| needed <= free)
                 && journal.grow_checkpoint_reserve(checkpoint_bytes);
@@ -71,11 +75,12 @@ impl Drop for ImportSpace<'_> {
     }
 }
 
-/// More than the header and the fixed fields of a declaration's record.
+/// An upper bound for the header and the fixed fields of a declaration's record.
 const RECORD_BYTES: u64 = 128;
-/// More than the header and the padding of one commit.
+/// An upper bound for the header and the padding of one commit.
 const COMMIT_BYTES: u64 = 8 << 10;
-/// As in `Shard::checkpoint_bytes`.
+/// The overhead of one object in a checkpoint, as `Shard::checkpoint_bytes` estimates it.
 const CHECKPOINT_OBJECT_BYTES: u64 = 320;
-/// Three reserves, each half as large again as a checkpoint (ADR 0003).
+/// The disk space needed for each byte of a checkpoint: three reserves of 1.5 times its size,
+/// rounded up (ADR 0003).
 const RESERVE_COPIES: u64 = 5;

@@ -26,14 +26,14 @@ pub(super) fn read(bytes: &[u8]) -> Result<File, ImportError> {
         let mut again = serde_json::Deserializer::from_str(&text);
         let reason = match serde_path_to_error::deserialize::<_, File>(&mut again) {
             Err(found) if error.is_data() => format!("{reason} (in {})", found.path()),
-            Ok(_) | Err(_) => format!("{reason}; {}", fix(&text, &error, reason)),
+            Ok(_) | Err(_) => format!("{reason}; {}", syntax_advice(&text, &error, reason)),
         };
         ImportError::new(place, reason)
     })
 }
 
 /// How to correct a syntax error.
-fn fix(text: &str, error: &serde_json::Error, reason: &str) -> &'static str {
+fn syntax_advice(text: &str, error: &serde_json::Error, reason: &str) -> &'static str {
     let line = text.lines().nth(error.line().saturating_sub(1));
     let found = line.and_then(|line| line.as_bytes().get(error.column().checked_sub(1)?));
     match found {
@@ -54,13 +54,15 @@ fn fix(text: &str, error: &serde_json::Error, reason: &str) -> &'static str {
 pub(super) struct Place(pub(super) &'static str, pub(super) usize);
 
 impl Place {
-    /// The line on which the entry starts, or else the number of entries in the file's section.
+    /// Returns the line on which the entry starts. If the section has too few entries, the error is
+    /// their number, so that the caller can continue in the next file.
     pub(super) fn line_in(self, file: &[u8]) -> Result<usize, usize> {
         let Self(section, number) = self;
         let text = Text::decode(file);
         let mut json = serde_json::Deserializer::from_str(text.lossy());
         let entries = json.deserialize_map(Section(section)).unwrap_or_default();
         let entry = entries.get(number).ok_or(entries.len())?;
+        // The raw entry is a slice of the text, so the difference of the addresses is its offset.
         let offset = entry.get().as_ptr().addr() - text.lossy().as_ptr().addr();
         let before = text.lossy().get(..offset).unwrap_or_default();
         Ok(before.matches('\n').count() + 1)

@@ -1,4 +1,6 @@
 //! Explains why publishers are blocked or throttled, and what holds the memory or disk space.
+//!
+//! A *holder* is a queue or a connection that uses much of the resource.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -13,7 +15,7 @@ use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
 use super::words::{count, duration, quoted, size};
 
-/// Queues, and connections, that a finding names.
+/// The maximum number of holders that a finding names.
 const HOLDERS_MAX: usize = 3;
 const CONNECTION_BYTES_MIN: u64 = 1 << 20;
 
@@ -21,8 +23,9 @@ const CONNECTION_BYTES_MIN: u64 = 1 << 20;
 #[derive(Default)]
 pub(super) struct Alarms(Map<&'static str, u64>);
 
-/// The largest queues. They are collected only near a watermark.
+/// The largest queues, each as its size in bytes and its description.
 pub(super) struct Holders {
+    /// Whether the queues are collected, which is needed only near or beyond a resource limit.
     is_wanted: bool,
     by_memory: Vec<(u64, String)>,
     by_disk: Vec<(u64, String)>,
@@ -120,7 +123,8 @@ impl Alarms {
         for alarm in node.alarms.raised() {
             let since = before.get(alarm.name()).copied().unwrap_or(now);
             self.0.insert(alarm.name(), since);
-            // A single slow write is not worth a finding.
+            // A stalled disk is reported from its second sample on, so that one slow write is
+            // ignored.
             if alarm == Alarm::DiskStalled && since == now {
                 continue;
             }
@@ -142,6 +146,8 @@ impl Alarms {
             let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
             report.add(Audience::Monitors, finding.serious_if(true));
 
+            // Users without the `monitoring` tag get a version without figures or other users'
+            // queues.
             let text = format!(
                 "Publishers have been blocked for {time} by a {} alarm. Consumers continue.",
                 alarm.resource()
@@ -150,6 +156,7 @@ impl Alarms {
             let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
             report.add(Audience::Others, finding.serious_if(true));
         }
+        // Throttling is reported only while no memory or disk alarm blocks the publishers.
         if node.alarms.is_near_limit() && !node.alarms.needs_consumers() {
             report.add(Audience::Monitors, near_watermark(node, &reading, holders));
         }
@@ -174,8 +181,8 @@ struct Shortage {
 
 fn describe(alarm: Alarm, reading: &Reading) -> Shortage {
     match alarm {
-        Alarm::Memory => memory(reading, "above"),
-        Alarm::DiskLow => disk(reading, "below"),
+        Alarm::Memory => memory_shortage(reading, "above"),
+        Alarm::DiskLow => disk_shortage(reading, "below"),
         Alarm::DiskFull => Shortage {
             setting: "data_dir",
             cause: "the disk is full".to_owned(),
@@ -198,16 +205,16 @@ fn near_watermark(node: &Node, reading: &Reading, holders: &Holders) -> Finding 
         cause,
         fix,
     } = if is_memory {
-        memory(reading, "near")
+        memory_shortage(reading, "near")
     } else {
-        disk(reading, "near")
+        disk_shortage(reading, "near")
     };
     let largest = holders.describe(node, is_memory);
     let text = format!("Publishers to growing queues are throttled, because {cause}.{largest}");
     Finding::new(Kind::LowLimit, setting, text, fix.to_owned())
 }
 
-fn memory(reading: &Reading, relation: &str) -> Shortage {
+fn memory_shortage(reading: &Reading, relation: &str) -> Shortage {
     let used = size(reading.memory_used);
     let limit = size(reading.memory_limit);
     Shortage {
@@ -217,7 +224,7 @@ fn memory(reading: &Reading, relation: &str) -> Shortage {
     }
 }
 
-fn disk(reading: &Reading, relation: &str) -> Shortage {
+fn disk_shortage(reading: &Reading, relation: &str) -> Shortage {
     let free = size(reading.disk_free);
     let limit = size(reading.disk_free_limit);
     Shortage {

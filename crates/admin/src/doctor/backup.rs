@@ -13,13 +13,16 @@ use super::words::{argument, duration, quoted};
 use crate::backup_status::{BackupState, BackupStatus};
 use crate::cluster_status::{Reports, Survey};
 
-/// An empty start is reported for this long, or until a restart.
+/// How long the doctor reports that the server has started without data.
 const STARTED_EMPTY_SECONDS: u64 = 86_400;
 
-/// This node's backup, and the reports of the other nodes if it has one.
+/// The status of this node's backup at one examination.
 pub(crate) struct BackupSample {
     status: BackupStatus,
+    /// Whether the server started empty although the store had other backups, so that a restore
+    /// would now choose this server's backup.
     hides_others: bool,
+    /// The reports of the other cluster nodes. They are collected only if this node has a backup.
     others: Reports,
 }
 
@@ -38,6 +41,7 @@ impl BackupSample {
         }
     }
 
+    /// Adds the findings about the backup. `now` is the server's uptime in seconds.
     pub(super) fn examine(&self, node: &Node, now: u64, report: &mut Report) {
         let status = &self.status;
         let Some(url) = &status.url else {
@@ -64,6 +68,7 @@ impl BackupSample {
     }
 }
 
+/// Returns a finding if the backup is failing or behind. `backup` is the phrase that names it.
 fn behind(status: &BackupStatus, backup: &str) -> Option<Finding> {
     let seconds = status.whole_lag_seconds();
     let missing = match seconds {
@@ -72,7 +77,10 @@ fn behind(status: &BackupStatus, backup: &str) -> Option<Finding> {
     };
     let (text, fix) = match &status.error {
         Some(error) => (
-            format!("The {backup} is failing: {}.{missing}", sentence(error)),
+            format!(
+                "The {backup} is failing: {}.{missing}",
+                without_final_period(error)
+            ),
             "Make the store reachable and writable; the backup then continues by itself. If \
              `backup_url` or a credential is wrong, correct it and restart the server.",
         ),
@@ -95,7 +103,7 @@ fn behind(status: &BackupStatus, backup: &str) -> Option<Finding> {
 fn retention(error: &str, backup: &str) -> Finding {
     let text = format!(
         "Expired objects of the {backup} cannot be deleted, so it grows: {}.",
-        sentence(error)
+        without_final_period(error)
     );
     let fix = "Allow the server to list and delete objects under `backup_url`. It tries again \
                after its next base backup. Do not delete objects by age, because new backups reuse \
@@ -180,6 +188,6 @@ fn mismatch(url: &str, others: &Reports) -> Option<Finding> {
 }
 
 /// An error without its full stop.
-fn sentence(error: &str) -> &str {
+fn without_final_period(error: &str) -> &str {
     error.trim_end().trim_end_matches('.')
 }

@@ -16,16 +16,17 @@ struct Expiry {
     name: String,
     /// The subject of the finding's sentence.
     title: String,
+    /// The end of the certificate's validity, in seconds since 1970.
     not_after: u64,
-    /// Whether `tls_allow_expired_ca` applies to it.
+    /// Whether the certificate stays trusted after it expires, because of `tls_allow_expired_ca`.
     is_allowed: bool,
     fix: &'static str,
 }
 
 pub(super) fn examine(node: &Node, report: &mut Report) {
     let now = menzil_base::clock::system_ms() / 1000;
-    let mut expiries: Vec<_> = of_listeners(node)
-        .chain(of_outgoing_connections())
+    let mut expiries: Vec<_> = listener_expiries(node)
+        .chain(outgoing_ca_expiries())
         .collect();
     expiries.retain(|expiry| expiry.not_after <= now + WARNING_SECONDS);
     expiries.sort_by(|a, b| (a.not_after, &a.name).cmp(&(b.not_after, &b.name)));
@@ -50,7 +51,7 @@ fn unusable_ca(subject: &str) -> Finding {
     Finding::new(Kind::UnusableCa, subject, text, fix.to_owned())
 }
 
-fn of_listeners(node: &Node) -> impl Iterator<Item = Expiry> {
+fn listener_expiries(node: &Node) -> impl Iterator<Item = Expiry> {
     node.tls
         .certificates()
         .into_iter()
@@ -64,7 +65,7 @@ fn of_listeners(node: &Node) -> impl Iterator<Item = Expiry> {
         })
 }
 
-fn of_outgoing_connections() -> impl Iterator<Item = Expiry> {
+fn outgoing_ca_expiries() -> impl Iterator<Item = Expiry> {
     cas_in_use().into_iter().map(|ca| Expiry {
         name: format!("{} in {}", ca.subject, ca.source),
         title: format!(

@@ -1,4 +1,7 @@
 //! Finds queues, bindings and connections that are created and removed at a high rate.
+//!
+//! This is called *churn*. The counters are sampled at each examination, and an *episode* is a
+//! series of samples with churn and without a long pause.
 
 use std::sync::atomic::Ordering;
 
@@ -10,15 +13,17 @@ use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
 use super::words::{number, quoted};
 
-/// Objects that must be both created and removed in one sample for it to count.
+/// The number of objects that must be both created and removed in one sample to count as churn.
 const OBJECTS_PER_SAMPLE: u64 = 25;
 const CONNECTIONS_PER_SAMPLE: u64 = 250;
+/// An episode ends after this long without churn.
 const PAUSE_SECONDS: u64 = 60;
 
 /// The churn of one virtual host.
 #[derive(Default)]
 pub(super) struct TopologyChurn {
     queues: Churn,
+    /// The churn of exchanges and bindings.
     routing: Churn,
 }
 
@@ -65,6 +70,7 @@ impl TopologyChurn {
     }
 }
 
+/// Tracks the creations and removals of one kind of object, from the totals at each sample.
 #[derive(Default)]
 pub(super) struct Churn {
     created: u64,
@@ -77,7 +83,8 @@ pub(super) struct Churn {
 }
 
 impl Churn {
-    /// Returns whether there is churn: three samples at the threshold, or a burst of ten times that.
+    /// Adds a sample, and returns whether churn should be reported. That requires three samples
+    /// that reach `threshold`, or ten times that many objects in the episode.
     fn observe(
         &mut self,
         created_total: u64,
@@ -90,6 +97,7 @@ impl Churn {
         let recently_created = created + self.unmatched_created;
         let recently_removed = removed + self.unmatched_removed;
         let replaced = recently_created.min(recently_removed);
+        // Only this sample's surplus is carried over, so that older surpluses expire.
         self.unmatched_created = created.min(recently_created - replaced);
         self.unmatched_removed = removed.min(recently_removed - replaced);
 

@@ -1,4 +1,7 @@
 //! Problems of a cluster: lost quorums, missing replicas, and nodes that differ from the others.
+//!
+//! Each function that returns an `Option<Finding>` checks for one problem. A *group* is the Raft
+//! group of a virtual host or of the catalog.
 
 #[cfg(test)]
 mod tests;
@@ -15,12 +18,12 @@ use crate::cluster_status::{
 };
 
 const CLOCK_OFFSET_MS_MAX: u64 = 2000;
-/// With fewer virtual hosts, one node may well lead them all.
+/// The number of virtual hosts from which it is reported that one node leads all of them.
 const BALANCED_VHOSTS_MIN: usize = 3;
 const NAMES_MAX: usize = 3;
 
-/// The problems of the last examination. One is reported when it is seen twice in a row, so that
-/// elections and restarts are not.
+/// The kind and object of each problem in the last examination. A problem is reported only when two
+/// consecutive examinations find it, which excludes brief elections and restarts.
 #[derive(Default)]
 pub(super) struct Seen(BTreeSet<(Kind, String)>);
 
@@ -32,11 +35,13 @@ impl Seen {
         let before = std::mem::take(&mut self.0);
         for finding in findings(&ClusterStatus::of(node, cluster, &reports)) {
             let key = (finding.kind, finding.object.clone());
-            // The doctor says more about this node's own alarms.
+            // The `alarms` module reports this node's own alarms in more detail.
             let is_own_alarm =
                 finding.kind == Kind::Alarm && finding.object == menzil_base::host::node_name();
             if before.contains(&key) && !is_own_alarm {
                 if finding.kind == Kind::NoQuorum {
+                    // A lost quorum affects every client, so users without the `monitoring` tag see
+                    // it too.
                     report.add(Audience::Others, finding.clone());
                 }
                 report.add(Audience::Monitors, finding);
@@ -276,6 +281,7 @@ fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     Some(finding(Kind::UnbalancedLeaders, &node.name, text, fix))
 }
 
+/// Describes a shovel or other link that is in the settings of only some nodes.
 fn partial_link(link: &PartialLink) -> Finding {
     let [vhost, _, name] = &link.key;
     let lacking = link.lacking.join(" and ");
@@ -294,6 +300,7 @@ fn partial_link(link: &PartialLink) -> Finding {
     Finding::new(Kind::LinkFailing, name, text, fix.to_owned())
 }
 
+/// Lists the groups in `state`, if there are any. Stalled groups have their own finding.
 fn names_in_state(status: &ClusterStatus, state: GroupState) -> Option<String> {
     let groups: Vec<_> = status
         .groups()

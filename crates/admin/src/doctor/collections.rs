@@ -1,4 +1,5 @@
-//! Collections whose sink is damaged, fails or does not keep up.
+//! Finds document collections whose *sink*, the database that stores them, is damaged, failing or
+//! too slow. A collection's *backlog* is the messages that wait to be written to the sink.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -18,6 +19,7 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     let mut errors = BTreeSet::new();
     backlogs.sort_by_key(|backlog| Reverse(backlog.messages));
     for backlog in backlogs {
+        // Collections share a sink, so the same error need not be reported for each of them.
         let is_new_error = match &backlog.error {
             Some(error) => errors.insert(error.clone()),
             None => false,
@@ -25,7 +27,8 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
         let is_half_full = backlog
             .messages_max
             .is_some_and(|max| 2 * backlog.messages > max);
-        // A small backlog fills between two writes of a healthy sink.
+        // A small backlog can fill up between two writes of a healthy sink, so it is reported only
+        // together with an error.
         let is_behind =
             is_half_full && (backlog.error.is_some() || backlog.messages >= MESSAGES_MIN);
         if is_new_error || is_behind {

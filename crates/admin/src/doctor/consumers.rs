@@ -12,10 +12,11 @@ use super::progress::Track;
 use super::report::Report;
 use super::words::{argument, count, duration, quoted};
 
-/// A consumer that holds one message and delays no other may be working on a long job.
+/// How long a consumer may hold a single message, with no others waiting, before it is reported. It
+/// may be working on a long job.
 const SINGLE_MESSAGE_SECONDS: u64 = 300;
 
-/// The tracks of a virtual host's consumers, by [`ConsumerProgress::id`].
+/// The recorded progress of each consumer of a virtual host, by [`ConsumerProgress::id`].
 pub(super) type Tracks = Map<u64, Track>;
 
 struct Stuck {
@@ -24,7 +25,8 @@ struct Stuck {
     seconds: u64,
 }
 
-/// Adds one finding for each queue with stuck consumers, and returns the new tracks and those queues.
+/// Adds one finding for each queue with stuck consumers. `before` is the progress from the previous
+/// examination. Returns the updated progress, and the names of those queues.
 pub(super) fn examine(
     host: &Host<'_>,
     before: Option<&Tracks>,
@@ -50,6 +52,7 @@ pub(super) fn examine(
         }
     }
 
+    // Each finding describes the consumer that has been stuck longest, and counts the others.
     let rank = |stuck: &Stuck| (Reverse(stuck.seconds), stuck.progress.id);
     let mut queues: Vec<_> = by_queue
         .into_values()
@@ -96,7 +99,7 @@ fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
         .inspect(|shard| shard.view_queue(consumer.queue.as_bytes()))?;
     let fix = format!(
         "Check whether the application hangs or omits acknowledgements. {}",
-        closing(consumer, &view, &connection.name())
+        closing_advice(consumer, &view, &connection.name())
     );
     Some(Finding {
         connection: Some(connection.name()),
@@ -104,8 +107,8 @@ fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
     })
 }
 
-/// Whether and how to close the consumer's connection, and what that loses.
-fn closing(consumer: &ConsumerView, queue: &QueueView, connection: &str) -> String {
+/// Returns advice on closing the consumer's connection, including the messages that this loses.
+fn closing_advice(consumer: &ConsumerView, queue: &QueueView, connection: &str) -> String {
     if queue.definition.exclusive || queue.definition.auto_delete {
         let (kind, event) = if queue.definition.exclusive {
             ("exclusive", "its connection closes")

@@ -18,18 +18,21 @@ use super::words::{count, quoted};
 const REPORTED_SECONDS: u64 = 300;
 const NAME_BYTES_MAX: usize = 256;
 
+/// The recent discards for each virtual host, source and reason. An [`Episode`] sums the discards
+/// that follow each other without a long pause.
 #[derive(Default)]
 pub(super) struct Discards(HashMap<Key, Episode>);
 
 impl Discards {
     pub(super) fn examine(&mut self, node: &Node, now: u64, report: &mut Report) {
         for (key, count) in node.discards.take_counts() {
-            // Delayed messages are reported as silent loss, with their routing keys.
+            // The `unroutable` module reports these messages, together with their routing keys.
             if key.reason != Reason::DelayedUnroutable {
                 discards::entry(&mut self.0, key).observe(count, now, REPORTED_SECONDS);
             }
         }
         self.0.retain(|key, episode| {
+            // A sample of zero events ends an episode whose last discard is old enough.
             episode.observe(0, now, REPORTED_SECONDS);
             !episode.is_over() && node.shards.get(key.virtual_host.as_bytes()).is_some()
         });
@@ -102,6 +105,7 @@ fn describe(node: &Node, key: &Key, episode: &Episode, now: u64) -> Finding {
     finding.serious_if(is_serious(key.reason))
 }
 
+/// Returns advice on avoiding such discards. `setting` names the limit that caused them, if any.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the enum is not exhaustive")]
 fn fix(reason: Reason, setting: &str) -> String {
     let fix = match reason {

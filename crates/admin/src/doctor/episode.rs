@@ -9,7 +9,9 @@ pub(super) struct Episode {
     pub(super) count: u64,
     /// Samples that had events.
     pub(super) samples: u64,
+    /// The time of the first sample that had events.
     first: u64,
+    /// The time of the latest sample that had events.
     last: u64,
 }
 
@@ -32,7 +34,8 @@ impl Episode {
         self.count == 0
     }
 
-    /// `in the last 40 s`, followed by the time of the last event unless it is recent.
+    /// Describes the episode's time span, as in `in the last 40 s`. The time of the last event is
+    /// added unless it is recent.
     pub(super) fn period(&self, now: u64) -> String {
         let age = |at: u64| now.saturating_sub(at);
         let period = format!("in the last {}", duration(age(self.first) + SAMPLE_SECONDS));
@@ -43,8 +46,8 @@ impl Episode {
     }
 }
 
-/// A counter, and the sum of its increases in which older ones count less. At a steady rate, that
-/// is the increase of 40 seconds.
+/// An exponentially decaying sum of a counter's increases. Each sample reduces the sum by an
+/// eighth, so at a steady rate it equals the increase of eight samples, or 40 seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Recent {
     total: u64,

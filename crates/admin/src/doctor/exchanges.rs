@@ -1,4 +1,8 @@
 //! Finds expensive routing, hot queues behind hash exchanges, and captured messages.
+//!
+//! A *step* is a unit of work in matching a message against bindings. A *hot* queue gets far more
+//! than its share of a hash exchange's messages. A message is *captured* if it was unroutable, and
+//! waits in a queue behind an alternate exchange.
 
 use menzil_core::{CAPTURE_PREFIX, ExchangeView, RoutingCost, Shard};
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
@@ -16,19 +20,21 @@ use super::{Host, paths};
 const STEPS_PER_MESSAGE: u64 = 100;
 /// The routing cost is judged only after this many recent messages.
 const RECENT_MESSAGES_MIN: u64 = 100;
-/// An exchange counts as fanning out for this long, which is longer than refusals are reported.
+/// How long an exchange counts as routing to several queues after it last did. This exceeds the
+/// time for which a full queue's refusals are reported, because that finding uses it.
 const FAN_OUT_SECONDS: u64 = 130;
 
 /// The exchanges of one virtual host that have had messages.
 #[derive(Default)]
 pub(super) struct Exchanges(Map<ExchangeId, Track>);
 
+/// The recent traffic of one exchange, and the problems that the last examination reported.
 #[derive(Default)]
 struct Track {
     published: Recent,
     copies: Recent,
     steps: Recent,
-    /// Copies after the first of each message.
+    /// The total number of copies routed to queues, not counting the first copy of each message.
     extra_copies: u64,
     fan_out: Episode,
     is_expensive: bool,
@@ -52,7 +58,7 @@ struct Share {
 }
 
 impl Exchanges {
-    /// Returns the queues that hold captured messages.
+    /// Adds the findings about exchanges, and returns the queues that hold captured messages.
     pub(super) fn examine(
         &mut self,
         host: &Host<'_>,
@@ -92,7 +98,8 @@ impl Exchanges {
         captures(host, &ids, report)
     }
 
-    /// Whether the exchange recently routed messages to several queues that decide separately.
+    /// Returns whether one queue may refuse a message that others accept: the exchange has recently
+    /// routed to several queues, and does not use `atomic-routing`.
     pub(super) fn routes_partially(&self, exchange: &ExchangeDefinition) -> bool {
         let atomic = exchange.arguments.find(b"atomic-routing");
         let track = self.0.get(&exchange.id);
@@ -112,7 +119,8 @@ impl Track {
         self.published.observe(counts.published);
         self.copies.observe(counts.copies);
         self.steps.observe(cost.visits);
-        // Steps that find a queue are not wasted. A finding ends at half of its thresholds.
+        // Two steps are allowed for each queue that was reached. The thresholds are halved while
+        // the exchange is reported, so that the finding does not come and go.
         let wasted = self.steps.sum.saturating_sub(2 * self.copies.sum);
         let scale = if self.is_expensive { 2 } else { 1 };
         self.is_expensive = self.published.sum * scale >= RECENT_MESSAGES_MIN
@@ -156,6 +164,7 @@ fn shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &Queues) -> Vec<
         let id = topology.queue(queue.as_bytes())?;
         let mut bindings = topology.bindings_to(menzil_model::fact::Destination::Queue(id));
         let weight = if exchange.routes_as() == ExchangeKind::ConsistentHash {
+            // The binding key of a consistent-hash exchange is the queue's weight.
             key.to_string().parse().unwrap_or(1)
         } else {
             1
@@ -173,6 +182,7 @@ fn shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &Queues) -> Vec<
 /// others. A finding ends at lower thresholds.
 fn hot_share(shares: &[Share], is_reported: bool) -> Option<&Share> {
     let (messages_min, factor) = if is_reported { (50, 2) } else { (200, 3) };
+    // The factor 1000 preserves precision in the integer division.
     let load = |share: &Share| share.messages * 1000 / share.weight;
     let mut ranked: Vec<_> = shares.iter().collect();
     ranked.sort_by_key(|share| load(share));
@@ -200,6 +210,7 @@ fn skewed(exchange: &ExchangeDefinition, hot: &Share, shares: &[Share]) -> Findi
 /// Reports the capture queues that hold messages, and returns them.
 fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> Set<QueueId> {
     let mut alternates = Vec::new();
+    // The shard is locked for one chunk at a time, so that clients are not delayed.
     for chunk in exchanges.chunks(menzil_core::VIEW_PAGE_SLOTS) {
         host.shard.inspect(|shard| {
             let found = chunk.iter().map(|id| shard.topology().alternate_of(*id));

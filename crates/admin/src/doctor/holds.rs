@@ -1,4 +1,6 @@
-//! Finds unused queues and MQTT sessions that are kept because of a hold or of refused clients.
+//! Finds unused queues and MQTT sessions that are kept from expiring. The broker puts such an
+//! object *on hold* when its client has been cut off, for example by a lost permission, so that the
+//! messages are still there when the client returns.
 
 use menzil_core::Shard;
 use menzil_model::{Name, QueueId, text_of};
@@ -10,6 +12,7 @@ use super::words::{argument, count, quoted, vhost_option};
 
 pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     for id in host.shard.inspect(Shard::holds) {
+        // An ID belongs either to a queue or to an MQTT session.
         report.add_with(Kind::OnHold, host.audience(), || {
             of_queue(host, id).or_else(|| of_session(host, id))
         });
@@ -42,6 +45,7 @@ fn of_queue(host: &Host<'_>, id: QueueId) -> Option<Finding> {
     Some(Finding::of_queue(Kind::OnHold, name, text, fix))
 }
 
+/// Describes a queue that is not on hold, but whose expiry is restarted by refused clients.
 fn of_overdue_queue(host: &Host<'_>, name: &Name) -> Finding {
     let text = format!(
         "Queue {} is unused but has not expired, because a permission or a limit refuses a user \

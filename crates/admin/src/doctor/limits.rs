@@ -14,7 +14,7 @@ use super::remedies::RESTART;
 use super::report::{Audience, Report};
 use super::words::{argument, number, quoted, vhost_option};
 
-/// More than the files that a node opens besides its client connections.
+/// An upper bound for the number of files that a node opens besides its client connections.
 const OTHER_FILES_MAX: u64 = 8192;
 
 /// The limits that were reported last time, by owner and name.
@@ -37,7 +37,7 @@ struct Usage {
 impl Limits {
     pub(super) fn examine(&mut self, node: &Node, report: &mut Report) {
         let before = std::mem::take(&mut self.0);
-        let mut usages = of_node(node);
+        let mut usages = node_usages(node);
         let mut by_vhost: Map<Name, u64> = Map::default();
         let mut by_user: Map<Name, u64> = Map::default();
         for connection in views::connections(node) {
@@ -46,12 +46,12 @@ impl Limits {
         }
         for shard in node.shards.all() {
             let connections = by_vhost.get(&shard.name).copied().unwrap_or(0);
-            usages.extend(of_virtual_host(node, &shard, connections));
+            usages.extend(vhost_usages(node, &shard, connections));
         }
         usages.extend(
             by_user
                 .iter()
-                .filter_map(|(user, used)| of_user(node, user, *used)),
+                .filter_map(|(user, used)| user_usage(node, user, *used)),
         );
         for usage in usages {
             let key = (usage.owner.clone(), usage.name);
@@ -91,7 +91,7 @@ impl Usage {
 
 const NODE: &str = "The node";
 
-fn of_node(node: &Node) -> Vec<Usage> {
+fn node_usages(node: &Node) -> Vec<Usage> {
     let connections = node.connections.lock().len() as u64;
     let usage = |name, unit, used, limit, fix: &str| Usage {
         audience: Audience::Monitors,
@@ -125,17 +125,19 @@ fn of_node(node: &Node) -> Vec<Usage> {
 /// The open files and their limit. Counting takes time, so it is skipped far from the limit.
 fn open_files(connections: u64) -> Option<(u64, u64)> {
     let limit = getrlimit(Resource::Nofile).current?;
+    // `true` selects the lower threshold, so that no reportable usage is skipped.
     if !is_nearly_reached(connections + OTHER_FILES_MAX, limit, true) {
         return None;
     }
     match std::fs::read_dir("/proc/self/fd") {
         Ok(files) => Some((files.count() as u64, limit)),
+        // The directory cannot be opened because all descriptors are in use.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::MFILE) => Some((limit, limit)),
         Err(_) => Some((connections, limit)),
     }
 }
 
-fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Usage> {
+fn vhost_usages(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Usage> {
     let catalog = node.catalog.read();
     let limits = &catalog.vhost(shard.name.as_bytes()).limits;
     let usage = |name, unit, used, limit, fix| Usage {
@@ -169,6 +171,7 @@ fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Us
             fix(CatalogLimits::QUEUES),
         ));
     }
+    // For this setting, 0 means that there is no limit.
     if let limit @ 1.. = node.settings.mqtt_sessions_max {
         let fix = format!(
             "Delete abandoned sessions, with the messages that they hold, or raise \
@@ -186,7 +189,7 @@ fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Us
     usages
 }
 
-fn of_user(node: &Node, user: &Name, used: u64) -> Option<Usage> {
+fn user_usage(node: &Node, user: &Name, used: u64) -> Option<Usage> {
     let limit = node
         .catalog
         .read()

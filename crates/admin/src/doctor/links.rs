@@ -1,4 +1,5 @@
-//! Links that move no messages, or only some.
+//! Finds *links* (shovels, federation links and MQTT bridges) that are paused or failing, or that
+//! forward only some of their messages.
 
 use menzil_links::{Cause, Family, Links, State};
 use menzil_model::{Name, Value, text_of};
@@ -42,6 +43,7 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             let upstream = quoted(&upstream);
             (
                 format!("The federation link of {kind} {name} from upstream {upstream}"),
+                // The message below supplies the outer pair of backticks.
                 "resume_federation_upstream` or `resume_federation_set",
             )
         };
@@ -95,8 +97,10 @@ pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
         .shard
         .inspect(|shard| shard.policies().cloned().collect());
     let catalog = host.node.catalog.read();
+    // Reports the policy or set `name` if the parameter `wanted`, which it refers to, is missing.
     let mut check = |kind: &str, name: &Name, component: &str, wanted: &[u8]| {
         let key = [vhost.as_bytes(), component.as_bytes(), wanted];
+        // The set `all` is built in.
         if (component, wanted) == (UPSTREAM_SET, b"all") || catalog.parameters.get(key).is_some() {
             return;
         }
@@ -113,7 +117,7 @@ pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
         report.add(Audience::VirtualHost(vhost.clone()), finding);
     };
     for policy in &policies {
-        // A policy's keys are the names of the components.
+        // The policy keys for federation have the same names as the parameter components.
         for component in [UPSTREAM, UPSTREAM_SET] {
             if let Some(Value::LongString(wanted)) = policy.definition.find(component.as_bytes()) {
                 check("Policy", &policy.name, component, wanted);

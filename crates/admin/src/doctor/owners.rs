@@ -1,4 +1,5 @@
-//! Ingest rules and captures whose creators have lost the right to them.
+//! Finds ingest rules and captures that were stopped because their creator has lost a permission. A
+//! *capture* keeps the unroutable messages of an exchange in a queue.
 
 use menzil_model::text_of;
 use menzil_node::auth::owners::{capture_name, denied_captures, rule_checker};

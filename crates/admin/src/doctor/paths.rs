@@ -1,4 +1,5 @@
-//! Questions about the topology around one queue or exchange. Each holds the shard briefly.
+//! Queries about the bindings around one queue or exchange. The caller holds the shard's lock, so
+//! the searches are limited in size.
 
 use menzil_core::{
     BindingView, Bindings, Object, RoutingKeys, Shard, Targets, Topology, VIEW_PAGE_SLOTS,
@@ -11,7 +12,7 @@ const CYCLE_QUEUES_MAX: usize = 32;
 /// Binding keys that the search tries as routing keys.
 const CYCLE_KEYS_MAX: usize = 4;
 
-/// Where a message without headers would go.
+/// Routes a hypothetical message with this routing key and no headers, and returns its targets.
 pub(super) fn targets(topology: &Topology, exchange: &Name, key: &Name) -> Targets {
     let mut targets = Targets::new();
     if let Some(exchange) = topology.exchange(exchange.as_bytes()) {
@@ -21,7 +22,7 @@ pub(super) fn targets(topology: &Topology, exchange: &Name, key: &Name) -> Targe
     targets
 }
 
-/// The first 1000 bindings to a queue.
+/// Returns the first page of a queue's bindings, which has up to 1000 of them.
 pub(super) fn bindings_to(topology: &Topology, queue: &Name) -> Vec<BindingView> {
     let selection = Bindings::To(Object::Queue(queue.clone()));
     topology.view_bindings(&selection, 0).unwrap_or_default()
@@ -65,11 +66,13 @@ pub(super) fn wide_binding(topology: &Topology, queue: &Name) -> Option<BindingV
     })
 }
 
-/// If the queue's dead letters can return to it without a consumer: the queue that returns them.
+/// Searches for a route by which the queue's dead letters return to it through queues without
+/// consumers. Returns the last queue of that cycle, which may be the queue itself.
 pub(super) fn dead_letter_cycle(shard: &Shard, queue: &Name) -> Option<Name> {
     let topology = shard.topology();
     let start = topology.queue(queue.as_bytes())?;
-    // Without a dead-letter routing key a message keeps its own, which probably matched a binding.
+    // Without a dead-letter routing key, a message keeps its own key. That is probably the queue's
+    // name or one of its binding keys, so the search starts with those.
     let keys = bindings_to(topology, queue)
         .into_iter()
         .map(|binding| binding.key);
@@ -78,6 +81,7 @@ pub(super) fn dead_letter_cycle(shard: &Shard, queue: &Name) -> Option<Name> {
         .chain(keys.take(CYCLE_KEYS_MAX))
         .map(|key| (start, key))
         .collect();
+    // This breadth-first search returns `None` as soon as `to_visit` is exhausted.
     for next in 0..CYCLE_QUEUES_MAX {
         let (id, key) = to_visit.get(next)?.clone();
         let from = shard.view_queue_by_id(id)?;

@@ -34,11 +34,12 @@ pub(crate) enum ConsumerState {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Activity {
     pub(crate) state: ConsumerState,
-    /// Since it last settled a message, or received one in automatic mode; `None` if it never has.
+    /// The time since the consumer last settled a message or, with automatic acknowledgement,
+    /// received one. It is `None` if the consumer never has.
     pub(crate) seconds_since_ack: Option<u64>,
 }
 
-/// What is remembered of a consumer between samples.
+/// The state that is kept for a consumer between samples. All times are in seconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Track {
     last: ConsumerProgress,
@@ -47,6 +48,7 @@ pub(super) struct Track {
     waiting_since: Option<u64>,
     /// The longest such wait that ended with progress.
     pause_max: u64,
+    /// The number of messages that the channel has rejected since its last acknowledgement.
     rejections: u64,
 }
 
@@ -56,11 +58,13 @@ impl Track {
         let mut track = track.copied().unwrap_or_else(|| Self::new(sample));
         let last = std::mem::replace(&mut track.last, *sample);
         let settled = sample.channel_settled.saturating_sub(last.channel_settled);
+        // `last_turn` changes whenever the queue delivers to this consumer.
         let has_received = sample.last_turn != last.last_turn;
         let has_progressed = if sample.no_ack {
             has_received
         } else {
-            // The channel's other consumers settle messages too.
+            // The counter covers the whole channel. This consumer is credited only if it is the
+            // channel's only one, has received more messages, or holds fewer than before.
             let is_involved = sample.is_alone || has_received || sample.unsettled < last.unsettled;
             settled > 0 && is_involved
         };
@@ -85,11 +89,13 @@ impl Track {
         track
     }
 
+    /// Creates a track with a baseline against which the consumer's first sample is compared.
     fn new(sample: &ConsumerProgress) -> Self {
         let mut last = *sample;
         last.last_turn = 0;
         last.unsettled = 0;
-        // What the channel settled earlier was this consumer's only if it has received something.
+        // The channel's earlier settlements can be this consumer's only if it has received a
+        // message. In that case, they count as progress.
         if sample.last_turn > 0 {
             last.channel_settled = 0;
             last.channel_acks = 0;

@@ -1,5 +1,9 @@
 //! Follows every queue that has had messages, and finds growth, refusals, retry loops and old
 //! messages.
+//!
+//! Each examination first calls [`Queues::observe`] for every queue, and then [`Queues::examine`]
+//! to report the *suspects*, which are the queues whose counters show a problem. An [`Episode`]
+//! counts events that follow each other without a long pause.
 
 mod dead_letters;
 mod findings;
@@ -46,6 +50,7 @@ pub(super) struct Causes<'a> {
     pub(super) growth: &'a dyn Fn(QueueId) -> Option<u64>,
 }
 
+/// A queue's length and counters at the previous sample, from which the increases are computed.
 #[derive(Default)]
 struct Track {
     level: Level,
@@ -56,7 +61,7 @@ struct Track {
     refused: u64,
     refused_of_clients: u64,
     overflowed: u64,
-    /// `None` for most queues.
+    /// The queue's current symptoms. They are boxed because most queues have none.
     symptoms: Option<Box<Symptoms>>,
 }
 
@@ -64,10 +69,12 @@ struct Track {
 struct Symptoms {
     trend: Option<Trend>,
     refused: Episode,
-    /// The refused messages of clients, which other queues may have accepted.
+    /// The refused messages that clients published, as opposed to shovels and other links. Other
+    /// queues may have accepted the same messages.
     refused_of_clients: Episode,
     overflowed: Episode,
-    /// These two count only in samples in which most deliveries failed.
+    /// The requeued messages. Like `rejected`, they are counted only in samples in which most
+    /// deliveries failed.
     requeued: Episode,
     rejected: Episode,
 }
@@ -93,7 +100,7 @@ impl Queues {
         let track = self.tracks.entry(queue.definition.id).or_insert_with(|| {
             let mut track = Track::default();
             track.level.second = now.saturating_sub(SAMPLE_SECONDS);
-            // Recovered messages are not growth.
+            // Messages that were recovered at startup do not count as growth.
             track.level.length = length.saturating_sub(counters.entered);
             track
         });
@@ -112,6 +119,7 @@ impl Queues {
     }
 
     pub(super) fn examine(&mut self, host: &Host<'_>, causes: &Causes<'_>, report: &mut Report) {
+        // A queue that this examination has not observed no longer needs its state.
         self.tracks
             .retain(|_, track| track.level.second == host.now);
         self.tracks.shrink_to(2 * self.tracks.len());
@@ -156,6 +164,7 @@ impl Track {
         let previous = std::mem::replace(&mut self.level, level);
         symptoms.trend = Trend::after(symptoms.trend, previous, level);
 
+        // Refusals for lack of disk space do not mean that the queue has reached its length limit.
         let refused = counters.refused.saturating_sub(counters.refused_for_disk);
         let of_clients = refused.saturating_sub(counters.refused_of_links);
         let of_clients = increase(&mut self.refused_of_clients, of_clients);

@@ -1,4 +1,6 @@
-//! Collections that have stored messages which they could not read as intended.
+//! Finds document collections that could not interpret some of the messages that they stored. A
+//! *reading* is a measurement in a message, and a *series* is the time series of one field and
+//! topic.
 
 use menzil_ingest::Ingest;
 use menzil_ingest::flaws::{Flaws, Tally};

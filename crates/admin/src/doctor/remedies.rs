@@ -11,12 +11,13 @@ use serde_json::Value;
 
 use super::words::{argument, vhost_option};
 
-/// Follows the advice to change a setting that is read only at startup.
+/// The warning that is appended to advice about a setting that is read only at startup.
 pub(super) const RESTART: &str =
     "That needs a restart, which loses transient messages and queues that are not durable.";
 
-/// A command that adds `keys`, the members of a JSON object, to one queue. Only one policy applies
-/// to a queue, so the new one is layered and has the highest priority.
+/// Returns a command that applies the policy keys in `keys`, given as JSON members, to one queue.
+/// Only one policy normally applies to a queue, so the new one has the highest priority and is
+/// *layered*, which keeps the keys of the policies below it.
 pub(super) fn policy(shard: &ShardDriver, queue: &Name, purpose: &str, keys: &str) -> String {
     let highest = shard.inspect(|shard| {
         shard

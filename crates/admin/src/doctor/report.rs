@@ -9,14 +9,14 @@ use serde::Serialize;
 use super::finding::{Finding, Kind};
 use super::words::count;
 
-/// Findings of one kind that are stored for a virtual host, and that a response lists.
+/// The maximum number of findings of one kind, both for each audience and in a response.
 pub(super) const PER_KIND_MAX: usize = 10;
 
 /// The problems that the node has found.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Diagnosis {
-    /// The most severe first; at most 10 of each kind.
+    /// The findings, the most severe first. At most 10 of each kind are listed.
     pub(crate) findings: Vec<Finding>,
     /// The number of findings that are not listed. Absent if all are listed.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -35,6 +35,7 @@ pub(super) enum Audience {
     Monitors,
     /// All other users.
     Others,
+    /// Users who can see this virtual host.
     VirtualHost(Name),
 }
 
@@ -45,8 +46,9 @@ struct Group {
 }
 
 impl Report {
-    /// Adds a finding, or only counts it if its kind is full. Rules add the worst findings first.
-    /// `describe` returns `None` if the object is gone or is healthy on closer inspection.
+    /// Adds the finding that `describe` builds. If [`PER_KIND_MAX`] is reached, it is only counted,
+    /// so callers add the worst findings first. `describe` returns `None` if the object is gone or
+    /// turns out to be healthy.
     pub(super) fn add_with(
         &mut self,
         kind: Kind,
@@ -75,14 +77,18 @@ impl Report {
         }
     }
 
-    /// The findings for a user who sees the virtual hosts that `sees` accepts.
-    pub(crate) fn diagnosis(&self, is_monitor: bool, sees: impl Fn(&Name) -> bool) -> Diagnosis {
+    /// The findings for a user who sees the virtual hosts that `can_see_vhost` accepts.
+    pub(crate) fn diagnosis(
+        &self,
+        is_monitor: bool,
+        can_see_vhost: impl Fn(&Name) -> bool,
+    ) -> Diagnosis {
         let mut kinds: BTreeMap<Kind, (Vec<&Finding>, u64)> = BTreeMap::new();
         for ((kind, audience), group) in &self.groups {
             let is_visible = match audience {
                 Audience::Monitors => is_monitor,
                 Audience::Others => !is_monitor,
-                Audience::VirtualHost(name) => sees(name),
+                Audience::VirtualHost(name) => can_see_vhost(name),
             };
             if is_visible {
                 let (visible, omitted) = kinds.entry(*kind).or_default();

@@ -13,7 +13,8 @@ use super::words::{count, quoted};
 /// A possible loss is reported for this long.
 const LOSS_SECONDS: u64 = 300;
 
-/// For each virtual host, the number of such changes of leader, and the recent ones.
+/// For each virtual host, the total number of leader changes that may have lost transient messages,
+/// and a summary of the recent ones.
 #[derive(Default)]
 pub(super) struct TransientLosses(BTreeMap<Name, (u64, Episode)>);
 

@@ -1,12 +1,14 @@
 //! Decides whether a queue's backlog is growing.
 //!
-//! A backlog grows if it keeps reaching new highs. A single burst, and the jitter of a steady
-//! backlog, do not.
+//! A *rise* is a new maximum of the queue's length that is far enough from the previous one in time
+//! and size. A backlog is growing after several rises, which excludes a single burst and the
+//! fluctuation of a steady backlog.
 
 /// The shortest backlog that is reported.
 const LENGTH_MIN: u64 = 100;
-/// The least time between two rises, and their least height.
+/// The minimum time between two rises.
 const RISE_SECONDS: u64 = 9;
+/// The minimum number of messages by which a rise exceeds the previous maximum.
 const RISE_MIN: u64 = 10;
 /// After this many rises a backlog is growing, even if none of them is steep.
 const GRADUAL_RISES: u64 = 12;
@@ -16,6 +18,7 @@ const PAUSE_SECONDS: u64 = 30;
 /// A queue at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Level {
+    /// The time of the sample, in seconds since the node started.
     pub(super) second: u64,
     /// Ready and unacknowledged messages.
     pub(super) length: u64,
@@ -29,15 +32,16 @@ pub(super) struct Trend {
     /// The levels before and after the last rise.
     before: Level,
     high: Level,
-    /// Rises by at least 1 % of the incoming messages.
+    /// The number of rises. Each amounts to at least 1 % of the messages that entered during it.
     rises: u64,
-    /// Of these, rises by at least 10 %.
+    /// The number of rises that amount to at least 10 % of those messages.
     steep_rises: u64,
     is_growing: bool,
 }
 
 impl Trend {
-    /// The trend after a sample, if the backlog may be growing.
+    /// Updates `trend` with the sample `level`, or starts a trend if the queue has grown since
+    /// `previous`. Returns `None` if there is no trend or it has ended.
     pub(super) fn after(trend: Option<Self>, previous: Level, level: Level) -> Option<Self> {
         let mut trend = match trend {
             Some(trend) => trend,
@@ -73,7 +77,7 @@ impl Trend {
         if rise >= entered / 10 {
             self.steep_rises += 1;
         }
-        // Only a queue that also loses messages has jitter, which takes one more rise to rule out.
+        // If messages also leave the queue, its length fluctuates, so one more rise is required.
         let needed = if rise >= entered { 3 } else { 4 };
         if level.length >= LENGTH_MIN && (self.steep_rises >= needed || self.rises >= GRADUAL_RISES)
         {

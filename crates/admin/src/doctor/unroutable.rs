@@ -15,21 +15,24 @@ use super::report::Report;
 use super::words::{argument, count, quoted, vhost_option};
 use super::{Host, paths};
 
-/// A loss is reported for this long after the last message, unless its key is routed before.
+/// How long a loss is reported after the last dropped message. The report ends earlier if the
+/// routing key becomes routable.
 const REPORTED_SECONDS: u64 = 600;
-/// Keys of one exchange that get a finding of their own.
+/// The maximum number of routing keys of one exchange that get their own finding.
 const KEYS_MAX: usize = 3;
-/// Queues that a fix names.
+/// The maximum number of queues that a suggested fix names.
 const QUEUES_MAX: usize = 10;
 
 /// The routing keys that the shard tracks, by exchange.
 #[derive(Default)]
-pub(super) struct Unroutable(Map<Name, Map<Name, Key>>);
+pub(super) struct Unroutable(Map<Name, Map<Name, KeyLosses>>);
 
 #[derive(Default)]
-struct Key {
-    /// The shard's count restarts when a key enters its table again.
+struct KeyLosses {
+    /// When the shard began to count this key. A different time means that the shard has evicted
+    /// the key from its table in between, and restarted its count.
     first_at: u64,
+    /// The shard's count of dropped messages at the previous sample.
     dropped: u64,
     lost: Episode,
     /// The number of bindings at the last search for the nearest one, and its result. The search
@@ -37,6 +40,7 @@ struct Key {
     nearest: Option<(usize, Option<Nearest>)>,
 }
 
+/// The binding that comes closest to matching an unroutable key.
 #[derive(Clone)]
 struct Nearest {
     binding_key: Name,
@@ -60,6 +64,7 @@ impl Unroutable {
             lost.sort_by_key(|(name, key)| (Reverse(key.lost.count), key.first_at, *name));
             let others = lost.len().saturating_sub(KEYS_MAX) as u64;
             for (index, (name, key)) in lost.into_iter().take(KEYS_MAX).enumerate() {
+                // Only the last finding mentions the keys that are not listed.
                 let others = if index + 1 == KEYS_MAX { others } else { 0 };
                 let describe = || describe(host, &exchange.exchange, name, key, others);
                 report.add_with(Kind::SilentLoss, host.audience(), describe);
@@ -69,11 +74,13 @@ impl Unroutable {
     }
 }
 
+/// Updates the losses of an exchange's routing keys from their previous state in `known`. A loss
+/// ends if its key can now be routed.
 fn observe(
     host: &Host<'_>,
     exchange: &UnroutableExchange,
-    mut known: Map<Name, Key>,
-) -> Map<Name, Key> {
+    mut known: Map<Name, KeyLosses>,
+) -> Map<Name, KeyLosses> {
     let mut keys = Map::default();
     for seen in &exchange.keys {
         if seen.counts.dropped == 0 || is_reply_address(&exchange.exchange, &seen.key) {
@@ -92,7 +99,8 @@ fn observe(
         host.shard.inspect(|shard| {
             for (name, key) in keys.iter_mut().filter(|(_, key)| !key.lost.is_over()) {
                 let targets = paths::targets(shard.topology(), &exchange.exchange, name);
-                // An exchange that retains messages can still replay them.
+                // `stores` are exchanges that retain messages for replay, so those messages are not
+                // lost.
                 if !(targets.queues().is_empty() && targets.stores().is_empty()) {
                     key.lost = Episode::default();
                 }
@@ -102,7 +110,8 @@ fn observe(
     keys
 }
 
-/// A reply to an RPC client that has left is dropped by design.
+/// Returns whether the key addresses an RPC client. Replies to a client that has left are dropped
+/// by design, and are not reported.
 fn is_reply_address(exchange: &Name, key: &Name) -> bool {
     let key = key.as_bytes();
     exchange.is_empty() && (key.starts_with(b"amq.gen-") || key.starts_with(DIRECT_REPLY_TO))
@@ -112,7 +121,7 @@ fn describe(
     host: &Host<'_>,
     exchange: &Name,
     name: &Name,
-    key: &mut Key,
+    key: &mut KeyLosses,
     others: u64,
 ) -> Option<Finding> {
     let (kind, bindings, alternate) = host.shard.inspect(|shard| {
@@ -122,6 +131,7 @@ fn describe(
         let alternate = topology.alternate_of(definition.id).cloned();
         Some((definition.routes_as(), bindings, alternate))
     })?;
+    // The cached search result is discarded if the number of bindings has changed.
     key.nearest.take_if(|(searched, _)| *searched != bindings);
     let search = || (bindings, nearest_key(host, exchange, name));
     let (_, nearest) = key.nearest.get_or_insert_with(search);
@@ -209,7 +219,8 @@ fn fix(
     )
 }
 
-/// What a renamed key must be bound to, so that no queue of the old key misses its messages.
+/// Describes the queues to which the unroutable key should be bound: those that the `intended` key
+/// reaches, if it is known.
 fn destinations(host: &Host<'_>, exchange: &Name, intended: Option<&Name>) -> String {
     let reached = |key| {
         host.shard

@@ -2,7 +2,7 @@
 
 use menzil_model::{Name, text_of};
 
-/// `12,345`
+/// Formats a number with thousands separators, as in `12,345`.
 pub(super) fn number(value: u64) -> String {
     match value {
         0..1000 => value.to_string(),
@@ -10,13 +10,13 @@ pub(super) fn number(value: u64) -> String {
     }
 }
 
-/// `1 message`, `2,000 messages`
+/// Formats a number with its noun, as in `1 message` or `2,000 messages`.
 pub(super) fn count(value: u64, noun: &str) -> String {
     let plural = if value == 1 { "" } else { "s" };
     format!("{} {noun}{plural}", number(value))
 }
 
-/// `45 s`, `14 min`, `3 h`, `5 days`
+/// Formats a duration in one unit, as in `45 s`, `14 min`, `3 h` or `5 days`.
 pub(super) fn duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{} s", seconds.max(1)),
@@ -26,7 +26,7 @@ pub(super) fn duration(seconds: u64) -> String {
     }
 }
 
-/// `512 KiB`, `1,200 MiB`
+/// Formats a size in the largest unit that leaves two digits, as in `512 KiB` or `1,200 MiB`.
 pub(super) fn size(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     let fitting = units.into_iter().find(|(shift, _)| bytes >> shift >= 10);
@@ -34,15 +34,16 @@ pub(super) fn size(bytes: u64) -> String {
     format!("{} {unit}", number(bytes >> shift))
 }
 
-/// A name in quotes, with control and text direction characters escaped. So are backticks,
-/// with which a name could pose as a command to copy.
+/// Puts a name in single quotes, and escapes control and text direction characters. Backticks are
+/// escaped too, because findings use them to mark commands that the user can copy.
 pub(super) fn quoted(name: impl AsRef<[u8]>) -> String {
     format!("'{}'", text_of(name.as_ref()).escape_debug())
         .replace("\\\"", "\"")
         .replace('`', "\\u{60}")
 }
 
-/// One argument of a shell command. Clients choose names, so pasting it must not run anything.
+/// Quotes a name as one shell argument. Clients choose the names, so a pasted command must not
+/// execute any part of one.
 pub(super) fn argument(name: impl AsRef<[u8]>) -> String {
     let bytes = name.as_ref();
     let is_plain = |character: char| character.is_alphanumeric() || "_-./:@".contains(character);

@@ -1,17 +1,21 @@
 //! Aligns the words of a binding key with those of a routing key, for display.
+//!
+//! The binding key is called the *pattern*. An alignment is a sequence of *steps*, each of which
+//! consumes words from one or both keys. As for an edit distance, dynamic programming finds the
+//! sequence with the fewest mismatches.
 
 use serde::Serialize;
 
-/// Larger keys, by the product of their word counts, are not aligned.
+/// The limit on the product of the two keys' word counts. Longer keys are not aligned.
 const PAIRS_MAX: usize = 1024;
 
 /// A word of a binding key, and the part of the routing key that corresponds to it.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct AlignedWord {
-    /// Null where the routing key has an extra word.
+    /// The word of the binding key, or null where the routing key has an extra word.
     pattern: Option<String>,
-    /// Several words for `#`. Null where the routing key has no word.
+    /// The word of the routing key, or several words for `#`. It is null where a word is missing.
     key: Option<String>,
     pub(super) matches: bool,
 }
@@ -89,8 +93,9 @@ impl Keys<'_> {
         steps
     }
 
-    /// Chooses between taking a word of the pattern, with as many words of the key as it can
-    /// match or fewer, and taking an extra word of the key. `steps` has all later positions.
+    /// Returns the best step from `at`. A step consumes either one word of the pattern with zero or
+    /// more words of the key, or one extra word of the key. `steps` must already have the results
+    /// for all later positions.
     fn best_step(&self, at: WordCounts, steps: &[Option<Step>]) -> Option<Step> {
         let is_hash = self.is_topic && self.pattern.get(at.pattern) == Some(&"#");
         let key_words_max = if is_hash { self.key.len() } else { 1 };

@@ -1,4 +1,5 @@
-//! Finds the links of a running server that would forward a message.
+//! Finds the *links* (shovels, federation links and MQTT bridges) that would forward a message, for
+//! the explanation of its route on a running server.
 
 use std::sync::Arc;
 
@@ -58,7 +59,8 @@ impl Surroundings<'_> {
         forwardings.collect()
     }
 
-    /// The topics under which MQTT subscribers get the message. `$SYS` is reserved for the broker.
+    /// Returns the MQTT topics of the message, which has none unless it passes the MQTT exchange.
+    /// Topics below `$SYS` are left out, because they are reserved for the broker.
     fn topics(&self, explanation: &Explanation, keys: &[&str]) -> Vec<Vec<u8>> {
         let exchange = self.settings.mqtt_exchange.as_bytes();
         let mut visits = explanation.visits.iter();

@@ -99,6 +99,7 @@ impl Message {
         }
     }
 
+    /// Traces the message through the exchanges and bindings, without publishing it.
     pub(super) fn explain(
         &self,
         topology: &impl TopologyReader,

@@ -14,6 +14,7 @@ pub(super) struct Route {
     pub(super) hidden_collections: usize,
     /// The reached queues that are streams, sorted by name.
     pub(super) streams: Vec<Name>,
+    /// The shovels, federation links and bridges that would forward the message.
     pub(super) forwardings: Vec<Forwarding>,
 }
 
@@ -38,6 +39,7 @@ impl Route {
         self.hidden_collections = count - self.collections.len();
     }
 
+    /// Returns whether no queue, collection or link would receive the message.
     pub(super) fn is_lost(&self) -> bool {
         self.explanation.is_unroutable()
             && self.collections.len() + self.hidden_collections == 0
@@ -55,6 +57,7 @@ pub(super) fn streams(shard: &Shard, queues: &[Reach]) -> Vec<Name> {
 
 /// Returns the routing key that would match a binding, if `misses` is a difference of one word.
 pub(crate) fn corrected_key(key: &[u8], misses: &[Miss]) -> Option<Name> {
+    // At the position `place`, the correction removes `removed` words and inserts `added`.
     let (place, removed, added) = match misses {
         [Miss::Word { place, wanted, .. }] => (place, 1, Some(wanted)),
         [Miss::WordMore { place, .. }] => (place, 1, None),

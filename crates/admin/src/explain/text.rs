@@ -1,4 +1,6 @@
-//! Formats explanations as text.
+//! Formats the explanation of a message's route as text. A [`Visit`] is the message's passage
+//! through one exchange, and [`Taken`] describes one of its bindings. A [`Near`] is a binding that
+//! nearly matches, and each [`Miss`] is one of its differences from the message.
 
 use std::fmt::Write as _;
 
@@ -36,6 +38,7 @@ pub(super) fn full_route(route: &Route) -> String {
     for forwarded in &route.forwardings {
         let _ = writeln!(out, "{}", forwarding(forwarded));
     }
+    // The explanation was truncated at its size limit.
     if explanation.is_cut {
         out.push_str("There is more than is listed here.\n");
     }
@@ -103,7 +106,8 @@ pub(super) fn line(route: &Route, key: &str, vhost: &str) -> String {
     )
 }
 
-/// Why the message would be refused.
+/// Describes why the message would be refused. `similar` are the names to suggest for an exchange
+/// that does not exist.
 pub(super) fn refusal(refusal: &Refusal, similar: &[Name], vhost: &str) -> String {
     if let Refusal::NotFound(Object::Exchange(name)) = refusal {
         let similar: Vec<String> = similar.iter().map(|name| format!("'{name}'")).collect();
@@ -120,6 +124,8 @@ pub(super) fn refusal(refusal: &Refusal, similar: &[Name], vhost: &str) -> Strin
     format!("the message would be refused: {refusal:?}")
 }
 
+/// Summarizes the queues that the message reaches. Those behind a random exchange are marked as
+/// reached "by chance".
 fn outcome(explanation: &Explanation) -> String {
     let count = explanation.queues.len();
     let queues = queues(explanation, usize::MAX);
@@ -269,6 +275,7 @@ fn wait_text(wait: Wait) -> String {
     }
 }
 
+/// Describes how a hash or random exchange selects one of its destinations.
 pub(super) fn choice(choice: &Choice) -> String {
     format!("chooses one of {} {}", choice.of, chosen_by(&choice.by))
 }

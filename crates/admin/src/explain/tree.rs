@@ -18,7 +18,7 @@ use crate::definitions::json_of;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct RouteExplanation {
     verdict: RouteVerdict,
-    /// The queues that it reaches, by name; at most 10,000.
+    /// The queues that the message reaches, sorted by name. At most 10,000 are listed.
     queues: Vec<ReachedQueue>,
     /// The collections that store it, by name.
     collections: Vec<String>,
@@ -34,8 +34,9 @@ pub(crate) struct RouteExplanation {
     truncated: bool,
 }
 
-/// `routed` means that the message reaches a queue, a collection or a bridge, `captured` that its only queue is
-/// a capture queue, and `refused` that the exchange is internal or does not exist.
+/// The outcome of routing. `routed` means that the message reaches a queue, a collection or a
+/// bridge. `captured` means that it reaches only queues that collect unroutable messages. `refused`
+/// means that the exchange is internal or does not exist.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -62,7 +63,7 @@ struct RouteStep {
     exchange: String,
     #[serde(rename = "type")]
     kind: &'static str,
-    /// The number of its bindings; of queues, for the default exchange.
+    /// The number of the exchange's bindings. For the default exchange, it is the number of queues.
     binding_count: usize,
     /// The number of matching bindings, including those that are not listed.
     matched_count: usize,
@@ -121,6 +122,8 @@ pub(crate) struct ExplainedBinding {
 }
 
 impl ExplainedBinding {
+    /// Compares a binding of the exchange `source` with the routing key `key`. `misses` are the
+    /// differences, and are empty if the binding matches.
     pub(crate) fn new(
         source: &Name,
         kind: ExchangeKind,
@@ -206,6 +209,7 @@ impl RouteExplanation {
 /// The most exchanges on one branch. Deeper JSON exceeds the nesting limit of common parsers.
 const DEPTH_MAX: usize = 32;
 
+/// Builds the tree from the flat list of *visits*, one for each exchange that the message passes.
 struct Tree<'a> {
     key: &'a str,
     /// The visits that are not in the tree yet.
@@ -213,6 +217,7 @@ struct Tree<'a> {
 }
 
 impl Tree<'_> {
+    /// Converts a visit and the exchanges behind it. The first exchange has the depth 1.
     fn step(&mut self, visit: &Visit, depth: usize) -> RouteStep {
         let source = &visit.exchange;
         let key = self.key;
@@ -254,7 +259,8 @@ impl Tree<'_> {
         }
     }
 
-    /// The step of an exchange, if the message first reaches it in that way.
+    /// Builds the subtree of `exchange`, if the message first arrives there through `from`. Returns
+    /// `None` for any other route, so that each exchange appears once.
     fn next(&mut self, exchange: &Name, from: &Arrival, depth: usize) -> Option<Box<RouteStep>> {
         let visit = *self.remaining.get(exchange)?;
         if visit.from != *from || depth >= DEPTH_MAX {

@@ -1,4 +1,6 @@
 //! The values that are sampled for each kind of object, under their names in RabbitMQ's API.
+//!
+//! Each value is called a *figure*, and a *reading* has all figures of one object at one time.
 
 use std::borrow::Borrow;
 use std::sync::atomic::Ordering;
@@ -21,11 +23,12 @@ pub(crate) enum Key {
     Exchange(ShardId, ExchangeId),
     Connection(ConnectionId),
     Channel(ChannelKey),
-    /// By [`menzil_links::Key::number`].
+    /// A shovel, federation link or bridge, identified by [`menzil_links::Key::number`].
     Link(u64),
 }
 
 impl Key {
+    /// Returns whether the key stands for the totals of a node or a virtual host.
     pub(super) fn is_total(&self) -> bool {
         matches!(self, Self::Node | Self::VirtualHost(_))
     }

@@ -7,8 +7,9 @@ pub(super) struct Series {
     began_at_zero: bool,
     /// The last second at which the object was sampled.
     pub(super) recorded: u64,
-    /// The time and the size of the last sample. They are cached, since most readers need no more.
+    /// The time of the last stored sample, which is when the values last changed.
     pub(super) changed: u64,
+    /// The memory that one sample uses.
     sample_bytes: usize,
 }
 
@@ -32,6 +33,7 @@ impl Series {
         if self.samples.last().is_none_or(|last| last.values != values) {
             self.changed = second;
             self.sample_bytes = size_of::<Sample>() + size_of_val(&*values);
+            // There is a series for every active object, so spare capacity would add up.
             self.samples.reserve_exact(1);
             self.samples.push(Sample { second, values });
         }
@@ -41,7 +43,7 @@ impl Series {
         self.recorded = second;
     }
 
-    /// Returns the value of a figure at that time, if it is known.
+    /// Returns the value with the index `figure` at the time `second`, if it is known.
     pub(super) fn at(&self, second: u64, figure: usize) -> Option<u64> {
         match self.last_until(second) {
             Some(index) => self.samples.get(index)?.values.get(figure).copied(),
@@ -66,13 +68,15 @@ impl Series {
         self.samples.shrink_to_fit();
     }
 
+    /// Returns the index of the last sample that was taken at or before `second`.
     fn last_until(&self, second: u64) -> Option<usize> {
         self.samples
             .partition_point(|sample| sample.second <= second)
             .checked_sub(1)
     }
 
-    /// Keeps only the last sample of each step, and drops those older than a day.
+    /// Reduces the resolution of old samples: to one per minute after a minute, and to one per five
+    /// minutes after an hour. Samples that are older than a day are dropped.
     fn thin_out(&mut self, now: u64) {
         self.samples.dedup_by(|later, earlier| {
             let step = match now.saturating_sub(later.second) {

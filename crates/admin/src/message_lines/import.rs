@@ -1,4 +1,5 @@
-//! Turns a line into the publish that imports its message.
+//! Converts a line of a message export to an *import*: a publish to a reserved exchange, which
+//! carries the original exchange, routing key and properties, and names the target queue.
 
 use std::fmt;
 
@@ -12,12 +13,13 @@ use super::{Mark, ParsedLine};
 /// Why the message of a line cannot be encoded.
 pub enum EncodeError {
     LongName,
+    /// The AMQP 1.0 sections in `menzil.amqp1` are malformed.
     Extension,
     Properties(menzil_client::Error),
 }
 
 impl ParsedLine {
-    /// The import as an AMQP client sends it.
+    /// Builds the import as a message that an AMQP client publishes.
     pub fn to_client_import(
         &self,
         queue: &ShortString,
@@ -28,7 +30,7 @@ impl ParsedLine {
         Ok(message.with_header(HEADER, FieldValue::Binary(header.into())))
     }
 
-    /// The import as a shard executes it.
+    /// Builds the import as a command for a shard, with the body in chunks of `chunk_bytes`.
     pub(crate) fn to_import(
         &self,
         queue: &Name,
@@ -42,6 +44,7 @@ impl ParsedLine {
         })
     }
 
+    /// Validates the line, and passes its [`Import`], which borrows local buffers, to `encode`.
     fn with_import<T>(
         &self,
         id: Option<LineId>,
@@ -57,6 +60,8 @@ impl ParsedLine {
         if exchange.len().max(routing_key.len()) > Name::BYTES_MAX {
             return Err(EncodeError::LongName);
         }
+        // Stored properties are the AMQP 1.0 extension followed by the AMQP 0-9-1 properties. The
+        // field `amqp1` must contain only the extension.
         let (_, after_extension) = Properties::split(&mark.amqp1);
         if !after_extension.is_empty() {
             return Err(EncodeError::Extension);
@@ -73,7 +78,7 @@ impl ParsedLine {
             properties: &properties,
             notes: &mark.notes,
             is_durable: mark.durable,
-            // The export stays on disk, like the original of a copy.
+            // The target need not store the message durably, because the export file still has it.
             allows_transient: true,
             id,
         }))

@@ -1,4 +1,5 @@
-//! The member `menzil` of an exported line, which has what the AMQP 0-9-1 form of a message lacks.
+//! The *mark* of an exported message: the JSON field `menzil`, which holds the data that the
+//! message's AMQP 0-9-1 form cannot express.
 
 use base64ct::{Base64, Encoding as _};
 use menzil_model::{Message, Properties};
@@ -8,7 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// How a line of an export begins.
 pub const MARKED_LINE_START: &[u8] = br#"{"menzil":"#;
 
-/// Marks a line as exported. A member of a later release is refused, so that none is lost silently.
+/// The export metadata of one message. Unknown fields, which a later release may write, are refused
+/// so that an import does not silently lose them.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mark {
@@ -25,7 +27,8 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// A line of release 0.3.0 does not say whether its message was on disk, so it is stored there.
+    /// The mark that is assumed for a line without one, as release 0.3.0 wrote them. Such a message
+    /// may have been durable, so it is imported as durable.
     pub(super) const UNKNOWN: Self = Self {
         durable: true,
         amqp1: Vec::new(),

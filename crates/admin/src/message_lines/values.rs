@@ -1,4 +1,5 @@
-//! Reads the values that `menzil_base::message_line` writes.
+//! Reads the JSON form of AMQP field values, as `menzil_base::message_line` writes it. A type that
+//! JSON lacks is *tagged*: it is an object with one member, such as `{"$i8": 5}`.
 //!
 //! Values stay unparsed until their type is known, so numbers are exact and members keep their
 //! order.
@@ -36,7 +37,7 @@ pub(super) fn object(value: &RawValue) -> Result<Object<'_>, String> {
     parse(value, "an object")
 }
 
-/// The management API writes this for a message without properties.
+/// Returns whether the value is `[]`, which the management API writes for empty properties.
 pub(super) fn is_empty_array(value: &RawValue) -> bool {
     value.get().starts_with('[') && serde_json::from_str::<[u8; 0]>(value.get()).is_ok()
 }
@@ -45,7 +46,7 @@ pub(super) fn string(value: &RawValue) -> Result<String, String> {
     parse(value, "a string of valid Unicode in double quotes")
 }
 
-/// A string, or `{"$base64": ...}`.
+/// Reads a string, or arbitrary bytes in the form `{"$base64": ...}`.
 pub(super) fn text(value: &RawValue) -> Result<Bytes, String> {
     if value.get().starts_with('{')
         && let [(tag, encoded)] = &*object(value)?.0
@@ -76,6 +77,7 @@ pub(super) fn table(value: &RawValue) -> Result<Table, String> {
     }
 }
 
+/// Converts a JSON value to a field value. `depth` counts the arrays and tables around it.
 fn field(value: &RawValue, depth: usize) -> Result<FieldValue, String> {
     if depth > NESTING_MAX {
         return Err(format!("nest fewer than {NESTING_MAX} levels"));
@@ -115,6 +117,7 @@ fn object_field(object: &Object<'_>, depth: usize) -> Result<FieldValue, String>
 
 fn tagged(tag: &str, value: &RawValue, depth: usize) -> Result<FieldValue, String> {
     const FLOAT: &str = r#"a number in range, or its bits as "0x...""#;
+    // A float may be given as its bits in hexadecimal, since JSON has no NaN or infinity.
     let bits = value
         .get()
         .strip_prefix("\"0x")

@@ -1,4 +1,5 @@
-//! Metrics of the ages of the oldest messages. Without objects they are the maximum of all queues.
+//! Metrics of the ages of the oldest messages. An aggregated scrape reports the maximum over all
+//! queues.
 
 use menzil_core::{Arrival, Oldest, QueueView};
 
@@ -14,7 +15,7 @@ const AGES: [AgeFamily; 2] = [
         "Age of the oldest unacknowledged message, or 0 if there is none."),
 ];
 
-/// `times` has the current time of each queue's virtual host.
+/// Writes the ages. `times` has the current time of each queue's virtual host, in milliseconds.
 pub(super) fn write(page: &mut Page<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
     page.group(&["menzil_queues"]);
     let backlogs: Vec<_> = queues

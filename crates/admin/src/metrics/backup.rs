@@ -8,6 +8,7 @@ pub(super) fn write(page: &mut Page<'_>, monitor: &Monitor) {
     let Some(status) = monitor.status() else {
         return;
     };
+    // These metrics belong to no group, so a detailed scrape omits them.
     page.group(&[]).single(
         "menzil_backup_lag_seconds",
         status.lag_seconds(),

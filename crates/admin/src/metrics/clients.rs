@@ -20,6 +20,8 @@ struct Client {
     channels: u64,
 }
 
+/// Writes the metrics. `total` has the counters for an aggregated scrape, which include closed
+/// channels. Each `group` call names the group by which a detailed scrape selects what follows.
 pub(super) fn write(
     page: &mut Page<'_>,
     node: &Node,
@@ -88,6 +90,7 @@ fn write_totals(
             .filter(|connection| node.alarms.state_of(&connection.flow) == state)
             .count()
     };
+    // These metrics belong to no group, so a detailed scrape omits them.
     page.group(&[]).single(
         "rabbitmq_connections",
         clients.len(),
@@ -104,21 +107,22 @@ fn write_totals(
         "Connections throttled because their queues are growing or the journal is behind.",
     );
     let [amqp, mqtt] = &super::vhosts::protocols();
-    let of_amqp = channels
+    let amqp_publishers = channels
         .iter()
         .filter(|(_, channel)| channel.publishes.published > 0);
-    let of_mqtt = connections().filter(|connection| {
+    let mqtt_publishers = connections().filter(|connection| {
         connection.protocol.is_mqtt() && connection.flow.publisher.load(Ordering::Relaxed)
     });
     page.family(
         "rabbitmq_global_publishers",
         "AMQP channels and MQTT connections that have published.",
     )
-    .sample(amqp, of_amqp.count())
-    .sample(mqtt, of_mqtt.count());
+    .sample(amqp, amqp_publishers.count())
+    .sample(mqtt, mqtt_publishers.count());
 }
 
 impl Client {
+    /// Returns the bytes received from the client, and the bytes sent to it.
     fn bytes(&self) -> (u64, u64) {
         let connection = &self.view.handle;
         (

@@ -11,20 +11,21 @@ use menzil_node::driver::move_state::MoveCounters;
 use super::page::{Family, Labels, Page, UNLABELLED, ratio};
 use crate::cluster_status::{ClusterStatus, GroupState, GroupStatus, Report, Reports};
 
-const GROUPS: &[&str] = &["menzil_cluster"];
+const METRIC_GROUPS: &[&str] = &["menzil_cluster"];
 
 pub(super) fn write(page: &mut Page<'_>, node: &Node) {
-    if !page.scope.has_any(GROUPS) {
+    if !page.scope.has_any(METRIC_GROUPS) {
         return;
     }
     let Some(cluster) = &node.cluster else {
         return;
     };
+    // Only this node's report is used, so that a scrape does not wait for other nodes.
     let reports = Reports::from([(cluster.me(), Arc::new(Report::with_lags(node, cluster)))]);
     let status = ClusterStatus::of(node, cluster, &reports);
     let counters = cluster.engine().counters();
     let uncommitted = cluster.engine().uncommitted();
-    page.group(GROUPS).singles(GAUGES, &status);
+    page.group(METRIC_GROUPS).singles(GAUGES, &status);
     page.singles(COUNTERS, &counters);
     page.single(
         "menzil_cluster_uncommitted_bytes",
@@ -98,6 +99,7 @@ fn write_peers(page: &mut Page<'_>, status: &ClusterStatus) {
     }
 }
 
+/// Counts the Raft groups that satisfy `condition`.
 fn count(status: &ClusterStatus, condition: &dyn Fn(&GroupStatus) -> bool) -> u64 {
     status.groups().filter(|group| condition(group)).count() as u64
 }

@@ -1,4 +1,5 @@
-//! Metrics of collections.
+//! Metrics of document collections: their *backlogs*, which are the messages that wait to be
+//! stored, and their *flaws*, which count the messages that could not be interpreted fully.
 
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ pub(super) fn write(page: &mut Page<'_>, ingest: &Ingest, shards: &[Arc<ShardDri
     }
     page.group(&["menzil_collections"])
         .table(BACKLOGS, &backlogs);
+    // Counters have no aggregated form, because their sum would fall when a collection is deleted.
     if page.scope.has_objects() {
         page.table(COUNTERS, &backlogs);
         page.table(FLAWS, &flaws);

@@ -19,6 +19,8 @@ struct Exchange {
     cost: RoutingCost,
 }
 
+/// Writes the metrics of exchanges and the status of their virtual hosts. `total` has the counters
+/// for an aggregated scrape, which include deleted exchanges.
 pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], total: &Traffic) {
     let mut exchanges = Vec::new();
     for shard in shards {
@@ -96,6 +98,7 @@ fn write_routing(page: &mut Page<'_>, exchanges: &[(Labels, Exchange)]) {
         ) {
             continue;
         }
+        // A queue can have several bindings, but a series must appear only once.
         let mut seen = BTreeSet::new();
         for binding in views::bindings(shard, &Bindings::From(definition.name.clone())) {
             if let Object::Queue(queue) = binding.destination

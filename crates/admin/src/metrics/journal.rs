@@ -1,4 +1,4 @@
-//! Metrics of the journal and the pager.
+//! Metrics of the journal, and of the pager, which moves queued messages from memory to files.
 
 use menzil_journal::{BATCH_RECORDS_BOUNDS, COMMIT_BOUNDS_US, Counters};
 use menzil_node::driver::Node;
@@ -9,6 +9,7 @@ use super::page::{Family, Labels, Page, UNLABELLED};
 
 pub(super) fn write(page: &mut Page<'_>, node: &Node) {
     let counters = node.journal.counters();
+    // These metrics belong to no group, so a detailed scrape omits them.
     page.group(&[]).singles(COUNTERS, &counters);
     page.singles(GAUGES, node);
     page.singles(PAGING, &node.pager.usage());
@@ -41,7 +42,8 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
     );
 }
 
-/// Returns the bytes that the journal has written, by purpose.
+/// Returns the bytes that the journal has written, by purpose. *Evacuation* copies live records out
+/// of old segments, and *preparation* fills new segments with zeros.
 pub(super) fn written(counters: &Counters) -> [(&'static str, u64); 4] {
     [
         ("log", counters.bytes),

@@ -1,5 +1,8 @@
 //! Writes one scrape response in version 0.0.4 of the Prometheus text format, escaping label
 //! values.
+//!
+//! A *family* is a metric name with all of its series. A *group* is a named set of families that a
+//! detailed scrape can request, as in RabbitMQ.
 
 use std::fmt::{Display, Write as _};
 
@@ -45,6 +48,7 @@ impl Scope {
             .is_none_or(|detail| is_selected(name, &detail.queues))
     }
 
+    /// Returns whether the scrape has a series for each object, instead of totals.
     pub(super) fn has_objects(&self) -> bool {
         !matches!(self, Self::Aggregated)
     }
@@ -56,7 +60,8 @@ impl Scope {
         }
     }
 
-    /// Whether one of these groups is asked for.
+    /// Returns whether the scrape includes one of these groups. Only a detailed scrape excludes
+    /// any.
     pub(super) fn has_any(&self, groups: &[&str]) -> bool {
         self.detail().is_none_or(|detail| {
             detail
@@ -74,7 +79,8 @@ fn is_selected(name: &Name, names: &[String]) -> bool {
             .any(|selected| selected.as_bytes() == name.as_bytes())
 }
 
-/// Name, value and help. It is a counter if the name ends with `_total`, else a gauge.
+/// A family's name, the function that reads its value, and its help text. It is a counter if the
+/// name ends with `_total`, and otherwise a gauge.
 pub(super) type Family<T> = (&'static str, fn(&T) -> u64, &'static str);
 
 /// The labels of a series, formatted as `name="value",…`.
@@ -138,7 +144,8 @@ impl<'a> Page<'a> {
         self.text
     }
 
-    /// Starts a section that is written only if the scrape requests one of `groups`.
+    /// Starts a section that is written only if the scrape requests one of `groups`. With an empty
+    /// list, the section appears in all scrapes except detailed ones.
     pub(super) fn group(&mut self, groups: &[&str]) -> &mut Self {
         self.is_requested = self.scope.has_any(groups);
         if self.scope.detail().is_some() {
@@ -158,6 +165,7 @@ impl<'a> Page<'a> {
     }
 
     fn begin(&mut self, name: &str, kind: &str, help: &str) -> &mut Self {
+        // As in RabbitMQ, names that begin with `rabbitmq_cluster_` are the same in every scrape.
         self.name = match name.strip_prefix("rabbitmq_") {
             Some(rest) if !rest.starts_with("cluster_") => format!("{}{rest}", self.prefix),
             _ => name.to_owned(),
@@ -185,8 +193,8 @@ impl<'a> Page<'a> {
         }
     }
 
-    /// Families with a series for each object, or with their sum. Only for gauges and for counters
-    /// that are never summed; see [`Page::counters`].
+    /// Writes families with a series for each object, or with their sum in an aggregated scrape. A
+    /// sum falls when an object is deleted, so aggregated counters need [`Page::counters`].
     pub(super) fn table<T>(&mut self, families: &[Family<T>], objects: &[(Labels, T)]) {
         if !self.is_requested {
             return;
@@ -266,6 +274,7 @@ fn bound_text(bound: f64) -> String {
     if bound < 1e6 {
         format!("{bound:?}")
     } else {
+        // Prometheus writes `1e+06` where Rust writes `1e6`.
         format!("{bound:e}").replace('e', "e+0")
     }
 }

@@ -74,6 +74,7 @@ fn write_logins(page: &mut Page<'_>, node: &Node) {
 }
 
 fn write_problems(page: &mut Page<'_>, node: &Node) {
+    // These metrics belong to no group, so a detailed scrape omits them.
     page.group(&[]).singles(PROBLEMS, node);
     if let Some(earliest) = node
         .tls

@@ -15,7 +15,8 @@ pub(super) fn write(
     total: &Traffic,
     node: &menzil_node::driver::Node,
 ) {
-    // Each queue has the time of its own virtual host.
+    // These lists are parallel: for each queue, they hold its view, the current time of its virtual
+    // host, and that virtual host.
     let mut queues = Vec::new();
     let mut times = Vec::new();
     let mut hosts = Vec::new();
@@ -35,6 +36,7 @@ pub(super) fn write(
 
     super::streams::write(page, hosts.into_iter().zip(&queues));
     super::ages::write(page, &queues, &times);
+    // This metric belongs to no group, so a detailed scrape omits it.
     page.group(&[])
         .single("rabbitmq_queues", queues.len(), "Queues.");
     page.group(&["queue_coarse_metrics"])
@@ -86,6 +88,7 @@ fn write_per_queue(page: &mut Page<'_>, queues: &[(Labels, QueueView)], times: &
         let labels = labels
             .clone()
             .and("queue_type", format!("rabbit_{}_queue", queue.kind));
+        // RabbitMQ's label `membership` is constant here, because only a leader reports its queues.
         page.sample(&labels.and("membership", "leader"), 1);
     }
     page.group(&["menzil_queues"]).table(GROWTH, queues);

@@ -13,7 +13,7 @@ const GROUP: &str = "stream_consumer_metrics";
 const LAG_NAME: &str = "rabbitmq_stream_consumer_max_offset_lag";
 const LAG_HELP: &str = "Messages that the slowest connected reader has not been sent yet.";
 
-/// `queues` are those that the page covers, each with its virtual host.
+/// Writes the metrics of the streams among `queues`, each of which comes with its virtual host.
 pub(super) fn write<'a>(
     page: &mut Page<'_>,
     queues: impl Iterator<Item = (&'a Arc<ShardDriver>, &'a (Labels, QueueView))>,
@@ -32,6 +32,7 @@ pub(super) fn write<'a>(
         return page.single(LAG_NAME, lags.max().unwrap_or(0), LAG_HELP);
     }
     page.table(FAMILIES, &streams);
+    // The consumers' lags need reads of the stream's index, so they are computed only on request.
     if !page.scope.has_any(&[GROUP]) {
         return;
     }

@@ -11,6 +11,7 @@ use super::page::{Family, Labels, Page, UNLABELLED, ratio};
 pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
     page.group(&["connection_churn_metrics"])
         .singles(CHURN, totals);
+    // The remaining metrics belong to no group, so a detailed scrape omits them.
     page.group(&[]).singles(COUNTERS, totals);
     let shards = node.shards.all();
     let hosts: Vec<_> = shards
@@ -96,6 +97,7 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
     }
 }
 
+/// Returns the `protocol` labels of AMQP 0-9-1 and MQTT, in that order.
 pub(super) fn protocols() -> [Labels; 2] {
     [Protocol::Amqp, Protocol::Mqtt].map(|protocol| Labels::of("protocol", protocol.names().label))
 }

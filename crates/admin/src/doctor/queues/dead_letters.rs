@@ -8,12 +8,13 @@ use menzil_model::{Map, QueueId};
 use crate::doctor::Host;
 use crate::doctor::words::{count, number, quoted};
 
-/// Queues whose dead-letter routes one examination follows.
+/// The maximum number of queues whose dead-letter routes one examination follows.
 const FOLLOWED_MAX: usize = 200;
-/// Queues that a finding names.
+/// The maximum number of queues that a finding names.
 const NAMED_MAX: usize = 3;
 
-/// For each queue, those that have dead-lettered messages to it, the one with the most first.
+/// Maps each queue to the queues that dead-letter into it, ordered by their number of dead letters,
+/// highest first.
 pub(super) fn sources_by_target<'a>(
     host: &Host<'_>,
     sources: &'a [QueueView],
@@ -38,7 +39,8 @@ pub(super) fn sources_by_target<'a>(
     by_target
 }
 
-/// Whether messages are meant to wait in the queue, and then to move on as dead letters.
+/// Returns whether this is a delay queue, in which messages wait until they expire and are
+/// dead-lettered.
 pub(super) fn only_delays(queue: &QueueView) -> bool {
     queue.consumers == 0 && queue.has_message_ttl() && queue.dead_letter_route().is_some()
 }
@@ -60,6 +62,8 @@ pub(super) fn describe(sources: &[&QueueView]) -> String {
     parts.join(", ")
 }
 
+/// Lists how many messages a queue has dead-lettered for each reason. Those that no other counter
+/// explains are attributed to the length limit.
 fn reasons(source: &QueueView) -> String {
     let counters = &source.counters;
     let known = counters.rejected + counters.limited + counters.expired;

@@ -1,4 +1,5 @@
-//! Finds the cause of a queue's symptoms, and describes it.
+//! Builds the doctor's findings about one queue: a growing backlog, a reached length limit or a
+//! retry loop. A *finding* describes a problem and suggests a fix.
 
 use menzil_core::{BindingView, QueueView, Shard, Targets};
 use menzil_model::fact::ExchangeKind;
@@ -11,9 +12,11 @@ use crate::doctor::{Host, paths, remedies};
 
 /// A growing backlog is serious if it will reach its limit within this time.
 const LIMIT_SOON_SECONDS: u64 = 300;
-/// A queue with a lower limit is meant to keep only its latest messages.
+/// The lowest length limit at which dropped messages are reported. A queue with a lower limit is
+/// assumed to keep only its latest messages on purpose.
 const FULL_LENGTH_MIN: u64 = 100;
 
+/// A queue whose counters show a problem, with the context that is needed to explain it.
 pub(super) struct Suspect<'a> {
     pub(super) host: &'a Host<'a>,
     pub(super) causes: &'a Causes<'a>,
@@ -26,6 +29,7 @@ pub(super) struct Suspect<'a> {
 }
 
 impl Suspect<'_> {
+    /// Describes a growing backlog. Returns `None` for a delay queue, which is meant to fill.
     pub(super) fn backlog(&self) -> Option<Finding> {
         let queue = self.queue;
         let trend = self.symptoms.trend?;
@@ -42,7 +46,9 @@ impl Suspect<'_> {
                 count((per_minute + 30) / 60, "message")
             ),
         };
-        let until_full = self.room().map(|room| room * 60 / per_minute.max(1));
+        let until_full = self
+            .remaining_capacity()
+            .map(|remaining_capacity| remaining_capacity * 60 / per_minute.max(1));
         let limit = match until_full {
             Some(0) => ", its length limit".to_owned(),
             Some(seconds) => format!("; it will reach its length limit in {}", duration(seconds)),
@@ -66,8 +72,8 @@ impl Suspect<'_> {
             number(queue.ready + queue.unsettled),
         );
         let finding = if self.holds_failures() {
-            let text = format!("{text}.{}", self.origin());
-            self.finding(Kind::DeadLetterBacklog, text, self.replay())
+            let text = format!("{text}.{}", self.dead_letter_origin());
+            self.finding(Kind::DeadLetterBacklog, text, self.replay_advice())
         } else {
             let limit = if until_full.is_some() {
                 String::new()
@@ -79,8 +85,10 @@ impl Suspect<'_> {
         Some(finding.serious_if(until_full.is_some_and(|seconds| seconds <= LIMIT_SOON_SECONDS)))
     }
 
+    /// Completes the finding about a growing queue. It also names a *wide* binding, which is one to
+    /// a fanout exchange or with `#`, as a likely cause.
     fn growth(&self, text: &str, remedy: &str, limit: &str) -> Finding {
-        let origin = self.origin();
+        let origin = self.dead_letter_origin();
         let wide = self.inspect(|shard| {
             let topology = shard.topology();
             let binding = paths::wide_binding(topology, &self.queue.definition.name)?;
@@ -98,7 +106,8 @@ impl Suspect<'_> {
             String::new()
         };
         let source = quoted(source);
-        // Without this binding, dead letters or all messages of the exchange would be dropped.
+        // Narrowing the binding is not suggested if it is the exchange's only one, or if the queue
+        // receives dead letters, because those messages would then be dropped.
         let narrow = if bindings == 1 || !self.sources.is_empty() {
             String::new()
         } else {
@@ -127,7 +136,7 @@ impl Suspect<'_> {
     }
 
     /// Returns a sentence on the sources of dead letters, with a leading space; empty without any.
-    fn origin(&self) -> String {
+    fn dead_letter_origin(&self) -> String {
         if self.sources.is_empty() {
             return String::new();
         }
@@ -135,7 +144,7 @@ impl Suspect<'_> {
         format!(" It gets the dead letters of {sources}.")
     }
 
-    fn replay(&self) -> String {
+    fn replay_advice(&self) -> String {
         format!(
             "Correct what makes the messages fail; the console's Dead letters page shows them by \
              cause. Then move them back: `menzil ctl replay_queue{} {} --to queue`. Keep the \
@@ -145,8 +154,8 @@ impl Suspect<'_> {
         )
     }
 
-    /// Advice to limit the queue, after a space. There is none if the limit would drop the queue's
-    /// oldest messages or the dead letters of others.
+    /// Returns advice to set a length limit, with a leading space. It is empty if a limit would
+    /// drop the queue's oldest messages, or the dead letters of other queues.
     fn limit(&self) -> String {
         let drops = |table: &Table, key: &[u8]| {
             matches!(table.find(key), Some(Value::LongString(b"drop-head")))
@@ -169,9 +178,9 @@ impl Suspect<'_> {
     }
 
     /// How to make room in a full queue.
-    fn make_room(&self) -> String {
+    fn full_queue_advice(&self) -> String {
         if self.holds_failures() {
-            return self.replay();
+            return self.replay_advice();
         }
         let definition = &self.queue.definition;
         let name = self.name();
@@ -190,8 +199,9 @@ impl Suspect<'_> {
         )
     }
 
-    /// What must come first, so that the queue keeps the messages that consumers give up on.
-    fn keep_failures(&self) -> String {
+    /// Returns advice to set up dead-lettering before consumers reject messages, with a leading
+    /// space. It is empty if the queue's dead letters already reach a queue.
+    fn dead_letter_advice(&self) -> String {
         let Some((exchange, key)) = self.queue.dead_letter_route() else {
             return format!(
                 " The queue drops what is rejected or reaches a delivery limit, so first give it \
@@ -209,16 +219,19 @@ impl Suspect<'_> {
     }
 
     /// The messages that fit below the queue's limits, at the current average size.
-    fn room(&self) -> Option<u64> {
+    fn remaining_capacity(&self) -> Option<u64> {
         let queue = self.queue;
         let (length_max, bytes_max) = queue.length_limits();
         let average = (queue.ready_bytes / queue.ready.max(1)).max(1);
         let by_length = length_max.map(|max| max.saturating_sub(queue.ready));
         let by_bytes = bytes_max.map(|max| max.saturating_sub(queue.ready_bytes) / average);
-        let room = by_length.into_iter().chain(by_bytes).min();
-        room.map(|room| room.min(u64::MAX / 60))
+        let remaining_capacity = by_length.into_iter().chain(by_bytes).min();
+        // The caller multiplies the result by 60, which must not overflow.
+        remaining_capacity.map(|remaining_capacity| remaining_capacity.min(u64::MAX / 60))
     }
 
+    /// Returns a finding if this queue refuses messages that other queues of the same exchange
+    /// accept, so that a publisher's retries create duplicates.
     pub(super) fn partial_routing(&self) -> Option<Finding> {
         let refused = self.symptoms.refused_of_clients;
         if refused.is_over() {
@@ -255,11 +268,12 @@ impl Suspect<'_> {
         let fix = format!(
             "{} To store a message in all queues or none, declare a new exchange with \
              `atomic-routing` and the bindings of {source}, and move the publishers to it.",
-            self.make_room()
+            self.full_queue_advice()
         );
         Some(self.finding(Kind::PartialRouting, text, fix))
     }
 
+    /// Returns a finding if the queue keeps refusing or dropping messages at its length limit.
     pub(super) fn full(&self) -> Option<Finding> {
         let queue = self.queue;
         let symptoms = self.symptoms;
@@ -279,9 +293,9 @@ impl Suspect<'_> {
             count(episode.count, "message"),
             episode.period(self.host.now),
             count(queue.consumers, "consumer"),
-            self.origin(),
+            self.dead_letter_origin(),
         );
-        Some(self.finding(Kind::QueueFull, text, self.make_room()))
+        Some(self.finding(Kind::QueueFull, text, self.full_queue_advice()))
     }
 
     pub(super) fn retry_loop(&self) -> Option<Finding> {
@@ -302,7 +316,7 @@ impl Suspect<'_> {
                  with `requeue=false`. In a layered policy, `delayed-retry-type: all` with \
                  `delayed-retry-min` slows retries down, and `delivery-limit` ends those of \
                  `basic.reject`, but not of `basic.nack`.",
-                self.keep_failures()
+                self.dead_letter_advice()
             );
             return Some(self.finding(Kind::RetryLoop, text, fix));
         }
@@ -327,6 +341,8 @@ impl Suspect<'_> {
         Some(self.finding(Kind::RetryLoop, text, fix.to_owned()))
     }
 
+    /// Runs `look` with the shard locked. Returns `None` without running it if this examination has
+    /// reached its limit of inspected queues.
     fn inspect<T>(&self, look: impl FnOnce(&Shard) -> Option<T>) -> Option<T> {
         if !self.is_inspected {
             return None;

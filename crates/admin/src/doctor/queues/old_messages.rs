@@ -20,6 +20,7 @@ const ROUTES_MAX: usize = 1000;
 pub(super) struct OldMessages {
     now_ms: u64,
     queues: Vec<OldQueue>,
+    /// The dead-letter exchanges and routing keys in use, which identify the dead-letter queues.
     dead_letter_routes: Set<(Name, Option<Name>)>,
 }
 
@@ -32,7 +33,7 @@ struct OldQueue {
 }
 
 impl OldMessages {
-    /// `now_ms` is the time of the virtual host.
+    /// Starts an examination at `now_ms`, the current time of the virtual host.
     pub(super) fn at(now_ms: u64) -> Self {
         Self {
             now_ms,
@@ -40,6 +41,8 @@ impl OldMessages {
         }
     }
 
+    /// Records a queue's dead-letter route, and the queue itself if it has an old message. Delay
+    /// queues, in which messages are meant to wait for their TTL, are left out.
     pub(super) fn observe(&mut self, queue: &QueueView) {
         if let Some((exchange, key)) = queue.dead_letter_route()
             && self.dead_letter_routes.len() < ROUTES_MAX
