@@ -1,4 +1,8 @@
 //! Reads, writes and lists the objects of backups, with encryption and integrity checks.
+//!
+//! A *writer* is the ID under which one data directory uploads; it is the `id` of these methods.
+//! Its backup consists of *bases*, which are full copies, and *log objects*, which hold the changes
+//! since a base. The data of a base is stored in *blocks*, which its *manifest* lists.
 
 use std::fmt;
 use std::path::Path;
@@ -35,6 +39,7 @@ struct Reads {
 }
 
 impl Reads {
+    /// Runs `request`, and counts it as pending while it runs and as answered if it succeeds.
     fn count<T, E>(&self, request: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
         self.pending.fetch_add(1, Ordering::Relaxed);
         let answer = request();
@@ -46,7 +51,8 @@ impl Reads {
     }
 }
 
-/// Whether the location is a URL, or a directory that `backup_url` has filled.
+/// Returns whether `location` is an object store: a URL, or a directory into which a continuous
+/// backup (the setting `backup_url`) has uploaded objects.
 pub fn is_archive(location: &Path) -> bool {
     let text = location.to_string_lossy();
     if text.contains("://") || text.starts_with("s3:") && !location.exists() {
@@ -55,6 +61,7 @@ pub fn is_archive(location: &Path) -> bool {
     let Ok(entries) = std::fs::read_dir(location) else {
         return false;
     };
+    // These files identify an ordinary backup directory or a server's data directory.
     if location.join(MANIFEST).exists() || location.join("format").exists() {
         return false;
     }
@@ -92,6 +99,7 @@ impl Archive {
         self.reads.answered.load(Ordering::Relaxed)
     }
 
+    /// Returns whether a download or a listing is in progress.
     pub(crate) fn awaits_answer(&self) -> bool {
         self.reads.pending.load(Ordering::Relaxed) > 0
     }
@@ -101,7 +109,7 @@ impl Archive {
         Ok(self.store.put(key, object)?)
     }
 
-    /// Seals `body` in place and uploads it.
+    /// Adds a checksum to `body` or encrypts it, in place, and uploads the result.
     pub(crate) fn put(&self, key: &str, body: &mut Vec<u8>) -> Result<(), Error> {
         self.envelope.seal(key, body)?;
         self.put_sealed(key, body)
@@ -135,7 +143,8 @@ impl Archive {
         decode(&key, &body)
     }
 
-    /// Downloads a log object. Returns its description, and leaves its pieces' bytes in `body`.
+    /// Downloads a log object and returns its description. The journal data of the object is left
+    /// in `body`.
     pub(crate) fn log(
         &self,
         id: &str,
@@ -144,6 +153,7 @@ impl Archive {
     ) -> Result<LogEntry, Error> {
         let key = log.key(id);
         self.get(&key, body)?;
+        // The object ends with its JSON description, followed by the JSON's length in four bytes.
         let (rest, length) = body.split_last_chunk().ok_or_else(|| unreadable(&key))?;
         let start = rest
             .len()
@@ -184,12 +194,13 @@ impl Archive {
         })
     }
 
-    /// The names of the blocks that bases with these numbers have uploaded.
+    /// Lists the names of the blocks that were uploaded for the bases whose numbers are in `bases`.
     pub(crate) fn blocks(
         &self,
         id: &str,
         bases: std::ops::RangeInclusive<u64>,
     ) -> Result<Vec<String>, Error> {
+        // A name with an empty hash sorts just before all blocks of the first base.
         let after = names::block_key(id, &names::block_name(*bases.start(), ""));
         let prefix = names::block_key(id, "");
         let mut blocks = Vec::new();
@@ -206,6 +217,8 @@ impl Archive {
         Ok(blocks)
     }
 
+    /// Calls `each` with the key and size of every object in `ID/KIND/` whose key sorts after
+    /// `after`. The listing continues as long as `each` returns true.
     fn list(
         &self,
         id: &str,
@@ -224,6 +237,7 @@ impl fmt::Display for Archive {
     }
 }
 
+/// Parses the JSON of the object `key`, after checking that it has this release's format version.
 fn decode<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, Error> {
     #[derive(Deserialize)]
     struct Versioned {

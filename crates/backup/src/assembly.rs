@@ -1,4 +1,6 @@
-//! Builds a data directory from mirrors: one is restored whole, and others add their replicas.
+//! Builds a data directory from *mirrors*, which are the downloaded backups of single nodes. One
+//! mirror is restored completely. For a cluster, replicas can then be imported from the mirrors of
+//! other members.
 //!
 //! Invariant: the mirrors stay valid until the result is installed, so a failure can be retried.
 
@@ -23,6 +25,7 @@ pub type Prepare<'a> = &'a dyn Fn(&Path) -> Result<(), String>;
 pub struct Restored {
     /// The time of the restored state, in milliseconds since 1970.
     pub time_ms: u64,
+    /// Whether the backup was taken of a cluster member.
     pub is_member: bool,
     pub warnings: Vec<String>,
 }
@@ -41,6 +44,7 @@ impl<'a> Assembly<'a> {
     pub(crate) fn new(target: &'a Target, mirror: &Mirror, until: Until) -> Result<Self, Error> {
         let directory = mirror.directory(&target.work).with_extension("restored");
         remove_directory(&directory).map_err(Error::at(&directory))?;
+        // Sealing turns the downloaded files into a backup that the journal can restore.
         let source = mirror.seal(&target.work)?;
         let disk = OsDisk::new(&directory).map_err(Error::at(&directory))?;
         let mut warnings = Vec::new();
@@ -58,7 +62,7 @@ impl<'a> Assembly<'a> {
         } else {
             match backup::restore_with(&source, &disk, until, &mut restore_collections) {
                 Ok(cut_seconds) => Some(cut_seconds.unwrap_or_default()),
-                // Nothing was written from the requested time on.
+                // The requested time is after the last record, so the whole journal is needed.
                 Err(BackupError::Outside(_)) if Some(mirror.base.time_ms) < limit_ms(until) => None,
                 Err(BackupError::Outside(_)) => return Err(Error::Outside),
                 Err(error) => return Err(Error::at(&directory)(error)),
@@ -98,6 +102,7 @@ impl<'a> Assembly<'a> {
         until: Until,
         groups: &[u64],
     ) -> Result<(), Error> {
+        // Replicas are read from a journal, so the other mirror is first restored separately.
         let mut other = Self::new(self.target, mirror, until)?;
         let (other_journal, other_replicas) = open(&other.directory)?;
         let (journal, replicas) = match &mut self.replicas {
@@ -136,6 +141,8 @@ impl<'a> Assembly<'a> {
     }
 }
 
+/// Opens and recovers the journal of a restored directory. Returns it with the replicas that it
+/// holds, which can be read and changed without a running cluster.
 fn open(directory: &Path) -> Result<(Journal<OsDisk>, Offline), Error> {
     let disk = OsDisk::new(directory).map_err(Error::at(directory))?;
     let options = Options {

@@ -1,7 +1,10 @@
 //! Cuts the files of a base into blocks, and uploads those that the store lacks.
 //!
-//! Invariant: a base reuses only blocks of the base just before it, and those of an interrupted
-//! attempt at itself. Retention relies on that.
+//! A *base* is a full copy of a node's data. A *piece* is a byte range of one of its files, and a
+//! *block* is an object that holds one or more pieces. The *manifest* lists the blocks of a base.
+//!
+//! Invariant: a base reuses only the blocks of the previous base, and blocks that an interrupted
+//! upload of the same base has left. The deletion of expired objects relies on that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,14 +24,17 @@ pub(crate) const SPARE_BYTES: usize = 4096;
 /// A base that is being uploaded.
 pub(crate) struct Builder<'a> {
     archive: &'a Archive,
+    /// The ID of the backup, which is the prefix of its keys.
     id: &'a str,
+    /// The sequence number of the base.
     number: u64,
-    /// Called with the size of each block, or 0 if the store has it. Its error ends the base.
+    /// The progress callback. It receives the uploaded size of each block, which is 0 for a reused
+    /// block, and can cancel the upload by returning an error.
     report: &'a dyn Fn(u64) -> Result<(), Error>,
     /// The names of the blocks in the store, by the hash of their contents.
     by_hash: BTreeMap<String, String>,
-    /// The names of the stored blocks that consist of one piece with a salt. Such a piece is
-    /// recognised without being read.
+    /// The names of the stored blocks that consist of one piece with a salt. A salt is a nonzero
+    /// number that identifies a file's contents, so such a piece is recognised without being read.
     by_piece: BTreeMap<Piece, String>,
     blocks: Vec<Block>,
     /// The piece that is being collected, and its bytes.
@@ -41,7 +47,9 @@ pub(crate) struct Builder<'a> {
     documents_end: u64,
     /// Whether the last frame of the collections contained rows.
     is_in_rows: bool,
+    /// The change records of the document collections, which are stored in the manifest.
     changes: Vec<String>,
+    /// Descriptions of the collections' files that were missing or damaged on the server.
     pub(crate) damage: Vec<String>,
 }
 
@@ -127,7 +135,8 @@ impl<'a> Builder<'a> {
         self.end_piece()
     }
 
-    /// Adds bytes of a file. `start` gives their place; its size is ignored.
+    /// Adds `data` at the file and offset that `start` names; `start.bytes` is ignored. Consecutive
+    /// data is joined into pieces of up to [`DATA_BYTES_MAX`].
     pub(crate) fn add(&mut self, start: Piece, mut data: &[u8]) -> Result<(), Error> {
         let end = self.current.offset + self.bytes.len() as u64;
         if start.file != self.current.file || start.offset != end {
@@ -152,8 +161,8 @@ impl<'a> Builder<'a> {
         self.add(start, data)
     }
 
-    /// Adds a frame of the collections. Each collection's rows begin a block, so their blocks stay
-    /// the same when another collection changes.
+    /// Adds one frame of the backup stream of the document collections. Each collection's rows
+    /// begin a new piece, so their blocks stay the same when another collection changes.
     pub(crate) fn add_frame(&mut self, frame: &[u8]) -> Result<(), Error> {
         let part = Part::of(frame)?;
         let is_rows = matches!(part, Part::Rows);
@@ -199,11 +208,13 @@ impl<'a> Builder<'a> {
 
         let mut body = serde_json::to_vec(&manifest)?;
         self.archive.put(&name.key(self.id), &mut body)?;
-        // The base is complete, even if it is no longer wanted.
+        // A cancellation is ignored here, because the base is already complete.
         let _ = (self.report)(body.len() as u64);
         Ok(manifest)
     }
 
+    /// Completes the current piece. A large piece is stored as its own block, and a small one is
+    /// added to the shared block.
     fn end_piece(&mut self) -> Result<(), Error> {
         let piece = Piece {
             bytes: self.bytes.len() as u64,
@@ -217,6 +228,7 @@ impl<'a> Builder<'a> {
             self.shared_pieces.push(piece);
             self.shared_bytes.extend_from_slice(&bytes);
         }
+        // The buffer's allocation is reused for the next piece.
         bytes.clear();
         self.bytes = bytes;
         if self.shared_bytes.len() >= SHARED_BLOCK_BYTES {

@@ -1,4 +1,5 @@
-//! The trailer that protects an object, and the key of an encrypted backup.
+//! Protects the objects of a backup with a checksum or with encryption. To *seal* an object is to
+//! add this protection, and to *open* it is to verify and remove it. Sizes below are in bytes.
 //!
 //! ```text
 //! plain      := body │ CRC-64/NVME of (object key ‖ body) 8 │ "mOp1"
@@ -23,7 +24,7 @@ const SALT_BYTES: usize = 32;
 const KEY_FILE_BYTES_MAX: u64 = 4096;
 const DAMAGED: &str = "is truncated or altered";
 
-/// Seals and opens objects, with or without a key.
+/// Seals and opens objects. The field is the encryption key, if the backup has one.
 #[derive(Clone, Default)]
 pub(crate) struct Envelope(Option<[u8; 32]>);
 
@@ -60,7 +61,8 @@ impl Envelope {
             .map_or_else(String::new, |key| hex(&fingerprint(key)))
     }
 
-    /// The name of a block with these contents. With a key, it reveals nothing about them.
+    /// Returns the hash of `body` by which a block is named. With an encryption key the hash is
+    /// keyed, so the name reveals nothing about the contents.
     pub(crate) fn content_name(&self, body: &[u8]) -> String {
         let secret = self
             .0
@@ -103,20 +105,22 @@ impl Envelope {
             )))
         };
 
-        let magic = take::<4>(object).ok_or_else(damaged)?;
+        let magic = pop_last_bytes::<4>(object).ok_or_else(damaged)?;
         match (magic.as_slice(), &self.0) {
             (PLAIN, None) => {
-                let stored_checksum = take(object).ok_or_else(damaged)?;
+                let stored_checksum = pop_last_bytes(object).ok_or_else(damaged)?;
                 if stored_checksum != checksum(name, object) {
                     return Err(damaged());
                 }
                 Ok(())
             }
             (ENCRYPTED, Some(key)) => {
-                let stored_fingerprint = take(object).ok_or_else(damaged)?;
-                let salt = take(object).ok_or_else(damaged)?;
+                let stored_fingerprint = pop_last_bytes(object).ok_or_else(damaged)?;
+                let salt = pop_last_bytes(object).ok_or_else(damaged)?;
                 let is_same_key = stored_fingerprint == fingerprint(key);
                 let cipher = cipher(key, &salt).ok_or_else(damaged)?;
+                // Decryption is attempted even if the fingerprints differ. If it then succeeds, the
+                // key is correct and the stored fingerprint is damaged.
                 let opened = cipher.open_in_place(nonce(), aead::Aad::from(name), object);
                 match (opened.map(|body| body.len()), is_same_key) {
                     (Ok(length), true) => {
@@ -161,7 +165,7 @@ fn parse_key(text: &str) -> Option<[u8; 32]> {
 }
 
 /// Removes and returns the last `N` bytes.
-fn take<const N: usize>(object: &mut Vec<u8>) -> Option<[u8; N]> {
+fn pop_last_bytes<const N: usize>(object: &mut Vec<u8>) -> Option<[u8; N]> {
     let last = *object.last_chunk()?;
     object.truncate(object.len() - N);
     Some(last)

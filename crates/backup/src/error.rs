@@ -9,16 +9,15 @@ use menzil_journal::backup::BackupError;
 #[derive(Clone, Debug)]
 pub enum Error {
     /// An object is missing, truncated or altered. Other objects may still be of use.
-    Damaged {
-        key: String,
-        what: &'static str,
-    },
+    Damaged { key: String, what: &'static str },
     /// A backup needs another key or release, or has no base. Other backups may still be of use.
     Unreadable(String),
     /// The backup does not cover the restore point.
     Outside,
-    /// The log cannot be continued, because the journal no longer has all of it.
+    /// The upload cannot continue from its position, because the journal has discarded data that
+    /// was not uploaded, or the store has changed unexpectedly. A cancelled job also returns this.
     Overtaken,
+    /// Any other failure, such as an I/O error or an unavailable store.
     Other(String),
 }
 

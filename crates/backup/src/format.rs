@@ -1,4 +1,5 @@
-//! The contents of objects.
+//! The formats of a backup's objects. A *base* is a full copy of a node's data, which is stored as
+//! blocks and a manifest that lists them. *Log objects* hold what the journal has added since.
 //!
 //! ```text
 //! block     := the bytes of its pieces
@@ -23,7 +24,8 @@ pub(crate) struct Manifest {
     pub(crate) version: u32,
     pub(crate) state: State,
     pub(crate) blocks: Vec<Block>,
-    /// See [`menzil_ingest::backup::parts::Part::Change`].
+    /// The change records of the document collections. See
+    /// [`menzil_ingest::backup::parts::Part::Change`].
     pub(crate) changes: Vec<String>,
     /// The server's files of collections that were missing or damaged.
     pub(crate) damage: Vec<String>,
@@ -42,9 +44,11 @@ pub(crate) struct Block {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct LogEntry {
     pub(crate) version: u32,
-    /// The last complete state. An object that ends within a batch repeats the previous one.
+    /// The last state that can be restored. An object that ends within a journal batch repeats the
+    /// state of the previous object.
     pub(crate) state: State,
     pub(crate) pieces: Vec<Piece>,
+    /// The changes of the document collections since the previous log object.
     pub(crate) changes: Vec<String>,
     /// Whether the writer has uploaded a manifest. This distinguishes a lost manifest from an
     /// unfinished upload.
@@ -57,7 +61,7 @@ pub(crate) struct Piece {
     pub(crate) file: String,
     /// A number that identifies the file's contents together with its name, or 0 if there is none.
     pub(crate) salt: u64,
-    /// The file's length, if that can exceed its data.
+    /// The size to which a restore preallocates the file, which can exceed the data in it.
     pub(crate) length: u64,
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
@@ -69,17 +73,20 @@ pub(crate) struct State {
     /// The state has everything that the node committed before this time, in milliseconds since
     /// 1970.
     pub(crate) time_ms: u64,
+    /// The position in the journal at which the state ends.
     #[serde(with = "MarkFields")]
     pub(crate) mark: Mark,
     pub(crate) node: String,
     /// Whether `menzil backup` took the backup, which then has no log.
     pub(crate) is_single: bool,
+    /// Whether the node is a member of a cluster.
     pub(crate) is_member: bool,
     pub(crate) has_collections: bool,
     /// The node's view of its cluster. It is absent in a single backup, which is never merged.
     pub(crate) cluster: Option<ClusterState>,
 }
 
+/// The members and Raft groups of a cluster, as one member knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterState {
     pub(crate) id: String,
@@ -93,6 +100,7 @@ pub(crate) struct ClusterState {
     pub(crate) replicas: BTreeMap<u64, (u64, u64)>,
 }
 
+/// Repeats the fields of the journal's [`Mark`], so that serde can serialize that type.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Mark")]
 struct MarkFields {

@@ -21,6 +21,7 @@ use crate::target::write_json;
 const FILE: &str = "backup-writer";
 const RUNS_MAX: usize = 8;
 
+/// The contents of the file `backup-writer`.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) id: String,
@@ -28,7 +29,8 @@ pub(crate) struct Identity {
     owner: String,
     /// The last processes that may have written objects, oldest first.
     runs: Vec<u64>,
-    /// Whether a base has been uploaded, so that a store without one has lost it.
+    /// Whether a base (a full copy of the data) has been uploaded. If it has, and the store lists
+    /// no base, the store has lost the backup.
     pub(crate) has_base: bool,
     /// When the backup fell behind. It is stored so that a restart does not hide the lag.
     pub(crate) behind_since_ms: Option<u64>,
@@ -76,8 +78,9 @@ impl Identity {
         self.has_base = false;
     }
 
-    /// Stores this process's run. `last` is the run that wrote the newest object, and is always
-    /// kept.
+    /// Adds this process's `run` to the file, and drops the oldest runs beyond the limit. `last` is
+    /// the run that wrote the newest object. It is always kept, so that the next start recognises
+    /// that object.
     pub(crate) fn begin(&mut self, run: u64, last: Option<u64>) -> Result<(), Error> {
         self.runs
             .retain(|known| *known != run && Some(*known) != last);
@@ -86,6 +89,7 @@ impl Identity {
         self.store()
     }
 
+    /// Replaces the file atomically, or overwrites it in place if that fails.
     pub(crate) fn store(&self) -> Result<(), Error> {
         write_json(&self.path, self).or_else(|error| self.overwrite().map_err(|_| error))
     }
@@ -97,6 +101,7 @@ impl Identity {
         let file = fs::File::options().write(true).open(&self.path)?;
         let mut json = serde_json::to_vec(self)?;
         let old_length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
+        // Spaces cover the rest of the old contents, and keep the file valid JSON.
         json.resize(json.len().max(old_length), b' ');
         file.write_all_at(&json, 0)?;
         file.sync_data()

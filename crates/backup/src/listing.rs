@@ -1,4 +1,7 @@
 //! Describes the backups in a store, for `menzil restore --list`.
+//!
+//! A *writer* is the backup of one data directory. A *generation* is a part of its log that has no
+//! gap, and a *base* is a full copy from which a restore can start.
 
 use menzil_journal::backup::Until;
 
@@ -11,6 +14,8 @@ use crate::survey::{Writer, end_ms, log_from, survey};
 /// Returns lines that describe each backup, newest first. An empty store gives no lines.
 pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
     let writers = survey(archive, &archive.ids()?)?;
+    // If no backup is readable, for example because the key is wrong, the listing itself fails. A
+    // time of 0 means that a writer has not completed its first base.
     if let Some(newest) = writers.first()
         && newest.time_ms > 0
         && let Err(error) = &newest.state
@@ -32,6 +37,7 @@ pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
             Err(error) => lines.push(format!("  unknown: {error}")),
             Ok(state) => {
                 lines.push("  the end of the backup".to_owned());
+                // A backup that `menzil backup` took has no log, and therefore no ranges to list.
                 if state.is_single {
                     continue;
                 }
@@ -59,6 +65,7 @@ fn describe_generation(
         return Ok(());
     };
     let logs = log_from(archive, id, last_base.log_start(), Until::End)?;
+    // Restore times are whole seconds, and must be later than the first base.
     let from_ms = first_base.time_ms + 1000;
     let to_ms = end_ms(last_base, &logs).next_multiple_of(1000);
     lines.push(format!(

@@ -1,5 +1,8 @@
 //! Downloads a base and its log into a backup directory.
 //!
+//! A *base* is a full copy of a node's data, and the *log* holds the later changes. Their objects
+//! consist of *pieces*, which are byte ranges of files. The local copy is called a *mirror*.
+//!
 //! Invariant: the files are complete and durable up to the mirror's state. Later bytes may be
 //! there too, and are never restored.
 
@@ -36,20 +39,23 @@ const SMALL_OBJECT_BYTES: u64 = 1 << 20;
 pub struct Progress {
     pub total: AtomicU64,
     pub done: AtomicU64,
-    /// Whether a promotion forbids changes to files. A download holds the read lock during a
-    /// change.
+    /// Whether changes to files are forbidden, because a standby is being promoted to a server. A
+    /// download holds the read lock during each change, so setting the flag waits for that change.
     pub(crate) is_frozen: RwLock<bool>,
 }
 
-/// A writer's objects, as far as they have been downloaded.
+/// The local copy of one node's backup, as far as it has been downloaded.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Mirror {
     pub(crate) id: String,
     pub(crate) base: BaseName,
+    /// The number of the next log object to download.
     pub(crate) next_log: u64,
     pub(crate) state: State,
+    /// The change records of the document collections, which [`Mirror::seal`] writes to disk.
     changes: Vec<String>,
-    /// Each file's salt, and the end of its data.
+    /// The salt and the end offset of the downloaded data, by file name. A salt is a number that
+    /// identifies a file's contents, or 0 if the file has none.
     files: BTreeMap<String, (u64, u64)>,
 }
 
@@ -184,7 +190,9 @@ impl Download<'_> {
                 .fetch_add(block.bytes(), Ordering::Relaxed);
             Ok(())
         };
+        // `fetch` does all the work, so the callback for the results only says to continue.
         parallel::in_order(&blocks, THREADS, fetch, |_, ()| Ok(true))?;
+        // Adding the pieces in the order of their offsets verifies that no file has a gap.
         let mut pieces: Vec<&Piece> = manifest.pieces().collect();
         pieces.sort();
         for piece in pieces {
@@ -220,7 +228,7 @@ impl Download<'_> {
             THREADS
         };
         let mut next = mirror.clone();
-        let followed = parallel::in_order(logs, threads, fetch, |(log, _), entry| {
+        let downloaded = parallel::in_order(logs, threads, fetch, |(log, _), entry| {
             next.add_log_pieces(log, &entry.pieces)?;
             written.extend(entry.pieces.into_iter().map(|piece| piece.file));
             next.next_log += 1;
@@ -230,11 +238,13 @@ impl Download<'_> {
             let (Until::Position(last) | Until::Before(last)) = until else {
                 return Ok(true);
             };
+            // The download continues while the shard ends before the requested record.
             Ok(next.state.mark.ends.get(&last.shard.0) < Some(&last.index))
         });
+        // The objects before a failure are kept, so the error is returned only after the sync.
         sync_files(directory.as_deref(), &written)?;
         *mirror = next;
-        followed
+        downloaded
     }
 
     /// Adds the sizes of objects to the progress total.
@@ -244,7 +254,8 @@ impl Download<'_> {
             .fetch_add(sizes.sum(), Ordering::Relaxed);
     }
 
-    /// Creates a mirror's directory, and returns the files that it has linked.
+    /// Creates a mirror's directory, and hard-links the files that `previous` already has. Returns
+    /// the salt and end offset of each linked file.
     fn prepare(
         &self,
         directory: &Path,
@@ -288,6 +299,7 @@ impl Download<'_> {
         mut bytes: &[u8],
     ) -> Result<(), Error> {
         for piece in pieces {
+            // The name comes from the store, and must not lead to a file outside the backup.
             if piece.file != DOCUMENTS && !backup::is_file_name(&piece.file) {
                 return Err(unreadable(key));
             }

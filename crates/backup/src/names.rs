@@ -1,5 +1,9 @@
 //! The keys of a writer's objects. They sort in the order in which they were written.
 //!
+//! `ID` identifies the *writer*, which is the data directory that is backed up. A *base* is a full
+//! copy, whose data is in *blocks*, and the *log* holds the later changes. A log object's number is
+//! split into `THOUSANDS` and `REST`, which limits the size of each directory.
+//!
 //! ```text
 //! ID/base/NUMBER-GENERATION-FIRST_LOG-TIME-RUN
 //! ID/block/NUMBER-HASH
@@ -14,9 +18,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BaseName {
     pub(crate) number: u64,
-    /// A generation is a log without a break.
+    /// The generation of the log that continues this base. A new generation begins after each gap
+    /// in the log.
     pub(crate) generation: u64,
-    /// The base has everything before this object of its generation's log.
+    /// The number of the first log object that is needed in addition to this base.
     pub(crate) first_log: u64,
     pub(crate) time_ms: u64,
     /// The random number that identifies the process that wrote the object.
@@ -90,6 +95,7 @@ impl BaseName {
             time_ms,
             run,
         };
+        // Formatting the key again rejects other kinds of objects and other spellings of numbers.
         (name.key(id) == key).then_some(name)
     }
 }
@@ -147,6 +153,7 @@ pub(crate) fn new_id() -> String {
     format!("{:016x}", entropy() >> 64)
 }
 
+/// Returns a random number for this process, which fits into the ten digits of `RUN`.
 pub(crate) fn new_run() -> u64 {
     u64::try_from(entropy() % 10_000_000_000).unwrap_or_default()
 }

@@ -43,6 +43,7 @@ pub(crate) fn in_order<T: Sync, R: Send>(
                 }
             });
         }
+        // The loop below ends only when every sender has been dropped.
         drop(sender);
 
         // A result waits here until all earlier ones have been passed on.

@@ -1,7 +1,9 @@
 //! Chooses which member's backup provides each replica of a cluster.
 //!
-//! As in an election, the replica with the highest term and index has every committed entry that
-//! the others have. A removed node counts only if no member has the group.
+//! Each virtual host has a Raft group, and so does the *catalog*, which lists the members and
+//! virtual hosts. As in an election, the replica with the highest term and index has every
+//! committed entry that the others have. A removed node's replica is used only if no member has the
+//! group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,8 +31,8 @@ pub(crate) fn newest_catalog<'a>(states: &[&'a ClusterState]) -> Option<&'a Clus
         .max_by_key(|state| state.replicas.get(&CATALOG))
 }
 
-/// Assigns each group to a backup, using as few backups as it can. The backup at index `forced`
-/// keeps all its replicas.
+/// Assigns each group to a backup, preferring to use few backups. `forced` is the index of a backup
+/// that the user has named. Its replicas are used even if other backups have newer ones.
 pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
     let forced_state = forced.and_then(|index| states.get(index).copied());
     let Some(catalog) = forced_state.or_else(|| newest_catalog(states)) else {
@@ -55,7 +57,9 @@ pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
     let mut primary = forced;
     let mut imports = BTreeMap::new();
     while !unassigned.is_empty() {
-        // The order is reversed so that the first backup wins a tie.
+        // Each iteration takes the backup that provides the most of the remaining groups. The first
+        // one is restored whole, which saves the highest import cost. The order is reversed so that
+        // the first backup wins a tie.
         let index = (0..states.len())
             .rev()
             .max_by_key(|index| import_cost(&candidates.best_groups(*index, &unassigned)))

@@ -1,5 +1,10 @@
 //! Chooses a backup in a store, and restores, verifies or downloads it.
 //!
+//! A *writer* is the backup of one node. It has *bases*, which are full copies, and a *log* of
+//! later changes; a *generation* is a part of the log without a gap. A *mirror* is a downloaded
+//! base with its log. For a cluster, one writer is restored whole, and *imports* add the Raft
+//! groups for which other members have a better replica.
+//!
 //! Invariant: unless the caller accepts a partial restore, the result is the requested point or an
 //! error.
 
@@ -18,8 +23,10 @@ use crate::replicas::{Plan, plan};
 use crate::survey::{Writer, limit_ms, log_from, reaches, survey};
 use crate::target::{RESTORING, Target};
 
-/// A base has the journal since the last checkpoint, so it can serve a slightly earlier time.
-const REACH_BACK_MS: u64 = 600_000;
+/// How long before a base a restore point may be. A base contains the journal since the last
+/// checkpoint, so it can be restored to a slightly earlier time.
+const BEFORE_BASE_MS_MAX: u64 = 600_000;
+/// The maximum number of unused backups that are mentioned to the user.
 const OTHERS_NAMED_MAX: usize = 3;
 
 /// The writers of one server, or of one cluster.
@@ -70,6 +77,7 @@ impl Restore<'_> {
     /// `None` if the store has no complete backup.
     pub fn select(&self, from: Option<&str>) -> Result<Option<Selection>, Error> {
         let writers = survey(self.archive, &self.archive.ids()?)?;
+        // A writer's time is 0 until its first base is complete.
         let (writers, unfinished): (Vec<_>, Vec<_>) =
             writers.into_iter().partition(|writer| writer.time_ms > 0);
         let is_named =
@@ -124,6 +132,7 @@ impl Restore<'_> {
     ) -> Result<Restored, Error> {
         let (writer, plan) = self.plan(selection)?;
         let target = Target::claim(data_dir, RESTORING)?;
+        // An interrupted restore may have left downloads. The empty list keeps none of them.
         target.clear_work(&[])?;
         let assemble = || {
             let mirror = self.download(writer, self.until, Some(&target.work))?;
@@ -134,6 +143,7 @@ impl Restore<'_> {
                 None => self.imports_for(selection, &mirror, until)?,
             };
             for (writer, groups) in imports {
+                // The previous mirror is deleted to free space; only the assembled data is kept.
                 target.clear_work(std::slice::from_ref(&assembly.directory))?;
                 let mirror = self.download(writer, until, Some(&target.work))?;
                 assembly.import(&mirror, until, &groups)?;
@@ -151,7 +161,8 @@ impl Restore<'_> {
         restored
     }
 
-    /// Reads and checks the objects that lead to the restore point; in a cluster, every member's.
+    /// Reads and checks the objects that lead to the restore point. For a cluster, the backups of
+    /// all members are checked, unless the user has named a member or a restore point.
     pub fn verify(&self, selection: &Selection) -> Result<(), Error> {
         let (primary, _) = self.plan(selection)?;
         let checks_all_members = self.until == Until::End && selection.forced.is_none();
@@ -211,6 +222,7 @@ impl Restore<'_> {
         }
 
         let mut members = Vec::new();
+        // At least one backup must extend to the restore point: the named one, if there is one.
         let mut is_reached = false;
         for (index, member) in selection.writers.iter().enumerate() {
             if let Some((state, reaches)) = member.cluster_at(self.archive, self.until)? {
@@ -304,6 +316,7 @@ impl Restore<'_> {
     }
 
     /// Downloads a writer's backup up to `until`, from an older base if the best one is damaged.
+    /// The mirror is created below `root`. If `root` is `None`, the objects are only verified.
     fn download(
         &self,
         writer: &Writer,
@@ -331,7 +344,8 @@ impl Restore<'_> {
                 .and_then(|manifest| download.base(&writer.id, base, &manifest, None))
             {
                 Err(Error::Damaged { key, what }) => {
-                    // Every base since the block was uploaded has it.
+                    // Every base since the damaged block was uploaded contains that block, so those
+                    // bases are skipped.
                     let block = key.strip_prefix(&block_key(&writer.id, ""));
                     if let Some((uploaded_by, _)) = block.and_then(parse_block) {
                         first_damaged_base = uploaded_by;
@@ -353,6 +367,7 @@ impl Restore<'_> {
             is_complete &= bases
                 .last()
                 .is_none_or(|best| mirror.next_log >= best.first_log);
+            // A verification, which has no `root`, does not treat any damage as harmless.
             self.report_damage(writer, &mirror, &damage, is_complete && root.is_some())?;
             return Ok(mirror);
         }
@@ -379,10 +394,11 @@ impl Restore<'_> {
                 return Ok(bases);
             }
         }
+        // No earlier base reaches the time, but the next base may still contain it.
         writer
             .bases
             .get(bases.len())
-            .filter(|next| next.time_ms <= time_ms + REACH_BACK_MS)
+            .filter(|next| next.time_ms <= time_ms + BEFORE_BASE_MS_MAX)
             .map(std::slice::from_ref)
             .ok_or(Error::Outside)
     }

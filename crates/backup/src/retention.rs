@@ -1,7 +1,9 @@
 //! Deletes a writer's objects that no restore within the retention period needs.
 //!
-//! The oldest base that stays is the newest one from before that period. Invariant: nothing is
-//! deleted unless that base is complete, and a base is unlisted before its objects are deleted.
+//! A *writer* is the backup of one data directory. A *base* is a full copy, which consists of
+//! blocks and a manifest. The newest base from before the retention period is kept, with everything
+//! after it. Invariant: nothing is deleted unless that base is complete, and a manifest is deleted
+//! before its blocks.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +33,7 @@ pub(crate) fn delete_before(
 ) -> Result<(), Error> {
     let delete = |key: String| {
         if is_cancelled.load(Ordering::Relaxed) {
+            // The uploader uses this error for a cancelled job.
             return Err(Error::Overtaken);
         }
         archive.delete(&key)
@@ -89,6 +92,7 @@ pub(crate) fn delete_before(
             logs.len() < PAGE_KEYS_MAX
         })?;
         logs.iter().try_for_each(|log| delete(log.key(id)))?;
+        // A full page means that the store may have more expired objects.
         match logs.get(PAGE_KEYS_MAX - 1) {
             Some(last) => from = last.position(),
             None => return Ok(()),

@@ -1,4 +1,5 @@
-//! Stores the stream of `menzil backup` as a new writer with one base and no log.
+//! Uploads the stream of `menzil backup` to an object store. The backup gets a new ID, and consists
+//! of one base (a full copy), which has the number 1. It has no log of later changes.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -37,6 +38,7 @@ pub fn upload_stream(
         Ok(())
     };
     let mut builder = Builder::new(archive, &id, 1, &report);
+    // The stream has the frames of the document collections first, and then the journal.
     let mut add = |frame: &[u8]| builder.add_frame(frame).map_err(io::Error::other);
     let mut journal =
         parts::read_frames(stream, &mut add).map_err(|error| stream_error(error.into()))?;

@@ -1,5 +1,10 @@
 //! Keeps mirrors of a backup up to date, and turns them into a data directory on request.
 //!
+//! A *writer* is the backup of one node: full copies (*bases*) and a *log* of later changes. A
+//! *mirror* is a local copy of a base with its log. In each *round*, the standby downloads the new
+//! log objects. Some rounds include a *survey*, which also looks for new bases and writers. A
+//! *promotion* makes the standby a normal server.
+//!
 //! Invariant: the stored list of mirrors names only complete and durable ones, so a promotion needs
 //! no answer from the store.
 
@@ -59,16 +64,16 @@ pub struct StandbyStatus {
     pub error: Option<String>,
 }
 
-/// The state that the following thread shares with promotions and status requests.
+/// The state that the thread in [`Standby::follow`] shares with promotions and status requests.
 struct Shared {
     stored: Stored,
     /// When the last successful round began.
-    current_at: Instant,
+    up_to_date_at: Instant,
     error: Option<String>,
     /// The number of the last round that a promotion has requested.
-    requested: u64,
+    requested_round: u64,
     /// The number of the last requested round that has ended.
-    answered: u64,
+    completed_round: u64,
     is_stopped: bool,
 }
 
@@ -76,7 +81,7 @@ struct Shared {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Stored {
     url: String,
-    /// See [`Writer::source`].
+    /// The ID of the cluster or single server whose backup is followed.
     source: String,
     mirrors: BTreeMap<String, Mirror>,
     /// The writers of other servers that existed when the standby began.
@@ -107,10 +112,10 @@ impl Standby {
 
         let shared = Shared {
             stored,
-            current_at: Instant::now(),
+            up_to_date_at: Instant::now(),
             error: None,
-            requested: 0,
-            answered: 0,
+            requested_round: 0,
+            completed_round: 0,
             is_stopped: false,
         };
         Ok(Self {
@@ -131,7 +136,7 @@ impl Standby {
             url: self.archive.to_string(),
             backup: shared.stored.source.clone(),
             is_ready: self.check_ready(&shared.stored).is_ok(),
-            lag: shared.current_at.elapsed(),
+            lag: shared.up_to_date_at.elapsed(),
             time_ms: mirrors.map(|mirror| mirror.state.time_ms).max(),
             error: shared.error.clone(),
         }
@@ -142,19 +147,21 @@ impl Standby {
         let mut surveyed_at = None::<Instant>;
         let mut shared = self.shared.lock();
         while !shared.is_stopped {
-            let request = shared.requested;
+            let request = shared.requested_round;
             let began = Instant::now();
             let mut stored = shared.stored.clone();
-            let is_promoting = request > shared.answered;
-            let surveys = is_promoting
+            let is_promoting = request > shared.completed_round;
+            let includes_survey = is_promoting
                 || shared.error.is_some()
                 || surveyed_at.is_none_or(|at| at.elapsed() >= SURVEY_EVERY);
             drop(shared);
 
-            if surveys {
+            if includes_survey {
                 surveyed_at = Some(began);
             }
-            let round = self.round(&mut stored, surveys, is_promoting);
+            let round = self.round(&mut stored, includes_survey, is_promoting);
+            // A failed round leaves downloads unfinished. They are removed from the total, so that
+            // `catch_up` does not treat them as still running.
             self.progress.total.store(
                 self.progress.done.load(Ordering::Relaxed),
                 Ordering::Relaxed,
@@ -171,13 +178,13 @@ impl Standby {
                     if shared.error.is_some() {
                         log::info("the standby is following the backup", &[]);
                     }
-                    shared.current_at = began;
+                    shared.up_to_date_at = began;
                 }
             }
             shared.error = error;
-            shared.answered = request;
+            shared.completed_round = request;
             self.changed.notify_all();
-            if shared.requested == request && !shared.is_stopped {
+            if shared.requested_round == request && !shared.is_stopped {
                 self.changed.wait_for(&mut shared, POLL_EVERY);
             }
         }
@@ -192,6 +199,7 @@ impl Standby {
     /// After an error, the directory still belongs to a standby. Call it on one thread at a time.
     pub fn promote(&self, prepare: Prepare<'_>) -> Result<Restored, Error> {
         let failure = self.catch_up();
+        // Downloads must not change the mirrors during the installation. They resume if it fails.
         *self.progress.is_frozen.write() = true;
         let stored = self.shared.lock().stored.clone();
         let installed = self
@@ -216,18 +224,18 @@ impl Standby {
     /// Requests a final round and waits for it. Returns the reason if the mirrors may lack data.
     fn catch_up(&self) -> Option<String> {
         let mut shared = self.shared.lock();
-        shared.requested += 1;
+        shared.requested_round += 1;
         self.changed.notify_all();
         let mut answers = self.archive.answers();
-        let mut heard_at = Instant::now();
-        while shared.answered < shared.requested {
+        let mut last_progress_at = Instant::now();
+        while shared.completed_round < shared.requested_round {
             self.changed.wait_for(&mut shared, TIMEOUT / 20);
             let answers_now = self.archive.answers();
             let has_answered = answers_now != answers;
             answers = answers_now;
             // Time spent on the standby's own disk must not make it give up the newest objects.
             if has_answered || !self.archive.awaits_answer() {
-                heard_at = Instant::now();
+                last_progress_at = Instant::now();
             }
             let Progress { total, done, .. } = &self.progress;
             let is_downloading = done.load(Ordering::Relaxed) < total.load(Ordering::Relaxed);
@@ -236,7 +244,7 @@ impl Standby {
             } else {
                 TIMEOUT
             };
-            if heard_at.elapsed() > timeout {
+            if last_progress_at.elapsed() > timeout {
                 return Some(format!("{} does not answer", self.archive));
             }
         }
@@ -290,26 +298,32 @@ impl Standby {
         assembly.install(prepare)
     }
 
-    /// Updates all mirrors, even if some fail, and returns the first error. With `surveys`, it also
-    /// looks for new bases and writers.
-    fn round(&self, stored: &mut Stored, surveys: bool, is_promoting: bool) -> Result<(), Error> {
+    /// Updates all mirrors, even if some fail, and returns the first error. With `includes_survey`,
+    /// it also looks for new bases and writers.
+    fn round(
+        &self,
+        stored: &mut Stored,
+        includes_survey: bool,
+        is_promoting: bool,
+    ) -> Result<(), Error> {
         let mut outcomes = Vec::new();
         for mirror in stored.mirrors.clone().into_values() {
-            outcomes.push(self.update(stored, mirror, surveys, is_promoting));
+            outcomes.push(self.update(stored, mirror, includes_survey, is_promoting));
         }
-        if surveys {
+        if includes_survey {
             outcomes.push(self.add_writers(stored));
         }
         outcomes.push(self.check_ready(stored));
         outcomes.into_iter().collect()
     }
 
-    /// Downloads a mirror's new log objects. With `surveys`, it also moves to a newer base.
+    /// Downloads a mirror's new log objects. With `includes_survey`, it also moves to a newer
+    /// base.
     fn update(
         &self,
         stored: &mut Stored,
         mut mirror: Mirror,
-        surveys: bool,
+        includes_survey: bool,
         is_promoting: bool,
     ) -> Result<(), Error> {
         let before = mirror.next_log;
@@ -317,14 +331,17 @@ impl Standby {
         if mirror.next_log > before {
             self.store(stored, mirror.clone())?;
         }
-        if !surveys || matches!(followed, Err(Error::Other(_))) {
+        // A newer base can replace a damaged log, but does not help if the store or disk has
+        // failed.
+        if !includes_survey || matches!(followed, Err(Error::Other(_))) {
             return followed;
         }
 
         let Some(base) = self.archive.bases(&mirror.id, Some(&mirror.base))?.pop() else {
             return followed.and_then(|()| self.check_generation(&mirror));
         };
-        // A newer base shortens the start, but not by as much as its download takes.
+        // A newer base would shorten the server's start by less than its download takes. A
+        // promotion therefore skips it if the mirror already has the same data.
         let has_all =
             base.generation == mirror.base.generation && base.first_log <= mirror.next_log;
         if is_promoting && has_all && followed.is_ok() {
@@ -333,13 +350,15 @@ impl Standby {
         self.start_mirror(stored, &mirror.id, &base, Some(&mirror))
     }
 
-    /// Fails if the log has a break, and no base after it.
+    /// Fails if the log continues in a later generation, which begins after a gap. The mirror
+    /// cannot pass that gap without a new base.
     fn check_generation(&self, mirror: &Mirror) -> Result<(), Error> {
         let next_generation = LogPosition::start_of(mirror.base.generation + 1);
         let mut has_break = false;
         self.archive
             .logs(&mirror.id, next_generation, &mut |_, _| {
                 has_break = true;
+                // One object is enough, so the listing stops here.
                 false
             })?;
         if has_break {
@@ -385,7 +404,8 @@ impl Standby {
         self.download().log(mirror, &logs, Until::End)
     }
 
-    /// Chooses the backup, and later adds the new members of its cluster.
+    /// Starts mirrors for the writers that have none yet. It chooses the backup to follow if there
+    /// is no mirror, and otherwise adds the new members of that backup's cluster.
     fn add_writers(&self, stored: &mut Stored) -> Result<(), Error> {
         let mut ids = self.archive.ids()?;
         ids.retain(|id| !stored.mirrors.contains_key(id) && !stored.ignored.contains(id));
@@ -441,8 +461,8 @@ impl Standby {
         outcomes.into_iter().collect()
     }
 
-    /// Adds the writers of other servers that are irrelevant to `stored.ignored`. Returns the ID of
-    /// the first remaining writer that is ahead of the mirrors.
+    /// Examines the writers of other servers, and records in `stored.ignored` those that need not
+    /// be read again. Returns the ID of the first remaining writer that is ahead of the mirrors.
     fn classify_others(&self, stored: &mut Stored, others: &[&Writer]) -> Option<String> {
         let ignores_all = stored.mirrors.is_empty() || self.from.is_some();
         let mirrored_ms = stored
@@ -478,6 +498,7 @@ impl Standby {
                 id.unwrap_or_default()
             )));
         };
+        // The chosen backup must be readable.
         writer.state.as_ref().map_err(Error::clone)?;
         log::info(
             "the standby has chosen a backup",

@@ -19,7 +19,8 @@ pub struct Status {
     /// When the oldest record that cannot be restored from the store was written, in milliseconds
     /// since 1970. `None` if the store has everything.
     pub behind_since_ms: Option<u64>,
-    /// Why the last request failed, until it succeeds. It has no secrets.
+    /// The reason why the last request failed, without secrets. It is cleared when a retry
+    /// succeeds.
     pub error: Option<String>,
     /// Why expired objects could not be deleted. The backup itself continues.
     pub retention_error: Option<String>,
@@ -32,6 +33,7 @@ pub struct Status {
     /// Whether this process has created the data directory of a single server.
     pub is_new: bool,
     /// Whether this process has created the data directory although the store had other backups.
+    /// Its backup is then the newest, so a restore would choose it by default.
     pub hides_others: bool,
 }
 

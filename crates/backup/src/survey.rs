@@ -1,4 +1,8 @@
 //! Finds the writers in a store, and the objects that lead to a restore point.
+//!
+//! A *writer* is the backup of one data directory. It has *bases*, which are full copies, and a
+//! *log* of later changes. A *generation* is a part of the log without a gap. A *run* is one server
+//! process, and a *fork* is a position at which two runs have both written a log object.
 
 use menzil_journal::backup::Until;
 
@@ -8,7 +12,7 @@ use crate::format::{ClusterState, State, time_text};
 use crate::names::{BaseName, LogName, LogPosition};
 use crate::parallel;
 
-/// How many damaged objects are passed in the search for a writer's last state.
+/// The maximum number of damaged objects that are tried in the search for a writer's last state.
 const DAMAGED_OBJECTS_MAX: usize = 16;
 const SURVEY_THREADS: usize = 8;
 
@@ -22,13 +26,14 @@ pub(crate) struct Writer {
     pub(crate) bases: Vec<BaseName>,
     /// The end of what can be restored; 0 until the first base has been uploaded.
     pub(crate) time_ms: u64,
-    /// The newest object's time. It is later while a base is incomplete.
+    /// The time of the newest log object. It is later than `time_ms` while the base that this
+    /// object needs is incomplete.
     pub(crate) written_ms: u64,
     /// The writer's state at or shortly before `time_ms`.
     pub(crate) state: Result<State, Error>,
 }
 
-/// The writers with these IDs, newest first.
+/// Reads the writers with these IDs from the store, and returns them newest first.
 pub(crate) fn survey(archive: &Archive, ids: &[String]) -> Result<Vec<Writer>, Error> {
     let mut writers = Vec::new();
     let read = |id: &String, _: &mut Vec<u8>| Writer::read(archive, id);
@@ -51,6 +56,7 @@ pub(crate) fn log_from(
 ) -> Result<Logs, Error> {
     let mut logs = Logs::new();
     archive.logs(id, from, &mut |log, bytes| {
+        // Comparing the numbers keeps both objects of a fork at the end, for `without_forks`.
         let is_reached = |(last, _): &(LogName, u64)| {
             last.number < log.number && limit_ms(until).is_some_and(|time| last.time_ms >= time)
         };
@@ -136,7 +142,8 @@ impl Writer {
             (None, Some(last)) => match archive.log(id, &last, &mut Vec::new()) {
                 Ok(entry) if !entry.has_base => 0,
                 Err(error @ Error::Other(_)) => return Err(error),
-                // Its manifests are lost, so an older backup must not be taken in its place.
+                // The writer's manifests are lost. It keeps a time so that a restore reports the
+                // loss instead of choosing an older backup.
                 Ok(_) | Err(_) => written_ms,
             },
             (None, None) => 0,
@@ -197,6 +204,7 @@ impl Writer {
                 if let Some(error @ (Error::Other(_) | Error::Unreadable(_))) = failure {
                     return Err(error);
                 }
+                // The first base is always a candidate, because it may contain the record itself.
                 count.max(1)
             }
         };
@@ -243,18 +251,18 @@ fn last_state(
     bases: &[BaseName],
     logs: &Logs,
 ) -> Result<State, Error> {
-    let of_logs = logs
+    let log_states = logs
         .iter()
         .rev()
         .take(DAMAGED_OBJECTS_MAX)
         .map(|(log, _)| Ok(archive.log(id, log, &mut Vec::new())?.state));
-    let of_bases = bases
+    let base_states = bases
         .iter()
         .rev()
         .take(DAMAGED_OBJECTS_MAX)
         .map(|base| Ok(archive.manifest(id, base)?.state));
     let mut first_error = None;
-    for state in of_logs.chain(of_bases) {
+    for state in log_states.chain(base_states) {
         match state {
             Err(error @ Error::Damaged { .. }) => first_error = first_error.or(Some(error)),
             state => return state,

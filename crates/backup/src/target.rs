@@ -1,7 +1,8 @@
 //! The data directory that a restore or a standby fills.
 //!
-//! Everything is prepared in a subdirectory. Invariant: a marker keeps servers from starting until
-//! the files are in place, and only a directory with that marker is ever cleared.
+//! Everything is prepared in a subdirectory. The *marker* is a file with the name of a backup's
+//! manifest ([`MANIFEST`]). Invariant: the marker keeps servers from starting until the files are
+//! in place, and only a directory with that marker is ever cleared.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -52,10 +53,12 @@ pub fn delete_downloads(data_dir: &Path) {
 }
 
 impl Target {
-    /// Takes an empty directory, or one that has the same marker.
+    /// Locks the directory for this process and writes `marker` into it. The directory must be
+    /// empty or already have the same marker.
     pub(crate) fn claim(path: &Path, marker: &str) -> Result<Self, Error> {
         check_claimable(path, marker)?;
         let work = path.join(WORK);
+        // Opening the disk creates the data directory if it is missing.
         let lock = OsDisk::new(path)
             .and_then(|_| create_directory(&work))
             .and_then(|()| File::create(work.join(LOCK)))
@@ -96,6 +99,7 @@ impl Target {
                 fs::rename(staged.join(&name), self.path.join(name))?;
             }
             sync_directory(&self.path)?;
+            // Removing the marker lets a server start, so the files have to be durable first.
             fs::remove_file(self.path.join(MANIFEST))?;
             sync_directory(&self.path)
         };
@@ -173,6 +177,7 @@ fn write_file(temporary: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_data()?;
     fs::rename(temporary, path)?;
+    // This expression names the parent directory even if `path` is a bare file name.
     sync_directory(&Path::new(".").join(path).with_file_name("."))
 }
 

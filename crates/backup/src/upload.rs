@@ -60,9 +60,12 @@ use reporter::Reporter;
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// The most that the journal keeps for the log alone. Beyond it, a new base is the quicker way.
+/// The maximum bytes that the journal retains for the upload of the log. Beyond that, a new base is
+/// quicker to upload.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 
+/// A reader of the journal's new batches. It *pins* the segments that it has yet to read, which
+/// keeps the journal from reclaiming them.
 type Tail<'a> = menzil_journal::backup::Tail<'a, OsDisk>;
 
 pub struct Uploader<'a> {
@@ -70,7 +73,7 @@ pub struct Uploader<'a> {
     pub ingest: &'a Ingest,
     pub archive: &'a Archive,
     pub monitor: &'a Monitor,
-    /// Set when no client is served any more.
+    /// Whether the server is stopping and no longer serves clients.
     pub is_finishing: &'a AtomicBool,
 }
 
@@ -99,6 +102,7 @@ impl Uploader<'_> {
     pub fn run(&self) {
         let mut tail = self.node.journal.tail();
         let member = self.node.cluster.as_ref().map(Cluster::me);
+        // The stored backup ID is valid only for the same encryption key and cluster member.
         let owner = format!(
             "{}-{}",
             self.archive.envelope.fingerprint(),
@@ -114,7 +118,8 @@ impl Uploader<'_> {
                 .and_then(|(log, jobs)| self.follow(log, jobs, &mut tail, &mut reporter));
             match followed {
                 Ok(()) => break,
-                // The next connection decides how the backup continues.
+                // The log cannot continue from its position. The next call of `connect` decides
+                // whether a new generation or a new backup begins.
                 Err(Error::Overtaken) if !is_last_attempt => thread::sleep(POLL_EVERY),
                 Err(error) => {
                     reporter.fail(&error);
@@ -125,7 +130,8 @@ impl Uploader<'_> {
                 }
             }
         }
-        // The last checkpoint must not free segments that the next start has yet to upload.
+        // Dropping the tail would release its pin, and the last checkpoint could then free segments
+        // that the next start has yet to upload.
         std::mem::forget(tail);
     }
 
@@ -160,6 +166,7 @@ impl Uploader<'_> {
                 }
             };
             let followed = follow();
+            // The scope waits for the job's thread, so a running job is told to stop.
             is_cancelled.store(true, Ordering::Relaxed);
             followed
         })

@@ -1,5 +1,6 @@
-//! Uploads one base. As in every backup, the journal is pinned first, then the collections are
-//! read, and then the journal's segments.
+//! Uploads one base, which is a full copy of the node's data. The journal is first *pinned*, so
+//! that it keeps the segments that the base needs. Then the document collections are read, and then
+//! those segments.
 
 use std::cell::RefCell;
 use std::io;
@@ -27,7 +28,8 @@ pub(super) struct BaseUpload<'a> {
     pub(super) previous: Option<BaseName>,
     /// Whether to check that the store still has the previous base's blocks.
     pub(super) check_blocks: bool,
-    /// Whether the log already has a base, which is better than one that lacks documents.
+    /// Whether an earlier base already makes the log restorable. If so, this base is abandoned when
+    /// a collection's file is damaged, because the earlier base still has those documents.
     pub(super) is_optional: bool,
     pub(super) is_cancelled: &'a AtomicBool,
 }
@@ -42,6 +44,7 @@ impl BaseUpload<'_> {
                 .monitor
                 .update(|status| status.uploaded_bytes += bytes);
             if self.is_cancelled.load(Ordering::Relaxed) {
+                // The uploader uses this error for a cancelled job.
                 return Err(Error::Overtaken);
             }
             Ok(())
@@ -53,6 +56,7 @@ impl BaseUpload<'_> {
             builder.add_file(file, &data)?;
         }
 
+        // `Sender::start` takes a `Fn`, which can change the builder only through a cell.
         let builder = RefCell::new(builder);
         let add_frame = |frame: Vec<u8>| {
             builder
@@ -70,6 +74,7 @@ impl BaseUpload<'_> {
         }
 
         let time_ms = system_ms();
+        // Closing fixes the end of the base, and returns the ranges of journal files to upload.
         let extents = base.close()?;
         let state = State {
             time_ms,
@@ -78,6 +83,7 @@ impl BaseUpload<'_> {
             ..self.state.clone()
         };
         for extent in extents {
+            // The limit of the pin depends on the free disk space, which changes during the upload.
             base.tail.limit(uploader.pin_bytes_max());
             add_extent(&mut builder, &mut base, &extent)?;
         }

@@ -1,6 +1,9 @@
-//! Decides when a base is taken and when retention runs. One of them runs at a time, beside the log.
+//! Schedules the two background jobs of a continuous backup: the upload of a *base*, which is a
+//! full copy of the data, and *retention*, which deletes expired objects. One job runs at a time,
+//! while another thread uploads the *log* of changes. A *generation* is a part of that log without
+//! a gap.
 //!
-//! Invariant: only an upload makes either due, so an idle server makes no requests.
+//! Invariant: only an upload makes a job due, so an idle server makes no requests.
 
 use std::sync::atomic::AtomicBool;
 use std::thread::{Builder, Scope, ScopedJoinHandle};
@@ -18,7 +21,8 @@ use crate::format::Manifest;
 use crate::names::BaseName;
 use crate::retention;
 
-/// A restore replays at most about this much log, in at most this many objects.
+/// A new base is due when the log since the last base reaches this size or this number of objects.
+/// That limits how much a restore has to replay.
 const LOG_BYTES: u64 = 512 << 20;
 const LOG_OBJECTS: u64 = 10_000;
 const AGE_MS_MAX: u64 = 24 * 3600 * 1000;
@@ -41,6 +45,7 @@ pub(super) struct Jobs {
     /// The number of consecutive bases that have failed.
     failures: u32,
     retry_at: Instant,
+    /// When a base last verified that the store still has the blocks that it reuses.
     blocks_checked_at: Option<Instant>,
     /// Whether the running base checks that the store still has the blocks that it reuses.
     is_checking_blocks: bool,
@@ -101,7 +106,8 @@ impl Jobs {
         self.bases.last().copied()
     }
 
-    /// Whether a stop need not wait for a base.
+    /// Returns whether the uploader can stop without waiting for a base: either the generation has
+    /// a base, or an attempt to upload one has failed.
     pub(super) fn may_finish(&self) -> bool {
         self.has_base() || self.failures > 0
     }
@@ -111,6 +117,8 @@ impl Jobs {
         self.log_bytes += bytes;
         let first_log = self.bases.last().map_or(0, |base| base.first_log);
         let age_ms_max = (retention_ms(uploader) / 4).min(AGE_MS_MAX);
+        // The threshold grows with the cost of a base, so that expensive bases are taken less
+        // often.
         self.is_base_due |= self.log_bytes >= LOG_BYTES.max(2 * self.reread_bytes)
             || objects >= first_log + LOG_OBJECTS
             || system_ms() >= self.base_completed_ms + age_ms_max;
@@ -154,8 +162,8 @@ impl Jobs {
                 Outcome::Retention(kept, deleted)
             })?);
         } else if needs_base && Instant::now() >= self.retry_at {
-            // The base is pinned on this thread, so that it has every segment that the log has yet
-            // to upload.
+            // The base's segments are reserved in the journal on this thread, between two uploads
+            // of the log, so that no data falls between the base and the next log object.
             let base = uploader.node.journal.base()?;
             let upload = self.begin_base(uploader, log, is_cancelled);
             job_thread.running = Some(thread.spawn_scoped(job_thread.scope, move || {
@@ -190,6 +198,7 @@ impl Jobs {
                 number: previous.map_or(1, |base| base.number + 1),
                 generation: self.generation,
                 first_log: log.position.number,
+                // The upload sets the time when it fixes the end of the base.
                 time_ms: 0,
                 run: log.run,
             },
@@ -232,6 +241,7 @@ impl Jobs {
         match outcome {
             Outcome::Base(Ok((name, manifest))) => {
                 log::debug("backup base uploaded", &[("number", &name.number)]);
+                // Data without a salt, which identifies a file's contents, is read for every base.
                 let reread = manifest.pieces().filter(|piece| piece.salt == 0);
                 self.reread_bytes = reread.map(|piece| piece.bytes).sum();
                 debug_assert_eq!(

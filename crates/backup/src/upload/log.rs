@@ -1,5 +1,9 @@
 //! Uploads the journal's new batches as numbered objects: one a second, or more under load.
 //!
+//! These objects form the *log*, which continues a *base* (a full copy of the data). A *generation*
+//! is a part of the log without a gap. The *tail* is the reader of the journal, and a *mark* is a
+//! position in the journal.
+//!
 //! Invariant: an object is repeated with the same key and bytes until the store has it, and only
 //! then is the next one begun.
 
@@ -35,11 +39,13 @@ const OBSERVATIONS_MAX: usize = 16;
 pub(super) struct Log<'a> {
     uploader: &'a Uploader<'a>,
     pub(super) id: String,
+    /// The random number that identifies this process in the keys of its objects.
     pub(super) run: u64,
     /// The generation and number of the next object.
     pub(super) position: LogPosition,
     /// The state in the last object.
     pub(super) state: State,
+    /// The name of the last uploaded object of this generation.
     last: Option<LogName>,
     collections: Sender<'a>,
     buffer: Vec<u8>,
@@ -52,6 +58,7 @@ pub(super) struct Log<'a> {
     /// The position up to which the store was last checked.
     checked_position: LogPosition,
     checked_at: Instant,
+    /// When the upload of the last object ended.
     written_at: Instant,
     /// The newest base, and when it was last seen in the store.
     base: Option<BaseName>,
@@ -98,7 +105,8 @@ impl<'a> Log<'a> {
             || (bytes > 0 && (self.is_behind || is_interval_over(self.uploaded_at)))
     }
 
-    /// Runs one round if it is due or urgent. Returns whether the store has everything.
+    /// Runs one round if it is due or urgent. Returns whether the store has everything. `is_urgent`
+    /// is set while the server stops.
     pub(super) fn advance(
         &mut self,
         tail: &mut Tail<'_>,
@@ -106,6 +114,7 @@ impl<'a> Log<'a> {
         jobs: &mut Jobs,
         is_urgent: bool,
     ) -> Result<bool, Error> {
+        // How much the journal may retain for the backup depends on the current free disk space.
         tail.limit(self.uploader.log_pin_bytes_max());
         let is_poll_due = is_interval_over(self.polled_at) && is_interval_over(self.uploaded_at);
         if is_urgent || is_poll_due || self.is_due(tail) {
@@ -127,7 +136,8 @@ impl<'a> Log<'a> {
         if reporter.log_behind_ms.is_none() {
             self.note_lag(tail, reporter)?;
         }
-        // Other nodes may keep a follower's journal growing while it stops.
+        // Other nodes may keep a follower's journal growing while it stops, so it is enough to have
+        // uploaded what existed when the round began.
         Ok(is_urgent && !self.is_behind)
     }
 
@@ -171,6 +181,7 @@ impl<'a> Log<'a> {
             // Only the last object of a round carries the new state.
             if end == range.end {
                 tail.advance(next.mark.clone());
+                // The state is then complete only up to the time of the next batch.
                 if self.is_behind {
                     let seconds = tail.next_seconds().ok().flatten().unwrap_or_default();
                     next.time_ms = (u64::from(seconds) * 1000).max(self.state.time_ms);
@@ -208,7 +219,6 @@ impl<'a> Log<'a> {
         Ok(changes.into_inner())
     }
 
-    /// Sets the lag to the time of the first batch that the store lacks. A batch has only seconds,
     /// Sets the start of the lag to the time of the first batch that the store lacks. A batch
     /// records only whole seconds, but it cannot be older than the last state.
     fn note_lag(&self, tail: &mut Tail<'_>, reporter: &mut Reporter<'_>) -> Result<(), Error> {
@@ -279,7 +289,7 @@ impl<'a> Log<'a> {
         for failures in 0.. {
             let is_last_attempt = self.uploader.is_finishing();
             match self
-                .check(reporter)
+                .check_store(reporter)
                 .and_then(|()| archive.put_sealed(&key, &self.buffer))
             {
                 Ok(()) => break,
@@ -305,7 +315,7 @@ impl<'a> Log<'a> {
 
     /// Fails with [`Error::Overtaken`] if the store has lost objects, or if a snapshot of this data
     /// directory runs elsewhere and has continued the log.
-    fn check(&mut self, reporter: &Reporter<'_>) -> Result<(), Error> {
+    fn check_store(&mut self, reporter: &Reporter<'_>) -> Result<(), Error> {
         if let Some(base) = self.base
             && self.base_seen_at.elapsed() >= CHECK_EVERY
         {
@@ -327,7 +337,7 @@ impl<'a> Log<'a> {
             return Ok(());
         }
         let archive = self.uploader.archive;
-        let mut is_shared = false;
+        let mut has_other_writer = false;
         let mut has_last = self.last.is_none() && self.position.number == 0;
         let from = match self.last {
             Some(last) => self.checked_position.min(last.position()),
@@ -335,10 +345,10 @@ impl<'a> Log<'a> {
         };
         archive.logs(&self.id, from, &mut |log, _| {
             has_last |= Some(log) == self.last;
-            is_shared |= !reporter.identity.has_run(log.run);
+            has_other_writer |= !reporter.identity.has_run(log.run);
             true
         })?;
-        if is_shared || !has_last {
+        if has_other_writer || !has_last {
             return Err(Error::Overtaken);
         }
 

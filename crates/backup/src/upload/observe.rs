@@ -49,6 +49,7 @@ impl Observed {
         for group in groups {
             let engine = cluster.engine();
             if let Some(end) = engine.log_end(group)
+                // Only the replica's shard is needed, so the entry index 0 is a placeholder.
                 && let Some(position) = engine.locate(group, 0)
             {
                 let index = node.journal.appended(position.shard);
@@ -70,7 +71,9 @@ impl Observed {
     }
 
     /// Returns the cluster state of a backup that ends at `mark`, from observations that are sorted
-    /// oldest first. Each replica ends at the last entry that the backup is known to have.
+    /// oldest first. Each replica ends at the last entry that the backup is known to have. If no
+    /// observation shows such an entry, the replica keeps its end from `before`, the previous
+    /// state.
     pub(super) fn latest_at(
         observations: &VecDeque<Self>,
         mark: &Mark,
@@ -110,6 +113,7 @@ pub(super) fn vhosts(node: &Node) -> BTreeMap<u32, String> {
     };
     let catalog = node.catalog.read();
     let replicas = catalog.groups.iter().filter_map(|([name], group)| {
+        // Only the replica's shard is needed, so the entry index 0 is a placeholder.
         let position = cluster.engine().locate(GroupId(group.id), 0)?;
         Some((position.shard.0, text_of(name.as_bytes())))
     });

@@ -1,5 +1,8 @@
 //! Keeps the status and the log messages of a continuous backup up to date.
 //!
+//! The backup consists of *bases*, which are full copies, and a *log* of later changes. Its *lag*
+//! is the age of the oldest record that cannot be restored from the store.
+//!
 //! Invariant: the lag is never measured from the time at which this thread notices it, which may be
 //! much later than its start.
 
@@ -14,7 +17,7 @@ use crate::error::Error;
 use crate::identity::Identity;
 use crate::status::Uploaded;
 
-/// A longer lag is stored, so that it survives a restart.
+/// A lag that exceeds this duration is stored on disk, so that it survives a restart.
 const STORED_LAG_MS: u64 = 10_000;
 const REPEAT_WARNING_EVERY: Duration = Duration::from_mins(1);
 
@@ -23,7 +26,7 @@ pub(super) struct Reporter<'a> {
     pub(super) identity: Identity,
     /// The time of the oldest record that the log lacks.
     pub(super) log_behind_ms: Option<u64>,
-    /// Set while the log has no base, so that nothing from that time on can be restored.
+    /// The time from which records cannot be restored because the log has no base yet.
     pub(super) base_behind_ms: Option<u64>,
     /// The last time at which the log had everything; 0 if it has not since the start.
     pub(super) reached_ms: u64,
@@ -73,6 +76,7 @@ impl<'a> Reporter<'a> {
         self.publish();
     }
 
+    /// Clears the log's error after a successful request.
     pub(super) fn recover(&mut self) {
         self.log_error = None;
         self.publish();
@@ -85,7 +89,7 @@ impl<'a> Reporter<'a> {
         } else {
             if !self.identity.has_base {
                 self.identity.has_base = true;
-                // If this fails, the next connection stores the identity.
+                // If this fails, the identity is stored when the uploader next connects.
                 let _ = self.identity.store();
             }
             self.base_behind_ms = None;

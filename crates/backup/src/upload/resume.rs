@@ -1,5 +1,9 @@
 //! Finds where the store's copy of this journal ends, and how the backup continues from there.
 //!
+//! A *writer* is the ID under which a data directory uploads, and a *run* is the random number of
+//! one server process. A *base* is a full copy of the data, and the *log* holds the later changes.
+//! A *generation* is a part of the log without a gap. The *tail* is the reader of the journal.
+//!
 //! | The store has | The backup continues with |
 //! |---|---|
 //! | A log that the journal continues | Its next object |
@@ -36,7 +40,8 @@ pub(super) fn connect<'a>(
     run: u64,
 ) -> Result<(Log<'a>, Jobs), Error> {
     let mut found = NewestObjects::read(uploader, &reporter.identity.id)?;
-    // Under the old ID, the objects' numbers would start again, and a standby would never see them.
+    // A lost backup is replaced under a new ID, which `renew` assigns. Under the old ID, the
+    // objects' numbers would start again, and a standby would never see them.
     if found.bases.is_empty() && reporter.identity.has_base {
         let fields: &[log::Field<'_>] = &[("old_backup", &reporter.identity.id)];
         log::warn(
@@ -71,6 +76,7 @@ pub(super) fn connect<'a>(
         found = NewestObjects::default();
     }
 
+    // `Overtaken` means that the journal has already reclaimed the data that follows the log.
     let continues =
         is_ours && last_state.is_some() && !matches!(tail.next_step(), Err(BackupError::Overtaken));
     let last_log = found.logs.last().map(|(log, _)| *log);
@@ -80,6 +86,7 @@ pub(super) fn connect<'a>(
     let (position, state) = if continues && let Some(last_state) = last_state {
         (next, last_state)
     } else {
+        // A new generation does not start at the resumed position, so it needs a new tail.
         *tail = uploader.node.journal.tail();
         (
             LogPosition::start_of(next.generation + 1),
@@ -90,6 +97,7 @@ pub(super) fn connect<'a>(
     let id = reporter.identity.id.clone();
     let since_base = found.logs.iter().map(|(_, bytes)| bytes).sum();
     let jobs = Jobs::new(found.bases, position.generation, since_base);
+    // Nothing can be restored from this generation before its base exists, which counts as lag.
     if !jobs.has_base() && reporter.base_behind_ms.is_none() {
         reporter.base_behind_ms = reporter.log_behind_ms.or(Some(reporter.reached_ms));
     }
@@ -226,6 +234,7 @@ impl NewestObjects {
             (Some(log), _) => archive
                 .log(id, log, &mut Vec::new())
                 .map(|entry| entry.state),
+            // The generation has no log object yet, so it ends where its base does.
             (None, Some(base)) if first == 0 => {
                 archive.manifest(id, base).map(|manifest| manifest.state)
             }
