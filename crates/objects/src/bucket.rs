@@ -20,6 +20,7 @@ pub(crate) struct Bucket {
     pub(crate) signer: rusty_s3::Bucket,
     prefix: String,
     client: Client,
+    /// The source of the credentials with which requests are signed.
     provider: Provider,
 }
 
@@ -38,7 +39,8 @@ impl Bucket {
         let region = environment.region(&config)?;
         let (endpoint, style) = match environment.endpoint("AWS_ENDPOINT_URL_S3", &config)? {
             Some(endpoint) => (endpoint, UrlStyle::Path),
-            // Amazon's wildcard certificate does not cover such a name.
+            // A name with these characters cannot be part of the host name, because Amazon's
+            // wildcard certificate would not cover it.
             None if name.contains(['.', '_']) => {
                 (regional_endpoint("s3", &region)?, UrlStyle::Path)
             }
@@ -49,6 +51,7 @@ impl Bucket {
             .map_err(|_| {
                 Error::refused("the bucket name is not valid in a host name; check the URL")
             })?;
+        // Error messages name the variable that sets the endpoint.
         let variable = environment
             .first(&["AWS_ENDPOINT_URL_S3"])
             .map_or("AWS_ENDPOINT_URL", |(name, _)| name);
@@ -94,6 +97,7 @@ impl Bucket {
             .get_object(Some(&identity.credentials), &key)
             .sign(SIGNATURE_LIFETIME);
         let response = self.client.send(&Method::GET, &url, None, timeout)?;
+        // An HTML page comes from a console or a proxy, and is not a stored object.
         if response.status() == 200 && response.body().mime_type() != Some("text/html") {
             return self.client.read_body(response.into_body(), bytes_max, into);
         }
@@ -105,7 +109,7 @@ impl Bucket {
                 "the object does not exist (NoSuchKey)",
             ));
         }
-        // Without the second permission, S3 answers 403 for a missing key.
+        // Without `s3:ListBucket`, S3 answers 403 for a missing key, so the error names both.
         Err(self.refusal(&answer, &identity, "s3:GetObject and s3:ListBucket"))
     }
 
@@ -149,6 +153,7 @@ impl Bucket {
         Ok(page)
     }
 
+    /// Lists the names of the directories directly below the store's prefix.
     pub(crate) fn directories(&self, timeout: Duration) -> Result<Vec<String>, Error> {
         let mut names = Vec::new();
         let mut token = None;
@@ -235,7 +240,8 @@ impl Bucket {
         format!("{}{key}", self.prefix)
     }
 
-    /// The error for an answer that is not the expected one.
+    /// Builds the error for an unexpected answer, with advice on its likely cause. `permission` is
+    /// the IAM action that the request needs.
     fn refusal(&self, answer: &Answer<'_>, identity: &Identity, permission: &str) -> Error {
         let bucket = self.signer.name();
         let source = &identity.source;
@@ -248,6 +254,7 @@ impl Bucket {
                 format!("the bucket {bucket} does not exist; create it, or correct the URL")
             }
             (_, "ExpiredToken" | "TokenRefreshRequired", _) => {
+                // Discarding the cached credentials makes the next request load them again.
                 self.provider.discard();
                 format!("the session token has expired; renew the credentials from {source}")
             }

@@ -30,6 +30,7 @@ pub(crate) struct Identity {
     pub(crate) source: String,
 }
 
+/// A token file that the AWS Security Token Service (STS) exchanges for temporary credentials.
 struct WebIdentity {
     token_file: PathBuf,
     endpoint: Url,
@@ -90,7 +91,7 @@ impl Provider {
             });
         }
 
-        // The files are small, and reading them for each request notices every rotation.
+        // The files are small, so they are read for each request. Rotated keys then apply at once.
         let file = environment.credentials_file();
         let profile = environment.profile(&file).map_err(|error| {
             unreadable(&file, "AWS_SHARED_CREDENTIALS_FILE", &error).within(NO_CREDENTIALS)
@@ -117,6 +118,7 @@ impl Provider {
         }
     }
 
+    /// Returns the access keys in `profile`, which was read from `file`, or `None` if it has none.
     fn in_profile(&self, profile: &Profile, file: &Path) -> Result<Option<Identity>, Error> {
         let name = self.environment.profile_name();
         let source = format!("the profile [{name}] in {}", file.display());
@@ -146,7 +148,8 @@ impl WebIdentity {
             return Ok(old);
         }
 
-        // Other threads use the old credentials during the renewal, and all do if it fails.
+        // Postponing `renew_at` lets other threads use the old credentials during this renewal. If
+        // it fails, the old credentials stay in use until the next attempt.
         valid.renew_at = now + RENEWAL_INTERVAL;
         drop(session);
         Ok(match self.assume_role(environment, timeout) {
@@ -169,6 +172,7 @@ impl WebIdentity {
             .append_pair("RoleSessionName", name)
             .append_pair(
                 "WebIdentityToken",
+                // Some editors begin a file with a byte order mark.
                 token.trim_start_matches('\u{feff}').trim(),
             )
             .finish();

@@ -19,8 +19,10 @@ const TEMPORARY_AGE_MAX: Duration = Duration::from_mins(10);
 
 pub(crate) struct Directory {
     pub(crate) root: PathBuf,
-    /// Held while subdirectories are created or removed.
+    /// The lock that is held while subdirectories are created or removed, so that a deletion cannot
+    /// remove the empty directory into which an upload is about to move its file.
     tree: Mutex<()>,
+    /// When stale temporary files were last removed.
     cleaned_at: Mutex<Option<Instant>>,
 }
 
@@ -58,6 +60,7 @@ impl Directory {
             parent = directory;
         }
         temporary.persist(self.root.join(key))?;
+        // The directory is opened under the lock, but the slow sync happens outside of it.
         let parent = File::open(parent)?;
         drop(tree);
         parent.sync_all()
@@ -78,6 +81,7 @@ impl Directory {
     }
 
     pub(crate) fn delete(&self, key: &str) -> Result<(), Error> {
+        // A deletion must not follow a link to files outside the store.
         if let Some(link) = self.parents(key).find(|parent| parent.is_symlink()) {
             let link = link.display();
             return Err(Error::refused(format!(
@@ -104,6 +108,7 @@ impl Directory {
         let mut pending = self.children(prefix)?;
         while let Some(key) = pending.pop() {
             if key.ends_with('/') {
+                // A directory is skipped if all of its keys sort before `after`.
                 if key > *after || after.starts_with(&key) {
                     pending.extend(self.children(&key)?);
                 }
@@ -180,6 +185,7 @@ impl Directory {
             return;
         }
         *cleaned_at = Some(Instant::now());
+        // The cleanup is optional, so an unreadable directory or entry is skipped.
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             if entry
                 .file_name()
@@ -199,6 +205,7 @@ impl Directory {
         matches!(error.kind(), NotFound | NotADirectory) && self.root.is_dir()
     }
 
+    /// Converts an I/O error to the store's error, with advice on how to fix its cause.
     fn failure(&self, error: &io::Error) -> Error {
         use io::ErrorKind as Io;
         let root = self.root.display();

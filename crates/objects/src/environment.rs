@@ -1,4 +1,5 @@
-//! The AWS variables and the profile in the shared files. Empty values count as unset.
+//! Reads the AWS settings from environment variables and from the *shared files*, which are
+//! `~/.aws/config` and `~/.aws/credentials` by default. An empty value counts as unset.
 
 use std::collections::HashMap;
 use std::io;
@@ -43,6 +44,7 @@ impl Environment {
         self.file("AWS_CONFIG_FILE", "~/.aws/config")
     }
 
+    /// Returns the path in `variable`, or else `default`, with a leading `~/` expanded.
     fn file(&self, variable: &str, default: &str) -> PathBuf {
         let path = self.get(variable).unwrap_or(default);
         match (path.strip_prefix("~/"), self.get("HOME")) {
@@ -65,7 +67,8 @@ impl Environment {
     pub(crate) fn config(&self) -> Result<Profile, Error> {
         let file = self.config_file();
         self.profile(&file).or_else(|error| {
-            // A service often has a home directory that it may not enter.
+            // A service often has no access to its home directory. That is not an error unless the
+            // user has named the file.
             if self.get("AWS_CONFIG_FILE").is_none() && !file.exists() {
                 return Ok(Profile::new());
             }
@@ -74,6 +77,8 @@ impl Environment {
     }
 
     pub(crate) fn region(&self, config: &Profile) -> Result<String, Error> {
+        // `source` names the setting in the error below. The default is always valid and needs
+        // none.
         let (source, region) = self
             .first(&["AWS_REGION", "AWS_DEFAULT_REGION"])
             .or_else(|| Some(("region in the AWS profile", config.get("region")?.as_str())))
@@ -148,11 +153,12 @@ fn decode(bytes: &[u8]) -> String {
     String::from_utf16_lossy(&units)
 }
 
-/// The settings under `[NAME]` or `[profile NAME]`.
+/// Parses the settings under `[NAME]` or `[profile NAME]` in the text of an INI file.
 fn section(text: &str, name: &str) -> Profile {
     let mut profile = Profile::new();
     let mut is_selected = false;
-    // The indentation of a setting such as `s3 =`, below which deeper lines are its own settings.
+    // A setting without a value, such as `s3 =`, begins a block of nested settings, which are
+    // skipped. This is that setting's indentation while its block lasts.
     let mut parent_indentation = None;
     for line in text.trim_start_matches('\u{feff}').split(['\n', '\r']) {
         let indentation = line.len() - line.trim_start().len();

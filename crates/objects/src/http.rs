@@ -1,7 +1,8 @@
 //! HTTP requests to one endpoint.
 //!
-//! Invariant: errors contain no request URL, and of an answer only its status and short
-//! identifiers. URLs are signed, and stores repeat parts of the request in their messages.
+//! Invariant: an error never contains the request URL, and quotes only the status and short
+//! identifiers from a response. The URLs contain signatures, which a store may repeat in its
+//! messages.
 
 use std::io;
 use std::path::Path;
@@ -22,10 +23,10 @@ use crate::{Error, ErrorKind, read_limited, xml};
 
 /// How long an endpoint may take to connect, or to send or accept the next bytes.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
-/// The end of an upload is still in socket buffers when the wait for the answer starts, so each
-/// part of this size extends that wait by a second.
+/// The assumed upload speed. The end of an upload is still in socket buffers when the wait for the
+/// response starts, so that wait is extended by the upload's duration at this speed.
 const UPLOAD_BYTES_PER_SECOND: u64 = 256 << 10;
-/// A page of 1,000 keys of 1,024 escaped bytes fits.
+/// The size limit of an XML response. It allows a listing of 1,000 keys of 1,024 escaped bytes.
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 const IDLE_CONNECTIONS_MAX: usize = 8;
 const NO_HOST: &str = "the host name was not found";
@@ -34,11 +35,11 @@ pub(crate) struct Client {
     agent: Agent,
     /// The scheme, host and port.
     origin: String,
-    /// The variables that decide how the endpoint is reached.
+    /// The names of the environment variables that error messages advise the user to check.
     variables: String,
 }
 
-/// A complete answer that is not an object.
+/// A response that has been read as text, such as a listing or an error document.
 pub(crate) struct Answer<'a> {
     origin: &'a str,
     head: Parts,
@@ -93,8 +94,9 @@ impl Client {
             self.run(request, bytes.len() as u64, timeout, is_repeat)
         };
 
-        // Either a pooled connection was stale, or the store refused an upload without reading
-        // it. A new connection solves the first, and `Expect` reveals the reason for the second.
+        // A disconnection means that a pooled connection was stale, or that the store refused an
+        // upload without reading it. The request is repeated once on a new connection, with
+        // `Expect: 100-continue`, so that the store can send its reason before the body.
         match attempt(false) {
             Err(ureq::Error::Io(error)) if is_disconnection(&error) => attempt(true),
             result => result,
@@ -102,6 +104,7 @@ impl Client {
         .map_err(|error| self.failure(&error))
     }
 
+    /// Makes one attempt at a request whose body has `length` bytes.
     fn run(
         &self,
         request: Request<impl AsSendBody>,
@@ -116,6 +119,7 @@ impl Client {
             .timeout_global(Some(timeout))
             .timeout_per_read(Some(SILENCE_MAX + drain));
         if is_repeat {
+            // No pooled connection is this young, so the agent opens a new one.
             config = config.max_idle_age(Duration::ZERO);
         }
         self.agent.run(config.build())
@@ -136,7 +140,7 @@ impl Client {
         })
     }
 
-    /// Reads an answer. One that is too large has no text.
+    /// Reads a response as text. The text is left empty if the body exceeds the size limit.
     pub(crate) fn read(&self, response: Response<Body>) -> Result<Answer<'_>, Error> {
         let (head, body) = response.into_parts();
         let mut bytes = Vec::new();
@@ -149,6 +153,7 @@ impl Client {
         Ok(Answer { origin, head, text })
     }
 
+    /// Converts a transport error to the store's error, without revealing the signed URL.
     fn failure(&self, error: &ureq::Error) -> Error {
         let Self {
             origin, variables, ..
@@ -184,6 +189,7 @@ impl Client {
             ureq::Error::Io(error) if is_disconnection(error) => {
                 "the connection closed before the answer was complete".to_owned()
             }
+            // The standard library has no stable error kind for a failed DNS lookup.
             ureq::Error::Io(error) if error.to_string().contains("lookup address") => {
                 NO_HOST.to_owned()
             }
@@ -224,6 +230,7 @@ impl Answer<'_> {
         let status = self.status();
         let code = self.code();
         let (kind, advice) = match (status, code.as_str()) {
+            // Unlike other server errors, 507 Insufficient Storage is not solved by a retry.
             (507, _) => (ErrorKind::Refused, advice),
             (408 | 429 | 500.., _)
             | (

@@ -97,7 +97,7 @@ impl Store {
 
     /// Creates or replaces an object, atomically and durably.
     pub fn put(&self, key: &str, bytes: &[u8]) -> Result<(), Error> {
-        self.on_key("write", key, || match &self.backend {
+        self.run_for_key("write", key, || match &self.backend {
             Backend::Bucket(bucket) => bucket.put(key, bytes, self.timeout),
             Backend::Directory(directory) => directory.put(key, bytes),
         })
@@ -105,7 +105,7 @@ impl Store {
 
     /// Replaces the contents of `into` with an object. After an error, `into` is empty.
     pub fn get(&self, key: &str, bytes_max: u64, into: &mut Vec<u8>) -> Result<(), Error> {
-        let result = self.on_key("read", key, || match &self.backend {
+        let result = self.run_for_key("read", key, || match &self.backend {
             Backend::Bucket(bucket) => bucket.get(key, bytes_max, into, self.timeout),
             Backend::Directory(directory) => directory.get(key, bytes_max, into),
         });
@@ -114,7 +114,7 @@ impl Store {
 
     /// Deletes an object. A missing key is not an error.
     pub fn delete(&self, key: &str) -> Result<(), Error> {
-        self.on_key("delete", key, || match &self.backend {
+        self.run_for_key("delete", key, || match &self.backend {
             Backend::Bucket(bucket) => bucket.delete(key, self.timeout),
             Backend::Directory(directory) => directory.delete(key),
         })
@@ -138,7 +138,7 @@ impl Store {
             Backend::Directory(directory) => {
                 // A repeated attempt continues after the last key that was reported.
                 let mut after = after.to_owned();
-                return self.run("list", &prefix, || {
+                return self.run_with_retries("list", &prefix, || {
                     directory.list(&prefix, &mut after, each)
                 });
             }
@@ -146,7 +146,7 @@ impl Store {
 
         let mut token = None;
         loop {
-            let page = self.run("list", &prefix, || {
+            let page = self.run_with_retries("list", &prefix, || {
                 bucket.objects(&prefix, after, token.as_deref(), self.timeout)
             })?;
             for (key, size) in &page.entries {
@@ -164,7 +164,7 @@ impl Store {
     /// The names of the directories directly below the prefix, sorted and without a slash.
     /// Some stores also report a directory whose last object was deleted.
     pub fn directories(&self) -> Result<Vec<String>, Error> {
-        let mut names = self.run("list", "", || match &self.backend {
+        let mut names = self.run_with_retries("list", "", || match &self.backend {
             Backend::Bucket(bucket) => bucket.directories(self.timeout),
             Backend::Directory(directory) => directory.directories(),
         })?;
@@ -175,7 +175,7 @@ impl Store {
     }
 
     /// Validates `key`, and runs `attempt` with retries.
-    fn on_key(
+    fn run_for_key(
         &self,
         verb: &str,
         key: &str,
@@ -184,7 +184,7 @@ impl Store {
         if !is_key(key) {
             return Err(self.invalid(key));
         }
-        self.run(verb, key, attempt)
+        self.run_with_retries(verb, key, attempt)
     }
 
     fn invalid(&self, key: &str) -> Error {
@@ -192,7 +192,7 @@ impl Store {
     }
 
     /// Repeats `attempt` as configured, and adds the operation to its error.
-    fn run<T>(
+    fn run_with_retries<T>(
         &self,
         verb: &str,
         key: &str,
@@ -238,6 +238,7 @@ fn read_limited(
     into.clear();
     if length <= bytes_max {
         into.try_reserve_exact(usize::try_from(length).unwrap_or(usize::MAX))?;
+        // Reading one byte beyond the limit detects an object that is longer than announced.
         reader.take(bytes_max.saturating_add(1)).read_to_end(into)?;
     }
     if length.max(into.len() as u64) > bytes_max {

@@ -12,7 +12,8 @@ use crate::Error;
 const FORMS: &str = "use s3://BUCKET/PREFIX, file:///PATH or the path of a directory";
 
 pub(crate) enum Location {
-    /// The prefix is empty or ends with a slash. As in the AWS CLI, it is not percent-decoded.
+    /// An S3 bucket and a key prefix, which is empty or ends with a slash. As in the AWS CLI, the
+    /// prefix is not percent-decoded.
     Bucket {
         bucket: String,
         prefix: String,
@@ -47,6 +48,7 @@ impl Location {
         result.map_err(|reason| Error::refused(format!("the URL {reason}")))
     }
 
+    /// Parses the text after `s3://`. An error completes a sentence that begins with "the URL".
     fn bucket(rest: &str) -> Result<Self, String> {
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         // A secret key may contain a slash, so its `@` may be in what looks like the prefix.
@@ -86,6 +88,7 @@ impl Location {
         Ok(Self::Bucket { bucket, prefix })
     }
 
+    /// Parses the text after `file://`. An error completes a sentence that begins with "the URL".
     fn file(rest: &str) -> Result<Self, String> {
         let path = rest.strip_prefix("localhost").unwrap_or(rest);
         if !path.starts_with('/') {

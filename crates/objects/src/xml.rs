@@ -12,19 +12,20 @@ pub(crate) fn elements<'a>(document: &'a str, name: &str) -> Vec<&'a str> {
         .collect()
 }
 
-/// The text of the first element with that name.
+/// Returns the text of the first element called `name`, with entities such as `&amp;` decoded.
+/// Returns `None` if the element is missing or has an invalid entity.
 pub(crate) fn text(document: &str, name: &str) -> Option<String> {
     let mut parts = elements(document, name).first().copied()?.split('&');
     let mut text = parts.next()?.to_owned();
     for part in parts {
         let (entity, rest) = part.split_once(';')?;
-        text.push(character(entity)?);
+        text.push(decode_entity(entity)?);
         text.push_str(rest);
     }
     Some(text)
 }
 
-fn character(entity: &str) -> Option<char> {
+fn decode_entity(entity: &str) -> Option<char> {
     match entity {
         "amp" => Some('&'),
         "lt" => Some('<'),
