@@ -15,7 +15,7 @@ pub struct AmqpUrl<'a> {
     pub is_tls: bool,
     /// `USER` or `USER:PASSWORD`, if the URL has a login.
     pub login: Option<&'a str>,
-    /// `HOST` or `HOST:PORT`. It is empty in the URL of a link's local end.
+    /// `HOST` or `HOST:PORT`. It is empty in the URL by which a shovel refers to the local broker.
     pub address: &'a str,
     /// The path with its leading slash, or an empty string.
     pub path: &'a str,
@@ -101,8 +101,8 @@ impl<'a> AmqpUrl<'a> {
 
     /// Returns the decoded user and password.
     pub fn credentials(&self) -> Result<(String, String), UrlError> {
-        // After one of these characters, the `@` may belong to the path or the query. The password
-        // would then be sent to the wrong host.
+        // If the login contains one of these characters, the `@` may really belong to the path or
+        // the query. The password would then be sent to the wrong host.
         let has_delimiter = self
             .login
             .is_some_and(|login| login.contains(['/', '?', '#']));

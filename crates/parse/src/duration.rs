@@ -104,13 +104,14 @@ pub fn parse(text: &str, options: Options) -> Result<Duration, DurationError> {
     match text.parse::<Span>() {
         Ok(span) if span.is_negative() => Err(DurationError::OutOfRange),
         Ok(span) => Ok(options.calendar.length_of(&span)),
-        // Only `humantime` reads units in any order, and fractions of days and longer units. Its
-        // calendar is always the Julian one.
+        // `humantime` is the fallback for what `jiff` refuses: units in any order, and fractions of
+        // days and longer units. It always uses the Julian calendar.
         Err(_) => humantime::parse_duration(&text).map_err(|_| DurationError::Malformed),
     }
 }
 
-/// Replaces the units of RabbitMQ and mosquitto by words that both libraries know.
+/// Replaces the one-letter units of RabbitMQ and mosquitto by words that `jiff` and `humantime`
+/// accept.
 fn spell_out_units(text: &str, options: Options) -> String {
     let is_iso_8601 = text.contains(['P', 'p']);
     if is_iso_8601 {

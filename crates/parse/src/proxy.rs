@@ -11,6 +11,7 @@ pub struct ProxyRule {
     pub variable: &'static str,
     /// The proxy's URL. The HTTP client checks whether it supports the scheme.
     pub url: String,
+    /// The value of `NO_PROXY`.
     exceptions: String,
 }
 
@@ -31,6 +32,7 @@ impl ProxyRule {
     pub fn applies_to(&self, host: &str, port: u16) -> bool {
         let host = normalize(host);
         let port_suffix = format!(":{port}");
+        // An entry with another port keeps its suffix, and therefore matches no host.
         !self
             .exceptions
             .split(',')

@@ -79,7 +79,8 @@ pub fn parse_iso(text: &str, zone: &TimeZone) -> Result<i64, TimeError> {
         .map_err(|_| TimeError::OutOfRange)
 }
 
-/// Reads a number of seconds, milliseconds, microseconds or nanoseconds since 1970, by its size.
+/// Converts a Unix timestamp to milliseconds. The unit is inferred from the magnitude: seconds
+/// below 1e11, milliseconds below 1e14, microseconds below 1e17, and otherwise nanoseconds.
 pub fn from_epoch(number: f64) -> Result<i64, TimeError> {
     if !number.is_finite() {
         return Err(TimeError::OutOfRange);
@@ -104,7 +105,8 @@ pub fn parse_zone(name: &str) -> Result<TimeZone, TimeError> {
     zone.ok_or(TimeError::UnknownZone)
 }
 
-/// Parses an offset from UTC as the end of an arbitrary time.
+/// Parses an offset from UTC. It is appended to an arbitrary time, so that the parser for times can
+/// read it.
 fn parse_offset(offset: &str) -> Option<Offset> {
     let time = format!("2000-01-01T00:00{offset}");
     Pieces::parse(&time).ok()?.to_numeric_offset()
