@@ -79,7 +79,7 @@ pub(crate) enum Verb {
         /// Period to check, in units of --unit
         #[arg(long, value_name = "N", default_value_t = 4)]
         within: u32,
-        /// Unit of --within: days, weeks, months or years
+        /// Unit: days, weeks, months or years
         #[arg(long, default_value = "weeks")]
         unit: String,
     },

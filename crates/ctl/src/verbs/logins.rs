@@ -14,7 +14,7 @@ use crate::output::items;
 pub(crate) enum Verb {
     /// Count the node's login attempts
     ListNodeAuthAttemptStats {
-        /// Group by address and user; needs `enable_auth_attempt_source_tracking`
+        /// Group by source; needs `enable_auth_attempt_source_tracking`
         #[arg(long = "by-source")]
         by_source: bool,
     },

@@ -113,7 +113,7 @@ pub(crate) enum Verb {
         /// Close connections in all virtual hosts
         #[arg(long)]
         global: bool,
-        /// Maximum number of connections; 0 closes all
+        /// Maximum to close; 0 closes all
         #[arg(long, value_name = "N", default_value_t = 0)]
         limit: usize,
         /// Pause after each connection

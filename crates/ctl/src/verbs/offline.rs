@@ -18,10 +18,10 @@ use crate::output::Output;
 pub(crate) enum Verb {
     /// Print a password hash for a definitions file
     HashPassword {
-        /// Password; if omitted, it is prompted for or read from standard input
+        /// Password; prompted for or read from standard input if omitted
         #[arg(value_name = "PASSWORD")]
         secret: Option<String>,
-        /// Hash algorithm: sha256 or sha512
+        /// Algorithm: sha256 or sha512
         #[arg(
             long = "hashing-algorithm",
             value_name = "NAME",

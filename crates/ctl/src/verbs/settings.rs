@@ -130,7 +130,7 @@ pub(crate) struct Metadata {
     /// Type of queues declared without one
     #[arg(long, value_name = "TYPE")]
     default_queue_type: Option<String>,
-    /// Protect the virtual host from deletion
+    /// Prevent deletion
     #[arg(long = "protected-from-deletion", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     is_protected: Option<bool>,
