@@ -1,4 +1,7 @@
 //! The errors of the SQLite and PostgreSQL sinks.
+//!
+//! Several failures that need their own handling share the public variant [`Error::Unavailable`].
+//! For each of them, the constructor and the check use the same constant.
 
 use menzil_model::CollectionName;
 
@@ -9,6 +12,12 @@ use crate::Error;
 const FOREIGN: &str = "belongs to another broker";
 /// The prefix by which [`as_damage`] recognizes its error.
 const DAMAGE_PREFIX: &str = "the SQLite file ";
+/// The prefix by which [`as_sqlite_failure`] recognizes its error.
+const SQLITE_FAILURE_PREFIX: &str = "SQLite failed: ";
+const LOCKED: &str = "another PostgreSQL session has locked the collection's table: find it in \
+                      pg_locks, and end its transaction";
+const FULL: &str =
+    "the disk is full: free some space, lower a rule's retention or delete a collection";
 
 pub(super) fn no_collection(name: &CollectionName) -> Error {
     Error::NotFound(format!("collection {name} does not exist"))
@@ -42,18 +51,32 @@ pub fn is_foreign(error: &str) -> bool {
 }
 
 pub(super) fn locked() -> Error {
-    Error::Unavailable(
-        "another PostgreSQL session has locked the collection's table: find it in pg_locks, and \
-         end its transaction"
-            .to_owned(),
-    )
+    Error::Unavailable(LOCKED.to_owned())
+}
+
+pub(super) fn is_locked(error: &Error) -> bool {
+    matches!(error, Error::Unavailable(text) if text == LOCKED)
 }
 
 pub(super) fn full() -> Error {
-    Error::Unavailable(
-        "the disk is full: free some space, lower a rule's retention or delete a collection"
-            .to_owned(),
-    )
+    Error::Unavailable(FULL.to_owned())
+}
+
+pub(super) fn is_full(error: &Error) -> bool {
+    matches!(error, Error::Unavailable(text) if text == FULL)
+}
+
+/// The error for a failure that SQLite reports neither as corruption nor as a full disk.
+pub(super) fn sqlite_failure(message: &str) -> Error {
+    Error::Unavailable(format!("{SQLITE_FAILURE_PREFIX}{message}"))
+}
+
+/// Returns SQLite's own message from an error that [`sqlite_failure`] made.
+pub(super) fn as_sqlite_failure(error: &Error) -> Option<&str> {
+    match error {
+        Error::Unavailable(text) => text.strip_prefix(SQLITE_FAILURE_PREFIX),
+        Error::Invalid(_) | Error::NotFound(_) | Error::Denied(_) => None,
+    }
 }
 
 /// The error for damage that was just found. `reason` follows the file's name in a sentence.

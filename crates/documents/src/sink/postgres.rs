@@ -157,7 +157,7 @@ impl Postgres {
         let result = work(&mut connection);
         let is_usable = match &result {
             Ok(_) => true,
-            Err(error @ Error::Unavailable(_)) if *error != errors::locked() => false,
+            Err(error @ Error::Unavailable(_)) if !errors::is_locked(error) => false,
             Err(_) => connection.roll_back(CANCEL_TIMEOUT),
         };
         *slot = is_usable.then_some(connection);

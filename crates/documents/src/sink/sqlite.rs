@@ -126,7 +126,7 @@ impl Sqlite {
             {
                 // A file's first entry in the inventory needs space. On a full disk only a deletion
                 // can free it, so the write must not fail.
-                Err(error) if error == errors::full() => Ok(result),
+                Err(error) if errors::is_full(&error) => Ok(result),
                 listed => listed.map(|()| result),
             }
         })
@@ -135,7 +135,7 @@ impl Sqlite {
     fn open_writer(&self) -> Result<Writer, Error> {
         let writer = match Writer::open(&self.path) {
             // Opening needs some space, so give up the reserve and try once more.
-            Err(error) if error == errors::full() => {
+            Err(error) if errors::is_full(&error) => {
                 self.inventory.reserve.release();
                 Writer::open(&self.path)?
             }
@@ -297,7 +297,7 @@ impl From<rusqlite::Error> for Error {
         } else if error.sqlite_error().is_some_and(is_full) {
             errors::full()
         } else {
-            Self::Unavailable(format!("SQLite failed: {}", message(&error)))
+            errors::sqlite_failure(&message(&error))
         }
     }
 }

@@ -200,7 +200,7 @@ impl Copies {
             self.existing(db, name)
         });
 
-        if stored == Err(errors::full()) {
+        if stored.as_ref().is_err_and(errors::is_full) {
             // The disk is full. Apply the source's deletions now, so that there may be space when
             // the page is sent again.
             let step = |db: &Transaction<'_>, rows_max| {

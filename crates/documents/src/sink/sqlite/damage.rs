@@ -323,9 +323,8 @@ impl Sqlite {
 /// Returns the damage that an error of a closed file shows. In such a file, a table or column of
 /// the broker can be missing only through damage.
 fn offline_damage(error: &Error) -> Option<String> {
-    let text = error.to_string();
-    let reason = text.strip_prefix("SQLite failed: ");
-    match reason
+    // SQLite has no specific error code for these failures.
+    match errors::as_sqlite_failure(error)
         .filter(|reason| reason.starts_with("no such ") || reason.starts_with("unsupported file"))
     {
         Some(reason) => Some(format!("is damaged: {reason}")),

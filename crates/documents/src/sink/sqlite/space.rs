@@ -36,7 +36,7 @@ impl Sqlite {
         let mut rows_max = DOCUMENTS_MAX;
         loop {
             match self.write(|transaction| change(transaction, rows_max)) {
-                Err(error) if error == errors::full() && rows_max > 1 => self.give_reserve_to_wal(),
+                Err(error) if errors::is_full(&error) && rows_max > 1 => self.give_reserve_to_wal(),
                 outcome => return outcome,
             }
             rows_max /= 4;

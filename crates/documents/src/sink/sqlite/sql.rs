@@ -94,13 +94,11 @@ pub(super) fn run(
     let interruption = supervise(&mut db, deadline, readable_bytes)?;
     access.enforce(&mut db)?;
     let calls_max = CALL_BYTES_MAX / i64::from(value_bytes_max);
-    execute(&db, query, &access, calls_max).map_err(|error| {
+    execute(&db, query, &access, may_read, calls_max).map_err(|error| {
         // SQLite's errors for a denial or an interruption are generic, so prefer the recorded
         // reason.
         let refusal = access.refusal().or_else(|| interruption.get().cloned());
-        refusal
-            .or_else(|| hide_absence(&error, may_read))
-            .unwrap_or(error)
+        refusal.unwrap_or(error)
     })
 }
 
@@ -171,10 +169,13 @@ fn supervise(
 }
 
 /// Turns "no such table" into a denial, so that a user without permission gets the same answer
-/// whether or not the collection exists.
-fn hide_absence(error: &Error, may_read: &dyn Fn(&CollectionName) -> bool) -> Option<Error> {
-    let text = error.to_string();
-    let qualified = text.strip_prefix("SQL error: no such table: ")?;
+/// whether or not the collection exists. SQLite has no specific error code for a missing table.
+fn hide_absence(
+    error: &rusqlite::Error,
+    may_read: &dyn Fn(&CollectionName) -> bool,
+) -> Option<Error> {
+    let text = message(error);
+    let qualified = text.strip_prefix("no such table: ")?;
     let table = qualified.rsplit('.').next()?;
     if may_read(&table.parse().ok()?) {
         return None;
@@ -186,13 +187,16 @@ fn execute(
     db: &Connection,
     query: &str,
     access: &Access,
+    may_read: &dyn Fn(&CollectionName) -> bool,
     calls_max: i64,
 ) -> Result<SqlResult, Error> {
     // SQLite would ignore the text after a NUL.
     if query.contains('\0') {
         return Err(access::not_a_select());
     }
-    let mut statement = db.prepare(query).map_err(statement_error)?;
+    let user_error =
+        |error| hide_absence(&error, may_read).unwrap_or_else(|| statement_error(error));
+    let mut statement = db.prepare(query).map_err(user_error)?;
     if !statement.readonly() || statement.is_explain() != 0 || statement.column_count() == 0 {
         return Err(access::not_a_select());
     }
@@ -205,8 +209,8 @@ fn execute(
     let columns: Vec<_> = statement.column_names().map(str::to_owned).collect();
     let mut rows = Vec::new();
     let mut memory = Memory::new();
-    let mut cursor = statement.query([]).map_err(statement_error)?;
-    while let Some(row) = cursor.next().map_err(statement_error)? {
+    let mut cursor = statement.query([]).map_err(user_error)?;
+    while let Some(row) = cursor.next().map_err(user_error)? {
         if rows.len() == ROWS_MAX {
             return Err(Error::Invalid(format!(
                 "the result has more than {ROWS_MAX} rows: add a LIMIT clause"
