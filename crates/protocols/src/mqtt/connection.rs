@@ -242,7 +242,7 @@ impl Handler for Connection {
                 self.redirect_or(ReasonCode::ShuttingDown);
             }
             ServerClose::Transfer(text) | ServerClose::BackendUnavailable(text) => {
-                self.close_for_now(text)
+                self.close_for_now(text);
             }
             ServerClose::Operator(_) => {
                 // Apply pending permission changes first, because a revoked login has a more
