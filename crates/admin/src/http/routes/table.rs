@@ -43,7 +43,7 @@ use crate::http::objects::{
 };
 use crate::http::pages::{console, docs};
 
-/// Builds `ROUTES` from the rows. Only the `documented` section appears in the OpenAPI document.
+/// Builds `ROUTES` from the rows. Only the `documented` section appears in the API description.
 macro_rules! routes {
     ($($section:ident {$(
         $method:ident $path:literal => $($handler:ident)::+, $access:expr, $rule:expr,

@@ -28,7 +28,7 @@ fn openapi_document_is_current() {
     );
 }
 
-/// Builds the OpenAPI document. Panics if a handler's `utoipa::path` does not have exactly the
+/// Builds the API description. Panics if a handler's `utoipa::path` does not have exactly the
 /// method and path of its row in the route table.
 fn generate() -> Value {
     let mut api = OpenApi::default();
