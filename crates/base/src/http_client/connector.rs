@@ -8,21 +8,20 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper::Uri;
-use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower_service::Service;
 
+use super::Failure;
 use super::limiter::TIMED_OUT;
-use super::proxy::Proxy;
+use super::proxy::{Proxy, read_connect_response};
 use super::urls::{host, is_https, port};
-use super::{Failure, cause_of};
 
 /// Connects to the origin of a URL.
 #[derive(Clone)]
@@ -44,7 +43,9 @@ impl Connector {
 
     async fn connect(self, url: Uri) -> Result<TokioIo<Box<dyn Stream>>, Failure> {
         let socket = match &self.proxy {
-            Some(proxy) if proxy.applies_to(&url) => open_tunnel(proxy, &url).await?,
+            Some(proxy) if proxy.applies_to(&url) => open_tunnel(proxy, &url)
+                .await
+                .map_err(|error| format!("cannot connect through HTTPS_PROXY: {error}"))?,
             _ => open_socket(&url).await?,
         };
         if !is_https(&url) {
@@ -91,32 +92,12 @@ async fn open_socket(url: &Uri) -> Result<TcpStream, Failure> {
     Ok(socket)
 }
 
-/// Returns a connection to the proxy that leads to the host of `url` (RFC 9110 §9.3.6).
+/// Returns a connection to the proxy that leads to the host of `url`.
 async fn open_tunnel(proxy: &Proxy, url: &Uri) -> Result<TcpStream, Failure> {
-    let mut tunnel = Tunnel::new(proxy.url.clone(), TcpConnector);
-    if let Some(authorization) = &proxy.authorization {
-        tunnel = tunnel.with_auth(authorization.clone());
-    }
-    let socket = tunnel
-        .call(url.clone())
-        .await
-        .map_err(|error| format!("cannot connect through HTTPS_PROXY: {}", cause_of(&error)))?;
-    Ok(socket.into_inner())
-}
-
-/// Connects a [`Tunnel`] to its proxy.
-struct TcpConnector;
-
-impl Service<Uri> for TcpConnector {
-    type Response = TokioIo<TcpStream>;
-    type Error = Failure;
-    type Future = Connecting<Self::Response>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Failure>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, url: Uri) -> Self::Future {
-        Box::pin(async move { open_socket(&url).await.map(TokioIo::new) })
-    }
+    let mut socket = open_socket(&proxy.url).await?;
+    socket
+        .write_all(proxy.connect_request(url).as_bytes())
+        .await?;
+    read_connect_response(&mut socket).await?;
+    Ok(socket)
 }
