@@ -15,8 +15,6 @@ const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
 pub struct Options {
     /// Whether a number without a unit counts seconds. Otherwise it is refused.
     pub number_is_seconds: bool,
-    /// Whether a final `m` means months, as in mosquitto. Otherwise it means minutes.
-    pub m_is_month: bool,
     /// The lengths of a month and a year.
     pub calendar: Calendar,
 }
@@ -32,7 +30,6 @@ impl Options {
     pub const fn unit_required(calendar: Calendar) -> Self {
         Self {
             number_is_seconds: false,
-            m_is_month: false,
             calendar,
         }
     }
@@ -58,7 +55,7 @@ impl Calendar {
         year_seconds: 31_556_952,
     };
 
-    /// A month has 30 days and a year 365, as in RabbitMQ and mosquitto.
+    /// A month has 30 days and a year 365, as in RabbitMQ.
     pub const WHOLE_DAYS: Self = Self {
         month_seconds: 30 * DAY_SECONDS,
         year_seconds: 365 * DAY_SECONDS,
@@ -87,6 +84,8 @@ pub enum DurationError {
     MissingUnit,
     /// The duration is negative, or the number of seconds is too large.
     OutOfRange,
+    /// The sum of the units exceeds 64 bits of seconds.
+    TooLong,
     /// The text has none of the known forms.
     Malformed,
 }
@@ -100,27 +99,28 @@ pub fn parse(text: &str, options: Options) -> Result<Duration, DurationError> {
         return Duration::try_from_secs_f64(number).map_err(|_| DurationError::OutOfRange);
     }
 
-    let text = spell_out_units(text, options);
+    let text = spell_out_units(text);
     match text.parse::<Span>() {
         Ok(span) if span.is_negative() => Err(DurationError::OutOfRange),
         Ok(span) => Ok(options.calendar.length_of(&span)),
         // `humantime` is the fallback for what `jiff` refuses: units in any order, and fractions of
         // days and longer units. It always uses the Julian calendar.
-        Err(_) => humantime::parse_duration(&text).map_err(|_| DurationError::Malformed),
+        Err(_) => humantime::parse_duration(&text).map_err(|error| {
+            // A fraction that is too precise is reported as an overflow too.
+            if error == humantime::DurationError::NumberOverflow && !text.contains('.') {
+                DurationError::TooLong
+            } else {
+                DurationError::Malformed
+            }
+        }),
     }
 }
 
-/// Replaces the one-letter units of RabbitMQ and mosquitto by words that `jiff` and `humantime`
-/// accept.
-fn spell_out_units(text: &str, options: Options) -> String {
+/// Replaces the one-letter units of RabbitMQ by words that `jiff` and `humantime` accept.
+fn spell_out_units(text: &str) -> String {
     let is_iso_8601 = text.contains(['P', 'p']);
     if is_iso_8601 {
         return text.to_owned();
-    }
-    if options.m_is_month
-        && let Some(count) = text.strip_suffix('m')
-    {
-        return format!("{count}months");
     }
     text.replace('D', "days")
         .replace('M', "months")
@@ -155,16 +155,11 @@ mod tests {
     fn options_select_the_meaning() {
         let gregorian = Options::unit_required(Calendar::GREGORIAN);
         let rabbitmq = Options::unit_required(Calendar::WHOLE_DAYS);
-        let mosquitto = Options {
-            m_is_month: true,
-            ..rabbitmq
-        };
         for (text, options, seconds) in [
             ("1mo", gregorian, 2_629_746),
             ("1y", gregorian, 12 * 2_629_746),
             ("P1Y1M", rabbitmq, 395 * 86_400),
             ("2m", rabbitmq, 120),
-            ("2m", mosquitto, 60 * 86_400),
         ] {
             assert_eq!(
                 parse(text, options),

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::{Offset, TimeZone};
 
-use crate::duration::{self, Calendar};
+use crate::duration::{self, Calendar, DurationError};
 
 /// Selects the meaning of the spellings that have more than one.
 #[derive(Clone, Debug)]
@@ -58,13 +58,25 @@ pub fn parse(text: &str, options: &Options) -> Result<i64, TimeError> {
         }
         return from_epoch(number);
     }
-    if let Ok(time) = parse_iso(text, &options.zone).or_else(|_| parse_rfc3339(text)) {
+    let zone = zone_of(text, &options.zone)?;
+    if let Ok(time) = parse_iso(text, &zone).or_else(|_| parse_rfc3339(text)) {
         return Ok(time);
     }
     if text.contains(':') && !options.clock_is_age {
         return Err(TimeError::Malformed);
     }
     subtract_age(options.now_ms, text)
+}
+
+/// Returns the zone that a time without an offset names in brackets, or else the `default`.
+fn zone_of(text: &str, default: &TimeZone) -> Result<TimeZone, TimeError> {
+    match Pieces::parse(text) {
+        Ok(pieces) if pieces.offset().is_none() => {
+            let named = pieces.to_time_zone().map_err(|_| TimeError::UnknownZone)?;
+            Ok(named.unwrap_or_else(|| default.clone()))
+        }
+        Ok(_) | Err(_) => Ok(default.clone()),
+    }
 }
 
 /// Parses an ISO 8601 date, with or without a time. Without an offset, it is local to `zone`.
@@ -123,8 +135,11 @@ fn parse_rfc3339(text: &str) -> Result<i64, TimeError> {
 
 fn subtract_age(now_ms: i64, text: &str) -> Result<i64, TimeError> {
     let options = duration::Options::unit_required(Calendar::GREGORIAN);
-    let age = duration::parse(text, options).map_err(|_| TimeError::Malformed)?;
-    let age_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
+    let age_ms = match duration::parse(text, options) {
+        Ok(age) => i64::try_from(age.as_millis()).unwrap_or(i64::MAX),
+        Err(DurationError::TooLong) => i64::MAX,
+        Err(_) => return Err(TimeError::Malformed),
+    };
     Ok(now_ms.saturating_sub(age_ms))
 }
 
@@ -151,6 +166,7 @@ mod tests {
             "2026-12-27 03:00:00+03:00",
             "2026-12-27T03:00+0300",
             "2026-12-27T03:00+03:00[Europe/Istanbul]",
+            "2026-12-27T03:00[Europe/Istanbul]",
             "2026-12-27T00:00",
             "2026-12-27",
             "1798329600",
@@ -165,6 +181,7 @@ mod tests {
         ] {
             assert_eq!(parse(text, &options), Ok(MIDNIGHT), "{text}");
         }
+        assert!(parse("999999999999999999d", &options).unwrap() < 0);
         assert_eq!(parse("now", &options), Ok(options.now_ms));
         assert_eq!(
             parse("9999-12-31T23:59:59Z", &options),
@@ -187,6 +204,10 @@ mod tests {
 
     #[test]
     fn malformed_times_are_refused() {
+        assert_eq!(
+            parse("2026-12-27T00:00[No/Where]", &two_hours_later()),
+            Err(TimeError::UnknownZone)
+        );
         for text in [
             "",
             "yesterday",

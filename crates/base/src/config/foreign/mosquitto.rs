@@ -6,8 +6,6 @@ mod keys;
 mod listeners;
 mod syntax;
 
-use menzil_parse::duration::{self, Calendar};
-
 use std::path::Path;
 
 use super::Translation;
@@ -101,14 +99,25 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
 }
 
 /// Reads a duration such as `14d`. The unit `m` is a month.
+/// This is mosquitto's own grammar, in which `1h30m` is an error.
 fn parse_seconds(entry: &Entry) -> Result<u64, ConfigError> {
-    let options = duration::Options {
-        m_is_month: true,
-        ..duration::Options::unit_required(Calendar::WHOLE_DAYS)
-    };
-    duration::parse(entry.word(), options)
-        .map(|duration| duration.as_secs())
-        .map_err(|_| entry.invalid("a number followed by s, h, d, w, m or y"))
+    const DAY: u64 = 86_400;
+    let units = [
+        ('s', 1),
+        ('h', 3600),
+        ('d', DAY),
+        ('w', 7 * DAY),
+        ('m', 30 * DAY),
+        ('y', 365 * DAY),
+    ];
+    for (unit, unit_seconds) in units {
+        if let Some(digits) = entry.word().strip_suffix(unit)
+            && let Ok(count) = digits.parse::<u64>()
+        {
+            return Ok(count.saturating_mul(unit_seconds));
+        }
+    }
+    Err(entry.invalid("a number followed by s, h, d, w, m or y"))
 }
 
 fn translate_storage(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
