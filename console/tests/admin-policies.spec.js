@@ -27,11 +27,9 @@ test('task 8: set a TTL by policy, with a preview', async ({ page, broker, open,
   await page.keyboard.type('600000');
   await expect(dialog).toContainText('Milliseconds that a message may wait');
   await expect(dialog.getByRole('status')).toHaveText(
-    'Applies to 2 queues. Displaces policy old on 1 queue. They lose its settings, such as a dead letter exchange or retention, unless you add layered. Another policy takes precedence on 1 queue.',
+    'Applies to 2 queues. Displaces policy old on 1 queue. They lose its settings, such as a dead letter exchange or retention, unless you add layered. Another policy takes precedence on 1 queue. A layered policy can inherit from this one.',
   );
-  await expect(dialog).toContainText(
-    'after 10 min in the queue. The TTL does not apply to the 3 messages already there.',
-  );
+  await expect(dialog).toContainText('after 10 min in the queue.');
   await expectAccessible(page);
   await page.keyboard.press('Enter');
   await expect(page.getByRole('row', { name: 'message-ttl: 600000' })).toBeVisible();
@@ -55,14 +53,14 @@ test('a TTL leaves existing messages, as the preview says', async ({ page, broke
   await page.getByLabel('Pattern').fill('jobs');
   await button(page, '+ Message TTL').click();
   await page.keyboard.type('0');
-  await expect(page.getByText('does not apply to the 2 messages')).toBeVisible();
+  await expect(page.getByText('New messages are discarded')).toBeVisible();
   await button(page, 'Add policy').click();
   await expect(page.getByRole('dialog')).toBeHidden();
   await fill(broker, 'jobs', 3);
   await expect.poll(async () => (await broker.api('GET', 'queues/%2F/jobs')).messages).toBe(2);
 });
 
-test('a warning that was not yet shown stops the first submission', async ({ page, broker, open }) => {
+test('a length limit has a warning even while the queue is empty', async ({ page, broker, open }) => {
   await declare(broker, 'jobs');
   await open('#/policies');
   await button(page, 'Add a policy').click();
@@ -71,11 +69,9 @@ test('a warning that was not yet shown stops the first submission', async ({ pag
   await page.keyboard.type('2');
   await page.getByLabel('Pattern').fill('jobs');
   await expect(page.getByText('Applies to 1 queue.')).toBeVisible();
+  await expect(page.getByText('can discard their oldest messages')).toBeVisible();
   await fill(broker, 'jobs', 5);
   await button(page, 'Add policy').click();
-  await expect(page.getByText('exceed the max length by 3 messages')).toBeVisible();
-  expect(await broker.api('GET', 'policies')).toEqual([]);
-  await button(page, 'Add and allow discarding').click();
   await expect(page.getByRole('dialog')).toBeHidden();
   expect((await broker.api('GET', 'queues/%2F/jobs')).messages).toBe(2);
 });
@@ -90,11 +86,11 @@ test('on a phone, a warning that is out of view stops the first submission', asy
   await page.keyboard.type('1');
   await page.getByLabel('Pattern').fill('jobs');
   await page.getByLabel('Name', { exact: true }).fill('unused');
-  await expect(page.getByText('Queues without consumers hold 5 messages.')).toBeAttached();
+  await expect(page.getByText('Applies to 1 queue.')).toBeAttached();
   await page.keyboard.press('Enter');
-  await expect(page.getByText('This can discard messages.')).toBeInViewport();
+  await expect(page.getByText('queues are deleted with all their messages')).toBeInViewport();
   expect(await broker.api('GET', 'policies')).toEqual([]);
-  await button(page, 'Add and allow discarding').click();
+  await button(page, 'Add policy').click();
   await expect.poll(() => broker.api('GET', 'queues')).toEqual([]);
 });
 
@@ -135,7 +131,7 @@ test('an operator policy is reached from a queue, edited and deleted', async ({ 
   await expect(page.getByRole('row', { name: 'max-length: 7' })).toBeVisible();
   expect((await broker.api('GET', path)).definition).toEqual({ 'max-length': 7 });
   await page.getByRole('button', { name: /^Delete <img/ }).click();
-  await expect(page.getByRole('dialog')).toContainText('It applies to 2 queues.');
+  await expect(page.getByRole('dialog')).toContainText('It applies to 2 queues at present.');
   await expectAccessible(page);
   await button(page, 'Delete operator policy').click();
   await expect(page.getByRole('dialog')).toBeHidden();
@@ -179,34 +175,14 @@ test('policies are listed winner first, an unused one is marked, and the preview
   expect(effective_policy_definition).toEqual({ 'max-length': 9, 'message-ttl': 9 });
 });
 
-test('narrowing a policy warns of the limits that take its place', async ({ page, broker, open }) => {
-  await declare(broker, 'jobs');
-  await broker.api('PUT', 'policies/%2F/all', { pattern: '.', definition: { 'max-length': 1 } });
-  await broker.api('PUT', 'policies/%2F/long', { pattern: 'jobs', priority: 1, definition: { 'max-length': 9 } });
+test('saving and deleting name the possible losses even if nothing matches', async ({ page, broker, open }) => {
+  await broker.api('PUT', 'policies/%2F/idle', { pattern: 'nothing', definition: { 'dead-letter-exchange': '' } });
   await open('#/policies');
-  await button(page, 'Edit long').click();
-  await expect(page.getByText('Applies to 1 queue.')).toBeVisible();
-  await expect(button(page, 'Save policy')).toBeVisible();
-  await page.getByRole('dialog').getByLabel('Pattern').fill('other');
-  await expect(page.getByText('the next matching policy takes its place')).toBeVisible();
-  await expect(button(page, 'Save and allow discarding')).toBeVisible();
+  const dialog = page.getByRole('dialog');
+  for (const action of ['Edit idle', 'Delete idle']) {
+    await button(page, action).click();
+    await expect(dialog.getByText('can discard messages in any state')).toBeInViewport();
+    await expect(dialog.getByRole('alert')).toHaveCount(0);
+    await button(dialog, 'Cancel').click();
+  }
 });
-
-for (const [change, name, pattern, key, warning] of [
-  ['narrowed', 'keep', 'other', 'Retain messages', 'Without retention'],
-  ['removed', 'keep', 'topic', 'Max weight', 'Without retention'],
-  ['displaced', 'first', 'topic', 'Max weight', 'Without retention'],
-  ['lowered', 'keep', 'topic', 'Retain messages', 'exceed the new limits'],
-]) {
-  test(`the form warns when retention is ${change}`, async ({ page, broker, open }) => {
-    await broker.api('PUT', 'policies/%2F/keep', { pattern: 'topic', definition: { 'retain-messages': 9 } });
-    await open('#/policies');
-    await button(page, 'Add a policy').click();
-    const dialog = page.getByRole('dialog');
-    await dialog.getByLabel('Name', { exact: true }).fill(name);
-    await button(dialog, `+ ${key}`).click();
-    await page.keyboard.type('1');
-    await dialog.getByLabel('Pattern').fill(pattern);
-    await expect(dialog.getByRole('alert')).toContainText(warning);
-  });
-}

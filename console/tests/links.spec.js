@@ -18,9 +18,11 @@ test('links: a policymaker adds, pauses, resumes, restarts and deletes a shovel'
   await button(page, 'Add shovel').click();
   await expect(table(page, 'links')).toContainText(/<b>old<\/b>.*new.*running/s);
   await button(page, 'Pause move').click();
+  await button(page.getByRole('dialog'), 'Pause').click();
   await expect(table(page, 'links')).toContainText('paused');
   await button(page, 'Resume move').click();
   await button(page, 'Restart move').click();
+  await button(page.getByRole('dialog'), 'Restart').click();
   await expect(page.getByText('Restarted move.')).toBeVisible();
   await link(page, 'move').click();
   await expect(table(page, 'history')).toContainText(/running.*paused.*running.*starting/s);
@@ -45,10 +47,12 @@ test('links: a finding leads to the failed link, and no page shows its password'
   await expect(table(page, 'history')).toContainText(/failed.*refused/is);
   await expect(figure(page, 'Lag')).toContainText('Unknown');
   await button(page, 'Restart amq.topic from east').click();
+  await button(page.getByRole('dialog'), 'Restart').click();
   await expect(page.getByText('Restarted amq.topic')).toBeVisible();
   await link(page, 'east').click();
   await expect(figure(page, 'uri')).toContainText('amqp://nobody:***@127.0.0.1');
   await button(page, 'Pause east').click();
+  await button(page.getByRole('dialog'), 'Pause').click();
   await expect(table(page, 'federation links')).toContainText('paused');
   await expectAccessible(page);
   expect(await page.content()).not.toContain('hush');
@@ -68,6 +72,7 @@ test('links: an upstream set pauses and resumes its links', async ({ page, broke
   await broker.api('PUT', 'policies/%2F/f', { pattern: '^amq.topic$', definition });
   await open('#/links');
   await button(page, 'Pause sites').click();
+  await button(page.getByRole('dialog'), 'Pause').click();
   await expect(table(page, 'links')).toContainText(/amq.topic from east.*paused.*sites.*east.*paused/s);
   await button(page, 'Resume sites').click();
   await expect(table(page, 'links')).not.toContainText('paused');
@@ -90,6 +95,7 @@ test('links: a bridge shows why it fails and its lag, and can be paused', async 
   await expect(table(page, 'links')).toContainText(/Lag.*up.*failed.*check remote_username/s);
   expect(await page.content()).not.toContain('hush');
   await button(page, 'Pause up').click();
+  await button(page.getByRole('dialog'), 'Pause').click();
   await expect(table(page, 'links')).toContainText('paused');
 });
 

@@ -10,3 +10,7 @@ export const DISCONNECT_LOSS = `A disconnected client's exclusive queues and non
 /** It follows when a link stops consuming from a queue. */
 export const LINK_SOURCE_LOSS =
   'An auto-delete source queue without other consumers can be deleted with all its messages, and a delivery limit can discard the messages in transit.';
+
+/** It can follow every change of a policy. Counts cannot rule it out, so it is always shown. */
+export const POLICY_LOSS =
+  'A policy change can discard messages in any state, including later ones, stream contents, retained and delayed messages, and the upstream queues of federation. The cause can be a key that is set or no longer applies, or another policy that then applies. Counts show the present state and do not limit what is affected.';

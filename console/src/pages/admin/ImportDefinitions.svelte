@@ -8,6 +8,7 @@
   import Table from '../../components/Table.svelte';
   import { attempt, toast } from '../../lib/feedback.svelte';
   import { count, plural, visible } from '../../lib/format';
+  import { POLICY_LOSS } from '../../lib/losses';
   import { route } from '../../lib/route.svelte';
   import { masked } from './link';
   import { requested } from './request.svelte';
@@ -76,9 +77,9 @@
     {#if preview}
       <p role="status">
         <b>This import creates {plural(total('created'), 'definition')} and changes {count(total('changed'))}.</b>
-        It deletes none. Passwords, permissions, policies, links and ingest rules take effect at once, which can discard messages
-        and documents.
+        Passwords, permissions, policies, links and ingest rules take effect at once, which can discard messages and documents.
       </p>
+      <p class="notice">{POLICY_LOSS}</p>
       <Table
         label="Differences"
         rows={preview.kinds}

@@ -5,9 +5,10 @@
   import Tabs from '../../components/Tabs.svelte';
   import { attempt, confirm, toast } from '../../lib/feedback.svelte';
   import { count, value, visible } from '../../lib/format';
+  import { POLICY_LOSS } from '../../lib/losses';
   import { route } from '../../lib/route.svelte';
   import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
-  import { APPLY_TO, lossesWithout, objects, pathOf, policiesOf } from './policy';
+  import { APPLY_TO, objects, pathOf, policiesOf } from './policy';
   import PolicyForm from './PolicyForm.svelte';
   import RowActions from './RowActions.svelte';
 
@@ -36,15 +37,13 @@
     usage ? objects(usage.queues, usage.exchanges) : undefined;
 
   /** The question gives the numbers of this moment, even while updates are paused. */
-  async function remove({ vhost, name, definition }: Policy): Promise<void> {
+  async function remove({ vhost, name }: Policy): Promise<void> {
     const path = pathOf(operator);
     const current = (await policiesOf(vhost, operator, true)).find((one) => one.name === name);
     const users = (current && usersOf(current)) ?? 'an unknown number of objects';
     confirm({
       title: `Delete ${kind} ${name}?`,
-      text: users
-        ? `It applies to ${users}. The next matching ${kind}, if there is one, takes its place at once, and its limits can discard messages. ${lossesWithout(definition).join(' ')}`
-        : `No queue or exchange has it as its ${kind}.`,
+      text: users ? `It applies to ${users} at present. ${POLICY_LOSS}` : POLICY_LOSS,
       action: `Delete ${kind}`,
       run: () => api.delete(path, { vhost, name }).then(() => toast(`Deleted ${name}.`)),
     });

@@ -9,19 +9,9 @@
   import Form from '../../components/Form.svelte';
   import VhostField from '../../components/VhostField.svelte';
   import { toast } from '../../lib/feedback.svelte';
-  import { duration, plural, visible } from '../../lib/format';
-  import {
-    APPLY_TO,
-    hasSameScope,
-    KEYS,
-    losses,
-    lossesByReplacing,
-    objects,
-    pathOf,
-    policiesOf,
-    priorityToWin,
-    targetOf,
-  } from './policy';
+  import { duration, visible } from '../../lib/format';
+  import { POLICY_LOSS } from '../../lib/losses';
+  import { APPLY_TO, KEYS, losses, pathOf, objects, policiesOf, priorityToWin, targetOf } from './policy';
   import PolicyPreview from './PolicyPreview.svelte';
   import { requested } from './request.svelte';
 
@@ -47,7 +37,9 @@
   /** An entry that is still being typed is left out of the preview. */
   function complete(entry: Entry): Record<string, unknown> {
     try {
-      return entry.text ? tableOf([entry]) : {};
+      return entry.text || /^(dead-letter-(exchange|routing-key)|alternate-exchange)$/.test(entry.name)
+        ? tableOf([entry])
+        : {};
     } catch {
       return {};
     }
@@ -62,62 +54,38 @@
     const body = { ...policy, name: name || 'new', operator, definition: { layered: false, ...policy.definition } };
     const [preview, policies] = await Promise.all([
       api.post('/api/previews/policy/{vhost}', { vhost }, body),
-      policiesOf(vhost, operator, true),
+      policiesOf(vhost, operator),
     ]);
-    const stored = name === '' ? undefined : policies.find((one) => one.name === name);
-    const replaces = !before && stored !== undefined;
-    const isSameScope = hasSameScope(policy, stored);
-    const added = Object.entries(policy.definition).filter(
-      ([key, value]) => !isSameScope || value !== stored?.definition[key],
-    );
-    // Another overflow behaviour can make an unchanged limit discard messages.
-    const changed =
-      policy.definition.overflow === stored?.definition.overflow ? Object.fromEntries(added) : policy.definition;
-    const winningPriority = await priorityToWin(vhost, operator, name, preview);
-    const warnings = [...losses(changed, preview), ...lossesByReplacing({ name, ...policy }, policies, preview)];
-    return { preview, replaces, winningPriority, ttl: changed['message-ttl'], warnings };
+    const replaces = !before && policies.some((one) => one.name === name);
+    return { preview, replaces, winningPriority: await priorityToWin(vhost, operator, name, preview) };
   }
 
-  const effect = requested(
-    () => (pattern || before ? draftOf(Object.assign({}, ...entries.map(complete))) : undefined),
-    examine,
-  );
-  const warnings = $derived(effect.data?.warnings ?? []);
+  const definition: Record<string, unknown> = $derived(Object.assign({}, ...entries.map(complete)));
+  const effect = requested(() => (pattern || before ? draftOf(definition) : undefined), examine);
+  const warnings = $derived(losses(definition));
   const verb = $derived(before ? 'Save' : effect.data?.replaces ? 'Replace' : 'Add');
 
   async function save(): Promise<void> {
     const draft = draftOf(tableOf(entries));
     // On a small screen, Enter can submit the form while the warning is out of view.
     const isOutOfView = (notice?.getBoundingClientRect().bottom ?? 0) > innerHeight;
-    const shown = isOutOfView ? undefined : effect.data;
+    const shown = effect.data;
     // If only the preview fails, for example by its time limit, the policy can still be set.
     const now = await examine(draft).catch(() => undefined);
-    // Counts change while clients work, which does not make a warning new.
-    const kindOf = (warning: string): string => warning.replace(/\d.*/, '');
-    const isNew = (warning: string): boolean => !shown?.warnings.map(kindOf).includes(kindOf(warning));
-    if (
-      now &&
-      (now.warnings.length > (shown?.warnings.length ?? 0) ||
-        now.warnings.some(isNew) ||
-        (now.replaces && !shown?.replaces))
-    ) {
+    if (isOutOfView || (now?.replaces && !shown?.replaces)) {
       effect.data = now;
       throw new Error('Nothing was changed yet. Read the warning above, then submit again.');
     }
     await api.put(pathOf(operator), { vhost, name, describe: true }, draft.policy);
-    const applied = now && (objects(now.preview.queues.winning, now.preview.exchanges.winning) || 'no existing object');
+    const applied = now && objects(now.preview.queues.winning, now.preview.exchanges.winning);
     toast(`Saved ${kind} ${name}.${applied ? ` It applies to ${applied}.` : ''}`);
     onclose();
   }
 </script>
 
 <Dialog title={before ? `Edit ${kind} ${before.name}` : `Add ${operator ? 'an' : 'a'} ${kind}`} wide {onclose}>
-  <Form
-    action="{verb} {warnings.length ? 'and allow discarding' : kind}"
-    danger={warnings.length > 0}
-    onsubmit={save}
-    oncancel={onclose}
-  >
+  <Form action="{verb} {kind}" danger={warnings.length > 0} onsubmit={save} oncancel={onclose}>
+    <p class="notice">{POLICY_LOSS}</p>
     <div class="columns">
       <div class="stack">
         <div class="fields">
@@ -142,7 +110,7 @@
         <ArgumentsField label="Definition" suggestions={KEYS.filter((key) => key.operator || !operator)} bind:entries />
       </div>
       <section class="stack" aria-label="Preview">
-        <h3>Preview</h3>
+        <h3>Matches at present</h3>
         {#if effect.data}
           <PolicyPreview
             preview={effect.data.preview}
@@ -152,16 +120,13 @@
             onlayer={() =>
               (entries = [...entries.filter(({ name }) => name !== 'layered'), ...entriesOf({ layered: true })])}
           />
-          {#if typeof effect.data.ttl === 'number'}
-            {const ready = $derived(effect.data.preview.messages.ready)}
+          {#if typeof definition['message-ttl'] === 'number'}
             <p class="notice">
-              New messages are discarded or dead-lettered after {duration(effect.data.ttl)} in the queue.
-              {#if ready}The TTL does not apply to the {plural(ready, 'message')} already there.{/if}
+              New messages are discarded or dead-lettered after {duration(definition['message-ttl'])} in the queue.
             </p>
           {/if}
         {:else if effect.error}
           <p class="notice warn" role="status">No preview: {visible(effect.error)}</p>
-          <p class="muted">Without a preview, this form cannot tell whether the change discards messages.</p>
         {:else}
           <p class="muted">Enter a pattern to see the queues and exchanges that it matches.</p>
         {/if}
@@ -170,7 +135,7 @@
     {#if warnings.length || effect.data?.replaces}
       <p class="notice warn" role="alert" bind:this={notice}>
         {#if effect.data?.replaces}The {kind} {visible(name)} already exists and will be replaced.{/if}
-        {#if warnings.length}<b>This can discard messages.</b> {warnings.join(' ')}{/if}
+        {warnings.join(' ')}
       </p>
     {/if}
   </Form>

@@ -40,12 +40,12 @@
 </script>
 
 <p role="status">
-  <b>{winning ? `Applies to ${winning}.` : 'Applies to no existing queue or exchange.'}</b>
+  <b>{winning ? `Applies to ${winning}.` : 'It is not the first policy of any queue or exchange at present.'}</b>
   {visible(displaced.join(' '))}
   {#if displaced.length && !isLayered}
     They lose its settings, such as a dead letter exchange or retention, unless you add <code>layered</code>.
   {/if}
-  {#if losing}Another policy takes precedence on {losing}.{/if}
+  {#if losing}Another policy takes precedence on {losing}. A layered policy can inherit from this one.{/if}
   {#if released}No longer applies to {released}.{/if}
 </p>
 {#if winningPriority !== undefined || (displaced.length && !isLayered)}

@@ -2,7 +2,7 @@
 
 import { api, type Schema } from '../../api';
 import type { Suggestion } from '../../components/arguments';
-import { bytes, duration, plural } from '../../lib/format';
+import { duration, plural } from '../../lib/format';
 
 export const APPLY_TO: Record<string, string> = {
   queues: 'Queues',
@@ -19,7 +19,7 @@ export const KEYS: (Suggestion & { operator?: true })[] = [
   { title: 'Message TTL', name: 'message-ttl', type: 'Number', operator: true, hint: 'Milliseconds that a message may wait' },
   { title: 'Auto expire', name: 'expires', type: 'Number', operator: true, hint: 'Milliseconds without use until the queue is deleted' },
   { title: 'Max length', name: 'max-length', type: 'Number', operator: true, hint: 'Ready messages' },
-  { title: 'Max length bytes', name: 'max-length-bytes', type: 'Number', operator: true, hint: 'Total body size of ready messages, in bytes' },
+  { title: 'Max length bytes', name: 'max-length-bytes', type: 'Number', operator: true, hint: 'Bytes of ready message bodies. A stream counts more than the bodies' },
   { title: 'Max age', name: 'max-age', type: 'String', hint: 'How long a stream keeps messages, such as 12h or 7D' },
   { title: 'Overflow behaviour', name: 'overflow', type: 'String', operator: true, hint: 'drop-head, reject-publish or reject-publish-dlx' },
   { title: 'Dead letter exchange', name: 'dead-letter-exchange', type: 'String', hint: 'An exchange name' },
@@ -83,110 +83,19 @@ export function objects(queues: number, exchanges: number): string {
   return [queues && plural(queues, 'queue'), exchanges && plural(exchanges, 'exchange')].filter(Boolean).join(' and ');
 }
 
-/** A sentence for each key that can discard existing messages. A TTL affects only new ones. */
-export function losses(
-  definition: Record<string, unknown>,
-  { messages, exchanges }: Schema['PolicyPreview'],
-): string[] {
+/** A sentence for each key that discards existing messages, in addition to `POLICY_LOSS`. */
+export function losses(definition: Record<string, unknown>): string[] {
   const { expires } = definition;
-  const { over_max_length: tooMany, over_max_length_bytes: tooLarge, without_consumers: unused } = messages;
-  const unlessRejecting = 'Queues that overflow by drop-head discard their oldest messages at once.';
-  return [
-    'max-length' in definition &&
-      tooMany > 0 &&
-      `These queues exceed the max length by ${plural(tooMany, 'message')}. ${unlessRejecting}`,
-    'max-length-bytes' in definition &&
-      tooLarge > 0 &&
-      `These queues exceed the max length by ${bytes(tooLarge)}. ${unlessRejecting}`,
-    'max-age' in definition && `Streams discard messages older than ${String(definition['max-age'])} at once.`,
-    definition.overflow === 'drop-head' &&
-      messages.ready > 0 &&
-      'Queues that exceed a length limit discard their oldest messages at once.',
-    exchanges.matching > 0 &&
-      Object.keys(definition).some((key) => key.startsWith('retain-')) &&
-      'Exchanges delete the retained messages that exceed the new limits.',
-    typeof expires === 'number' &&
-      unused > 0 &&
-      `Queues without consumers hold ${plural(unused, 'message')}. After ${duration(expires)} without use, they are deleted with their messages.`,
-  ].filter((sentence) => sentence !== false);
-}
-
-/** A sentence for each key without which messages are lost. */
-export function lossesWithout(definition: Record<string, unknown>): string[] {
   const has = (start: string): boolean => Object.keys(definition).some((key) => key.startsWith(start));
   return [
-    has('dead-letter-exchange') && 'Without a dead letter exchange, rejected and expired messages are dropped.',
-    definition['dead-letter-strategy'] === 'at-least-once' &&
-      'Without at-least-once dead-lettering, dead letters that no target accepts are dropped.',
-    has('overflow') &&
-      definition.overflow !== 'drop-head' &&
-      'Without the overflow behaviour, full queues discard their oldest messages.',
-    has('delivery-limit') && 'Without the delivery limit, that of the queue applies, which can be lower.',
-    (has('max-age') || has('max-length-bytes')) &&
-      "Without the policy's limits, a stream's own arguments apply, which can keep fewer messages.",
-    has('alternate-exchange') && 'Without an alternate exchange, unroutable messages are dropped.',
-    has('retain-') && 'Without retention, the messages that exchanges have retained are deleted.',
-    has('federation-') && 'Without federation, the messages that wait upstream for an exchange can be deleted.',
+    (has('max-length') || definition.overflow === 'drop-head') &&
+      'Queues and streams that exceed a length limit can discard their oldest messages at once.',
+    has('max-age') && `Streams discard messages older than ${String(definition['max-age'])} at once.`,
+    has('delivery-limit') &&
+      definition['delivery-limit'] !== -1 &&
+      'Messages that exceed the delivery limit are discarded or dead-lettered. Earlier deliveries count too.',
+    has('retain-') && 'Exchanges delete the retained messages that exceed the new limits.',
+    typeof expires === 'number' &&
+      `After ${duration(expires)} without use, queues are deleted with all their messages.`,
   ].filter((sentence) => sentence !== false);
-}
-
-type Draft = Pick<Schema['Policy'], 'name' | 'pattern' | 'apply-to' | 'priority' | 'definition'>;
-
-export function hasSameScope(draft: Omit<Draft, 'name'>, other: Draft | undefined): boolean {
-  return (['pattern', 'apply-to', 'priority'] as const).every((key) => draft[key] === other?.[key]);
-}
-
-const isLayered = ({ definition }: Draft): boolean => definition.layered === true;
-
-/** The settings of `old` that the draft ends. Another upstream ends the links of the old one. */
-function endedBy({ definition }: Draft, old: Draft): Record<string, unknown> {
-  const isEnded = ([key, value]: [string, unknown]): boolean =>
-    /^(federation-|dead-letter-strategy)/.test(key) ? definition[key] !== value : !(key in definition);
-  return Object.fromEntries(Object.entries(old.definition).filter(isEnded));
-}
-
-/**
- * A sentence for each loss that follows from the settings that a draft takes from objects, by replacing or displacing
- * a policy. `existing` must have its usage. The preview does not show what a layered policy inherits, so every policy
- * below it counts.
- */
-export function lossesByReplacing(
-  draft: Draft,
-  existing: Schema['Policy'][],
-  { queues, exchanges }: Schema['PolicyPreview'],
-): string[] {
-  const others = existing.filter(({ name }) => name !== draft.name);
-  const replaced = existing.find(
-    ({ name, usage }) => name === draft.name && (!usage || usage.queues + usage.exchanges > 0),
-  );
-  const displaced = others.filter(
-    ({ name }) => Object.hasOwn(queues.displaced, name) || Object.hasOwn(exchanges.displaced, name),
-  );
-  // Below a layered policy, the draft displaces others without taking precedence.
-  const isBelowLayered = others.some((other) => isLayered(other) && other.priority >= draft.priority);
-  const mayDisplaceInherited =
-    isBelowLayered &&
-    !hasSameScope(draft, replaced) &&
-    queues.matching + exchanges.matching > queues.winning + exchanges.winning;
-  const below = (policy: Draft): Draft[] => others.filter(({ priority }) => priority <= policy.priority);
-
-  const lost: Draft[] = replaced ? [replaced] : [];
-  if (!isLayered(draft)) {
-    lost.push(...displaced);
-    lost.push(...lost.filter(isLayered).flatMap(below), ...(mayDisplaceInherited ? below(draft) : []));
-  }
-  const sentences = lost.flatMap((old) => lossesWithout(endedBy(draft, old)));
-
-  if (replaced) {
-    if (queues.released + exchanges.released > 0 || (isBelowLayered && !hasSameScope(draft, replaced))) {
-      sentences.push(
-        'Where it no longer applies, the next matching policy takes its place at once, with its own limits.',
-        ...lossesWithout(replaced.definition),
-      );
-    }
-    if (isLayered(draft) && (!isLayered(replaced) || Object.keys(endedBy(draft, replaced)).length > 0)) {
-      sentences.push('The limits that it inherits from the next matching policy apply at once.');
-    }
-  }
-  return [...new Set(sentences)];
 }

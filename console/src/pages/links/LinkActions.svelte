@@ -1,7 +1,7 @@
 <!-- @component The buttons that restart, pause and resume a link. -->
 <script lang="ts">
   import { api } from '../../api';
-  import { attempt } from '../../lib/feedback.svelte';
+  import { attempt, confirm, toast } from '../../lib/feedback.svelte';
   import { visible } from '../../lib/format';
   import { LINK_SOURCE_LOSS } from '../../lib/losses';
   import { parameterOf, titleOf, type Link } from './link';
@@ -12,32 +12,40 @@
   const parameter = $derived(parameterOf(link));
   const verb = $derived(link.paused ? 'Resume' : 'Pause');
 
-  function restart(): Promise<unknown> {
-    const { vhost, name, id } = link;
-    if (link.kind === 'shovel') return api.delete('/api/shovels/vhost/{vhost}/{name}/restart', { vhost, name });
+  function restart({ kind, vhost, name, id }: Link): Promise<unknown> {
+    if (kind === 'shovel') return api.delete('/api/shovels/vhost/{vhost}/{name}/restart', { vhost, name });
     return api.delete('/api/federation-links/vhost/{vhost}/{id}/{node}/restart', { vhost, id, node: 'any' });
+  }
+
+  function ask(action: string, success: string, change: () => Promise<unknown>): void {
+    confirm({
+      title: `${action} ${title}?`,
+      text:
+        link.kind === 'bridge'
+          ? 'The bridge disconnects. Messages that no session keeps for it, such as those with QoS 0, can be lost.'
+          : LINK_SOURCE_LOSS,
+      action,
+      run: () => change().then(() => toast(success)),
+    });
+  }
+
+  function toggle(target: NonNullable<typeof parameter>): void {
+    const path = '/api/parameters/{component}/{vhost}/{name}';
+    if (link.paused) void attempt(() => api.put(`${path}/resume`, target), `Resumed ${title}.`);
+    else ask('Pause', `Paused ${title}.`, () => api.put(`${path}/pause`, target));
   }
 </script>
 
 {#if !link.paused && (link.kind === 'shovel' || link.kind === 'federation')}
   <button
-    title={LINK_SOURCE_LOSS}
     aria-label="Restart {visible(title)}"
-    onclick={() => attempt(restart, `Restarted ${title}.`)}
+    onclick={() => ask('Restart', `Restarted ${title}.`, restart.bind(undefined, link))}
   >
     Restart
   </button>
 {/if}
 {#if parameter}
-  <button
-    title={link.paused || link.kind === 'bridge' ? undefined : LINK_SOURCE_LOSS}
-    aria-label="{verb} {visible(title)}"
-    onclick={() =>
-      attempt(
-        () => api.put(`/api/parameters/{component}/{vhost}/{name}/${link.paused ? 'resume' : 'pause'}`, parameter),
-        `${verb}d ${title}.`,
-      )}
-  >
+  <button aria-label="{verb} {visible(title)}" onclick={() => toggle(parameter)}>
     {verb}
   </button>
 {/if}
