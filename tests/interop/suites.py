@@ -86,8 +86,8 @@ class Suite:
             finally:
                 if process.poll() is None:  # On SIGINT, pytest ends its fixtures, which also unmount file systems.
                     brokers.end_group(process, signal.SIGINT, 20)
-                    kill_processes_in(scratch)
                 brokers.end_group(process, signal.SIGKILL, 10)
+                kill_processes_in(scratch)
             output.seek(0)
             return code, output.read().decode(errors="replace")
 
@@ -104,10 +104,10 @@ def suite_directory():
 
 
 def kill_processes_in(directory):
-    """Kills the processes with an argument in a suite's TMPDIR, such as a broker whose fixture was still starting."""
+    """Kills the processes that inherited a suite's TMPDIR, such as a broker whose fixture was still starting."""
     for process in pathlib.Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            if os.fsencode(f"{directory}/") in (process / "cmdline").read_bytes():
+            if os.fsencode(f"TMPDIR={directory}") in (process / "environ").read_bytes():
                 os.kill(int(process.name), signal.SIGKILL)
 
 
