@@ -30,8 +30,8 @@ impl Authority for Everything {
 /// An authority that answers from the current catalog.
 pub(super) struct Internal {
     users: Arc<Users>,
-    /// Whether the client has the permissions of an anonymous client, which needs no account.
     user: Name,
+    /// Whether the client has the permissions of an anonymous client, which needs no account.
     is_anonymous: bool,
     /// The last expression with its variables substituted, cached to avoid compiling it again.
     filled: Mutex<Option<Expression>>,
