@@ -297,11 +297,11 @@ fn is_true(policy: &Value, key: &str) -> bool {
 /// Formats the definition as `KEY=VALUE, …`.
 fn definition_text(policy: &Value) -> String {
     let definition = policy.get("definition").and_then(Value::as_object);
-    let definition_text = definition.into_iter().flatten().map(|(key, value)| {
+    let pairs = definition.into_iter().flatten().map(|(key, value)| {
         let value = value.as_str().map_or_else(|| value.to_string(), shown);
         format!("{key}={value}")
     });
-    definition_text.collect::<Vec<_>>().join(", ")
+    pairs.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -360,8 +360,8 @@ mod tests {
                 "is set, and applies to nothing: max-length=5, and no streams act on that",
             ),
         ] {
-            let describe_policy = describe_policy(&policy(apply_to, definition, acts));
-            assert_eq!(describe_policy, format!("{set} {expected}\n"));
+            let line = describe_policy(&policy(apply_to, definition, acts));
+            assert_eq!(line, format!("{set} {expected}\n"));
         }
     }
 
