@@ -28,6 +28,7 @@ test('links: a policymaker adds, pauses, resumes, restarts and deletes a shovel'
   await expect(table(page, 'history')).toContainText(/running.*paused.*running.*starting/s);
   await button(page, 'Delete').click();
   await expect(page.getByRole('dialog')).toContainText('An auto-delete source queue');
+  await expect(page.getByRole('dialog')).toContainText('its source can expire');
   await button(page, 'Delete shovel').click();
   await expect(page.getByText('There are no links.')).toBeVisible();
 });

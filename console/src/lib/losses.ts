@@ -8,8 +8,10 @@ export const AUTO_DELETE_EXCHANGE_LOSS =
 export const DISCONNECT_LOSS = `A disconnected client's exclusive queues and non-persistent MQTT session are deleted with their messages. So is a transient auto-delete queue or a shared subscription that has no other client. ${AUTO_DELETE_EXCHANGE_LOSS}`;
 
 /** It follows when a link stops consuming from a queue. */
-export const LINK_SOURCE_LOSS =
-  'An auto-delete source queue without other consumers can be deleted with all its messages, and a delivery limit can discard the messages in transit.';
+export const LINK_SOURCE_LOSS = `An auto-delete source queue without other consumers can be deleted with all its messages, and a delivery limit can discard the messages in transit. ${AUTO_DELETE_EXCHANGE_LOSS} While a link is stopped, its source can expire, and TTLs and length limits still apply.`;
+
+/** It can follow every change of a user's tags or permissions. */
+export const RIGHTS_LOSS = `Any change of rights, even a grant, can restart or suspend the user's shovels and federation links. ${LINK_SOURCE_LOSS}`;
 
 /** It can follow every change of a policy. Counts cannot rule it out, so it is always shown. */
 export const POLICY_LOSS =

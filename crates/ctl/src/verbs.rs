@@ -14,6 +14,7 @@ mod links;
 mod lists;
 mod logins;
 mod logs;
+mod losses;
 mod mqtt;
 mod mqtt_topics;
 mod node;

@@ -8,6 +8,7 @@
   import VhostField from '../../components/VhostField.svelte';
   import { toast } from '../../lib/feedback.svelte';
   import { visible } from '../../lib/format';
+  import { RIGHTS_LOSS } from '../../lib/losses';
   import { currentVhost } from '../../lib/vhosts.svelte';
   import NameField from './NameField.svelte';
   import PatternFields from './PatternFields.svelte';
@@ -86,6 +87,7 @@
         exclusive and transient auto-delete queues are deleted with their messages if they lose their clients.
       </p>
     {/if}
+    <p class="muted">{RIGHTS_LOSS}</p>
     {#if replaces.data}<p class="notice warn" role="status">This replaces the user's existing {kind}.</p>{/if}
   </Form>
 </Dialog>

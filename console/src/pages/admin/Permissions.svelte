@@ -6,7 +6,7 @@
   import type { Column } from '../../components/column';
   import List from '../../components/List.svelte';
   import { confirm, toast } from '../../lib/feedback.svelte';
-  import { DISCONNECT_LOSS } from '../../lib/losses';
+  import { DISCONNECT_LOSS, RIGHTS_LOSS } from '../../lib/losses';
   import { to } from '../../lib/route.svelte';
   import PermissionForm from './PermissionForm.svelte';
   import RowActions from './RowActions.svelte';
@@ -35,8 +35,8 @@
       title: `Clear the ${kind} of ${user} in ${vhost}?`,
       text:
         exchange === undefined
-          ? `The user loses access to this virtual host. This also applies to its open connections, links, ingest rules and captures. Its persistent MQTT sessions keep their messages, but collect no new ones. ${DISCONNECT_LOSS}`
-          : `The user may then use every routing key on ${exchange}, as far as its permissions allow.`,
+          ? `The user loses access to this virtual host. This also applies to its open connections, links, ingest rules and captures. Its persistent MQTT sessions keep their messages, but collect no new ones. ${DISCONNECT_LOSS} ${RIGHTS_LOSS}`
+          : `The user may then use every routing key on ${exchange}, as far as its permissions allow. ${RIGHTS_LOSS}`,
       action: `Clear ${kind}`,
       run: async () => {
         if (exchange === undefined) await api.delete('/api/permissions/{vhost}/{user}', { vhost, user });

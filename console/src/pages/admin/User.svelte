@@ -5,7 +5,7 @@
   import Page from '../../components/Page.svelte';
   import { attempt, confirm, toast } from '../../lib/feedback.svelte';
   import { count, plural } from '../../lib/format';
-  import { DISCONNECT_LOSS } from '../../lib/losses';
+  import { DISCONNECT_LOSS, LINK_SOURCE_LOSS } from '../../lib/losses';
   import { href, route } from '../../lib/route.svelte';
   import LimitsCard from './LimitsCard.svelte';
   import Permissions from './Permissions.svelte';
@@ -25,7 +25,7 @@
     const isSelf = name === session.user?.name;
     confirm({
       title: `Delete user ${name}?`,
-      text: `This deletes the user with its permissions and limits, and closes ${plural(open, 'connection')}. All its MQTT sessions, including those of offline clients, are deleted with their messages. ${DISCONNECT_LOSS} The links, ingest rules and captures that it created stop.${isSelf ? ' It is your own user, so you will be logged out.' : ''}`,
+      text: `This deletes the user with its permissions and limits, and closes ${plural(open, 'connection')}. All its MQTT sessions, including those of offline clients, are deleted with their messages. ${DISCONNECT_LOSS} The links, ingest rules and captures that it created stop. ${LINK_SOURCE_LOSS}${isSelf ? ' It is your own user, so you will be logged out.' : ''}`,
       action: 'Delete user',
       run: async () => {
         await api.delete('/api/users/{user}', { user: name });

@@ -7,6 +7,7 @@
   import Form from '../../components/Form.svelte';
   import VhostField from '../../components/VhostField.svelte';
   import { toast } from '../../lib/feedback.svelte';
+  import { RIGHTS_LOSS } from '../../lib/losses';
   import { route, to } from '../../lib/route.svelte';
   import { currentVhost } from '../../lib/vhosts.svelte';
   import { tagsOf } from './access';
@@ -97,6 +98,7 @@
             {/each}
           </div>
         </Field>
+        {#if before}<p class="muted">{RIGHTS_LOSS}</p>{/if}
         {#if isSelf && (hasNoPassword || !tags.includes('administrator'))}
           <p class="notice warn" role="alert">This is your own user. You will not be able to undo this change here.</p>
         {:else if isSelf && password}

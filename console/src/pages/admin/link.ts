@@ -10,14 +10,13 @@ const UPSTREAM_LOSS =
 
 /** What is lost with a parameter that defines links. It has no counts, because the source keeps receiving messages. */
 export function lossOf({ component, value }: Pick<Schema['Parameter'], 'component' | 'value'>): string {
-  const sourceLoss = `${LINK_SOURCE_LOSS} ${AUTO_DELETE_EXCHANGE_LOSS}`;
-  if (component.startsWith('federation-upstream')) return `${UPSTREAM_LOSS} ${sourceLoss}`;
+  if (component.startsWith('federation-upstream')) return `${UPSTREAM_LOSS} ${LINK_SOURCE_LOSS}`;
   if (component !== 'shovel') return '';
   const definition = value as Record<string, unknown> | null | undefined;
   if (definition?.['src-disconnects-max']) return MIGRATION_LOSS;
   if (typeof definition?.['src-exchange'] === 'string')
     return `Its queue at the source is deleted too, with all messages that it holds by then. ${AUTO_DELETE_EXCHANGE_LOSS}`;
-  return `${sourceLoss} Otherwise, the messages that it has not moved stay at the source.`;
+  return `${LINK_SOURCE_LOSS} Otherwise, the messages that it has not moved stay at the source.`;
 }
 
 /** Masks a URI's password, even if the scheme is missing. The login ends at the last `@`, as for the server. */

@@ -78,7 +78,7 @@
     if (size === undefined || (size === 0 && !limitsRollups)) return run();
     const effects = [
       limitsDocuments &&
-        `It has ${size === null ? 'an unknown number of documents' : plural(size, 'document')}, and will keep at most ${retentionOf(rule)}. Older documents are deleted.`,
+        `It has ${size === null ? 'an unknown number of documents' : plural(size, 'document')}, and will keep at most ${retentionOf(rule)}. Older documents are deleted, however many it has by then.`,
       limitsRollups && `Its series will keep ${rollupRetentionOf(rule)}. Older rollups are deleted.`,
     ];
     confirm({

@@ -5,6 +5,7 @@ mod overview;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+use super::losses;
 use super::streams::table;
 use super::{Context, parse_json};
 use crate::error::{Error, Exit, Found as _};
@@ -26,11 +27,7 @@ pub(crate) enum Verb {
         name: String,
     },
     /// Change some keys of a shovel or upstream
-    ///
-    /// An auto-delete source queue that loses its last consumer can be deleted with
-    /// its messages. Removing a member of an upstream set deletes its upstream queues
-    /// with their messages.
-    #[command(verbatim_doc_comment)]
+    #[command(after_long_help = losses::LINK)]
     EditLink {
         /// Name or ID of the link
         name: String,
@@ -41,26 +38,15 @@ pub(crate) enum Verb {
     /// Show the state of shovels
     ShovelStatus,
     /// Pause a shovel until it is resumed
-    ///
-    /// An auto-delete source queue that is transient or on RabbitMQ is deleted with
-    /// its messages if it has no other consumer.
-    #[command(verbatim_doc_comment)]
+    #[command(after_long_help = losses::LINK)]
     PauseShovel { name: String },
     /// Resume a paused shovel
     ResumeShovel { name: String },
     /// Make a shovel reconnect now
-    ///
-    /// An auto-delete source queue that is transient or on RabbitMQ is deleted with
-    /// its messages if it has no other consumer.
-    #[command(verbatim_doc_comment)]
+    #[command(after_long_help = losses::LINK)]
     RestartShovel { name: String },
     /// Delete a dynamic shovel
-    ///
-    /// The queue of a shovel with src-exchange is deleted with its messages. An
-    /// auto-delete source queue that loses its last consumer can be deleted with its
-    /// messages. An auto-delete exchange that loses its last binding is deleted too,
-    /// with its delayed and retained messages.
-    #[command(verbatim_doc_comment)]
+    #[command(after_long_help = losses::LINK)]
     DeleteShovel {
         name: String,
         /// Also delete a shovel that the key `internal` protects
@@ -74,20 +60,24 @@ pub(crate) enum Verb {
         only_down: bool,
     },
     /// Pause the links of an upstream
+    #[command(after_long_help = losses::LINK)]
     PauseFederationUpstream { name: String },
     /// Resume the links of an upstream
     ResumeFederationUpstream { name: String },
     /// Pause the links of an upstream set
+    #[command(after_long_help = losses::LINK)]
     PauseFederationSet { name: String },
     /// Resume the links of an upstream set
     ResumeFederationSet { name: String },
     /// Show the state of all MQTT bridges
     BridgeStatus,
     /// Pause an MQTT bridge until it is resumed
+    #[command(after_long_help = losses::BRIDGE)]
     PauseBridge { name: String },
     /// Resume a paused MQTT bridge
     ResumeBridge { name: String },
     /// Make a federation link reconnect now
+    #[command(after_long_help = losses::LINK)]
     RestartFederationLink {
         /// ID of the link, as shown by `federation_status`
         id: String,

@@ -4,6 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use super::lists::limits_of;
+use super::losses;
 use super::{Context, parse_json};
 use crate::commands::policy::{Policy, Scope, kind};
 use crate::error::{Error, Exit, Found as _};
@@ -85,6 +86,7 @@ pub(crate) enum Verb {
         limit: String,
     },
     /// Set a parameter of a virtual host
+    #[command(after_long_help = losses::LINK)]
     SetParameter {
         /// Component, such as shovel or federation-upstream
         component: String,
@@ -94,12 +96,7 @@ pub(crate) enum Verb {
         value: Value,
     },
     /// Clear a parameter of a virtual host
-    ///
-    /// The queues that a shovel or federation upstream owns at its source are deleted
-    /// with their messages. An auto-delete source queue that loses its last consumer
-    /// can be deleted with its messages. An auto-delete exchange that loses its last
-    /// binding is deleted too, with its delayed and retained messages.
-    #[command(verbatim_doc_comment)]
+    #[command(after_long_help = losses::LINK)]
     ClearParameter {
         /// Component, such as shovel or federation-upstream
         component: String,

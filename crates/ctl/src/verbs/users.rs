@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::Context;
+use super::losses;
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items, text};
 
@@ -26,7 +27,7 @@ pub(crate) enum Verb {
     /// messages. So are its exclusive queues, and transient auto-delete queues that
     /// lose their last consumer. An auto-delete exchange that loses its last binding
     /// is deleted too, with its delayed and retained messages.
-    #[command(verbatim_doc_comment)]
+    #[command(verbatim_doc_comment, after_long_help = losses::RIGHTS)]
     DeleteUser { user: String },
     /// Change a user's password
     ChangePassword(Login),
@@ -35,6 +36,7 @@ pub(crate) enum Verb {
     /// Check a user's password
     AuthenticateUser(Login),
     /// Replace a user's tags
+    #[command(after_long_help = losses::RIGHTS)]
     SetUserTags {
         user: String,
         /// administrator, monitoring, policymaker, management
@@ -45,14 +47,14 @@ pub(crate) enum Verb {
     /// A connected MQTT client can lose the queued messages of topics that become
     /// forbidden. A transient auto-delete queue that loses its last consumer is
     /// deleted with its messages.
-    #[command(verbatim_doc_comment)]
+    #[command(verbatim_doc_comment, after_long_help = losses::RIGHTS)]
     SetPermissions(Permissions),
     /// Set a user's permissions in all virtual hosts
     ///
     /// A connected MQTT client can lose the queued messages of topics that become
     /// forbidden. A transient auto-delete queue that loses its last consumer is
     /// deleted with its messages.
-    #[command(verbatim_doc_comment)]
+    #[command(verbatim_doc_comment, after_long_help = losses::RIGHTS)]
     SetPermissionsGlobally(Permissions),
     /// Revoke a user's access to a virtual host
     ///
@@ -60,14 +62,14 @@ pub(crate) enum Verb {
     /// non-persistent MQTT sessions, and transient auto-delete queues that lose their
     /// last consumer are deleted with their messages. An auto-delete exchange that
     /// loses its last binding is deleted too, with its delayed and retained messages.
-    #[command(verbatim_doc_comment)]
+    #[command(verbatim_doc_comment, after_long_help = losses::RIGHTS)]
     ClearPermissions { user: String },
     /// Restrict the routing keys a user may use
     ///
     /// A connected MQTT client can lose the queued messages of topics that become
     /// forbidden. A transient auto-delete queue that loses its last consumer is
     /// deleted with its messages.
-    #[command(verbatim_doc_comment)]
+    #[command(verbatim_doc_comment, after_long_help = losses::RIGHTS)]
     SetTopicPermissions {
         user: String,
         /// Topic exchange
@@ -78,6 +80,7 @@ pub(crate) enum Verb {
         read: String,
     },
     /// Remove a user's topic permissions
+    #[command(after_long_help = losses::RIGHTS)]
     ClearTopicPermissions {
         user: String,
         /// Topic exchange [default: all]
