@@ -36,6 +36,12 @@ def at(item, path):
     return functools.reduce(lambda value, key: (value or {}).get(key), path.split("."), item)
 
 
+def without_output_counters(items):
+    """The broker counts output after it has written it, so a client can have a reply that is not yet counted."""
+    counters = {"send_cnt", "send_oct", "send_pend"}
+    return [{key: value for key, value in item.items() if key not in counters} for item in items]
+
+
 def test_search_looks_at_more_than_the_name(api):
     for route, search, field, expected in [
         ("connections", "billing", "user", ["zoe"]),
@@ -72,4 +78,5 @@ def test_every_scalar_field_sorts_like_its_value(api):
             values = [at(one, field) for one in page["items"]]
             present = [value for value in values if value is not None]
             assert (len(values), present) == (len(items), sorted(present, reverse=True)), (route, field)
-        assert api.get(route, page=2, page_size=1, disable_stats="true")["items"] == items[1:2]
+        second_page = api.get(route, page=2, page_size=1, disable_stats="true")["items"]
+        assert without_output_counters(second_page) == without_output_counters(items[1:2])
