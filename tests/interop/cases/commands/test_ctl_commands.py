@@ -190,6 +190,7 @@ def test_socket_reads_and_writes_are_counted(ctl, until):
         return next([int(cell) for cell in row[1:]] for row in rows if int(row[0]) == conn.sock.getsockname()[1])
 
     with ctl.node.amqp() as conn:
+        until(lambda: counts()[1] >= 3)  # The three replies of the handshake are counted after they are written.
         reads, writes = counts()
         for _ in range(3):
             conn.channel()
