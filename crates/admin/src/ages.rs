@@ -1,6 +1,6 @@
 //! The ages of the oldest messages, as the API, the metrics and the doctor report them.
 
-use menzil_core::{Arrival, Oldest, QueueView};
+use menzil_core::{Arrival, OldestArrivals, QueueView};
 use menzil_model::{QueueId, text_of};
 use menzil_node::driver::shard_driver::ShardDriver;
 use serde::Serialize;
@@ -20,8 +20,8 @@ pub(crate) struct MessageAges {
 }
 
 impl MessageAges {
-    pub(crate) fn of(oldest: Oldest, now_ms: u64) -> Self {
-        let age = |arrival: Arrival| arrival.age(now_ms);
+    pub(crate) fn new(oldest: OldestArrivals, now_ms: u64) -> Self {
+        let age = |arrival: Arrival| arrival.age_seconds(now_ms);
         let is_bound = |arrival: Arrival| arrival.is_lower_bound(now_ms);
         Self {
             oldest_ready_seconds: oldest.ready.map(age),
@@ -52,8 +52,8 @@ pub(crate) struct OldestEntry {
 }
 
 impl OldestEntry {
-    pub(crate) fn of(queue: &QueueView) -> Option<Self> {
-        let oldest = queue.oldest().resolve();
+    pub(crate) fn from_queue(queue: &QueueView) -> Option<Self> {
+        let oldest = queue.oldest_entries().resolve_arrival_times();
         let both = [(oldest.ready, true), (oldest.unacknowledged, false)];
         both.into_iter()
             .filter_map(|(arrival, is_ready)| {
@@ -77,7 +77,7 @@ impl OldestEntry {
             } else {
                 "unacknowledged"
             },
-            seconds: self.arrival.age(now_ms),
+            seconds: self.arrival.age_seconds(now_ms),
             is_lower_bound: self.arrival.is_lower_bound(now_ms),
         })
     }

@@ -39,13 +39,13 @@ impl Backups {
     }
 
     /// Starts the continuous backup, which [`Backups::finish`] ends.
-    pub fn upload(
+    pub fn start_continuous(
         self: &Arc<Self>,
         node: &Arc<Node>,
         ingest: &Arc<Ingest>,
         archive: Archive,
     ) -> io::Result<()> {
-        Uploader::announce(&archive, &self.monitor);
+        Uploader::set_initial_status(&archive, &self.monitor);
         let backups = Arc::clone(self);
         let node = Arc::clone(node);
         let ingest = Arc::clone(ingest);
@@ -56,7 +56,7 @@ impl Backups {
                 ingest: &ingest,
                 archive: &archive,
                 monitor: &backups.monitor,
-                is_finishing: &backups.is_finishing,
+                is_stopping: &backups.is_finishing,
             };
             uploader.run();
             drop(permit);
@@ -90,7 +90,7 @@ impl Backups {
         {
             log::warn(
                 "the backup lacks the last changes: keep the data directory, and start the server again to upload them",
-                &[("since", &menzil_backup::time_text(since_ms))],
+                &[("since", &menzil_backup::format_time(since_ms))],
             );
         }
     }
@@ -105,11 +105,11 @@ pub fn start(
     follows: bool,
     reader: Identity,
 ) -> io::Result<mpsc::Receiver<Vec<u8>>> {
-    start_with(node, None, backups, follows, reader)
+    start_with_collections(node, None, backups, follows, reader)
 }
 
 /// Starts a backup like [`start`], and includes the document collections of `ingest`.
-pub(crate) fn start_with(
+pub(crate) fn start_with_collections(
     node: Arc<Node>,
     ingest: Option<Arc<Ingest>>,
     backups: Arc<Backups>,
@@ -172,7 +172,7 @@ fn send(
             return Err(io::Error::other("the server is shutting down"));
         }
         // A backup can run for a long time, so the user's rights are checked before each write.
-        let identity = reader.renewed(&node.users, &node.clock);
+        let identity = reader.with_current_tags(&node.users, &node.clock);
         if !identity.is_some_and(|identity| identity.tags.has(Tag::Administrator)) {
             return Err(io::Error::other(
                 "the client's login expired or lost the administrator tag",

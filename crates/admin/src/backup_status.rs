@@ -44,7 +44,7 @@ pub(crate) enum BackupState {
 }
 
 impl BackupStatus {
-    pub(crate) fn of(monitor: &Monitor) -> Self {
+    pub(crate) fn from_monitor(monitor: &Monitor) -> Self {
         let Some(status) = monitor.status() else {
             return Self::default();
         };
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn only_a_store_that_has_answered_and_keeps_up_is_current() {
         let monitor = Monitor::default();
-        let state = || serde_json::json!(BackupStatus::of(&monitor).state);
+        let state = || serde_json::json!(BackupStatus::from_monitor(&monitor).state);
         assert_eq!(state(), "off");
         monitor.update(|status| status.behind_since_ms = Some(system_ms()));
         assert_eq!(state(), "starting");

@@ -11,16 +11,16 @@ mod survey;
 use menzil_base::host;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_model::text_of;
-use menzil_node::cluster::state::{Cluster, Unavailable};
+use menzil_node::cluster::state::{Cluster, UnavailableReason};
 use menzil_node::driver::Node;
 use serde::Serialize;
 
 use crate::finding::Finding;
-use group::Groups;
+use group::GroupStatusBuilder;
 pub(crate) use group::{GroupState, GroupStatus};
-pub(crate) use links::{PartialLink, partial_links};
-pub(crate) use readiness::check_served;
-pub(crate) use survey::{Report, Reports, Survey, ask};
+pub(crate) use links::{PartlyConfiguredLink, partly_configured_links};
+pub(crate) use readiness::check_vhosts_served;
+pub(crate) use survey::{PeerReports, Report, Reports, query_nodes};
 
 /// The status of the cluster. For a server that is not in a cluster, only `enabled` is present.
 #[derive(Default, Serialize)]
@@ -91,32 +91,32 @@ pub(crate) struct NodeStatus {
 
 impl ClusterStatus {
     /// Builds the status, in time proportional to the number of virtual hosts.
-    pub(crate) fn of(node: &Node, cluster: &Cluster, reports: &Reports) -> Self {
-        let groups = Groups::new(node, cluster, reports);
+    pub(crate) fn build(node: &Node, cluster: &Cluster, reports: &Reports) -> Self {
+        let groups = GroupStatusBuilder::new(node, cluster, reports);
         let vhosts = groups
             .catalog
             .groups
             .iter()
-            .map(|([name], group)| groups.vhost(text_of(name.as_bytes()), group));
+            .map(|([name], group)| groups.vhost_status(text_of(name.as_bytes()), group));
         let mut status = Self {
             enabled: true,
             cluster_id: cluster.peers.credentials().cluster_id().to_owned(),
             cluster_name: groups.catalog.cluster_name().to_owned(),
             feature_level: groups.catalog.cluster_entry().feature_level,
             node: host::node_name().to_owned(),
-            unavailable: availability(node, cluster)
+            unavailable: check_availability(node, cluster)
                 .err()
                 .map(|error| error.to_string()),
             nodes: Vec::new(),
-            catalog: groups.of_catalog(),
+            catalog: groups.catalog_status(),
             vhosts: vhosts.collect(),
             findings: Vec::new(),
         };
 
-        for member in groups.catalog.members_by_rank() {
+        for member in groups.catalog.members_in_join_order() {
             let id = member.peer.id;
             let name = &member.peer.name;
-            let running = groups.view.alive.contains(&id);
+            let running = groups.view.live_nodes.contains(&id);
             let report = reports.get(&id);
             let version = cluster.peers.version_of(id).map(|version| version.release);
             let (is_draining, clock_offset_ms) = last_ping(cluster, id);
@@ -172,20 +172,23 @@ impl ClusterStatus {
 
 /// Checks that this node can serve clients. A node that reaches a majority passes even during an
 /// election, but any other node must know the catalog's leader.
-pub(crate) fn availability(node: &Node, cluster: &Cluster) -> Result<(), Unavailable> {
-    if 2 * cluster.view().alive.len() <= cluster.peers.members().len() {
+pub(crate) fn check_availability(node: &Node, cluster: &Cluster) -> Result<(), UnavailableReason> {
+    if 2 * cluster.view().live_nodes.len() <= cluster.peers.members().len() {
         cluster.catalog_leader()?;
     }
-    cluster.check_catalog(node.clock.uptime_ms())
+    cluster.check_catalog_current(node.clock.uptime_ms())
 }
 
 /// Returns the Raft group of a virtual host, or `None` if the virtual host is unknown or this
 /// server is not in a cluster.
 pub(crate) fn vhost_status(node: &Node, vhost: &[u8]) -> Option<(GroupId, GroupStatus)> {
     let reports = Reports::new();
-    let groups = Groups::new(node, node.cluster.as_ref()?, &reports);
+    let groups = GroupStatusBuilder::new(node, node.cluster.as_ref()?, &reports);
     let group = groups.catalog.groups.get([vhost])?;
-    Some((GroupId(group.id), groups.vhost(text_of(vhost), group)))
+    Some((
+        GroupId(group.id),
+        groups.vhost_status(text_of(vhost), group),
+    ))
 }
 
 /// The alarms of a node's last ping, for when there is no report.
@@ -193,7 +196,7 @@ fn pinged_alarms(cluster: &Cluster, id: NodeId) -> Vec<String> {
     let engine = cluster.engine();
     let alarms = [
         ("memory", engine.has_memory_alarm(id)),
-        ("disk", !engine.has_room(id)),
+        ("disk", !engine.has_disk_space(id)),
     ];
     alarms
         .into_iter()

@@ -33,12 +33,12 @@ use menzil_node::metadata::changes::ChangeError;
 use menzil_node::storage::commit_log::NotLeader;
 
 use ignored::Ignored;
-use syntax::{Place, read};
+use syntax::{EntryLocation, read};
 
 pub(crate) use file::PolicyParts;
 pub(crate) use import::import;
-pub(crate) use json::{json_of, table_of_fields};
-pub(crate) use plan::{OPERATOR_POLICY, Plan, policy_of};
+pub(crate) use json::{table_from_json_fields, table_to_json};
+pub(crate) use plan::{OPERATOR_POLICY, Plan, parse_policy};
 #[cfg(test)]
 pub(crate) use preview::ImportPreview;
 pub(crate) use preview::preview;
@@ -54,7 +54,7 @@ pub(crate) struct ImportError {
     /// a section.
     place: String,
     /// The section and index of the entry that caused the error.
-    entry: Option<Place>,
+    entry: Option<EntryLocation>,
     /// The line on which `entry` starts, once it has been looked up.
     line: Option<usize>,
     /// The description of the problem, with secrets masked.
@@ -69,7 +69,7 @@ impl fmt::Display for ImportError {
             write!(f, "line {line}, ")?;
         }
         match self.entry {
-            Some(Place(list, number)) => write!(f, "{list}[{number}] {:?}", self.place)?,
+            Some(EntryLocation(list, number)) => write!(f, "{list}[{number}] {:?}", self.place)?,
             None => f.write_str(&self.place)?,
         }
         write!(f, ": {}", self.what)
@@ -82,12 +82,12 @@ impl ImportError {
             place: place.into(),
             entry: None,
             line: None,
-            what: menzil_base::masked(&what.into()),
+            what: menzil_base::mask_uri_passwords(&what.into()),
             is_temporary: false,
         }
     }
 
-    fn in_entry(place: Place, name: &str, what: impl Into<String>) -> Self {
+    fn in_entry(place: EntryLocation, name: &str, what: impl Into<String>) -> Self {
         Self {
             entry: Some(place),
             ..Self::new(name, what)
@@ -95,7 +95,7 @@ impl ImportError {
     }
 
     /// Adds the line of the entry in `file`, from which the definitions were read.
-    pub(crate) fn located(mut self, file: &[u8]) -> Self {
+    pub(crate) fn with_line_number(mut self, file: &[u8]) -> Self {
         self.line = self.entry.and_then(|place| place.line_in(file).ok());
         self
     }
@@ -119,7 +119,7 @@ impl From<ChangeError> for ImportError {
         Self {
             is_temporary: matches!(
                 error,
-                ChangeError::NoRoom | ChangeError::Stopping | ChangeError::Unavailable(_)
+                ChangeError::DiskFull | ChangeError::Stopping | ChangeError::Unavailable(_)
             ),
             ..Self::new("definitions", error.to_string())
         }
@@ -127,13 +127,13 @@ impl From<ChangeError> for ImportError {
 }
 
 /// Parsed definitions, grouped by virtual host.
-pub struct Parsed {
+pub struct ParsedDefinitions {
     pub(crate) plans: BTreeMap<String, Plan>,
     /// The objects of the plans as JSON, which the catalog stores until the import has finished.
     /// `None` if nothing needs to be stored.
     objects: Option<String>,
     /// The sections that the catalog stores, such as users and permissions.
-    access: access::Access,
+    access: access::CatalogSections,
     ignored_entries: Vec<Ignored>,
     /// The hash of the files, if they are imported only after a change.
     digest: Option<String>,
@@ -144,32 +144,32 @@ pub struct Parsed {
 
 /// Parses definitions without consulting the server. Objects that name no virtual host, as in an
 /// export of a single one, belong to `vhost`; without `vhost` they are an error.
-pub(crate) fn parse(bytes: &[u8], vhost: Option<&str>) -> Result<Parsed, ImportError> {
+pub(crate) fn parse(bytes: &[u8], vhost: Option<&str>) -> Result<ParsedDefinitions, ImportError> {
     let mut file = read(bytes)?;
     if let Some(vhost) = vhost {
         // With `false`, objects that name their own virtual host keep it.
-        file.place_in(vhost, false);
+        file.assign_vhost(vhost, false);
     }
-    plan::plans(file)
+    plan::build_plans(file)
 }
 
 /// As [`parse`], but every object belongs to `vhost`, and the global sections are ignored.
-pub(crate) fn parse_into(bytes: &[u8], vhost: &str) -> Result<Parsed, ImportError> {
+pub(crate) fn parse_for_vhost(bytes: &[u8], vhost: &str) -> Result<ParsedDefinitions, ImportError> {
     let mut file = read(bytes)?;
     file.ignore_global_sections();
     // With `true`, objects that name another virtual host are moved too.
-    file.place_in(vhost, true);
-    plan::plans(file)
+    file.assign_vhost(vhost, true);
+    plan::build_plans(file)
 }
 
 /// Blocks the thread until policies apply to every object and the shard's changes are on disk.
-pub fn finish(node: &Node, shard: &ShardDriver) -> Result<(), NotLeader> {
-    shard.finish_policies(node);
-    node.log.sync_blocking(&shard.marks)
+pub fn wait_until_applied(node: &Node, shard: &ShardDriver) -> Result<(), NotLeader> {
+    shard.finish_applying_policies(node);
+    node.log.sync_blocking(&shard.commit_progress)
 }
 
 /// Formats a refusal as an AMQP client would receive it.
-pub(crate) fn text_of(refusal: &Refusal, vhost: &str) -> String {
+pub(crate) fn refusal_text(refusal: &Refusal, vhost: &str) -> String {
     let violation = menzil_amqp::refusal::violation(refusal, vhost.as_bytes());
     Escaped(&violation.text()).to_string()
 }

@@ -47,7 +47,7 @@ use tokio::time::timeout;
 use crate::finding;
 pub(crate) use backup::BackupSample;
 pub(crate) use cluster::{findings as cluster_findings, group_names};
-pub(crate) use progress::{Activity, ConsumerState};
+pub(crate) use progress::{ConsumerActivity, ConsumerState};
 #[cfg(test)]
 pub(crate) use report::Diagnosis;
 pub(crate) use report::Report;
@@ -64,26 +64,26 @@ pub(crate) struct Doctor {
     report: watch::Sender<Option<Arc<Report>>>,
     /// The recent progress of each consumer. It has its own lock, so that listing consumers does
     /// not wait for an examination.
-    consumers: RwLock<Map<ShardId, consumers::Tracks>>,
+    consumers: RwLock<Map<ShardId, consumers::ProgressTrackers>>,
 }
 
 #[derive(Default)]
 struct State {
     hosts: Map<ShardId, HostState>,
-    alarms: alarms::Alarms,
+    alarms: alarms::AlarmCheck,
     churn: churn::Churn,
-    cluster: cluster::Seen,
-    discards: discards::Discards,
-    limits: limits::Limits,
-    transient_losses: transient_loss::TransientLosses,
+    cluster: cluster::ClusterCheck,
+    discards: discards::DiscardCheck,
+    limits: limits::LimitCheck,
+    transient_losses: transient_loss::TransientLossCheck,
 }
 
 /// The state that is kept between examinations for one virtual host.
 #[derive(Default)]
 struct HostState {
-    queues: queues::Queues,
-    exchanges: exchanges::Exchanges,
-    unroutable: unroutable::Unroutable,
+    queues: queues::QueueCheck,
+    exchanges: exchanges::ExchangeCheck,
+    unroutable: unroutable::UnroutableCheck,
     churn: churn::TopologyChurn,
 }
 
@@ -95,7 +95,7 @@ pub(crate) struct Examination<'a> {
     /// Seconds since the node started.
     now: u64,
     /// The queues that use the most memory and disk space, which findings about alarms name.
-    holders: alarms::Holders,
+    holders: alarms::LargestQueues,
 }
 
 /// The virtual host that is being examined.
@@ -112,7 +112,7 @@ impl Doctor {
             node,
             state: self.state.lock(),
             now: seconds(node),
-            holders: alarms::Holders::new(node),
+            holders: alarms::LargestQueues::new(node),
         }
     }
 
@@ -124,18 +124,18 @@ impl Doctor {
     }
 
     /// What a consumer is doing, from its samples and its current counters.
-    pub(crate) fn activity(
+    pub(crate) fn consumer_activity(
         &self,
         node: &Node,
         shard: ShardId,
         progress: &ConsumerProgress,
-    ) -> Activity {
+    ) -> ConsumerActivity {
         let hosts = self.consumers.read();
         let known = hosts
             .get(&shard)
             .and_then(|tracks| tracks.get(&progress.id));
         let now = seconds(node);
-        progress::Track::after(known, progress, now).activity(now)
+        progress::ProgressTracker::with_sample(known, progress, now).activity(now)
     }
 }
 
@@ -178,18 +178,18 @@ impl Examination<'_> {
             let captures = host_state
                 .exchanges
                 .examine(&host, &host_state.queues, &mut report);
-            let causes = queues::Causes {
+            let causes = queues::KnownCauses {
                 exchanges: &host_state.exchanges,
-                captures: &captures,
-                stuck: &stuck,
-                growth: &|queue| growth(shard.id, queue),
+                capture_queues: &captures,
+                stuck_queues: &stuck,
+                growth_per_minute: &|queue| growth(shard.id, queue),
             };
             host_state.queues.examine(&host, &causes, &mut report);
             host_state.unroutable.examine(&host, &mut report);
             host_state.churn.examine(&host, &mut report);
             collections::examine(&host, ingest, &mut report);
             readings::examine(&host, ingest, &mut report);
-            links::examine_names(&host, &mut report);
+            links::examine_upstream_references(&host, &mut report);
             bridges::examine(&host, &mut report);
             holds::examine(&host, &mut report);
             owners::examine(&host, &mut report);

@@ -13,7 +13,7 @@ mod tree;
 
 use std::fmt::Write as _;
 
-use menzil_base::text_file::{NotText, Text};
+use menzil_base::text_file::{EncodingError, Text};
 use menzil_core::{QueueDeclare, Shard, ShardSettings, VIEW_PAGE_SLOTS};
 use menzil_model::{Name, Table};
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -23,10 +23,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::definitions::{self, Plan};
 
-pub(crate) use onward::Surroundings;
+pub(crate) use onward::ServerContext;
 pub use question::Question;
 pub(crate) use route::corrected_key;
-use route::{Route, streams};
+use route::{Route, reached_streams};
 pub(crate) use tree::ExplainedBinding;
 use tree::RouteExplanation;
 
@@ -45,7 +45,7 @@ pub struct Answer {
 /// Answers from a file of definitions. The error says what is wrong with the file.
 pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String> {
     let parsed = definitions::parse(file, Some(&question.vhost))
-        .map_err(|error| error.located(file).to_string())?;
+        .map_err(|error| error.with_line_number(file).to_string())?;
     let rules = parsed.collection_rules(&question.vhost);
     let mut plans = parsed.plans;
     let plan = plans.remove(&question.vhost);
@@ -78,10 +78,10 @@ pub(crate) struct Explained {
 
 /// Answers from a running server. `shard` is the virtual host that the question names, and `vhosts`
 /// are the virtual hosts that the caller may see.
-pub(crate) fn of_server(
+pub(crate) fn from_server(
     shard: Option<&ShardDriver>,
     vhosts: &[Name],
-    surroundings: &Surroundings<'_>,
+    surroundings: &ServerContext<'_>,
     question: &Question,
 ) -> Result<Explained, String> {
     let Some(shard) = shard else {
@@ -98,13 +98,14 @@ pub(crate) fn of_server(
         for chunk in route.explanation.queues.chunks(VIEW_PAGE_SLOTS) {
             route
                 .streams
-                .extend(shard.inspect(|shard| streams(shard, chunk)));
+                .extend(shard.inspect(|shard| reached_streams(shard, chunk)));
         }
         let keys: Vec<_> = std::iter::once(key)
             .chain(question.cc.iter().map(String::as_str))
             .collect();
-        route.forwardings = surroundings.forwardings(&shard.name, &route.explanation, &keys);
-        route.hide_collections(surroundings.may_read);
+        route.forwarding_links =
+            surroundings.forwarding_links(&shard.name, &route.explanation, &keys);
+        route.hide_collections(surroundings.may_read_collection);
         Ok::<_, String>(route)
     };
 
@@ -150,16 +151,16 @@ fn answer(shard: &Shard, question: &Question) -> Result<Answer, String> {
 fn answer_for_key(route: &Route, question: &Question) -> Answer {
     let explanation = &route.explanation;
     let failure = match &explanation.refusal {
-        Some(refusal) => Some(text::refusal(
+        Some(refusal) => Some(text::describe_refusal(
             refusal,
             &explanation.similar,
             &question.vhost,
         )),
-        None if route.is_lost() => Some("the message would reach no queue".to_owned()),
+        None if route.is_unroutable() => Some("the message would reach no queue".to_owned()),
         None => None,
     };
     Answer {
-        text: text::full_route(route),
+        text: text::describe_route(route),
         notes: Vec::new(),
         failure,
     }
@@ -177,25 +178,25 @@ fn answer_for_keys(
     let mut text = String::new();
     let mut is_bridged = false;
     let lines = Text::decode(lines.as_bytes());
-    for line in lines.lossy().lines().filter_map(key_line) {
+    for line in lines.as_str_lossy().lines().filter_map(key_line) {
         let (exchange, key) = line
             .split_once('\t')
             .unwrap_or((question.exchange.as_str(), line));
         let route = route(exchange, key)?;
         count += 1;
-        if route.is_lost() {
+        if route.is_unroutable() {
             lost += 1;
         }
         // The key reaches no queue, so the summary must also name the other kinds of destination.
         if route.explanation.is_unroutable() {
-            is_bridged |= !route.forwardings.is_empty();
+            is_bridged |= !route.forwarding_links.is_empty();
             destination = if is_bridged {
                 "a queue, a collection or a bridge"
             } else {
                 "a queue or a collection"
             };
         }
-        text += &text::line(&route, line, &question.vhost);
+        text += &text::summarize_route(&route, line, &question.vhost);
     }
 
     if count == 0 {
@@ -222,11 +223,11 @@ pub fn keys_of_file(file: &[u8]) -> Result<String, String> {
     let is_readable =
         |line: &str| text.is_intact(line) || key_line(line).is_none() && !line.contains('\0');
     match (1..)
-        .zip(text.lossy().lines())
+        .zip(text.as_str_lossy().lines())
         .find(|(_, line)| !is_readable(line))
     {
-        Some((line, _)) => Err(format!("line {line}: {}", NotText { line })),
-        None => Ok(text.lossy().to_owned()),
+        Some((line, _)) => Err(format!("line {line}: {}", EncodingError { line })),
+        None => Ok(text.as_str_lossy().to_owned()),
     }
 }
 
@@ -242,15 +243,15 @@ fn key_line(line: &str) -> Option<&str> {
 fn temporary_shard(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
     let mut log = NullLog::default();
     let mut effects = Vec::new();
-    let name = Name::cut(vhost.as_bytes());
+    let name = Name::truncated_from(vhost.as_bytes());
     let mut shard = new_shard(ShardSettings::default(), &name, &mut log);
     let mut notes = Vec::new();
     for (number, definition) in plan.definitions.iter().enumerate() {
         let Err(refusal) = shard.define(0, definition, &mut log, &mut effects) else {
             continue;
         };
-        let place = plan.place(number);
-        let reason = definitions::text_of(&refusal, vhost);
+        let place = plan.describe_location(number);
+        let reason = definitions::refusal_text(&refusal, vhost);
         // Remove the AMQP reply code, which only clients need.
         let reason = reason
             .split_once(" - ")

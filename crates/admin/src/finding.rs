@@ -126,7 +126,7 @@ impl Finding {
     }
 
     /// A warning about a queue.
-    pub(crate) fn of_queue(kind: Kind, queue: &Name, text: String, fix: String) -> Self {
+    pub(crate) fn for_queue(kind: Kind, queue: &Name, text: String, fix: String) -> Self {
         Self {
             object_type: ObjectType::Queue,
             ..Self::new(kind, &text_of(queue.as_bytes()), text, fix)
@@ -134,7 +134,7 @@ impl Finding {
     }
 
     /// A warning about an exchange.
-    pub(crate) fn of_exchange(kind: Kind, exchange: &Name, text: String, fix: String) -> Self {
+    pub(crate) fn for_exchange(kind: Kind, exchange: &Name, text: String, fix: String) -> Self {
         let name = exchange_name(exchange);
         Self {
             object_type: ObjectType::Exchange,

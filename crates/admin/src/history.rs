@@ -2,7 +2,7 @@
 //! and every 5 minutes for a day.
 //!
 //! A *round* samples all objects once. A *series* holds the samples of one object, and a *figure*
-//! is one value in a sample, which is identified by its index in the object's [`Reading`].
+//! is one value in a sample, which is identified by its index in the object's [`ObjectMetrics`].
 //!
 //! Only changes are stored, so an idle object uses almost no memory. Above `history_bytes_max` the
 //! longest series lose their oldest samples, down to the two that a rate needs. The series of
@@ -24,14 +24,14 @@ use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::monitoring::views;
 use parking_lot::RwLock;
 
-pub(crate) use reading::{Group, Key, Lengths, Reading};
+pub(crate) use reading::{Key, MetricGroup, ObjectMetrics, QueueLengthTotals};
 
-use crate::cluster_status::Survey;
+use crate::cluster_status::PeerReports;
 use crate::doctor::{BackupSample, Doctor, Examination};
 use series::Series;
 
 /// Seconds between samples, which are taken at its multiples since 1970.
-pub(crate) const STEP_SECONDS: u64 = crate::doctor::SAMPLE_SECONDS;
+pub(crate) const SAMPLE_INTERVAL_SECONDS: u64 = crate::doctor::SAMPLE_SECONDS;
 
 /// The period over which the growth of a queue is measured. One step is too short: a queue that is
 /// filled or consumed in bursts would alternate between growing and shrinking.
@@ -61,7 +61,7 @@ impl History {
     pub(crate) fn rate(&self, keys: &[Key], figure: usize) -> f64 {
         let store = self.0.read();
         let mut known = keys.iter().filter_map(|key| store.series.get(key));
-        if known.all(|series| series.changed < store.latest) {
+        if known.all(|series| series.changed_at < store.latest) {
             return 0.0;
         }
         let Some(earlier) = store.sum(keys, figure, store.previous) else {
@@ -81,13 +81,13 @@ impl History {
             let figure = |figure| store.sum(&[queue], figure, second);
             Some((
                 second,
-                figure(Reading::QUEUE_LENGTH)?,
-                figure(Reading::MESSAGES_IN)?,
+                figure(ObjectMetrics::QUEUE_LENGTH)?,
+                figure(ObjectMetrics::MESSAGES_IN)?,
             ))
         };
-        let (start, before, entered_before) = (1..=GROWTH_SECONDS / STEP_SECONDS)
+        let (start, before, entered_before) = (1..=GROWTH_SECONDS / SAMPLE_INTERVAL_SECONDS)
             .rev()
-            .filter_map(|back| store.latest.checked_sub(back * STEP_SECONDS))
+            .filter_map(|back| store.latest.checked_sub(back * SAMPLE_INTERVAL_SECONDS))
             .find_map(at)?;
         let (end, after, entered) = at(store.latest)?;
         // Growth is limited to the messages that entered, so that those which a new leader found in
@@ -108,7 +108,7 @@ impl History {
     }
 
     /// Discards all samples.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn clear(&self) {
         *self.0.write() = Store::default();
     }
 
@@ -128,7 +128,7 @@ impl History {
             series.record(second, values);
         }
         // An object that is missing from this round was deleted or has only zero values.
-        store.series.retain(|_, series| series.recorded == second);
+        store.series.retain(|_, series| series.sampled_at == second);
         store.series.shrink_to(2 * store.series.len());
         store.fit_into(bytes_max);
     }
@@ -142,7 +142,7 @@ impl Store {
         }
         keys.iter()
             .filter_map(|key| self.series.get(key))
-            .map(|series| series.at(second, figure))
+            .map(|series| series.value_at(second, figure))
             .sum()
     }
 
@@ -185,13 +185,14 @@ pub(crate) async fn sample_loop(
     history: Arc<History>,
     doctor: Arc<Doctor>,
     monitor: Arc<Monitor>,
-    survey: Arc<Survey>,
+    survey: Arc<PeerReports>,
 ) {
     let mut stopping = node.stopping.subscribe();
     let bytes_max = node.settings.history_bytes_max.0;
-    while let Some(sampling) = node.due_round().await {
+    while let Some(sampling) = node.begin_due_work().await {
         let second =
-            node.clock.to_calendar_ms(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
+            node.clock.to_calendar_ms(node.clock.now_ms()) / 1000 / SAMPLE_INTERVAL_SECONDS
+                * SAMPLE_INTERVAL_SECONDS;
         let task_node = Arc::clone(&node);
         let history = Arc::clone(&history);
         let doctor = Arc::clone(&doctor);
@@ -219,8 +220,8 @@ pub(crate) async fn sample_loop(
         };
         let _ = tokio::task::spawn_blocking(sample).await;
         drop(sampling);
-        // `lead_ms` converts the calendar time back to the node's own clock.
-        let next_ms = (second + STEP_SECONDS) * 1000 + node.clock.lead_ms();
+        // `calendar_offset_ms` converts the calendar time back to the node's own clock.
+        let next_ms = (second + SAMPLE_INTERVAL_SECONDS) * 1000 + node.clock.calendar_offset_ms();
         tokio::select! {
             _ = node.clock.sleep_until(next_ms) => {}
             _ = stopping.wait_for(|stopping| *stopping) => return,
@@ -230,26 +231,27 @@ pub(crate) async fn sample_loop(
 
 fn round(node: &Node, links: &Links, examination: &mut Examination<'_>) -> Round {
     let mut round = Round::new();
-    let mut add = |reading: Reading| {
-        let values = reading.figures.iter().map(|(.., value)| *value);
+    let mut add = |reading: ObjectMetrics| {
+        let values = reading.values.iter().map(|(.., value)| *value);
         if values.clone().any(|value| value > 0) {
             round.push((reading.key, values.collect()));
         }
     };
-    add(Reading::of_node(node));
+    add(ObjectMetrics::from_node(node));
     for link in links.list() {
-        add(Reading::of_link(&link));
+        add(ObjectMetrics::from_link(&link));
     }
     let connections = views::connections(node).filter(|view| !is_idle_mqtt_client(&view.handle));
-    connections.for_each(|view| add(Reading::of_connection(&view)));
+    connections.for_each(|view| add(ObjectMetrics::from_connection(&view)));
     for shard in node.shards.all() {
         let queues = examination
             .queues(&shard)
-            .inspect(|view| add(Reading::of_queue(shard.id, view)));
-        let lengths = Lengths::of(queues);
-        add(Reading::of_virtual_host(&shard, lengths));
-        views::exchanges(&shard).for_each(|view| add(Reading::of_exchange(shard.id, &view)));
-        views::channels(&shard).for_each(|view| add(Reading::of_channel(&view)));
+            .inspect(|view| add(ObjectMetrics::from_queue(shard.id, view)));
+        let lengths = QueueLengthTotals::from_queues(queues);
+        add(ObjectMetrics::from_vhost(&shard, lengths));
+        views::exchanges(&shard)
+            .for_each(|view| add(ObjectMetrics::from_exchange(shard.id, &view)));
+        views::channels(&shard).for_each(|view| add(ObjectMetrics::from_channel(&view)));
     }
     round
 }

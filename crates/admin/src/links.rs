@@ -67,11 +67,11 @@ pub(crate) struct LinkEnd {
 }
 
 impl LinkSummary {
-    pub(crate) fn of(link: &Link, status: &Status) -> Self {
+    pub(crate) fn new(link: &Link, status: &Status) -> Self {
         let key = &link.key;
         let ends = link.endpoints();
         Self {
-            id: key.address(),
+            id: key.api_address(),
             vhost: text(&key.vhost),
             kind: match key.kind.family() {
                 Family::Shovel => LinkType::Shovel,
@@ -80,7 +80,7 @@ impl LinkSummary {
             },
             name: text(&key.name),
             upstream: (!key.upstream.is_empty()).then(|| text(&key.upstream)),
-            state: if matches!(status.state, State::Running) && status.blocked.is_some() {
+            state: if matches!(status.state, State::Running) && status.blocked_reason.is_some() {
                 LinkState::Blocked
             } else {
                 status.state.into()

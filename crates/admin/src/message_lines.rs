@@ -12,7 +12,7 @@ use menzil_client::{Bytes, Message, Properties, ShortString};
 use serde_json::value::RawValue;
 
 pub use self::import::EncodeError;
-pub use self::mark::{MARKED_LINE_START, Mark};
+pub use self::mark::{EXPORT_LINE_PREFIX, Mark};
 use self::values::{self as read, Object};
 
 const FIELDS: &str = "exchange, routing_key, properties, payload or payload_encoding";
@@ -37,7 +37,7 @@ const PROPERTIES: &str = "content_type, content_encoding, headers, delivery_mode
 pub struct ParsedLine {
     pub message: Message,
     /// The export metadata, which only exports of release 0.4.0 and later have.
-    pub mark: Option<Mark>,
+    pub metadata: Option<Mark>,
 }
 
 /// Parses one line. Omitted fields are empty, and the message is persistent by default.
@@ -51,29 +51,30 @@ pub fn read(line: &[u8]) -> Result<ParsedLine, String> {
     let mut payload_bytes = None;
     // The API always includes `payload_bytes`. Without it, a line such as `{"id": 1}` is probably a
     // message body that was not wrapped in `payload`, and must be refused.
-    let is_from_api = object.has("payload_bytes");
-    object.each(|name, value| {
+    let is_from_api = object.contains_key("payload_bytes");
+    object.for_each_member(|name, value| {
         match name {
             "menzil" => mark = Some(read::parse(value, MARK)?),
-            "exchange" => message.exchange = read::text(value)?.into(),
-            "routing_key" => message.routing_key = read::text(value)?.into(),
+            "exchange" => message.exchange = read::parse_bytes(value)?.into(),
+            "routing_key" => message.routing_key = read::parse_bytes(value)?.into(),
             "properties" if read::is_empty_array(value) => {}
-            "properties" => read::object(value)?
-                .each(|name, value| read_property(&mut message.properties, name, value))?,
+            "properties" => read::parse_object(value)?.for_each_member(|name, value| {
+                read_property(&mut message.properties, name, value)
+            })?,
             "payload" => message.body = read_payload(value)?,
-            "payload_encoding" => match read::string(value).as_deref() {
+            "payload_encoding" => match read::parse_string(value).as_deref() {
                 Ok("string") => {}
                 Ok("base64") => is_base64 = true,
                 _ => return Err(r#"expected "string" or "base64""#.into()),
             },
-            "payload_bytes" => payload_bytes = Some(read::number::<usize>(value)?),
+            "payload_bytes" => payload_bytes = Some(read::parse_number::<usize>(value)?),
             _ if is_from_api && API_FIELDS.contains(&name) => {}
             _ => return Err(format!("unknown field; use {FIELDS}")),
         }
         Ok(())
     })?;
     if is_base64 {
-        message.body = read::base64(&String::from_utf8_lossy(&message.body))
+        message.body = read::parse_base64(&String::from_utf8_lossy(&message.body))
             .map_err(|reason| format!("payload: {reason}"))?;
     }
     if payload_bytes.is_some_and(|whole| message.body.len() < whole) {
@@ -83,7 +84,10 @@ pub fn read(line: &[u8]) -> Result<ParsedLine, String> {
                 .into(),
         );
     }
-    Ok(ParsedLine { message, mark })
+    Ok(ParsedLine {
+        message,
+        metadata: mark,
+    })
 }
 
 fn describe_json_error(error: &serde_json::Error) -> String {
@@ -100,7 +104,7 @@ fn describe_json_error(error: &serde_json::Error) -> String {
 }
 
 fn read_payload(value: &RawValue) -> Result<Bytes, String> {
-    read::string(value)
+    read::parse_string(value)
         .map(Bytes::from)
         .map_err(|reason| format!(r#"{reason}; write a JSON body as in "{{\"a\":1}}""#))
 }
@@ -110,20 +114,20 @@ fn read_property(to: &mut Properties, name: &str, value: &RawValue) -> Result<()
     let value = Some(value).filter(|value| value.get() != "null");
     let text = || {
         value
-            .map(|value| read::text(value).map(ShortString::from))
+            .map(|value| read::parse_bytes(value).map(ShortString::from))
             .transpose()
     };
     match name {
         "content_type" => to.content_type = text()?,
         "content_encoding" => to.content_encoding = text()?,
-        "headers" => to.headers = value.map(read::table).transpose()?,
-        "delivery_mode" => to.delivery_mode = value.map(read::number).transpose()?,
-        "priority" => to.priority = value.map(read::number).transpose()?,
+        "headers" => to.headers = value.map(read::parse_table).transpose()?,
+        "delivery_mode" => to.delivery_mode = value.map(read::parse_number).transpose()?,
+        "priority" => to.priority = value.map(read::parse_number).transpose()?,
         "correlation_id" => to.correlation_id = text()?,
         "reply_to" => to.reply_to = text()?,
         "expiration" => to.expiration = text()?,
         "message_id" => to.message_id = text()?,
-        "timestamp" => to.timestamp = value.map(read::number).transpose()?,
+        "timestamp" => to.timestamp = value.map(read::parse_number).transpose()?,
         "type" => to.kind = text()?,
         "user_id" => to.user_id = text()?,
         "app_id" => to.app_id = text()?,

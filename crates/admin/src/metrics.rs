@@ -25,9 +25,9 @@ use menzil_ingest::Ingest;
 use menzil_links::Links;
 use menzil_node::driver::Node;
 
-pub(crate) use page::{Detail, Labels, Scope};
+pub(crate) use page::{DetailFilter, Labels, Scope};
 
-use page::Page;
+use page::MetricsWriter;
 
 /// Renders the metrics that `scope` selects. `lock` makes concurrent scrapes run one at a time.
 pub(crate) async fn scrape(
@@ -43,10 +43,10 @@ pub(crate) async fn scrape(
         let shards: Vec<_> = node
             .shards
             .all()
-            .filter(|shard| scope.has_host(&shard.name))
+            .filter(|shard| scope.includes_vhost(&shard.name))
             .collect();
         let totals = node.shards.totals();
-        let mut page = Page::new(&scope);
+        let mut page = MetricsWriter::new(&scope);
         process::write(&mut page, &node);
         vhosts::write(&mut page, &node, &totals);
         journal::write(&mut page, &node);

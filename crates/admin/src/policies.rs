@@ -11,7 +11,7 @@ use menzil_node::storage::commit_log::NotLeader;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::definitions::{self, PolicyParts, json_of};
+use crate::definitions::{self, PolicyParts, table_to_json};
 
 /// Sets a policy. The inner result is the stored policy or all of its validation errors. The outer
 /// error means that this node stopped leading the virtual host before the commit.
@@ -22,7 +22,7 @@ pub(crate) fn set(
     is_operator: bool,
     parts: &PolicyParts,
 ) -> Result<Result<PolicyDefinition, Vec<PolicyError>>, NotLeader> {
-    let policy = match definitions::policy_of(name, is_operator, parts) {
+    let policy = match definitions::parse_policy(name, is_operator, parts) {
         Ok(policy) => policy,
         Err(errors) => return Ok(Err(errors)),
     };
@@ -106,7 +106,7 @@ pub(crate) fn json_with_usage(
         pattern: text_of(&policy.pattern),
         apply_to: policy.apply_to.name(),
         priority: policy.priority,
-        definition: json_of(&policy.definition),
+        definition: table_to_json(&policy.definition),
         precedence,
         usage,
     })
@@ -120,7 +120,7 @@ fn finish(
     name: &str,
     is_operator: bool,
 ) -> Result<(), NotLeader> {
-    definitions::finish(node, shard)?;
+    definitions::wait_until_applied(node, shard)?;
     log::info(
         message,
         &[

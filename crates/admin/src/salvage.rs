@@ -103,7 +103,7 @@ fn empty_catalog() -> Salvaged {
         // The section `retired` lists the built-in users that have been deleted.
         let retired = Fact::Catalogued {
             section: Name::from("retired"),
-            key: vec![Name::cut(user.as_bytes())],
+            key: vec![Name::truncated_from(user.as_bytes())],
             value: Some(Bytes::from_static(b"null")),
         };
         write_checkpoint_fact(&retired, &mut checkpoint);

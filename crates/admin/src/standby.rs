@@ -15,7 +15,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use menzil_backup::{Restored, Standby, time_text};
+use menzil_backup::{RestoreOutcome, Standby, format_time};
 use menzil_node::auth::access::Identity;
 use menzil_node::metadata::catalog::audit::{Actor, LOCAL_SOCKET, SystemUser};
 use serde_json::{Map, json};
@@ -33,16 +33,16 @@ const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 const METRICS_TYPE: [(&str, &str); 1] = [("content-type", "text/plain; version=0.0.4")];
 
 /// A request for a promotion.
-pub struct Promotion {
+pub struct PromotionRequest {
     /// The user who requests the promotion, for the audit trail.
-    pub by: Actor,
-    pub outcome: oneshot::Sender<Result<Restored, String>>,
+    pub requested_by: Actor,
+    pub outcome: oneshot::Sender<Result<RestoreOutcome, String>>,
 }
 
 #[derive(Clone)]
 enum Access {
     /// A client of the Unix socket, with the channel for promotions and its operating system user.
-    Owner(mpsc::Sender<Promotion>, Option<SystemUser>),
+    Owner(mpsc::Sender<PromotionRequest>, Option<SystemUser>),
     /// A client of the TCP port, with the path at which metrics are served.
     Metrics(Arc<str>),
 }
@@ -51,7 +51,7 @@ enum Access {
 pub async fn serve_socket(
     socket: Socket,
     standby: Arc<Standby>,
-    promotions: mpsc::Sender<Promotion>,
+    promotions: mpsc::Sender<PromotionRequest>,
 ) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
@@ -62,7 +62,7 @@ pub async fn serve_socket(
             .ok()
             .map(|(stream, _)| stream);
         let user = match &stream {
-            Some(stream) => system_user::of_peer(stream).await,
+            Some(stream) => system_user::from_socket(stream).await,
             None => None,
         };
         let access = Access::Owner(promotions.clone(), user);
@@ -140,7 +140,7 @@ async fn answer(
             "backup": status.backup,
             "is_ready": status.is_ready,
             "lag_seconds": (status.lag.as_secs_f64() * 1000.0).round() / 1000.0,
-            "restored_until": status.time_ms.map(time_text),
+            "restored_until": status.time_ms.map(format_time),
             "error": status.error,
         }))
         .into_response(),
@@ -160,25 +160,25 @@ async fn answer(
 }
 
 async fn promote(
-    promotions: &mpsc::Sender<Promotion>,
+    promotions: &mpsc::Sender<PromotionRequest>,
     system_user: Option<SystemUser>,
 ) -> Response {
     let by = Actor {
-        user: Identity::owner().name,
+        user: Identity::data_dir_owner().name,
         protocol: Some(LOCAL_SOCKET),
         address: None,
         system_user,
     };
     let (sender, outcome) = oneshot::channel();
-    let promotion = Promotion {
-        by,
+    let promotion = PromotionRequest {
+        requested_by: by,
         outcome: sender,
     };
     // If sending fails, `sender` is dropped, which the last arm below reports.
     let _ = promotions.send(promotion).await;
     match outcome.await {
         Ok(Ok(restored)) => {
-            let time = time_text(restored.time_ms);
+            let time = format_time(restored.time_ms);
             axum::Json(json!({"restored_until": time, "warnings": restored.warnings}))
                 .into_response()
         }

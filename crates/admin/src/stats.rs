@@ -11,7 +11,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::resources::alarms::Alarm;
 use serde_json::{Value, json};
 
-pub(crate) fn all(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
+pub(crate) fn node_stats(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
     let journal = node.journal.counters();
     let (bytes_in, bytes_out) = node.socket_bytes();
     let mut open: BTreeMap<_, u64> = Protocol::all().map(|protocol| (protocol, 0)).collect();
@@ -85,8 +85,8 @@ fn of_shard(shard: &ShardDriver) -> Value {
     let (objects, counters, queues) = shard.stats();
     json!({
         "name": text_of(shard.name.as_bytes()),
-        "appended": shard.marks.appended(),
-        "committed": shard.marks.committed(),
+        "appended": shard.commit_progress.appended(),
+        "committed": shard.commit_progress.committed(),
         "exchanges": objects.exchanges,
         "queues_count": objects.queues,
         "bindings": objects.bindings,
@@ -106,7 +106,7 @@ fn of_shard(shard: &ShardDriver) -> Value {
         "index_bytes": objects.index_bytes,
         "index_scratch_bytes": objects.index_scratch_bytes,
         "counters": of_counters(&counters),
-        "queues": queues.iter().map(of_queue).collect::<Vec<_>>(),
+        "queues": queues.iter().map(queue_stats).collect::<Vec<_>>(),
     })
 }
 
@@ -147,7 +147,7 @@ fn of_counters(counters: &menzil_core::Counters) -> Value {
     })
 }
 
-pub(crate) fn of_queue(queue: &menzil_core::QueueSummary) -> Value {
+pub(crate) fn queue_stats(queue: &menzil_core::QueueSummary) -> Value {
     json!({
         "name": text_of(queue.name.as_bytes()),
         "durable": queue.durable,

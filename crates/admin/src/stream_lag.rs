@@ -33,7 +33,12 @@ pub(crate) struct ConsumerLag {
 
 impl ConsumerLag {
     /// Computes the lag of a consumer. `next` is the offset after its stored one.
-    pub(crate) fn new(name: Name, next: u64, stream: &StreamSummary, readers: &Readers) -> Self {
+    pub(crate) fn new(
+        name: Name,
+        next: u64,
+        stream: &StreamSummary,
+        readers: &ReaderNames,
+    ) -> Self {
         let resume_offset = next.max(stream.first_offset).min(stream.next_offset);
         let is_connected = if readers.names.contains(&name) {
             Some(true)
@@ -56,21 +61,21 @@ impl ConsumerLag {
 
 /// The names of a stream's connected readers.
 #[derive(Default)]
-pub(crate) struct Readers {
+pub(crate) struct ReaderNames {
     names: Set<Name>,
     /// Whether a subscription has no name. A client of the stream protocol can still store offsets.
     has_unnamed: bool,
 }
 
-impl Readers {
-    pub(crate) fn of(views: &[ReaderView]) -> Self {
+impl ReaderNames {
+    pub(crate) fn from_views(views: &[ReaderView]) -> Self {
         let mut readers = Self::default();
         for view in views {
             match &view.kind {
                 ReaderKind::Consumer { .. } => readers.names.extend(view.name.clone()),
                 ReaderKind::Subscription { properties, .. } => {
                     if let Some(Value::LongString(name)) = properties.find(b"name") {
-                        readers.names.insert(Name::cut(name));
+                        readers.names.insert(Name::truncated_from(name));
                     } else {
                         readers.has_unnamed = true;
                     }
@@ -83,12 +88,12 @@ impl Readers {
 
 /// The lag of each stored offset, ordered by name. Empty if there is no such stream. Blocks the
 /// thread.
-pub(crate) fn of_stream(shard: &ShardDriver, stream: &[u8]) -> Vec<ConsumerLag> {
+pub(crate) fn consumer_lags(shard: &ShardDriver, stream: &[u8]) -> Vec<ConsumerLag> {
     let copy = |shard: &Shard| Some((shard.view_stream(stream)?, shard.resume_offsets(stream)?));
     let Some((view, offsets)) = shard.inspect(copy) else {
         return Vec::new();
     };
-    let readers = Readers::of(&view.readers);
+    let readers = ReaderNames::from_views(&view.readers);
     let lag = |(name, next)| ConsumerLag::new(name, next, &view.summary, &readers);
     let mut lags: Vec<_> = offsets.into_iter().map(lag).collect();
     let mut behind: Vec<_> = lags.iter_mut().filter(|lag| lag.messages > 0).collect();

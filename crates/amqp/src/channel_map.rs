@@ -94,7 +94,7 @@ impl<T> ChannelMap<T> {
 impl<T: Default> ChannelMap<T> {
     /// Returns the channel's item, inserting a default if there is none. Never returns `None`.
     #[inline]
-    pub(crate) fn or_default(&mut self, channel: ChannelId) -> Option<&mut T> {
+    pub(crate) fn get_or_insert_default(&mut self, channel: ChannelId) -> Option<&mut T> {
         let index = match self.find(channel) {
             Ok(index) => index,
             Err(index) => {

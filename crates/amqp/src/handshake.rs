@@ -25,7 +25,7 @@ pub(crate) struct Capabilities {
 
 impl Capabilities {
     /// Reads the capabilities from the client properties of `connection.start-ok`.
-    pub(crate) fn of(properties: &[u8]) -> Self {
+    pub(crate) fn from_client_properties(properties: &[u8]) -> Self {
         let capabilities = Fields::of(properties).find(|(name, _)| *name == b"capabilities");
         let Some((_, Value::Table(fields))) = capabilities else {
             return Self::default();
@@ -45,7 +45,7 @@ impl Capabilities {
 
 /// Encodes the `connection.start` frame. With `offers_import`, it also announces Menzil's extension
 /// for importing messages.
-pub(crate) fn start(config: &SessionConfig, offers_import: bool) -> Vec<u8> {
+pub(crate) fn start_frame(config: &SessionConfig, offers_import: bool) -> Vec<u8> {
     let mut builder = TableBuilder::new();
     for name in CAPABILITIES {
         builder = builder.field(name, Value::Bool(true));
@@ -216,7 +216,7 @@ const CAPABILITIES: [&str; 10] = [
 mod tests {
     use super::*;
 
-    fn tune(channel_max: u16, frame_max: u32) -> Result<(), String> {
+    fn tune_frame(channel_max: u16, frame_max: u32) -> Result<(), String> {
         let tune = ConnectionTuneOk {
             channel_max,
             frame_max,
@@ -229,7 +229,7 @@ mod tests {
     #[test]
     fn tune_ok_may_lower_limits_but_not_raise_them() {
         for (channel_max, frame_max) in [(2047, 131_072), (1, 4096), (100, 8192)] {
-            assert_eq!(tune(channel_max, frame_max), Ok(()));
+            assert_eq!(tune_frame(channel_max, frame_max), Ok(()));
         }
         let table = [
             (
@@ -256,7 +256,7 @@ mod tests {
         ];
         for ((channel_max, frame_max), text) in table {
             assert_eq!(
-                tune(channel_max, frame_max),
+                tune_frame(channel_max, frame_max),
                 Err(format!("NOT_ALLOWED - {text}"))
             );
         }

@@ -271,7 +271,7 @@ impl Inbound {
             return 0;
         };
         if *header == PROTOCOL_HEADER || *header == PROTOCOL_HEADER_0_9 {
-            self.start(out);
+            self.start_handshake(out);
         } else {
             out.action(Action::Send(Outgoing::ProtocolHeader));
             self.close_socket(CloseReason::ProtocolHeader(*header), out);
@@ -287,7 +287,7 @@ impl Inbound {
         entropy: &mut dyn FnMut() -> u128,
         out: &mut dyn Sink,
     ) -> usize {
-        if let Some(length) = self.fast_path(input, out) {
+        if let Some(length) = self.try_fast_path(input, out) {
             return length;
         }
         match frame::split(input, self.frame_bytes_max) {
@@ -305,14 +305,14 @@ impl Inbound {
                 let max = self.frame_bytes_max.saturating_sub(8);
                 let text = format!(
                     "type {kind}, {}: {{frame_too_large,{size},{max}}}",
-                    term::snippet(b"")
+                    term::format_snippet(b"")
                 );
                 self.close_after_framing_error(Violation::new(Code::FrameError, text), out);
                 input.len()
             }
             Split::BadEnd(frame, end) => {
                 let kind = frame.kind;
-                let snippet = term::snippet(frame.payload);
+                let snippet = term::format_snippet(frame.payload);
                 let text = format!("type {kind}, {snippet}: {{invalid_frame_end_marker,{end}}}");
                 self.close_after_framing_error(Violation::new(Code::FrameError, text), out);
                 input.len()
@@ -328,9 +328,9 @@ impl Inbound {
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
         match ChannelId::new(frame.channel) {
-            None => self.connection_frame(frame, out),
+            None => self.handle_connection_frame(frame, out),
             Some(channel) => match self.phase {
-                Phase::Running => self.channel_frame(channel, frame, entropy, out),
+                Phase::Running => self.handle_channel_frame(channel, frame, entropy, out),
                 Phase::Closing(_) | Phase::Closed => Ok(()),
                 Phase::Header
                 | Phase::Start
@@ -421,7 +421,9 @@ impl Inbound {
         }
         if self.phase_deadline_ms.is_some_and(|until| now_ms >= until) {
             let phase = std::mem::replace(&mut self.phase, Phase::Ended);
-            let reason = phase.reason().unwrap_or(CloseReason::HandshakeTimeout);
+            let reason = phase
+                .close_reason()
+                .unwrap_or(CloseReason::HandshakeTimeout);
             self.close_socket(reason, out);
         } else if self
             .heartbeat_deadline_ms()

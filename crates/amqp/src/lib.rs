@@ -11,7 +11,7 @@
 //!    the session's own output to [`Outbound::send`].
 //! 3. Call [`Outbound::flush`], write the slices from [`Outbound::transmit`], and report the bytes
 //!    written to [`Outbound::advance`].
-//! 4. When the journal has committed [`Outbound::waits_for`], call [`Outbound::committed`] and
+//! 4. When the journal has committed [`Outbound::waits_for`], call [`Outbound::release_committed`] and
 //!    repeat step 3.
 //! 5. Call [`Inbound::timeout`] at [`Inbound::deadline`], and [`Outbound::heartbeat`] at
 //!    [`Outbound::heartbeat_due`].
@@ -43,4 +43,4 @@ pub use violation::{Code, Violation};
 
 // These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
-pub use self::{inbound::request::request, relay::AmqpRelay, suspended::SuspendedSession};
+pub use self::{inbound::request::to_shard_request, relay::AmqpRelay, suspended::SuspendedSession};

@@ -20,13 +20,13 @@ mod template;
 use std::io::IoSlice;
 
 use menzil_core::{
-    ConnectionOutput, Delivering, DeliveryRun, Effect, Outbox, Output, Reply, SendBuffer,
+    ConnectionOutput, DeliveryRef, DeliveryRun, Effect, Outbox, Output, Reply, SendBuffer,
     credit_bytes,
 };
 use menzil_model::wire::Writer;
 use menzil_model::{ChannelId, DeliveryTag, Message, Name};
 
-use self::channel_buffer::{ChannelBuffer, Item};
+use self::channel_buffer::{ChannelBuffer, PendingOutput};
 use self::confirms::ConfirmFrame;
 use self::template::{Content, CopyLimits};
 use crate::action::Outgoing;
@@ -109,19 +109,19 @@ impl Outbound {
                 after,
                 output: ConnectionOutput::Closed,
                 ..
-            } => self.core_closed(after),
+            } => self.on_core_closed(after),
             // These effects are never addressed to an AMQP connection.
             Effect::Session { .. } | Effect::Stream { .. } | Effect::Fetch { .. } => {}
         }
     }
 
     /// Encodes a delivery immediately if it may be sent now; otherwise buffers a copy.
-    pub fn deliver(&mut self, delivery: &Delivering<'_>) {
+    pub fn deliver(&mut self, delivery: &DeliveryRef<'_>) {
         if delivery.after <= self.committed
             && !self.is_closed_or_failed()
-            && let Some(content) = Content::of(delivery)
+            && let Some(content) = Content::from_delivery(delivery)
             && content.fits(self.copy_limits())
-            && let Some(buffer) = self.buffers.or_default(delivery.to.channel)
+            && let Some(buffer) = self.buffers.get_or_insert_default(delivery.to.channel)
             && buffer.can_bypass()
         {
             buffer.count_bypasses(1);
@@ -156,7 +156,7 @@ impl Outbound {
             return 0;
         }
         let limits = self.copy_limits();
-        let Some(buffer) = self.buffers.or_default(run.to.channel) else {
+        let Some(buffer) = self.buffers.get_or_insert_default(run.to.channel) else {
             return 0;
         };
         if !buffer.can_bypass() {
@@ -170,7 +170,7 @@ impl Outbound {
         let mut credit = 0;
         self.outbox.write(|out| {
             for (after, message) in run.messages {
-                let Some(content) = Content::of_message(message) else {
+                let Some(content) = Content::from_message(message) else {
                     break;
                 };
                 if *after > committed || !content.fits(limits) {
@@ -202,12 +202,12 @@ impl Outbound {
         if self.is_closed_or_failed() {
             return;
         }
-        let Some(buffer) = self.buffers.or_default(channel) else {
+        let Some(buffer) = self.buffers.get_or_insert_default(channel) else {
             return;
         };
-        buffer.confirm(sequence, accepted, after);
-        if !buffer.is_listed && !buffer.is_empty() {
-            buffer.is_listed = true;
+        buffer.push_confirm(sequence, accepted, after);
+        if !buffer.is_in_pending_list && !buffer.is_empty() {
+            buffer.is_in_pending_list = true;
             self.pending_channels.push(channel);
         }
     }
@@ -238,12 +238,12 @@ impl Outbound {
                 let (class, method) = method;
                 let violation = refusal::violation(&refusal, self.vhost.as_bytes())
                     .by(MethodId { class, method });
-                self.push_item(channel, after, Item::Close(violation));
+                self.push_item(channel, after, PendingOutput::Close(violation));
             }
             Output::Reply(Reply::ChannelOpened | Reply::ChannelClosed) => {
                 // These replies never bypass the buffer, which tracks whether the channel is
                 // closing.
-                self.push_item(channel, after, Item::Output(output));
+                self.push_item(channel, after, PendingOutput::Output(output));
             }
             Output::Reply(_)
             | Output::Deliver { .. }
@@ -251,14 +251,14 @@ impl Outbound {
             | Output::Return { .. }
             | Output::Link(_)
             | Output::Cancelled { .. } => {
-                let Some(buffer) = self.buffers.or_default(channel) else {
+                let Some(buffer) = self.buffers.get_or_insert_default(channel) else {
                     return;
                 };
                 if after <= self.committed && buffer.can_bypass() {
                     buffer.count_bypasses(1);
                     self.write_output(channel, &output);
                 } else {
-                    self.push_item(channel, after, Item::Output(output));
+                    self.push_item(channel, after, PendingOutput::Output(output));
                 }
             }
         }
@@ -270,17 +270,19 @@ impl Outbound {
             Outgoing::ProtocolHeader => self.outbox.write(|out| out.put(&PROTOCOL_HEADER)),
             Outgoing::Frame(frame) => self.outbox.write(|out| out.put(&frame)),
             Outgoing::ChannelFrame { channel, frame } => {
-                self.push_item(channel, 0, Item::Frame(frame));
+                self.push_item(channel, 0, PendingOutput::Frame(frame));
             }
-            Outgoing::ChannelCloseOk { channel } => self.push_item(channel, 0, Item::CloseOk),
+            Outgoing::ChannelCloseOk { channel } => {
+                self.push_item(channel, 0, PendingOutput::CloseOk)
+            }
             Outgoing::ChannelException { channel, violation } => {
-                self.push_item(channel, 0, Item::Close(violation));
-                if let Some(buffer) = self.buffers.or_default(channel) {
+                self.push_item(channel, 0, PendingOutput::Close(violation));
+                if let Some(buffer) = self.buffers.get_or_insert_default(channel) {
                     buffer.suppress_close_ok();
                 }
             }
             Outgoing::ConnectionException { violation, is_open } => {
-                self.connection_exception(violation, is_open);
+                self.close_with_error(violation, is_open);
             }
             Outgoing::Tuned {
                 frame_bytes_max,
@@ -294,7 +296,7 @@ impl Outbound {
             Outgoing::Opened { vhost } => {
                 self.vhost = vhost;
                 let open_ok = ConnectionOpenOk { known_hosts: b"" };
-                encode::method(&mut self.outbox, 0, &Method::ConnectionOpenOk(open_ok));
+                encode::write_method(&mut self.outbox, 0, &Method::ConnectionOpenOk(open_ok));
             }
             Outgoing::Blocked { reason } => {
                 let reason = reason.as_bytes();
@@ -309,7 +311,7 @@ impl Outbound {
     fn send_blocked_notice(&mut self, method: &Method<'_>) {
         if self.blocked_notify && !self.is_closed_or_failed() {
             self.is_blocked = matches!(method, Method::ConnectionBlocked(_));
-            encode::method(&mut self.outbox, 0, method);
+            encode::write_method(&mut self.outbox, 0, method);
         }
     }
 
@@ -318,7 +320,7 @@ impl Outbound {
         self.committed = self.committed.max(index);
         for channel in std::mem::take(&mut self.pending_channels) {
             if let Some(buffer) = self.buffers.get_mut(channel) {
-                buffer.is_listed = false;
+                buffer.is_in_pending_list = false;
             }
             self.release(channel);
             self.mark_pending(channel);
@@ -346,7 +348,7 @@ impl Outbound {
         for channel in std::mem::take(&mut self.pending_channels) {
             self.coalesce(channel);
             if let Some(buffer) = self.buffers.get_mut(channel) {
-                buffer.is_listed = false;
+                buffer.is_in_pending_list = false;
             }
             self.mark_pending(channel);
         }
@@ -429,9 +431,13 @@ impl Outbound {
                 .iter()
                 .filter(|pending| **pending == channel)
                 .count();
-            assert_eq!(listed, usize::from(buffer.is_listed), "{channel:?}");
+            assert_eq!(
+                listed,
+                usize::from(buffer.is_in_pending_list),
+                "{channel:?}"
+            );
             assert!(
-                buffer.is_listed || buffer.is_empty(),
+                buffer.is_in_pending_list || buffer.is_empty(),
                 "a channel with pending output is not listed"
             );
         }
@@ -447,12 +453,12 @@ impl Outbound {
     }
 
     /// Appends an item to the channel's buffer, and encodes the items that are ready.
-    fn push_item(&mut self, channel: ChannelId, after: u64, item: Item) {
+    fn push_item(&mut self, channel: ChannelId, after: u64, item: PendingOutput) {
         if self.is_closed_or_failed() {
             self.drop_item(&item);
             return;
         }
-        let Some(buffer) = self.buffers.or_default(channel) else {
+        let Some(buffer) = self.buffers.get_or_insert_default(channel) else {
             return;
         };
         if let Some(item) = buffer.push(after, item) {
@@ -467,7 +473,7 @@ impl Outbound {
     /// Encodes the items at the front of the channel's buffer that are ready.
     fn release(&mut self, channel: ChannelId) {
         while let Some(buffer) = self.buffers.get_mut(channel) {
-            if buffer.needs_coalesce(self.committed) {
+            if buffer.must_flush_confirms(self.committed) {
                 self.coalesce(channel);
             }
             let buffer = self.buffers.get_mut(channel);
@@ -487,7 +493,7 @@ impl Outbound {
             ..
         } = self;
         if let Some(buffer) = buffers.get_mut(channel) {
-            let released = buffer.released();
+            let released = buffer.released_count();
             let write = |frame| write_confirm(outbox, channel, frame);
             buffer.confirms.coalesce(*committed, released, write);
         }
@@ -496,28 +502,28 @@ impl Outbound {
     /// Adds the channel to the list of channels with pending output, if it has any.
     fn mark_pending(&mut self, channel: ChannelId) {
         if let Some(buffer) = self.buffers.get_mut(channel)
-            && !buffer.is_listed
+            && !buffer.is_in_pending_list
             && !buffer.is_empty()
         {
-            buffer.is_listed = true;
+            buffer.is_in_pending_list = true;
             self.pending_channels.push(channel);
         }
     }
 
-    fn write_item(&mut self, channel: ChannelId, item: &Item) {
+    fn write_item(&mut self, channel: ChannelId, item: &PendingOutput) {
         match item {
-            Item::Output(output) => self.write_output(channel, output),
-            Item::Frame(frame) => self.outbox.write(|out| out.put(frame)),
-            Item::CloseOk => {
+            PendingOutput::Output(output) => self.write_output(channel, output),
+            PendingOutput::Frame(frame) => self.outbox.write(|out| out.put(frame)),
+            PendingOutput::CloseOk => {
                 let close_ok = Method::ChannelCloseOk(ChannelCloseOk {});
-                encode::method(&mut self.outbox, channel.number(), &close_ok);
+                encode::write_method(&mut self.outbox, channel.number(), &close_ok);
             }
-            Item::Close(violation) if violation.code.is_hard() => {
+            PendingOutput::Close(violation) if violation.code.is_hard() => {
                 // A hard error closes the connection. Its index is already committed, so it waits
                 // only for the output of other channels.
                 self.close_state = CloseState::AwaitingCommit(0, Some(violation.clone()));
             }
-            Item::Close(violation) => self
+            PendingOutput::Close(violation) => self
                 .outbox
                 .write(|out| violation.write_channel_close(channel.number(), out)),
         }
@@ -526,7 +532,7 @@ impl Outbound {
     #[inline]
     fn write_output(&mut self, channel: ChannelId, output: &Output) {
         match output {
-            Output::Reply(reply) => encode::reply(&mut self.outbox, channel.number(), reply),
+            Output::Reply(reply) => encode::write_reply(&mut self.outbox, channel.number(), reply),
             Output::Deliver {
                 consumer_tag,
                 delivery_tag,
@@ -583,7 +589,7 @@ impl Outbound {
                     consumer_tag: consumer_tag.as_bytes(),
                     nowait: true,
                 });
-                encode::method(&mut self.outbox, channel.number(), &method);
+                encode::write_method(&mut self.outbox, channel.number(), &method);
             }
             // `channel_output` handles confirms and refusals. Link outputs belong to AMQP 1.0.
             Output::Confirm { .. } | Output::Refused { .. } | Output::Link(_) => {}
@@ -614,9 +620,9 @@ impl Outbound {
             return false;
         }
 
-        encode::method(&mut self.outbox, channel.number(), method);
+        encode::write_method(&mut self.outbox, channel.number(), method);
         let payload_max = max - FRAME_OVERHEAD_BYTES;
-        encode::content(
+        encode::write_content(
             &mut self.outbox,
             channel.number(),
             message,
@@ -626,8 +632,8 @@ impl Outbound {
         true
     }
 
-    fn drop_item(&mut self, item: &Item) {
-        if let Item::Output(output) = item {
+    fn drop_item(&mut self, item: &PendingOutput) {
+        if let PendingOutput::Output(output) = item {
             self.drop_output(output);
         }
     }
@@ -651,7 +657,7 @@ fn property_list(stored: &[u8]) -> &[u8] {
 fn write_confirm(outbox: &mut Outbox, channel: ChannelId, frame: ConfirmFrame) {
     let delivery_tag = frame.sequence;
     let multiple = frame.multiple;
-    let method = if frame.accepted {
+    let method = if frame.is_ack {
         Method::BasicAck(BasicAck {
             delivery_tag,
             multiple,
@@ -663,5 +669,5 @@ fn write_confirm(outbox: &mut Outbox, channel: ChannelId, frame: ConfirmFrame) {
             requeue: false,
         })
     };
-    encode::method(outbox, channel.number(), &method);
+    encode::write_method(outbox, channel.number(), &method);
 }

@@ -37,7 +37,7 @@ use menzil_core::resume::{ClientState, Progress, Relay, RelayOutput};
 use self::channel::Channel;
 use self::channels::Channels;
 use self::input::InputBuffer;
-use self::notices::Notices;
+use self::notices::ClientNotifier;
 use self::output::OutputBuffer;
 use crate::config::SessionConfig;
 use crate::frame::{FRAME_BYTES_MIN, HEARTBEAT_FRAME};
@@ -51,7 +51,7 @@ pub struct AmqpRelay {
     output: OutputBuffer,
     channels: Channels,
     /// The state of the heartbeats and blocked notices that the relay itself sends to the client.
-    notices: Notices,
+    notices: ClientNotifier,
     frame_bytes_max: u32,
     /// The limit on the frames of all incomplete publishes. Beyond it, a message is not kept.
     incomplete_bytes_max: usize,
@@ -95,7 +95,7 @@ impl AmqpRelay {
             input: InputBuffer::before_handshake(),
             output: OutputBuffer::default(),
             channels: Channels::default(),
-            notices: Notices::new(now_ms),
+            notices: ClientNotifier::new(now_ms),
             frame_bytes_max: config
                 .frame_bytes_max
                 .max(config.frame_bytes_max_before_tune),
@@ -133,7 +133,7 @@ impl AmqpRelay {
         );
         relay.notices.blocked_notify = session.capabilities().blocked_notify;
         relay.notices.is_leader_blocking = session.is_blocked;
-        relay.openings = state.openings;
+        relay.openings = state.channels_opened;
         relay.is_open = true;
         for channel in &state.channels {
             let suspended = session.channel(channel.progress.channel);
@@ -162,7 +162,7 @@ impl AmqpRelay {
     }
 
     fn kept_bytes(&self) -> usize {
-        self.channels.usage().complete + self.secret_bytes
+        self.channels.memory_usage().complete_bytes + self.secret_bytes
     }
 
     /// Drops the executed publishes of open transactions if the kept input has reached its limit. A
@@ -195,7 +195,7 @@ impl AmqpRelay {
     }
 
     fn client_heartbeat_at_ms(&self) -> Option<u64> {
-        if !self.is_running() || self.output.is_broken {
+        if !self.is_running() || self.output.is_malformed {
             return None;
         }
         self.notices.heartbeat_at_ms(self.wait.is_some())
@@ -226,7 +226,7 @@ impl AmqpRelay {
 impl Relay for AmqpRelay {
     fn on_client_input(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
         let before = out.to_leader.len();
-        self.follow_input(bytes, out);
+        self.forward_input(bytes, out);
         if out.to_leader.len() > before {
             self.last_to_leader_ms = now_ms;
         } else if !bytes.is_empty()
@@ -246,7 +246,7 @@ impl Relay for AmqpRelay {
 
     fn on_leader_output(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
         let before = out.to_client.len();
-        self.follow_output(bytes, &mut out.to_client);
+        self.forward_output(bytes, &mut out.to_client);
         if out.to_client.len() > before {
             self.notices.last_sent_ms = now_ms;
         }
@@ -259,7 +259,7 @@ impl Relay for AmqpRelay {
         for reported in &progress.channels {
             let record = |channel: &mut Channel| channel.record_progress(reported);
             self.channels
-                .update(reported.channel, reported.opening, record);
+                .update(reported.channel, reported.open_ordinal, record);
         }
         self.trim_kept_input();
     }
@@ -292,21 +292,21 @@ impl Relay for AmqpRelay {
         })?;
         self.wait = None;
         self.last_to_leader_ms = now_ms;
-        self.notices.forget_leader(&mut out.to_client);
+        self.notices.reset_for_new_leader(&mut out.to_client);
         let mut encoded = Vec::new();
         state.encode(&mut encoded);
         Ok(encoded)
     }
 
-    fn on_client_gone(&mut self) {
+    fn on_client_disconnected(&mut self) {
         self.is_client_gone = true;
     }
 
-    fn stop_keeping(&mut self) {
+    fn switch_to_passthrough(&mut self) {
         self.disable_resumption("its leader kept no record of the connection");
     }
 
-    fn silence_ms_max(&self) -> Option<u64> {
+    fn idle_timeout_ms(&self) -> Option<u64> {
         (self.notices.heartbeat_ms > 0).then_some(2 * self.notices.heartbeat_ms)
     }
 
@@ -317,7 +317,7 @@ impl Relay for AmqpRelay {
 
     fn buffered_bytes(&self) -> usize {
         let partial = self.input.capacity() + self.output.capacity();
-        self.kept_bytes() + self.channels.usage().incomplete + partial
+        self.kept_bytes() + self.channels.memory_usage().incomplete_bytes + partial
     }
 
     fn deadline_ms(&self) -> Option<u64> {
@@ -334,7 +334,7 @@ impl Relay for AmqpRelay {
         let is_due = |at: Option<u64>| at.is_some_and(|at| at <= now_ms);
         self.block_if_due(now_ms, out);
         if is_due(self.client_heartbeat_at_ms()) {
-            self.notices.heartbeat(now_ms, &mut out.to_client);
+            self.notices.write_heartbeat(now_ms, &mut out.to_client);
         }
         if is_due(self.leader_heartbeat_at_ms()) {
             self.add_heartbeat(now_ms, out);

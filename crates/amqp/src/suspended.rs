@@ -39,9 +39,9 @@ pub(crate) struct SuspendedChannel {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SentConfirms {
     /// All confirms up to this sequence number have been sent.
-    pub(crate) through: u64,
+    pub(crate) contiguous_through: u64,
     /// The higher sequence numbers whose confirms have been sent out of order.
-    pub(crate) ahead: Vec<u64>,
+    pub(crate) out_of_order: Vec<u64>,
 }
 
 impl SuspendedSession {
@@ -82,15 +82,15 @@ impl SuspendedSession {
                     id: ChannelId::new(channel.progress.channel)?,
                     is_closing: false,
                     confirms: SentConfirms {
-                        through: channel.last_confirm.unwrap_or(0),
-                        ahead: Vec::new(),
+                        contiguous_through: channel.last_confirm.unwrap_or(0),
+                        out_of_order: Vec::new(),
                     },
                 })
             }));
     }
 
     /// Restores the inbound half. It assumes that the shard has the connection and its channels.
-    pub fn inbound(
+    pub fn restore_inbound(
         &self,
         config: Arc<SessionConfig>,
         connection: ConnectionId,
@@ -102,7 +102,7 @@ impl SuspendedSession {
     }
 
     /// Restores the outbound half.
-    pub fn outbound(&self, now_ms: u64) -> Outbound {
+    pub fn restore_outbound(&self, now_ms: u64) -> Outbound {
         let mut outbound = Outbound::new(now_ms);
         outbound.restore(self);
         outbound
@@ -137,7 +137,7 @@ impl SuspendedSession {
     }
 
     pub(crate) fn capabilities(&self) -> Capabilities {
-        Capabilities::of(self.negotiated.client_properties.as_bytes())
+        Capabilities::from_client_properties(self.negotiated.client_properties.as_bytes())
     }
 
     pub(crate) fn channel(&self, number: u16) -> Option<&SuspendedChannel> {
@@ -187,9 +187,12 @@ impl SuspendedSession {
 impl SuspendedChannel {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16(self.id.number());
-        put_numbers([self.is_closing.into(), self.confirms.through], out);
+        put_numbers(
+            [self.is_closing.into(), self.confirms.contiguous_through],
+            out,
+        );
         put_list(
-            &self.confirms.ahead,
+            &self.confirms.out_of_order,
             |sequence, out| out.put_varint(*sequence),
             out,
         );
@@ -202,7 +205,10 @@ impl SuspendedChannel {
         Some(Self {
             id,
             is_closing: is_closing != 0,
-            confirms: SentConfirms { through, ahead },
+            confirms: SentConfirms {
+                contiguous_through: through,
+                out_of_order: ahead,
+            },
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Formats bytes as Erlang binaries, as RabbitMQ's error texts do.
 
 /// Formats bytes as `<<"text">>` if all are printable, and as `<<1,2,3>>` otherwise.
-pub(crate) fn binary(bytes: &[u8]) -> String {
+pub(crate) fn format_binary(bytes: &[u8]) -> String {
     if bytes.is_empty() {
         return "<<>>".to_owned();
     }
@@ -14,12 +14,12 @@ pub(crate) fn binary(bytes: &[u8]) -> String {
 }
 
 /// Formats up to 16 bytes of a payload for an error text, such as `all octets = <<>>`.
-pub(crate) fn snippet(payload: &[u8]) -> String {
+pub(crate) fn format_snippet(payload: &[u8]) -> String {
     match payload.get(..SNIPPET_BYTES) {
         Some(first) if payload.len() > SNIPPET_BYTES => {
-            format!("first 16 octets = {}", binary(first))
+            format!("first 16 octets = {}", format_binary(first))
         }
-        _ => format!("all octets = {}", binary(payload)),
+        _ => format!("all octets = {}", format_binary(payload)),
     }
 }
 
@@ -51,12 +51,12 @@ mod tests {
 
     #[test]
     fn printable_bytes_are_text_and_others_are_numbers() {
-        assert_eq!(binary(b""), "<<>>");
-        assert_eq!(binary(b"a\"b\n"), "<<\"a\\\"b\\n\">>");
-        assert_eq!(binary(&[0, 10]), "<<0,10>>");
-        assert_eq!(snippet(&[0; 3]), "all octets = <<0,0,0>>");
+        assert_eq!(format_binary(b""), "<<>>");
+        assert_eq!(format_binary(b"a\"b\n"), "<<\"a\\\"b\\n\">>");
+        assert_eq!(format_binary(&[0, 10]), "<<0,10>>");
+        assert_eq!(format_snippet(&[0; 3]), "all octets = <<0,0,0>>");
         assert_eq!(
-            snippet(&[b'a'; 17]),
+            format_snippet(&[b'a'; 17]),
             "first 16 octets = <<\"aaaaaaaaaaaaaaaa\">>"
         );
     }

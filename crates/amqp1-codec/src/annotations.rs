@@ -23,7 +23,7 @@ pub(crate) const LAST_DEATHS: &[u8] = b"x-opt-menzil-last-deaths";
 const LAST_DEATHS_MAX: usize = 32;
 
 /// Converts the annotations of `modified` to the field table that a queue keeps.
-pub fn to_kept_annotations(map: Items<'_>) -> Table {
+pub fn to_stored_annotations(map: Items<'_>) -> Table {
     let mut content = Vec::new();
     for (key, encoded) in map.encoded_pairs() {
         let (Some(name), Some(value)) = (short_string(key), decode(encoded)) else {
@@ -46,7 +46,7 @@ pub fn to_kept_annotations(map: Items<'_>) -> Table {
 }
 
 /// Appends kept annotations as headers of AMQP 0-9-1.
-pub fn write_kept_headers(kept: &Table, out: &mut Vec<u8>) {
+pub fn write_annotation_headers(kept: &Table, out: &mut Vec<u8>) {
     for (name, field) in kept.fields() {
         out.put_short_string(name);
         match embedded_value(field) {
@@ -56,9 +56,9 @@ pub fn write_kept_headers(kept: &Table, out: &mut Vec<u8>) {
     }
 }
 
-/// Stores the original encoding of those annotations that [`write_kept_headers`] cannot represent
+/// Stores the original encoding of those annotations that [`write_annotation_headers`] cannot represent
 /// exactly, in the extension of the stored properties.
-pub fn with_kept_annotations(stored: Vec<u8>, kept: &Table) -> Vec<u8> {
+pub fn with_exact_annotations(stored: Vec<u8>, kept: &Table) -> Vec<u8> {
     let entries: Vec<_> = kept
         .fields()
         .filter_map(|(name, field)| {

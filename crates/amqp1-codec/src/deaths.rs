@@ -7,7 +7,7 @@ use menzil_model::wire::Writer as _;
 use crate::annotations::last_death_ms;
 use crate::encode::{Compound, write_array, write_value};
 use crate::format;
-use crate::from_basic::{text, timestamp};
+use crate::from_basic::{string_or_binary, timestamp};
 use crate::to_basic::{ARRAY_TAG, TABLE_TAG, write_field, write_nested};
 use crate::value::{Items, Value};
 
@@ -118,7 +118,7 @@ fn write_death_field(
         write_value(out, value);
     };
     match (name, field) {
-        (b"queue" | b"exchange", Field::LongString(value)) => put(name, text(value)),
+        (b"queue" | b"exchange", Field::LongString(value)) => put(name, string_or_binary(value)),
         (b"reason", Field::LongString(reason)) => put(name, Value::Symbol(reason)),
         (b"count", Field::I64(count)) => put(name, Value::U64(count.cast_unsigned())),
         (b"time", Field::Timestamp(at)) => {

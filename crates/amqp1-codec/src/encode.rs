@@ -6,7 +6,7 @@
 use menzil_model::wire::Writer as _;
 
 use crate::format;
-use crate::value::{Items, Value, WIDE};
+use crate::value::{Items, Value, WIDE_FORMAT_BIT};
 
 /// Appends a value.
 pub fn write_value(out: &mut Vec<u8>, value: Value<'_>) {
@@ -112,7 +112,7 @@ pub(crate) fn write_size(out: &mut Vec<u8>, code: u8, size: usize) {
     if let Ok(size) = u8::try_from(size) {
         out.put(&[code, size]);
     } else {
-        out.put_u8(code | WIDE);
+        out.put_u8(code | WIDE_FORMAT_BIT);
         out.put_u32(u32::try_from(size).unwrap_or(u32::MAX));
     }
 }
@@ -171,7 +171,7 @@ impl Compound {
         };
         // The encoded size includes the count field.
         if let (Ok(size), Ok(count)) = (u8::try_from(size + 1), u8::try_from(count)) {
-            *code &= !WIDE;
+            *code &= !WIDE_FORMAT_BIT;
             // The narrow form uses two of the eight reserved bytes, and the rest are removed.
             head.copy_from_slice(&[size, count, 0, 0, 0, 0, 0, 0]);
             out.drain(self.start + NARROW_HEAD_BYTES..self.start + WIDE_HEAD_BYTES);

@@ -6,7 +6,7 @@ use menzil_model::table::{Fields, Value as Field};
 use crate::address::Address;
 use crate::descriptor::code::{APPLICATION_PROPERTIES, PROPERTIES};
 use crate::encode::{Compound, write_descriptor, write_list, write_value};
-use crate::to_basic::urn;
+use crate::to_basic::uuid_urn;
 use crate::value::Value;
 
 /// The headers that hold MQTT's response topic, and correlation data that is not a short text.
@@ -15,7 +15,7 @@ pub(crate) const CORRELATION_HEADER: &[u8] = b"x-correlation-id";
 
 /// Appends the sections of the bare message that precede the body: the properties and the
 /// application properties. `exchange` is used to build the reply address of an MQTT message.
-pub(crate) fn write_bare(properties: &Properties<'_>, exchange: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn write_bare_sections(properties: &Properties<'_>, exchange: &[u8], out: &mut Vec<u8>) {
     write_properties(properties, exchange, out);
     write_application_properties(properties, out);
 }
@@ -37,7 +37,10 @@ fn write_properties(properties: &Properties<'_>, exchange: &[u8], out: &mut Vec<
         None, // absolute-expiry-time
         properties.timestamp.map(timestamp),
         // The `app-id` becomes the `group-id`, which must be text.
-        properties.app_id.map(text).filter(|id| id.text().is_some()),
+        properties
+            .app_id
+            .map(string_or_binary)
+            .filter(|id| id.text().is_some()),
     ];
     if fields.iter().any(Option::is_some) {
         write_list(out, PROPERTIES, &fields.map(Option::unwrap_or_default));
@@ -71,7 +74,7 @@ fn write_application_properties(properties: &Properties<'_>, out: &mut Vec<u8>) 
         .filter(|(name, value)| {
             !name.starts_with(b"x-") && !matches!(value, Field::Array(_) | Field::Table(_))
         })
-        .map(|(name, value)| (text(name), value))
+        .map(|(name, value)| (string_or_binary(name), value))
         .peekable();
     if pairs.peek().is_some() {
         write_descriptor(out, APPLICATION_PROPERTIES);
@@ -81,7 +84,10 @@ fn write_application_properties(properties: &Properties<'_>, out: &mut Vec<u8>) 
 
 /// Appends a field table as a map whose keys are strings.
 pub fn write_table(out: &mut Vec<u8>, fields: Fields<'_>) {
-    write_pairs(out, fields.map(|(name, field)| (text(name), field)));
+    write_pairs(
+        out,
+        fields.map(|(name, field)| (string_or_binary(name), field)),
+    );
 }
 
 fn write_pairs<'a>(out: &mut Vec<u8>, pairs: impl Iterator<Item = (Value<'a>, Field<'a>)>) {
@@ -127,14 +133,14 @@ pub(crate) fn write_field(out: &mut Vec<u8>, field: Field<'_>) {
             Value::F64(f64::from(digits) / 10_f64.powi(places.into()))
         }
         Field::Timestamp(seconds) => timestamp(seconds),
-        Field::LongString(bytes) => text(bytes),
+        Field::LongString(bytes) => string_or_binary(bytes),
         Field::Binary(bytes) => Value::Binary(bytes),
     };
     write_value(out, value);
 }
 
 /// A string, or a binary if the bytes are not text.
-pub(crate) fn text(bytes: &[u8]) -> Value<'_> {
+pub(crate) fn string_or_binary(bytes: &[u8]) -> Value<'_> {
     if str::from_utf8(bytes).is_ok() && !bytes.contains(&0) {
         Value::String(bytes)
     } else {
@@ -144,14 +150,14 @@ pub(crate) fn text(bytes: &[u8]) -> Value<'_> {
 
 /// Converts a message or correlation identifier, which becomes a UUID if it is the URN of one.
 fn identifier(bytes: &[u8]) -> Value<'_> {
-    parse_urn(bytes).map_or_else(|| text(bytes), Value::Uuid)
+    parse_urn(bytes).map_or_else(|| string_or_binary(bytes), Value::Uuid)
 }
 
 fn parse_urn(bytes: &[u8]) -> Option<u128> {
     let digits = str::from_utf8(bytes.strip_prefix(b"urn:uuid:")?).ok()?;
     let uuid = u128::from_str_radix(&digits.replace('-', ""), 16).ok()?;
     // Formatting the UUID again verifies the number of digits and the positions of the hyphens.
-    let is_canonical = urn(uuid).as_bytes().eq_ignore_ascii_case(bytes);
+    let is_canonical = uuid_urn(uuid).as_bytes().eq_ignore_ascii_case(bytes);
     is_canonical.then_some(uuid)
 }
 

@@ -41,8 +41,8 @@ pub use wrapping::{Envelope, Wrapping, from_basic};
 #[doc(hidden)]
 pub use self::{
     annotations::{
-        delivery_time_ms, to_kept_annotations, with_kept_annotations, with_last_death,
-        write_kept_headers,
+        delivery_time_ms, to_stored_annotations, with_exact_annotations, with_last_death,
+        write_annotation_headers,
     },
     to_basic::{SECTIONS_BYTES_MAX, from_stream},
     validation::check_extension,

@@ -28,16 +28,16 @@ const PREFIX_BYTES: usize = Properties::EXTENSION.len() + size_of::<u32>();
 
 /// The parts of an extension, borrowed from the stored properties.
 #[derive(Clone, Copy)]
-pub(crate) struct Original<'a> {
+pub(crate) struct OriginalSections<'a> {
     pub(crate) annotations: Items<'a>,
     pub(crate) bare: &'a [u8],
     pub(crate) footer: &'a [u8],
     pub(crate) framing: &'a [u8],
 }
 
-impl<'a> Original<'a> {
+impl<'a> OriginalSections<'a> {
     /// Parses the extension. Returns `None` for a message of another protocol.
-    pub(crate) fn of(stored: &'a [u8]) -> Option<Self> {
+    pub(crate) fn parse(stored: &'a [u8]) -> Option<Self> {
         let (annotations, rest) = split_annotations(stored)?;
         let mut reader = Reader::new(rest);
         let bare = read_sized(&mut reader)?;
@@ -87,7 +87,7 @@ fn write_sized(parts: [&[u8]; 2], out: &mut Vec<u8>) {
 #[inline]
 fn write_framing(sections: &Sections<'_>, out: &mut Vec<u8>) {
     // A body of value or sequence sections is stored encoded, and so has no framing.
-    if let Some(content) = sections.only_data {
+    if let Some(content) = sections.single_data_section {
         let prefix_bytes = sections.body.len() - content.len();
         let prefix = sections.body.get(..prefix_bytes).unwrap_or_default();
         out.put(without_size(prefix));

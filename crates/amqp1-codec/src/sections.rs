@@ -35,7 +35,7 @@ pub struct Sections<'a> {
     /// The encoded footer.
     pub(crate) footer: &'a [u8],
     /// The content of the body, if that is one data section.
-    pub(crate) only_data: Option<&'a [u8]>,
+    pub(crate) single_data_section: Option<&'a [u8]>,
 }
 
 impl<'a> Sections<'a> {
@@ -81,9 +81,11 @@ impl<'a> Sections<'a> {
         value: Value<'a>,
         is_first: bool,
     ) -> Result<(), Malformed> {
-        self.only_data = None;
+        self.single_data_section = None;
         match (code, value) {
-            (DATA, Value::Binary(content)) => self.only_data = is_first.then_some(content),
+            (DATA, Value::Binary(content)) => {
+                self.single_data_section = is_first.then_some(content)
+            }
             (AMQP_SEQUENCE, Value::List(_)) | (AMQP_VALUE, _) => self.is_encoded = true,
             _ => return Err(Malformed),
         }
@@ -125,7 +127,7 @@ impl<'a> Sections<'a> {
     /// Returns the body to store: the contents of the data sections, or else the encoded sections.
     #[inline]
     pub fn payload(&self) -> Cow<'a, [u8]> {
-        if let Some(content) = self.only_data {
+        if let Some(content) = self.single_data_section {
             return content.into();
         }
         if self.is_encoded {
@@ -142,7 +144,7 @@ impl<'a> Sections<'a> {
     /// data section. Another message with the same head differs only in its content; see
     /// [`content_after`].
     pub fn head(&self, message: &'a [u8]) -> Option<&'a [u8]> {
-        let content = self.only_data?;
+        let content = self.single_data_section?;
         let ends_with_body = self.body.as_ptr_range().end == message.as_ptr_range().end;
         if !ends_with_body {
             return None;

@@ -8,11 +8,13 @@ mod token;
 use menzil_model::Properties;
 
 use crate::descriptor::code::{APPLICATION_PROPERTIES_FILTER, PROPERTIES_FILTER, SQL_FILTER};
-use crate::from_basic::write_bare;
-use crate::original::Original;
+use crate::from_basic::write_bare_sections;
+use crate::original::OriginalSections;
 use crate::sections::Sections;
 use crate::value::{Items, Value};
-use expression::{Expression, Literal, Operator, PROPERTY_NAMES, Scalar, Subject, Wildcard};
+use expression::{
+    EvaluationContext, Expression, Literal, Operator, PROPERTY_NAMES, PatternElement, Scalar,
+};
 
 /// The maximum number of entries in one property filter.
 const ENTRIES_MAX: usize = 16;
@@ -82,25 +84,25 @@ impl Selector {
         let properties = Properties::of_stored(stored);
         let mut converted = Vec::new();
         // Filters apply to AMQP 1.0 sections, so a message of another protocol is converted first.
-        let bare = if let Some(original) = Original::of(stored) {
+        let bare = if let Some(original) = OriginalSections::parse(stored) {
             original.bare
         } else {
-            write_bare(&properties, exchange, &mut converted);
+            write_bare_sections(&properties, exchange, &mut converted);
             &converted
         };
         let sections = Sections::read(bare).unwrap_or_default();
-        let mut subject = Subject {
+        let mut subject = EvaluationContext {
             sections,
             priority: properties.priority,
             now_ms,
-            work: 0,
-            index: None,
+            steps: 0,
+            sorted_properties: None,
         };
         let matches = self
             .0
             .iter()
             .all(|condition| condition.evaluate(&mut subject) == Scalar::Bool(true));
-        *work += subject.work + stored.len() as u64;
+        *work += subject.steps + stored.len() as u64;
         matches
     }
 }
@@ -112,7 +114,7 @@ fn condition(key: Value<'_>, wanted: Value<'_>, is_field: bool) -> Result<Expres
     let operand = Box::new(if is_field {
         property_named(name)?
     } else {
-        Expression::Application(name.into())
+        Expression::ApplicationProperty(name.into())
     });
 
     // `&p:` matches a prefix and `&s:` a suffix, and `&&` escapes a leading ampersand.
@@ -121,18 +123,18 @@ fn condition(key: Value<'_>, wanted: Value<'_>, is_field: bool) -> Result<Expres
         Value::Null if is_field => {
             return Ok(Expression::Literal(Literal::Scalar(Scalar::Bool(true))));
         }
-        Value::Null => return Ok(Expression::Has(name.into())),
+        Value::Null => return Ok(Expression::HasApplicationProperty(name.into())),
         Value::String([b'&', b'p', b':', prefix @ ..]) => {
-            let pattern = literal_pattern(prefix).chain([Wildcard::Any]);
+            let pattern = literal_pattern(prefix).chain([PatternElement::Any]);
             return Ok(Expression::Like(operand, pattern.collect()));
         }
         Value::String([b'&', b's', b':', suffix @ ..]) => {
-            let pattern = std::iter::once(Wildcard::Any).chain(literal_pattern(suffix));
+            let pattern = std::iter::once(PatternElement::Any).chain(literal_pattern(suffix));
             return Ok(Expression::Like(operand, pattern.collect()));
         }
         Value::String([b'&', text @ ..]) if text.starts_with(b"&") => Literal::Bytes(text.into()),
         Value::String([b'&', ..]) => return Err("& must be followed by p:, s: or &".to_owned()),
-        _ => Literal::of(wanted).ok_or("the value must be of a simple type")?,
+        _ => Literal::from_value(wanted).ok_or("the value must be of a simple type")?,
     };
     Ok(Expression::Binary(
         Operator::Equal,
@@ -149,6 +151,6 @@ fn property_named(name: &[u8]) -> Result<Expression, String> {
         .ok_or_else(|| format!("the key must be one of {}", PROPERTY_NAMES.join(", ")))
 }
 
-fn literal_pattern(text: &[u8]) -> impl Iterator<Item = Wildcard> {
-    text.iter().copied().map(Wildcard::Byte)
+fn literal_pattern(text: &[u8]) -> impl Iterator<Item = PatternElement> {
+    text.iter().copied().map(PatternElement::Byte)
 }

@@ -10,7 +10,7 @@ use percent_encoding::percent_decode;
 
 use crate::deaths::{DEATHS, death_entries, write_death_header};
 use crate::encode::write_value;
-use crate::original::Original;
+use crate::original::OriginalSections;
 use crate::sections::{ENCODED_BODY_TYPE, Sections};
 use crate::value::{Items, Value};
 
@@ -115,7 +115,7 @@ fn shortened(stored: &[u8]) -> Vec<u8> {
 /// Appends the stored properties of a message: its original sections, then the list of AMQP 0-9-1.
 #[inline]
 pub fn write_stored(sections: &Sections<'_>, out: &mut Vec<u8>) {
-    Original::write(sections, out);
+    OriginalSections::write(sections, out);
     write_properties(sections, out);
 }
 
@@ -270,7 +270,7 @@ fn named_entries(map: Items<'_>) -> impl Iterator<Item = (&[u8], Value<'_>)> {
 /// appended to `headers` under `name` instead.
 fn identifier<'a>(value: Value<'a>, name: &[u8], headers: &mut Vec<u8>) -> Option<Cow<'a, [u8]>> {
     let field = match value {
-        Value::Uuid(uuid) => return Some(urn(uuid).into_bytes().into()),
+        Value::Uuid(uuid) => return Some(uuid_urn(uuid).into_bytes().into()),
         Value::U64(number) => return Some(number.to_string().into_bytes().into()),
         Value::Binary(bytes) => Field::Binary(bytes),
         Value::String(text) | Value::Symbol(text) => {
@@ -320,7 +320,7 @@ pub(crate) fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
         Value::F64(number) => Field::F64(number),
         Value::Timestamp(at_ms) => Field::Timestamp(seconds(at_ms)),
         Value::Uuid(uuid) => {
-            text = urn(uuid);
+            text = uuid_urn(uuid);
             Field::LongString(text.as_bytes())
         }
         Value::Binary(bytes) | Value::String(bytes) | Value::Symbol(bytes) => {
@@ -360,7 +360,7 @@ fn seconds(at_ms: i64) -> u64 {
 }
 
 /// Formats a UUID as a URN (RFC 9562 §4).
-pub(crate) fn urn(uuid: u128) -> String {
+pub(crate) fn uuid_urn(uuid: u128) -> String {
     let mut text = format!("urn:uuid:{uuid:032x}");
     // Hyphens divide the digits into groups of 8, 4, 4, 4 and 12.
     for at in [17, 22, 27, 32] {

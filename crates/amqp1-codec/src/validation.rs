@@ -6,9 +6,9 @@
 use menzil_model::wire::Reader;
 use menzil_model::{Message, Properties};
 
-use crate::original::{Original, read_constructor, split_annotations};
+use crate::original::{OriginalSections, read_constructor, split_annotations};
 use crate::sections::Sections;
-use crate::value::{Malformed, Value, WIDE};
+use crate::value::{Malformed, Value, WIDE_FORMAT_BIT};
 
 /// Checks that a consumer would get a well-formed message, whose `user-id` is the `user_id` of the
 /// stored properties.
@@ -26,7 +26,7 @@ pub fn check_extension(message: &Message) -> Result<(), Malformed> {
         return Ok(());
     }
 
-    let original = Original::of(stored).ok_or(Malformed)?;
+    let original = OriginalSections::parse(stored).ok_or(Malformed)?;
     check_bare(original.bare, Properties::of_stored(stored).user_id)?;
     // The footer bytes must hold nothing but a footer section.
     require(Sections::read(original.footer)?.footer.len() == original.footer.len())?;
@@ -63,11 +63,15 @@ fn check_framing(framing: &[u8], mut body_bytes: u64) -> Result<(), Malformed> {
     let mut reader = Reader::new(framing);
     loop {
         let (constructor, code) = read_constructor(&mut reader).ok_or(Malformed)?;
-        let is_wide = code & WIDE != 0;
+        let is_wide = code & WIDE_FORMAT_BIT != 0;
         // The constructor is valid if it forms a data section together with a size of zero.
         let no_size: &[u8] = if is_wide { &[0; 4] } else { &[0] };
         let empty_section = [constructor, no_size].concat();
-        require(Sections::read(&empty_section)?.only_data.is_some())?;
+        require(
+            Sections::read(&empty_section)?
+                .single_data_section
+                .is_some(),
+        )?;
         // The last section has no stored size. It takes the rest of the body, which must fit.
         if reader.is_empty() {
             return require(is_wide || u8::try_from(body_bytes).is_ok());

@@ -296,11 +296,11 @@ fn read_data<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Value<'a>, Malform
 }
 
 /// This bit of a format code selects four octets for its size and count, instead of one.
-pub(crate) const WIDE: u8 = 0x10;
+pub(crate) const WIDE_FORMAT_BIT: u8 = 0x10;
 
 fn read_sized<'a>(code: u8, reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
     // These readers take a one-byte or four-byte length, followed by that many bytes.
-    if code & WIDE == 0 {
+    if code & WIDE_FORMAT_BIT == 0 {
         reader.short_string()
     } else {
         reader.long_string()
@@ -309,7 +309,7 @@ fn read_sized<'a>(code: u8, reader: &mut Reader<'a>) -> Result<&'a [u8], Truncat
 
 fn read_items<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Items<'a>, Malformed> {
     let mut content = Reader::new(read_sized(code, reader)?);
-    let count = if code & WIDE == 0 {
+    let count = if code & WIDE_FORMAT_BIT == 0 {
         content.u8()?.into()
     } else {
         content.u32()?

@@ -17,11 +17,13 @@ use crate::deaths::{DEATHS, write_deaths};
 use crate::descriptor::code::{HEADER, MESSAGE_ANNOTATIONS};
 use crate::encode::{Compound, write_descriptor, write_list, write_size, write_value};
 use crate::format;
-use crate::from_basic::{CORRELATION_HEADER, REPLY_KEY_HEADER, text, write_bare, write_field};
-use crate::original::{Original, read_constructor, split_annotations};
+use crate::from_basic::{
+    CORRELATION_HEADER, REPLY_KEY_HEADER, string_or_binary, write_bare_sections, write_field,
+};
+use crate::original::{OriginalSections, read_constructor, split_annotations};
 use crate::sections::{ENCODED_BODY_TYPE, Sections};
 use crate::to_basic::{OMITTED_HEADER, RECEIVED_TIME, RECEIVED_TIME_HEADER, write_headers};
-use crate::value::{Items, Value, WIDE};
+use crate::value::{Items, Value, WIDE_FORMAT_BIT};
 
 /// The descriptor of a data section.
 const DATA: [u8; 3] = [format::DESCRIBED, format::SMALL_ULONG, 0x75];
@@ -80,7 +82,7 @@ impl Wrapping {
     pub fn fill_with_count(&mut self, envelope: &Envelope<'_>, failures: u32) {
         let properties = Properties::of_stored(envelope.properties);
         // Only a message that was published in AMQP 1.0 format has original sections.
-        let original = Original::of(envelope.properties);
+        let original = OriginalSections::parse(envelope.properties);
         let annotations = if let Some(original) = original {
             original.annotations
         } else {
@@ -104,7 +106,7 @@ impl Wrapping {
         };
         write_annotations(envelope, basic_type, annotations, &added, &mut self.head);
         let Some(original) = original else {
-            write_bare(&properties, envelope.exchange, &mut self.head);
+            write_bare_sections(&properties, envelope.exchange, &mut self.head);
             self.form = if properties.kind == Some(ENCODED_BODY_TYPE) {
                 Form::Claimed
             } else {
@@ -121,7 +123,7 @@ impl Wrapping {
             Some((constructor, code)) if reader.is_empty() => {
                 self.head.put(constructor);
                 Form::Original {
-                    is_wide: code & WIDE != 0,
+                    is_wide: code & WIDE_FORMAT_BIT != 0,
                 }
             }
             Some(_) => {
@@ -186,7 +188,7 @@ impl Wrapping {
     fn write_sections<'a>(&self, mut body: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
         let mut reader = Reader::new(&self.framing);
         while let Some((constructor, code)) = read_constructor(&mut reader) {
-            let is_wide = code & WIDE != 0;
+            let is_wide = code & WIDE_FORMAT_BIT != 0;
             let size = if is_wide {
                 reader.u32()
             } else {
@@ -239,7 +241,7 @@ type Headers<'a> = Vec<(&'a [u8], Field<'a>)>;
 /// For a message published in AMQP 1.0, these are the headers that the broker has added or changed.
 fn added_headers<'a>(
     properties: &Properties<'a>,
-    original: Option<Original<'_>>,
+    original: Option<OriginalSections<'_>>,
     annotations: Items<'_>,
 ) -> Headers<'a> {
     let fields = properties.header_fields();
@@ -344,7 +346,7 @@ fn write_annotations(
             continue;
         };
         write_value(out, Value::symbol(name));
-        write_value(out, text(value));
+        write_value(out, string_or_binary(value));
         count += 2;
     }
 

@@ -22,15 +22,16 @@ impl Node {
     pub(crate) fn parse(text: &[u8], is_source: bool, permits_v1: bool) -> Result<Self, String> {
         match Address::parse(text) {
             Some(Address { exchange, key }) if exchange.is_empty() => {
-                Ok(Self::Queue(Name::cut(&key)))
+                Ok(Self::Queue(Name::truncated_from(&key)))
             }
             Some(_) if is_source => Err(
                 "a source must be a queue: bind one to the exchange, and use /queues/QUEUE"
                     .to_owned(),
             ),
-            Some(Address { exchange, key }) => {
-                Ok(Self::Exchange(Name::cut(&exchange), Some(Name::cut(&key))))
-            }
+            Some(Address { exchange, key }) => Ok(Self::Exchange(
+                Name::truncated_from(&exchange),
+                Some(Name::truncated_from(&key)),
+            )),
             None => match Self::parse_v1(text, is_source) {
                 Some(node) if permits_v1 => Ok(node),
                 Some(_) => Err(format!(

@@ -19,12 +19,12 @@ use self::reply::{AttachReply, encode_terminus};
 use crate::address::Node;
 use crate::context::{Context, LinkLocation};
 use crate::fault::{Fault, condition};
-use crate::frame::{AMQP, Frame, encoded};
-use crate::incoming::{Incoming, Target};
+use crate::frame::{AMQP_FRAME_TYPE, Frame, encode_to_vec};
+use crate::incoming::{IncomingLink, Target};
 use crate::management::ADDRESS as MANAGEMENT;
-use crate::outgoing::Outgoing;
+use crate::outgoing::OutgoingLink;
 use crate::performative::{Attach, SETTLED};
-use crate::session::{Link, Session, Slot};
+use crate::session::{Link, LinkSlot, Session};
 
 /// The capability of a dynamic source that asks for direct replies.
 const VOLATILE: &str = "rabbitmq:volatile-queue";
@@ -44,7 +44,7 @@ const BARE_FILTER_TEXT: &str = "the value has no descriptor: add one, or set amq
 
 /// An attach that awaits the shard's answer.
 #[derive(Debug)]
-pub(crate) struct Attaching {
+pub(crate) struct PendingAttach {
     pub(crate) location: LinkLocation,
     /// The body of the client's frame.
     body: Vec<u8>,
@@ -52,11 +52,11 @@ pub(crate) struct Attaching {
     filters: Vec<u8>,
 }
 
-impl Attaching {
+impl PendingAttach {
     /// Parses the stored `attach` again. The frame's channel is unused, so it is given as 0.
     fn read(&self) -> Option<Attach<'_>> {
         let frame = Frame {
-            kind: AMQP,
+            kind: AMQP_FRAME_TYPE,
             channel: 0,
             body: &self.body,
         };
@@ -96,7 +96,7 @@ impl<'a> RequestedTerminus<'a> {
                     "transactions are not supported",
                 ));
             }
-            _ if attach.resumes => {
+            _ if attach.is_resuming => {
                 return Err(Fault::link(
                     condition::NOT_IMPLEMENTED,
                     "links cannot be resumed",
@@ -156,7 +156,7 @@ impl<'a> RequestedTerminus<'a> {
                 Node::parse(text, attach.is_receiver, cx.features.address_v1).map_err(invalid)?
             }
             None if self.is_volatile && attach.sender_mode == Some(SETTLED) => {
-                Node::Queue(Name::cut(DIRECT_REPLY_TO))
+                Node::Queue(Name::truncated_from(DIRECT_REPLY_TO))
             }
             None if self.is_volatile => {
                 return Err(invalid(
@@ -216,7 +216,7 @@ impl<'a> RequestedTerminus<'a> {
 }
 
 fn temporary_name(cx: &Context, prefix: &str) -> Name {
-    Name::cut(format!("{prefix}-{:032x}", (cx.terms.entropy)()).as_bytes())
+    Name::truncated_from(format!("{prefix}-{:032x}", (cx.terms.entropy)()).as_bytes())
 }
 
 /// The consumer options that a receiver sets through its filters and link properties.
@@ -254,7 +254,7 @@ impl<'a> ReceiverOptions<'a> {
 
         let map = Compound::map(&mut options.applied_filters);
         for (key, filter) in filters.encoded_pairs() {
-            let name = Name::cut(key.text().unwrap_or_default());
+            let name = Name::truncated_from(key.text().unwrap_or_default());
             let invalid = |description| {
                 Fault::link(
                     condition::INVALID_FIELD,
@@ -309,7 +309,7 @@ fn stream_argument(descriptor: Value<'_>) -> Option<&'static str> {
 /// Formats a filter's value for the management API. Only texts and integers are shown.
 fn filter_text(value: Value<'_>) -> String {
     if let Some(text) = value.text() {
-        Name::cut(text).to_string()
+        Name::truncated_from(text).to_string()
     } else if let Some(number) = value.integer() {
         number.to_string()
     } else {
@@ -335,10 +335,10 @@ impl Session {
         }
 
         self.slots
-            .resize_with(self.slots.len().max(handle as usize + 1), Slot::default);
+            .resize_with(self.slots.len().max(handle as usize + 1), LinkSlot::default);
         if matches!(
             self.slots.get(handle as usize),
-            Some(Slot::Incoming(_) | Slot::Outgoing(_))
+            Some(LinkSlot::Incoming(_) | LinkSlot::Outgoing(_))
         ) {
             return Err(Fault::session(
                 condition::HANDLE_IN_USE,
@@ -346,8 +346,8 @@ impl Session {
             ));
         }
 
-        let location = self.location(handle);
-        cx.attaching = Some(Attaching {
+        let location = self.link_location(handle);
+        cx.pending_attach = Some(PendingAttach {
             location,
             body: body.to_vec(),
             filters: Vec::new(),
@@ -363,10 +363,10 @@ impl Session {
     /// reply before the `detach` that carries the error.
     pub(crate) fn refuse_attach(&self, cx: &mut Context, handle: u32) {
         let attaching = cx
-            .attaching
-            .take_if(|attaching| attaching.location == self.location(handle));
-        if let Some(attach) = attaching.as_ref().and_then(Attaching::read) {
-            cx.wire.send_performative(
+            .pending_attach
+            .take_if(|attaching| attaching.location == self.link_location(handle));
+        if let Some(attach) = attaching.as_ref().and_then(PendingAttach::read) {
+            cx.output.send_performative(
                 self.window.channel,
                 code::ATTACH,
                 &AttachReply::new(&attach, Value::Null).fields(),
@@ -384,14 +384,14 @@ impl Session {
         is_stream: bool,
     ) -> Option<()> {
         let attaching = cx
-            .attaching
-            .take_if(|attaching| attaching.location == self.location(handle))?;
+            .pending_attach
+            .take_if(|attaching| attaching.location == self.link_location(handle))?;
         let attach = attaching.read()?;
         let requested = RequestedTerminus::of(&attach).ok()?;
         let slot = self.slots.get_mut(handle as usize)?;
         let link = match slot {
-            Slot::Incoming(incoming) => &mut incoming.link,
-            Slot::Outgoing(outgoing) => &mut outgoing.link,
+            LinkSlot::Incoming(incoming) => &mut incoming.link,
+            LinkSlot::Outgoing(outgoing) => &mut outgoing.link,
             _ => return None,
         };
         if let Some(name) = reply_name {
@@ -406,9 +406,9 @@ impl Session {
             is_stream,
         );
         let capabilities =
-            encoded(|out| write_array(out, /* is_symbol */ true, STREAM_CAPABILITIES));
+            encode_to_vec(|out| write_array(out, /* is_symbol */ true, STREAM_CAPABILITIES));
         let mut reply = AttachReply::new(&attach, Value::encoded(&terminus));
-        if let Slot::Outgoing(outgoing) = slot {
+        if let LinkSlot::Outgoing(outgoing) = slot {
             reply.sender_mode = Value::U8(outgoing.sends_settled.into());
             reply.max_message_size = attach.message_bytes_max.map_or(Value::Null, Value::U64);
         } else {
@@ -422,18 +422,18 @@ impl Session {
             reply.properties = Value::Map(attach.properties);
         }
 
-        cx.wire
+        cx.output
             .send_performative(self.window.channel, code::ATTACH, &reply.fields());
-        if let Slot::Incoming(incoming) = slot {
+        if let LinkSlot::Incoming(incoming) = slot {
             // Give the client its initial link credit, so that it can start to send.
-            incoming.grant(cx, &mut self.window);
+            incoming.grant_credit(cx, &mut self.window);
         }
         Some(())
     }
 }
 
 /// Asks the shard to attach a link.
-fn open(cx: &mut Context, location: LinkLocation, attach: &Attach<'_>) -> Result<Slot, Fault> {
+fn open(cx: &mut Context, location: LinkLocation, attach: &Attach<'_>) -> Result<LinkSlot, Fault> {
     let requested = RequestedTerminus::of(attach)?;
     let node = requested.resolve(cx, attach)?;
     let options = if attach.is_receiver {
@@ -442,9 +442,9 @@ fn open(cx: &mut Context, location: LinkLocation, attach: &Attach<'_>) -> Result
         ReceiverOptions::default()
     };
     let mut link = Link {
-        id: cx.allocate(location)?,
+        id: cx.allocate_channel(location)?,
         handle: attach.handle,
-        name: Name::cut(attach.name),
+        name: Name::truncated_from(attach.name),
         address: requested.address_of(node.as_ref()),
         delivery_count: 0,
         credit: 0,
@@ -456,8 +456,8 @@ fn open(cx: &mut Context, location: LinkLocation, attach: &Attach<'_>) -> Result
     let (terminus, target) = target_of(node.as_ref(), requested.is_management());
     cx.open_link(link.id, requested.request(node, terminus));
     link.delivery_count = attach.delivery_count;
-    let incoming = Incoming::new(cx, link, target, attach.sender_mode);
-    Ok(Slot::Incoming(Box::new(incoming)))
+    let incoming = IncomingLink::new(cx, link, target, attach.sender_mode);
+    Ok(LinkSlot::Incoming(Box::new(incoming)))
 }
 
 /// Asks the shard to attach a link on which the client receives.
@@ -468,7 +468,7 @@ fn open_outgoing(
     requested: &RequestedTerminus<'_>,
     node: Option<Node>,
     options: ReceiverOptions<'_>,
-) -> Slot {
+) -> LinkSlot {
     let sends_settled = attach.sender_mode == Some(SETTLED) || requested.is_management();
     let terminus = if let Some(node) = &node {
         let queue = match node {
@@ -495,14 +495,15 @@ fn open_outgoing(
         Terminus::Unbound
     };
     cx.open_link(link.id, requested.request(node, terminus));
-    if let Some(attaching) = &mut cx.attaching {
+    if let Some(attaching) = &mut cx.pending_attach {
         attaching.filters = options.applied_filters;
     }
-    let mut outgoing = Outgoing::new(link, sends_settled, attach.message_bytes_max);
+    let mut outgoing = OutgoingLink::new(link, sends_settled, attach.message_bytes_max);
     outgoing.filters = options.filter_texts;
     // This link property, a Menzil extension, asks for message identifiers as delivery tags.
-    outgoing.has_ids = attach.properties.get(forwarding::ARGUMENT.as_bytes()) != Value::Null;
-    Slot::Outgoing(Box::new(outgoing))
+    outgoing.tags_have_message_ids =
+        attach.properties.get(forwarding::ARGUMENT.as_bytes()) != Value::Null;
+    LinkSlot::Outgoing(Box::new(outgoing))
 }
 
 /// Returns the shard's terminus and the publish target for a link on which the client sends.

@@ -10,11 +10,11 @@ use menzil_amqp1_codec::Value;
 use menzil_core::{ChannelKey, Command, LinkRequest, Object, Refusal, Request};
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Name};
 
-use crate::attach::Attaching;
+use crate::attach::PendingAttach;
 use crate::fault::{Fault, condition, reply_code};
-use crate::frame::{encoded, write_performative};
-use crate::management::Pending;
-use crate::wire::Wire;
+use crate::frame::{encode_to_vec, write_performative};
+use crate::management::PendingRequest;
+use crate::wire::OutputQueue;
 
 /// The broker's limits and names for one connection.
 #[derive(Clone, Debug)]
@@ -86,7 +86,7 @@ pub enum Action {
 }
 
 #[derive(Debug)]
-pub(crate) enum Queued {
+pub(crate) enum QueuedItem {
     Action(Action),
     /// An encoded frame, which is sent when the actions before it are done.
     Frame(Vec<u8>),
@@ -101,7 +101,7 @@ pub(crate) struct LinkLocation {
 
 /// A session window or a link credit that is half used, and is renewed by the next flush.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Renewal {
+pub(crate) struct FlowRenewal {
     pub(crate) channel: u16,
     /// The handle of the link, or `None` for the window of the session.
     pub(crate) handle: Option<u32>,
@@ -116,19 +116,19 @@ pub(crate) struct Context {
     /// The largest frame that the client accepts.
     pub(crate) client_frame_max: u32,
     /// The encoded output of the connection.
-    pub(crate) wire: Wire,
+    pub(crate) output: OutputQueue,
     /// The actions and frames that are waiting for the driver, in order.
-    pub(crate) queue: VecDeque<Queued>,
+    pub(crate) action_queue: VecDeque<QueuedItem>,
     /// The location of each link, indexed by the number of its channel in the shard minus one.
-    pub(crate) locations: Vec<Option<LinkLocation>>,
-    pub(crate) attaching: Option<Attaching>,
+    pub(crate) link_locations: Vec<Option<LinkLocation>>,
+    pub(crate) pending_attach: Option<PendingAttach>,
     /// The management request that is waiting for its result.
-    pub(crate) request: Option<Pending>,
-    pub(crate) renewals: Vec<Renewal>,
+    pub(crate) management_request: Option<PendingRequest>,
+    pub(crate) renewals: Vec<FlowRenewal>,
     /// Whether a resource alarm is blocking publishers.
-    pub(crate) is_alarmed: bool,
+    pub(crate) is_alarm_active: bool,
     /// How many links the client has attached to send on.
-    pub(crate) senders: u64,
+    pub(crate) sender_count: u64,
     pub(crate) assembling_bytes: u64,
     /// The memory of the deliveries that wait for the window of a session.
     pub(crate) blocked_bytes: usize,
@@ -136,7 +136,7 @@ pub(crate) struct Context {
 
 impl Context {
     #[inline]
-    pub(crate) fn key(&self, channel: ChannelId) -> ChannelKey {
+    pub(crate) fn channel_key(&self, channel: ChannelId) -> ChannelKey {
         ChannelKey {
             connection: self.terms.connection,
             channel,
@@ -144,21 +144,21 @@ impl Context {
     }
 
     pub(crate) fn push_action(&mut self, action: Action) {
-        self.queue.push_back(Queued::Action(action));
+        self.action_queue.push_back(QueuedItem::Action(action));
     }
 
     /// Queues a request on the link's channel in the shard.
     pub(crate) fn push_request(&mut self, link: ChannelId, request: Request) {
         self.push_action(Action::Command(Command::Request {
-            channel: self.key(link),
+            channel: self.channel_key(link),
             request,
         }));
     }
 
     /// Sends a frame after the actions that are queued.
     pub(crate) fn push_frame(&mut self, channel: u16, code: u16, fields: &[Value<'_>]) {
-        let frame = encoded(|out| write_performative(out, channel, code, fields));
-        self.queue.push_back(Queued::Frame(frame));
+        let frame = encode_to_vec(|out| write_performative(out, channel, code, fields));
+        self.action_queue.push_back(QueuedItem::Frame(frame));
     }
 
     /// Encodes a fault to fit into the client's frames. Without a fault, the result is empty.
@@ -169,46 +169,50 @@ impl Context {
     }
 
     #[inline]
-    pub(crate) fn location_of(&self, link: ChannelId) -> Option<LinkLocation> {
-        *self.locations.get(usize::from(link.number()) - 1)?
+    pub(crate) fn link_location(&self, link: ChannelId) -> Option<LinkLocation> {
+        *self.link_locations.get(usize::from(link.number()) - 1)?
     }
 
     /// Takes the lowest free channel of the shard for a link.
-    pub(crate) fn allocate(&mut self, location: LinkLocation) -> Result<ChannelId, Fault> {
+    pub(crate) fn allocate_channel(&mut self, location: LinkLocation) -> Result<ChannelId, Fault> {
         let free = self
-            .locations
+            .link_locations
             .iter()
             .position(Option::is_none)
-            .unwrap_or(self.locations.len());
+            .unwrap_or(self.link_locations.len());
         let Some(link) = u16::try_from(free + 1).ok().and_then(ChannelId::new) else {
             return Err(Fault::link(
                 condition::RESOURCE_LIMIT_EXCEEDED,
                 "a connection may have at most 65535 links",
             ));
         };
-        match self.locations.get_mut(free) {
+        match self.link_locations.get_mut(free) {
             Some(entry) => *entry = Some(location),
-            None => self.locations.push(Some(location)),
+            None => self.link_locations.push(Some(location)),
         }
         Ok(link)
     }
 
     /// Opens the link's channel in the shard, and queues the request that attaches it.
     pub(crate) fn open_link(&mut self, link: ChannelId, attach: LinkRequest) {
-        self.push_action(Action::Command(Command::ChannelOpened(self.key(link))));
+        self.push_action(Action::Command(Command::ChannelOpened(
+            self.channel_key(link),
+        )));
         self.push_request(link, Request::Link(attach));
     }
 
     pub(crate) fn close_link(&mut self, link: ChannelId) {
-        if let Some(entry) = self.locations.get_mut(usize::from(link.number()) - 1) {
+        if let Some(entry) = self.link_locations.get_mut(usize::from(link.number()) - 1) {
             *entry = None;
         }
-        self.push_action(Action::Command(Command::ChannelClosed(self.key(link))));
+        self.push_action(Action::Command(Command::ChannelClosed(
+            self.channel_key(link),
+        )));
     }
 
     /// Converts a refusal of the shard into a fault. As in RabbitMQ, a missing permission ends the
     /// session, and any other refusal the link.
-    pub(crate) fn fault_of(&self, refusal: &Refusal, location: LinkLocation) -> Fault {
+    pub(crate) fn refusal_to_fault(&self, refusal: &Refusal, location: LinkLocation) -> Fault {
         let (code, text) = (self.terms.describe)(refusal, &self.terms.virtual_host);
         let condition = match (refusal, code) {
             (Refusal::Access { .. }, _) => {
@@ -217,7 +221,7 @@ impl Context {
             // If the link is already attached, its queue existed then and has since been deleted.
             (Refusal::NotFound(Object::Queue(name)), _)
                 if self
-                    .attaching
+                    .pending_attach
                     .as_ref()
                     .is_none_or(|attaching| attaching.location != location) =>
             {

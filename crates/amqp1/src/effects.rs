@@ -5,7 +5,7 @@
 //! client sees it. *Credit* here is the shard's allowance of unsent bytes, not link credit.
 
 use menzil_core::{
-    Delivering, DeliveryContent, Effect, LinkOutput, LinkRequest, Output, Refusal, Reply, Request,
+    DeliveryContent, DeliveryRef, Effect, LinkOutput, LinkRequest, Output, Refusal, Reply, Request,
     Terminus, credit_bytes,
 };
 use menzil_model::ChannelId;
@@ -14,15 +14,15 @@ use crate::context::{Context, LinkLocation};
 use crate::endpoint::Endpoint;
 use crate::fault::{Fault, Scope};
 use crate::incoming::Target;
-use crate::management::Answer;
-use crate::session::{Session, Slot};
+use crate::management::ManagementResult;
+use crate::session::{LinkSlot, Session};
 
 impl Endpoint {
     /// Handles an effect that is addressed to this connection.
     pub fn handle(&mut self, effect: Effect) {
         let (to, after, output) = match effect {
             Effect::Channel { to, after, output } => (to, after, output),
-            Effect::Connection { after, .. } => return self.cx.wire.wait_for(after),
+            Effect::Connection { after, .. } => return self.cx.output.hold_until_committed(after),
             _ => return,
         };
 
@@ -36,7 +36,7 @@ impl Endpoint {
                 redelivered,
                 properties,
                 message,
-            } => self.deliver(&Delivering {
+            } => self.deliver(&DeliveryRef {
                 to,
                 after,
                 consumer_tag,
@@ -46,10 +46,10 @@ impl Endpoint {
                 properties: properties.as_deref(),
             }),
             // AMQP 1.0 has no equivalent of `basic.get`, so only the credit is returned.
-            Output::GetOk { message, .. } => self.cx.wire.credit += credit_bytes(message),
+            Output::GetOk { message, .. } => self.cx.output.credit += credit_bytes(message),
             _ => {
-                self.cx.wire.wait_for(after);
-                let location = self.cx.location_of(to.channel);
+                self.cx.output.hold_until_committed(after);
+                let location = self.cx.link_location(to.channel);
                 self.with_link(location, |session, cx, handle| {
                     session.handle_output(cx, handle, to.channel, &output)
                 });
@@ -60,12 +60,12 @@ impl Endpoint {
     /// Sends a delivery on its link. If the link is gone, the delivery's credit goes back to the
     /// shard.
     #[inline]
-    pub fn deliver(&mut self, delivery: &Delivering<'_>) {
+    pub fn deliver(&mut self, delivery: &DeliveryRef<'_>) {
         let mut has_link = false;
         self.with_link(
-            self.cx.location_of(delivery.to.channel),
+            self.cx.link_location(delivery.to.channel),
             |session, cx, handle| {
-                if let Some(Slot::Outgoing(outgoing)) = session.slots.get_mut(handle as usize) {
+                if let Some(LinkSlot::Outgoing(outgoing)) = session.slots.get_mut(handle as usize) {
                     has_link = true;
                     // A result of true means that the delivery was queued instead of sent.
                     if outgoing.deliver(cx, &mut session.window, delivery)? {
@@ -76,21 +76,21 @@ impl Endpoint {
             },
         );
         if !has_link {
-            self.cx.wire.credit += delivery.credit_bytes();
+            self.cx.output.credit += delivery.credit_bytes();
         }
     }
 
     /// Whether the link is attached or being attached.
     pub fn has_link(&self, link: ChannelId) -> bool {
-        self.cx.location_of(link).is_some()
+        self.cx.link_location(link).is_some()
     }
 
     /// The largest message that can be delivered on a link. `None` unless the client receives on it.
     pub fn message_bytes_max(&self, link: ChannelId) -> Option<u64> {
-        let LinkLocation { channel, handle } = self.cx.location_of(link)?;
+        let LinkLocation { channel, handle } = self.cx.link_location(link)?;
         let session = self.sessions.get(usize::from(channel))?.as_ref()?;
         match session.slots.get(handle as usize)? {
-            Slot::Outgoing(outgoing) => Some(outgoing.message_bytes_max),
+            LinkSlot::Outgoing(outgoing) => Some(outgoing.message_bytes_max),
             _ => None,
         }
     }
@@ -98,8 +98,8 @@ impl Endpoint {
     /// Settles a client's publish once the journal has committed index `after`.
     #[inline]
     pub fn confirm(&mut self, link: ChannelId, after: u64, sequence: u64, accepted: bool) {
-        self.with_link(self.cx.location_of(link), |session, cx, handle| {
-            if let Some(Slot::Incoming(incoming)) = session.slots.get_mut(handle as usize) {
+        self.with_link(self.cx.link_location(link), |session, cx, handle| {
+            if let Some(LinkSlot::Incoming(incoming)) = session.slots.get_mut(handle as usize) {
                 incoming.confirm(cx, session.window.channel, after, sequence, accepted);
             }
             Ok(())
@@ -109,9 +109,13 @@ impl Endpoint {
     /// Reports that the token from [`crate::Action::Token`] is valid. The token may grant other
     /// permissions, so access to the target of each sending link is checked again, as in RabbitMQ.
     pub fn accept_token(&mut self) {
-        let location = self.cx.request.as_ref().map(|request| request.location);
+        let location = self
+            .cx
+            .management_request
+            .as_ref()
+            .map(|request| request.location);
         self.with_link(location, |session, cx, _| {
-            session.respond(cx, &Answer::Done)
+            session.respond(cx, &ManagementResult::Done)
         });
         for slot in self
             .sessions
@@ -119,7 +123,7 @@ impl Endpoint {
             .flatten()
             .flat_map(|session| &session.slots)
         {
-            if let Slot::Incoming(incoming) = slot
+            if let LinkSlot::Incoming(incoming) = slot
                 && let Target::Fixed { exchange, .. } | Target::BySubject(exchange) =
                     &incoming.target
             {
@@ -162,19 +166,19 @@ impl Session {
         link: ChannelId,
         output: &Output,
     ) -> Result<(), Fault> {
-        let location = self.location(handle);
+        let location = self.link_location(handle);
         let has_pending_request = cx
-            .request
+            .management_request
             .as_ref()
             .is_some_and(|request| request.location == location);
         match (output, self.slots.get_mut(handle as usize)) {
             (Output::Link(output), _) => return self.handle_link_output(cx, handle, output),
-            (Output::Return { .. }, Some(Slot::Incoming(incoming))) => {
+            (Output::Return { .. }, Some(LinkSlot::Incoming(incoming))) => {
                 incoming.is_unroutable = true;
             }
             (Output::Reply(Reply::ChannelOpened | Reply::ChannelClosed), _) => {}
             (Output::Reply(reply), _) if has_pending_request => {
-                return self.respond(cx, &Answer::Reply(reply));
+                return self.respond(cx, &ManagementResult::Reply(reply));
             }
             (Output::Refused { refusal, .. }, _)
                 if has_pending_request && !matches!(refusal, Refusal::Access { .. }) =>
@@ -186,9 +190,11 @@ impl Session {
                     is_temporary: false,
                 };
                 cx.open_link(link, attach);
-                return self.respond(cx, &Answer::Refused(refusal));
+                return self.respond(cx, &ManagementResult::Refused(refusal));
             }
-            (Output::Refused { refusal, .. }, _) => return Err(cx.fault_of(refusal, location)),
+            (Output::Refused { refusal, .. }, _) => {
+                return Err(cx.refusal_to_fault(refusal, location));
+            }
             _ => {}
         }
         Ok(())
@@ -213,8 +219,8 @@ impl Session {
                 is_drained,
                 is_active,
             } => {
-                if let Some(Slot::Outgoing(outgoing)) = slot {
-                    outgoing.report(cx, &mut self.window, *available, *is_active, *is_drained);
+                if let Some(LinkSlot::Outgoing(outgoing)) = slot {
+                    outgoing.send_flow(cx, &mut self.window, *available, *is_active, *is_drained);
                 }
             }
             LinkOutput::Rejected {
@@ -222,17 +228,19 @@ impl Session {
                 queue,
                 is_disk_full,
             } => {
-                if let Some(Slot::Incoming(incoming)) = slot {
-                    incoming.reject(cx, *sequence, queue, *is_disk_full);
+                if let Some(LinkSlot::Incoming(incoming)) = slot {
+                    incoming.record_rejection(cx, *sequence, queue, *is_disk_full);
                 }
             }
             LinkOutput::PublishRefused(refusal) => {
-                if let Some(Slot::Incoming(incoming)) = slot {
+                if let Some(LinkSlot::Incoming(incoming)) = slot {
                     incoming.handle_refusal(cx, self.window.channel, refusal)?;
                 }
             }
-            LinkOutput::Queue(queue) => self.respond(cx, &Answer::Queue(queue))?,
-            LinkOutput::Bindings(bindings) => self.respond(cx, &Answer::Bindings(bindings))?,
+            LinkOutput::Queue(queue) => self.respond(cx, &ManagementResult::Queue(queue))?,
+            LinkOutput::Bindings(bindings) => {
+                self.respond(cx, &ManagementResult::Bindings(bindings))?
+            }
             // This output only carries a journal index, which `handle` has already recorded.
             LinkOutput::Synced => {}
         }

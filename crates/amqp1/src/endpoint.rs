@@ -11,15 +11,17 @@ use menzil_core::{LinkRequest, Request, SendBuffer};
 use menzil_model::ChannelId;
 use menzil_model::wire::Writer as _;
 
-use crate::context::{Action, Context, Features, Queued, Renewal, Terms};
+use crate::context::{Action, Context, Features, FlowRenewal, QueuedItem, Terms};
 use crate::envelope::{Scratch, Transfer};
 use crate::fault::{Fault, Scope, condition};
-use crate::frame::{AMQP, FRAME_BYTES_MIN, Frame, HEARTBEAT, encoded, write_performative};
+use crate::frame::{
+    AMQP_FRAME_TYPE, FRAME_BYTES_MIN, Frame, HEARTBEAT, encode_to_vec, write_performative,
+};
 use crate::handshake::{Open, write_open};
 use crate::performative::{Attach, Disposition, Flow, TransferFrame};
-use crate::session::{Buffers, Session, Slot};
-use crate::window::WINDOW;
-use crate::wire::Wire;
+use crate::session::{LinkSlot, PublishBuffers, Session};
+use crate::window::INCOMING_WINDOW_FRAMES;
+use crate::wire::OutputQueue;
 
 /// Both directions of a connection. They are one state machine because windows, credit and
 /// settlement tie them together.
@@ -39,14 +41,14 @@ impl Endpoint {
             terms,
             features: Features::default(),
             client_frame_max: FRAME_BYTES_MIN,
-            wire: Wire::default(),
-            queue: VecDeque::new(),
-            locations: Vec::new(),
-            attaching: None,
-            request: None,
+            output: OutputQueue::default(),
+            action_queue: VecDeque::new(),
+            link_locations: Vec::new(),
+            pending_attach: None,
+            management_request: None,
             renewals: Vec::new(),
-            is_alarmed: false,
-            senders: 0,
+            is_alarm_active: false,
+            sender_count: 0,
             assembling_bytes: 0,
             blocked_bytes: 0,
         };
@@ -66,7 +68,7 @@ impl Endpoint {
 
     /// Sends bytes of the handshake.
     pub fn send(&mut self, bytes: &[u8]) {
-        self.cx.wire.outbox.write(|out| out.put(bytes));
+        self.cx.output.outbox.write(|out| out.put(bytes));
     }
 
     /// Answers the client's `open`. Returns the highest channel number that both accept.
@@ -78,7 +80,7 @@ impl Endpoint {
     ) -> u16 {
         let Context {
             terms,
-            wire,
+            output: wire,
             client_frame_max,
             ..
         } = &mut self.cx;
@@ -95,10 +97,10 @@ impl Endpoint {
     /// Sends `close`, after the outcomes that wait for their commit.
     pub fn close(&mut self, fault: Option<&Fault>) {
         let error = self.cx.encode_error(fault);
-        self.cx.wire.write_in_order(&encoded(|out| {
+        self.cx.output.write_in_order(&encode_to_vec(|out| {
             write_performative(out, 0, code::CLOSE, &[Value::encoded(&error)]);
         }));
-        self.cx.queue.clear();
+        self.cx.action_queue.clear();
         self.sessions.clear();
         self.heartbeat_ms = 0;
     }
@@ -112,11 +114,11 @@ impl Endpoint {
         scratch: &'a mut Scratch,
     ) -> Option<Transfer<'a>> {
         let Scratch {
-            assembled,
-            joined,
+            assembled_message: assembled,
+            joined_body: joined,
             envelope,
         } = scratch;
-        let buffers = Buffers {
+        let buffers = PublishBuffers {
             envelope,
             assembled,
             joined,
@@ -135,9 +137,9 @@ impl Endpoint {
     fn dispatch<'a>(
         &mut self,
         frame: Frame<'a>,
-        buffers: Buffers<'_, 'a>,
+        buffers: PublishBuffers<'_, 'a>,
     ) -> Result<Option<&'a [u8]>, Fault> {
-        if frame.kind != AMQP {
+        if frame.kind != AMQP_FRAME_TYPE {
             return Err(Fault::new(
                 condition::FRAMING_ERROR,
                 "a frame has the wrong type",
@@ -153,7 +155,7 @@ impl Endpoint {
         match (code, self.sessions.get_mut(usize::from(frame.channel))) {
             (code::TRANSFER, Some(Some(session))) => {
                 let part = TransferFrame::read(fields, payload)?;
-                let transfer = session.transfer(cx, &part, buffers);
+                let transfer = session.handle_transfer(cx, &part, buffers);
                 return session.detach_on_link_error(cx, part.handle, transfer);
             }
             (code::DISPOSITION, Some(Some(session))) => {
@@ -191,13 +193,13 @@ impl Endpoint {
             .get_mut(usize::from(channel))
             .and_then(Option::as_mut);
         match (code, session) {
-            (code::FLOW, Some(session)) => session.flow(cx, &Flow::read(fields)?)?,
+            (code::FLOW, Some(session)) => session.handle_flow(cx, &Flow::read(fields)?)?,
             (code::ATTACH, Some(session)) => {
                 let attach = Attach::read(fields)?;
                 let attached = session.attach(cx, frame.body, &attach);
                 session.detach_on_link_error(cx, attach.handle, attached)?;
             }
-            (code::DETACH, Some(session)) => session.detach(cx, fields)?,
+            (code::DETACH, Some(session)) => session.handle_detach(cx, fields)?,
             (code::END, Some(_)) => self.end(channel, None),
             (code::BEGIN, None) => self.begin(channel, fields)?,
             (code::CLOSE, _) => cx.push_action(Action::Close(None)),
@@ -254,25 +256,25 @@ impl Endpoint {
         };
 
         let cx = &mut self.cx;
-        // The receivers did not choose to leave, so `Hold` keeps their queues from being deleted
+        // The receivers did not choose to leave, so `HoldQueue` keeps their queues from being deleted
         // automatically along with their links.
         if matches!(
             fault.map(Fault::condition),
             Some(condition::UNAUTHORIZED_ACCESS | condition::RESOURCE_LIMIT_EXCEEDED)
         ) {
             for slot in &session.slots {
-                if let Slot::Outgoing(outgoing) = slot {
-                    cx.push_request(outgoing.link.id, Request::Link(LinkRequest::Hold));
+                if let LinkSlot::Outgoing(outgoing) = slot {
+                    cx.push_request(outgoing.link.id, Request::Link(LinkRequest::HoldQueue));
                 }
             }
         }
 
         for handle in (0..).take(session.slots.len()) {
-            session.remove(cx, handle, Slot::Free);
+            session.remove_link(cx, handle, LinkSlot::Free);
         }
-        cx.attaching
+        cx.pending_attach
             .take_if(|pending| pending.location.channel == channel);
-        cx.request
+        cx.management_request
             .take_if(|pending| pending.location.channel == channel);
         cx.push_action(Action::End(channel_id(channel)));
         let error = cx.encode_error(fault);
@@ -283,9 +285,9 @@ impl Endpoint {
     #[inline]
     pub fn next_action(&mut self) -> Option<Action> {
         loop {
-            match self.cx.queue.pop_front()? {
-                Queued::Action(action) => return Some(action),
-                Queued::Frame(frame) => self.cx.wire.write_in_order(&frame),
+            match self.cx.action_queue.pop_front()? {
+                QueuedItem::Action(action) => return Some(action),
+                QueuedItem::Frame(frame) => self.cx.output.write_in_order(&frame),
             }
         }
     }
@@ -294,13 +296,13 @@ impl Endpoint {
     /// actions.
     #[inline]
     pub fn has_actions(&self) -> bool {
-        !self.cx.queue.is_empty()
+        !self.cx.action_queue.is_empty()
     }
 
     /// Sets whether a resource alarm is active. An alarm closes the incoming windows of all
     /// sessions.
     pub fn set_alarm(&mut self, is_alarmed: bool) {
-        self.cx.is_alarmed = is_alarmed;
+        self.cx.is_alarm_active = is_alarmed;
         for session in self.sessions.iter_mut().flatten() {
             // A `flow` without link fields announces the session's window, which is 0 in an alarm.
             session.window.send_flow(&mut self.cx, &[]);
@@ -314,22 +316,24 @@ impl Endpoint {
 
     /// Records that the journal has committed up to `index`.
     pub fn committed(&mut self, index: u64) {
-        self.cx.wire.committed = self.cx.wire.committed.max(index);
+        self.cx.output.committed = self.cx.output.committed.max(index);
     }
 
     /// Encodes the outcomes that are committed, and replenishes the link credit and session windows
     /// that are half used. Call this once after each batch of frames or effects.
     pub fn flush(&mut self) {
-        self.cx.wire.flush();
-        while let Some(Renewal { channel, handle }) = self.cx.renewals.pop() {
+        self.cx.output.flush();
+        while let Some(FlowRenewal { channel, handle }) = self.cx.renewals.pop() {
             let Some(Some(session)) = self.sessions.get_mut(usize::from(channel)) else {
                 continue;
             };
             if let Some(handle) = handle {
-                if let Some(Slot::Incoming(incoming)) = session.slots.get_mut(handle as usize) {
-                    incoming.grant(&mut self.cx, &mut session.window);
+                if let Some(LinkSlot::Incoming(incoming)) = session.slots.get_mut(handle as usize) {
+                    incoming.grant_credit(&mut self.cx, &mut session.window);
                 }
-            } else if session.window.incoming <= WINDOW / 2 && !self.cx.is_alarmed {
+            } else if session.window.incoming <= INCOMING_WINDOW_FRAMES / 2
+                && !self.cx.is_alarm_active
+            {
                 session.window.send_flow(&mut self.cx, &[]);
             }
         }
@@ -337,17 +341,17 @@ impl Endpoint {
 
     /// Returns the lowest journal index that output waits for.
     pub fn waits_for(&self) -> Option<u64> {
-        self.cx.wire.waits_for()
+        self.cx.output.waits_for()
     }
 
     /// Drops the output that waits, because nothing more will be committed.
     pub fn discard_waiting(&mut self) {
-        self.cx.wire.discard_waiting();
+        self.cx.output.discard_uncommitted();
     }
 
     /// Moves the pending bytes to `sending`, if that buffer is empty.
     pub fn hand_over(&mut self, sending: &mut SendBuffer) {
-        sending.take_over(&mut self.cx.wire.outbox);
+        sending.take_over(&mut self.cx.output.outbox);
     }
 
     /// Records a write to the socket.
@@ -358,17 +362,17 @@ impl Endpoint {
     /// Takes the flow-control credit to return to the shard for deliveries that were dropped, or
     /// that are waiting for a session window.
     pub fn take_credit(&mut self) -> u64 {
-        std::mem::take(&mut self.cx.wire.credit)
+        std::mem::take(&mut self.cx.output.credit)
     }
 
     /// Bytes that wait for the socket or for a commit.
     pub fn pending_bytes(&self) -> usize {
-        self.cx.wire.pending_bytes()
+        self.cx.output.pending_bytes()
     }
 
     /// Returns the number of the link's publishes whose outcomes wait for a commit.
     pub fn unconfirmed(&self, link: ChannelId) -> u64 {
-        self.cx.wire.unconfirmed(link)
+        self.cx.output.unconfirmed_count(link)
     }
 
     /// Returns the time at which to call [`Endpoint::rest`] for a heartbeat.
@@ -378,13 +382,13 @@ impl Endpoint {
 
     /// Sends a heartbeat if one is due, and frees the buffers of an idle connection.
     pub fn rest(&mut self, now_ms: u64) {
-        let is_idle = self.cx.wire.outbox.pending_bytes() == 0;
-        self.cx.wire.shrink();
-        self.cx.queue.shrink_to_fit();
+        let is_idle = self.cx.output.outbox.pending_bytes() == 0;
+        self.cx.output.shrink();
+        self.cx.action_queue.shrink_to_fit();
         for session in self.sessions.iter_mut().flatten() {
             session.window.unsettled.shrink();
             for slot in &mut session.slots {
-                if let Slot::Outgoing(outgoing) = slot {
+                if let LinkSlot::Outgoing(outgoing) = slot {
                     outgoing.shrink();
                 }
             }

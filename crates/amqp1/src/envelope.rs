@@ -16,17 +16,17 @@ use crate::incoming::Target;
 #[derive(Debug, Default)]
 pub struct Scratch {
     /// The reassembled bytes of a message that arrived in several frames.
-    pub(crate) assembled: Vec<u8>,
+    pub(crate) assembled_message: Vec<u8>,
     /// The concatenated content of a body that has several data sections.
-    pub(crate) joined: Vec<u8>,
+    pub(crate) joined_body: Vec<u8>,
     pub(crate) envelope: Envelope,
 }
 
 impl Scratch {
     /// Frees the buffers that are as large as a message.
     pub fn trim(&mut self) {
-        self.assembled = Vec::new();
-        self.joined = Vec::new();
+        self.assembled_message = Vec::new();
+        self.joined_body = Vec::new();
     }
 }
 

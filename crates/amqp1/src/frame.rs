@@ -11,7 +11,7 @@ use crate::fault::{Fault, condition::FRAMING_ERROR};
 
 pub(crate) const AMQP_HEADER: [u8; 8] = *b"AMQP\x00\x01\x00\x00";
 pub(crate) const SASL_HEADER: [u8; 8] = *b"AMQP\x03\x01\x00\x00";
-pub(crate) const HEARTBEAT: [u8; 8] = [0, 0, 0, 8, DATA_OFFSET, AMQP, 0, 0];
+pub(crate) const HEARTBEAT: [u8; 8] = [0, 0, 0, 8, DATA_OFFSET, AMQP_FRAME_TYPE, 0, 0];
 
 /// The size of a frame header without an extension.
 const HEADER_BYTES: u32 = 8;
@@ -25,8 +25,8 @@ const DESCRIBED: u8 = 0x00;
 const SMALL_ULONG: u8 = 0x53;
 
 /// The types of frames.
-pub(crate) const AMQP: u8 = 0;
-pub(crate) const SASL: u8 = 1;
+pub(crate) const AMQP_FRAME_TYPE: u8 = 0;
+pub(crate) const SASL_FRAME_TYPE: u8 = 1;
 
 /// The frame size that every peer accepts.
 pub(crate) const FRAME_BYTES_MIN: u32 = 512;
@@ -133,15 +133,15 @@ pub(crate) fn write_frame(
 pub(crate) fn write_performative(out: &mut Vec<u8>, channel: u16, code: u16, fields: &[Value<'_>]) {
     // The descriptors of all SASL frames are higher than those of the AMQP performatives.
     let kind = if code >= code::SASL_MECHANISMS {
-        SASL
+        SASL_FRAME_TYPE
     } else {
-        AMQP
+        AMQP_FRAME_TYPE
     };
     write_frame(out, kind, channel, |out| write_list(out, code, fields));
 }
 
 /// Returns the bytes that `write` appends to an empty buffer.
-pub(crate) fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+pub(crate) fn encode_to_vec(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = Vec::new();
     write(&mut out);
     out

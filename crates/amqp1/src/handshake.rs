@@ -10,9 +10,10 @@ use menzil_model::{Name, Table};
 use crate::context::Terms;
 use crate::fault::{Fault, condition};
 use crate::frame::{
-    AMQP, AMQP_HEADER, FRAME_BYTES_MIN, SASL, SASL_HEADER, encoded, split_frame, write_performative,
+    AMQP_FRAME_TYPE, AMQP_HEADER, FRAME_BYTES_MIN, SASL_FRAME_TYPE, SASL_HEADER, encode_to_vec,
+    split_frame, write_performative,
 };
-use crate::performative::Fields;
+use crate::performative::FieldReader;
 
 /// The shortest idle timeout that a client may request, as in RabbitMQ. It limits the rate of
 /// heartbeats.
@@ -128,11 +129,14 @@ impl Handshake {
         }
 
         match (self.stage, frame.kind, frame.read()?) {
-            (Stage::Init, SASL, (code::SASL_INIT, fields, _)) => self.init(fields, out),
-            (Stage::Response, SASL, (code::SASL_RESPONSE, fields, _)) => {
-                Ok(self.login("PLAIN", Fields::new(fields).bytes()?.unwrap_or_default()))
+            (Stage::Init, SASL_FRAME_TYPE, (code::SASL_INIT, fields, _)) => self.init(fields, out),
+            (Stage::Response, SASL_FRAME_TYPE, (code::SASL_RESPONSE, fields, _)) => Ok(self.login(
+                "PLAIN",
+                FieldReader::new(fields).bytes()?.unwrap_or_default(),
+            )),
+            (Stage::Open, AMQP_FRAME_TYPE, (code::OPEN, fields, _)) => {
+                Open::read(fields).map(Progress::Open)
             }
-            (Stage::Open, AMQP, (code::OPEN, fields, _)) => Open::read(fields).map(Progress::Open),
             _ => Err(Fault::new(
                 condition::ILLEGAL_STATE,
                 "a frame of the handshake came out of order",
@@ -157,7 +161,7 @@ impl Handshake {
         self.stage = if is_sasl { Stage::Init } else { Stage::Open };
         if is_sasl {
             let mechanisms =
-                encoded(|out| write_array(out, /* is_symbol */ true, &self.mechanisms));
+                encode_to_vec(|out| write_array(out, /* is_symbol */ true, &self.mechanisms));
             write_performative(
                 out,
                 0,
@@ -169,7 +173,7 @@ impl Handshake {
     }
 
     fn init<'a>(&mut self, fields: Items<'a>, out: &mut Vec<u8>) -> Result<Progress<'a>, Fault> {
-        let mut fields = Fields::new(fields);
+        let mut fields = FieldReader::new(fields);
         let requested_mechanism = fields.bytes()?;
         let response = fields.bytes()?.unwrap_or_default();
         let Some(&mechanism) = self
@@ -207,8 +211,8 @@ impl Handshake {
 
 impl Open {
     fn read(fields: Items<'_>) -> Result<Self, Fault> {
-        let mut fields = Fields::new(fields);
-        let container = Name::cut(fields.bytes()?.ok_or(Malformed)?);
+        let mut fields = FieldReader::new(fields);
+        let container = Name::truncated_from(fields.bytes()?.ok_or(Malformed)?);
         // As in RabbitMQ, a `hostname` of the form `vhost:NAME` selects the virtual host.
         let virtual_host = fields
             .bytes()?
@@ -248,11 +252,11 @@ pub(crate) fn write_open(terms: &Terms, properties: &[(&str, &str)], out: &mut V
         "ANONYMOUS-RELAY",
         menzil_core::forwarding::CAPABILITY,
     ];
-    let capabilities = encoded(|out| write_array(out, /* is_symbol */ true, names));
+    let capabilities = encode_to_vec(|out| write_array(out, /* is_symbol */ true, names));
     let entries = properties
         .iter()
         .map(|(key, value)| (Value::symbol(key), Value::string(value)));
-    let properties = encoded(|out| write_map(out, entries));
+    let properties = encode_to_vec(|out| write_map(out, entries));
     let fields = [
         Value::string(&terms.container),
         Value::Null, // hostname
@@ -272,7 +276,7 @@ pub(crate) fn write_open(terms: &Terms, properties: &[(&str, &str)], out: &mut V
 /// appended first.
 pub fn write_close(fault: &Fault, is_open: bool, out: &mut Vec<u8>) {
     if !is_open {
-        let properties = encoded(|out| {
+        let properties = encode_to_vec(|out| {
             write_map(
                 out,
                 [(

@@ -8,14 +8,14 @@ use menzil_amqp1_codec::{Value, code, write_list};
 use menzil_core::Refusal;
 use menzil_model::Name;
 
-use crate::context::{Context, LinkLocation, Renewal};
+use crate::context::{Context, FlowRenewal, LinkLocation};
 use crate::envelope::{Envelope, read_message};
 use crate::fault::{Fault, Scope, condition};
-use crate::frame::encoded;
+use crate::frame::encode_to_vec;
 use crate::performative::{SETTLED, TransferFrame, UNSETTLED};
 use crate::session::Link;
 use crate::window::Window;
-use crate::wire::{Outcome, RELEASED};
+use crate::wire::{OutcomeRange, RELEASED};
 
 /// The link credit that the broker grants to a sender.
 const CREDIT: u32 = 1000;
@@ -40,7 +40,7 @@ pub(crate) enum Target {
 
 /// The state of an incoming link, and of the delivery that is in progress on it.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingLink {
     pub(crate) link: Link,
     /// A number that no other link of this connection has had.
     serial: u64,
@@ -61,16 +61,16 @@ pub(crate) struct Incoming {
     rejections: Vec<(u64, Box<[u8]>)>,
 }
 
-impl Incoming {
+impl IncomingLink {
     pub(crate) fn new(
         cx: &mut Context,
         link: Link,
         target: Target,
         sender_mode: Option<u32>,
     ) -> Self {
-        cx.senders += 1;
+        cx.sender_count += 1;
         Self {
-            serial: cx.senders,
+            serial: cx.sender_count,
             link,
             target,
             sender_mode,
@@ -93,7 +93,7 @@ impl Incoming {
     }
 
     /// Restores the link's full credit, and tells the client.
-    pub(crate) fn grant(&mut self, cx: &mut Context, window: &mut Window) {
+    pub(crate) fn grant_credit(&mut self, cx: &mut Context, window: &mut Window) {
         self.link.credit = self.full_credit();
         window.send_flow(cx, &self.link.flow_fields());
     }
@@ -134,7 +134,7 @@ impl Incoming {
         self.link.count_delivery();
         // When half of the credit is used, ask the next flush to grant the full credit again.
         if self.link.credit == self.full_credit() / 2 {
-            cx.renewals.push(Renewal {
+            cx.renewals.push(FlowRenewal {
                 channel,
                 handle: Some(self.link.handle),
             });
@@ -218,7 +218,7 @@ impl Incoming {
     /// Prepares `envelope` for a complete message and returns its body. Returns `None` if the
     /// message is rejected and the link stays attached.
     #[inline]
-    pub(crate) fn convert<'a>(
+    pub(crate) fn convert_message<'a>(
         &self,
         cx: &mut Context,
         channel: u16,
@@ -226,7 +226,10 @@ impl Incoming {
         envelope: &mut Envelope,
         joined: &'a mut Vec<u8>,
     ) -> Result<Option<&'a [u8]>, Fault> {
-        envelope.set_delivery(cx.key(self.link.id), (!self.is_settled).then_some(self.id));
+        envelope.set_delivery(
+            cx.channel_key(self.link.id),
+            (!self.is_settled).then_some(self.id),
+        );
         if let Some(body) = envelope.body_if_unchanged(self.serial, message) {
             return Ok(Some(body));
         }
@@ -249,7 +252,7 @@ impl Incoming {
         channel: u16,
         refusal: &Refusal,
     ) -> Result<(), Fault> {
-        let fault = cx.fault_of(
+        let fault = cx.refusal_to_fault(
             refusal,
             LinkLocation {
                 channel,
@@ -283,7 +286,7 @@ impl Incoming {
     /// `None` means `accepted`.
     pub(crate) fn settle_current(&self, cx: &mut Context, channel: u16, state: Option<Box<[u8]>>) {
         if !self.is_settled {
-            cx.wire.settle(Outcome {
+            cx.output.queue_outcome(OutcomeRange {
                 // This outcome depends on no journal commit.
                 after: 0,
                 channel,
@@ -296,7 +299,13 @@ impl Incoming {
     }
 
     /// Records why a queue has refused a publish, for the negative confirm that follows.
-    pub(crate) fn reject(&mut self, cx: &Context, sequence: u64, queue: &Name, is_disk_full: bool) {
+    pub(crate) fn record_rejection(
+        &mut self,
+        cx: &Context,
+        sequence: u64,
+        queue: &Name,
+        is_disk_full: bool,
+    ) {
         let (condition, reason, description) = if is_disk_full {
             (
                 condition::PRECONDITION_FAILED,
@@ -339,7 +348,7 @@ impl Incoming {
         } else {
             None
         };
-        cx.wire.settle(Outcome {
+        cx.output.queue_outcome(OutcomeRange {
             after,
             channel,
             link: self.link.id,
@@ -349,7 +358,7 @@ impl Incoming {
         });
     }
 
-    /// Takes the outcome that [`Incoming::reject`] has recorded, or else encodes a general one.
+    /// Takes the outcome that [`IncomingLink::record_rejection`] has recorded, or else encodes a general one.
     fn take_rejection(&mut self, cx: &Context, sequence: u64) -> Box<[u8]> {
         if let Some(index) = self
             .rejections
@@ -370,5 +379,5 @@ impl Incoming {
 /// Encodes the outcome `rejected` with an error.
 fn rejected(cx: &Context, fault: &Fault) -> Box<[u8]> {
     let error = cx.encode_error(Some(fault));
-    encoded(|out| write_list(out, code::REJECTED, &[Value::encoded(&error)])).into()
+    encode_to_vec(|out| write_list(out, code::REJECTED, &[Value::encoded(&error)])).into()
 }

@@ -19,9 +19,9 @@ use menzil_model::{Name, Table, TableBuilder};
 use self::request::{InvalidRequest, ParsedRequest};
 use crate::context::{Action, Context, LinkLocation};
 use crate::fault::{Fault, condition, reply_code};
-use crate::frame::encoded;
-use crate::outgoing::Outgoing;
-use crate::session::{Session, Slot};
+use crate::frame::encode_to_vec;
+use crate::outgoing::OutgoingLink;
+use crate::session::{LinkSlot, Session};
 use crate::window::{BLOCKED_BYTES_MAX, DeliveryHead};
 
 pub(crate) const ADDRESS: &str = "/management";
@@ -37,7 +37,7 @@ const CONFLICT: u16 = 409;
 
 /// A request that awaits its answer.
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub(crate) struct PendingRequest {
     /// The link on which the request arrived.
     pub(crate) location: LinkLocation,
     /// The handle of the link for the response.
@@ -61,7 +61,7 @@ enum Operation {
 }
 
 /// The result of a request, from the shard or the driver.
-pub(crate) enum Answer<'a> {
+pub(crate) enum ManagementResult<'a> {
     Reply(&'a Reply),
     Queue(&'a QueueInfo),
     Bindings(&'a [Table]),
@@ -80,7 +80,7 @@ impl Session {
         handle: u32,
         message: &Sections<'_>,
     ) -> Result<(), Fault> {
-        let Some(Slot::Incoming(incoming)) = self.slots.get(handle as usize) else {
+        let Some(LinkSlot::Incoming(incoming)) = self.slots.get(handle as usize) else {
             return Ok(());
         };
         let Some(response_link) = self.response_link(&incoming.link.name) else {
@@ -88,7 +88,7 @@ impl Session {
                 "a management request needs a receiver with the same link name, and credit on it";
             return Err(Fault::session(condition::PRECONDITION_FAILED, description));
         };
-        if cx.blocked_bytes > BLOCKED_BYTES_MAX && !self.window.is_clear() {
+        if cx.blocked_bytes > BLOCKED_BYTES_MAX && !self.window.can_send_now() {
             return Err(Fault::session(
                 condition::RESOURCE_LIMIT_EXCEEDED,
                 "too many responses wait for the window of the session",
@@ -98,29 +98,29 @@ impl Session {
         // The first property is the `message-id`, which becomes the response's `correlation-id`.
         let mut properties = message.properties;
         let id = properties.encoded_field()?.to_vec();
-        let mut pending = Pending {
-            location: self.location(handle),
+        let mut pending = PendingRequest {
+            location: self.link_location(handle),
             response_link: response_link.link.handle,
             id,
             operation: Operation::Other,
         };
         let parsed = request::read(message, &mut pending.operation);
-        cx.request = Some(pending);
+        cx.management_request = Some(pending);
         match parsed {
             Ok(ParsedRequest::Request(request)) => cx.push_request(incoming.link.id, request),
             Ok(ParsedRequest::Token(token)) => cx.push_action(Action::Token(token)),
             Err(InvalidRequest {
                 status,
                 description,
-            }) => return self.respond(cx, &Answer::Invalid(status, &description)),
+            }) => return self.respond(cx, &ManagementResult::Invalid(status, &description)),
         }
         Ok(())
     }
 
     /// Returns the management link with this name on which the client receives, if it has credit.
-    fn response_link(&self, name: &Name) -> Option<&Outgoing> {
+    fn response_link(&self, name: &Name) -> Option<&OutgoingLink> {
         for slot in &self.slots {
-            if let Slot::Outgoing(outgoing) = slot
+            if let LinkSlot::Outgoing(outgoing) = slot
                 && outgoing.link.address == ADDRESS
                 && outgoing.link.name == *name
             {
@@ -131,11 +131,15 @@ impl Session {
     }
 
     /// Sends the response to the pending request.
-    pub(crate) fn respond(&mut self, cx: &mut Context, answer: &Answer<'_>) -> Result<(), Fault> {
-        let Some(pending) = cx.request.take() else {
+    pub(crate) fn respond(
+        &mut self,
+        cx: &mut Context,
+        answer: &ManagementResult<'_>,
+    ) -> Result<(), Fault> {
+        let Some(pending) = cx.management_request.take() else {
             return Ok(());
         };
-        let Some(Slot::Outgoing(response_link)) =
+        let Some(LinkSlot::Outgoing(response_link)) =
             self.slots.get_mut(pending.response_link as usize)
         else {
             return Ok(());
@@ -149,13 +153,17 @@ impl Session {
             after: 0,
             credit: 0,
         };
-        let queued = response_link.queue(cx, &mut self.window, head, None, message);
+        let queued = response_link.enqueue(cx, &mut self.window, head, None, message);
         self.send_blocked(cx);
         self.detach_on_link_error(cx, pending.response_link, queued)
     }
 }
 
-fn encode_response(cx: &Context, pending: &Pending, answer: &Answer<'_>) -> Vec<u8> {
+fn encode_response(
+    cx: &Context,
+    pending: &PendingRequest,
+    answer: &ManagementResult<'_>,
+) -> Vec<u8> {
     let mut body = Vec::new();
     let status = write_body(cx, &pending.operation, answer, &mut body).to_string();
     let properties = [
@@ -180,24 +188,29 @@ fn encode_response(cx: &Context, pending: &Pending, answer: &Answer<'_>) -> Vec<
 }
 
 /// Appends the body of a response, and returns its HTTP status.
-fn write_body(cx: &Context, operation: &Operation, answer: &Answer<'_>, out: &mut Vec<u8>) -> u16 {
+fn write_body(
+    cx: &Context,
+    operation: &Operation,
+    answer: &ManagementResult<'_>,
+    out: &mut Vec<u8>,
+) -> u16 {
     match (answer, operation) {
-        (Answer::Invalid(status, description), _) => {
+        (ManagementResult::Invalid(status, description), _) => {
             write_value(out, Value::string(description));
             *status
         }
         // Deleting a binding succeeds even if its queue or exchange no longer exists.
-        (Answer::Refused(Refusal::NotFound(_)), Operation::Unbind) => {
+        (ManagementResult::Refused(Refusal::NotFound(_)), Operation::Unbind) => {
             write_value(out, Value::Null);
             NO_CONTENT
         }
-        (Answer::Refused(refusal), _) => {
+        (ManagementResult::Refused(refusal), _) => {
             let (code, text) = (cx.terms.describe)(refusal, &cx.terms.virtual_host);
             write_value(out, Value::string(&text));
             status_of(refusal, code, operation)
         }
         (
-            Answer::Reply(
+            ManagementResult::Reply(
                 Reply::QueuePurgeOk { message_count } | Reply::QueueDeleteOk { message_count },
             ),
             _,
@@ -208,12 +221,12 @@ fn write_body(cx: &Context, operation: &Operation, answer: &Answer<'_>, out: &mu
             );
             OK
         }
-        (Answer::Queue(queue), _) => {
+        (ManagementResult::Queue(queue), _) => {
             write_queue(cx, queue, out);
             if queue.is_new { CREATED } else { OK }
         }
         (
-            Answer::Bindings(bindings),
+            ManagementResult::Bindings(bindings),
             Operation::Bindings {
                 source,
                 destination,
@@ -269,8 +282,9 @@ fn write_queue(cx: &Context, queue: &QueueInfo, out: &mut Vec<u8>) {
         fields.put(kind.build().as_bytes());
     }
 
-    let arguments = encoded(|out| write_table(out, Fields::of(&fields)));
-    let replicas = encoded(|out| write_array(out, /* is_symbol */ false, [&cx.terms.node]));
+    let arguments = encode_to_vec(|out| write_table(out, Fields::of(&fields)));
+    let replicas =
+        encode_to_vec(|out| write_array(out, /* is_symbol */ false, [&cx.terms.node]));
     let entries = [
         ("leader", Value::string(&cx.terms.node)),
         ("message_count", Value::U64(queue.messages)),
@@ -317,7 +331,7 @@ fn write_binding(
         escape(key.as_bytes()),
         escape(arguments.as_bytes())
     );
-    let arguments = encoded(|out| write_table(out, arguments.fields()));
+    let arguments = encode_to_vec(|out| write_table(out, arguments.fields()));
     let entries = [
         ("source", Value::String(source.as_bytes())),
         (field, Value::String(name.as_bytes())),

@@ -6,33 +6,33 @@
 
 use menzil_amqp1_codec::{Envelope, Value, Wrapping, write_map};
 use menzil_core::forwarding::MessageId;
-use menzil_core::{Body, Delivering, DeliveryContent, LinkRequest, Request};
+use menzil_core::{Body, DeliveryContent, DeliveryRef, LinkRequest, Request};
 use menzil_model::wire::Writer as _;
 use menzil_model::{Name, Properties};
 
 use crate::context::Context;
 use crate::fault::{Fault, condition::MESSAGE_SIZE_EXCEEDED};
-use crate::frame::encoded;
+use crate::frame::encode_to_vec;
 use crate::performative::Flow;
 use crate::session::Link;
-use crate::window::{DeliveryHead, HEAD_BYTES, Window, remaining};
+use crate::window::{DeliveryHead, TRANSFER_HEADER_BYTES, Window, remaining_grant};
 
 /// The state of an outgoing link.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingLink {
     pub(crate) link: Link,
     pub(crate) sends_settled: bool,
     pub(crate) message_bytes_max: u64,
     /// The name and value of each filter, for the management API.
     pub(crate) filters: Vec<(String, String)>,
     /// Whether the delivery tags carry message identifiers, which is a Menzil extension.
-    pub(crate) has_ids: bool,
+    pub(crate) tags_have_message_ids: bool,
     /// The `drain` flag of the client's last `flow`.
     drains: bool,
     /// The number of deliveries that wait for the session's window.
     blocked: usize,
     /// A `flow` that is sent after the blocked deliveries.
-    report: Option<FlowReport>,
+    send_flow: Option<FlowReport>,
     cache: Option<Box<SectionCache>>,
 }
 
@@ -59,7 +59,7 @@ struct SectionCache {
 impl SectionCache {
     /// Returns the sections and the body of a delivery.
     #[inline]
-    fn wrap<'a>(&mut self, delivery: &Delivering<'a>) -> (&Wrapping, Body<'a>) {
+    fn wrap<'a>(&mut self, delivery: &DeliveryRef<'a>) -> (&Wrapping, Body<'a>) {
         let (is_same, body) = match delivery.content {
             DeliveryContent::Passing { publish, envelope } => {
                 (self.number == Some(envelope), publish.body)
@@ -83,7 +83,7 @@ impl SectionCache {
 
     /// Encodes the sections for a delivery, and remembers its envelope if they can be reused.
     #[inline(never)]
-    fn fill(&mut self, delivery: &Delivering<'_>) {
+    fn fill(&mut self, delivery: &DeliveryRef<'_>) {
         // Invalidate the cache. Properties are never empty, so no envelope has these lengths.
         self.number = None;
         self.lengths = (0, 0, 0);
@@ -120,7 +120,7 @@ impl SectionCache {
     }
 }
 
-impl Outgoing {
+impl OutgoingLink {
     pub(crate) fn new(link: Link, sends_settled: bool, message_bytes_max: Option<u64>) -> Self {
         let message_bytes_max = message_bytes_max
             .filter(|bytes| *bytes > 0)
@@ -130,10 +130,10 @@ impl Outgoing {
             sends_settled,
             message_bytes_max,
             filters: Vec::new(),
-            has_ids: false,
+            tags_have_message_ids: false,
             drains: false,
             blocked: 0,
-            report: None,
+            send_flow: None,
             cache: None,
         }
     }
@@ -144,24 +144,24 @@ impl Outgoing {
             // Subtract the deliveries that the client had not seen when it granted the credit.
             let seen = flow.delivery_count.unwrap_or_default();
             self.link.credit =
-                remaining(granted, seen, self.link.delivery_count).unwrap_or(granted);
+                remaining_grant(granted, seen, self.link.delivery_count).unwrap_or(granted);
         }
-        self.drains = flow.drains;
+        self.drains = flow.drain;
         let request = LinkRequest::Credit {
             credit: self.link.credit,
-            drains: flow.drains,
-            echoes: flow.echoes,
+            drains: flow.drain,
+            echoes: flow.echo,
         };
         cx.push_request(self.link.id, Request::Link(request));
     }
 
-    /// Sends or queues a delivery. Returns true if it was queued for [`Window::send_next`].
+    /// Sends or queues a delivery. Returns true if it was queued for [`Window::send_next_blocked`].
     #[inline]
     pub(crate) fn deliver(
         &mut self,
         cx: &mut Context,
         window: &mut Window,
-        delivery: &Delivering<'_>,
+        delivery: &DeliveryRef<'_>,
     ) -> Result<bool, Fault> {
         let (wrapping, body) = self.cache.get_or_insert_default().wrap(delivery);
         let unsettled = (!self.sends_settled).then_some((self.link.id, delivery.delivery_tag));
@@ -173,27 +173,28 @@ impl Outgoing {
         };
         let single_frame_bytes_max = self
             .message_bytes_max
-            .min(u64::from(cx.client_frame_max) - HEAD_BYTES as u64);
+            .min(u64::from(cx.client_frame_max) - TRANSFER_HEADER_BYTES as u64);
         if let Body::Whole(body) = body
-            && window.is_clear()
-            && !self.has_ids
+            && window.can_send_now()
+            && !self.tags_have_message_ids
             && (wrapping.bytes_max() + body.len()) as u64 <= single_frame_bytes_max
         {
             self.link.count_delivery();
-            window.send_whole(cx, head, |out| wrapping.write(body, out));
+            window.send_single_frame(cx, head, |out| wrapping.write(body, out));
             return Ok(false);
         }
 
-        let message = encoded(|out| write_message(wrapping, body, out));
+        let message = encode_to_vec(|out| write_message(wrapping, body, out));
         // On a link with message identifiers, the shard passes each one as the consumer tag.
-        let has_id = self.has_ids && MessageId::of_tag(delivery.consumer_tag.as_bytes()).is_some();
+        let has_id = self.tags_have_message_ids
+            && MessageId::of_tag(delivery.consumer_tag.as_bytes()).is_some();
         let tag = has_id.then(|| delivery.consumer_tag.clone());
-        self.queue(cx, window, head, tag, message)?;
+        self.enqueue(cx, window, head, tag, message)?;
         Ok(true)
     }
 
-    /// Queues a message for [`Window::send_next`].
-    pub(crate) fn queue(
+    /// Queues a message for [`Window::send_next_blocked`].
+    pub(crate) fn enqueue(
         &mut self,
         cx: &mut Context,
         window: &mut Window,
@@ -204,7 +205,7 @@ impl Outgoing {
         if message.len() as u64 > self.message_bytes_max {
             // The delivery is dropped, so its bytes no longer count against the shard's output
             // limit.
-            cx.wire.credit += head.credit;
+            cx.output.credit += head.credit;
             let size = message.len();
             let limit = self.message_bytes_max;
             let description = format!(
@@ -214,18 +215,18 @@ impl Outgoing {
         }
         self.link.count_delivery();
         self.blocked += 1;
-        window.block(cx, head, tag, message);
+        window.enqueue_blocked(cx, head, tag, message);
         Ok(())
     }
 
     /// Records that a queued message has been sent.
-    pub(crate) fn unblock(&mut self, cx: &mut Context, window: &mut Window) {
+    pub(crate) fn on_queued_sent(&mut self, cx: &mut Context, window: &mut Window) {
         self.blocked -= 1;
         self.send_report(cx, window);
     }
 
     /// Sends a `flow` with the state of the link, after the deliveries that are queued.
-    pub(crate) fn report(
+    pub(crate) fn send_flow(
         &mut self,
         cx: &mut Context,
         window: &mut Window,
@@ -238,9 +239,9 @@ impl Outgoing {
             self.link.delivery_count = self.link.delivery_count.wrapping_add(self.link.credit);
             self.link.credit = 0;
         }
-        self.report = Some(FlowReport {
+        self.send_flow = Some(FlowReport {
             available,
-            is_active: is_active.or_else(|| self.report.and_then(|before| before.is_active)),
+            is_active: is_active.or_else(|| self.send_flow.and_then(|before| before.is_active)),
         });
         self.send_report(cx, window);
     }
@@ -249,7 +250,7 @@ impl Outgoing {
         if self.blocked > 0 {
             return;
         }
-        let Some(report) = self.report.take() else {
+        let Some(report) = self.send_flow.take() else {
             return;
         };
 

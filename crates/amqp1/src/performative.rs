@@ -4,11 +4,11 @@ use menzil_amqp1_codec::{Items, Malformed, Value};
 use menzil_core::forwarding::{self, Identify};
 
 /// The fields of a list, read in order. A field of the wrong type is malformed.
-pub(crate) struct Fields<'a> {
+pub(crate) struct FieldReader<'a> {
     items: Items<'a>,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     #[inline]
     pub(crate) fn new(items: Items<'a>) -> Self {
         Self { items }
@@ -68,7 +68,7 @@ pub(crate) struct Attach<'a> {
     /// The encoded target.
     pub(crate) target: &'a [u8],
     /// Whether the client tries to resume a link with unsettled deliveries.
-    pub(crate) resumes: bool,
+    pub(crate) is_resuming: bool,
     pub(crate) delivery_count: u32,
     pub(crate) message_bytes_max: Option<u64>,
     pub(crate) properties: Items<'a>,
@@ -76,7 +76,7 @@ pub(crate) struct Attach<'a> {
 
 impl<'a> Attach<'a> {
     pub(crate) fn read(items: Items<'a>) -> Result<Self, Malformed> {
-        let mut fields = Fields::new(items);
+        let mut fields = FieldReader::new(items);
         Ok(Self {
             name: fields.bytes()?.ok_or(Malformed)?,
             handle: fields.number()?,
@@ -85,7 +85,7 @@ impl<'a> Attach<'a> {
             receiver_mode: fields.optional_number()?,
             source: fields.items.encoded_field()?,
             target: fields.items.encoded_field()?,
-            resumes: {
+            is_resuming: {
                 let unsettled = fields.map()?;
                 let is_incomplete = fields.flag()?;
                 !unsettled.is_empty() || is_incomplete
@@ -111,15 +111,15 @@ pub(crate) struct Flow {
     pub(crate) handle: Option<u32>,
     pub(crate) delivery_count: Option<u32>,
     pub(crate) credit: Option<u32>,
-    pub(crate) drains: bool,
-    pub(crate) echoes: bool,
+    pub(crate) drain: bool,
+    pub(crate) echo: bool,
     /// The identifiers of forwarded messages, from a property that is a Menzil extension.
-    pub(crate) identify: Option<Identify>,
+    pub(crate) forwarded_ids: Option<Identify>,
 }
 
 impl Flow {
     pub(crate) fn read(items: Items<'_>) -> Result<Self, Malformed> {
-        let mut fields = Fields::new(items);
+        let mut fields = FieldReader::new(items);
         Ok(Self {
             next_incoming_id: fields.optional_number()?,
             incoming_window: fields.number()?,
@@ -129,9 +129,9 @@ impl Flow {
             delivery_count: fields.optional_number()?,
             credit: fields.optional_number()?,
             // The field `available` is ignored.
-            drains: fields.skip(1)?.flag()?,
-            echoes: fields.flag()?,
-            identify: match fields.map()?.get(forwarding::ARGUMENT.as_bytes()) {
+            drain: fields.skip(1)?.flag()?,
+            echo: fields.flag()?,
+            forwarded_ids: match fields.map()?.get(forwarding::ARGUMENT.as_bytes()) {
                 Value::Null => None,
                 Value::Binary(bytes) => Some(Identify::decode(bytes).ok_or(Malformed)?),
                 _ => return Err(Malformed),
@@ -155,7 +155,7 @@ pub(crate) struct TransferFrame<'a> {
 impl<'a> TransferFrame<'a> {
     #[inline]
     pub(crate) fn read(items: Items<'a>, payload: &'a [u8]) -> Result<Self, Malformed> {
-        let mut fields = Fields::new(items);
+        let mut fields = FieldReader::new(items);
         Ok(Self {
             handle: fields.number()?,
             id: fields.optional_number()?,
@@ -177,19 +177,19 @@ pub(crate) struct Disposition<'a> {
     pub(crate) last: Option<u32>,
     pub(crate) is_settled: bool,
     /// The remaining fields, of which the first is the delivery state.
-    pub(crate) rest: Items<'a>,
+    pub(crate) remaining_fields: Items<'a>,
 }
 
 impl<'a> Disposition<'a> {
     #[inline]
     pub(crate) fn read(items: Items<'a>) -> Result<Self, Malformed> {
-        let mut fields = Fields::new(items);
+        let mut fields = FieldReader::new(items);
         Ok(Self {
             is_receiver: fields.items.next_flag()?.ok_or(Malformed)?,
             first: fields.number()?,
             last: fields.optional_number()?,
             is_settled: fields.flag()?,
-            rest: fields.items,
+            remaining_fields: fields.items,
         })
     }
 }

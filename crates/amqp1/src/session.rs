@@ -7,12 +7,12 @@ use menzil_amqp1_codec::{Items, Value, code};
 use menzil_core::{LinkRequest, Request, forwarding};
 use menzil_model::{ChannelId, Name};
 
-use crate::context::{Context, LinkLocation, Renewal};
+use crate::context::{Context, FlowRenewal, LinkLocation};
 use crate::envelope::{Envelope, read_message};
 use crate::fault::{Fault, Scope, condition};
-use crate::incoming::{Incoming, Target};
-use crate::outgoing::Outgoing;
-use crate::performative::{Fields, Flow, TransferFrame};
+use crate::incoming::{IncomingLink, Target};
+use crate::outgoing::OutgoingLink;
+use crate::performative::{FieldReader, Flow, TransferFrame};
 use crate::window::Window;
 
 /// The state of a session. The broker uses the client's channel and handle numbers as its own.
@@ -20,18 +20,18 @@ use crate::window::Window;
 pub(crate) struct Session {
     pub(crate) window: Window,
     pub(crate) handle_max: u32,
-    pub(crate) slots: Vec<Slot>,
+    pub(crate) slots: Vec<LinkSlot>,
 }
 
 /// The state of one link handle.
 #[derive(Debug, Default)]
-pub(crate) enum Slot {
+pub(crate) enum LinkSlot {
     #[default]
     Free,
     /// The broker has detached the link. Frames that the client sent before it knew are ignored.
     Detached,
-    Incoming(Box<Incoming>),
-    Outgoing(Box<Outgoing>),
+    Incoming(Box<IncomingLink>),
+    Outgoing(Box<OutgoingLink>),
 }
 
 /// The state that incoming and outgoing links have in common.
@@ -48,7 +48,7 @@ pub(crate) struct Link {
 }
 
 /// Separate borrows of the buffers in a [`crate::Scratch`], in which a publish is prepared.
-pub(crate) struct Buffers<'e, 'a> {
+pub(crate) struct PublishBuffers<'e, 'a> {
     pub(crate) envelope: &'e mut Envelope,
     pub(crate) assembled: &'a mut Vec<u8>,
     pub(crate) joined: &'a mut Vec<u8>,
@@ -69,7 +69,7 @@ impl Link {
 impl Session {
     /// Creates a session from the client's `begin`, and queues the reply.
     pub(crate) fn begin(cx: &mut Context, channel: u16, fields: Items<'_>) -> Result<Self, Fault> {
-        let mut fields = Fields::new(fields);
+        let mut fields = FieldReader::new(fields);
         if fields.optional_number()?.is_some() {
             return Err(Fault::new(
                 condition::ILLEGAL_STATE,
@@ -87,10 +87,10 @@ impl Session {
             .min(fields.optional_number()?.unwrap_or(u32::MAX));
 
         let reply = [
-            Value::U16(channel),          // remote-channel
-            Value::U32(0),                // next-outgoing-id
-            Value::U32(window.grant(cx)), // incoming-window
-            Value::U32(u32::MAX),         // outgoing-window
+            Value::U16(channel),                   // remote-channel
+            Value::U32(0),                         // next-outgoing-id
+            Value::U32(window.grant_incoming(cx)), // incoming-window
+            Value::U32(u32::MAX),                  // outgoing-window
             Value::U32(handle_max),
         ];
         cx.push_frame(channel, code::BEGIN, &reply);
@@ -101,7 +101,7 @@ impl Session {
         })
     }
 
-    pub(crate) fn location(&self, handle: u32) -> LinkLocation {
+    pub(crate) fn link_location(&self, handle: u32) -> LinkLocation {
         LinkLocation {
             channel: self.window.channel,
             handle,
@@ -128,9 +128,9 @@ impl Session {
 
     #[cold]
     pub(crate) fn fail_link(&mut self, cx: &mut Context, handle: u32, fault: &Fault) {
-        // If the link is still being attached, the client must get an `attach` before the `detach`.
+        // If the link is still being attached, the client must get an `attach` before the `handle_detach`.
         self.refuse_attach(cx, handle);
-        self.remove(cx, handle, Slot::Detached);
+        self.remove_link(cx, handle, LinkSlot::Detached);
         let error = cx.encode_error(Some(fault));
         cx.push_frame(
             self.window.channel,
@@ -146,13 +146,13 @@ impl Session {
 
     /// Ends the link with this handle, and stores `next` in its slot. Returns whether a link was
     /// attached.
-    pub(crate) fn remove(&mut self, cx: &mut Context, handle: u32, next: Slot) -> bool {
+    pub(crate) fn remove_link(&mut self, cx: &mut Context, handle: u32, next: LinkSlot) -> bool {
         let Some(slot) = self.slots.get_mut(handle as usize) else {
             return false;
         };
         match std::mem::replace(slot, next) {
-            Slot::Incoming(mut incoming) => {
-                let renewal = Renewal {
+            LinkSlot::Incoming(mut incoming) => {
+                let renewal = FlowRenewal {
                     channel: self.window.channel,
                     handle: Some(handle),
                 };
@@ -161,23 +161,28 @@ impl Session {
                 incoming.take_partial(cx);
                 cx.close_link(incoming.link.id);
             }
-            Slot::Outgoing(outgoing) => {
-                self.window.forget(cx, handle, outgoing.link.id);
+            LinkSlot::Outgoing(outgoing) => {
+                self.window
+                    .remove_link_deliveries(cx, handle, outgoing.link.id);
                 cx.close_link(outgoing.link.id);
             }
-            Slot::Free | Slot::Detached => return false,
+            LinkSlot::Free | LinkSlot::Detached => return false,
         }
         true
     }
 
-    pub(crate) fn detach(&mut self, cx: &mut Context, fields: Items<'_>) -> Result<(), Fault> {
-        let mut fields = Fields::new(fields);
+    pub(crate) fn handle_detach(
+        &mut self,
+        cx: &mut Context,
+        fields: Items<'_>,
+    ) -> Result<(), Fault> {
+        let mut fields = FieldReader::new(fields);
         let handle = fields.number()?;
         let is_closed = fields.flag()?;
-        if let Some(Slot::Outgoing(outgoing)) = self.slots.get(handle as usize) {
+        if let Some(LinkSlot::Outgoing(outgoing)) = self.slots.get(handle as usize) {
             // Requeue the unsettled messages without counting them as failed deliveries.
             cx.push_request(outgoing.link.id, Request::Link(LinkRequest::Release));
-            if outgoing.has_ids && is_closed {
+            if outgoing.tags_have_message_ids && is_closed {
                 // Cancelling this reserved tag tells the shard that a receiver which uses message
                 // identifiers will not attach again.
                 let release = Request::Cancel {
@@ -188,7 +193,7 @@ impl Session {
             }
         }
 
-        if self.remove(cx, handle, Slot::Free) {
+        if self.remove_link(cx, handle, LinkSlot::Free) {
             cx.push_frame(
                 self.window.channel,
                 code::DETACH,
@@ -198,11 +203,11 @@ impl Session {
         Ok(())
     }
 
-    pub(crate) fn flow(&mut self, cx: &mut Context, flow: &Flow) -> Result<(), Fault> {
+    pub(crate) fn handle_flow(&mut self, cx: &mut Context, flow: &Flow) -> Result<(), Fault> {
         self.window.receive_flow(flow)?;
         self.send_blocked(cx);
         let Some(handle) = flow.handle else {
-            if flow.echoes {
+            if flow.echo {
                 // Without link fields, the reply has only the state of the session.
                 self.window.send_flow(cx, &[]);
             }
@@ -210,43 +215,45 @@ impl Session {
         };
 
         match self.slots.get_mut(handle as usize) {
-            None | Some(Slot::Free) => return Err(unattached(handle)),
-            Some(Slot::Outgoing(outgoing)) => outgoing.receive_flow(cx, flow),
-            Some(Slot::Incoming(incoming)) => {
+            None | Some(LinkSlot::Free) => return Err(unattached(handle)),
+            Some(LinkSlot::Outgoing(outgoing)) => outgoing.receive_flow(cx, flow),
+            Some(LinkSlot::Incoming(incoming)) => {
                 // Message identifiers, a Menzil extension, are assigned to the following publishes
                 // in order. They need a fixed target: on a link that survives a refused message,
                 // that message's identifier would be given to the next one.
-                if let (Some(identify), Target::Fixed { .. }) = (&flow.identify, &incoming.target) {
+                if let (Some(identify), Target::Fixed { .. }) =
+                    (&flow.forwarded_ids, &incoming.target)
+                {
                     cx.push_request(incoming.link.id, Request::Identify(identify.clone()));
                 }
-                if flow.echoes {
+                if flow.echo {
                     self.window.send_flow(cx, &incoming.link.flow_fields());
                 }
             }
-            Some(Slot::Detached) => {}
+            Some(LinkSlot::Detached) => {}
         }
         Ok(())
     }
 
     /// Sends the queued deliveries that the client's window has room for.
     pub(crate) fn send_blocked(&mut self, cx: &mut Context) {
-        while let Some(handle) = self.window.send_next(cx) {
-            if let Some(Slot::Outgoing(outgoing)) = self.slots.get_mut(handle as usize) {
-                outgoing.unblock(cx, &mut self.window);
+        while let Some(handle) = self.window.send_next_blocked(cx) {
+            if let Some(LinkSlot::Outgoing(outgoing)) = self.slots.get_mut(handle as usize) {
+                outgoing.on_queued_sent(cx, &mut self.window);
             }
         }
     }
 
-    /// Handles a `transfer` frame. If it completes a message to publish, fills the envelope in
+    /// Handles a `handle_transfer` frame. If it completes a message to publish, fills the envelope in
     /// `buffers` and returns the body.
     #[inline]
-    pub(crate) fn transfer<'a>(
+    pub(crate) fn handle_transfer<'a>(
         &mut self,
         cx: &mut Context,
         frame: &TransferFrame<'a>,
-        buffers: Buffers<'_, 'a>,
+        buffers: PublishBuffers<'_, 'a>,
     ) -> Result<Option<&'a [u8]>, Fault> {
-        let Buffers {
+        let PublishBuffers {
             envelope,
             assembled,
             joined,
@@ -254,8 +261,8 @@ impl Session {
         self.window.receive_transfer(cx)?;
         let channel = self.window.channel;
         let incoming = match self.slots.get_mut(frame.handle as usize) {
-            Some(Slot::Incoming(incoming)) => incoming,
-            Some(Slot::Detached) => return Ok(None),
+            Some(LinkSlot::Incoming(incoming)) => incoming,
+            Some(LinkSlot::Detached) => return Ok(None),
             _ => return Err(unattached(frame.handle)),
         };
 
@@ -269,7 +276,7 @@ impl Session {
             self.handle_management_request(cx, frame.handle, &sections)?;
             return Ok(None);
         }
-        incoming.convert(cx, channel, message, envelope, joined)
+        incoming.convert_message(cx, channel, message, envelope, joined)
     }
 }
 

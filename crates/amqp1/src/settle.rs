@@ -5,13 +5,13 @@
 
 use std::collections::VecDeque;
 
-use menzil_amqp1_codec::{Items, Value, code, to_kept_annotations, to_table};
+use menzil_amqp1_codec::{Items, Value, code, to_stored_annotations, to_table};
 use menzil_core::{LinkRequest, Rejection, Request};
 use menzil_model::{ChannelId, DeliveryTag, Table};
 
-use crate::context::{Action, Context, Queued};
+use crate::context::{Action, Context, QueuedItem};
 use crate::fault::{Fault, condition::INVALID_FIELD};
-use crate::performative::{Disposition, Fields};
+use crate::performative::{Disposition, FieldReader};
 
 type Delivery = (ChannelId, DeliveryTag);
 
@@ -20,7 +20,7 @@ const SETTLED_EXCESS_MAX: usize = 16;
 
 /// The unsettled deliveries of a session.
 #[derive(Debug, Default)]
-pub(crate) struct Unsettled {
+pub(crate) struct UnsettledDeliveries {
     /// The number of the next delivery. Frames carry its low 32 bits.
     next: u64,
     /// The deliveries in ascending order of their numbers. A settled one is `None` until it is
@@ -40,7 +40,7 @@ struct NegativeOutcome {
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "delivery numbers wrap")]
-impl Unsettled {
+impl UnsettledDeliveries {
     /// Assigns and returns the next delivery number. `delivery` is `None` for a delivery that is
     /// sent settled, which needs no entry.
     #[inline]
@@ -98,7 +98,7 @@ impl Unsettled {
     }
 
     /// Drops the deliveries of a link that has ended.
-    pub(crate) fn forget(&mut self, link: ChannelId) {
+    pub(crate) fn remove_link_deliveries(&mut self, link: ChannelId) {
         self.entries
             .retain(|(_, delivery)| delivery.is_some_and(|(owner, _)| owner != link));
         self.count = self.entries.len();
@@ -117,7 +117,7 @@ impl Unsettled {
         channel: u16,
         frame: &Disposition<'_>,
     ) -> Result<(), Fault> {
-        let mut rest = frame.rest;
+        let mut rest = frame.remaining_fields;
         let state = rest.next_composite()?;
         // A disposition from a sender concerns the client's own publishes, which need no action.
         if !frame.is_receiver {
@@ -156,18 +156,18 @@ impl Unsettled {
 /// Queues an acknowledgement, which joins the last action if that acknowledges on the same link.
 #[inline]
 fn acknowledge(cx: &mut Context, link: ChannelId, tag: DeliveryTag) {
-    match cx.queue.back_mut() {
-        Some(Queued::Action(Action::Acknowledge(key, tags))) if key.channel == link => {
+    match cx.action_queue.back_mut() {
+        Some(QueuedItem::Action(Action::Acknowledge(key, tags))) if key.channel == link => {
             tags.push(tag);
         }
-        _ => cx.push_action(Action::Acknowledge(cx.key(link), vec![tag])),
+        _ => cx.push_action(Action::Acknowledge(cx.channel_key(link), vec![tag])),
     }
 }
 
 /// Answers an unsettled disposition with a settled one that has the same range and state.
 #[inline]
 fn send_settlement(cx: &mut Context, channel: u16, frame: &Disposition<'_>) -> Result<(), Fault> {
-    let mut rest = frame.rest;
+    let mut rest = frame.remaining_fields;
     let fields = [
         Value::Bool(false), // role: sender
         Value::U32(frame.first),
@@ -194,7 +194,7 @@ impl NegativeOutcome {
             None | Some((Some(code::RECEIVED | code::RELEASED), _)) => {}
             Some((Some(code::REJECTED), _)) => is_undeliverable = true,
             Some((Some(code::MODIFIED), fields)) => {
-                let mut fields = Fields::new(fields);
+                let mut fields = FieldReader::new(fields);
                 has_failed = fields.flag()?;
                 is_undeliverable = fields.flag()?;
                 annotations = fields.map()?;
@@ -227,7 +227,7 @@ impl NegativeOutcome {
             method,
             // The exact encoding is stored only if every node of the cluster can read it.
             headers: if cx.features.exact_annotations {
-                to_kept_annotations(annotations)
+                to_stored_annotations(annotations)
             } else {
                 to_table(annotations.pairs())
             },

@@ -8,12 +8,12 @@ use menzil_amqp1_codec::{
 use proptest::prelude::*;
 
 use self::rig::Rig;
-use crate::frame::{AMQP, encoded, write_frame};
+use crate::frame::{AMQP_FRAME_TYPE, encode_to_vec, write_frame};
 use crate::{Handshake, Progress, split_frame};
 
 fn frame(code: u16, fields: &[Value<'_>], payload: &[u8]) -> Vec<u8> {
-    encoded(|out| {
-        write_frame(out, AMQP, 0, |out| {
+    encode_to_vec(|out| {
+        write_frame(out, AMQP_FRAME_TYPE, 0, |out| {
             write_list(out, code, fields);
             out.extend(payload);
         });
@@ -22,8 +22,9 @@ fn frame(code: u16, fields: &[Value<'_>], payload: &[u8]) -> Vec<u8> {
 
 fn attach(handle: u32, is_receiver: bool, address: &str) -> Vec<u8> {
     let [source, target] = [code::SOURCE, code::TARGET]
-        .map(|end| encoded(|out| write_list(out, end, &[Value::string(address)])));
-    let paired = encoded(|out| write_map(out, [(Value::symbol("paired"), Value::Bool(true))]));
+        .map(|end| encode_to_vec(|out| write_list(out, end, &[Value::string(address)])));
+    let paired =
+        encode_to_vec(|out| write_map(out, [(Value::symbol("paired"), Value::Bool(true))]));
     let mut fields = [Value::Null; 14];
     fields[0] = Value::string("n");
     fields[1] = Value::U32(handle);
@@ -51,7 +52,7 @@ fn transfer(handle: u32, id: u32, message: &[u8]) -> Vec<u8> {
 }
 
 fn message(is_durable: bool, size: usize) -> Vec<u8> {
-    encoded(|out| {
+    encode_to_vec(|out| {
         write_list(out, code::HEADER, &[Value::Bool(is_durable)]);
         write_descriptor(out, code::DATA);
         write_value(out, Value::Binary(&vec![7; size]));
@@ -60,7 +61,7 @@ fn message(is_durable: bool, size: usize) -> Vec<u8> {
 
 /// Declares the queue `q`, and attaches a sender with handle 2 and a receiver with handle 3.
 fn opening() -> Vec<Vec<u8>> {
-    let request = encoded(|out| {
+    let request = encode_to_vec(|out| {
         write_list(
             out,
             code::PROPERTIES,
@@ -137,7 +138,7 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
         "/exchanges/amq.topic",
     ]);
     let outcome = (code::RECEIVED..=code::MODIFIED)
-        .prop_map(|code| encoded(|out| write_list(out, code, &[])));
+        .prop_map(|code| encode_to_vec(|out| write_list(out, code, &[])));
     prop_oneof![
         1 => (0..6_u32, any::<bool>(), addresses).prop_map(|(handle, role, address)| attach(handle, role, address)),
         4 => (1..4_u32, 0..40_u32, 0..20_u32).prop_map(|(handle, window, credit)| flow(handle, window, credit)),
@@ -169,7 +170,7 @@ proptest! {
         codes(&rig.output(u64::MAX));
         let cx = &rig.endpoint.cx;
         prop_assert_eq!(rig.endpoint.pending_bytes(), 0);
-        prop_assert!(rig.is_closed || (cx.blocked_bytes, cx.assembling_bytes) == (0, 0) && cx.locations.iter().all(Option::is_none));
+        prop_assert!(rig.is_closed || (cx.blocked_bytes, cx.assembling_bytes) == (0, 0) && cx.link_locations.iter().all(Option::is_none));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use menzil_model::{ChannelId, Name, text_of};
 
 use crate::endpoint::Endpoint;
 use crate::performative::{SETTLED, UNSETTLED};
-use crate::session::{Link, Slot};
+use crate::session::{Link, LinkSlot};
 
 /// A session, with the fields of the standard's flow control.
 #[derive(Clone, Debug)]
@@ -79,7 +79,7 @@ impl Endpoint {
             channel: session.window.channel,
             handle_max: session.handle_max,
             next_incoming_id: session.window.next_incoming_id,
-            incoming_window: if self.cx.is_alarmed {
+            incoming_window: if self.cx.is_alarm_active {
                 0
             } else {
                 session.window.incoming
@@ -97,9 +97,9 @@ impl Endpoint {
         views.collect()
     }
 
-    fn link_view(&self, slot: &Slot) -> Option<LinkView> {
+    fn link_view(&self, slot: &LinkSlot) -> Option<LinkView> {
         match slot {
-            Slot::Incoming(incoming) => Some(LinkView {
+            LinkSlot::Incoming(incoming) => Some(LinkView {
                 is_incoming: true,
                 ..LinkView::new(
                     &incoming.link,
@@ -107,7 +107,7 @@ impl Endpoint {
                     self.cx.terms.message_bytes_max,
                 )
             }),
-            Slot::Outgoing(outgoing) => {
+            LinkSlot::Outgoing(outgoing) => {
                 let mode = if outgoing.sends_settled {
                     SETTLED
                 } else {
@@ -118,7 +118,7 @@ impl Endpoint {
                     ..LinkView::new(&outgoing.link, Some(mode), outgoing.message_bytes_max)
                 })
             }
-            Slot::Free | Slot::Detached => None,
+            LinkSlot::Free | LinkSlot::Detached => None,
         }
     }
 }

@@ -10,17 +10,17 @@ use menzil_amqp1_codec::{Value, code, write_list};
 use menzil_model::wire::Writer as _;
 use menzil_model::{ChannelId, DeliveryTag, Name};
 
-use crate::context::{Context, Renewal};
+use crate::context::{Context, FlowRenewal};
 use crate::fault::{Fault, condition};
-use crate::frame::{AMQP, encoded, write_frame, write_performative};
+use crate::frame::{AMQP_FRAME_TYPE, encode_to_vec, write_frame, write_performative};
 use crate::performative::Flow;
-use crate::settle::Unsettled;
+use crate::settle::UnsettledDeliveries;
 
 /// The incoming window that the broker grants, in transfer frames.
-pub(crate) const WINDOW: u32 = 2000;
+pub(crate) const INCOMING_WINDOW_FRAMES: u32 = 2000;
 
 /// The bytes of a transfer frame before its payload.
-pub(crate) const HEAD_BYTES: usize = 33;
+pub(crate) const TRANSFER_HEADER_BYTES: usize = 33;
 /// The maximum bytes before the payload if the frame has an explicit delivery tag.
 const TAGGED_HEAD_BYTES: usize = 64;
 
@@ -40,7 +40,7 @@ pub(crate) struct Window {
     /// The number of transfer frames that the client can still accept.
     pub(crate) remote_incoming: u32,
     pub(crate) remote_outgoing: u32,
-    pub(crate) unsettled: Unsettled,
+    pub(crate) unsettled: UnsettledDeliveries,
     blocked: VecDeque<Blocked>,
 }
 
@@ -69,7 +69,7 @@ struct Blocked {
 
 /// Returns what remains of a grant that the peer made when it had seen `seen` of the `sent`
 /// transfers. Returns `None` if it claims to have seen more than were sent.
-pub(crate) fn remaining(granted: u32, seen: u32, sent: u32) -> Option<u32> {
+pub(crate) fn remaining_grant(granted: u32, seen: u32, sent: u32) -> Option<u32> {
     let in_flight = sent.wrapping_sub(seen);
     (in_flight.cast_signed() >= 0).then(|| granted.saturating_sub(in_flight))
 }
@@ -102,8 +102,8 @@ impl Window {
         self.next_incoming_id = self.next_incoming_id.wrapping_add(1);
         self.remote_outgoing = self.remote_outgoing.saturating_sub(1);
         // When half of the window is used, ask the next flush to open it fully again.
-        if self.incoming == WINDOW / 2 {
-            cx.renewals.push(Renewal {
+        if self.incoming == INCOMING_WINDOW_FRAMES / 2 {
+            cx.renewals.push(FlowRenewal {
                 channel: self.channel,
                 handle: None,
             });
@@ -114,24 +114,25 @@ impl Window {
     pub(crate) fn receive_flow(&mut self, flow: &Flow) -> Result<(), Fault> {
         let seen = flow.next_incoming_id.unwrap_or_default();
         let sent = self.next_outgoing_id;
-        self.remote_incoming = remaining(flow.incoming_window, seen, sent).ok_or_else(|| {
-            let description = format!(
-                "next-incoming-id is {seen}, but the next transfer of the broker is {sent}"
-            );
-            Fault::session(condition::WINDOW_VIOLATION, description)
-        })?;
+        self.remote_incoming =
+            remaining_grant(flow.incoming_window, seen, sent).ok_or_else(|| {
+                let description = format!(
+                    "next-incoming-id is {seen}, but the next transfer of the broker is {sent}"
+                );
+                Fault::session(condition::WINDOW_VIOLATION, description)
+            })?;
         self.next_incoming_id = flow.next_outgoing_id;
         self.remote_outgoing = flow.outgoing_window;
         Ok(())
     }
 
     /// Opens the incoming window unless there is an alarm. Returns the window size to announce.
-    pub(crate) fn grant(&mut self, cx: &Context) -> u32 {
-        if cx.is_alarmed {
+    pub(crate) fn grant_incoming(&mut self, cx: &Context) -> u32 {
+        if cx.is_alarm_active {
             return 0;
         }
-        self.incoming = WINDOW;
-        WINDOW
+        self.incoming = INCOMING_WINDOW_FRAMES;
+        INCOMING_WINDOW_FRAMES
     }
 
     /// Sends a `flow` with the state of the session, followed by the fields in `link`, which may be
@@ -139,28 +140,28 @@ impl Window {
     pub(crate) fn send_flow(&mut self, cx: &mut Context, link: &[Value<'_>]) {
         let session = [
             self.next_incoming_id,
-            self.grant(cx),
+            self.grant_incoming(cx),
             self.next_outgoing_id,
             // The broker's outgoing window is unlimited.
             u32::MAX,
         ]
         .map(Value::U32);
         // The frame needs no commit of its own, and returns no credit.
-        cx.wire.write(0, 0, |out| {
+        cx.output.write(0, 0, |out| {
             write_performative(out, self.channel, code::FLOW, &[&session, link].concat());
         });
     }
 
     /// Whether a frame can be sent at once.
     #[inline]
-    pub(crate) fn is_clear(&self) -> bool {
+    pub(crate) fn can_send_now(&self) -> bool {
         self.remote_incoming > 0 && self.blocked.is_empty()
     }
 
     /// Sends a message that fits into one frame, with the `more` flag false. The caller must have
-    /// checked [`Window::is_clear`].
+    /// checked [`Window::can_send_now`].
     #[inline]
-    pub(crate) fn send_whole(
+    pub(crate) fn send_single_frame(
         &mut self,
         cx: &mut Context,
         head: DeliveryHead,
@@ -183,16 +184,16 @@ impl Window {
         self.remote_incoming -= 1;
         self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
         let credit = if has_more { 0 } else { head.credit };
-        cx.wire.write(head.after, credit, |out| {
-            write_frame(out, AMQP, self.channel, |out| {
+        cx.output.write(head.after, credit, |out| {
+            write_frame(out, AMQP_FRAME_TYPE, self.channel, |out| {
                 out.put(transfer);
                 payload(out);
             });
         });
     }
 
-    /// Queues a message for [`Window::send_next`].
-    pub(crate) fn block(
+    /// Queues a message for [`Window::send_next_blocked`].
+    pub(crate) fn enqueue_blocked(
         &mut self,
         cx: &mut Context,
         mut head: DeliveryHead,
@@ -200,8 +201,8 @@ impl Window {
         message: Vec<u8>,
     ) {
         cx.blocked_bytes += message.len() + size_of::<Blocked>();
-        if !self.is_clear() && cx.blocked_bytes <= BLOCKED_BYTES_MAX {
-            cx.wire.credit += std::mem::take(&mut head.credit);
+        if !self.can_send_now() && cx.blocked_bytes <= BLOCKED_BYTES_MAX {
+            cx.output.credit += std::mem::take(&mut head.credit);
         }
         self.blocked.push_back(Blocked {
             head,
@@ -213,7 +214,7 @@ impl Window {
 
     /// Sends as much of the first queued message as the window allows. Returns the handle of its
     /// link if the message is now completely sent.
-    pub(crate) fn send_next(&mut self, cx: &mut Context) -> Option<u32> {
+    pub(crate) fn send_next_blocked(&mut self, cx: &mut Context) -> Option<u32> {
         let mut first = self.blocked.pop_front()?;
         while self.remote_incoming > 0 {
             let (id, sent) = match first.progress {
@@ -223,7 +224,7 @@ impl Window {
             let head_bytes = if first.tag.is_some() {
                 TAGGED_HEAD_BYTES
             } else {
-                HEAD_BYTES
+                TRANSFER_HEADER_BYTES
             };
             let end = first
                 .message
@@ -247,12 +248,17 @@ impl Window {
     }
 
     /// Drops the deliveries of a link that has ended.
-    pub(crate) fn forget(&mut self, cx: &mut Context, handle: u32, link: ChannelId) {
-        self.unsettled.forget(link);
+    pub(crate) fn remove_link_deliveries(
+        &mut self,
+        cx: &mut Context,
+        handle: u32,
+        link: ChannelId,
+    ) {
+        self.unsettled.remove_link_deliveries(link);
         self.blocked.retain(|blocked| {
             if blocked.head.handle == handle {
                 cx.blocked_bytes -= blocked.message.len() + size_of::<Blocked>();
-                cx.wire.credit += blocked.head.credit;
+                cx.output.credit += blocked.head.credit;
             }
             blocked.head.handle != handle
         });
@@ -262,7 +268,7 @@ impl Window {
 /// Encodes a `transfer` performative whose delivery tag is the delivery number. It is encoded
 /// directly because every delivery needs one. The size excludes the 8-byte frame header.
 #[inline]
-fn transfer(head: DeliveryHead, id: u32, has_more: bool) -> [u8; HEAD_BYTES - 8] {
+fn transfer(head: DeliveryHead, id: u32, has_more: bool) -> [u8; TRANSFER_HEADER_BYTES - 8] {
     const UINT: u8 = 0x70;
     const UINT_ZERO: u8 = 0x43;
     const BINARY8: u8 = 0xA0;
@@ -301,5 +307,5 @@ fn tagged_transfer(head: DeliveryHead, id: u32, tag: &Name, has_more: bool) -> V
         Value::Bool(head.unsettled.is_none()),
         Value::Bool(has_more),
     ];
-    encoded(|out| write_list(out, code::TRANSFER, &fields))
+    encode_to_vec(|out| write_list(out, code::TRANSFER, &fields))
 }

@@ -21,12 +21,12 @@ use crate::frame::write_performative;
 const ACCEPTED: [u8; 4] = [0x00, 0x53, 0x24, 0x45];
 pub(crate) const RELEASED: [u8; 4] = [0x00, 0x53, 0x26, 0x45];
 
-/// The estimated size of a waiting outcome, for [`Wire::pending_bytes`].
+/// The estimated size of a waiting outcome, for [`OutputQueue::pending_bytes`].
 const OUTCOME_BYTES: usize = 64;
 
 /// The output of a connection.
 #[derive(Debug, Default)]
-pub(crate) struct Wire {
+pub(crate) struct OutputQueue {
     /// The bytes that are ready for the socket.
     pub(crate) outbox: Outbox,
     pub(crate) committed: u64,
@@ -38,12 +38,12 @@ pub(crate) struct Wire {
     held: Vec<u8>,
     /// The consecutive parts of `held`, in ascending order of the journal index that they wait for.
     parts: VecDeque<Held>,
-    outcomes: VecDeque<Outcome>,
+    outcomes: VecDeque<OutcomeRange>,
     /// Whether the last outcome belongs to the current batch, so that it may be extended.
     can_extend_outcome: bool,
 }
 
-/// A range of `Wire::held` whose frames wait for the same journal index.
+/// A range of `OutputQueue::held` whose frames wait for the same journal index.
 #[derive(Debug)]
 struct Held {
     after: u64,
@@ -53,7 +53,7 @@ struct Held {
 
 /// The outcome of consecutive deliveries from a client.
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct OutcomeRange {
     pub(crate) after: u64,
     pub(crate) channel: u16,
     pub(crate) link: ChannelId,
@@ -63,7 +63,7 @@ pub(crate) struct Outcome {
     pub(crate) state: Option<Box<[u8]>>,
 }
 
-impl Outcome {
+impl OutcomeRange {
     #[inline]
     fn is_continued_by(&self, next: &Self) -> bool {
         self.channel == next.channel
@@ -89,9 +89,9 @@ impl Outcome {
     }
 }
 
-impl Wire {
+impl OutputQueue {
     /// Makes all further output wait for that index.
-    pub(crate) fn wait_for(&mut self, index: u64) {
+    pub(crate) fn hold_until_committed(&mut self, index: u64) {
         self.required_index = self.required_index.max(index);
     }
 
@@ -123,7 +123,7 @@ impl Wire {
     pub(crate) fn send_performative(&mut self, channel: u16, code: u16, fields: &[Value<'_>]) {
         self.write(0, 0, |out| write_performative(out, channel, code, fields));
         // Later outcomes now wait for the same commit as this frame, so they cannot overtake it.
-        self.wait_for(self.parts.back().map_or(0, |last| last.after));
+        self.hold_until_committed(self.parts.back().map_or(0, |last| last.after));
     }
 
     /// Sends an encoded frame behind all outcomes so far, and before all later ones.
@@ -133,12 +133,12 @@ impl Wire {
             self.write(outcome.after, 0, |out| outcome.write(out));
         }
         self.write(0, 0, |out| out.put(frame));
-        self.wait_for(self.parts.back().map_or(0, |last| last.after));
+        self.hold_until_committed(self.parts.back().map_or(0, |last| last.after));
     }
 
     /// Queues an outcome, merged with the previous one if it continues that range.
     #[inline]
-    pub(crate) fn settle(&mut self, mut outcome: Outcome) {
+    pub(crate) fn queue_outcome(&mut self, mut outcome: OutcomeRange) {
         outcome.after = outcome.after.max(self.required_index);
         match self.outcomes.back_mut() {
             Some(previous)
@@ -192,7 +192,7 @@ impl Wire {
     }
 
     /// Returns the number of the link's deliveries whose outcomes have not been sent.
-    pub(crate) fn unconfirmed(&self, link: ChannelId) -> u64 {
+    pub(crate) fn unconfirmed_count(&self, link: ChannelId) -> u64 {
         self.outcomes
             .iter()
             .filter(|outcome| outcome.link == link)
@@ -201,7 +201,7 @@ impl Wire {
     }
 
     /// Drops all output that is waiting for a commit, because nothing more will be committed.
-    pub(crate) fn discard_waiting(&mut self) {
+    pub(crate) fn discard_uncommitted(&mut self) {
         self.flush();
         *self = Self {
             outbox: std::mem::take(&mut self.outbox),

@@ -67,7 +67,7 @@ pub fn is_archive(location: &Path) -> bool {
     }
     entries
         .flatten()
-        .any(|entry| entry.file_name().to_str().is_some_and(names::is_id))
+        .any(|entry| entry.file_name().to_str().is_some_and(names::is_writer_id))
 }
 
 impl Archive {
@@ -75,7 +75,7 @@ impl Archive {
     pub fn open(location: &str, key_file: &Path) -> Result<Self, Error> {
         Ok(Self {
             store: Store::open(location)?,
-            envelope: Envelope::read(key_file)?,
+            envelope: Envelope::from_key_file(key_file)?,
             reads: Arc::default(),
         })
     }
@@ -95,12 +95,12 @@ impl Archive {
     }
 
     /// Returns the number of downloads and listings that have succeeded.
-    pub(crate) fn answers(&self) -> u64 {
+    pub(crate) fn completed_reads(&self) -> u64 {
         self.reads.answered.load(Ordering::Relaxed)
     }
 
     /// Returns whether a download or a listing is in progress.
-    pub(crate) fn awaits_answer(&self) -> bool {
+    pub(crate) fn is_reading(&self) -> bool {
         self.reads.pending.load(Ordering::Relaxed) > 0
     }
 
@@ -122,7 +122,7 @@ impl Archive {
             return self.envelope.open(key, body);
         };
         let what = match error.kind {
-            ErrorKind::Missing => "is missing",
+            ErrorKind::NotFound => "is missing",
             ErrorKind::TooLarge => "is altered",
             ErrorKind::Unavailable | ErrorKind::Refused => return Err(error.into()),
         };
@@ -136,7 +136,7 @@ impl Archive {
         Ok(self.store.delete(key)?)
     }
 
-    pub(crate) fn manifest(&self, id: &str, base: &BaseName) -> Result<Manifest, Error> {
+    pub(crate) fn get_manifest(&self, id: &str, base: &BaseName) -> Result<Manifest, Error> {
         let key = base.key(id);
         let mut body = Vec::new();
         self.get(&key, &mut body)?;
@@ -145,7 +145,7 @@ impl Archive {
 
     /// Downloads a log object and returns its description. The journal data of the object is left
     /// in `body`.
-    pub(crate) fn log(
+    pub(crate) fn get_log(
         &self,
         id: &str,
         log: &LogName,
@@ -154,7 +154,9 @@ impl Archive {
         let key = log.key(id);
         self.get(&key, body)?;
         // The object ends with its JSON description, followed by the JSON's length in four bytes.
-        let (rest, length) = body.split_last_chunk().ok_or_else(|| unreadable(&key))?;
+        let (rest, length) = body
+            .split_last_chunk()
+            .ok_or_else(|| unknown_format_error(&key))?;
         let start = rest
             .len()
             .saturating_sub(u32::from_be_bytes(*length) as usize);
@@ -164,14 +166,18 @@ impl Archive {
     }
 
     /// Lists the IDs of the writers in the store.
-    pub(crate) fn ids(&self) -> Result<Vec<String>, Error> {
-        let mut ids = self.reads.count(|| self.store.directories())?;
-        ids.retain(|id| names::is_id(id));
+    pub(crate) fn list_writer_ids(&self) -> Result<Vec<String>, Error> {
+        let mut ids = self.reads.count(|| self.store.list_directories())?;
+        ids.retain(|id| names::is_writer_id(id));
         Ok(ids)
     }
 
     /// Lists a writer's bases that sort after `after`, oldest first.
-    pub(crate) fn bases(&self, id: &str, after: Option<&BaseName>) -> Result<Vec<BaseName>, Error> {
+    pub(crate) fn list_bases(
+        &self,
+        id: &str,
+        after: Option<&BaseName>,
+    ) -> Result<Vec<BaseName>, Error> {
         let after = after.map(|base| base.key(id));
         let mut bases = Vec::new();
         self.list(id, "base", &after.unwrap_or_default(), &mut |key, _| {
@@ -183,19 +189,22 @@ impl Archive {
 
     /// Calls `each` with the name and size of every log object from position `from` on, until it
     /// returns false.
-    pub(crate) fn logs(
+    pub(crate) fn for_each_log(
         &self,
         id: &str,
         from: LogPosition,
         each: &mut dyn FnMut(LogName, u64) -> bool,
     ) -> Result<(), Error> {
-        self.list(id, "log", &LogName::stem(id, from), &mut |key, bytes| {
-            LogName::parse(id, key).is_none_or(|log| each(log, bytes))
-        })
+        self.list(
+            id,
+            "log",
+            &LogName::key_prefix(id, from),
+            &mut |key, bytes| LogName::parse(id, key).is_none_or(|log| each(log, bytes)),
+        )
     }
 
     /// Lists the names of the blocks that were uploaded for the bases whose numbers are in `bases`.
-    pub(crate) fn blocks(
+    pub(crate) fn list_blocks(
         &self,
         id: &str,
         bases: std::ops::RangeInclusive<u64>,
@@ -206,7 +215,7 @@ impl Archive {
         let mut blocks = Vec::new();
         self.list(id, "block", &after, &mut |key, _| {
             let name = key.strip_prefix(&prefix).unwrap_or_default();
-            let Some((base, _)) = names::parse_block(name) else {
+            let Some((base, _)) = names::parse_block_name(name) else {
                 return true;
             };
             if bases.contains(&base) {
@@ -243,15 +252,15 @@ fn decode<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, Error> {
     struct Versioned {
         version: u32,
     }
-    let header: Versioned = serde_json::from_slice(json).map_err(|_| unreadable(key))?;
+    let header: Versioned = serde_json::from_slice(json).map_err(|_| unknown_format_error(key))?;
     if header.version != VERSION {
-        return Err(unreadable(key));
+        return Err(unknown_format_error(key));
     }
-    serde_json::from_slice(json).map_err(|_| unreadable(key))
+    serde_json::from_slice(json).map_err(|_| unknown_format_error(key))
 }
 
 /// Returns the error for an intact object whose format this release does not know.
-pub(crate) fn unreadable(key: &str) -> Error {
+pub(crate) fn unknown_format_error(key: &str) -> Error {
     Error::Unreadable(format!(
         "this release cannot read object {key}: use the release of Menzil that wrote it"
     ))

@@ -8,21 +8,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use menzil_ingest::backup::parts::{DOCUMENTS, Part};
+use menzil_ingest::backup::parts::{DOCUMENTS_PATH, FrameKind};
 
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::{Block, DATA_BYTES_MAX, Manifest, Piece, State, VERSION};
-use crate::names::{BaseName, block_key, block_name, parse_block};
+use crate::names::{BaseName, block_key, block_name, parse_block_name};
 
 /// A piece of this size gets its own block. Smaller pieces share a block of about 1 MiB.
 const OWN_BLOCK_BYTES_MIN: usize = 32 << 10;
 const SHARED_BLOCK_BYTES: usize = 1 << 20;
 /// Room for an object's trailer, so that its buffer does not have to grow.
-pub(crate) const SPARE_BYTES: usize = 4096;
+pub(crate) const TRAILER_RESERVE_BYTES: usize = 4096;
 
 /// A base that is being uploaded.
-pub(crate) struct Builder<'a> {
+pub(crate) struct BaseBuilder<'a> {
     archive: &'a Archive,
     /// The ID of the backup, which is the prefix of its keys.
     id: &'a str,
@@ -50,10 +50,10 @@ pub(crate) struct Builder<'a> {
     /// The change records of the document collections, which are stored in the manifest.
     changes: Vec<String>,
     /// Descriptions of the collections' files that were missing or damaged on the server.
-    pub(crate) damage: Vec<String>,
+    pub(crate) damaged_files: Vec<String>,
 }
 
-impl<'a> Builder<'a> {
+impl<'a> BaseBuilder<'a> {
     pub(crate) fn new(
         archive: &'a Archive,
         id: &'a str,
@@ -69,23 +69,27 @@ impl<'a> Builder<'a> {
             by_piece: BTreeMap::new(),
             blocks: Vec::new(),
             current: Piece::default(),
-            bytes: Vec::with_capacity(DATA_BYTES_MAX + SPARE_BYTES),
+            bytes: Vec::with_capacity(DATA_BYTES_MAX + TRAILER_RESERVE_BYTES),
             shared_pieces: Vec::new(),
             shared_bytes: Vec::new(),
             documents_end: 0,
             is_in_rows: false,
             changes: Vec::new(),
-            damage: Vec::new(),
+            damaged_files: Vec::new(),
         }
     }
 
     /// Records the blocks that need no upload. With `check_blocks`, a block of `previous` is reused
     /// only if the store still lists it.
-    pub(crate) fn reuse(&mut self, previous: &[Block], check_blocks: bool) -> Result<(), Error> {
+    pub(crate) fn reuse_blocks(
+        &mut self,
+        previous: &[Block],
+        check_blocks: bool,
+    ) -> Result<(), Error> {
         let first = if check_blocks { 0 } else { self.number };
         let listed: BTreeSet<String> = self
             .archive
-            .blocks(self.id, first..=self.number)?
+            .list_blocks(self.id, first..=self.number)?
             .into_iter()
             .collect();
         let previous: Vec<_> = previous
@@ -94,14 +98,14 @@ impl<'a> Builder<'a> {
             .collect();
         let from_interrupted_attempt = listed
             .iter()
-            .filter(|name| parse_block(name).is_some_and(|(base, _)| base == self.number));
+            .filter(|name| parse_block_name(name).is_some_and(|(base, _)| base == self.number));
 
         for name in previous
             .iter()
             .map(|block| &block.name)
             .chain(from_interrupted_attempt)
         {
-            if let Some((_, hash)) = parse_block(name) {
+            if let Some((_, hash)) = parse_block_name(name) {
                 self.by_hash.insert(hash.to_owned(), name.clone());
             }
         }
@@ -164,15 +168,15 @@ impl<'a> Builder<'a> {
     /// Adds one frame of the backup stream of the document collections. Each collection's rows
     /// begin a new piece, so their blocks stay the same when another collection changes.
     pub(crate) fn add_frame(&mut self, frame: &[u8]) -> Result<(), Error> {
-        let part = Part::of(frame)?;
-        let is_rows = matches!(part, Part::Rows);
+        let part = FrameKind::classify(frame)?;
+        let is_rows = matches!(part, FrameKind::Rows);
         match part {
-            Part::Change(change) => {
+            FrameKind::Change(change) => {
                 self.changes.push(change);
                 return Ok(());
             }
-            Part::End(damage) => self.damage = damage,
-            Part::Rows | Part::Other => {}
+            FrameKind::End(damage) => self.damaged_files = damage,
+            FrameKind::Rows | FrameKind::Other => {}
         }
         if self.is_in_rows != is_rows {
             self.is_in_rows = is_rows;
@@ -180,7 +184,7 @@ impl<'a> Builder<'a> {
         }
 
         let start = Piece {
-            file: DOCUMENTS.to_owned(),
+            file: DOCUMENTS_PATH.to_owned(),
             offset: self.documents_end,
             ..Piece::default()
         };
@@ -202,7 +206,7 @@ impl<'a> Builder<'a> {
             state,
             blocks: self.blocks,
             changes: self.changes,
-            damage: self.damage,
+            damage: self.damaged_files,
             vhosts,
         };
 
@@ -248,7 +252,7 @@ impl<'a> Builder<'a> {
 
     /// Adds a block to the manifest, and uploads it unless the store has the same contents.
     fn store(&mut self, pieces: Vec<Piece>, bytes: &mut Vec<u8>) -> Result<(), Error> {
-        let hash = self.archive.envelope.content_name(bytes);
+        let hash = self.archive.envelope.content_hash(bytes);
         let (name, uploaded) = if let Some(name) = self.by_hash.get(&hash) {
             (name.clone(), 0)
         } else {

@@ -30,7 +30,7 @@ pub(crate) struct Envelope(Option<[u8; 32]>);
 
 impl Envelope {
     /// Reads the key from a file. An empty path means no encryption.
-    pub(crate) fn read(key_file: &Path) -> Result<Self, Error> {
+    pub(crate) fn from_key_file(key_file: &Path) -> Result<Self, Error> {
         if key_file.as_os_str().is_empty() {
             return Ok(Self(None));
         }
@@ -45,7 +45,7 @@ impl Envelope {
         File::open(key_file)
             .and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut bytes))
             .map_err(|error| failed(&error))?;
-        let key = parse_key(Text::decode(&bytes).lossy().trim());
+        let key = parse_key(Text::decode(&bytes).as_str_lossy().trim());
         key.map(|key| Self(Some(key)))
             .ok_or_else(|| failed(&"it has other contents"))
     }
@@ -63,7 +63,7 @@ impl Envelope {
 
     /// Returns the hash of `body` by which a block is named. With an encryption key the hash is
     /// keyed, so the name reveals nothing about the contents.
-    pub(crate) fn content_name(&self, body: &[u8]) -> String {
+    pub(crate) fn content_hash(&self, body: &[u8]) -> String {
         let secret = self
             .0
             .as_ref()

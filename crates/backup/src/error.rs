@@ -13,17 +13,17 @@ pub enum Error {
     /// A backup needs another key or release, or has no base. Other backups may still be of use.
     Unreadable(String),
     /// The backup does not cover the restore point.
-    Outside,
+    PointNotCovered,
     /// The upload cannot continue from its position, because the journal has discarded data that
     /// was not uploaded, or the store has changed unexpectedly. A cancelled job also returns this.
-    Overtaken,
+    CannotResume,
     /// Any other failure, such as an I/O error or an unavailable store.
     Other(String),
 }
 
 impl Error {
     /// Returns a function for `map_err` that adds `path` to an error.
-    pub(crate) fn at<E: fmt::Display>(path: &Path) -> impl Fn(E) -> Self {
+    pub(crate) fn with_path<E: fmt::Display>(path: &Path) -> impl Fn(E) -> Self {
         move |error| Self::Other(format!("{}: {error}", path.display()))
     }
 }
@@ -32,8 +32,10 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Damaged { key, what } => write!(f, "object {key} {what}"),
-            Self::Outside => f.write_str("the restore point is outside the range of the backup"),
-            Self::Overtaken => f.write_str(
+            Self::PointNotCovered => {
+                f.write_str("the restore point is outside the range of the backup")
+            }
+            Self::CannotResume => f.write_str(
                 "the journal reclaimed segments that were not uploaded yet, or received a snapshot",
             ),
             Self::Unreadable(text) | Self::Other(text) => f.write_str(text),
@@ -64,7 +66,7 @@ impl From<serde_json::Error> for Error {
 impl From<BackupError> for Error {
     fn from(error: BackupError) -> Self {
         if matches!(error, BackupError::Overtaken) {
-            return Self::Overtaken;
+            return Self::CannotResume;
         }
         Self::Other(error.to_string())
     }

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
-use menzil_journal::backup::Mark;
+use menzil_journal::backup::TailPosition;
 use serde::{Deserialize, Serialize};
 
 /// The most data in one object.
@@ -74,8 +74,8 @@ pub(crate) struct State {
     /// 1970.
     pub(crate) time_ms: u64,
     /// The position in the journal at which the state ends.
-    #[serde(with = "MarkFields")]
-    pub(crate) mark: Mark,
+    #[serde(with = "TailPositionFields")]
+    pub(crate) mark: TailPosition,
     pub(crate) node: String,
     /// Whether `menzil backup` took the backup, which then has no log.
     pub(crate) is_single: bool,
@@ -100,17 +100,21 @@ pub(crate) struct ClusterState {
     pub(crate) replicas: BTreeMap<u64, (u64, u64)>,
 }
 
-/// Repeats the fields of the journal's [`Mark`], so that serde can serialize that type.
+/// Repeats the fields of the journal's [`TailPosition`], so that serde can serialize that type.
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "Mark")]
-struct MarkFields {
+#[serde(remote = "TailPosition")]
+struct TailPositionFields {
     segment: u64,
-    floor: u64,
+    #[serde(rename = "floor")]
+    first_batch: u64,
     offset: u64,
-    batch: u64,
+    #[serde(rename = "batch")]
+    last_batch: u64,
     checksum: u32,
-    ends: BTreeMap<u32, u64>,
-    open: BTreeSet<u32>,
+    #[serde(rename = "ends")]
+    last_indexes: BTreeMap<u32, u64>,
+    #[serde(rename = "open")]
+    shards_in_segment: BTreeSet<u32>,
 }
 
 impl Manifest {
@@ -141,7 +145,7 @@ impl Piece {
 }
 
 /// Formats milliseconds since 1970 as `--to-time` accepts them, rounded down to a second.
-pub fn time_text(time_ms: u64) -> String {
+pub fn format_time(time_ms: u64) -> String {
     let seconds = (time_ms / 1000).min(u32::MAX.into());
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
 }

@@ -15,7 +15,7 @@ use std::time::UNIX_EPOCH;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::names::{is_id, new_id};
+use crate::names::{is_writer_id, new_writer_id};
 use crate::target::write_json;
 
 const FILE: &str = "backup-writer";
@@ -40,7 +40,7 @@ pub(crate) struct Identity {
 
 /// Makes the next start begin a new backup, and keep the old one. Call it before a repair, after
 /// which the journal no longer continues that backup.
-pub fn forget_identity(data_dir: &Path) -> io::Result<()> {
+pub fn reset_identity(data_dir: &Path) -> io::Result<()> {
     match fs::remove_file(data_dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| fs::File::open(data_dir)?.sync_all()),
@@ -56,10 +56,10 @@ impl Identity {
         let stored = fs::read(&path)
             .ok()
             .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
-        match stored.filter(|stored| stored.owner == owner && is_id(&stored.id)) {
+        match stored.filter(|stored| stored.owner == owner && is_writer_id(&stored.id)) {
             Some(stored) => Self { path, ..stored },
             None => Self {
-                id: new_id(),
+                id: new_writer_id(),
                 owner,
                 path,
                 ..Self::default()
@@ -67,13 +67,13 @@ impl Identity {
         }
     }
 
-    pub(crate) fn has_run(&self, run: u64) -> bool {
+    pub(crate) fn contains_run(&self, run: u64) -> bool {
         self.runs.contains(&run)
     }
 
     /// Takes a new ID, and leaves the objects of the old one untouched.
-    pub(crate) fn renew(&mut self) {
-        self.id = new_id();
+    pub(crate) fn assign_new_id(&mut self) {
+        self.id = new_writer_id();
         self.runs = Vec::new();
         self.has_base = false;
     }
@@ -81,7 +81,7 @@ impl Identity {
     /// Adds this process's `run` to the file, and drops the oldest runs beyond the limit. `last` is
     /// the run that wrote the newest object. It is always kept, so that the next start recognises
     /// that object.
-    pub(crate) fn begin(&mut self, run: u64, last: Option<u64>) -> Result<(), Error> {
+    pub(crate) fn record_run(&mut self, run: u64, last: Option<u64>) -> Result<(), Error> {
         self.runs
             .retain(|known| *known != run && Some(*known) != last);
         self.runs.extend(last.into_iter().chain([run]));

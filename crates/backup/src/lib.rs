@@ -37,14 +37,14 @@ mod target;
 mod upload;
 
 pub use archive::{Archive, is_archive};
-pub use assembly::{Prepare, Restored};
+pub use assembly::{PrepareMemberFn, RestoreOutcome};
 pub use error::Error;
-pub use format::time_text;
-pub use identity::forget_identity;
+pub use format::format_time;
+pub use identity::reset_identity;
 pub use listing::list;
 pub use menzil_journal::backup::Until;
 pub use mirror::Progress;
-pub use restore::{Note, Restore, Selection};
+pub use restore::{Restore, RestoreMessage, Selection};
 pub use single::{UploadedBackup, upload_stream};
 pub use standby::{Standby, StandbyStatus};
 pub use status::{LAG_SECONDS_MAX, Monitor, Status};

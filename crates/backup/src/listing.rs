@@ -7,13 +7,13 @@ use menzil_journal::backup::Until;
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::format::time_text;
+use crate::format::format_time;
 use crate::names::BaseName;
-use crate::survey::{Writer, end_ms, log_from, survey};
+use crate::survey::{Writer, end_time_ms, list_log_from, read_writers};
 
 /// Returns lines that describe each backup, newest first. An empty store gives no lines.
 pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
-    let writers = survey(archive, &archive.ids()?)?;
+    let writers = read_writers(archive, &archive.list_writer_ids()?)?;
     // If no backup is readable, for example because the key is wrong, the listing itself fails. A
     // time of 0 means that a writer has not completed its first base.
     if let Some(newest) = writers.first()
@@ -26,7 +26,7 @@ pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
 
     let mut lines = Vec::new();
     for writer in &writers {
-        lines.push(writer.title());
+        lines.push(writer.description());
         match &writer.state {
             _ if writer.time_ms == 0 => {
                 lines.push(format!(
@@ -64,20 +64,24 @@ fn describe_generation(
     let (Some(first_base), Some(last_base)) = (bases.first(), bases.last()) else {
         return Ok(());
     };
-    let logs = log_from(archive, id, last_base.log_start(), Until::End)?;
+    let logs = list_log_from(archive, id, last_base.log_start(), Until::End)?;
     // Restore times are whole seconds, and must be later than the first base.
     let from_ms = first_base.time_ms + 1000;
-    let to_ms = end_ms(last_base, &logs).next_multiple_of(1000);
+    let to_ms = end_time_ms(last_base, &logs).next_multiple_of(1000);
     lines.push(format!(
         "  --to-time {} to {}",
-        time_text(from_ms),
-        time_text(to_ms)
+        format_time(from_ms),
+        format_time(to_ms)
     ));
 
-    let starts = archive.manifest(id, first_base)?.state.mark.ends;
-    let newest = archive.manifest(id, last_base)?;
+    let starts = archive
+        .get_manifest(id, first_base)?
+        .state
+        .mark
+        .last_indexes;
+    let newest = archive.get_manifest(id, last_base)?;
     let end = match logs.last() {
-        Some((log, _)) => archive.log(id, log, &mut Vec::new())?.state,
+        Some((log, _)) => archive.get_log(id, log, &mut Vec::new())?.state,
         None => newest.state,
     };
     let option = if end.is_member {
@@ -85,7 +89,7 @@ fn describe_generation(
     } else {
         "--to-position"
     };
-    for (shard, last) in end.mark.ends {
+    for (shard, last) in end.mark.last_indexes {
         let first = starts.get(&shard).map_or(1, |start| start + 1);
         let name = newest
             .vhosts

@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use menzil_ingest::backup::parts::{self, DOCUMENTS};
+use menzil_ingest::backup::parts::{self, DOCUMENTS_PATH};
 use menzil_journal::OsDisk;
 use menzil_journal::backup::{self, Until};
 use parking_lot::RwLock;
@@ -21,7 +21,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::{Archive, unreadable};
+use crate::archive::{Archive, unknown_format_error};
 use crate::error::Error;
 use crate::format::{Block, Manifest, Piece, State};
 use crate::names::{BaseName, LogName, LogPosition, block_key};
@@ -37,8 +37,8 @@ const SMALL_OBJECT_BYTES: u64 = 1 << 20;
 /// How far a download is, in bytes. The total grows as its objects become known.
 #[derive(Debug, Default)]
 pub struct Progress {
-    pub total: AtomicU64,
-    pub done: AtomicU64,
+    pub total_bytes: AtomicU64,
+    pub downloaded_bytes: AtomicU64,
     /// Whether changes to files are forbidden, because a standby is being promoted to a server. A
     /// download holds the read lock during each change, so setting the flag waits for that change.
     pub(crate) is_frozen: RwLock<bool>,
@@ -69,7 +69,10 @@ pub(crate) struct Download<'a> {
 
 impl Progress {
     /// Runs `work`, which changes files. Fails instead if a promotion is using them.
-    pub(crate) fn change<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+    pub(crate) fn modify_files<T>(
+        &self,
+        work: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let is_frozen = self.is_frozen.read();
         if *is_frozen {
             return Err(Error::Other("the standby is being promoted".to_owned()));
@@ -89,11 +92,12 @@ impl Mirror {
     /// Makes the directory a backup that ends at the mirror's state.
     pub(crate) fn seal(&self, root: &Path) -> Result<OsDisk, Error> {
         let directory = self.directory(root);
-        let disk = OsDisk::new(&directory).map_err(Error::at(&directory))?;
-        if self.files.contains_key(DOCUMENTS) {
-            parts::write_changes(&directory, &self.changes).map_err(Error::at(&directory))?;
+        let disk = OsDisk::new(&directory).map_err(Error::with_path(&directory))?;
+        if self.files.contains_key(DOCUMENTS_PATH) {
+            parts::write_changes(&directory, &self.changes)
+                .map_err(Error::with_path(&directory))?;
         }
-        backup::seal(&disk, &self.state.mark).map_err(Error::at(&directory))?;
+        backup::finalize_download(&disk, &self.state.mark).map_err(Error::with_path(&directory))?;
         Ok(disk)
     }
 
@@ -124,7 +128,7 @@ impl Mirror {
                 number: self.next_log,
             };
             return Err(Error::Damaged {
-                key: format!("{}-*", LogName::stem(&self.id, missing)),
+                key: format!("{}-*", LogName::key_prefix(&self.id, missing)),
                 what: "is missing",
             });
         }
@@ -143,7 +147,7 @@ impl Mirror {
     fn advance_state(&mut self, state: State) {
         let has_collections = self.state.has_collections || state.has_collections;
         // The first objects may end before the base does.
-        if state.mark.batch >= self.state.mark.batch {
+        if state.mark.last_batch >= self.state.mark.last_batch {
             self.state = State {
                 time_ms: state.time_ms.max(self.state.time_ms),
                 ..state
@@ -155,7 +159,7 @@ impl Mirror {
 
 impl Download<'_> {
     /// Downloads a base into a new directory. Files that `previous` already has are hard-linked.
-    pub(crate) fn base(
+    pub(crate) fn fetch_base(
         &self,
         id: &str,
         name: &BaseName,
@@ -175,7 +179,7 @@ impl Download<'_> {
             let prepare = || self.prepare(directory, manifest, previous);
             mirror.files = self
                 .progress
-                .change(|| prepare().map_err(Error::at(directory)))?;
+                .modify_files(|| prepare().map_err(Error::with_path(directory)))?;
         }
 
         let is_needed = |block: &&Block| !block.pieces.iter().all(|piece| mirror.has(piece));
@@ -186,18 +190,18 @@ impl Download<'_> {
             self.archive.get(&key, bytes)?;
             self.write(directory.as_deref(), &key, &block.pieces, bytes)?;
             self.progress
-                .done
+                .downloaded_bytes
                 .fetch_add(block.bytes(), Ordering::Relaxed);
             Ok(())
         };
         // `fetch` does all the work, so the callback for the results only says to continue.
-        parallel::in_order(&blocks, THREADS, fetch, |_, ()| Ok(true))?;
+        parallel::map_ordered(&blocks, THREADS, fetch, |_, ()| Ok(true))?;
         // Adding the pieces in the order of their offsets verifies that no file has a gap.
         let mut pieces: Vec<&Piece> = manifest.pieces().collect();
         pieces.sort();
         for piece in pieces {
             if !mirror.add(piece) {
-                return Err(unreadable(&name.key(id)));
+                return Err(unknown_format_error(&name.key(id)));
             }
         }
 
@@ -211,14 +215,21 @@ impl Download<'_> {
 
     /// Downloads log objects into a mirror, until the mirror has the record that `until` names.
     /// After an error, the mirror is at its last complete state.
-    pub(crate) fn log(&self, mirror: &mut Mirror, logs: &Logs, until: Until) -> Result<(), Error> {
+    pub(crate) fn fetch_log(
+        &self,
+        mirror: &mut Mirror,
+        logs: &Logs,
+        until: Until,
+    ) -> Result<(), Error> {
         let id = mirror.id.clone();
         let mut written = BTreeSet::new();
         let directory = self.root.map(|root| mirror.directory(root));
         let fetch = |(log, size): &(LogName, u64), bytes: &mut Vec<u8>| {
-            let entry = self.archive.log(&id, log, bytes)?;
+            let entry = self.archive.get_log(&id, log, bytes)?;
             self.write(directory.as_deref(), &log.key(&id), &entry.pieces, bytes)?;
-            self.progress.done.fetch_add(*size, Ordering::Relaxed);
+            self.progress
+                .downloaded_bytes
+                .fetch_add(*size, Ordering::Relaxed);
             Ok(entry)
         };
 
@@ -228,7 +239,7 @@ impl Download<'_> {
             THREADS
         };
         let mut next = mirror.clone();
-        let downloaded = parallel::in_order(logs, threads, fetch, |(log, _), entry| {
+        let downloaded = parallel::map_ordered(logs, threads, fetch, |(log, _), entry| {
             next.add_log_pieces(log, &entry.pieces)?;
             written.extend(entry.pieces.into_iter().map(|piece| piece.file));
             next.next_log += 1;
@@ -239,7 +250,7 @@ impl Download<'_> {
                 return Ok(true);
             };
             // The download continues while the shard ends before the requested record.
-            Ok(next.state.mark.ends.get(&last.shard.0) < Some(&last.index))
+            Ok(next.state.mark.last_indexes.get(&last.shard.0) < Some(&last.index))
         });
         // The objects before a failure are kept, so the error is returned only after the sync.
         sync_files(directory.as_deref(), &written)?;
@@ -250,7 +261,7 @@ impl Download<'_> {
     /// Adds the sizes of objects to the progress total.
     pub(crate) fn add_to_total(&self, sizes: impl Iterator<Item = u64>) {
         self.progress
-            .total
+            .total_bytes
             .fetch_add(sizes.sum(), Ordering::Relaxed);
     }
 
@@ -264,7 +275,7 @@ impl Download<'_> {
     ) -> io::Result<BTreeMap<String, (u64, u64)>> {
         remove_directory(directory)?;
         create_directory(directory)?;
-        if manifest.pieces().any(|piece| piece.file == DOCUMENTS) {
+        if manifest.pieces().any(|piece| piece.file == DOCUMENTS_PATH) {
             create_directory(&menzil_ingest::sqlite_directory(directory))?;
         }
 
@@ -300,16 +311,17 @@ impl Download<'_> {
     ) -> Result<(), Error> {
         for piece in pieces {
             // The name comes from the store, and must not lead to a file outside the backup.
-            if piece.file != DOCUMENTS && !backup::is_file_name(&piece.file) {
-                return Err(unreadable(key));
+            if piece.file != DOCUMENTS_PATH && !backup::is_file_name(&piece.file) {
+                return Err(unknown_format_error(key));
             }
             let data = usize::try_from(piece.bytes)
                 .ok()
                 .and_then(|size| bytes.split_off(..size))
-                .ok_or_else(|| unreadable(key))?;
+                .ok_or_else(|| unknown_format_error(key))?;
             if let Some(path) = directory.map(|directory| directory.join(&piece.file)) {
-                self.progress
-                    .change(|| write_piece(&path, piece, data).map_err(Error::at(&path)))?;
+                self.progress.modify_files(|| {
+                    write_piece(&path, piece, data).map_err(Error::with_path(&path))
+                })?;
             }
         }
         Ok(())
@@ -327,12 +339,12 @@ fn sync_files(directory: Option<&Path>, files: &BTreeSet<String>) -> Result<(), 
         for file in files {
             File::open(directory.join(file))?.sync_data()?;
         }
-        if files.contains(DOCUMENTS) {
+        if files.contains(DOCUMENTS_PATH) {
             sync_directory(&menzil_ingest::sqlite_directory(directory))?;
         }
         sync_directory(directory)
     };
-    sync().map_err(Error::at(directory))
+    sync().map_err(Error::with_path(directory))
 }
 
 fn write_piece(path: &Path, piece: &Piece, data: &[u8]) -> io::Result<()> {

@@ -47,7 +47,7 @@ pub(crate) struct LogPosition {
 
 impl LogPosition {
     /// Returns the position of a generation's first object.
-    pub(crate) fn start_of(generation: u64) -> Self {
+    pub(crate) fn generation_start(generation: u64) -> Self {
         Self {
             generation,
             number: 0,
@@ -102,7 +102,7 @@ impl BaseName {
 
 impl LogName {
     /// Returns the common prefix of the keys at `position`, which sorts just before them.
-    pub(crate) fn stem(id: &str, position: LogPosition) -> String {
+    pub(crate) fn key_prefix(id: &str, position: LogPosition) -> String {
         let LogPosition { generation, number } = position;
         let thousands = number / 1000;
         let rest = number % 1000;
@@ -117,7 +117,7 @@ impl LogName {
     }
 
     pub(crate) fn key(&self, id: &str) -> String {
-        let stem = Self::stem(id, self.position());
+        let stem = Self::key_prefix(id, self.position());
         format!("{stem}-{:013}-{:010}", self.time_ms, self.run)
     }
 
@@ -143,22 +143,22 @@ pub(crate) fn block_key(id: &str, name: &str) -> String {
 }
 
 /// Splits a block's name into the number of its base and its hash.
-pub(crate) fn parse_block(name: &str) -> Option<(u64, &str)> {
+pub(crate) fn parse_block_name(name: &str) -> Option<(u64, &str)> {
     let (base, hash) = name.split_once('-')?;
     let base = base.parse().ok()?;
     (is_hex(hash, 32) && block_name(base, hash) == name).then_some((base, hash))
 }
 
-pub(crate) fn new_id() -> String {
+pub(crate) fn new_writer_id() -> String {
     format!("{:016x}", entropy() >> 64)
 }
 
 /// Returns a random number for this process, which fits into the ten digits of `RUN`.
-pub(crate) fn new_run() -> u64 {
+pub(crate) fn new_run_id() -> u64 {
     u64::try_from(entropy() % 10_000_000_000).unwrap_or_default()
 }
 
-pub(crate) fn is_id(text: &str) -> bool {
+pub(crate) fn is_writer_id(text: &str) -> bool {
     is_hex(text, 16)
 }
 
@@ -197,7 +197,7 @@ mod tests {
         assert!(keys.is_sorted());
         for (name, key) in names.iter().zip(&keys) {
             assert_eq!(LogName::parse("id", key), Some(*name));
-            assert!(LogName::stem("id", name.position()) < *key);
+            assert!(LogName::key_prefix("id", name.position()) < *key);
             assert_eq!(BaseName::parse("id", key), None);
             for other in [
                 format!("{key}.bak"),

@@ -12,7 +12,7 @@ use crate::error::Error;
 ///
 /// Stops when `each` returns false or either function fails. `work` may have run for later items by
 /// then.
-pub(crate) fn in_order<T: Sync, R: Send>(
+pub(crate) fn map_ordered<T: Sync, R: Send>(
     items: &[T],
     threads: usize,
     work: impl Fn(&T, &mut Vec<u8>) -> Result<R, Error> + Sync,

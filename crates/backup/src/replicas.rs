@@ -20,7 +20,7 @@ pub(crate) struct Plan {
     /// The groups that other backups replace or add, by the index of the backup.
     pub(crate) imports: BTreeMap<usize, Vec<u64>>,
     /// The virtual hosts that no backup has.
-    pub(crate) lost: Vec<String>,
+    pub(crate) missing_vhosts: Vec<String>,
 }
 
 /// The state with the most recent catalog.
@@ -76,7 +76,7 @@ pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
     Plan {
         primary: primary.unwrap_or_default(),
         imports,
-        lost,
+        missing_vhosts: lost,
     }
 }
 
@@ -154,7 +154,7 @@ mod tests {
         let expected = Plan {
             primary: 2,
             imports: [(1, vec![1])].into(),
-            lost: vec!["v3".to_owned()],
+            missing_vhosts: vec!["v3".to_owned()],
         };
         assert_eq!(plan(&states, None), expected);
         assert_eq!(plan(&states, Some(0)).imports, [(2, vec![2])].into());

@@ -14,14 +14,14 @@ use std::path::{Path, PathBuf};
 use menzil_journal::backup::Until;
 
 use crate::archive::Archive;
-use crate::assembly::{Assembly, Prepare, Restored};
+use crate::assembly::{PrepareMemberFn, RestoreOutcome, StagedRestore};
 use crate::error::Error;
-use crate::format::{ClusterState, time_text};
+use crate::format::{ClusterState, format_time};
 use crate::mirror::{Download, Mirror, Progress};
-use crate::names::{BaseName, block_key, parse_block};
+use crate::names::{BaseName, block_key, parse_block_name};
 use crate::replicas::{Plan, plan};
-use crate::survey::{Writer, limit_ms, log_from, reaches, survey};
-use crate::target::{RESTORING, Target};
+use crate::survey::{Writer, covers_time, list_log_from, read_writers, restore_point_ms};
+use crate::target::{RESTORE_MARKER, TargetDirectory};
 
 /// How long before a base a restore point may be. A base contains the journal since the last
 /// checkpoint, so it can be restored to a slightly earlier time.
@@ -42,20 +42,20 @@ pub struct Restore<'a> {
     pub archive: &'a Archive,
     pub until: Until,
     /// Whether to accept the last complete point of a damaged backup.
-    pub is_partial: bool,
+    pub allows_partial: bool,
     pub progress: &'a Progress,
     /// Receives lines for the user.
-    pub note: &'a dyn Fn(Note),
+    pub on_message: &'a dyn Fn(RestoreMessage),
 }
 
 /// A line for the user about a running restore.
 #[derive(Debug)]
-pub enum Note {
+pub enum RestoreMessage {
     Progress(String),
     Warning(String),
 }
 
-impl fmt::Display for Note {
+impl fmt::Display for RestoreMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Progress(text) => f.write_str(text),
@@ -66,7 +66,7 @@ impl fmt::Display for Note {
 
 impl Selection {
     /// Whether the backup was taken of a cluster.
-    pub fn is_member(&self) -> bool {
+    pub fn is_cluster(&self) -> bool {
         let is_member = |writer: &Writer| writer.state.as_ref().is_ok_and(|state| state.is_member);
         self.writers.iter().any(is_member)
     }
@@ -76,19 +76,19 @@ impl Restore<'_> {
     /// Selects the backup of the writer or cluster with the ID `from`, or else the newest. Returns
     /// `None` if the store has no complete backup.
     pub fn select(&self, from: Option<&str>) -> Result<Option<Selection>, Error> {
-        let writers = survey(self.archive, &self.archive.ids()?)?;
+        let writers = read_writers(self.archive, &self.archive.list_writer_ids()?)?;
         // A writer's time is 0 until its first base is complete.
         let (writers, unfinished): (Vec<_>, Vec<_>) =
             writers.into_iter().partition(|writer| writer.time_ms > 0);
         let is_named =
-            |writer: &&Writer| from.is_none_or(|id| id == writer.id || id == writer.source());
+            |writer: &&Writer| from.is_none_or(|id| id == writer.id || id == writer.source_id());
         let chosen = writers.iter().find(is_named);
         let time_ms = chosen.map_or(0, |chosen| chosen.time_ms);
         for writer in unfinished
             .iter()
             .filter(|writer| writer.written_ms >= time_ms)
         {
-            (self.note)(Note::Warning(format!(
+            (self.on_message)(RestoreMessage::Warning(format!(
                 "backup {id} cannot be restored: {id}/base/ has no manifest, because its \
                  first upload was not finished or the object is missing",
                 id = writer.id
@@ -108,14 +108,14 @@ impl Restore<'_> {
             return Err(Error::Other(format!(
                 "{}: cannot read {}: {error}. `--list` shows all backups, and `--from ID` selects one",
                 self.archive,
-                chosen.title()
+                chosen.description()
             )));
         }
 
-        let source = chosen.source().to_owned();
+        let source = chosen.source_id().to_owned();
         let (writers, others): (Vec<_>, Vec<_>) = writers
             .into_iter()
-            .partition(|writer| writer.source() == source);
+            .partition(|writer| writer.source_id() == source);
         if from.is_none() {
             self.note_older_backups(&others);
         }
@@ -128,35 +128,35 @@ impl Restore<'_> {
         &self,
         selection: &Selection,
         data_dir: &Path,
-        prepare: Prepare<'_>,
-    ) -> Result<Restored, Error> {
+        prepare: PrepareMemberFn<'_>,
+    ) -> Result<RestoreOutcome, Error> {
         let (writer, plan) = self.plan(selection)?;
-        let target = Target::claim(data_dir, RESTORING)?;
+        let target = TargetDirectory::acquire(data_dir, RESTORE_MARKER)?;
         // An interrupted restore may have left downloads. The empty list keeps none of them.
-        target.clear_work(&[])?;
+        target.clear_downloads(&[])?;
         let assemble = || {
-            let mirror = self.download(writer, self.until, Some(&target.work))?;
-            let mut assembly = Assembly::new(&target, &mirror, self.until)?;
-            let until = self.until_for_others(assembly.restored.time_ms);
+            let mirror = self.download(writer, self.until, Some(&target.download_dir))?;
+            let mut assembly = StagedRestore::new(&target, &mirror, self.until)?;
+            let until = self.until_for_others(assembly.outcome.time_ms);
             let imports = match plan {
                 Some(imports) => imports,
                 None => self.imports_for(selection, &mirror, until)?,
             };
             for (writer, groups) in imports {
                 // The previous mirror is deleted to free space; only the assembled data is kept.
-                target.clear_work(std::slice::from_ref(&assembly.directory))?;
-                let mirror = self.download(writer, until, Some(&target.work))?;
-                assembly.import(&mirror, until, &groups)?;
+                target.clear_downloads(std::slice::from_ref(&assembly.directory))?;
+                let mirror = self.download(writer, until, Some(&target.download_dir))?;
+                assembly.import_replicas(&mirror, until, &groups)?;
             }
             assembly.install(prepare)
         };
 
         let restored = assemble();
         if restored.is_ok() {
-            target.remove_work()?;
+            target.remove_download_dir()?;
         } else {
             // The first error is the one to report.
-            let _ = target.clear_work(&[]);
+            let _ = target.clear_downloads(&[]);
         }
         restored
     }
@@ -177,18 +177,22 @@ impl Restore<'_> {
     /// from the newest base before the restore point.
     pub fn into_backup(&self, selection: &Selection, parent: &Path) -> Result<PathBuf, Error> {
         let writer = selection.writers.get(selection.forced.unwrap_or(0));
-        let mirror = self.download(writer.ok_or(Error::Outside)?, self.until, Some(parent))?;
+        let mirror = self.download(
+            writer.ok_or(Error::PointNotCovered)?,
+            self.until,
+            Some(parent),
+        )?;
         Ok(mirror.seal(parent)?.path().to_owned())
     }
 
     fn note_older_backups(&self, others: &[Writer]) {
         for writer in others.iter().take(OTHERS_NAMED_MAX) {
-            let title = writer.title();
+            let title = writer.description();
             let reason = match &writer.state {
                 Ok(_) => String::new(),
                 Err(error) => format!(" ({error})"),
             };
-            (self.note)(Note::Progress(format!(
+            (self.on_message)(RestoreMessage::Progress(format!(
                 "not using the older {title}{reason}; `--from ID` selects a backup"
             )));
         }
@@ -203,9 +207,9 @@ impl Restore<'_> {
         let writer = selection
             .writers
             .get(selection.forced.unwrap_or(0))
-            .ok_or(Error::Outside)?;
+            .ok_or(Error::PointNotCovered)?;
         let is_by_record = matches!(self.until, Until::Position(_) | Until::Before(_));
-        if selection.is_member() && matches!(self.until, Until::Position(_)) {
+        if selection.is_cluster() && matches!(self.until, Until::Position(_)) {
             let reason = "a cluster's backup cannot end at every record: use --before or --to-time";
             return Err(Error::Other(reason.to_owned()));
         }
@@ -236,7 +240,7 @@ impl Restore<'_> {
             .position(|(member, _)| member.id == writer.id);
         let (primary, imports) = self.choose(&members, selection.forced.and(forced))?;
         if !is_reached {
-            return Err(Error::Outside);
+            return Err(Error::PointNotCovered);
         }
         Ok((primary, Some(imports)))
     }
@@ -280,23 +284,25 @@ impl Restore<'_> {
         let Plan {
             primary,
             imports,
-            lost,
+            missing_vhosts: lost,
         } = plan(&states, forced);
         if !lost.is_empty() {
             let problem = format!("no member's backup has the virtual hosts {lost:?}");
-            if !self.is_partial {
+            if !self.allows_partial {
                 return Err(Error::Other(format!(
                     "{problem}: add --partial to restore the others, and set backup_url on every member"
                 )));
             }
-            (self.note)(Note::Warning(format!("{problem}, which start empty")));
+            (self.on_message)(RestoreMessage::Warning(format!(
+                "{problem}, which start empty"
+            )));
         }
 
         let writer = |index: usize| {
             members
                 .get(index)
                 .map(|(writer, _)| *writer)
-                .ok_or(Error::Outside)
+                .ok_or(Error::PointNotCovered)
         };
         let imports = imports
             .into_iter()
@@ -323,7 +329,10 @@ impl Restore<'_> {
         until: Until,
         root: Option<&Path>,
     ) -> Result<Mirror, Error> {
-        (self.note)(Note::Progress(format!("using {}", writer.title())));
+        (self.on_message)(RestoreMessage::Progress(format!(
+            "using {}",
+            writer.description()
+        )));
         let download = Download {
             archive: self.archive,
             root,
@@ -337,17 +346,17 @@ impl Restore<'_> {
             if base.number >= first_damaged_base {
                 continue;
             }
-            let logs = log_from(self.archive, &writer.id, base.log_start(), until)?;
+            let logs = list_log_from(self.archive, &writer.id, base.log_start(), until)?;
             download.add_to_total(logs.iter().map(|(_, bytes)| *bytes));
-            let manifest = self.archive.manifest(&writer.id, base);
+            let manifest = self.archive.get_manifest(&writer.id, base);
             let mut mirror = match manifest
-                .and_then(|manifest| download.base(&writer.id, base, &manifest, None))
+                .and_then(|manifest| download.fetch_base(&writer.id, base, &manifest, None))
             {
                 Err(Error::Damaged { key, what }) => {
                     // Every base since the damaged block was uploaded contains that block, so those
                     // bases are skipped.
                     let block = key.strip_prefix(&block_key(&writer.id, ""));
-                    if let Some((uploaded_by, _)) = block.and_then(parse_block) {
+                    if let Some((uploaded_by, _)) = block.and_then(parse_block_name) {
                         first_damaged_base = uploaded_by;
                     }
                     damage.push(Error::Damaged { key, what }.to_string());
@@ -356,7 +365,7 @@ impl Restore<'_> {
                 mirror => mirror?,
             };
             let mut is_complete = Some(base.generation) == best_generation;
-            match download.log(&mut mirror, &logs, until) {
+            match download.fetch_log(&mut mirror, &logs, until) {
                 Err(error @ Error::Damaged { .. }) => {
                     damage.push(error.to_string());
                     is_complete = false;
@@ -383,14 +392,14 @@ impl Restore<'_> {
 
     /// Returns the bases from which `until` can be restored, with the best one last.
     fn bases_for<'w>(&self, writer: &'w Writer, until: Until) -> Result<&'w [BaseName], Error> {
-        let bases = writer.bases_for(self.archive, until)?;
-        let Some(time_ms) = limit_ms(until) else {
+        let bases = writer.candidate_bases(self.archive, until)?;
+        let Some(time_ms) = restore_point_ms(until) else {
             return Ok(bases);
         };
         if let Some(base) = bases.last() {
-            let logs = log_from(self.archive, &writer.id, base.log_start(), until)?;
+            let logs = list_log_from(self.archive, &writer.id, base.log_start(), until)?;
             // The other members of a cluster have what came later.
-            if reaches(base, &logs, until) || writer.cluster().is_some() {
+            if covers_time(base, &logs, until) || writer.cluster().is_some() {
                 return Ok(bases);
             }
         }
@@ -400,7 +409,7 @@ impl Restore<'_> {
             .get(bases.len())
             .filter(|next| next.time_ms <= time_ms + BEFORE_BASE_MS_MAX)
             .map(std::slice::from_ref)
-            .ok_or(Error::Outside)
+            .ok_or(Error::PointNotCovered)
     }
 
     /// Reports damaged objects. Fails unless nothing is lost or the user accepts a partial restore.
@@ -412,23 +421,23 @@ impl Restore<'_> {
         is_harmless: bool,
     ) -> Result<(), Error> {
         let damage = damage.join(", and ");
-        let time = time_text(mirror.state.time_ms);
+        let time = format_time(mirror.state.time_ms);
         if damage.is_empty() {
             if self.until == Until::End
                 && writer.written_ms > writer.time_ms.max(mirror.state.time_ms)
             {
-                (self.note)(Note::Warning(format!(
+                (self.on_message)(RestoreMessage::Warning(format!(
                     "the records of backup {} after {time} cannot be restored, because the \
                      upload of their base was not finished",
                     writer.id
                 )));
             }
         } else if is_harmless {
-            (self.note)(Note::Warning(format!(
+            (self.on_message)(RestoreMessage::Warning(format!(
                 "{damage}; an older base was used, and nothing is lost"
             )));
-        } else if self.is_partial {
-            (self.note)(Note::Warning(format!(
+        } else if self.allows_partial {
+            (self.on_message)(RestoreMessage::Warning(format!(
                 "{damage}; what came after {time} is not restored"
             )));
         } else {

@@ -16,7 +16,7 @@ use crate::names::{BaseName, LogPosition, block_key};
 const PAGE_KEYS_MAX: usize = 10_000;
 
 /// Returns how many of a writer's bases have expired. `bases` must be sorted oldest first.
-pub(crate) fn expired(bases: &[BaseName], cutoff_ms: u64) -> usize {
+pub(crate) fn count_expired_bases(bases: &[BaseName], cutoff_ms: u64) -> usize {
     bases
         .iter()
         .take_while(|base| base.time_ms <= cutoff_ms)
@@ -34,12 +34,12 @@ pub(crate) fn delete_before(
     let delete = |key: String| {
         if is_cancelled.load(Ordering::Relaxed) {
             // The uploader uses this error for a cancelled job.
-            return Err(Error::Overtaken);
+            return Err(Error::CannotResume);
         }
         archive.delete(&key)
     };
-    let bases = archive.bases(id, None)?;
-    let mut manifest = archive.manifest(id, kept)?;
+    let bases = archive.list_bases(id, None)?;
+    let mut manifest = archive.get_manifest(id, kept)?;
     let expired: Vec<_> = bases
         .iter()
         .filter(|base| base.number < kept.number)
@@ -53,7 +53,7 @@ pub(crate) fn delete_before(
     {
         manifest
             .blocks
-            .extend(archive.manifest(id, duplicate)?.blocks);
+            .extend(archive.get_manifest(id, duplicate)?.blocks);
     }
     if !expired.is_empty() && !manifest.damage.is_empty() {
         return Err(Error::Other(format!(
@@ -67,7 +67,7 @@ pub(crate) fn delete_before(
         .into_iter()
         .map(|block| block.name)
         .collect();
-    let listed = BTreeSet::from_iter(archive.blocks(id, 0..=kept.number)?);
+    let listed = BTreeSet::from_iter(archive.list_blocks(id, 0..=kept.number)?);
     if let Some(name) = needed.difference(&listed).next() {
         let key = block_key(id, name);
         let what = "is missing, so older bases are kept";
@@ -84,7 +84,7 @@ pub(crate) fn delete_before(
 
     loop {
         let mut logs = Vec::new();
-        archive.logs(id, from, &mut |log, _| {
+        archive.for_each_log(id, from, &mut |log, _| {
             if log.position() >= end {
                 return false;
             }

@@ -7,20 +7,20 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::clock::system_ms;
 use menzil_ingest::backup::parts;
-use menzil_journal::backup::{BackupError, Chunk, Mark};
+use menzil_journal::backup::{BackupError, Chunk, TailPosition};
 
 use crate::archive::Archive;
-use crate::builder::Builder;
+use crate::builder::BaseBuilder;
 use crate::error::Error;
 use crate::format::{Piece, State};
 use crate::mirror::Progress;
-use crate::names::{BaseName, new_id, new_run};
+use crate::names::{BaseName, new_run_id, new_writer_id};
 
 /// The result of [`upload_stream`].
 pub struct UploadedBackup {
     pub id: String,
     /// The server's files of collections that are missing or damaged.
-    pub damage: Vec<String>,
+    pub damaged_files: Vec<String>,
 }
 
 /// Uploads a server's backup stream.
@@ -31,18 +31,20 @@ pub fn upload_stream(
     is_member: bool,
     progress: &Progress,
 ) -> Result<UploadedBackup, Error> {
-    let id = new_id();
+    let id = new_writer_id();
     let time_ms = system_ms();
     let report = |bytes| {
-        progress.done.fetch_add(bytes, Ordering::Relaxed);
+        progress
+            .downloaded_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     };
-    let mut builder = Builder::new(archive, &id, 1, &report);
+    let mut builder = BaseBuilder::new(archive, &id, 1, &report);
     // The stream has the frames of the document collections first, and then the journal.
     let mut add = |frame: &[u8]| builder.add_frame(frame).map_err(io::Error::other);
     let mut journal =
         parts::read_frames(stream, &mut add).map_err(|error| stream_error(error.into()))?;
-    let mut mark = Mark::default();
+    let mut mark = TailPosition::default();
 
     loop {
         let chunk = Chunk::read(&mut journal).map_err(stream_error)?;
@@ -65,7 +67,7 @@ pub fn upload_stream(
         generation: 1,
         first_log: 0,
         time_ms,
-        run: new_run(),
+        run: new_run_id(),
     };
     let state = State {
         time_ms,
@@ -77,7 +79,10 @@ pub fn upload_stream(
         cluster: None,
     };
     let damage = builder.finish(&name, state, BTreeMap::new())?.damage;
-    Ok(UploadedBackup { id, damage })
+    Ok(UploadedBackup {
+        id,
+        damaged_files: damage,
+    })
 }
 
 /// Converts an error from reading the stream, and explains an early end.

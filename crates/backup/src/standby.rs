@@ -21,14 +21,14 @@ use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
-use crate::assembly::{Assembly, Prepare, Restored};
+use crate::assembly::{PrepareMemberFn, RestoreOutcome, StagedRestore};
 use crate::error::Error;
-use crate::format::time_text;
+use crate::format::format_time;
 use crate::mirror::{Download, Mirror, Progress};
 use crate::names::{BaseName, LogPosition};
 use crate::replicas::{newest_catalog, plan};
-use crate::survey::{Writer, log_from, survey};
-use crate::target::{FOLLOWING, PROMOTED, Target, write_json};
+use crate::survey::{Writer, list_log_from, read_writers};
+use crate::target::{PROMOTION_FILE, STANDBY_MARKER, TargetDirectory, write_json};
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
 /// How often the standby looks for new bases and writers.
@@ -42,7 +42,7 @@ const RECENT_MS: u64 = 3000;
 
 pub struct Standby {
     archive: Archive,
-    target: Target,
+    target: TargetDirectory,
     /// The setting `standby_from`.
     from: Option<String>,
     /// Whether the standby has the address that a cluster's first member needs.
@@ -98,13 +98,13 @@ impl Standby {
         from: &str,
         has_cluster_address: bool,
     ) -> Result<Self, Error> {
-        let target = Target::claim(data_dir, FOLLOWING)?;
+        let target = TargetDirectory::acquire(data_dir, STANDBY_MARKER)?;
         let json = fs::read(stored_path(&target)).unwrap_or_default();
         let stored: Stored = serde_json::from_slice(&json).unwrap_or_default();
         let is_named =
             from.is_empty() || from == stored.source || stored.mirrors.contains_key(from);
         if !stored.mirrors.is_empty() && (stored.url != archive.to_string() || !is_named) {
-            return Err(Error::at(data_dir)(format!(
+            return Err(Error::with_path(data_dir)(format!(
                 "it has a copy of backup {} in {}: to follow another one, use an empty directory",
                 stored.source, stored.url
             )));
@@ -162,8 +162,8 @@ impl Standby {
             let round = self.round(&mut stored, includes_survey, is_promoting);
             // A failed round leaves downloads unfinished. They are removed from the total, so that
             // `catch_up` does not treat them as still running.
-            self.progress.total.store(
-                self.progress.done.load(Ordering::Relaxed),
+            self.progress.total_bytes.store(
+                self.progress.downloaded_bytes.load(Ordering::Relaxed),
                 Ordering::Relaxed,
             );
             let is_frozen = *self.progress.is_frozen.read();
@@ -197,7 +197,7 @@ impl Standby {
 
     /// Fetches the last objects if the store answers, and installs the mirrors as a server's data.
     /// After an error, the directory still belongs to a standby. Call it on one thread at a time.
-    pub fn promote(&self, prepare: Prepare<'_>) -> Result<Restored, Error> {
+    pub fn promote(&self, prepare: PrepareMemberFn<'_>) -> Result<RestoreOutcome, Error> {
         let failure = self.catch_up();
         // Downloads must not change the mirrors during the installation. They resume if it fails.
         *self.progress.is_frozen.write() = true;
@@ -207,7 +207,7 @@ impl Standby {
             .and_then(|()| self.install(&stored, prepare));
         let mut restored = installed.inspect_err(|_| *self.progress.is_frozen.write() = false)?;
         self.stop();
-        let time = time_text(restored.time_ms);
+        let time = format_time(restored.time_ms);
         if let Some(reason) = failure {
             restored.warnings.push(format!(
                 "the backup may have data after {time}, which is not restored: {reason}"
@@ -226,18 +226,22 @@ impl Standby {
         let mut shared = self.shared.lock();
         shared.requested_round += 1;
         self.changed.notify_all();
-        let mut answers = self.archive.answers();
+        let mut answers = self.archive.completed_reads();
         let mut last_progress_at = Instant::now();
         while shared.completed_round < shared.requested_round {
             self.changed.wait_for(&mut shared, TIMEOUT / 20);
-            let answers_now = self.archive.answers();
+            let answers_now = self.archive.completed_reads();
             let has_answered = answers_now != answers;
             answers = answers_now;
             // Time spent on the standby's own disk must not make it give up the newest objects.
-            if has_answered || !self.archive.awaits_answer() {
+            if has_answered || !self.archive.is_reading() {
                 last_progress_at = Instant::now();
             }
-            let Progress { total, done, .. } = &self.progress;
+            let Progress {
+                total_bytes: total,
+                downloaded_bytes: done,
+                ..
+            } = &self.progress;
             let is_downloading = done.load(Ordering::Relaxed) < total.load(Ordering::Relaxed);
             let timeout = if is_downloading {
                 DOWNLOAD_TIMEOUT
@@ -278,23 +282,28 @@ impl Standby {
         Err(Error::Other(reason.to_owned()))
     }
 
-    fn install(&self, stored: &Stored, prepare: Prepare<'_>) -> Result<Restored, Error> {
+    fn install(
+        &self,
+        stored: &Stored,
+        prepare: PrepareMemberFn<'_>,
+    ) -> Result<RestoreOutcome, Error> {
         let mirrors: Vec<&Mirror> = stored.mirrors.values().collect();
         let states = mirrors
             .iter()
             .filter_map(|mirror| mirror.state.cluster.as_ref());
         let plan = plan(&states.collect::<Vec<_>>(), None);
-        let mirror = |at: usize| mirrors.get(at).copied().ok_or(Error::Outside);
-        let mut assembly = Assembly::new(&self.target, mirror(plan.primary)?, Until::End)?;
+        let mirror = |at: usize| mirrors.get(at).copied().ok_or(Error::PointNotCovered);
+        let mut assembly = StagedRestore::new(&self.target, mirror(plan.primary)?, Until::End)?;
         for (at, groups) in &plan.imports {
-            assembly.import(mirror(*at)?, Until::End, groups)?;
+            assembly.import_replicas(mirror(*at)?, Until::End, groups)?;
         }
-        for name in &plan.lost {
-            assembly.restored.warnings.push(format!(
+        for name in &plan.missing_vhosts {
+            assembly.outcome.warnings.push(format!(
                 "no member's backup has virtual host {name:?}, which starts empty"
             ));
         }
-        File::create(assembly.directory.join(PROMOTED)).map_err(Error::at(&assembly.directory))?;
+        File::create(assembly.directory.join(PROMOTION_FILE))
+            .map_err(Error::with_path(&assembly.directory))?;
         assembly.install(prepare)
     }
 
@@ -337,7 +346,11 @@ impl Standby {
             return followed;
         }
 
-        let Some(base) = self.archive.bases(&mirror.id, Some(&mirror.base))?.pop() else {
+        let Some(base) = self
+            .archive
+            .list_bases(&mirror.id, Some(&mirror.base))?
+            .pop()
+        else {
             return followed.and_then(|()| self.check_generation(&mirror));
         };
         // A newer base would shorten the server's start by less than its download takes. A
@@ -353,10 +366,10 @@ impl Standby {
     /// Fails if the log continues in a later generation, which begins after a gap. The mirror
     /// cannot pass that gap without a new base.
     fn check_generation(&self, mirror: &Mirror) -> Result<(), Error> {
-        let next_generation = LogPosition::start_of(mirror.base.generation + 1);
+        let next_generation = LogPosition::generation_start(mirror.base.generation + 1);
         let mut has_break = false;
         self.archive
-            .logs(&mirror.id, next_generation, &mut |_, _| {
+            .for_each_log(&mirror.id, next_generation, &mut |_, _| {
                 has_break = true;
                 // One object is enough, so the listing stops here.
                 false
@@ -378,18 +391,21 @@ impl Standby {
         base: &BaseName,
         previous: Option<&Mirror>,
     ) -> Result<(), Error> {
-        let manifest = self.archive.manifest(id, base)?;
-        let mut mirror = self.download().base(id, base, &manifest, previous)?;
+        let manifest = self.archive.get_manifest(id, base)?;
+        let mut mirror = self.download().fetch_base(id, base, &manifest, previous)?;
         let followed = self.follow_log(&mut mirror);
-        if previous.is_none_or(|previous| previous.state.mark.batch <= mirror.state.mark.batch) {
+        if previous
+            .is_none_or(|previous| previous.state.mark.last_batch <= mirror.state.mark.last_batch)
+        {
             self.store(stored, mirror)?;
         }
         let kept: Vec<_> = stored
             .mirrors
             .values()
-            .map(|mirror| mirror.directory(&self.target.work))
+            .map(|mirror| mirror.directory(&self.target.download_dir))
             .collect();
-        self.progress.change(|| self.target.clear_work(&kept))?;
+        self.progress
+            .modify_files(|| self.target.clear_downloads(&kept))?;
         followed
     }
 
@@ -398,18 +414,18 @@ impl Standby {
             generation: mirror.base.generation,
             number: mirror.next_log,
         };
-        let logs = log_from(&self.archive, &mirror.id, from, Until::End)?;
+        let logs = list_log_from(&self.archive, &mirror.id, from, Until::End)?;
         self.download()
             .add_to_total(logs.iter().map(|(_, bytes)| *bytes));
-        self.download().log(mirror, &logs, Until::End)
+        self.download().fetch_log(mirror, &logs, Until::End)
     }
 
     /// Starts mirrors for the writers that have none yet. It chooses the backup to follow if there
     /// is no mirror, and otherwise adds the new members of that backup's cluster.
     fn add_writers(&self, stored: &mut Stored) -> Result<(), Error> {
-        let mut ids = self.archive.ids()?;
+        let mut ids = self.archive.list_writer_ids()?;
         ids.retain(|id| !stored.mirrors.contains_key(id) && !stored.ignored.contains(id));
-        let mut writers = survey(&self.archive, &ids)?;
+        let mut writers = read_writers(&self.archive, &ids)?;
         writers.retain(|writer| writer.time_ms > 0);
         if stored.mirrors.is_empty() {
             stored.source = self.choose(&writers)?;
@@ -418,7 +434,7 @@ impl Standby {
 
         let (followed_writers, others): (Vec<_>, Vec<_>) = writers
             .iter()
-            .partition(|writer| writer.source() == stored.source);
+            .partition(|writer| writer.source_id() == stored.source);
         let states: Vec<_> = stored
             .mirrors
             .values()
@@ -438,7 +454,7 @@ impl Standby {
             self.shared.lock().stored.newer.clone_from(&newer);
             stored.newer = newer;
             let write = || write_json(&stored_path(&self.target), stored);
-            outcomes.push(self.progress.change(write));
+            outcomes.push(self.progress.modify_files(write));
         }
 
         for writer in followed_writers {
@@ -487,7 +503,7 @@ impl Standby {
     /// Chooses the backup to follow, and returns the ID of its cluster or writer.
     fn choose(&self, writers: &[Writer]) -> Result<String, Error> {
         let is_wanted = |writer: &&Writer| match &self.from {
-            Some(id) => *id == writer.id || id == writer.source(),
+            Some(id) => *id == writer.id || id == writer.source_id(),
             None => !writer.state.as_ref().is_ok_and(|state| state.is_single),
         };
         let Some(writer) = writers.iter().find(is_wanted) else {
@@ -502,16 +518,16 @@ impl Standby {
         writer.state.as_ref().map_err(Error::clone)?;
         log::info(
             "the standby has chosen a backup",
-            &[("source", &writer.title())],
+            &[("source", &writer.description())],
         );
-        Ok(writer.source().to_owned())
+        Ok(writer.source_id().to_owned())
     }
 
     /// Adds or replaces a mirror, first in the file and then in memory.
     fn store(&self, stored: &mut Stored, mirror: Mirror) -> Result<(), Error> {
         let mut next = stored.clone();
         next.mirrors.insert(mirror.id.clone(), mirror);
-        self.progress.change(|| {
+        self.progress.modify_files(|| {
             write_json(&stored_path(&self.target), &next)?;
             stored.clone_from(&next);
             self.shared.lock().stored = next;
@@ -522,12 +538,12 @@ impl Standby {
     fn download(&self) -> Download<'_> {
         Download {
             archive: &self.archive,
-            root: Some(&self.target.work),
+            root: Some(&self.target.download_dir),
             progress: &self.progress,
         }
     }
 }
 
-fn stored_path(target: &Target) -> PathBuf {
-    target.work.join("mirrors")
+fn stored_path(target: &TargetDirectory) -> PathBuf {
+    target.download_dir.join("mirrors")
 }

@@ -31,10 +31,10 @@ pub struct Status {
     /// Whether `restore_if_empty` found no backup, so that this process started without data.
     pub started_empty: bool,
     /// Whether this process has created the data directory of a single server.
-    pub is_new: bool,
+    pub is_new_data_dir: bool,
     /// Whether this process has created the data directory although the store had other backups.
     /// Its backup is then the newest, so a restore would choose it by default.
-    pub hides_others: bool,
+    pub supersedes_other_backups: bool,
 }
 
 impl Status {
@@ -50,12 +50,12 @@ impl Status {
 #[derive(Default)]
 pub struct Monitor {
     status: Mutex<Option<Status>>,
-    pub(crate) uploaded: Mutex<Option<Uploaded>>,
+    pub(crate) uploaded: Mutex<Option<UploadPosition>>,
 }
 
 /// The last point at which the store had the node's whole journal.
 #[derive(Clone)]
-pub(crate) struct Uploaded {
+pub(crate) struct UploadPosition {
     pub(crate) node: Weak<Node>,
     /// The last batch in the store.
     pub(crate) batch: u64,
@@ -69,7 +69,7 @@ impl Monitor {
         // A commit starts the lag at once, although the uploader notices it only later.
         let uploaded = self.uploaded.lock().clone();
         let mut status = self.status.lock().clone()?;
-        if let Some(Uploaded {
+        if let Some(UploadPosition {
             node,
             batch,
             time_ms,

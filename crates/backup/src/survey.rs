@@ -8,7 +8,7 @@ use menzil_journal::backup::Until;
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::format::{ClusterState, State, time_text};
+use crate::format::{ClusterState, State, format_time};
 use crate::names::{BaseName, LogName, LogPosition};
 use crate::parallel;
 
@@ -34,10 +34,10 @@ pub(crate) struct Writer {
 }
 
 /// Reads the writers with these IDs from the store, and returns them newest first.
-pub(crate) fn survey(archive: &Archive, ids: &[String]) -> Result<Vec<Writer>, Error> {
+pub(crate) fn read_writers(archive: &Archive, ids: &[String]) -> Result<Vec<Writer>, Error> {
     let mut writers = Vec::new();
     let read = |id: &String, _: &mut Vec<u8>| Writer::read(archive, id);
-    parallel::in_order(ids, SURVEY_THREADS, read, |_, writer| {
+    parallel::map_ordered(ids, SURVEY_THREADS, read, |_, writer| {
         writers.push(writer);
         Ok(true)
     })?;
@@ -48,17 +48,18 @@ pub(crate) fn survey(archive: &Archive, ids: &[String]) -> Result<Vec<Writer>, E
 }
 
 /// Lists a generation's log from position `from` up to the first object that reaches `until`.
-pub(crate) fn log_from(
+pub(crate) fn list_log_from(
     archive: &Archive,
     id: &str,
     from: LogPosition,
     until: Until,
 ) -> Result<Logs, Error> {
     let mut logs = Logs::new();
-    archive.logs(id, from, &mut |log, bytes| {
+    archive.for_each_log(id, from, &mut |log, bytes| {
         // Comparing the numbers keeps both objects of a fork at the end, for `without_forks`.
         let is_reached = |(last, _): &(LogName, u64)| {
-            last.number < log.number && limit_ms(until).is_some_and(|time| last.time_ms >= time)
+            last.number < log.number
+                && restore_point_ms(until).is_some_and(|time| last.time_ms >= time)
         };
         let is_wanted = log.generation == from.generation && !logs.last().is_some_and(is_reached);
         if is_wanted {
@@ -102,7 +103,7 @@ fn end_of_run(logs: &Logs, run: u64) -> Option<(u64, u64)> {
 }
 
 /// Returns the restore point in milliseconds since 1970, if it is a time.
-pub(crate) fn limit_ms(until: Until) -> Option<u64> {
+pub(crate) fn restore_point_ms(until: Until) -> Option<u64> {
     if let Until::Time(seconds) = until {
         return Some(u64::from(seconds) * 1000);
     }
@@ -110,19 +111,19 @@ pub(crate) fn limit_ms(until: Until) -> Option<u64> {
 }
 
 /// The time of the last state of a base with its log.
-pub(crate) fn end_ms(base: &BaseName, logs: &Logs) -> u64 {
+pub(crate) fn end_time_ms(base: &BaseName, logs: &Logs) -> u64 {
     logs.last()
         .map_or(base.time_ms, |(log, _)| log.time_ms.max(base.time_ms))
 }
 
 impl Writer {
     fn read(archive: &Archive, id: &str) -> Result<Self, Error> {
-        let bases = archive.bases(id, None)?;
+        let bases = archive.list_bases(id, None)?;
         let from = bases.last().map(BaseName::log_start).unwrap_or_default();
         let mut logs = Logs::new();
         let mut written_ms = 0;
         let mut last = None;
-        archive.logs(id, from, &mut |log, bytes| {
+        archive.for_each_log(id, from, &mut |log, bytes| {
             written_ms = log.time_ms.max(written_ms);
             last = Some(log);
             if log.generation == from.generation {
@@ -138,8 +139,8 @@ impl Writer {
             state => state,
         };
         let time_ms = match (bases.last(), last) {
-            (Some(base), _) => end_ms(base, &logs),
-            (None, Some(last)) => match archive.log(id, &last, &mut Vec::new()) {
+            (Some(base), _) => end_time_ms(base, &logs),
+            (None, Some(last)) => match archive.get_log(id, &last, &mut Vec::new()) {
                 Ok(entry) if !entry.has_base => 0,
                 Err(error @ Error::Other(_)) => return Err(error),
                 // The writer's manifests are lost. It keeps a time so that a restore reports the
@@ -162,37 +163,41 @@ impl Writer {
     }
 
     /// Returns the ID of the writer's cluster, or the writer's ID for a single server.
-    pub(crate) fn source(&self) -> &str {
+    pub(crate) fn source_id(&self) -> &str {
         self.cluster().map_or(&self.id, |cluster| &cluster.id)
     }
 
     /// Returns a description such as `backup 3f2a… of menzil@host, until 2026-12-31T09:59:00Z`.
-    pub(crate) fn title(&self) -> String {
+    pub(crate) fn description(&self) -> String {
         let state = self.state.as_ref().ok();
         let node = state.map(|state| format!(" of {}", state.node.replace(char::is_control, " ")));
         let cluster = self
             .cluster()
             .map(|cluster| format!(" in cluster {}", cluster.id));
-        let end = (self.time_ms > 0).then(|| format!(", until {}", time_text(self.time_ms)));
+        let end = (self.time_ms > 0).then(|| format!(", until {}", format_time(self.time_ms)));
         let details: String = [node, cluster, end].into_iter().flatten().collect();
         format!("backup {}{details}", self.id)
     }
 
     /// The bases from which `until` may be reached, of which the last is the best.
-    pub(crate) fn bases_for(&self, archive: &Archive, until: Until) -> Result<&[BaseName], Error> {
+    pub(crate) fn candidate_bases(
+        &self,
+        archive: &Archive,
+        until: Until,
+    ) -> Result<&[BaseName], Error> {
         let count = match until {
             Until::End => self.bases.len(),
             Until::Time(_) => {
-                let is_earlier = |base: &&BaseName| Some(base.time_ms) < limit_ms(until);
+                let is_earlier = |base: &&BaseName| Some(base.time_ms) < restore_point_ms(until);
                 self.bases.iter().take_while(is_earlier).count()
             }
             Until::Position(position) | Until::Before(position) => {
                 let mut failure = None;
                 let count =
                     self.bases
-                        .partition_point(|base| match archive.manifest(&self.id, base) {
+                        .partition_point(|base| match archive.get_manifest(&self.id, base) {
                             Ok(manifest) => {
-                                manifest.state.mark.ends.get(&position.shard.0)
+                                manifest.state.mark.last_indexes.get(&position.shard.0)
                                     < Some(&position.index)
                             }
                             // An earlier base can replace a damaged one.
@@ -222,14 +227,14 @@ impl Writer {
         if until == Until::End {
             return Ok(self.cluster().map(|cluster| (cluster.clone(), true)));
         }
-        let bases = self.bases_for(archive, until)?;
+        let bases = self.candidate_bases(archive, until)?;
         let Some(base) = bases.last() else {
             return Ok(None);
         };
-        let mut logs = log_from(archive, &self.id, base.log_start(), until)?;
-        let is_reached = reaches(base, &logs, until);
+        let mut logs = list_log_from(archive, &self.id, base.log_start(), until)?;
+        let is_reached = covers_time(base, &logs, until);
         let after = last_state(archive, &self.id, bases, &logs)?.cluster;
-        logs.retain(|(log, _)| Some(log.time_ms) < limit_ms(until));
+        logs.retain(|(log, _)| Some(log.time_ms) < restore_point_ms(until));
         let before = last_state(archive, &self.id, bases, &logs)?.cluster;
         let (Some(mut state), Some(after)) = (before, after) else {
             return Ok(None);
@@ -240,8 +245,9 @@ impl Writer {
 }
 
 /// Whether a base with its log reaches a time, to within the second that times are given in.
-pub(crate) fn reaches(base: &BaseName, logs: &Logs, until: Until) -> bool {
-    limit_ms(until).is_none_or(|time| time <= end_ms(base, logs).next_multiple_of(1000))
+pub(crate) fn covers_time(base: &BaseName, logs: &Logs, until: Until) -> bool {
+    restore_point_ms(until)
+        .is_none_or(|time| time <= end_time_ms(base, logs).next_multiple_of(1000))
 }
 
 /// Reads the state of the newest undamaged log object, or else of the newest undamaged base.
@@ -255,12 +261,12 @@ fn last_state(
         .iter()
         .rev()
         .take(DAMAGED_OBJECTS_MAX)
-        .map(|(log, _)| Ok(archive.log(id, log, &mut Vec::new())?.state));
+        .map(|(log, _)| Ok(archive.get_log(id, log, &mut Vec::new())?.state));
     let base_states = bases
         .iter()
         .rev()
         .take(DAMAGED_OBJECTS_MAX)
-        .map(|base| Ok(archive.manifest(id, base)?.state));
+        .map(|base| Ok(archive.get_manifest(id, base)?.state));
     let mut first_error = None;
     for state in log_states.chain(base_states) {
         match state {

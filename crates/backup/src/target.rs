@@ -16,32 +16,32 @@ use serde::Serialize;
 use crate::error::Error;
 
 /// The contents of the marker during a restore.
-pub(crate) const RESTORING: &str = "unfinished restore\n";
+pub(crate) const RESTORE_MARKER: &str = "unfinished restore\n";
 /// The contents of the marker in a standby's directory.
-pub(crate) const FOLLOWING: &str = "standby\n";
+pub(crate) const STANDBY_MARKER: &str = "standby\n";
 /// The name of the file that records a promotion.
-pub(crate) const PROMOTED: &str = "standby-promoted";
+pub(crate) const PROMOTION_FILE: &str = "standby-promoted";
 const WORK: &str = ".restore";
 const LOCK: &str = "lock";
 
-pub(crate) struct Target {
+pub(crate) struct TargetDirectory {
     path: PathBuf,
     /// The subdirectory for downloads.
-    pub(crate) work: PathBuf,
+    pub(crate) download_dir: PathBuf,
     _lock: File,
 }
 
 /// Whether a data directory has no journal, or only part of one from an interrupted restore.
 pub fn needs_restore(data_dir: &Path) -> bool {
     match fs::read(data_dir.join(MANIFEST)) {
-        Ok(marker) => marker == RESTORING.as_bytes(),
+        Ok(marker) => marker == RESTORE_MARKER.as_bytes(),
         Err(_) => !data_dir.join("format").exists(),
     }
 }
 
 /// Whether a standby has become a normal server in this directory.
 pub fn is_promoted(data_dir: &Path) -> bool {
-    data_dir.join(PROMOTED).exists() && !data_dir.join(MANIFEST).exists()
+    data_dir.join(PROMOTION_FILE).exists() && !data_dir.join(MANIFEST).exists()
 }
 
 /// Deletes the downloads of a promoted standby. Does nothing in any other directory.
@@ -52,35 +52,38 @@ pub fn delete_downloads(data_dir: &Path) {
     }
 }
 
-impl Target {
+impl TargetDirectory {
     /// Locks the directory for this process and writes `marker` into it. The directory must be
     /// empty or already have the same marker.
-    pub(crate) fn claim(path: &Path, marker: &str) -> Result<Self, Error> {
+    pub(crate) fn acquire(path: &Path, marker: &str) -> Result<Self, Error> {
         check_claimable(path, marker)?;
         let work = path.join(WORK);
         // Opening the disk creates the data directory if it is missing.
         let lock = OsDisk::new(path)
             .and_then(|_| create_directory(&work))
             .and_then(|()| File::create(work.join(LOCK)))
-            .map_err(Error::at(path))?;
+            .map_err(Error::with_path(path))?;
         if lock.try_lock().is_err() {
-            return Err(Error::at(path)("another restore or standby is using it"));
+            return Err(Error::with_path(path)(
+                "another restore or standby is using it",
+            ));
         }
         // Another restore may have finished meanwhile.
         check_claimable(path, marker)?;
         let temporary = work.join(MANIFEST);
-        write_file(&temporary, &path.join(MANIFEST), marker.as_bytes()).map_err(Error::at(path))?;
+        write_file(&temporary, &path.join(MANIFEST), marker.as_bytes())
+            .map_err(Error::with_path(path))?;
         Ok(Self {
             path: path.to_owned(),
-            work,
+            download_dir: work,
             _lock: lock,
         })
     }
 
     /// Deletes the downloads, except for the directories in `kept`.
-    pub(crate) fn clear_work(&self, kept: &[PathBuf]) -> Result<(), Error> {
+    pub(crate) fn clear_downloads(&self, kept: &[PathBuf]) -> Result<(), Error> {
         let clear = || {
-            for entry in fs::read_dir(&self.work)? {
+            for entry in fs::read_dir(&self.download_dir)? {
                 let path = entry?.path();
                 if path.is_dir() && !kept.contains(&path) {
                     remove_directory(&path)?;
@@ -88,7 +91,7 @@ impl Target {
             }
             io::Result::Ok(())
         };
-        clear().map_err(Error::at(&self.work))
+        clear().map_err(Error::with_path(&self.download_dir))
     }
 
     /// Moves the files of a complete data directory into place.
@@ -103,12 +106,12 @@ impl Target {
             fs::remove_file(self.path.join(MANIFEST))?;
             sync_directory(&self.path)
         };
-        install().map_err(Error::at(&self.path))
+        install().map_err(Error::with_path(&self.path))
     }
 
-    /// Deletes the subdirectory for downloads. Call it after [`Target::install`].
-    pub(crate) fn remove_work(&self) -> Result<(), Error> {
-        remove_directory(&self.work).map_err(Error::at(&self.work))
+    /// Deletes the subdirectory for downloads. Call it after [`TargetDirectory::install`].
+    pub(crate) fn remove_download_dir(&self) -> Result<(), Error> {
+        remove_directory(&self.download_dir).map_err(Error::with_path(&self.download_dir))
     }
 
     /// Deletes the files that an interrupted installation has left.
@@ -129,13 +132,13 @@ impl Target {
 
 /// Fails unless the directory is empty or has this marker.
 fn check_claimable(path: &Path, marker: &str) -> Result<(), Error> {
-    let Some(name) = first_file(path).map_err(Error::at(path))? else {
+    let Some(name) = first_file(path).map_err(Error::with_path(path))? else {
         return Ok(());
     };
     if fs::read(path.join(MANIFEST)).is_ok_and(|contents| contents == marker.as_bytes()) {
         return Ok(());
     }
-    Err(Error::at(path)(BackupError::NotEmpty(name)))
+    Err(Error::with_path(path)(BackupError::NotEmpty(name)))
 }
 
 /// Returns the name of a file that an empty data directory does not have.
@@ -163,7 +166,7 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Erro
         path,
         &serde_json::to_vec(value)?,
     )
-    .map_err(Error::at(path))
+    .map_err(Error::with_path(path))
 }
 
 /// Replaces a file atomically and durably.

@@ -52,10 +52,10 @@ use menzil_node::driver::Node;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::identity::Identity;
-use crate::names::new_run;
+use crate::names::new_run_id;
 use crate::status::Monitor;
 use jobs::{JobThread, Jobs};
-use log::Log;
+use log::LogUploader;
 use reporter::Reporter;
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
@@ -66,7 +66,7 @@ const LOG_BYTES_MAX: u64 = 1 << 30;
 
 /// A reader of the journal's new batches. It *pins* the segments that it has yet to read, which
 /// keeps the journal from reclaiming them.
-type Tail<'a> = menzil_journal::backup::Tail<'a, OsDisk>;
+type Tail<'a> = menzil_journal::backup::LogTail<'a, OsDisk>;
 
 pub struct Uploader<'a> {
     pub node: &'a Arc<Node>,
@@ -74,13 +74,13 @@ pub struct Uploader<'a> {
     pub archive: &'a Archive,
     pub monitor: &'a Monitor,
     /// Whether the server is stopping and no longer serves clients.
-    pub is_finishing: &'a AtomicBool,
+    pub is_stopping: &'a AtomicBool,
 }
 
 /// Blocks until everything that has been appended is on this node's disk.
 pub fn commit_all(node: &Node) {
     for shard in node.shards.all() {
-        let _ = node.log.sync_blocking(&shard.marks);
+        let _ = node.log.sync_blocking(&shard.commit_progress);
     }
     if let Some(cluster) = &node.cluster {
         catch_up::sync_replicas(node, cluster);
@@ -89,7 +89,7 @@ pub fn commit_all(node: &Node) {
 
 impl Uploader<'_> {
     /// Sets the first status, so that the backup never looks turned off.
-    pub fn announce(archive: &Archive, monitor: &Monitor) {
+    pub fn set_initial_status(archive: &Archive, monitor: &Monitor) {
         monitor.update(|status| {
             status.url = archive.to_string();
             status.is_encrypted = archive.envelope.is_encrypted();
@@ -101,7 +101,7 @@ impl Uploader<'_> {
     /// failed.
     pub fn run(&self) {
         let mut tail = self.node.journal.tail();
-        let member = self.node.cluster.as_ref().map(Cluster::me);
+        let member = self.node.cluster.as_ref().map(Cluster::local_id);
         // The stored backup ID is valid only for the same encryption key and cluster member.
         let owner = format!(
             "{}-{}",
@@ -110,19 +110,19 @@ impl Uploader<'_> {
         );
         let identity = Identity::load(&self.node.settings.data_dir, &owner);
         let mut reporter = Reporter::new(self, identity);
-        let run = new_run();
+        let run = new_run_id();
         for failures in 0.. {
-            let is_last_attempt = self.is_finishing();
-            tail.limit(self.log_pin_bytes_max());
-            let followed = resume::connect(self, &mut tail, &mut reporter, run)
+            let is_last_attempt = self.is_stopping();
+            tail.set_retained_bytes_max(self.log_pin_bytes_max());
+            let followed = resume::resume_upload(self, &mut tail, &mut reporter, run)
                 .and_then(|(log, jobs)| self.follow(log, jobs, &mut tail, &mut reporter));
             match followed {
                 Ok(()) => break,
                 // The log cannot continue from its position. The next call of `connect` decides
                 // whether a new generation or a new backup begins.
-                Err(Error::Overtaken) if !is_last_attempt => thread::sleep(POLL_EVERY),
+                Err(Error::CannotResume) if !is_last_attempt => thread::sleep(POLL_EVERY),
                 Err(error) => {
-                    reporter.fail(&error);
+                    reporter.record_log_error(&error);
                     if is_last_attempt {
                         break;
                     }
@@ -138,7 +138,7 @@ impl Uploader<'_> {
     /// Uploads the log and runs the jobs, until the server stops or the log cannot continue.
     fn follow<'a>(
         &'a self,
-        mut log: Log<'a>,
+        mut log: LogUploader<'a>,
         mut jobs: Jobs,
         tail: &mut Tail<'_>,
         reporter: &mut Reporter<'_>,
@@ -148,13 +148,13 @@ impl Uploader<'_> {
             let mut job_thread = JobThread::new(scope, &is_cancelled);
             let mut is_committed = false;
             let mut follow = || loop {
-                if self.is_finishing() && !is_committed {
+                if self.is_stopping() && !is_committed {
                     is_committed = true;
                     commit_all(self.node);
                 }
                 let is_current = log.advance(tail, reporter, &mut jobs, is_committed)?;
                 jobs.advance(self, &mut job_thread, &log, reporter)?;
-                if is_committed && is_current && jobs.may_finish() {
+                if is_committed && is_current && jobs.can_stop() {
                     return Ok(());
                 }
                 if is_current || !log.is_due(tail) {
@@ -172,14 +172,14 @@ impl Uploader<'_> {
         })
     }
 
-    fn is_finishing(&self) -> bool {
-        self.is_finishing.load(Ordering::Acquire)
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Acquire)
     }
 
     /// Returns how many bytes one pin may keep in the journal: a quarter of the disk space that is
     /// left before the alarm.
     fn pin_bytes_max(&self) -> u64 {
-        let reading = self.node.alarms.reading();
+        let reading = self.node.alarms.usage();
         let free = self.node.journal.free_bytes().unwrap_or(reading.disk_free);
         free.saturating_sub(reading.disk_free_limit) / 4
     }
@@ -192,7 +192,7 @@ impl Uploader<'_> {
     /// Waits after a failure, unless the server is finishing.
     fn pause(&self, failures: u32) {
         let until = Instant::now() + (POLL_EVERY * (1 << failures.min(8))).min(PAUSE_MAX);
-        while Instant::now() < until && !self.is_finishing() {
+        while Instant::now() < until && !self.is_stopping() {
             thread::sleep(POLL_EVERY / 2);
         }
     }

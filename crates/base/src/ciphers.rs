@@ -5,25 +5,30 @@ use rustls::SupportedCipherSuite;
 use rustls::crypto::CryptoProvider;
 
 /// Whether `name` is the IANA or OpenSSL name of a supported cipher suite.
-pub(crate) fn is_cipher(name: &str) -> bool {
+pub(crate) fn is_supported_cipher(name: &str) -> bool {
     provider()
         .cipher_suites
         .into_iter()
-        .any(|suite| is_named(suite, name))
+        .any(|suite| suite_has_name(suite, name))
 }
 
 /// A provider with the suites that `setting` lists in `wanted`, or all if that is empty.
-pub(crate) fn provider_with(setting: &str, wanted: &[String]) -> Result<CryptoProvider, String> {
+pub(crate) fn provider_with_suites(
+    setting: &str,
+    wanted: &[String],
+) -> Result<CryptoProvider, String> {
     let mut provider = provider();
     let suites = &mut provider.cipher_suites;
-    if let Some(name) = wanted.iter().find(|name| !is_cipher(name)) {
+    if let Some(name) = wanted.iter().find(|name| !is_supported_cipher(name)) {
         let known: Vec<_> = suites.iter().copied().map(iana_name).collect();
         return Err(format!(
             "{setting} has {name:?}: valid values are {}, or their OpenSSL names",
             known.join(", ")
         ));
     }
-    suites.retain(|suite| wanted.is_empty() || wanted.iter().any(|name| is_named(*suite, name)));
+    suites.retain(|suite| {
+        wanted.is_empty() || wanted.iter().any(|name| suite_has_name(*suite, name))
+    });
     Ok(provider)
 }
 
@@ -34,7 +39,7 @@ pub(crate) fn iana_name(suite: SupportedCipherSuite) -> String {
 }
 
 /// Whether `name` is the suite's IANA or OpenSSL name. The two differ only for TLS 1.2.
-pub(crate) fn is_named(suite: SupportedCipherSuite, name: &str) -> bool {
+pub(crate) fn suite_has_name(suite: SupportedCipherSuite, name: &str) -> bool {
     let iana = iana_name(suite);
     // For example, `TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256` is `ECDHE-RSA-AES128-GCM-SHA256` in
     // OpenSSL, which also omits the hash from the names of ChaCha20 suites.

@@ -4,7 +4,7 @@
 //! the system clock set back, this clock continues from its stored value, ahead of the calendar.
 //! In a test it can follow a [`ManualTime`] instead.
 //!
-//! A *round* is one execution of a task's timed work. The task keeps the [`Round`] guard while it
+//! A *round* is one execution of a task's timed work. The task keeps the [`TimerWorkGuard`] guard while it
 //! works, so that a test can wait for the work to end. A test can also *hold* the timers, which
 //! keeps them from firing.
 
@@ -13,7 +13,7 @@ mod manual;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-pub use manual::{ManualTime, Round};
+pub use manual::{ManualTime, TimerWorkGuard};
 
 /// The delay of a timer that is not meant to fire.
 const NEVER: Duration = Duration::from_hours(365 * 24);
@@ -25,7 +25,7 @@ pub struct Clock {
     /// The time of this clock at the instant `started`.
     started_ms: u64,
     /// How far this clock is ahead of calendar time.
-    lead_ms: u64,
+    calendar_offset_ms: u64,
     manual: Option<&'static ManualTime>,
 }
 
@@ -35,7 +35,7 @@ impl Clock {
         Self {
             started: Instant::now(),
             started_ms: system_ms(),
-            lead_ms: 0,
+            calendar_offset_ms: 0,
             manual: None,
         }
     }
@@ -57,22 +57,22 @@ impl Clock {
     pub fn advance_to(&mut self, at_ms: u64) {
         let step_ms = at_ms.saturating_sub(self.now_ms());
         self.started_ms += step_ms;
-        self.lead_ms += step_ms;
+        self.calendar_offset_ms += step_ms;
     }
 
     /// How far [`Clock::advance_to`] has moved this clock ahead of the calendar.
-    pub fn lead_ms(&self) -> u64 {
-        self.lead_ms
+    pub fn calendar_offset_ms(&self) -> u64 {
+        self.calendar_offset_ms
     }
 
     /// Converts a time of this clock to calendar time, for display.
     pub fn to_calendar_ms(&self, at_ms: u64) -> u64 {
-        at_ms.saturating_sub(self.lead_ms)
+        at_ms.saturating_sub(self.calendar_offset_ms)
     }
 
     /// Converts a time of the system clock to one of this clock. A past time becomes the current
     /// time.
-    pub fn at_system_ms(&self, at_ms: u64) -> u64 {
+    pub fn system_to_clock_ms(&self, at_ms: u64) -> u64 {
         self.now_ms()
             .saturating_add(at_ms.saturating_sub(system_ms()))
     }
@@ -91,7 +91,7 @@ impl Clock {
     }
 
     /// The time that has passed since `at_ms`.
-    pub fn since(&self, at_ms: u64) -> Duration {
+    pub fn elapsed_since(&self, at_ms: u64) -> Duration {
         Duration::from_millis(self.now_ms().saturating_sub(at_ms))
     }
 
@@ -100,9 +100,9 @@ impl Clock {
     /// A manual clock has no relation to real time, so the result is in the past if `at_ms` is due,
     /// and far in the future otherwise. The caller must then call this method again whenever it is
     /// woken, as connections do. Other tasks use [`Clock::sleep_until`].
-    pub fn instant(&self, at_ms: u64) -> Instant {
+    pub fn instant_at(&self, at_ms: u64) -> Instant {
         if let Some(time) = self.manual {
-            return if time.fires(self.to_calendar_ms(at_ms)) {
+            return if time.should_fire(self.to_calendar_ms(at_ms)) {
                 self.started
             } else {
                 self.started + NEVER
@@ -115,7 +115,7 @@ impl Clock {
     }
 
     /// Waits until `pause` has passed on this clock.
-    pub async fn sleep(&self, pause: Duration) -> Round {
+    pub async fn sleep(&self, pause: Duration) -> TimerWorkGuard {
         match self.manual {
             None => tokio::time::sleep(pause).await,
             Some(time) => {
@@ -123,35 +123,35 @@ impl Clock {
                     .await;
             }
         }
-        self.begin_round()
+        self.begin_timer_work()
     }
 
     /// Waits until this clock reaches `at_ms`.
-    pub async fn sleep_until(&self, at_ms: u64) -> Round {
+    pub async fn sleep_until(&self, at_ms: u64) -> TimerWorkGuard {
         match self.manual {
-            None => tokio::time::sleep_until(self.instant(at_ms).into()).await,
+            None => tokio::time::sleep_until(self.instant_at(at_ms).into()).await,
             Some(time) => time.sleep_until(self.to_calendar_ms(at_ms)).await,
         }
-        self.begin_round()
+        self.begin_timer_work()
     }
 
     /// Begins timed work that is already due. It waits only while a test holds the timers.
-    pub async fn due_round(&self) -> Round {
+    pub async fn begin_due_work(&self) -> TimerWorkGuard {
         if let Some(time) = self.manual {
             // Time 0 has always passed, so only held timers delay this call.
             time.sleep_until(0).await;
         }
-        self.begin_round()
+        self.begin_timer_work()
     }
 
     /// Begins a round at once, even if a test holds the timers.
-    pub fn begin_round(&self) -> Round {
-        Round::begin(self.manual)
+    pub fn begin_timer_work(&self) -> TimerWorkGuard {
+        TimerWorkGuard::begin(self.manual)
     }
 }
 
 /// Nanoseconds since the first call, for measuring durations.
-pub fn nanoseconds() -> u64 {
+pub fn monotonic_ns() -> u64 {
     static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
     u64::try_from(FIRST.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
@@ -180,10 +180,10 @@ mod tests {
         let clock = Clock::start();
         let now = clock.now_ms();
         assert_eq!(
-            clock.instant(now + 500) - clock.instant(now),
+            clock.instant_at(now + 500) - clock.instant_at(now),
             Duration::from_millis(500)
         );
-        assert_eq!(clock.instant(0), clock.started);
-        assert!(clock.instant(u64::MAX) > clock.started);
+        assert_eq!(clock.instant_at(0), clock.started);
+        assert!(clock.instant_at(u64::MAX) > clock.started);
     }
 }

@@ -1,6 +1,6 @@
 //! Flat combining: one thread at a time does a piece of work, and no other thread waits for it.
 //!
-//! Invariant: work requested with [`Combiner::enter`] is done after the call, either by the caller
+//! Invariant: work requested with [`Combiner::run_or_delegate`] is done after the call, either by the caller
 //! or by the thread that is already working, which checks again before it leaves.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +19,7 @@ impl Combiner {
     ///
     /// If requests keep arriving, the working thread stops after a few rounds and calls `hand_off`,
     /// which must arrange for another call of this method.
-    pub fn enter(&self, mut work: impl FnMut(), hand_off: impl FnOnce()) {
+    pub fn run_or_delegate(&self, mut work: impl FnMut(), hand_off: impl FnOnce()) {
         if self.requests.fetch_add(1, Ordering::AcqRel) != 0 {
             return;
         }
@@ -73,13 +73,13 @@ mod tests {
                 scope.spawn(|| {
                     for _ in 0..20_000 {
                         requested.fetch_add(1, Ordering::SeqCst);
-                        combiner.enter(work, hand_off);
+                        combiner.run_or_delegate(work, hand_off);
                     }
                 });
             }
         });
         if handoffs.load(Ordering::SeqCst) > 0 {
-            combiner.enter(work, hand_off);
+            combiner.run_or_delegate(work, hand_off);
         }
         assert_eq!(done.load(Ordering::SeqCst), 80_000);
     }

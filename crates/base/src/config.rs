@@ -38,8 +38,8 @@ pub use backends::{AuthHttpSettings, DownloadTls, LdapSettings, OAuth2Settings};
 pub use declaration::is_reloadable;
 pub use foreign::Notice;
 pub use ingest::{IngestOverflow, IngestRule};
-pub use layers::{ConfigError, Flag, Sources, distance, load, load_with_notices};
-pub use options::{pairs, url_path};
+pub use layers::{ConfigError, Flag, Sources, edit_distance, load, load_with_notices};
+pub use options::{name_value_pairs, normalize_url_path};
 pub use settings::Settings;
 pub use size::Size;
 pub use text::{

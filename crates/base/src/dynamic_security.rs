@@ -25,7 +25,7 @@ use crate::topic_pattern::Pattern;
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The prefix of a shared subscription's filter.
-pub const SHARED: &str = "$share/";
+pub const SHARED_SUBSCRIPTION_PREFIX: &str = "$share/";
 
 /// The content of the file.
 #[derive(Default)]
@@ -69,7 +69,7 @@ pub struct Rule {
 /// What a rule applies to.
 pub enum Topic {
     Pattern(Pattern),
-    /// A pattern for shared subscriptions, without the prefix [`SHARED`].
+    /// A pattern for shared subscriptions, without the prefix [`SHARED_SUBSCRIPTION_PREFIX`].
     SharedPattern(Pattern),
     Literal(String),
     /// Every filter with a wildcard.
@@ -150,7 +150,7 @@ impl DynamicSecurity {
     /// Parses the content of the file. An error names the entry.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let text = Text::decode(bytes)
-            .strict()
+            .into_valid_text()
             .map_err(|error| format!("line {}: {error}", error.line))?;
         let json = serde_json::from_str(&text).map_err(|error| format!("invalid JSON: {error}"))?;
         let json = with_lowercase_keys(json);
@@ -193,7 +193,10 @@ impl DynamicSecurity {
     }
 
     /// The rules of a user, or of anonymous clients, in the order in which they are tried.
-    pub fn rules_of<'a>(&'a self, client: Option<&'a Client>) -> impl Iterator<Item = &'a Rule> {
+    pub fn rules_for_user<'a>(
+        &'a self,
+        client: Option<&'a Client>,
+    ) -> impl Iterator<Item = &'a Rule> {
         let (direct_roles, groups) = match client {
             Some(client) => (client.roles.as_slice(), client.groups.as_slice()),
             None => (&[][..], self.anonymous_group.as_slice()),
@@ -265,7 +268,7 @@ impl ClientEntry {
             _ => None,
         };
         let password = self.encoded_password.or(pbkdf2_hash).map(|text| {
-            MosquittoHash::read(&text).ok_or(
+            MosquittoHash::parse(&text).ok_or(
                 "the password is not a hash within the cost limits: set it again with \
                  mosquitto_ctrl",
             )
@@ -323,10 +326,10 @@ impl AclEntry {
         };
         let topic = if self.acltype.ends_with("literal") {
             Topic::Literal(self.topic)
-        } else if let Some(rest) = self.topic.strip_prefix(SHARED) {
-            Topic::SharedPattern(Pattern::of_acl(rest)?)
+        } else if let Some(rest) = self.topic.strip_prefix(SHARED_SUBSCRIPTION_PREFIX) {
+            Topic::SharedPattern(Pattern::from_acl(rest)?)
         } else {
-            Topic::Pattern(Pattern::of_acl(&self.topic)?)
+            Topic::Pattern(Pattern::from_acl(&self.topic)?)
         };
         Ok(Rule {
             operation,

@@ -28,7 +28,7 @@ use self::connector::Connector;
 pub use self::limiter::RequestLimiter;
 use self::pool::Pool;
 use self::proxy::Proxy;
-pub use self::urls::{is_https, is_local, url};
+pub use self::urls::{is_https, is_local, parse_url};
 use crate::config::Settings;
 use crate::tls::ClientOptions;
 
@@ -39,7 +39,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// The reason that a request failed. Failures are logged, so they never contain the request, which
 /// may hold credentials.
-pub type Failure = Box<dyn Error + Send + Sync>;
+pub type RequestError = Box<dyn Error + Send + Sync>;
 
 /// Sends HTTP/1.1 requests, and reads each response into memory.
 pub struct HttpClient {
@@ -77,7 +77,7 @@ impl HttpClient {
     }
 
     /// Downloads a public document. Redirects are followed to HTTPS URLs and within one origin.
-    pub async fn document(&self, url: &Uri) -> Result<Bytes, Failure> {
+    pub async fn download(&self, url: &Uri) -> Result<Bytes, RequestError> {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let response = self.send(get_request(&url)?).await?;
@@ -85,7 +85,7 @@ impl HttpClient {
                 Some(location) if response.status().is_redirection() => location.to_str()?,
                 _ => return body_of_success(response),
             };
-            url = urls::resolve(&url, location)
+            url = urls::resolve_redirect(&url, location)
                 .filter(|next| is_https(next) || urls::is_same_origin(next, &url))
                 .ok_or("the server redirects to a URL that does not begin with https://")?;
         }
@@ -94,7 +94,7 @@ impl HttpClient {
 
     /// Sends a GET, or a POST if there is a form, and returns the body of a successful response.
     /// The request may carry credentials, so no redirect is followed.
-    pub async fn fetch(&self, url: &Uri, form: Option<String>) -> Result<Bytes, Failure> {
+    pub async fn fetch(&self, url: &Uri, form: Option<String>) -> Result<Bytes, RequestError> {
         let request = match form {
             Some(form) => post_request(url, FORM, form)?,
             None => get_request(url)?,
@@ -103,18 +103,18 @@ impl HttpClient {
     }
 
     /// Posts a JSON document, and returns the body of a successful response.
-    pub async fn post_json(&self, url: &Uri, json: String) -> Result<Bytes, Failure> {
+    pub async fn post_json(&self, url: &Uri, json: String) -> Result<Bytes, RequestError> {
         let request = post_request(url, "application/json", json)?;
         body_of_success(self.send(request).await?)
     }
 
     /// Posts a form, and returns the response whatever its status.
-    pub async fn post(
+    pub async fn post_form(
         &self,
         url: &Uri,
         form: String,
         authorization: Option<&str>,
-    ) -> Result<Response<Bytes>, Failure> {
+    ) -> Result<Response<Bytes>, RequestError> {
         let mut request = post_request(url, FORM, form)?;
         if let Some(value) = authorization {
             request.headers_mut().insert(AUTHORIZATION, value.parse()?);
@@ -122,7 +122,7 @@ impl HttpClient {
         self.send(request).await
     }
 
-    async fn send(&self, mut request: Request<String>) -> Result<Response<Bytes>, Failure> {
+    async fn send(&self, mut request: Request<String>) -> Result<Response<Bytes>, RequestError> {
         request.headers_mut().extend(self.headers.clone());
 
         if let Some(pool) = &self.pool {
@@ -149,7 +149,10 @@ impl HttpClient {
         self.read_body(response).await
     }
 
-    async fn read_body(&self, response: Response<Incoming>) -> Result<Response<Bytes>, Failure> {
+    async fn read_body(
+        &self,
+        response: Response<Incoming>,
+    ) -> Result<Response<Bytes>, RequestError> {
         let (head, body) = response.into_parts();
         let body = Limited::new(body, self.response_bytes_max)
             .collect()
@@ -159,8 +162,8 @@ impl HttpClient {
 }
 
 /// Downloads the URL in the setting `definitions`. Blocks the thread.
-pub fn download_definitions(settings: &Settings, bytes_max: usize) -> Result<Bytes, Failure> {
-    let url = url("definitions", &settings.definitions.to_string_lossy())?;
+pub fn download_definitions(settings: &Settings, bytes_max: usize) -> Result<Bytes, RequestError> {
+    let url = parse_url("definitions", &settings.definitions.to_string_lossy())?;
     let files = &settings.definitions_tls;
     let tls = ClientOptions {
         table: "definitions_tls",
@@ -177,7 +180,7 @@ pub fn download_definitions(settings: &Settings, bytes_max: usize) -> Result<Byt
         .build()?;
     let time_limit = Duration::from_secs(DOWNLOAD_SECONDS);
     runtime
-        .block_on(async { timeout(time_limit, client.document(&url)).await })
+        .block_on(async { timeout(time_limit, client.download(&url)).await })
         .map_err(|_| format!("the download took more than {DOWNLOAD_SECONDS} seconds"))?
 }
 
@@ -199,7 +202,7 @@ fn request_head(method: Method, url: &Uri) -> http::request::Builder {
         .header(USER_AGENT, "menzil")
 }
 
-fn body_of_success(response: Response<Bytes>) -> Result<Bytes, Failure> {
+fn body_of_success(response: Response<Bytes>) -> Result<Bytes, RequestError> {
     if !response.status().is_success() {
         return Err(format!("the server responded with {}", response.status()).into());
     }
@@ -207,7 +210,7 @@ fn body_of_success(response: Response<Bytes>) -> Result<Bytes, Failure> {
 }
 
 /// Returns the cause of an error of `hyper-util`, whose own text names only the step that failed.
-fn cause_of(error: &dyn Error) -> Failure {
+fn cause_of(error: &dyn Error) -> RequestError {
     match error.source() {
         Some(cause) => cause.to_string().into(),
         None => error.to_string().into(),

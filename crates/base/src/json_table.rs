@@ -7,12 +7,12 @@ use serde_json::Value as Json;
 
 /// Converts a JSON object to a field table. Each JSON type becomes the corresponding field type,
 /// and `null` becomes void. The error names the key.
-pub fn table_of(object: &serde_json::Map<String, Json>) -> Result<Table, String> {
-    table_of_fields(object.iter().map(|(key, value)| (key.as_str(), value)))
+pub fn table_from_json(object: &serde_json::Map<String, Json>) -> Result<Table, String> {
+    table_from_json_fields(object.iter().map(|(key, value)| (key.as_str(), value)))
 }
 
-/// Converts JSON fields to a field table as [`table_of`] does, and keeps their order.
-pub fn table_of_fields<'a>(
+/// Converts JSON fields to a field table as [`table_from_json`] does, and keeps their order.
+pub fn table_from_json_fields<'a>(
     fields: impl Iterator<Item = (&'a str, &'a Json)>,
 ) -> Result<Table, String> {
     let mut content = Vec::new();
@@ -27,7 +27,7 @@ pub fn table_of_fields<'a>(
 }
 
 /// Converts a JSON value to a table with one unnamed field, from which a [`Value`] can be borrowed.
-pub fn field_of(value: &Json) -> Result<Table, String> {
+pub fn field_from_json(value: &Json) -> Result<Table, String> {
     let mut content = Vec::new();
     content.put_short_string(b"");
     write_json(&mut content, value)?;
@@ -56,14 +56,14 @@ fn write_json(out: &mut Vec<u8>, value: &Json) -> Result<(), String> {
         }
         Json::Object(object) => {
             out.put_u8(b'F');
-            out.put_long_string(table_of(object)?.as_bytes());
+            out.put_long_string(table_from_json(object)?.as_bytes());
         }
     }
     Ok(())
 }
 
 /// A value of a field table as JSON. Bytes that are not UTF-8 are escaped.
-pub fn json_of_value(value: Value<'_>) -> Json {
+pub fn value_to_json(value: Value<'_>) -> Json {
     match value {
         Value::Void => Json::Null,
         Value::Bool(flag) => flag.into(),
@@ -79,9 +79,9 @@ pub fn json_of_value(value: Value<'_>) -> Json {
         Value::Timestamp(seconds) => seconds.into(),
         Value::Decimal(scale, digits) => (f64::from(digits) / 10_f64.powi(scale.into())).into(),
         Value::LongString(bytes) | Value::Binary(bytes) => text_of(bytes).into(),
-        Value::Array(items) => items.map(json_of_value).collect(),
+        Value::Array(items) => items.map(value_to_json).collect(),
         Value::Table(fields) => fields
-            .map(|(key, value)| (text_of(key), json_of_value(value)))
+            .map(|(key, value)| (text_of(key), value_to_json(value)))
             .collect(),
     }
 }

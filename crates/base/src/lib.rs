@@ -32,4 +32,4 @@ pub mod transport;
 pub mod trunk;
 pub mod websocket;
 
-pub use secret::{Secret, masked};
+pub use secret::{Secret, mask_uri_passwords};

@@ -9,12 +9,12 @@ use crate::text_file::Text;
 
 /// A line of a file.
 #[derive(Clone, Copy, Debug)]
-pub struct Place<'a> {
+pub struct LineLocation<'a> {
     file: &'a Path,
     line: usize,
 }
 
-impl Place<'_> {
+impl LineLocation<'_> {
     /// Logs a warning about the line. Text from the file belongs in `fields`.
     pub fn warn(self, message: &str, fields: &[log::Field<'_>]) {
         let file = self.file.display();
@@ -28,7 +28,7 @@ impl Place<'_> {
 pub fn read_lines<'a>(
     setting: &str,
     path: &'a Path,
-    mut visit: impl FnMut(&str, Place<'a>) -> Result<(), String>,
+    mut visit: impl FnMut(&str, LineLocation<'a>) -> Result<(), String>,
 ) -> Result<(), String> {
     if path.as_os_str().is_empty() {
         return Ok(());
@@ -37,16 +37,17 @@ pub fn read_lines<'a>(
     let bytes = std::fs::read(path).map_err(|error| {
         format!("{file}: cannot read the file: {error}; set {setting} to a readable file")
     })?;
-    for entry in Text::decode(&bytes).entries() {
+    for entry in Text::decode(&bytes).content_lines() {
         let (line, text) = entry.map_err(|error| format!("{file}:{}: {error}", error.line))?;
-        visit(text, Place { file: path, line }).map_err(|what| format!("{file}:{line}: {what}"))?;
+        visit(text, LineLocation { file: path, line })
+            .map_err(|what| format!("{file}:{line}: {what}"))?;
     }
     Ok(())
 }
 
 /// Finds the first invisible or space-like character, and returns its code, such as `U+00A0`. One
 /// between two visible non-ASCII characters is ignored, because scripts and emoji need joiners.
-pub fn invisible_character(text: &str) -> Option<String> {
+pub fn find_invisible_character(text: &str) -> Option<String> {
     let mut characters = text.chars().peekable();
     let mut previous = None;
     while let Some(character) = characters.next() {

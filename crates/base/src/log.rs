@@ -22,7 +22,7 @@ use menzil_model::{ConnectionId, Escaped, Name, Position, text_of};
 use serde_json::Value;
 use tracing::Level;
 
-pub use subscriber::{follow, level, set_level};
+pub use subscriber::{level, set_level, subscribe};
 
 use crate::config::{LogLevel, Settings};
 
@@ -174,7 +174,7 @@ pub fn debug(message: &str, fields: &[Field<'_>]) {
     event::emit(Level::DEBUG, message, fields);
 }
 
-pub fn name(level: LogLevel) -> &'static str {
+pub fn level_name(level: LogLevel) -> &'static str {
     match level {
         LogLevel::Error => "error",
         LogLevel::Warn => "warn",
@@ -184,7 +184,11 @@ pub fn name(level: LogLevel) -> &'static str {
 }
 
 fn as_text(time: &str, level: LogLevel, message: &str, fields: &[Field<'_>]) -> String {
-    let mut line = format!("{time} {:5} {}", name(level), Escaped(message.as_bytes()));
+    let mut line = format!(
+        "{time} {:5} {}",
+        level_name(level),
+        Escaped(message.as_bytes())
+    );
     for (key, value) in fields {
         let value = Escaped(value.text().as_bytes()).to_string();
         let bare = !value.is_empty() && !value.contains([' ', '"', '=']);
@@ -200,7 +204,11 @@ fn as_text(time: &str, level: LogLevel, message: &str, fields: &[Field<'_>]) -> 
 
 fn as_json(time: &str, level: LogLevel, message: &str, fields: &[Field<'_>]) -> String {
     let mut object = serde_json::Map::new();
-    for (key, value) in [("time", time), ("level", name(level)), ("message", message)] {
+    for (key, value) in [
+        ("time", time),
+        ("level", level_name(level)),
+        ("message", message),
+    ] {
         object.insert(key.to_owned(), value.into());
     }
     for (key, value) in fields {
@@ -210,7 +218,7 @@ fn as_json(time: &str, level: LogLevel, message: &str, fields: &[Field<'_>]) -> 
 }
 
 /// Formats milliseconds since 1970 as `2026-11-30T16:10:14.123Z`. Years may exceed four digits.
-pub fn timestamp(millis: u64) -> String {
+pub fn format_timestamp(millis: u64) -> String {
     // `humantime` fails after the year 9999, which a client can reach by choosing a long message
     // delay. The calendar repeats every 400 years (146,097 days), so format the time within its
     // cycle and add the whole cycles to the year.
@@ -298,18 +306,39 @@ mod tests {
 
     #[test]
     fn timestamps_are_those_of_the_calendar() {
-        assert_eq!(timestamp(0), "1970-01-01T00:00:00.000Z");
-        assert_eq!(timestamp(951_782_400_000), "2000-02-29T00:00:00.000Z");
-        assert_eq!(timestamp(1_796_055_014_123), "2026-11-30T16:10:14.123Z");
-        assert_eq!(timestamp(4_107_542_399_999), "2100-02-28T23:59:59.999Z");
+        assert_eq!(format_timestamp(0), "1970-01-01T00:00:00.000Z");
+        assert_eq!(
+            format_timestamp(951_782_400_000),
+            "2000-02-29T00:00:00.000Z"
+        );
+        assert_eq!(
+            format_timestamp(1_796_055_014_123),
+            "2026-11-30T16:10:14.123Z"
+        );
+        assert_eq!(
+            format_timestamp(4_107_542_399_999),
+            "2100-02-28T23:59:59.999Z"
+        );
     }
 
     #[test]
     fn timestamps_continue_after_the_year_9999() {
-        assert_eq!(timestamp(12_622_780_799_999), "2369-12-31T23:59:59.999Z");
-        assert_eq!(timestamp(12_622_780_800_000), "2370-01-01T00:00:00.000Z");
-        assert_eq!(timestamp(253_402_300_799_999), "9999-12-31T23:59:59.999Z");
-        assert_eq!(timestamp(253_402_300_800_000), "10000-01-01T00:00:00.000Z");
-        assert_eq!(timestamp(u64::MAX), "584556019-04-03T14:25:51.615Z");
+        assert_eq!(
+            format_timestamp(12_622_780_799_999),
+            "2369-12-31T23:59:59.999Z"
+        );
+        assert_eq!(
+            format_timestamp(12_622_780_800_000),
+            "2370-01-01T00:00:00.000Z"
+        );
+        assert_eq!(
+            format_timestamp(253_402_300_799_999),
+            "9999-12-31T23:59:59.999Z"
+        );
+        assert_eq!(
+            format_timestamp(253_402_300_800_000),
+            "10000-01-01T00:00:00.000Z"
+        );
+        assert_eq!(format_timestamp(u64::MAX), "584556019-04-03T14:25:51.615Z");
     }
 }

@@ -14,8 +14,8 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use crate::config::{LogLevel, Settings};
-use crate::http_client::{self, Failure, HttpClient};
-use crate::log::{Field, name};
+use crate::http_client::{self, HttpClient, RequestError};
+use crate::log::{Field, level_name};
 use crate::spans::{self, Span};
 use crate::{entropy, host, tls};
 
@@ -28,7 +28,7 @@ enum Item {
 }
 
 /// Starts the thread that exports the log to `log_otlp_url`.
-pub fn start(settings: &Settings) -> Result<(), String> {
+pub fn start_log_exporter(settings: &Settings) -> Result<(), String> {
     let send = connect(settings, "log_otlp_url", &settings.log_otlp_url, "LOGS")?;
     let (sender, items) = sync_channel(QUEUED_ITEMS_MAX);
     spawn(move || export(&items, send))?;
@@ -37,7 +37,7 @@ pub fn start(settings: &Settings) -> Result<(), String> {
 }
 
 /// Starts to export the spans of [`spans::export`].
-pub fn start_spans(settings: &Settings) -> Result<(), String> {
+pub fn start_span_exporter(settings: &Settings) -> Result<(), String> {
     let send = connect(
         settings,
         "trace_otlp_url",
@@ -59,8 +59,8 @@ fn connect(
     setting: &'static str,
     url: &str,
     signal: &str,
-) -> Result<impl Fn(String) -> Result<(), Failure> + use<>, String> {
-    let url = http_client::url(setting, url)?;
+) -> Result<impl Fn(String) -> Result<(), RequestError> + use<>, String> {
+    let url = http_client::parse_url(setting, url)?;
     let mut client = HttpClient::direct(tls::collector_config(settings)?);
     client.headers = headers(settings, signal)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -124,7 +124,7 @@ fn invalid_header(source: &str, number: usize) -> String {
 }
 
 /// Queues a log line for export. The line is dropped if the queue is full.
-pub fn post(since_1970: Duration, level: LogLevel, message: &str, fields: &[Field<'_>]) {
+pub fn export_log_line(since_1970: Duration, level: LogLevel, message: &str, fields: &[Field<'_>]) {
     let Some(queue) = LOG_QUEUE.get() else {
         return;
     };
@@ -138,7 +138,7 @@ pub fn post(since_1970: Duration, level: LogLevel, message: &str, fields: &[Fiel
     let _ = queue.try_send(Item::Record(json!({
         "timeUnixNano": since_1970.as_nanos().to_string(),
         "severityNumber": severity,
-        "severityText": name(level),
+        "severityText": level_name(level),
         "body": {"stringValue": message},
         "attributes": attributes(fields),
     })));
@@ -154,7 +154,7 @@ pub fn flush() {
     }
 }
 
-fn export(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), Failure>) {
+fn export(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), RequestError>) {
     let resource = resource();
     let mut is_failing = false;
     for first in items {
@@ -187,7 +187,7 @@ fn export(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), Failure>) 
     }
 }
 
-fn export_spans(batches: &Receiver<Vec<Span>>, send: impl Fn(String) -> Result<(), Failure>) {
+fn export_spans(batches: &Receiver<Vec<Span>>, send: impl Fn(String) -> Result<(), RequestError>) {
     let resource = resource();
     let mut is_failing = false;
     for batch in batches {

@@ -5,7 +5,7 @@ mod mosquitto;
 mod scram;
 mod stored;
 
-pub use hash::{Memory, PasswordHash};
+pub use hash::{HashMemory, PasswordHash};
 pub use mosquitto::MosquittoHash;
 pub use scram::ScramKeys;
 pub use stored::{Hashing, StoredPassword};

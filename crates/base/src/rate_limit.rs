@@ -16,13 +16,13 @@ struct Usage {
 
 impl RateLimiter {
     /// Counts a line, and returns whether it may be written.
-    pub fn take(&self, uptime_ms: u64) -> bool {
-        self.take_over(1, uptime_ms)
+    pub fn try_acquire(&self, uptime_ms: u64) -> bool {
+        self.try_acquire_with_period(1, uptime_ms)
     }
 
-    /// Like [`RateLimiter::take`], with a period of `seconds`. The average rate is the same, but
+    /// Like [`RateLimiter::try_acquire`], with a period of `seconds`. The average rate is the same, but
     /// longer bursts pass.
-    pub fn take_over(&self, seconds: u32, uptime_ms: u64) -> bool {
+    pub fn try_acquire_with_period(&self, seconds: u32, uptime_ms: u64) -> bool {
         let mut usage = self.0.lock();
         let period = uptime_ms / 1000 / u64::from(seconds);
         if usage.period != period {

@@ -35,7 +35,7 @@ impl Drop for Secret {
 
 /// Masks the passwords of a URI that is quoted in an error message: the one after the user name,
 /// and the query parameter `password`.
-pub fn masked(text: &str) -> String {
+pub fn mask_uri_passwords(text: &str) -> String {
     let text = mask_login_password(text).unwrap_or_else(|| text.to_owned());
     let mut parts = text.split("password=");
     let mut masked = parts.next().unwrap_or_default().to_owned();
@@ -80,18 +80,18 @@ mod tests {
     #[test]
     fn only_the_password_of_a_quoted_uri_is_masked() {
         assert_eq!(
-            masked(r#"string "amqp://u:a@\"b@h:1", expected a map"#),
+            mask_uri_passwords(r#"string "amqp://u:a@\"b@h:1", expected a map"#),
             r#"string "amqp://u:***@h:1", expected a map"#
         );
         assert_eq!(
-            masked(r#""amqps://u:a@h?password=b&depth=1&password=c", not a map"#),
+            mask_uri_passwords(r#""amqps://u:a@h?password=b&depth=1&password=c", not a map"#),
             r#""amqps://u:***@h?password=***&depth=1&password=***", not a map"#
         );
         for text in [
             r#""amqp://u@h:1""#,
             r#""x": write amqp://USER:PASSWORD@HOST"#,
         ] {
-            assert_eq!(masked(text), text);
+            assert_eq!(mask_uri_passwords(text), text);
         }
     }
 

@@ -19,7 +19,7 @@ pub struct Span {
 }
 
 /// Whether `trace_otlp_url` is in effect.
-pub fn is_exported() -> bool {
+pub fn is_export_enabled() -> bool {
     EXPORTER.get().is_some()
 }
 

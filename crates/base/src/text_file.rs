@@ -18,12 +18,12 @@ pub struct Text<'a> {
 
 /// A line that is neither UTF-8 nor UTF-16. It is displayed without its number.
 #[derive(Debug, PartialEq, Eq)]
-pub struct NotText {
+pub struct EncodingError {
     /// The line number, starting at 1.
     pub line: usize,
 }
 
-impl fmt::Display for NotText {
+impl fmt::Display for EncodingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the line is not valid UTF-8 text; save the whole file as UTF-8")
     }
@@ -58,17 +58,17 @@ impl<'a> Text<'a> {
     }
 
     /// The text, with U+FFFD in place of what could not be decoded.
-    pub fn lossy(&self) -> &str {
+    pub fn as_str_lossy(&self) -> &str {
         &self.text
     }
 
     /// Returns the text, or an error if any of it could not be decoded. Use it for formats without
     /// comments.
-    pub fn strict(self) -> Result<Cow<'a, str>, NotText> {
+    pub fn into_valid_text(self) -> Result<Cow<'a, str>, EncodingError> {
         if !self.is_intact(&self.text) {
             let before = self.text.lines().take_while(|line| self.is_intact(line));
             let line = before.count() + 1;
-            return Err(NotText { line });
+            return Err(EncodingError { line });
         }
         Ok(self.text)
     }
@@ -84,7 +84,7 @@ impl<'a> Text<'a> {
     ///
     /// An undecodable line is an error. So is a comment that contains NUL, because that indicates
     /// mixed encodings, which could hide an entry.
-    pub fn entries(&self) -> impl Iterator<Item = Result<(usize, &str), NotText>> {
+    pub fn content_lines(&self) -> impl Iterator<Item = Result<(usize, &str), EncodingError>> {
         (1..)
             .zip(self.text.lines().map(str::trim_ascii))
             .filter(|(_, text)| !text.is_empty() && (!text.starts_with('#') || text.contains('\0')))
@@ -92,7 +92,7 @@ impl<'a> Text<'a> {
                 if self.is_intact(text) {
                     Ok((line, text))
                 } else {
-                    Err(NotText { line })
+                    Err(EncodingError { line })
                 }
             })
     }
@@ -130,10 +130,10 @@ mod tests {
         text.encode_utf16().flat_map(unit).collect()
     }
 
-    fn entries(bytes: &[u8]) -> Result<Vec<(usize, String)>, NotText> {
+    fn entries(bytes: &[u8]) -> Result<Vec<(usize, String)>, EncodingError> {
         let text = Text::decode(bytes);
         let owned = |(line, entry): (usize, &str)| (line, entry.to_owned());
-        text.entries().map(|entry| entry.map(owned)).collect()
+        text.content_lines().map(|entry| entry.map(owned)).collect()
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
                 let text = format!("{mark}{}", CLEAN.replace('\n', ending));
                 let little = utf_16(&text, u16::to_le_bytes);
                 for bytes in [little, utf_16(&text, u16::to_be_bytes), text.into_bytes()] {
-                    assert_eq!(Text::decode(&bytes).strict().unwrap(), CLEAN);
+                    assert_eq!(Text::decode(&bytes).into_valid_text().unwrap(), CLEAN);
                 }
             }
         }
@@ -153,18 +153,24 @@ mod tests {
     fn latin_1_is_tolerated_only_in_comments() {
         let expected = vec![(2, "user ada".to_owned())];
         assert_eq!(entries(b"# K\xfcche\n user ada \n"), Ok(expected));
-        assert_eq!(entries(b"#\n\nuser \xe5da\n"), Err(NotText { line: 3 }));
-        assert_eq!(Text::decode(b"\n# \xfc").strict(), Err(NotText { line: 2 }));
+        assert_eq!(
+            entries(b"#\n\nuser \xe5da\n"),
+            Err(EncodingError { line: 3 })
+        );
+        assert_eq!(
+            Text::decode(b"\n# \xfc").into_valid_text(),
+            Err(EncodingError { line: 2 })
+        );
     }
 
     #[test]
     fn mixed_encodings_are_refused() {
         let wide = utf_16("user bob\r\n", u16::to_le_bytes);
         let appended = [b"user ada\n", &wide[..]].concat();
-        assert_eq!(entries(&appended), Err(NotText { line: 2 }));
+        assert_eq!(entries(&appended), Err(EncodingError { line: 2 }));
         for narrow in ["user ada\n", "user adam\n"] {
             let appended = [&wide[..], narrow.as_bytes()].concat();
-            assert_eq!(entries(&appended), Err(NotText { line: 2 }));
+            assert_eq!(entries(&appended), Err(EncodingError { line: 2 }));
         }
     }
 }

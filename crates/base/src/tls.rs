@@ -29,33 +29,33 @@ pub use certificate::Certificate;
 pub use client::ClientOptions;
 #[cfg(feature = "otlp")]
 pub(crate) use client::collector_config;
-pub use details::Details;
+pub use details::TlsDetails;
 pub use failure::describe_failure;
 pub use link::LinkTls;
-pub(crate) use material::Material;
-pub use menzil_tls::{Watch, allow_expired_ca, cas_in_use, is_expired_ca_allowed};
+pub(crate) use material::ListenerConfigs;
+pub use menzil_tls::{CaTracker, allow_expired_ca, cas_in_use, is_expired_ca_allowed};
 pub(crate) use pem::PemFile;
-pub use records::Records;
+pub use records::RecordLayer;
 
 use crate::config::{LoginField, Settings};
 use crate::log;
 
 /// The current TLS configuration of the listeners. It is empty if no listener uses TLS.
-pub struct Tls(Mutex<Option<Arc<Material>>>);
+pub struct Tls(Mutex<Option<Arc<ListenerConfigs>>>);
 
 impl Tls {
     /// Reads the files, if some listener needs them, and applies `tls_allow_expired_ca`.
     pub fn new(settings: &Settings) -> Result<Self, String> {
         allow_expired_ca(settings.tls_allow_expired_ca);
         let material = if settings.has_tls() {
-            Some(Arc::new(Material::load(settings)?))
+            Some(Arc::new(ListenerConfigs::load(settings)?))
         } else {
             None
         };
         Ok(Self(Mutex::new(material)))
     }
 
-    fn material(&self) -> Option<Arc<Material>> {
+    fn material(&self) -> Option<Arc<ListenerConfigs>> {
         self.0.lock().clone()
     }
 
@@ -85,14 +85,14 @@ impl Tls {
 
     /// Loads the configuration for new settings without applying it. This is the step of a reload
     /// that can fail.
-    pub fn prepare(&self, settings: &Settings) -> Result<Option<Material>, String> {
+    pub fn prepare(&self, settings: &Settings) -> Result<Option<ListenerConfigs>, String> {
         self.material()
-            .map(|material| material.reloaded(settings))
+            .map(|material| material.reload(settings))
             .transpose()
     }
 
     /// Applies the configuration that [`Tls::prepare`] has loaded.
-    pub fn replace(&self, prepared: Option<Material>) {
+    pub fn replace(&self, prepared: Option<ListenerConfigs>) {
         *self.0.lock() = prepared.map(Arc::new);
     }
 
@@ -101,7 +101,7 @@ impl Tls {
         let Some(old) = self.material() else {
             return Ok(());
         };
-        let Some(new) = old.renewed()? else {
+        let Some(new) = old.reload_changed()? else {
             return Ok(());
         };
         // If a reload has replaced the configuration meanwhile, keep that one: its settings are

@@ -35,7 +35,7 @@ pub enum Substitution {
 
 impl Pattern {
     /// Parses a filter of the settings, whose placeholders are `{client_id}` and `{username}`.
-    pub fn of_settings(text: &str) -> Result<Self, String> {
+    pub fn from_settings(text: &str) -> Result<Self, String> {
         let pattern = Self::read(
             text,
             &[
@@ -53,7 +53,7 @@ impl Pattern {
     }
 
     /// Parses a filter of mosquitto, whose placeholders are `%c` and `%u`.
-    pub fn of_acl(text: &str) -> Result<Self, String> {
+    pub fn from_acl(text: &str) -> Result<Self, String> {
         Self::read(
             text,
             &[("%c", Placeholder::ClientId), ("%u", Placeholder::User)],
@@ -61,7 +61,7 @@ impl Pattern {
     }
 
     /// Parses a filter without placeholders.
-    pub fn plain(text: &str) -> Result<Self, String> {
+    pub fn without_placeholders(text: &str) -> Result<Self, String> {
         Self::read(text, &[])
     }
 
@@ -100,7 +100,7 @@ impl Pattern {
     }
 
     /// Replaces the placeholders by a client's identifier and user name.
-    pub fn fill(&self, client_id: &[u8], user: Option<&[u8]>) -> Substitution {
+    pub fn substitute(&self, client_id: &[u8], user: Option<&[u8]>) -> Substitution {
         if self.placeholders.is_empty() {
             return Substitution::Exact(self.tail.clone());
         }
@@ -165,11 +165,11 @@ mod tests {
     #[test]
     fn a_pattern_must_be_a_valid_topic_filter() {
         for text in ["#", "+", "/", "a//b", "+/a/+/#", "$SYS/#", "a\tb"] {
-            assert!(Pattern::plain(text).is_ok(), "{text:?}");
+            assert!(Pattern::without_placeholders(text).is_ok(), "{text:?}");
         }
         let too_long = "a".repeat(65_536);
         for text in ["", "#/", "#/a", "a#", "a/+b", "++", "a\0", &too_long] {
-            assert!(Pattern::plain(text).is_err(), "{text:?}");
+            assert!(Pattern::without_placeholders(text).is_err(), "{text:?}");
         }
     }
 
@@ -191,11 +191,14 @@ mod tests {
             ("a/%c/y", "+", Substitution::Widened("a/#".into())),
             ("%c/y", "$SYS", Substitution::Widened("#".into())),
         ] {
-            let pattern = Pattern::of_acl(text).unwrap();
-            assert_eq!(pattern.fill(client_id.as_bytes(), Some(b"ada")), filled);
+            let pattern = Pattern::from_acl(text).unwrap();
+            assert_eq!(
+                pattern.substitute(client_id.as_bytes(), Some(b"ada")),
+                filled
+            );
         }
         assert_eq!(
-            Pattern::of_acl("%u").unwrap().fill(b"c", None),
+            Pattern::from_acl("%u").unwrap().substitute(b"c", None),
             Substitution::NoUser
         );
     }

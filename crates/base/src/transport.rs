@@ -18,8 +18,8 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::server::TlsStream;
 
 use crate::config::LoginField;
-use crate::tls::Records;
-use crate::trunk::{Ending, Substream};
+use crate::tls::RecordLayer;
+use crate::trunk::{InputEnd, Substream};
 
 /// HTTP headers that show that a request came through a reverse proxy.
 pub const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
@@ -42,7 +42,7 @@ pub enum Writer {
     Socket {
         socket: OwnedWriteHalf,
         /// The TLS record layer, which the reader also uses, or `None` for plain TCP.
-        records: Option<Box<Records>>,
+        records: Option<Box<RecordLayer>>,
     },
     Tunnel(Substream),
 }
@@ -53,7 +53,10 @@ impl Stream {
             Self::Plain(socket) => split(socket, None),
             Self::Tls(stream, login_field) => {
                 let (socket, connection) = stream.into_inner();
-                split(socket, Some(Records::new(connection.into(), login_field)))
+                split(
+                    socket,
+                    Some(RecordLayer::new(connection.into(), login_field)),
+                )
             }
             Self::Tunnel(substream) => (Reader(None), Writer::Tunnel(substream)),
         }
@@ -73,11 +76,11 @@ pub fn split_outgoing(stream: tokio_rustls::client::TlsStream<TcpStream>) -> (Re
     let (socket, connection) = stream.into_inner();
     split(
         socket,
-        Some(Records::new(connection.into(), LoginField::default())),
+        Some(RecordLayer::new(connection.into(), LoginField::default())),
     )
 }
 
-fn split(socket: TcpStream, records: Option<Records>) -> (Reader, Writer) {
+fn split(socket: TcpStream, records: Option<RecordLayer>) -> (Reader, Writer) {
     let (reader, socket) = socket.into_split();
     let records = records.map(Box::new);
     (Reader(Some(reader)), Writer::Socket { socket, records })
@@ -96,7 +99,7 @@ impl Reader {
         bytes_max: usize,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        match (&mut self.0, writer.records()) {
+        match (&mut self.0, writer.record_layer()) {
             (Some(socket), Some(records)) => records.poll_read(cx, socket, bytes_max, buffer),
             _ => self.poll_read_raw(cx, writer, buffer.get_mut(..bytes_max).unwrap_or_default()),
         }
@@ -167,7 +170,7 @@ impl Writer {
 
     /// The TLS record layer, if this is a socket that uses TLS.
     #[inline]
-    pub fn records(&self) -> Option<&Records> {
+    pub fn record_layer(&self) -> Option<&RecordLayer> {
         match self {
             Self::Socket { records, .. } => records.as_deref(),
             Self::Tunnel(_) => None,
@@ -178,10 +181,10 @@ impl Writer {
     /// plain TCP.
     pub fn is_closed_by_peer(&self) -> bool {
         match self {
-            Self::Socket { records, .. } => {
-                records.as_deref().is_some_and(Records::is_closed_by_peer)
-            }
-            Self::Tunnel(substream) => substream.ending() == Some(Ending::Closed),
+            Self::Socket { records, .. } => records
+                .as_deref()
+                .is_some_and(RecordLayer::is_closed_by_peer),
+            Self::Tunnel(substream) => substream.input_end() == Some(InputEnd::Closed),
         }
     }
 }

@@ -29,7 +29,7 @@ use tokio::sync::Notify;
 use self::mux::Mux;
 use crate::combiner::Combiner;
 
-pub use substream::{Corked, Ending, Substream};
+pub use substream::{CorkGuard, InputEnd, Substream};
 
 /// This much queued output is written at once, because waiting for more would save little.
 const BATCH_BYTES: usize = 32 << 10;
@@ -72,7 +72,7 @@ struct State {
     mux: Mux,
     /// The trunk's task is going to write.
     is_deferred: bool,
-    /// The number of [`Corked`] guards.
+    /// The number of [`CorkGuard`] guards.
     corks: usize,
     last_write: Instant,
     rapid_writes: u32,
@@ -125,7 +125,7 @@ impl Trunk {
             // Register before the check, so that a pong between the check and the wait is not
             // missed.
             pong_received.as_mut().enable();
-            if self.0.state.lock().mux.is_answered(ping) {
+            if self.0.state.lock().mux.is_ping_finished(ping) {
                 return;
             }
             pong_received.await;
@@ -161,10 +161,10 @@ impl Trunk {
     /// became ready, and writes any new output unless that is deferred or corked.
     fn update<T>(&self, work: impl FnOnce(&mut Mux) -> T) -> T {
         let mut state = self.0.state.lock();
-        let before = state.mux.output.queued();
+        let before = state.mux.output.end_position();
         let result = work(&mut state.mux);
         let should_write =
-            state.mux.output.queued() > before && state.should_write_now(&self.0.deferred);
+            state.mux.output.end_position() > before && state.should_write_now(&self.0.deferred);
         let wakers = state.mux.take_wakers();
         drop(state);
 
@@ -190,7 +190,9 @@ impl Trunk {
     /// Writes the queued output, or leaves it to the thread that is already writing or to the
     /// trunk's task.
     fn write(&self) {
-        self.0.combiner.enter(|| self.write_once(), || self.defer());
+        self.0
+            .combiner
+            .run_or_delegate(|| self.write_once(), || self.defer());
     }
 
     fn write_once(&self) {
@@ -220,7 +222,7 @@ impl Trunk {
             let count = wire.try_write(rest)?;
             sending.written += count;
             self.0.state.lock().last_write = Instant::now();
-            self.update(|mux| mux.advance(count));
+            self.update(|mux| mux.record_sent(count));
         }
         sending.written = 0;
         sending.bytes.clear();
@@ -241,9 +243,9 @@ impl Trunk {
 
 impl State {
     /// Decides whether the caller must write the queue now. If not, the trunk's task or a
-    /// [`Corked`] guard will write it.
+    /// [`CorkGuard`] guard will write it.
     fn should_write_now(&mut self, deferred: &Notify) -> bool {
-        if self.mux.output.waiting_bytes() >= BATCH_BYTES {
+        if self.mux.output.pending_bytes() >= BATCH_BYTES {
             return true;
         }
         if self.is_deferred || self.corks > 0 {

@@ -113,7 +113,7 @@ impl WebSocket {
     /// Returns the next event and advances `input` past it. Returns `None` if more input is needed.
     pub fn next<'b>(&mut self, input: &mut &'b mut [u8]) -> Option<WebSocketEvent<'b>> {
         match &mut self.state {
-            State::Request(handshake) => match handshake.take(input)? {
+            State::Request(handshake) => match handshake.read_request(input)? {
                 Ok(accepted) => {
                     self.non_local_reason = accepted.non_local_reason.map(String::into_boxed_str);
                     self.credentials = accepted.credentials;
@@ -133,7 +133,7 @@ impl WebSocket {
                 Ok(Event::Ping(payload)) => WebSocketEvent::Reply(WebSocketReply::Pong(payload)),
                 Ok(Event::Close(status, reason)) => WebSocketEvent::Close(
                     describe_close(status, &reason),
-                    WebSocketReply::Close(status.unwrap_or(NORMAL)),
+                    WebSocketReply::Close(status.unwrap_or(NORMAL_CLOSURE)),
                 ),
                 Err(error) => {
                     let reason = format!("WebSocket protocol error: {}", error.reason);
@@ -154,6 +154,6 @@ fn describe_close(status: Option<u16>, reason: &[u8]) -> String {
 }
 
 /// The status code for a normal closure (RFC 6455 §7.4.1).
-pub const NORMAL: u16 = 1000;
+pub const NORMAL_CLOSURE: u16 = 1000;
 /// The status code for an endpoint that is going away.
 pub const GOING_AWAY: u16 = 1001;

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use menzil_amqp1_codec::{Value, code, write_descriptor, write_list, write_map, write_value};
 
-use self::client::{Client, encoded, number};
+use self::client::{Client, encode_to_vec, value_as_u32};
 use crate::BenchError;
 use crate::cli;
 use crate::meter::Meter;
-use crate::numbers::count;
+use crate::numbers::to_u64;
 use crate::progress::Progress;
 use crate::report::{Row, render};
 
@@ -54,10 +54,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "NAME", default_value = "transient", hide_possible_values = true, value_parser = ["transient", "manual-ack", "confirm"])]
     scenario: String,
     /// Number of messages
-    #[arg(long, value_name = "N", default_value = "1M", value_parser = cli::count::<u32>(1, 1 << 30))]
+    #[arg(long, value_name = "N", default_value = "1M", value_parser = cli::count_parser::<u32>(1, 1 << 30))]
     messages: u32,
     /// Body size
-    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = cli::bytes(4, 100_000))]
+    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = cli::size_parser(4, 100_000))]
     size: usize,
     /// Declare a quorum queue
     #[arg(long)]
@@ -78,17 +78,17 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let (options, _) = cli::parse::<Options>(args)?;
     let address = format!("/queues/bench.{:x}", fastrand::u64(..));
     let kind = Value::string(if options.quorum { "quorum" } else { "classic" });
-    let arguments = encoded(|out| write_map(out, [(Value::string("x-queue-type"), kind)]));
-    let queue = encoded(|out| {
+    let arguments = encode_to_vec(|out| write_map(out, [(Value::string("x-queue-type"), kind)]));
+    let queue = encode_to_vec(|out| {
         write_map(
             out,
             [(Value::string("arguments"), Value::encoded(&arguments))],
         );
     });
-    Client::open(&options)?.manage("PUT", &address, Value::encoded(&queue))?;
+    Client::open(&options)?.send_management_request("PUT", &address, Value::encoded(&queue))?;
     let row = measure(&options, &address);
-    let deleted =
-        Client::open(&options).and_then(|client| client.manage("DELETE", &address, Value::Null));
+    let deleted = Client::open(&options)
+        .and_then(|client| client.send_management_request("DELETE", &address, Value::Null));
     let row = row?;
     deleted?;
     render(&[row], options.json)
@@ -106,7 +106,7 @@ fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
 
     // The value `u32::MAX` means that the publisher need not wait for the consumer.
     let received = AtomicU32::new(if confirms { u32::MAX } else { 0 });
-    let meter = Meter::of(options.pid, None)?;
+    let meter = Meter::start_for_broker(options.pid, None)?;
     std::thread::scope(|scope| {
         let publishing = scope.spawn(|| publish(options, &mut publisher, confirms, &received));
         let consumed = if confirms {
@@ -124,10 +124,10 @@ fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
 
     let done = u64::from(options.messages);
     Ok(Row {
-        setup: format!("{} B, AMQP 1.0", options.size),
+        load_description: format!("{} B, AMQP 1.0", options.size),
         unit: "messages",
-        done,
-        body_bytes: Some(done * count(options.size)),
+        completed: done,
+        body_bytes: Some(done * to_u64(options.size)),
         ..meter.stop()?.row(options.scenario.clone())
     })
 }
@@ -140,7 +140,7 @@ fn publish(
     confirms: bool,
     received: &AtomicU32,
 ) -> Result<(), BenchError> {
-    let mut message = encoded(|out| {
+    let mut message = encode_to_vec(|out| {
         // The first field of the header section is `durable`.
         write_list(out, code::HEADER, &[Value::Bool(confirms)]);
         write_descriptor(out, code::DATA);
@@ -153,7 +153,7 @@ fn publish(
         let is_full = confirms && client.sent - confirmed >= UNCONFIRMED;
         if client.sent == options.messages || is_full || !client.has_send_credit() {
             confirmed += read_accepted_count(client)?;
-            progress.count(
+            progress.show_count(
                 client.sent.into(),
                 Some(options.messages.into()),
                 "published",
@@ -174,10 +174,10 @@ fn publish(
 
 /// Waits for the next frame, and returns how many messages it accepts.
 fn read_accepted_count(client: &mut Client) -> Result<u32, BenchError> {
-    let (code::DISPOSITION, mut fields, _) = client.next("credit or outcomes")? else {
+    let (code::DISPOSITION, mut fields, _) = client.read_frame("credit or outcomes")? else {
         return Ok(0);
     };
-    let [_, first, last] = fields.fields().map(number);
+    let [_, first, last] = fields.fields().map(value_as_u32);
     // The outcome follows the fields `role`, `first`, `last` and `settled`.
     fields.nth(3);
     if !matches!(fields.next_composite(), Ok(Some((Some(code::ACCEPTED), _)))) {
@@ -202,10 +202,10 @@ fn consume(
     } else {
         SETTLED_CREDIT
     };
-    client.grant(0, credit)?;
+    client.grant_credit(0, credit)?;
     while client.received < options.messages {
         let expected = client.received.to_be_bytes();
-        let (code::TRANSFER, mut fields, message) = client.next("messages")? else {
+        let (code::TRANSFER, mut fields, message) = client.read_frame("messages")? else {
             continue;
         };
         if !message.ends_with(&expected) {
@@ -223,7 +223,7 @@ fn consume(
         }
         // Renew the credit and report progress well before the broker or the publisher has to wait.
         if client.received.is_multiple_of(credit.min(BACKLOG / 2) / 2) {
-            client.grant(0, credit)?;
+            client.grant_credit(0, credit)?;
             received.store(client.received, Ordering::Relaxed);
         }
     }

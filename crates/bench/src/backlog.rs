@@ -3,8 +3,8 @@
 
 use crate::BenchError;
 use crate::connection::Connection;
-use crate::engine::{AmqpEngine, Counts, Unit, Until};
-use crate::flow::{Participants, links, phase, setup, with_topology};
+use crate::engine::{AmqpEngine, CountedStage, Counts, StopCondition};
+use crate::flow::{Participants, connect_links, describe_load, measure_phase, with_topology};
 use crate::meter::Meter;
 use crate::options::Options;
 use crate::progress::Progress;
@@ -41,10 +41,10 @@ fn run(options: &Options, topology: &Topology, then: AfterStore) -> Result<Vec<R
 /// Publishes `messages` with confirms while no consumer is connected, and measures the broker's
 /// memory growth.
 fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, BenchError> {
-    let links = links(options, topology, Participants::Publishers)?;
+    let links = connect_links(options, topology, Participants::Publishers)?;
     let mut engine = AmqpEngine::new(links, 0, options.backlog_max);
     let mut progress = Progress::new("store", options.common.quiet);
-    let until = Until::Done(Counts {
+    let until = StopCondition::CountsReached(Counts {
         published: messages,
         confirmed: messages,
         ..Counts::default()
@@ -52,39 +52,45 @@ fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, B
 
     // The broker's memory is read again only after the connections have been closed.
     let meter = Meter::start(options)?;
-    let row = phase(&mut engine, options, until, Unit::Settled, &mut progress)?;
+    let row = measure_phase(
+        &mut engine,
+        options,
+        until,
+        CountedStage::Settled,
+        &mut progress,
+    )?;
     engine.close();
     let usage = meter
         .stop()?
-        .after_settling(SETTLE_TIME)?
+        .with_idle_memory(SETTLE_TIME)?
         .row(String::new());
 
     Ok(Row {
         scenario: format!("{}: store", options.scenario.name),
-        items_kept: Some(row.done),
+        items_kept: Some(row.completed),
         broker: usage.broker,
-        folder: usage.folder,
-        device_written: usage.device_written,
+        data_dir_size: usage.data_dir_size,
+        device_written_bytes: usage.device_written_bytes,
         ..row
     })
 }
 
 /// Consumes the `queued` messages from every queue that has a copy of them.
 fn drain(options: &Options, topology: &Topology, queued: u64) -> Result<Row, BenchError> {
-    let copies = if options.exchange.copies() {
+    let copies = if options.exchange.routes_to_all_queues() {
         topology.queue_count()
     } else {
         1
     };
-    let links = links(options, topology, Participants::Consumers)?;
+    let links = connect_links(options, topology, Participants::Consumers)?;
     let mut engine = AmqpEngine::new(links, copies, options.backlog_max);
     let mut progress = Progress::new("drain", options.common.quiet);
-    let until = Until::Done(Counts {
+    let until = StopCondition::CountsReached(Counts {
         delivered: queued * copies,
         ..Counts::default()
     });
-    let unit = Unit::Delivered(copies);
-    let row = phase(&mut engine, options, until, unit, &mut progress)?;
+    let unit = CountedStage::Delivered(copies);
+    let row = measure_phase(&mut engine, options, until, unit, &mut progress)?;
     engine.close();
     Ok(row)
 }
@@ -96,17 +102,17 @@ fn purge(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
     for index in 0..topology.queue_count() {
         let answer = connection.call(id::QUEUE_PURGE, id::QUEUE_PURGE_OK, |out| {
             out.extend_from_slice(wire::RESERVED);
-            wire::put_short(out, &topology.queue(index));
+            wire::put_short_string(out, &topology.queue(index));
             out.push(wire::NO_FLAGS);
         })?;
-        purged += u64::from(wire::Fields(&answer).u32().unwrap_or_default());
+        purged += u64::from(wire::FieldReader(&answer).u32().unwrap_or_default());
     }
     let reading = meter.stop()?;
     connection.close(&[]);
     Ok(Row {
-        setup: setup(options),
+        load_description: describe_load(options),
         unit: "messages",
-        done: purged,
+        completed: purged,
         ..reading.row(options.scenario.name.to_owned())
     })
 }

@@ -8,8 +8,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use crate::BenchError;
-use crate::cli::refuse;
-use crate::numbers::length;
+use crate::cli::usage_error;
+use crate::numbers::to_usize;
 
 const STALL_SECONDS: u64 = 30;
 const WRITE_BYTES: usize = 128 << 10;
@@ -27,7 +27,7 @@ pub(crate) struct Socket {
 impl Socket {
     pub(crate) fn connect(address: &str, default_port: u16) -> Result<Self, BenchError> {
         let Ok(host_and_port) = split_address(address, default_port) else {
-            return refuse("--connect expects HOST:PORT");
+            return usage_error("--connect expects HOST:PORT");
         };
         let socket = TcpStream::connect(host_and_port).map_err(|error| BenchError::Connect {
             address: address.to_owned(),
@@ -60,7 +60,7 @@ impl Socket {
             .read(4, awaited)?
             .first_chunk()
             .map_or(0, |size| u32::from_be_bytes(*size));
-        Ok(length(size.into()))
+        Ok(to_usize(size.into()))
     }
 
     /// Reads exactly `size` bytes. `awaited` describes them in the error after a timeout.

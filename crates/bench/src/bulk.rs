@@ -5,7 +5,7 @@
 use crate::BenchError;
 use crate::cli::Common;
 use crate::flow;
-use crate::options::{Acks, ExchangeKind, Options};
+use crate::options::{AckMode, ExchangeKind, Options};
 use crate::report::Row;
 
 const QUIET_BODY_BYTES: usize = 100;
@@ -38,7 +38,7 @@ fn quiet_options(options: &Options) -> Options {
         queue_count: 1,
         binding_count: 1,
         exchange: ExchangeKind::Default,
-        acks: Acks::Auto,
+        acks: AckMode::Auto,
         body_bytes: QUIET_BODY_BYTES,
         persistent: true,
         window: Some(1),

@@ -5,32 +5,32 @@ use crate::BenchError;
 use crate::connection::Connection;
 use crate::histogram::Histogram;
 use crate::meter::Meter;
-use crate::numbers::nanos;
+use crate::numbers::to_nanos;
 use crate::options::{ExchangeKind, Options};
 use crate::progress::Progress;
 use crate::report::{Latency, Row};
-use crate::scenario::Churned;
+use crate::scenario::ChurnResource;
 use crate::topology::Topology;
 use crate::wire::{self, id};
 use std::time::Instant;
 
 /// Runs the scenario. A creation and its removal count as one operation.
-pub(crate) fn measure(options: &Options, resource: Churned) -> Result<Vec<Row>, BenchError> {
-    let topology = Topology::of(options);
-    if resource == Churned::Bindings {
+pub(crate) fn measure(options: &Options, resource: ChurnResource) -> Result<Vec<Row>, BenchError> {
+    let topology = Topology::from_options(options);
+    if resource == ChurnResource::Bindings {
         topology.declare(options)?;
     }
     let row = run(options, &topology, resource);
     let deleted = match resource {
-        Churned::Bindings | Churned::Queues => topology.delete(options),
-        Churned::Connections | Churned::Channels => Ok(()),
+        ChurnResource::Bindings | ChurnResource::Queues => topology.delete(options),
+        ChurnResource::Connections | ChurnResource::Channels => Ok(()),
     };
     let row = row?;
     deleted?;
     Ok(vec![row])
 }
 
-fn run(options: &Options, topology: &Topology, resource: Churned) -> Result<Row, BenchError> {
+fn run(options: &Options, topology: &Topology, resource: ChurnResource) -> Result<Row, BenchError> {
     let mut connection = Connection::open(&options.target)?;
     let mut histogram = Histogram::new();
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
@@ -44,21 +44,21 @@ fn run(options: &Options, topology: &Topology, resource: Churned) -> Result<Row,
     while !is_finished(done) {
         let before = Instant::now();
         match resource {
-            Churned::Connections => Connection::open(&options.target)?.close(&[]),
-            Churned::Channels => {
+            ChurnResource::Connections => Connection::open(&options.target)?.close(&[]),
+            ChurnResource::Channels => {
                 // Channel 1 is already open, so channel 2 is used.
                 connection.open_channel(2)?;
                 connection.close_channel(2)?;
             }
-            Churned::Queues => declare_and_delete_queue(&mut connection, topology)?,
-            Churned::Bindings => {
+            ChurnResource::Queues => declare_and_delete_queue(&mut connection, topology)?,
+            ChurnResource::Bindings => {
                 topology.bind_non_matching(&mut connection, done..done + 1)?;
                 topology.unbind_non_matching(&mut connection, done)?;
             }
         }
-        histogram.record(nanos(before.elapsed()), 1);
+        histogram.record(to_nanos(before.elapsed()), 1);
         done += 1;
-        progress.count(done, options.common.message_count, resource.name());
+        progress.show_count(done, options.common.message_count, resource.name());
     }
 
     let reading = meter.stop()?;
@@ -73,10 +73,10 @@ fn run(options: &Options, topology: &Topology, resource: Churned) -> Result<Row,
     };
 
     Ok(Row {
-        setup: exchange,
+        load_description: exchange,
         unit: resource.name(),
-        done,
-        latency: Latency::of(&histogram),
+        completed: done,
+        latency: Latency::from_histogram(&histogram),
         ..reading.row(options.scenario.name.to_owned())
     })
 }
@@ -91,7 +91,7 @@ fn declare_and_delete_queue(
     })?;
     connection.call(id::QUEUE_DELETE, id::QUEUE_DELETE_OK, |out| {
         out.extend_from_slice(wire::RESERVED);
-        wire::put_short(out, &name);
+        wire::put_short_string(out, &name);
         out.push(wire::NO_FLAGS);
     })?;
     Ok(())

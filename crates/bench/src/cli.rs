@@ -61,10 +61,10 @@ pub(crate) struct Common {
     #[arg(long, value_name = "S", default_value = "0.5", value_parser = run_seconds)]
     pub(crate) warmup: Duration,
     /// End after N messages instead of after a time
-    #[arg(long = "messages", value_name = "N", value_parser = count::<u64>(1, 1_000_000_000_000))]
+    #[arg(long = "messages", value_name = "N", value_parser = count_parser::<u64>(1, 1_000_000_000_000))]
     pub(crate) message_count: Option<u64>,
     /// Report the CPU time and memory of this broker process
-    #[arg(long, value_parser = count::<u32>(1, u32::MAX.into()))]
+    #[arg(long, value_parser = count_parser::<u32>(1, u32::MAX.into()))]
     pub(crate) pid: Option<u32>,
     /// Report this data directory's size, and all writes to its disk
     #[arg(long, value_name = "DIR")]
@@ -80,10 +80,10 @@ pub(crate) struct Common {
 impl Common {
     pub(crate) fn check(&self) -> Result<(), BenchError> {
         if self.measured.is_zero() {
-            return refuse("--seconds must be greater than 0, such as 3 or 0.5");
+            return usage_error("--seconds must be greater than 0, such as 3 or 0.5");
         }
         match self.data_dir.as_ref().filter(|dir| !dir.is_dir()) {
-            Some(dir) => refuse(format!("--data-dir {} is not a directory", dir.display())),
+            Some(dir) => usage_error(format!("--data-dir {} is not a directory", dir.display())),
             None => Ok(()),
         }
     }
@@ -112,7 +112,7 @@ pub(crate) fn parse<T: Parser>(args: &[String]) -> Result<(T, ArgMatches), Bench
         {
             error.insert(ContextKind::SuggestedArg, ContextValue::String(option));
         }
-        refuse(error.to_string().trim_start_matches("error: ").trim_end())
+        usage_error(error.to_string().trim_start_matches("error: ").trim_end())
     })
 }
 
@@ -128,7 +128,7 @@ fn suggestion(command: &Command, word: &str) -> Option<String> {
 }
 
 /// The long names of the options that the user gave.
-pub(crate) fn given<T: Parser>(matches: &ArgMatches) -> Vec<String> {
+pub(crate) fn explicit_options<T: Parser>(matches: &ArgMatches) -> Vec<String> {
     T::command()
         .get_arguments()
         .filter(|arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine))
@@ -137,12 +137,12 @@ pub(crate) fn given<T: Parser>(matches: &ArgMatches) -> Vec<String> {
 }
 
 /// Whether a space-separated list of option names contains `name`.
-pub(crate) fn listed(names: &str, name: &str) -> bool {
+pub(crate) fn contains_option(names: &str, name: &str) -> bool {
     names.split(' ').any(|listed_name| listed_name == name)
 }
 
 /// Returns a usage error with the message `text`.
-pub(crate) fn refuse<T>(text: impl Into<String>) -> Result<T, BenchError> {
+pub(crate) fn usage_error<T>(text: impl Into<String>) -> Result<T, BenchError> {
     Err(BenchError::Usage(text.into()))
 }
 
@@ -169,7 +169,7 @@ pub(crate) fn after_help<K>(scenarios: &[Scenario<K>]) -> String {
 }
 
 /// A parser for `1000`, `1_000`, `1k` and `1M`.
-pub(crate) fn count<T: TryFrom<u64>>(
+pub(crate) fn count_parser<T: TryFrom<u64>>(
     min: u64,
     max: u64,
 ) -> impl Fn(&str) -> Result<T, String> + Clone {
@@ -177,7 +177,7 @@ pub(crate) fn count<T: TryFrom<u64>>(
 }
 
 /// A parser for a size, such as `1024`, `2k` (2,048) or `1MB`.
-pub(crate) fn bytes(min: u64, max: u64) -> impl Fn(&str) -> Result<usize, String> + Clone {
+pub(crate) fn size_parser(min: u64, max: u64) -> impl Fn(&str) -> Result<usize, String> + Clone {
     move |text| check_range(size::parse(text, Kilobyte::Decimal).ok(), min, max)
 }
 
@@ -198,14 +198,14 @@ fn check_range<T: TryFrom<u64>>(value: Option<u64>, min: u64, max: u64) -> Resul
         .ok_or_else(|| format!("expected an integer from {min} to {max}"))
 }
 
-pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
+pub(crate) fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
     duration::parse(text, duration::Options::SECONDS)
         .map_err(|_| "expected a number of seconds, such as 3 or 0.5")
 }
 
 /// Parses the duration of a measurement or warm-up, which may be at most one day.
 fn run_seconds(text: &str) -> Result<Duration, &'static str> {
-    let time = seconds(text)?;
+    let time = parse_seconds(text)?;
     if time > Duration::from_hours(24) {
         return Err("expected at most 86400 seconds");
     }
@@ -213,7 +213,7 @@ fn run_seconds(text: &str) -> Result<Duration, &'static str> {
 }
 
 #[cfg(test)]
-pub(crate) fn split(line: &str) -> Vec<String> {
+pub(crate) fn split_arguments(line: &str) -> Vec<String> {
     line.split_whitespace().map(str::to_owned).collect()
 }
 
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn numbers_may_be_written_short() {
         assert_eq!(parse_count("10k"), Some(10_000));
-        assert_eq!(bytes(0, u64::MAX)("1M"), Ok(1 << 20));
+        assert_eq!(size_parser(0, u64::MAX)("1M"), Ok(1 << 20));
         assert_eq!(parse_count("1_000"), Some(1000));
         assert_eq!(parse_count("99999999999999999999"), None);
         assert_eq!(parse_count("18446744073709551615k"), None);
@@ -244,7 +244,9 @@ mod tests {
             ("mqtt --uri x", "--connect"),
             ("mqtt --windw 1", "--window"),
         ] {
-            let text = crate::report(split(line)).unwrap_err().to_string();
+            let text = crate::report(split_arguments(line))
+                .unwrap_err()
+                .to_string();
             assert!(text.contains(&format!("exists: '{option}'")), "{text}");
         }
     }

@@ -5,7 +5,7 @@
 use crate::BenchError;
 use crate::stream::Stream;
 use crate::uri::Target;
-use crate::wire::{self, Fields, Frame, Kind, Publish, id};
+use crate::wire::{self, FieldReader, Frame, Kind, Publish, id};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -41,11 +41,11 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects, logs in with PLAIN, agrees to no heartbeats and opens channel 1.
     pub(crate) fn open(target: &Target) -> Result<Self, BenchError> {
-        Self::open_as(target, &[("product", "menzil-bench")])
+        Self::open_with_properties(target, &[("product", "menzil-bench")])
     }
 
     /// Like [`open`](Self::open), but sends these client properties.
-    pub(crate) fn open_as(
+    pub(crate) fn open_with_properties(
         target: &Target,
         properties: &[(&str, &str)],
     ) -> Result<Self, BenchError> {
@@ -72,9 +72,9 @@ impl Connection {
         greeted.map_err(|error| refused(error, target))?;
         connection.log_in(target, properties)?;
         connection.tune()?;
-        connection.queue(0, id::CONNECTION_OPEN, |out| {
-            wire::put_short(out, &target.virtual_host);
-            wire::put_short(out, "");
+        connection.queue_method(0, id::CONNECTION_OPEN, |out| {
+            wire::put_short_string(out, &target.virtual_host);
+            wire::put_short_string(out, "");
             out.push(wire::NO_FLAGS);
         });
         connection.wait_for(id::CONNECTION_OPEN_OK)?;
@@ -83,7 +83,7 @@ impl Connection {
     }
 
     /// Wraps a socket that carries frames without a handshake, for the loopback test.
-    pub(crate) fn over(stream: TcpStream) -> Result<Self, BenchError> {
+    pub(crate) fn from_socket(stream: TcpStream) -> Result<Self, BenchError> {
         stream.set_nodelay(true)?;
         Ok(Self {
             stream: Stream::plain(stream),
@@ -108,7 +108,7 @@ impl Connection {
     }
 
     /// Puts a method into the output without sending it.
-    pub(crate) fn queue(
+    pub(crate) fn queue_method(
         &mut self,
         channel: u16,
         method: id::Method,
@@ -119,13 +119,15 @@ impl Connection {
 
     /// Opens a channel and waits for the reply.
     pub(crate) fn open_channel(&mut self, channel: u16) -> Result<(), BenchError> {
-        self.queue(channel, id::CHANNEL_OPEN, |out| wire::put_short(out, ""));
+        self.queue_method(channel, id::CHANNEL_OPEN, |out| {
+            wire::put_short_string(out, "")
+        });
         self.wait_for(id::CHANNEL_OPEN_OK).map(drop)
     }
 
     /// Closes a channel and waits for the reply.
     pub(crate) fn close_channel(&mut self, channel: u16) -> Result<(), BenchError> {
-        self.queue(channel, id::CHANNEL_CLOSE, put_close_arguments);
+        self.queue_method(channel, id::CHANNEL_CLOSE, put_close_arguments);
         self.wait_for(id::CHANNEL_CLOSE_OK).map(drop)
     }
 
@@ -136,12 +138,12 @@ impl Connection {
         answer: id::Method,
         arguments: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Vec<u8>, BenchError> {
-        self.queue(1, method, arguments);
+        self.queue_method(1, method, arguments);
         self.wait_for(answer)
     }
 
     /// Sends `count` pipelined methods on channel 1, and waits for all replies.
-    pub(crate) fn call_all(
+    pub(crate) fn call_pipelined(
         &mut self,
         count: u64,
         method: id::Method,
@@ -150,7 +152,7 @@ impl Connection {
     ) -> Result<(), BenchError> {
         let mut answered = 0;
         for index in 0..count {
-            self.queue(1, method, |out| arguments(index, out));
+            self.queue_method(1, method, |out| arguments(index, out));
             // The broker works on one half of the requests while the other half is refilled.
             if index - answered >= CALLS_IN_FLIGHT {
                 for _ in 0..CALLS_IN_FLIGHT / 2 {
@@ -251,12 +253,12 @@ impl Connection {
         self.stream.socket.set_read_timeout(Some(CLOSE_TIMEOUT))?;
         self.flush()?;
         self.stream.write_all(rest)?;
-        self.queue(0, id::CONNECTION_CLOSE, put_close_arguments);
+        self.queue_method(0, id::CONNECTION_CLOSE, put_close_arguments);
         self.flush()?;
         let mut closed = false;
         while !closed && Instant::now() < deadline {
             self.read(|frame, _| {
-                closed |= Fields(frame.payload).method() == Some(id::CONNECTION_CLOSE_OK)
+                closed |= FieldReader(frame.payload).method() == Some(id::CONNECTION_CLOSE_OK)
                     && frame.kind == Kind::Method;
                 Ok(())
             })?;
@@ -265,36 +267,36 @@ impl Connection {
     }
 
     fn log_in(&mut self, target: &Target, properties: &[(&str, &str)]) -> Result<(), BenchError> {
-        self.queue(0, id::CONNECTION_START_OK, |out| {
-            wire::put_long(out, |table| {
+        self.queue_method(0, id::CONNECTION_START_OK, |out| {
+            wire::put_length_prefixed(out, |table| {
                 for (key, value) in properties {
                     wire::put_text_entry(table, key, value);
                 }
-                wire::put_short(table, "capabilities");
+                wire::put_short_string(table, "capabilities");
                 // `F` is the field type of a nested table, and `t` below is that of a boolean.
                 table.push(b'F');
-                wire::put_long(table, |capabilities| {
+                wire::put_length_prefixed(table, |capabilities| {
                     for name in CAPABILITIES {
-                        wire::put_short(capabilities, name);
+                        wire::put_short_string(capabilities, name);
                         capabilities.extend_from_slice(b"t\x01");
                     }
                 });
             });
-            wire::put_short(out, "PLAIN");
-            wire::put_long(out, |response| {
+            wire::put_short_string(out, "PLAIN");
+            wire::put_length_prefixed(out, |response| {
                 for part in [&target.user, &target.password] {
                     response.push(0);
                     response.extend_from_slice(part.as_bytes());
                 }
             });
-            wire::put_short(out, "en_US");
+            wire::put_short_string(out, "en_US");
         });
         self.flush()
     }
 
     fn tune(&mut self) -> Result<(), BenchError> {
         let arguments = self.wait_for(id::CONNECTION_TUNE)?;
-        let mut fields = Fields(&arguments);
+        let mut fields = FieldReader(&arguments);
         let (Some(channels), Some(offered)) = (fields.u16(), fields.u32()) else {
             return Err(BenchError::Malformed("a truncated connection.tune"));
         };
@@ -304,8 +306,8 @@ impl Connection {
         } else {
             offered.min(FRAME_BYTES_MAX)
         };
-        self.frame_bytes_max = crate::numbers::length(u64::from(agreed.max(4096)));
-        self.queue(0, id::CONNECTION_TUNE_OK, |out| {
+        self.frame_bytes_max = crate::numbers::to_usize(u64::from(agreed.max(4096)));
+        self.queue_method(0, id::CONNECTION_TUNE_OK, |out| {
             out.extend_from_slice(&channels.to_be_bytes());
             out.extend_from_slice(&agreed.to_be_bytes());
             out.extend_from_slice(&0u16.to_be_bytes()); // No heartbeats.
@@ -323,7 +325,7 @@ impl Connection {
                 && let Some(frame) = wire::split_frame(&mut rest)?
             {
                 if frame.kind == Kind::Method {
-                    let mut fields = Fields(frame.payload);
+                    let mut fields = FieldReader(frame.payload);
                     if fields.method() == Some(expected) {
                         found = Some(fields.0.to_vec());
                     } else {
@@ -391,7 +393,7 @@ pub(crate) fn for_each_frame(
 fn put_close_arguments(out: &mut Vec<u8>) {
     const REPLY_SUCCESS: u16 = 200;
     out.extend_from_slice(&REPLY_SUCCESS.to_be_bytes());
-    wire::put_short(out, "");
+    wire::put_short_string(out, "");
     out.extend_from_slice(&[0; 4]); // No failing class or method.
 }
 
@@ -426,7 +428,7 @@ fn refused(error: BenchError, target: &Target) -> BenchError {
 
 /// Fails if the method closes the connection or a channel, or cancels a consumer.
 pub(crate) fn fail_if_closed(frame: Frame<'_>) -> Result<(), BenchError> {
-    let mut fields = Fields(frame.payload);
+    let mut fields = FieldReader(frame.payload);
     match fields.method() {
         Some(id::CONNECTION_CLOSE | id::CHANNEL_CLOSE) => {
             let code = fields.u16().unwrap_or_default();

@@ -6,20 +6,20 @@
 
 use crate::BenchError;
 use crate::connection::{Connection, fail_if_closed};
-use crate::engine::Tally;
-use crate::options::Acks;
-use crate::publisher::{Marks, STAMP_BYTES};
-use crate::wire::{self, Fields, Frame, Kind, id};
+use crate::engine::RunStats;
+use crate::options::AckMode;
+use crate::publisher::{PerMessageFields, TIMESTAMP_BYTES};
+use crate::wire::{self, FieldReader, Frame, Kind, id};
 
 /// The size of the timestamp, publisher number and message number at the start of a body.
-pub(crate) const ORDER_BYTES: usize = STAMP_BYTES + 4 + 8;
+pub(crate) const ORDER_PREFIX_BYTES: usize = TIMESTAMP_BYTES + 4 + 8;
 
 /// The state of one consumer between frames.
 #[derive(Debug)]
 pub(crate) struct Consumer {
     channel: u16,
-    acks: Acks,
-    marks: Marks,
+    acks: AckMode,
+    marks: PerMessageFields,
     delivery_tag: u64,
     unacked: u64,
     /// The number of body bytes of the current message that have not arrived yet.
@@ -38,20 +38,20 @@ impl Consumer {
         channel: u16,
         queues: impl Iterator<Item = &'a str>,
         prefetch_count: u16,
-        acks: Acks,
-        marks: Marks,
+        acks: AckMode,
+        marks: PerMessageFields,
     ) -> Self {
-        connection.queue(channel, id::BASIC_QOS, |out| {
+        connection.queue_method(channel, id::BASIC_QOS, |out| {
             out.extend_from_slice(&[0; 4]); // No prefetch size.
             out.extend_from_slice(&prefetch_count.to_be_bytes());
             out.push(wire::NO_FLAGS);
         });
         for (index, queue) in queues.enumerate() {
-            connection.queue(channel, id::BASIC_CONSUME, |out| {
+            connection.queue_method(channel, id::BASIC_CONSUME, |out| {
                 out.extend_from_slice(wire::RESERVED);
-                wire::put_short(out, queue);
-                wire::put_short(out, &format!("c{index}"));
-                out.push(if acks == Acks::Auto {
+                wire::put_short_string(out, queue);
+                wire::put_short_string(out, &format!("c{index}"));
+                out.push(if acks == AckMode::Auto {
                     wire::NO_ACK
                 } else {
                     wire::NO_FLAGS
@@ -62,15 +62,15 @@ impl Consumer {
 
         Self {
             acks,
-            ..Self::bare(channel, marks)
+            ..Self::without_subscription(channel, marks)
         }
     }
 
     /// Creates a consumer that neither subscribes nor acknowledges.
-    pub(crate) fn bare(channel: u16, marks: Marks) -> Self {
+    pub(crate) fn without_subscription(channel: u16, marks: PerMessageFields) -> Self {
         Self {
             channel,
-            acks: Acks::Auto,
+            acks: AckMode::Auto,
             marks,
             delivery_tag: 0,
             unacked: 0,
@@ -88,7 +88,7 @@ impl Consumer {
         frame: Frame<'_>,
         now: u64,
         output: &mut Vec<u8>,
-        tally: &mut Tally,
+        tally: &mut RunStats,
     ) -> Result<(), BenchError> {
         match frame.kind {
             Kind::Method => return self.method(frame),
@@ -106,11 +106,11 @@ impl Consumer {
                 }
             }
             Kind::Body => {
-                if self.at_start && (self.marks.stamped || self.marks.numbered) {
+                if self.at_start && (self.marks.has_timestamp || self.marks.has_sequence_number) {
                     self.read_marks(frame.payload, now, tally);
                 }
                 self.at_start = false;
-                let size = crate::numbers::count(frame.payload.len());
+                let size = crate::numbers::to_u64(frame.payload.len());
                 if size > self.body_left {
                     return Err(BenchError::Malformed(
                         "a body larger than its declared size",
@@ -126,7 +126,7 @@ impl Consumer {
 
         // This frame was the last one of its message.
         tally.delivered += 1;
-        if let Acks::Every(batch) = self.acks {
+        if let AckMode::Every(batch) = self.acks {
             self.unacked += 1;
             if self.unacked >= batch {
                 wire::put_ack(output, self.channel, self.delivery_tag, batch > 1);
@@ -138,10 +138,10 @@ impl Consumer {
 
     #[inline]
     fn method(&mut self, frame: Frame<'_>) -> Result<(), BenchError> {
-        let mut fields = Fields(frame.payload);
+        let mut fields = FieldReader(frame.payload);
         match fields.method() {
             Some(id::BASIC_DELIVER) => {
-                if self.acks != Acks::Auto {
+                if self.acks != AckMode::Auto {
                     let Some(tag) = fields.short_string().and_then(|_| fields.u64()) else {
                         return Err(BenchError::Malformed("a truncated basic.deliver"));
                     };
@@ -155,19 +155,19 @@ impl Consumer {
     }
 
     /// Records the latency and checks the order, from the marks at the start of a body.
-    fn read_marks(&mut self, body: &[u8], now: u64, tally: &mut Tally) {
-        let mut fields = Fields(body);
+    fn read_marks(&mut self, body: &[u8], now: u64, tally: &mut RunStats) {
+        let mut fields = FieldReader(body);
         let Some(sent) = fields.u64() else {
             return;
         };
-        if self.marks.stamped {
+        if self.marks.has_timestamp {
             tally.latency.record(now.saturating_sub(sent), 1);
         }
-        if self.marks.numbered {
+        if self.marks.has_sequence_number {
             let (Some(sender), Some(number)) = (fields.u32(), fields.u64()) else {
                 return;
             };
-            let sender = crate::numbers::length(u64::from(sender));
+            let sender = crate::numbers::to_usize(u64::from(sender));
             if sender >= self.next_numbers.len() {
                 self.next_numbers.resize(sender + 1, 0);
             }
@@ -190,11 +190,11 @@ mod tests {
     fn delivery(number: u64) -> Vec<u8> {
         let mut bytes = Vec::new();
         wire::put_method(&mut bytes, 1, id::BASIC_DELIVER, |out| {
-            wire::put_short(out, "c0");
+            wire::put_short_string(out, "c0");
             out.extend_from_slice(&(number + 1).to_be_bytes());
             out.push(wire::NO_FLAGS);
-            wire::put_short(out, "x");
-            wire::put_short(out, "key");
+            wire::put_short_string(out, "x");
+            wire::put_short_string(out, "key");
         });
         let body = [&[0; 8][..], &[0; 4], &number.to_be_bytes(), b"more"].concat();
         let header = [&[0, 60, 0, 0][..], &24u64.to_be_bytes(), &[0, 0]].concat();
@@ -206,13 +206,13 @@ mod tests {
         bytes
     }
 
-    fn consumer(acks: Acks) -> Consumer {
+    fn consumer(acks: AckMode) -> Consumer {
         Consumer {
             channel: 1,
             acks,
-            marks: Marks {
-                stamped: true,
-                numbered: true,
+            marks: PerMessageFields {
+                has_timestamp: true,
+                has_sequence_number: true,
                 delay: None,
             },
             delivery_tag: 0,
@@ -224,9 +224,9 @@ mod tests {
     }
 
     /// Feeds the bytes in pieces, as reads may bring them.
-    fn feed(bytes: &[u8], piece_bytes: usize, acks: Acks) -> (Tally, Vec<u8>) {
+    fn feed(bytes: &[u8], piece_bytes: usize, acks: AckMode) -> (RunStats, Vec<u8>) {
         let mut consumer = consumer(acks);
-        let mut tally = Tally::new();
+        let mut tally = RunStats::new();
         let mut input = Vec::new();
         let mut output = Vec::new();
         for piece in bytes.chunks(piece_bytes) {
@@ -244,9 +244,9 @@ mod tests {
     #[test]
     fn deliveries_split_anywhere_are_counted_and_acknowledged_the_same() {
         let bytes: Vec<u8> = (0..10).flat_map(delivery).collect();
-        let (_, whole) = feed(&bytes, bytes.len(), Acks::Every(3));
+        let (_, whole) = feed(&bytes, bytes.len(), AckMode::Every(3));
         for piece_bytes in 1..bytes.len() {
-            let (tally, output) = feed(&bytes, piece_bytes, Acks::Every(3));
+            let (tally, output) = feed(&bytes, piece_bytes, AckMode::Every(3));
             assert_eq!((tally.delivered, tally.misordered), (10, 0));
             assert_eq!(tally.latency.max(), Some(5));
             assert_eq!(output, whole, "{piece_bytes}");
@@ -267,7 +267,7 @@ mod tests {
             (&[2, 0, 1], 2),
         ] {
             let bytes: Vec<u8> = numbers.iter().copied().flat_map(delivery).collect();
-            let (tally, _) = feed(&bytes, bytes.len(), Acks::Auto);
+            let (tally, _) = feed(&bytes, bytes.len(), AckMode::Auto);
             assert_eq!(tally.misordered, misordered, "{numbers:?}");
         }
     }

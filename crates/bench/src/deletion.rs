@@ -3,8 +3,8 @@
 
 use crate::BenchError;
 use crate::connection::Connection;
-use crate::engine::{AmqpEngine, Engine, Unit, Until};
-use crate::flow::{Participants, links, phase, setup};
+use crate::engine::{AmqpEngine, CountedStage, Engine, StopCondition};
+use crate::flow::{Participants, connect_links, describe_load, measure_phase};
 use crate::options::{ExchangeKind, Options};
 use crate::progress::Progress;
 use crate::report::Row;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// Measures the confirm latency on an unrelated queue. Its maximum shows how long the deletion
 /// blocked other clients.
 pub(crate) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
-    let to_delete = Topology::of(options);
+    let to_delete = Topology::from_options(options);
     to_delete.declare(options)?;
     let row = run_with_unrelated_queue(options, &to_delete);
     let deleted = to_delete.delete(options);
@@ -31,7 +31,7 @@ fn run_with_unrelated_queue(options: &Options, to_delete: &Topology) -> Result<R
         name: None,
         ..options.clone()
     };
-    let topology = Topology::of(&publisher_options);
+    let topology = Topology::from_options(&publisher_options);
     topology.declare(&publisher_options)?;
     let row = run(options, &publisher_options, to_delete, &topology);
     topology.delete(&publisher_options)?;
@@ -45,7 +45,7 @@ fn run(
     topology: &Topology,
 ) -> Result<Row, BenchError> {
     let mut engine = AmqpEngine::new(
-        links(publisher_options, topology, Participants::Publishers)?,
+        connect_links(publisher_options, topology, Participants::Publishers)?,
         0,
         publisher_options.backlog_max,
     );
@@ -53,10 +53,10 @@ fn run(
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let mut connection = Connection::open(&options.target)?;
     engine.run(
-        Until::Elapsed(publisher_options.common.warmup),
+        StopCondition::Elapsed(publisher_options.common.warmup),
         &mut progress,
     )?;
-    let until = Until::Elapsed(publisher_options.common.measured);
+    let until = StopCondition::Elapsed(publisher_options.common.measured);
     let (row, deletion_time) = std::thread::scope(|scope| {
         let deletion = scope.spawn(|| {
             // Start the deletion after a quarter of the measurement, so that the publisher is under
@@ -66,11 +66,11 @@ fn run(
             to_delete.delete_exchange(&mut connection)?;
             Ok::<Duration, BenchError>(start.elapsed())
         });
-        let row = phase(
+        let row = measure_phase(
             &mut engine,
             publisher_options,
             until,
-            Unit::Settled,
+            CountedStage::Settled,
             &mut progress,
         );
         (row, deletion.join())
@@ -83,9 +83,9 @@ fn run(
     connection.close(&[]);
 
     Ok(Row {
-        setup: format!(
+        load_description: format!(
             "{} · {} bindings deleted in {} ms",
-            setup(publisher_options),
+            describe_load(publisher_options),
             options.binding_count,
             deletion_time.as_millis()
         ),

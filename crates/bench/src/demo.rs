@@ -40,10 +40,10 @@ pub fn start(amqp: SocketAddr, mqtt: SocketAddr, restore: impl Fn() + Send + Syn
     }
 
     for room in sensors::ROOMS {
-        keep_running(move || drop(sensors::measure(mqtt, room)));
+        keep_running(move || drop(sensors::publish_readings(mqtt, room)));
     }
-    keep_running(move || drop(sensors::watch(mqtt)));
-    thread::spawn(move || sensors::leave_session(mqtt));
+    keep_running(move || drop(sensors::receive_readings(mqtt)));
+    thread::spawn(move || sensors::create_offline_session(mqtt));
 }
 
 fn keep_running(client: impl Fn() + Send + 'static) {

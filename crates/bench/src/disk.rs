@@ -3,7 +3,7 @@
 use crate::BenchError;
 use crate::cli;
 use crate::histogram::Histogram;
-use crate::numbers::{count, float, nanos, ratio};
+use crate::numbers::{ratio, to_f64, to_nanos, to_u64};
 use crate::progress::Progress;
 use crate::report::{Latency, Row, render};
 use std::fs::{File, OpenOptions};
@@ -28,7 +28,7 @@ pub(crate) struct Options {
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Time to measure each test, in seconds
-    #[arg(long = "seconds", value_name = "S", default_value = "3", value_parser = cli::seconds)]
+    #[arg(long = "seconds", value_name = "S", default_value = "3", value_parser = cli::parse_seconds)]
     measured: Duration,
     /// Run only the overwrite test
     #[arg(long = "overwrite")]
@@ -56,14 +56,14 @@ fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     for index in 0..BLOCKS {
         scratch
             .file
-            .write_all_at(&block, index * count(BLOCK_BYTES))?;
+            .write_all_at(&block, index * to_u64(BLOCK_BYTES))?;
     }
 
     scratch.file.sync_all()?;
     let overwrite = repeat(options, "disk overwrite", BLOCK_BYTES, |index| {
         scratch
             .file
-            .write_all_at(&block, index % BLOCKS * count(BLOCK_BYTES))?;
+            .write_all_at(&block, index % BLOCKS * to_u64(BLOCK_BYTES))?;
         scratch.file.sync_data()
     })?;
     if options.overwrite_alone {
@@ -74,7 +74,7 @@ fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     scratch.file.set_len(0)?;
     let append = repeat(options, "disk append", CHUNK_BYTES, |index| {
         // Starting over at a bound keeps a long run from filling the disk.
-        let at = index * count(CHUNK_BYTES) % APPEND_BYTES_MAX;
+        let at = index * to_u64(CHUNK_BYTES) % APPEND_BYTES_MAX;
         if at == 0 {
             scratch.file.set_len(0)?;
         }
@@ -98,21 +98,21 @@ fn repeat(
     while start.elapsed() < options.measured {
         let before = Instant::now();
         step(steps)?;
-        histogram.record(nanos(before.elapsed()), 1);
+        histogram.record(to_nanos(before.elapsed()), 1);
         steps += 1;
-        progress.count(steps, None, "syncs");
+        progress.show_count(steps, None, "syncs");
     }
 
     progress.end();
-    let seconds = float(nanos(start.elapsed())) / 1e9;
-    let rate = ratio(float(steps * count(bytes)), seconds) / 1e6;
+    let seconds = to_f64(to_nanos(start.elapsed())) / 1e9;
+    let rate = ratio(to_f64(steps * to_u64(bytes)), seconds) / 1e6;
     Ok(Row {
         scenario: name.to_owned(),
-        setup: format!("{} KiB + fdatasync, {rate:.0} MB/s", bytes / 1024),
+        load_description: format!("{} KiB + fdatasync, {rate:.0} MB/s", bytes / 1024),
         unit: "syncs",
         seconds,
-        done: steps,
-        latency: Latency::of(&histogram),
+        completed: steps,
+        latency: Latency::from_histogram(&histogram),
         ..Row::default()
     })
 }
@@ -159,10 +159,15 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("menzil-bench-test-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         let line = format!("--seconds 0.05 --dir {}", dir.display());
-        let options = cli::parse::<Options>(&cli::split(&line)).unwrap().0;
+        let options = cli::parse::<Options>(&cli::split_arguments(&line))
+            .unwrap()
+            .0;
         let rows = measure(&options).unwrap();
         assert_eq!(rows.len(), 2);
-        assert!(rows.iter().all(|row| row.done > 0 && row.latency.is_some()));
+        assert!(
+            rows.iter()
+                .all(|row| row.completed > 0 && row.latency.is_some())
+        );
         let alone = Options {
             overwrite_alone: true,
             ..options
@@ -180,7 +185,7 @@ mod tests {
             ("--dir", "--dir <DIR>"),
             ("--seconds=0.1 --dir /nonexistent/x", "--dir must be"),
         ] {
-            let text = report(&cli::split(line)).unwrap_err().to_string();
+            let text = report(&cli::split_arguments(line)).unwrap_err().to_string();
             assert!(text.contains(hint), "{line}: {text}");
         }
     }

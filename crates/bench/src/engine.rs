@@ -12,9 +12,9 @@ use crate::cli::Common;
 use crate::histogram::Histogram;
 use crate::link::Link;
 use crate::meter::Meter;
-use crate::numbers::count;
+use crate::numbers::to_u64;
 use crate::progress::{Progress, ShownRates};
-use crate::publisher::{Publisher, clock};
+use crate::publisher::{Publisher, elapsed_nanos};
 use crate::report::{Latency, Row};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The counters and latencies of a run.
 #[derive(Debug)]
-pub(crate) struct Tally {
+pub(crate) struct RunStats {
     pub(crate) published: u64,
     pub(crate) delivered: u64,
     pub(crate) confirmed: u64,
@@ -35,7 +35,7 @@ pub(crate) struct Tally {
     pub(crate) latency: Histogram,
 }
 
-impl Tally {
+impl RunStats {
     pub(crate) fn new() -> Self {
         Self {
             published: 0,
@@ -57,7 +57,7 @@ impl Tally {
     }
 }
 
-/// The counters of a [`Tally`] at one moment, or their growth between two.
+/// The counters of a [`RunStats`] at one moment, or their growth between two.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) published: u64,
@@ -87,14 +87,14 @@ impl Counts {
     }
 
     /// Whether the counters have reached `target`. A nack counts like a confirm.
-    pub(crate) fn reached(self, target: Self) -> bool {
+    pub(crate) fn has_reached(self, target: Self) -> bool {
         self.published >= target.published
             && self.delivered >= target.delivered
             && self.confirmed + self.nacked >= target.confirmed
     }
 
     /// Describes the operations that are still needed to reach `target`.
-    pub(crate) fn missing(self, target: Self) -> String {
+    pub(crate) fn describe_remaining(self, target: Self) -> String {
         let settled = self.confirmed + self.nacked;
         let parts: Vec<String> = [
             (
@@ -117,15 +117,15 @@ impl Counts {
 
 /// When a phase of a run is over.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Until {
+pub(crate) enum StopCondition {
     Elapsed(Duration),
     /// The phase ends when the counters, taken since the engine's start, reach these values.
-    Done(Counts),
+    CountsReached(Counts),
 }
 
 /// The stage at which a message counts for the reported rate and cost.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Unit {
+pub(crate) enum CountedStage {
     Published,
     /// The message counts once the broker has confirmed or refused it.
     Settled,
@@ -134,10 +134,10 @@ pub(crate) enum Unit {
     Delivered(u64),
 }
 
-impl Unit {
+impl CountedStage {
     /// Returns the last stage that a message reaches, given its number of deliveries and whether
     /// confirms are on.
-    pub(crate) fn of(deliveries: u64, confirms: bool) -> Self {
+    pub(crate) fn last_stage(deliveries: u64, confirms: bool) -> Self {
         match deliveries {
             0 if confirms => Self::Settled,
             0 => Self::Published,
@@ -156,10 +156,10 @@ impl Unit {
 
 /// The connections of one protocol under load.
 pub(crate) trait Engine {
-    fn tally(&mut self) -> &mut Tally;
+    fn stats(&mut self) -> &mut RunStats;
 
     /// The rates that the progress line shows.
-    fn shown(&self) -> ShownRates;
+    fn shown_rates(&self) -> ShownRates;
 
     /// Waits up to `wait_max` for a socket or a due message, then reads and writes once.
     fn step(&mut self, wait_max: Duration) -> Result<(), BenchError>;
@@ -168,36 +168,38 @@ pub(crate) trait Engine {
     fn after_step(&mut self, _activity: &Activity<Counts>) {}
 
     /// Runs steps until the phase is over.
-    fn run(&mut self, until: Until, progress: &mut Progress) -> Result<(), BenchError> {
-        let mut counts = self.tally().counts();
-        progress.begin(self.shown(), counts, until);
+    fn run(&mut self, until: StopCondition, progress: &mut Progress) -> Result<(), BenchError> {
+        let mut counts = self.stats().counts();
+        progress.begin(self.shown_rates(), counts, until);
         let start = Instant::now();
         let mut activity = Activity::new(counts);
         loop {
             let mut wait = Duration::from_secs(1);
             match until {
-                Until::Elapsed(time) => wait = wait.min(time.saturating_sub(start.elapsed())),
-                Until::Done(target) if counts.reached(target) => break,
-                Until::Done(target) if activity.idle_for() >= STALL_TIMEOUT => {
+                StopCondition::Elapsed(time) => {
+                    wait = wait.min(time.saturating_sub(start.elapsed()))
+                }
+                StopCondition::CountsReached(target) if counts.has_reached(target) => break,
+                StopCondition::CountsReached(target) if activity.idle_for() >= STALL_TIMEOUT => {
                     return Err(BenchError::Stalled {
                         seconds: STALL_TIMEOUT.as_secs(),
-                        missing: counts.missing(target),
+                        missing: counts.describe_remaining(target),
                     });
                 }
-                Until::Done(_) => {}
+                StopCondition::CountsReached(_) => {}
             }
             if wait.is_zero() {
                 break;
             }
             self.step(wait)?;
-            counts = self.tally().counts();
+            counts = self.stats().counts();
             activity.update(counts);
             self.after_step(&activity);
-            progress.tick(counts);
+            progress.show_rates(counts);
         }
 
         progress.end();
-        match self.tally().misordered {
+        match self.stats().misordered {
             0 => Ok(()),
             misordered => Err(BenchError::Misordered(misordered)),
         }
@@ -207,24 +209,24 @@ pub(crate) trait Engine {
     fn measure(
         &mut self,
         options: &Common,
-        unit: Unit,
+        unit: CountedStage,
         body_bytes: usize,
         phase: impl FnOnce(&mut Self) -> Result<(), BenchError>,
     ) -> Result<Row, BenchError> {
-        self.tally().latency.clear();
-        let before = self.tally().counts();
-        let meter = Meter::of(options.pid, options.data_dir.as_deref())?;
+        self.stats().latency.clear();
+        let before = self.stats().counts();
+        let meter = Meter::start_for_broker(options.pid, options.data_dir.as_deref())?;
         phase(self)?;
         let reading = meter.stop()?;
-        let counts = self.tally().counts().since(before);
+        let counts = self.stats().counts().since(before);
         let done = unit.count(&counts);
 
         Ok(Row {
             unit: "messages",
             counts,
-            done,
-            latency: Latency::of(&self.tally().latency),
-            body_bytes: Some(done * count(body_bytes)),
+            completed: done,
+            latency: Latency::from_histogram(&self.stats().latency),
+            body_bytes: Some(done * to_u64(body_bytes)),
             ..reading.row(String::new())
         })
     }
@@ -258,7 +260,7 @@ impl<T: PartialEq> Activity<T> {
 /// Shortens `wait` so that it ends when the next message is `due`. If that time has passed, the
 /// message is held back by a window or backlog limit that only input can lift, so `wait` is
 /// unchanged.
-pub(crate) fn until_due(wait: Duration, due: Option<Duration>, now: u64) -> Duration {
+pub(crate) fn limit_wait_to_due(wait: Duration, due: Option<Duration>, now: u64) -> Duration {
     let Some(due) = due else {
         return wait;
     };
@@ -276,7 +278,7 @@ pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], wait: Duration) -> Result<(),
 /// The AMQP 0-9-1 connections under load.
 #[derive(Debug)]
 pub(crate) struct AmqpEngine {
-    pub(crate) tally: Tally,
+    pub(crate) stats: RunStats,
     links: Vec<Link>,
     /// The number of deliveries for each publish, or 0 without consumers.
     deliveries_per_publish: u64,
@@ -290,16 +292,16 @@ pub(crate) struct AmqpEngine {
 }
 
 impl Engine for AmqpEngine {
-    fn tally(&mut self) -> &mut Tally {
-        &mut self.tally
+    fn stats(&mut self) -> &mut RunStats {
+        &mut self.stats
     }
 
-    fn shown(&self) -> ShownRates {
+    fn shown_rates(&self) -> ShownRates {
         let publishers = || self.links.iter().flat_map(Link::publishers);
         ShownRates {
             published: publishers().next().is_some(),
             delivered: self.deliveries_per_publish > 0,
-            confirmed: publishers().any(Publisher::confirms),
+            confirmed: publishers().any(Publisher::is_confirm_mode),
         }
     }
 
@@ -308,7 +310,7 @@ impl Engine for AmqpEngine {
         let readable = PollFlags::IN | PollFlags::HUP | PollFlags::ERR;
         for (link, flags) in self.links.iter_mut().zip(&self.ready) {
             if flags.intersects(readable) {
-                link.read(clock(self.epoch), &mut self.tally)?;
+                link.read(elapsed_nanos(self.epoch), &mut self.stats)?;
             }
         }
 
@@ -322,8 +324,12 @@ impl Engine for AmqpEngine {
                 break;
             };
             // Confirms and deliveries that were just read are answered without another poll.
-            if writable || !link.blocked() {
-                link.write(clock(self.epoch), publish_allowance, &mut self.tally)?;
+            if writable || !link.is_write_blocked() {
+                link.write(
+                    elapsed_nanos(self.epoch),
+                    publish_allowance,
+                    &mut self.stats,
+                )?;
             }
         }
         Ok(())
@@ -333,7 +339,7 @@ impl Engine for AmqpEngine {
 impl AmqpEngine {
     pub(crate) fn new(links: Vec<Link>, deliveries_per_publish: u64, backlog_max: u64) -> Self {
         Self {
-            tally: Tally::new(),
+            stats: RunStats::new(),
             links,
             deliveries_per_publish,
             backlog_max,
@@ -350,7 +356,7 @@ impl AmqpEngine {
 
     /// Waits until a socket is ready, the next message is due, or `wait_max` has passed.
     fn wait(&mut self, wait_max: Duration) -> Result<(), BenchError> {
-        let now = clock(self.epoch);
+        let now = elapsed_nanos(self.epoch);
         let publish_allowance = self.publish_allowance();
         let mut wait = wait_max;
         let mut sockets = Vec::with_capacity(self.links.len());
@@ -359,7 +365,7 @@ impl AmqpEngine {
             if link.wants_to_write(now, publish_allowance) {
                 flags |= PollFlags::OUT;
             } else {
-                wait = until_due(wait, link.next_due(), now);
+                wait = limit_wait_to_due(wait, link.next_due(), now);
             }
             sockets.push(PollFd::new(link.stream(), flags));
         }
@@ -372,11 +378,11 @@ impl AmqpEngine {
     /// Returns how many more messages may be published before deliveries must catch up, and updates
     /// `paused`. There is no limit without consumers.
     fn publish_allowance(&mut self) -> u64 {
-        let delivered = self.tally.delivered;
+        let delivered = self.stats.delivered;
         let Some(done) = delivered.checked_div(self.deliveries_per_publish) else {
             return u64::MAX;
         };
-        let publish_allowance = (done + self.backlog_max).saturating_sub(self.tally.published);
+        let publish_allowance = (done + self.backlog_max).saturating_sub(self.stats.published);
         self.paused = if self.paused {
             publish_allowance < self.backlog_max.div_ceil(2)
         } else {
@@ -393,13 +399,13 @@ mod tests {
     #[test]
     fn publishers_pause_at_the_backlog_and_go_on_at_half_of_it() {
         let mut engine = AmqpEngine::new(Vec::new(), 2, 10);
-        engine.tally.published = 9;
+        engine.stats.published = 9;
         assert_eq!(engine.publish_allowance(), 1);
-        engine.tally.published = 10;
+        engine.stats.published = 10;
         assert_eq!(engine.publish_allowance(), 0);
-        engine.tally.delivered = 8;
+        engine.stats.delivered = 8;
         assert_eq!(engine.publish_allowance(), 0);
-        engine.tally.delivered = 10;
+        engine.stats.delivered = 10;
         assert_eq!(engine.publish_allowance(), 5);
         // Without consumers, there is no limit.
         assert_eq!(
@@ -422,9 +428,12 @@ mod tests {
             confirmed: 2,
             nacked: 1,
         };
-        assert_eq!(counts.missing(target), "6 deliveries, 2 confirms");
+        assert_eq!(
+            counts.describe_remaining(target),
+            "6 deliveries, 2 confirms"
+        );
         counts.delivered = 10;
         counts.nacked = 3;
-        assert!(counts.reached(target));
+        assert!(counts.has_reached(target));
     }
 }

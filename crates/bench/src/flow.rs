@@ -4,12 +4,12 @@
 use crate::BenchError;
 use crate::connection::Connection;
 use crate::consumer::Consumer;
-use crate::engine::{AmqpEngine, Counts, Engine, Unit, Until};
+use crate::engine::{AmqpEngine, CountedStage, Counts, Engine, StopCondition};
 use crate::link::{Link, Role};
-use crate::numbers::{count, length};
-use crate::options::{Acks, ExchangeKind, Options};
+use crate::numbers::{to_u64, to_usize};
+use crate::options::{AckMode, ExchangeKind, Options};
 use crate::progress::Progress;
-use crate::publisher::{Limits, Marks, Publisher};
+use crate::publisher::{Limits, PerMessageFields, Publisher};
 use crate::report::Row;
 use crate::topology::Topology;
 use crate::wire::{self, Publish, id};
@@ -23,7 +23,7 @@ pub(crate) fn with_topology(
     options: &Options,
     load: impl FnOnce(&Topology) -> Result<Vec<Row>, BenchError>,
 ) -> Result<Vec<Row>, BenchError> {
-    let topology = Topology::of(options);
+    let topology = Topology::from_options(options);
     if !options.existing {
         topology.declare(options)?;
     }
@@ -42,16 +42,16 @@ pub(crate) fn with_topology(
 /// a warm-up.
 pub(crate) fn run(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
     let held = HeldMessages::take(options)?;
-    let links = links(options, topology, Participants::All)?;
+    let links = connect_links(options, topology, Participants::All)?;
     let deliveries = options.deliveries_per_publish();
     let mut engine = AmqpEngine::new(links, deliveries, options.backlog_max);
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let until = match options.common.message_count {
         None => {
-            engine.run(Until::Elapsed(options.common.warmup), &mut progress)?;
-            Until::Elapsed(options.common.measured)
+            engine.run(StopCondition::Elapsed(options.common.warmup), &mut progress)?;
+            StopCondition::Elapsed(options.common.measured)
         }
-        Some(messages) => Until::Done(Counts {
+        Some(messages) => StopCondition::CountsReached(Counts {
             published: messages,
             delivered: messages * deliveries,
             confirmed: if options.window.is_some() {
@@ -63,35 +63,35 @@ pub(crate) fn run(options: &Options, topology: &Topology) -> Result<Row, BenchEr
         }),
     };
 
-    let row = phase(&mut engine, options, until, unit(options), &mut progress)?;
+    let row = measure_phase(&mut engine, options, until, unit(options), &mut progress)?;
     engine.close();
     held.release(options)?;
     Ok(row)
 }
 
-fn unit(options: &Options) -> Unit {
-    Unit::of(options.deliveries_per_publish(), options.window.is_some())
+fn unit(options: &Options) -> CountedStage {
+    CountedStage::last_stage(options.deliveries_per_publish(), options.window.is_some())
 }
 
 /// Measures one phase of a run.
-pub(crate) fn phase(
+pub(crate) fn measure_phase(
     engine: &mut AmqpEngine,
     options: &Options,
-    until: Until,
-    unit: Unit,
+    until: StopCondition,
+    unit: CountedStage,
     progress: &mut Progress,
 ) -> Result<Row, BenchError> {
     let run = |engine: &mut AmqpEngine| engine.run(until, progress);
     let row = engine.measure(&options.common, unit, options.body_bytes, run)?;
     Ok(Row {
         scenario: options.scenario.name.to_owned(),
-        setup: setup(options),
+        load_description: describe_load(options),
         ..row
     })
 }
 
 /// Describes the load for the report.
-pub(crate) fn setup(options: &Options) -> String {
+pub(crate) fn describe_load(options: &Options) -> String {
     let mut parts = vec![format!("{} B", options.body_bytes)];
     if options.persistent {
         parts.push("persistent".to_owned());
@@ -130,7 +130,7 @@ pub(crate) fn setup(options: &Options) -> String {
 
     parts.extend(options.queue_type.clone());
     parts.extend(options.window.map(|window| format!("window {window}")));
-    if let Acks::Every(batch) = options.acks {
+    if let AckMode::Every(batch) = options.acks {
         parts.push(format!("ack {batch}, prefetch {}", options.prefetch_count));
     }
     parts.extend(options.rate.map(|rate| format!("{rate}/s")));
@@ -146,7 +146,7 @@ pub(crate) enum Participants {
 }
 
 /// Connects the publishers and consumers, and distributes them over the requested connections.
-pub(crate) fn links(
+pub(crate) fn connect_links(
     options: &Options,
     topology: &Topology,
     participants: Participants,
@@ -160,14 +160,14 @@ pub(crate) fn links(
         clients.extend((0..options.publisher_count).map(Client::Publisher));
     }
 
-    let total = count(clients.len());
+    let total = to_u64(clients.len());
     let connection_count = options.connection_count.unwrap_or(total).min(total);
     (0..connection_count)
         .map(|index| {
             let assigned = clients
                 .iter()
-                .skip(length(index))
-                .step_by(length(connection_count));
+                .skip(to_usize(index))
+                .step_by(to_usize(connection_count));
             link(options, topology, assigned)
         })
         .collect()
@@ -213,10 +213,10 @@ fn link<'a>(
 }
 
 /// Returns the values that publishers write into each message for consumers to check.
-fn marks(options: &Options) -> Marks {
-    Marks {
-        stamped: options.stamped,
-        numbered: options.order_checked,
+fn marks(options: &Options) -> PerMessageFields {
+    PerMessageFields {
+        has_timestamp: options.stamped,
+        has_sequence_number: options.order_checked,
         delay: options.delay,
     }
 }
@@ -234,7 +234,7 @@ fn publisher(
         messages: options
             .common
             .message_count
-            .map(|total| share(total, number, options.publisher_count)),
+            .map(|total| even_share(total, number, options.publisher_count)),
     };
     let exchange = topology.exchange();
     let addresses = topology.addresses();
@@ -259,8 +259,8 @@ fn publisher(
                 routing_key: &address.routing_key,
                 headers: &address.headers,
                 persistent: options.persistent,
-                real: options.real_messages,
-                delayed: options.delay.is_some(),
+                is_realistic: options.real_messages,
+                has_delay: options.delay.is_some(),
                 expiration,
                 body_bytes: options.body_bytes,
                 frame_bytes_max,
@@ -290,7 +290,7 @@ const EXPIRATION_COUNT: u64 = 256;
 const EXPIRATION_STEP: u64 = 157;
 
 /// Divides `total` into `shares` nearly equal parts, and returns the part at `index`.
-pub(crate) fn share(total: u64, index: u64, shares: u64) -> u64 {
+pub(crate) fn even_share(total: u64, index: u64, shares: u64) -> u64 {
     let part = total / shares;
     if index < total % shares {
         part + 1
@@ -314,7 +314,7 @@ fn consumer(
         vec![topology.queue(number % queues)]
     } else {
         (number..queues)
-            .step_by(length(consumers))
+            .step_by(to_usize(consumers))
             .map(|index| topology.queue(index))
             .collect()
     };
@@ -339,7 +339,7 @@ impl HeldMessages {
         if messages == 0 {
             return Ok(Self(None));
         }
-        let topology = Topology::of(&Options {
+        let topology = Topology::from_options(&Options {
             exchange: ExchangeKind::Default,
             delay: None,
             queue_count: 1,
@@ -361,8 +361,8 @@ impl HeldMessages {
             routing_key: &queue,
             headers: &[],
             persistent: true,
-            real: false,
-            delayed: false,
+            is_realistic: false,
+            has_delay: false,
             expiration: "",
             body_bytes: options.body_bytes,
             frame_bytes_max: connection.frame_bytes_max(),
@@ -375,8 +375,8 @@ impl HeldMessages {
 
         connection.call(id::BASIC_CONSUME, id::BASIC_CONSUME_OK, |out| {
             out.extend_from_slice(wire::RESERVED);
-            wire::put_short(out, &queue);
-            wire::put_short(out, "held");
+            wire::put_short_string(out, &queue);
+            wire::put_short_string(out, "held");
             out.push(wire::NO_FLAGS);
             out.extend_from_slice(wire::EMPTY_TABLE);
         })?;
@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     fn expirations_are_distinct_and_have_equal_length() {
-        let parse = |line: &str| Options::from_args(&crate::cli::split(line));
+        let parse = |line: &str| Options::from_args(&crate::cli::split_arguments(line));
         let mut values = expirations(&parse("--expiration 1000-9999").unwrap());
         assert!(values.iter().all(|value| value.len() == 4));
         values.sort();
@@ -415,7 +415,7 @@ mod tests {
     fn shares_add_up() {
         for (total, shares) in [(10, 3), (2, 3), (9, 3), (1_000_000, 7)] {
             let parts: Vec<u64> = (0..shares)
-                .map(|index| share(total, index, shares))
+                .map(|index| even_share(total, index, shares))
                 .collect();
             assert_eq!(parts.iter().sum::<u64>(), total);
             assert!(parts[0] - parts[parts.len() - 1] <= 1);
@@ -431,7 +431,7 @@ mod tests {
             nacked: 1,
         };
         let of = |line: &str| {
-            let options = Options::from_args(&crate::cli::split(line)).unwrap();
+            let options = Options::from_args(&crate::cli::split_arguments(line)).unwrap();
             unit(&options).count(&counts)
         };
         assert_eq!(of(""), 60);

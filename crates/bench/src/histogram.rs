@@ -3,7 +3,7 @@
 //! Values below 64 ns are exact; above, each power of two is cut into 64 steps. 3,776 buckets hold
 //! the whole range of `u64`, so recording never allocates and never fails.
 
-use crate::numbers::{count, length};
+use crate::numbers::{to_u64, to_usize};
 
 const STEP_BITS: u32 = 6;
 const STEPS: u64 = 1 << STEP_BITS;
@@ -48,7 +48,7 @@ impl Histogram {
         for (index, bucket) in self.buckets.iter().enumerate() {
             seen += bucket;
             if seen >= rank {
-                return Some(upper_bound(count(index)).min(self.max));
+                return Some(upper_bound(to_u64(index)).min(self.max));
             }
         }
         None
@@ -62,10 +62,10 @@ impl Histogram {
 /// Returns the index of a value's bucket, from its power of two and its next [`STEP_BITS`] bits.
 fn bucket_of(value: u64) -> usize {
     if value < STEPS {
-        return length(value);
+        return to_usize(value);
     }
     let shift = value.ilog2() - STEP_BITS;
-    length(u64::from(shift) * STEPS + (value >> shift))
+    to_usize(u64::from(shift) * STEPS + (value >> shift))
 }
 
 /// Returns the largest value that falls into `bucket`.
@@ -88,7 +88,7 @@ mod tests {
         let mut value = 1u64;
         loop {
             for near in [value - 1, value, value + value / 3] {
-                let above = upper_bound(count(bucket_of(near)));
+                let above = upper_bound(to_u64(bucket_of(near)));
                 assert!(bucket_of(near) < BUCKETS);
                 assert!(above >= near && above - near <= near / 64, "{near} {above}");
             }
@@ -98,7 +98,7 @@ mod tests {
             value = next;
         }
         assert!(bucket_of(u64::MAX) < BUCKETS);
-        assert_eq!(upper_bound(count(bucket_of(u64::MAX))), u64::MAX);
+        assert_eq!(upper_bound(to_u64(bucket_of(u64::MAX))), u64::MAX);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use crate::meter::Meter;
 use crate::options::Options;
 use crate::progress::Progress;
 use crate::report::Row;
-use crate::scenario::Declared;
+use crate::scenario::DeclaredResource;
 use crate::topology::Topology;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
@@ -15,37 +15,40 @@ use std::time::Duration;
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Opens connections with one channel each, one after the other, and keeps them until the end.
-pub(crate) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
+pub(crate) fn measure_connections(options: &Options) -> Result<Vec<Row>, BenchError> {
     let total = options.connection_count.unwrap_or(1);
-    allow_files(total)?;
+    raise_open_file_limit(total)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let mut held = Vec::new();
     let meter = Meter::start(options)?;
     for done in 0..total {
         held.push(Connection::open(&options.target)?);
-        progress.count(done + 1, Some(total), "connections");
+        progress.show_count(done + 1, Some(total), "connections");
     }
 
-    let reading = meter.stop()?.after_settling(SETTLE_TIME)?;
+    let reading = meter.stop()?.with_idle_memory(SETTLE_TIME)?;
     progress.end();
     // The measurement is valid only if the broker has kept all connections.
     held.iter().try_for_each(Connection::check_open)?;
     Ok(vec![Row {
-        setup: "a channel each".to_owned(),
+        load_description: "a channel each".to_owned(),
         unit: "connections",
-        done: total,
+        completed: total,
         items_kept: Some(total),
         ..reading.row(options.scenario.name.to_owned())
     }])
 }
 
 /// Declares the topology with pipelined requests, and deletes it again unless `--keep` is set.
-pub(crate) fn declared(options: &Options, counted: Declared) -> Result<Vec<Row>, BenchError> {
-    let topology = Topology::of(options);
+pub(crate) fn measure_declarations(
+    options: &Options,
+    counted: DeclaredResource,
+) -> Result<Vec<Row>, BenchError> {
+    let topology = Topology::from_options(options);
     let mut connection = Connection::open(&options.target)?;
     let meter = Meter::start(options)?;
     let declared = topology.declare_on(&mut connection);
-    let reading = meter.stop()?.after_settling(SETTLE_TIME)?;
+    let reading = meter.stop()?.with_idle_memory(SETTLE_TIME)?;
     drop(connection);
     let deleted = if options.keep && declared.is_ok() {
         Ok(())
@@ -55,20 +58,20 @@ pub(crate) fn declared(options: &Options, counted: Declared) -> Result<Vec<Row>,
     declared?;
     deleted?;
     let (unit, done) = match counted {
-        Declared::Queues => ("queues", options.queue_count),
-        Declared::Bindings => ("bindings", options.binding_count),
+        DeclaredResource::Queues => ("queues", options.queue_count),
+        DeclaredResource::Bindings => ("bindings", options.binding_count),
     };
     Ok(vec![Row {
-        setup: format!("durable, {} exchange", options.exchange.name()),
+        load_description: format!("durable, {} exchange", options.exchange.name()),
         unit,
-        done,
+        completed: done,
         items_kept: Some(done),
         ..reading.row(options.scenario.name.to_owned())
     }])
 }
 
 /// Raises this process's limit of open files for `count` connections, or fails if it cannot.
-pub(crate) fn allow_files(count: u64) -> Result<(), BenchError> {
+pub(crate) fn raise_open_file_limit(count: u64) -> Result<(), BenchError> {
     // Leave a margin for the other files of the process.
     let wanted = count + 64;
     let limit = getrlimit(Resource::Nofile);

@@ -137,9 +137,9 @@ pub fn report(args: impl IntoIterator<Item = String>) -> Result<String, BenchErr
         #[cfg(target_os = "linux")]
         "loopback" => loopback::report(rest),
         #[cfg(not(target_os = "linux"))]
-        "mqtt" | "loopback" => cli::refuse(format!("menzil bench {name} runs only on Linux")),
+        "mqtt" | "loopback" => cli::usage_error(format!("menzil bench {name} runs only on Linux")),
         "" => Ok(USAGE.to_owned()),
-        _ => cli::refuse(unknown_subcommand(name, &args.join(" "))),
+        _ => cli::usage_error(unknown_subcommand(name, &args.join(" "))),
     }
 }
 
@@ -149,8 +149,8 @@ fn amqp(args: &[String]) -> Result<String, BenchError> {
         Kind::Flow => flow::measure(&options)?,
         Kind::BesideBulk => bulk::measure(&options)?,
         Kind::Backlog(then) => backlog::measure(&options, then)?,
-        Kind::IdleConnections => idle::connections(&options)?,
-        Kind::Declare(what) => idle::declared(&options, what)?,
+        Kind::IdleConnections => idle::measure_connections(&options)?,
+        Kind::Declare(what) => idle::measure_declarations(&options, what)?,
         Kind::Deletion => deletion::measure(&options)?,
         Kind::Churn(what) => churn::measure(&options, what)?,
     };
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     fn answer(line: &str) -> Result<String, BenchError> {
-        report(cli::split(line))
+        report(cli::split_arguments(line))
     }
 
     #[test]

@@ -7,7 +7,7 @@
 use crate::BenchError;
 use crate::connection::{Connection, fail_if_closed};
 use crate::consumer::Consumer;
-use crate::engine::Tally;
+use crate::engine::RunStats;
 use crate::publisher::Publisher;
 use crate::wire::Kind;
 use std::net::TcpStream;
@@ -33,7 +33,7 @@ pub(crate) struct Link {
     /// the socket fairly.
     next: usize,
     /// Whether the last write filled the socket.
-    blocked: bool,
+    is_write_blocked: bool,
 }
 
 impl Link {
@@ -44,7 +44,7 @@ impl Link {
             roles,
             batch: None,
             next: 0,
-            blocked: false,
+            is_write_blocked: false,
         })
     }
 
@@ -60,7 +60,7 @@ impl Link {
     }
 
     /// Reads once, and passes each frame to its channel. It is not an error if there is no input.
-    pub(crate) fn read(&mut self, now: u64, tally: &mut Tally) -> Result<(), BenchError> {
+    pub(crate) fn read(&mut self, now: u64, tally: &mut RunStats) -> Result<(), BenchError> {
         let roles = &mut self.roles;
         self.connection.read(|frame, output| {
             // Channel 0 wraps to an index without a role, so connection methods take the `None`
@@ -84,8 +84,8 @@ impl Link {
     }
 
     /// Whether writing has to wait until the socket is writable.
-    pub(crate) fn blocked(&self) -> bool {
-        self.blocked
+    pub(crate) fn is_write_blocked(&self) -> bool {
+        self.is_write_blocked
     }
 
     /// Writes the pending output and then one batch of each publisher, until the socket is full. At
@@ -94,13 +94,13 @@ impl Link {
         &mut self,
         now: u64,
         mut messages_max: u64,
-        tally: &mut Tally,
+        tally: &mut RunStats,
     ) -> Result<(), BenchError> {
-        self.blocked = false;
+        self.is_write_blocked = false;
         self.write_batch()?;
         self.write_output()?;
         for _ in 0..self.roles.len() {
-            if self.blocked {
+            if self.is_write_blocked {
                 return Ok(());
             }
             let index = self.next;
@@ -148,17 +148,17 @@ impl Link {
             Some(size) if size == bytes.len() => self.batch = None,
             Some(size) => {
                 batch.start += size;
-                self.blocked = true;
+                self.is_write_blocked = true;
             }
-            None => self.blocked = true,
+            None => self.is_write_blocked = true,
         }
         Ok(())
     }
 
     fn write_output(&mut self) -> Result<(), BenchError> {
-        if !self.blocked && self.connection.has_output() {
+        if !self.is_write_blocked && self.connection.has_output() {
             self.connection.flush()?;
-            self.blocked = self.connection.has_output();
+            self.is_write_blocked = self.connection.has_output();
         }
         Ok(())
     }

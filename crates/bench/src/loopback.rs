@@ -9,12 +9,12 @@ use crate::BenchError;
 use crate::cli;
 use crate::connection::Connection;
 use crate::consumer::Consumer;
-use crate::engine::{AmqpEngine, Engine, Until};
+use crate::engine::{AmqpEngine, Engine, StopCondition};
 use crate::link::{Link, Role};
 use crate::meter::Meter;
-use crate::numbers::{count, float, ratio};
+use crate::numbers::{ratio, to_f64, to_u64};
 use crate::progress::Progress;
-use crate::publisher::{Limits, Marks, Publisher, STAMP_BYTES};
+use crate::publisher::{Limits, PerMessageFields, Publisher, TIMESTAMP_BYTES};
 use crate::report::{Latency, Row, render};
 use crate::wire::Publish;
 use rustix::buffer::spare_capacity;
@@ -48,17 +48,17 @@ latency on this machine. s/M is the CPU time of the echo.";
 pub(crate) struct Options {
     /// Messages per second
     #[arg(long, value_name = "N", default_value = "1000")]
-    #[arg(value_parser = cli::count::<u64>(1, 1_000_000))]
+    #[arg(value_parser = cli::count_parser::<u64>(1, 1_000_000))]
     rate: u64,
     /// Body size
     #[arg(long = "size", value_name = "BYTES", default_value = "100")]
-    #[arg(value_parser = cli::bytes(count(STAMP_BYTES), BODY_BYTES_MAX))]
+    #[arg(value_parser = cli::size_parser(to_u64(TIMESTAMP_BYTES), BODY_BYTES_MAX))]
     body_bytes: usize,
     /// Time to measure, in seconds
-    #[arg(long = "seconds", value_name = "S", default_value = "3", value_parser = cli::seconds)]
+    #[arg(long = "seconds", value_name = "S", default_value = "3", value_parser = cli::parse_seconds)]
     measured: Duration,
     /// Time to run before measuring, in seconds
-    #[arg(long, value_name = "S", default_value = "0.5", value_parser = cli::seconds)]
+    #[arg(long, value_name = "S", default_value = "0.5", value_parser = cli::parse_seconds)]
     warmup: Duration,
     /// Pin the echo and the generator to these cores
     #[arg(long = "pin", value_name = "ECHO,GENERATOR", value_parser = cores)]
@@ -128,9 +128,9 @@ fn measure<E: Echo>(
         Load::Latency => options.body_bytes,
         Load::Bandwidth => STREAM_BYTES,
     };
-    let marks = Marks {
-        stamped: load == Load::Latency,
-        numbered: false,
+    let marks = PerMessageFields {
+        has_timestamp: load == Load::Latency,
+        has_sequence_number: false,
         delay: None,
     };
 
@@ -144,19 +144,19 @@ fn measure<E: Echo>(
         routing_key: ROUTING_KEY,
         headers: &[],
         persistent: false,
-        real: false,
-        delayed: false,
+        is_realistic: false,
+        has_delay: false,
         expiration: "",
         body_bytes,
         frame_bytes_max: FRAME_BYTES_MAX,
     };
 
-    let mut publishing = Connection::over(publishing)?;
+    let mut publishing = Connection::from_socket(publishing)?;
     let publisher = Publisher::attach(&mut publishing, 0, [message].into_iter(), limits, marks)?;
     let links = vec![
         Link::new(
-            Connection::over(consuming)?,
-            vec![Role::Consumer(Consumer::bare(1, marks))],
+            Connection::from_socket(consuming)?,
+            vec![Role::Consumer(Consumer::without_subscription(1, marks))],
         )?,
         Link::new(publishing, vec![Role::Publisher(publisher)])?,
     ];
@@ -164,19 +164,19 @@ fn measure<E: Echo>(
     // The echo delivers each published message once.
     let mut engine = AmqpEngine::new(links, 1, BACKLOG_MAX);
     let mut progress = Progress::new("loopback", options.quiet);
-    engine.run(Until::Elapsed(options.warmup), &mut progress)?;
-    engine.tally.latency.clear();
-    let before = engine.tally.counts();
+    engine.run(StopCondition::Elapsed(options.warmup), &mut progress)?;
+    engine.stats.latency.clear();
+    let before = engine.stats.counts();
 
-    let meter = Meter::of(echo.pid(), None)?;
-    engine.run(Until::Elapsed(options.measured), &mut progress)?;
+    let meter = Meter::start_for_broker(echo.pid(), None)?;
+    engine.run(StopCondition::Elapsed(options.measured), &mut progress)?;
     let reading = meter.stop()?;
-    let counts = engine.tally.counts().since(before);
+    let counts = engine.stats.counts().since(before);
     let row = reading.row(match load {
         Load::Latency => "loopback echo".to_owned(),
         Load::Bandwidth => "loopback stream".to_owned(),
     });
-    let megabytes = float(counts.delivered * count(body_bytes)) / 1e6;
+    let megabytes = to_f64(counts.delivered * to_u64(body_bytes)) / 1e6;
     let setup = match load {
         Load::Latency => format!("{body_bytes} B · {}/s", options.rate),
         Load::Bandwidth => format!(
@@ -187,11 +187,11 @@ fn measure<E: Echo>(
     };
 
     Ok(Row {
-        setup,
+        load_description: setup,
         unit: "messages",
         counts,
-        done: counts.delivered,
-        latency: Latency::of(&engine.tally.latency),
+        completed: counts.delivered,
+        latency: Latency::from_histogram(&engine.stats.latency),
         ..row
     })
 }
@@ -370,7 +370,7 @@ mod tests {
     use std::thread::JoinHandle;
 
     fn parse(line: &str) -> Result<Options, BenchError> {
-        Ok(cli::parse(&cli::split(line))?.0)
+        Ok(cli::parse(&cli::split_arguments(line))?.0)
     }
 
     struct Thread;
@@ -391,7 +391,7 @@ mod tests {
                 Ok(Thread)
             })
             .unwrap();
-            assert!(row.done > 0 && row.counts.published > 0);
+            assert!(row.completed > 0 && row.counts.published > 0);
             assert_eq!(row.latency.is_some(), load == Load::Latency);
             // The echo ends because the generator's sockets are closed.
             thread.unwrap().join().unwrap();

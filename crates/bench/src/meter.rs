@@ -1,10 +1,10 @@
 //! Measures the time, CPU, memory and disk use of one phase of a run.
 
 use crate::BenchError;
-use crate::numbers::{float, nanos};
+use crate::numbers::{to_f64, to_nanos};
 use crate::options::Options;
 use crate::process::{GeneratorUsage, Usage};
-use crate::report::{Cost, Folder, Row};
+use crate::report::{BrokerUsage, DataDirSize, Row};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
@@ -25,25 +25,28 @@ pub(crate) struct Meter {
 }
 
 /// A completed measurement.
-pub(crate) struct Reading {
+pub(crate) struct Measurement {
     seconds: f64,
-    generator: crate::process::Share,
+    generator: crate::process::CpuShare,
     pid: Option<u32>,
     before: Option<Usage>,
     after: Option<Usage>,
-    folder: Option<Folder>,
+    folder: Option<DataDirSize>,
     device_written: Option<u64>,
 }
 
 impl Meter {
     pub(crate) fn start(options: &Options) -> Result<Self, BenchError> {
-        Self::of(options.common.pid, options.common.data_dir.as_deref())
+        Self::start_for_broker(options.common.pid, options.common.data_dir.as_deref())
     }
 
     /// Starts a measurement, which includes the broker's process and data directory if they are
     /// given.
-    pub(crate) fn of(pid: Option<u32>, data_dir: Option<&Path>) -> Result<Self, BenchError> {
-        let before = pid.map(Usage::of).transpose()?;
+    pub(crate) fn start_for_broker(
+        pid: Option<u32>,
+        data_dir: Option<&Path>,
+    ) -> Result<Self, BenchError> {
+        let before = pid.map(Usage::for_process).transpose()?;
         let folder = data_dir.map(DirectorySampler::start);
         let device = data_dir.and_then(Device::of);
         Ok(Self {
@@ -56,27 +59,27 @@ impl Meter {
         })
     }
 
-    pub(crate) fn stop(self) -> Result<Reading, BenchError> {
-        let seconds = float(nanos(self.start.elapsed())) / 1e9;
+    pub(crate) fn stop(self) -> Result<Measurement, BenchError> {
+        let seconds = to_f64(to_nanos(self.start.elapsed())) / 1e9;
         let generator = GeneratorUsage::now().since(&self.generator);
-        Ok(Reading {
+        Ok(Measurement {
             seconds,
             generator,
             pid: self.pid,
             before: self.before,
-            after: self.pid.map(Usage::of).transpose()?,
+            after: self.pid.map(Usage::for_process).transpose()?,
             folder: self.folder.map(DirectorySampler::stop),
             device_written: self.device.and_then(|device| device.written_since()),
         })
     }
 }
 
-impl Reading {
+impl Measurement {
     /// Waits for the broker to finish its pending work, and then reads its memory use again.
-    pub(crate) fn after_settling(mut self, delay: Duration) -> Result<Self, BenchError> {
+    pub(crate) fn with_idle_memory(mut self, delay: Duration) -> Result<Self, BenchError> {
         if let Some(pid) = self.pid {
             std::thread::sleep(delay);
-            let settled = Usage::of(pid)?;
+            let settled = Usage::for_process(pid)?;
             if let Some(after) = &mut self.after {
                 after.resident_bytes = settled.resident_bytes;
             }
@@ -92,11 +95,11 @@ impl Reading {
             seconds: self.seconds,
             generator: Some(self.generator),
             broker: match (&self.before, &self.after) {
-                (Some(before), Some(after)) => Some(Cost::between(before, after)),
+                (Some(before), Some(after)) => Some(BrokerUsage::between(before, after)),
                 _ => None,
             },
-            folder: self.folder,
-            device_written: self.device_written,
+            data_dir_size: self.folder,
+            device_written_bytes: self.device_written,
             ..Row::default()
         }
     }
@@ -173,12 +176,12 @@ impl DirectorySampler {
         }
     }
 
-    fn stop(self) -> Folder {
+    fn stop(self) -> DataDirSize {
         // Dropping the sender ends the sampling thread.
         drop(self.stop);
         let peak = self.thread.join().unwrap_or(0);
         let end = folder_bytes(&self.dir);
-        Folder {
+        DataDirSize {
             end_bytes: end,
             peak_bytes: peak.max(end),
         }

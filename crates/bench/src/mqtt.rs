@@ -38,9 +38,9 @@ pub(crate) fn report(args: &[String]) -> Result<String, crate::BenchError> {
         Kind::Flow if options.offline => offline::measure(&options)?,
         Kind::Flow => flow::measure(&options)?,
         Kind::Retained(then) => retained::measure(&options, then)?,
-        Kind::IdleConnections => many_clients::connections(&options)?,
-        Kind::IdleSessions => many_clients::sessions(&options)?,
-        Kind::Storm => many_clients::storm(&options)?,
+        Kind::IdleConnections => many_clients::measure_connections(&options)?,
+        Kind::IdleSessions => many_clients::measure_sessions(&options)?,
+        Kind::Storm => many_clients::measure_reconnects(&options)?,
         Kind::Puback => puback::measure(&options)?,
     };
     crate::report::render(&rows, options.common.json)

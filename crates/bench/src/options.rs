@@ -3,7 +3,7 @@
 mod checks;
 
 use crate::BenchError;
-use crate::cli::{self, Common, bytes, count};
+use crate::cli::{self, Common, count_parser, size_parser};
 use crate::scenario::{Kind, SCENARIOS, Scenario};
 use crate::uri::Target;
 use clap::{Parser, ValueEnum};
@@ -39,7 +39,7 @@ impl ExchangeKind {
     }
 
     /// Whether each message goes to all queues, instead of one queue in rotation.
-    pub(crate) fn copies(self) -> bool {
+    pub(crate) fn routes_to_all_queues(self) -> bool {
         match self {
             Self::Default | Self::Direct => false,
             Self::Fanout | Self::Topic | Self::Headers => true,
@@ -60,7 +60,7 @@ impl ExchangeKind {
 
 /// How a consumer acknowledges its deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Acks {
+pub(crate) enum AckMode {
     /// The broker settles on delivery.
     Auto,
     /// One `basic.ack` for this number of deliveries, with `multiple` set if it is more than one.
@@ -85,20 +85,20 @@ pub(crate) struct Options {
     pub(crate) ca_file: Option<PathBuf>,
     /// Number of publishers
     #[arg(long = "publishers", value_name = "N", default_value = "1")]
-    #[arg(value_parser = count::<u64>(1, LINKS_MAX))]
+    #[arg(value_parser = count_parser::<u64>(1, LINKS_MAX))]
     pub(crate) publisher_count: u64,
     /// Number of consumers (default: one per queue; one for a backlog)
-    #[arg(long, value_name = "N", value_parser = count::<u64>(0, LINKS_MAX))]
+    #[arg(long, value_name = "N", value_parser = count_parser::<u64>(0, LINKS_MAX))]
     pub(crate) consumers: Option<u64>,
     /// Connections shared by publishers and consumers (default: one each)
-    #[arg(long = "connections", value_name = "N", value_parser = count::<u64>(1, 60_000))]
+    #[arg(long = "connections", value_name = "N", value_parser = count_parser::<u64>(1, 60_000))]
     pub(crate) connection_count: Option<u64>,
     /// Number of durable queues
     #[arg(long = "queues", value_name = "N", default_value = "1")]
-    #[arg(value_parser = count::<u64>(1, DECLARED_MAX))]
+    #[arg(value_parser = count_parser::<u64>(1, DECLARED_MAX))]
     pub(crate) queue_count: u64,
     /// Same as --queues, for topic and headers exchanges
-    #[arg(long, value_name = "N", value_parser = count::<u64>(1, DECLARED_MAX))]
+    #[arg(long, value_name = "N", value_parser = count_parser::<u64>(1, DECLARED_MAX))]
     #[arg(overrides_with = "queue_count")]
     pub(crate) matches: Option<u64>,
     /// The x-queue-type argument, such as classic or quorum
@@ -120,25 +120,25 @@ pub(crate) struct Options {
     #[arg(hide_possible_values = true, hide_default_value = true)]
     pub(crate) exchange: ExchangeKind,
     /// Total number of bindings; those beyond one per queue never match
-    #[arg(long, value_name = "N", value_parser = count::<u64>(0, DECLARED_MAX))]
+    #[arg(long, value_name = "N", value_parser = count_parser::<u64>(0, DECLARED_MAX))]
     pub(crate) bindings: Option<u64>,
     /// Topic: non-matching bindings share no word with the routing key
     #[arg(long)]
     pub(crate) apart: bool,
     /// Direct: each message goes to N queues on average
-    #[arg(long, value_name = "N", default_value = "1", value_parser = count::<u64>(1, DECLARED_MAX))]
+    #[arg(long, value_name = "N", default_value = "1", value_parser = count_parser::<u64>(1, DECLARED_MAX))]
     pub(crate) reach: u64,
     /// Extra queues that get every message and have no consumer
     #[arg(long = "dead-queues", value_name = "N", default_value = "0")]
-    #[arg(value_parser = count::<u64>(0, 1000))]
+    #[arg(value_parser = count_parser::<u64>(0, 1000))]
     pub(crate) dead_queue_count: u64,
     /// Messages left unacknowledged in a separate queue
     #[arg(long = "hold", value_name = "N", default_value = "0")]
-    #[arg(value_parser = count::<u64>(0, 60_000))]
+    #[arg(value_parser = count_parser::<u64>(0, 60_000))]
     pub(crate) held_count: u64,
     /// Body size
     #[arg(long = "size", value_name = "BYTES", default_value = "100")]
-    #[arg(value_parser = bytes(0, 128 << 20))]
+    #[arg(value_parser = size_parser(0, 128 << 20))]
     pub(crate) body_bytes: usize,
     /// Publish mandatory messages with 250 bytes of properties: their own
     /// IDs, a timestamp, a content type and three headers
@@ -158,23 +158,23 @@ pub(crate) struct Options {
     #[arg(long, value_name = "MS-MS", value_parser = delay, verbatim_doc_comment)]
     pub(crate) delay: Option<(u64, u64)>,
     /// Use confirms, with at most N unconfirmed per publisher (0: off)
-    #[arg(long = "confirm", value_name = "N", value_parser = count::<u64>(0, 10_000_000))]
+    #[arg(long = "confirm", value_name = "N", value_parser = count_parser::<u64>(0, 10_000_000))]
     pub(crate) window: Option<u64>,
     /// Acknowledgement mode (default: auto)
     #[arg(long, value_name = "MODE", value_parser = ["auto", "manual"])]
     pub(crate) ack: Option<String>,
     /// Acknowledge manually, once per N deliveries (default: 1)
-    #[arg(long, value_name = "N", value_parser = count::<u64>(1, u64::MAX))]
+    #[arg(long, value_name = "N", value_parser = count_parser::<u64>(1, u64::MAX))]
     pub(crate) ack_batch: Option<u64>,
     /// Unacknowledged deliveries per consumer (default: 200; 0: no limit)
-    #[arg(long, value_name = "N", value_parser = count::<u16>(0, 65_535))]
+    #[arg(long, value_name = "N", value_parser = count_parser::<u16>(0, 65_535))]
     pub(crate) prefetch: Option<u16>,
     /// Messages per second over all publishers (default: 0, no limit)
-    #[arg(long, value_name = "N", value_parser = count::<u64>(0, 1_000_000_000))]
+    #[arg(long, value_name = "N", value_parser = count_parser::<u64>(0, 1_000_000_000))]
     pub(crate) rate: Option<u64>,
     /// Pause publishers at N undelivered messages
     #[arg(long = "backlog", value_name = "N", default_value = "10000")]
-    #[arg(value_parser = count::<u64>(1, 1_000_000_000))]
+    #[arg(value_parser = count_parser::<u64>(1, 1_000_000_000))]
     pub(crate) backlog_max: u64,
     /// Measure latency to delivery, with a timestamp in each body
     #[arg(long = "stamp")]
@@ -203,8 +203,8 @@ pub(crate) struct Options {
     pub(crate) binding_count: u64,
     #[arg(skip)]
     pub(crate) prefetch_count: u16,
-    #[arg(skip = Acks::Auto)]
-    pub(crate) acks: Acks,
+    #[arg(skip = AckMode::Auto)]
+    pub(crate) acks: AckMode,
 }
 
 /// Parses a number or a range, such as `5000` or `1000-5000`.
@@ -243,11 +243,11 @@ impl Options {
         // The first parse found the scenario. Parse again with its defaults in front, so that the
         // user's options override them.
         if let Some(scenario) = Scenario::find(SCENARIOS, options.scenario_name.as_deref()) {
-            (options, _) = cli::parse::<Self>(&scenario.before(args))?;
+            (options, _) = cli::parse::<Self>(&scenario.prepend_options(args))?;
             options.scenario = scenario;
         }
         options.derive();
-        options.check(&cli::given::<Self>(&matches))?;
+        options.check(&cli::explicit_options::<Self>(&matches))?;
         options.target.load_tls(options.ca_file.as_deref())?;
         Ok(options)
     }
@@ -263,10 +263,10 @@ impl Options {
             Kind::IdleConnections | Kind::Declare(_) | Kind::Churn(_) | Kind::Deletion => 0,
         });
         self.acks = match (self.ack.as_deref(), self.ack_batch) {
-            (Some("auto"), _) | (None, None) => Acks::Auto,
-            (_, batch) => Acks::Every(batch.unwrap_or(1)),
+            (Some("auto"), _) | (None, None) => AckMode::Auto,
+            (_, batch) => AckMode::Every(batch.unwrap_or(1)),
         };
-        let prefetch_default = if self.acks == Acks::Auto { 0 } else { 200 };
+        let prefetch_default = if self.acks == AckMode::Auto { 0 } else { 200 };
         self.prefetch_count = self.prefetch.unwrap_or(prefetch_default);
         if self.expiration.is_some() {
             // Turn the backlog limit off, because expired messages are never delivered. Half of the
@@ -279,7 +279,7 @@ impl Options {
 
     /// Returns the number of deliveries for each publish, or 0 without consumers.
     pub(crate) fn deliveries_per_publish(&self) -> u64 {
-        match (self.consumer_count, self.exchange.copies()) {
+        match (self.consumer_count, self.exchange.routes_to_all_queues()) {
             (0, _) => 0,
             (_, true) => self.queue_count,
             (_, false) => self.reach,
@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Options, BenchError> {
-        Options::from_args(&cli::split(line))
+        Options::from_args(&cli::split_arguments(line))
     }
 
     fn refusal(line: &str) -> String {
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(parse("--scenario=fanout").unwrap().consumer_count, 10);
         assert_eq!(
             parse("--scenario drain --ack auto").unwrap().acks,
-            Acks::Auto
+            AckMode::Auto
         );
         assert_eq!(
             parse("--seconds 0.25").unwrap().common.measured,
@@ -331,7 +331,10 @@ mod tests {
         )
         .unwrap();
         assert_eq!(options.deliveries_per_publish(), 4);
-        assert_eq!((options.body_bytes, options.acks), (2048, Acks::Every(5)));
+        assert_eq!(
+            (options.body_bytes, options.acks),
+            (2048, AckMode::Every(5))
+        );
         assert_eq!((options.prefetch_count, options.binding_count), (200, 1000));
         assert_eq!(
             (options.rate, options.common.message_count),

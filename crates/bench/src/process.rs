@@ -1,7 +1,7 @@
 //! Reads the resource use of the broker and of the generator from `/proc` and the thread's clock.
 
 use crate::BenchError;
-use crate::numbers::{float, nanos, ratio};
+use crate::numbers::{ratio, to_f64, to_nanos};
 use rustix::time::{ClockId, clock_gettime};
 use std::fs;
 use std::time::{Duration, Instant};
@@ -25,23 +25,23 @@ pub(crate) struct Usage {
     /// imprecise on file systems with large folios, where one byte dirties up to a MiB.
     pub(crate) dirtied_bytes: Option<u64>,
     /// The bytes passed to `write` and similar calls, including some writes to sockets.
-    pub(crate) passed_bytes: Option<u64>,
+    pub(crate) write_call_bytes: Option<u64>,
 }
 
 impl Usage {
-    pub(crate) fn of(pid: u32) -> Result<Self, BenchError> {
+    pub(crate) fn for_process(pid: u32) -> Result<Self, BenchError> {
         let refuse = |error| BenchError::Process { pid, error };
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).map_err(refuse)?;
         let ticks = cpu_ticks(&stat).ok_or(BenchError::Malformed("no times in /proc/PID/stat"))?;
         let status = fs::read_to_string(format!("/proc/{pid}/status")).map_err(refuse)?;
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         Ok(Self {
-            cpu_seconds: float(ticks) / float(rustix::param::clock_ticks_per_second()),
-            scheduled_seconds: float(scheduled_nanos(pid)) / 1e9,
+            cpu_seconds: to_f64(ticks) / to_f64(rustix::param::clock_ticks_per_second()),
+            scheduled_seconds: to_f64(scheduled_nanos(pid)) / 1e9,
             resident_bytes: number_after_label(&status, "VmRSS:").unwrap_or(0) * 1024,
             resident_bytes_peak: number_after_label(&status, "VmHWM:").map(|kib| kib * 1024),
             dirtied_bytes: number_after_label(&io, "write_bytes:"),
-            passed_bytes: number_after_label(&io, "wchar:"),
+            write_call_bytes: number_after_label(&io, "wchar:"),
         })
     }
 
@@ -51,7 +51,7 @@ impl Usage {
         let coarse = self.cpu_seconds - before.cpu_seconds;
         let fine = self.scheduled_seconds - before.scheduled_seconds;
         // User and system time are each rounded down to a tick.
-        let error_max = 2.0 / float(rustix::param::clock_ticks_per_second());
+        let error_max = 2.0 / to_f64(rustix::param::clock_ticks_per_second());
         if fine > 0.0 && (fine - coarse).abs() <= error_max {
             fine
         } else {
@@ -98,10 +98,10 @@ pub(crate) struct GeneratorUsage {
 
 /// The fractions of the elapsed time in which the generator ran, and in which it waited for a core.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Share {
+pub(crate) struct CpuShare {
     pub(crate) cpu_seconds: f64,
-    pub(crate) cpu: f64,
-    pub(crate) waited: f64,
+    pub(crate) running_fraction: f64,
+    pub(crate) waiting_fraction: f64,
 }
 
 impl GeneratorUsage {
@@ -121,25 +121,25 @@ impl GeneratorUsage {
         }
     }
 
-    pub(crate) fn since(&self, before: &Self) -> Share {
-        let wall = float(nanos(self.at - before.at));
-        let part = |now: Duration, then| ratio(float(nanos(now.saturating_sub(then))), wall);
-        Share {
-            cpu_seconds: float(nanos(self.cpu.saturating_sub(before.cpu))) / 1e9,
-            cpu: part(self.cpu, before.cpu),
-            waited: part(self.waited, before.waited),
+    pub(crate) fn since(&self, before: &Self) -> CpuShare {
+        let wall = to_f64(to_nanos(self.at - before.at));
+        let part = |now: Duration, then| ratio(to_f64(to_nanos(now.saturating_sub(then))), wall);
+        CpuShare {
+            cpu_seconds: to_f64(to_nanos(self.cpu.saturating_sub(before.cpu))) / 1e9,
+            running_fraction: part(self.cpu, before.cpu),
+            waiting_fraction: part(self.waited, before.waited),
         }
     }
 }
 
-impl Share {
+impl CpuShare {
     /// Returns why the result is invalid, if the generator rather than the broker limited the rate.
     /// The generator is "saturated" if it used nearly a whole core, and "starved" if it would have
     /// done so with a free core.
-    pub(crate) fn void(self) -> Option<&'static str> {
-        if self.cpu >= BUSY_SHARE {
+    pub(crate) fn invalid_reason(self) -> Option<&'static str> {
+        if self.running_fraction >= BUSY_SHARE {
             Some("saturated")
-        } else if self.cpu + self.waited >= BUSY_SHARE {
+        } else if self.running_fraction + self.waiting_fraction >= BUSY_SHARE {
             Some("starved")
         } else {
             None
@@ -165,12 +165,12 @@ mod tests {
     #[test]
     fn a_generator_without_a_core_to_spare_voids_the_row() {
         let void = |cpu, waited| {
-            Share {
+            CpuShare {
                 cpu_seconds: 0.0,
-                cpu,
-                waited,
+                running_fraction: cpu,
+                waiting_fraction: waited,
             }
-            .void()
+            .invalid_reason()
         };
         assert_eq!(void(0.5, 0.1), None);
         assert_eq!(void(0.95, 0.0), Some("saturated"));
@@ -182,7 +182,7 @@ mod tests {
         let usage = |cpu_seconds, scheduled_seconds| Usage {
             cpu_seconds,
             scheduled_seconds,
-            ..Usage::of(std::process::id()).unwrap()
+            ..Usage::for_process(std::process::id()).unwrap()
         };
         let since = |after: Usage| after.cpu_seconds_since(&usage(1.0, 1.0));
         assert!((since(usage(1.0, 1.004)) - 0.004).abs() < 1e-9);
@@ -191,10 +191,10 @@ mod tests {
 
     #[test]
     fn a_running_process_is_measured() {
-        let usage = Usage::of(std::process::id()).unwrap();
+        let usage = Usage::for_process(std::process::id()).unwrap();
         assert!(usage.resident_bytes > 0);
         let before = GeneratorUsage::now();
         let share = GeneratorUsage::now().since(&before);
-        assert!(share.cpu >= 0.0);
+        assert!(share.running_fraction >= 0.0);
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! On a terminal, one line is rewritten. Otherwise, a new line is printed every few seconds.
 
-use crate::engine::{Counts, Until};
-use crate::numbers::{float, nanos, ratio};
-use crate::report::human;
+use crate::engine::{Counts, StopCondition};
+use crate::numbers::{ratio, to_f64, to_nanos};
+use crate::report::format_rate;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,9 @@ impl ShownRates {
         let texts: Vec<String> = parts
             .into_iter()
             .filter(|(shown, ..)| *shown)
-            .map(|(_, part, word)| format!("{}/s {word}", human(ratio(float(part), seconds))))
+            .map(|(_, part, word)| {
+                format!("{}/s {word}", format_rate(ratio(to_f64(part), seconds)))
+            })
             .collect();
         texts.join(", ")
     }
@@ -44,7 +46,7 @@ pub(crate) struct Progress {
     interval: Duration,
     shown: ShownRates,
     /// The condition that ends the current phase.
-    until: Option<Until>,
+    until: Option<StopCondition>,
     began: Instant,
     printed_at: Instant,
     /// The counters at the last update, from which the rates are computed.
@@ -75,7 +77,7 @@ impl Progress {
     }
 
     /// Starts a phase that sends or receives messages.
-    pub(crate) fn begin(&mut self, shown: ShownRates, counts: Counts, until: Until) {
+    pub(crate) fn begin(&mut self, shown: ShownRates, counts: Counts, until: StopCondition) {
         self.shown = shown;
         self.counts = counts;
         self.until = Some(until);
@@ -84,31 +86,31 @@ impl Progress {
     }
 
     /// Prints the current rates, if an update is due.
-    pub(crate) fn tick(&mut self, counts: Counts) {
+    pub(crate) fn show_rates(&mut self, counts: Counts) {
         let since = self.printed_at.elapsed();
         if self.quiet || since < self.interval {
             return;
         }
         let rates = self
             .shown
-            .rates(counts.since(self.counts), float(nanos(since)) / 1e9);
+            .rates(counts.since(self.counts), to_f64(to_nanos(since)) / 1e9);
         self.counts = counts;
         let elapsed = self.began.elapsed().as_secs();
         let position = match self.until {
-            Some(Until::Elapsed(time)) if time.as_secs() > 0 => {
+            Some(StopCondition::Elapsed(time)) if time.as_secs() > 0 => {
                 format!("{elapsed} of {} s", time.as_secs())
             }
-            Some(Until::Done(target)) => {
+            Some(StopCondition::CountsReached(target)) => {
                 let (done, total) = target.progress(counts);
-                format!("{:.0} %", 100.0 * ratio(float(done), float(total)))
+                format!("{:.0} %", 100.0 * ratio(to_f64(done), to_f64(total)))
             }
-            Some(Until::Elapsed(_)) | None => format!("{elapsed} s"),
+            Some(StopCondition::Elapsed(_)) | None => format!("{elapsed} s"),
         };
         self.print(&format!("{position}, {rates}"));
     }
 
     /// Prints the number of completed operations, if an update is due.
-    pub(crate) fn count(&mut self, done: u64, total: Option<u64>, unit: &str) {
+    pub(crate) fn show_count(&mut self, done: u64, total: Option<u64>, unit: &str) {
         if self.quiet || self.printed_at.elapsed() < self.interval {
             return;
         }

@@ -7,16 +7,16 @@
 
 use crate::BenchError;
 use crate::connection::{Connection, fail_if_closed};
-use crate::engine::Tally;
-use crate::numbers::{count, length, nanos};
-use crate::unconfirmed::Unconfirmed;
-use crate::wire::{Fields, Frame, Kind, Offsets, Publish, id};
+use crate::engine::RunStats;
+use crate::numbers::{to_nanos, to_u64, to_usize};
+use crate::unconfirmed::UnconfirmedMessages;
+use crate::wire::{FieldReader, Frame, Kind, Offsets, Publish, id};
 use std::ops::Range;
 use std::time::Duration;
 
 pub(crate) const TEMPLATE_BYTES: usize = 64 * 1024;
 /// The size of the timestamp at the start of a body.
-pub(crate) const STAMP_BYTES: usize = 8;
+pub(crate) const TIMESTAMP_BYTES: usize = 8;
 
 /// The limits on a publisher's sending. The MQTT publisher uses them too, with another type of
 /// window.
@@ -32,7 +32,7 @@ pub(crate) struct Limits<Window = Option<u64>> {
 
 impl<Window> Limits<Window> {
     /// How many more messages the rate and the total allow after `submitted`.
-    pub(crate) fn allowed(&self, submitted: u64, now: u64) -> u64 {
+    pub(crate) fn sendable_count(&self, submitted: u64, now: u64) -> u64 {
         let due = self.rate.map_or(u64::MAX, |(rate, publishers)| {
             let due = u128::from(now) * u128::from(rate) / 1_000_000_000 / u128::from(publishers);
             u64::try_from(due).unwrap_or(u64::MAX)
@@ -53,11 +53,11 @@ impl<Window> Limits<Window> {
 
 /// The values that are written into each message.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Marks {
+pub(crate) struct PerMessageFields {
     /// Whether the body begins with the send time.
-    pub(crate) stamped: bool,
+    pub(crate) has_timestamp: bool,
     /// Whether the numbers of the publisher and the message follow the time.
-    pub(crate) numbered: bool,
+    pub(crate) has_sequence_number: bool,
     /// The minimum and maximum delay in milliseconds. With a delay, the body has the time at which
     /// the message is due.
     pub(crate) delay: Option<(u64, u64)>,
@@ -74,12 +74,12 @@ pub(crate) struct Publisher {
     cursor: u64,
     /// The parts of each message that are overwritten.
     offsets: Offsets,
-    marks: Marks,
+    marks: PerMessageFields,
     /// Which publisher this is.
     number: u32,
     limits: Limits,
     submitted: u64,
-    unconfirmed: Unconfirmed,
+    unconfirmed: UnconfirmedMessages,
 }
 
 impl Publisher {
@@ -89,7 +89,7 @@ impl Publisher {
         number: u32,
         round: impl Iterator<Item = Publish<'a>>,
         limits: Limits,
-        marks: Marks,
+        marks: PerMessageFields,
     ) -> Result<Self, BenchError> {
         let mut template = Vec::new();
         let mut message_bytes = 0;
@@ -107,14 +107,14 @@ impl Publisher {
             messages += 1;
             channel = publish.channel;
         }
-        if !marks.stamped && !marks.numbered {
+        if !marks.has_timestamp && !marks.has_sequence_number {
             offsets.body = None;
         }
         if messages == 0 || template.len() != messages * message_bytes {
             return Err(BenchError::Malformed("no messages of one length to send"));
         }
         if limits.window.is_some() {
-            connection.queue(channel, id::CONFIRM_SELECT, |out| out.push(0));
+            connection.queue_method(channel, id::CONFIRM_SELECT, |out| out.push(0));
             connection.wait_for(id::CONFIRM_SELECT_OK)?;
         }
 
@@ -132,23 +132,23 @@ impl Publisher {
             number,
             limits,
             submitted: 0,
-            unconfirmed: Unconfirmed::default(),
+            unconfirmed: UnconfirmedMessages::default(),
         })
     }
 
     /// Whether the publisher's channel is in confirm mode.
-    pub(crate) fn confirms(&self) -> bool {
+    pub(crate) fn is_confirm_mode(&self) -> bool {
         self.limits.window.is_some()
     }
 
     /// Returns how many messages the next batch may have. `backlog_allowance` is what the backlog
     /// limit allows.
     pub(crate) fn allowed(&self, now: u64, backlog_allowance: u64) -> u64 {
-        let copies = count(self.template.len() / self.message_bytes) - self.cursor;
+        let copies = to_u64(self.template.len() / self.message_bytes) - self.cursor;
         let window = self.limits.window.map_or(copies, |size| {
             size.saturating_sub(self.unconfirmed.outstanding())
         });
-        let limit = self.limits.allowed(self.submitted, now);
+        let limit = self.limits.sendable_count(self.submitted, now);
         copies.min(window).min(limit).min(backlog_allowance)
     }
 
@@ -160,10 +160,10 @@ impl Publisher {
     /// Prepares the next `messages` messages, counts them as sent, and returns their range in the
     /// template.
     pub(crate) fn begin(&mut self, messages: u64, now: u64) -> Range<usize> {
-        let start = length(self.cursor) * self.message_bytes;
-        let batch = start..start + length(messages) * self.message_bytes;
+        let start = to_usize(self.cursor) * self.message_bytes;
+        let batch = start..start + to_usize(messages) * self.message_bytes;
         if !self.uniform {
-            let template_messages = count(self.template.len() / self.message_bytes);
+            let template_messages = to_u64(self.template.len() / self.message_bytes);
             self.cursor = (self.cursor + messages) % template_messages;
         }
         if self.limits.window.is_some() {
@@ -173,9 +173,9 @@ impl Publisher {
             self.mark(batch.clone(), now);
         }
         // With `--real-messages`, each message gets its own IDs and headers.
-        if let Some(values) = &self.offsets.real {
+        if let Some(values) = &self.offsets.realistic_values {
             let bytes = self.template.get_mut(batch.clone()).unwrap_or_default();
-            values.vary(bytes.chunks_exact_mut(self.message_bytes));
+            values.write_unique_values(bytes.chunks_exact_mut(self.message_bytes));
         }
         self.submitted += messages;
         batch
@@ -196,12 +196,12 @@ impl Publisher {
         &mut self,
         frame: Frame<'_>,
         now: u64,
-        tally: &mut Tally,
+        tally: &mut RunStats,
     ) -> Result<(), BenchError> {
         if frame.kind != Kind::Method {
             return Ok(());
         }
-        let mut fields = Fields(frame.payload);
+        let mut fields = FieldReader(frame.payload);
         let method = fields.method();
         let (Some(id::BASIC_ACK | id::BASIC_NACK), Some(tag), Some(bits)) =
             (method, fields.u64(), fields.u8())
@@ -211,7 +211,7 @@ impl Publisher {
 
         let multiple = bits & 1 == 1;
         // With timestamps, the consumer records the latency instead.
-        let record_latency = !self.marks.stamped;
+        let record_latency = !self.marks.has_timestamp;
         let settled = self.unconfirmed.settle(tag, multiple, |sent, messages| {
             if record_latency {
                 tally.latency.record(now.saturating_sub(sent), messages);
@@ -235,16 +235,16 @@ impl Publisher {
                 let seed = (u64::from(self.number) << 40) ^ message_number;
                 let delay = delay_of(min, max, seed);
                 stamp += u64::from(delay) * 1_000_000;
-                fill(message, at, &delay.to_be_bytes());
+                overwrite_at(message, at, &delay.to_be_bytes());
             }
             let Some(at) = self.offsets.body else {
                 continue;
             };
-            fill(message, at, &stamp.to_be_bytes());
-            if self.marks.numbered {
-                fill(message, at + STAMP_BYTES, &self.number.to_be_bytes());
-                let at = at + STAMP_BYTES + size_of_val(&self.number);
-                fill(message, at, &message_number.to_be_bytes());
+            overwrite_at(message, at, &stamp.to_be_bytes());
+            if self.marks.has_sequence_number {
+                overwrite_at(message, at + TIMESTAMP_BYTES, &self.number.to_be_bytes());
+                let at = at + TIMESTAMP_BYTES + size_of_val(&self.number);
+                overwrite_at(message, at, &message_number.to_be_bytes());
             }
         }
     }
@@ -252,7 +252,7 @@ impl Publisher {
 
 /// Overwrites part of a message, starting at the offset `at`.
 #[inline]
-pub(crate) fn fill(message: &mut [u8], at: usize, bytes: &[u8]) {
+pub(crate) fn overwrite_at(message: &mut [u8], at: usize, bytes: &[u8]) {
     if let Some(slot) = message.get_mut(at..at + bytes.len()) {
         slot.copy_from_slice(bytes);
     }
@@ -269,8 +269,8 @@ fn delay_of(min: u64, max: u64, seed: u64) -> u32 {
 }
 
 /// The run's clock: nanoseconds since `epoch`.
-pub(crate) fn clock(epoch: std::time::Instant) -> u64 {
-    nanos(epoch.elapsed())
+pub(crate) fn elapsed_nanos(epoch: std::time::Instant) -> u64 {
+    to_nanos(epoch.elapsed())
 }
 
 #[cfg(test)]

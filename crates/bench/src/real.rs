@@ -3,7 +3,7 @@
 //! They are encoded once, with zeros. The digits that differ between messages are then overwritten
 //! in place, so a message costs a few random numbers and no encoding.
 
-use crate::publisher::fill;
+use crate::publisher::overwrite_at;
 use crate::wire;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,7 +15,7 @@ const TENANT: &str = "tenant-0000";
 
 /// The offsets of the values that differ between messages.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Values {
+pub(crate) struct ValueOffsets {
     traceparent: usize,
     tenant_digits: usize,
     correlation_id: usize,
@@ -23,7 +23,7 @@ pub(crate) struct Values {
     timestamp: usize,
 }
 
-impl Values {
+impl ValueOffsets {
     pub(crate) fn put_headers(&mut self, table: &mut Vec<u8>) {
         wire::put_text_entry(table, "traceparent", TRACEPARENT);
         self.traceparent = table.len() - TRACEPARENT.len();
@@ -33,19 +33,19 @@ impl Values {
     }
 
     pub(crate) fn put_correlation_id(&mut self, out: &mut Vec<u8>) {
-        wire::put_short(out, UUID);
+        wire::put_short_string(out, UUID);
         self.correlation_id = out.len() - UUID.len();
     }
 
     pub(crate) fn put_message_id_and_timestamp(&mut self, out: &mut Vec<u8>) {
-        wire::put_short(out, UUID);
+        wire::put_short_string(out, UUID);
         self.message_id = out.len() - UUID.len();
         self.timestamp = out.len();
         out.extend_from_slice(&[0; 8]);
     }
 
     /// Gives each of the messages its own values.
-    pub(crate) fn vary<'a>(&self, messages: impl Iterator<Item = &'a mut [u8]>) {
+    pub(crate) fn write_unique_values<'a>(&self, messages: impl Iterator<Item = &'a mut [u8]>) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let seconds = now.unwrap_or_default().as_secs().to_be_bytes();
         let mut random = fastrand::Rng::new();
@@ -53,20 +53,20 @@ impl Values {
             let mut digits = || hexadecimal(random.u64(..));
             // These are the two halves of the trace ID, and the parent ID.
             for at in [3, 19, 36] {
-                fill(message, self.traceparent + at, &digits());
+                overwrite_at(message, self.traceparent + at, &digits());
             }
             let [a, b, c, d, ..] = digits();
-            fill(message, self.tenant_digits, &[a, b, c, d]);
+            overwrite_at(message, self.tenant_digits, &[a, b, c, d]);
             for id in [self.correlation_id, self.message_id] {
                 // Three writes of 16 digits cover the UUID, whose hyphens are then restored.
                 for at in [0, 16, 20] {
-                    fill(message, id + at, &digits());
+                    overwrite_at(message, id + at, &digits());
                 }
                 for at in [8, 13, 18, 23] {
-                    fill(message, id + at, b"-");
+                    overwrite_at(message, id + at, b"-");
                 }
             }
-            fill(message, self.timestamp, &seconds);
+            overwrite_at(message, self.timestamp, &seconds);
         }
     }
 }

@@ -5,35 +5,35 @@ mod json;
 use crate::BenchError;
 use crate::engine::Counts;
 use crate::histogram::Histogram;
-use crate::numbers::{float, ratio};
-use crate::process::{Share, Usage};
+use crate::numbers::{ratio, to_f64};
+use crate::process::{CpuShare, Usage};
 
 /// The settings and the results of one phase of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Row {
     pub(crate) scenario: String,
     /// A description of the load.
-    pub(crate) setup: String,
+    pub(crate) load_description: String,
     pub(crate) seconds: f64,
     /// The unit of `done`, such as messages, connections or queues.
     pub(crate) unit: &'static str,
     /// The number of completed operations, on which the rate and the costs are based.
-    pub(crate) done: u64,
+    pub(crate) completed: u64,
     pub(crate) counts: Counts,
     pub(crate) latency: Option<Latency>,
     /// The broker's resource use, if its process ID was given.
-    pub(crate) broker: Option<Cost>,
+    pub(crate) broker: Option<BrokerUsage>,
     /// The load generator's own use of the CPU.
-    pub(crate) generator: Option<Share>,
+    pub(crate) generator: Option<CpuShare>,
     /// The total body size of the messages in `done`.
     pub(crate) body_bytes: Option<u64>,
     /// The missing or refused operations of the whole run, or `None` if they cannot be detected.
     pub(crate) lost: Option<u64>,
     /// The number of items that remain in the broker, by which its memory growth is divided.
     pub(crate) items_kept: Option<u64>,
-    pub(crate) folder: Option<Folder>,
+    pub(crate) data_dir_size: Option<DataDirSize>,
     /// The bytes that all processes wrote to the disk of the data directory.
-    pub(crate) device_written: Option<u64>,
+    pub(crate) device_written_bytes: Option<u64>,
 }
 
 /// Latency quantiles in nanoseconds.
@@ -46,7 +46,7 @@ pub(crate) struct Latency {
 }
 
 impl Latency {
-    pub(crate) fn of(histogram: &Histogram) -> Option<Self> {
+    pub(crate) fn from_histogram(histogram: &Histogram) -> Option<Self> {
         Some(Self {
             p50: histogram.quantile(500)?,
             p99: histogram.quantile(990)?,
@@ -58,7 +58,7 @@ impl Latency {
 
 /// What the broker used in the measured time.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Cost {
+pub(crate) struct BrokerUsage {
     pub(crate) cpu_seconds: f64,
     pub(crate) resident_before: u64,
     pub(crate) resident_after: u64,
@@ -67,10 +67,10 @@ pub(crate) struct Cost {
     /// The bytes of page cache that the broker modified.
     pub(crate) dirtied_bytes: Option<u64>,
     /// The bytes that the broker passed to `write` and similar calls.
-    pub(crate) passed_bytes: Option<u64>,
+    pub(crate) write_call_bytes: Option<u64>,
 }
 
-impl Cost {
+impl BrokerUsage {
     pub(crate) fn between(before: &Usage, after: &Usage) -> Self {
         Self {
             cpu_seconds: after.cpu_seconds_since(before),
@@ -78,13 +78,13 @@ impl Cost {
             resident_after: after.resident_bytes,
             resident_peak: after.resident_bytes_peak,
             dirtied_bytes: difference(after.dirtied_bytes, before.dirtied_bytes),
-            passed_bytes: difference(after.passed_bytes, before.passed_bytes),
+            write_call_bytes: difference(after.write_call_bytes, before.write_call_bytes),
         }
     }
 
     /// Returns the change of resident memory in bytes, which can be negative.
     fn growth(&self) -> f64 {
-        float(self.resident_after) - float(self.resident_before)
+        to_f64(self.resident_after) - to_f64(self.resident_before)
     }
 }
 
@@ -94,19 +94,19 @@ fn difference(after: Option<u64>, before: Option<u64>) -> Option<u64> {
 
 /// Sizes of the broker's data folder.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Folder {
+pub(crate) struct DataDirSize {
     pub(crate) end_bytes: u64,
     pub(crate) peak_bytes: u64,
 }
 
 impl Row {
     fn per_second(&self) -> f64 {
-        ratio(float(self.done), self.seconds)
+        ratio(to_f64(self.completed), self.seconds)
     }
 
     /// Divides `whole` by the number of completed operations. Returns `None` if there were none.
     fn per_operation(&self, whole: f64) -> Option<f64> {
-        (self.done > 0).then(|| whole / float(self.done))
+        (self.completed > 0).then(|| whole / to_f64(self.completed))
     }
 
     fn cpu_per_million(&self) -> Option<f64> {
@@ -114,17 +114,17 @@ impl Row {
     }
 
     fn written_per_operation(&self) -> Option<f64> {
-        self.per_operation(float(self.device_written?))
+        self.per_operation(to_f64(self.device_written_bytes?))
     }
 
     fn written_per_body_byte(&self) -> Option<f64> {
         let bodies = self.body_bytes.filter(|bytes| *bytes > 0)?;
-        Some(float(self.device_written?) / float(bodies))
+        Some(to_f64(self.device_written_bytes?) / to_f64(bodies))
     }
 
     fn growth_per_item(&self) -> Option<f64> {
         let items_kept = self.items_kept.filter(|count| *count > 0)?;
-        Some(self.broker?.growth() / float(items_kept))
+        Some(self.broker?.growth() / to_f64(items_kept))
     }
 
     fn generator_micros_per_done(&self) -> Option<f64> {
@@ -133,23 +133,23 @@ impl Row {
 
     /// Returns why the result is invalid, if the load generator limited the rate.
     fn void(&self) -> Option<&'static str> {
-        self.generator.and_then(Share::void)
+        self.generator.and_then(CpuShare::invalid_reason)
     }
 
     /// Returns each column's title, and its text if the value was measured.
     fn cells(&self) -> [(&'static str, Option<String>); 22] {
         let mib = |bytes: f64| format!("{:.1}", bytes / 1_048_576.0);
-        let micros = |nanos: u64| format!("{:.1}", float(nanos) / 1e3);
+        let micros = |nanos: u64| format!("{:.1}", to_f64(nanos) / 1e3);
         let two_decimals = |value: f64| format!("{value:.2}");
         [
             ("scenario", Some(self.scenario.clone())),
             (
                 "load",
-                Some(self.setup.clone()).filter(|text| !text.is_empty()),
+                Some(self.load_description.clone()).filter(|text| !text.is_empty()),
             ),
             (
                 "done",
-                Some(format!("{} {}", grouped(self.done), self.unit)),
+                Some(format!("{} {}", grouped(self.completed), self.unit)),
             ),
             ("seconds", Some(format!("{:.2}", self.seconds))),
             ("/s", Some(grouped_rate(self.per_second()))),
@@ -163,7 +163,7 @@ impl Row {
             ("max µs", self.latency.map(|latency| micros(latency.max))),
             (
                 "RSS MiB",
-                self.broker.map(|cost| mib(float(cost.resident_after))),
+                self.broker.map(|cost| mib(to_f64(cost.resident_after))),
             ),
             ("grew MiB", self.broker.map(|cost| mib(cost.growth()))),
             (
@@ -179,23 +179,25 @@ impl Row {
             ),
             (
                 "folder MiB",
-                self.folder.map(|folder| mib(float(folder.end_bytes))),
+                self.data_dir_size
+                    .map(|folder| mib(to_f64(folder.end_bytes))),
             ),
             (
                 "peak MiB",
-                self.folder.map(|folder| mib(float(folder.peak_bytes))),
+                self.data_dir_size
+                    .map(|folder| mib(to_f64(folder.peak_bytes))),
             ),
             ("lost", self.lost.map(grouped)),
             (
                 "own CPU %",
                 self.generator
-                    .map(|generator| format!("{:.0}", generator.cpu * 100.0)),
+                    .map(|generator| format!("{:.0}", generator.running_fraction * 100.0)),
             ),
             ("own µs", self.generator_micros_per_done().map(two_decimals)),
             (
                 "no core %",
                 self.generator
-                    .map(|generator| format!("{:.0}", generator.waited * 100.0)),
+                    .map(|generator| format!("{:.0}", generator.waiting_fraction * 100.0)),
             ),
             ("void", self.void().map(str::to_owned)),
         ]
@@ -319,7 +321,7 @@ fn grouped_rate(rate: f64) -> String {
 }
 
 /// Formats a rate with three significant digits, such as `950`, `34.5 k` or `1.20 M`.
-pub(crate) fn human(rate: f64) -> String {
+pub(crate) fn format_rate(rate: f64) -> String {
     let (value, unit) = if rate >= 1e6 {
         (rate / 1e6, " M")
     } else if rate >= 1e3 {
@@ -344,25 +346,25 @@ mod tests {
     pub(super) fn row() -> Row {
         Row {
             scenario: "transient".to_owned(),
-            setup: "100 B".to_owned(),
+            load_description: "100 B".to_owned(),
             seconds: 2.0,
             unit: "messages",
-            done: 1_000_000,
+            completed: 1_000_000,
             body_bytes: Some(100_000_000),
             items_kept: Some(1024),
-            broker: Some(Cost {
+            broker: Some(BrokerUsage {
                 cpu_seconds: 0.5,
                 resident_before: 1 << 20,
                 resident_after: 3 << 20,
                 resident_peak: None,
                 dirtied_bytes: None,
-                passed_bytes: None,
+                write_call_bytes: None,
             }),
-            device_written: Some(250_000_000),
-            generator: Some(Share {
+            device_written_bytes: Some(250_000_000),
+            generator: Some(CpuShare {
                 cpu_seconds: 1.9,
-                cpu: 0.95,
-                waited: 0.0,
+                running_fraction: 0.95,
+                waiting_fraction: 0.0,
             }),
             ..Row::default()
         }
@@ -426,7 +428,7 @@ mod tests {
             (34_512.0, "34.5 k"),
             (1.2e6, "1.20 M"),
         ] {
-            assert_eq!(human(rate), text);
+            assert_eq!(format_rate(rate), text);
         }
         assert_eq!(
             (grouped(0), grouped(999), grouped(1_000_000)),

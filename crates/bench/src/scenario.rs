@@ -15,11 +15,11 @@ pub(crate) enum Kind {
     /// Opens idle connections with one channel each.
     IdleConnections,
     /// Declares queues, exchanges and bindings with pipelined requests.
-    Declare(Declared),
+    Declare(DeclaredResource),
     /// Deletes an exchange with many bindings while messages go to an unrelated queue.
     Deletion,
     /// Repeatedly creates and removes a resource.
-    Churn(Churned),
+    Churn(ChurnResource),
 }
 
 /// What happens to a stored backlog.
@@ -32,21 +32,21 @@ pub(crate) enum AfterStore {
 
 /// The resource that a [`Kind::Declare`] scenario counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Declared {
+pub(crate) enum DeclaredResource {
     Queues,
     Bindings,
 }
 
 /// The resource that a [`Kind::Churn`] scenario creates and removes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Churned {
+pub(crate) enum ChurnResource {
     Connections,
     Channels,
     Queues,
     Bindings,
 }
 
-impl Churned {
+impl ChurnResource {
     /// Returns the plural name for the report.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -97,7 +97,7 @@ impl<K: Copy> Scenario<K> {
     }
 
     /// Returns the scenario's options followed by the user's `args`, which therefore override them.
-    pub(crate) fn before(self, args: &[String]) -> Vec<String> {
+    pub(crate) fn prepend_options(self, args: &[String]) -> Vec<String> {
         let defaults = self.options.split_whitespace().map(str::to_owned);
         defaults.chain(args.iter().cloned()).collect()
     }
@@ -208,13 +208,13 @@ pub(crate) const SCENARIOS: &[Scenario<Kind>] = &[
     ),
     Scenario::new(
         "idle-queues",
-        Kind::Declare(Declared::Queues),
+        Kind::Declare(DeclaredResource::Queues),
         "--queues 10000",
         "Memory of durable queues; --exchange direct binds each",
     ),
     Scenario::new(
         "bindings",
-        Kind::Declare(Declared::Bindings),
+        Kind::Declare(DeclaredResource::Bindings),
         "--exchange topic --bindings 10000",
         "Declare mixed bindings, pipelined",
     ),
@@ -226,25 +226,25 @@ pub(crate) const SCENARIOS: &[Scenario<Kind>] = &[
     ),
     Scenario::new(
         "churn-connections",
-        Kind::Churn(Churned::Connections),
+        Kind::Churn(ChurnResource::Connections),
         "",
         "Repeatedly open and close a connection with a channel",
     ),
     Scenario::new(
         "churn-channels",
-        Kind::Churn(Churned::Channels),
+        Kind::Churn(ChurnResource::Channels),
         "",
         "Repeatedly open and close a channel",
     ),
     Scenario::new(
         "churn-queues",
-        Kind::Churn(Churned::Queues),
+        Kind::Churn(ChurnResource::Queues),
         "",
         "Repeatedly declare and delete a durable queue",
     ),
     Scenario::new(
         "churn-bindings",
-        Kind::Churn(Churned::Bindings),
+        Kind::Churn(ChurnResource::Bindings),
         "--exchange topic",
         "Repeatedly bind and unbind",
     ),

@@ -8,7 +8,7 @@ use crate::BenchError;
 use crate::blocking::Socket;
 use crate::cli;
 use crate::meter::Meter;
-use crate::numbers::count;
+use crate::numbers::to_u64;
 use crate::progress::Progress;
 use crate::report::{Row, render};
 
@@ -43,10 +43,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "NAME", default_value = "transient", hide_possible_values = true, value_parser = ["transient", "manual-ack", "confirm"])]
     scenario: String,
     /// Number of messages
-    #[arg(long, value_name = "N", default_value = "1M", value_parser = cli::count::<u32>(1, 1 << 30))]
+    #[arg(long, value_name = "N", default_value = "1M", value_parser = cli::count_parser::<u32>(1, 1 << 30))]
     messages: u32,
     /// Body size
-    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = cli::bytes(4, 100_000))]
+    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = cli::size_parser(4, 100_000))]
     size: usize,
     /// Report the CPU time and memory of this broker process
     #[arg(long)]
@@ -82,7 +82,7 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let acknowledges = options.scenario == "manual-ack";
     // The value `u32::MAX` means that the publisher need not wait for the consumer.
     let received = AtomicU32::new(if confirms { u32::MAX } else { 0 });
-    let meter = Meter::of(options.pid, None)?;
+    let meter = Meter::start_for_broker(options.pid, None)?;
     std::thread::scope(|scope| {
         let publishing =
             scope.spawn(|| publish(&options, &mut publisher, &destination, confirms, &received));
@@ -99,10 +99,10 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
 
     let done = u64::from(options.messages);
     let row = Row {
-        setup: format!("{} B, STOMP", options.size),
+        load_description: format!("{} B, STOMP", options.size),
         unit: "messages",
-        done,
-        body_bytes: Some(done * count(options.size)),
+        completed: done,
+        body_bytes: Some(done * to_u64(options.size)),
         ..meter.stop()?.row(options.scenario.clone())
     };
     render(&[row], options.json)
@@ -157,7 +157,7 @@ fn publish(
                 expect(socket, "RECEIPT")?;
                 confirmed += 1;
             }
-            progress.count(sent.into(), Some(options.messages.into()), "published");
+            progress.show_count(sent.into(), Some(options.messages.into()), "published");
         } else if sent.saturating_sub(received.load(Ordering::Relaxed)) > BACKLOG {
             socket.flush()?;
             std::thread::sleep(Duration::from_millis(1));

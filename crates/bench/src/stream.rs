@@ -4,7 +4,7 @@
 //! A write may leave ciphertext behind: see [`Stream::has_output`].
 
 use crate::BenchError;
-use crate::cli::refuse;
+use crate::cli::usage_error;
 use menzil_tls::{Authorities, ServerVerifier, Trust};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -37,7 +37,7 @@ impl Tls {
     /// Trusts the certificates in `ca_file`, or the system's if there is none.
     pub(crate) fn new(host: &str, ca_file: Option<&Path>) -> Result<Self, BenchError> {
         let Ok(name) = ServerName::try_from(host.to_owned()) else {
-            return refuse(format!("{host} is not a valid host name for TLS"));
+            return usage_error(format!("{host} is not a valid host name for TLS"));
         };
         let config = ServerVerifier::new(Trust::Authorities(roots(ca_file)?), "--ca-file")
             .into_config()
@@ -63,10 +63,11 @@ fn roots(ca_file: Option<&Path>) -> Result<Authorities, BenchError> {
         return Ok(Authorities::system());
     };
     let file = path.display();
-    let pem = std::fs::read(path).or_else(|error| refuse(format!("--ca-file {file}: {error}")))?;
-    let roots = Authorities::listed(CertificateDer::pem_slice_iter(&pem).flatten());
+    let pem =
+        std::fs::read(path).or_else(|error| usage_error(format!("--ca-file {file}: {error}")))?;
+    let roots = Authorities::from_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
     if roots.is_empty() {
-        return refuse(format!("--ca-file {file} contains no PEM certificate"));
+        return usage_error(format!("--ca-file {file} contains no PEM certificate"));
     }
     Ok(roots)
 }
@@ -250,7 +251,7 @@ mod tests {
             ("mqtt --ca-file x", "--tls"),
             ("mqtt --tls --scenario storm", "does not support --tls"),
         ] {
-            let error = crate::report(crate::cli::split(line)).unwrap_err();
+            let error = crate::report(crate::cli::split_arguments(line)).unwrap_err();
             assert!(matches!(&error, BenchError::Usage(text) if text.contains(reason)));
         }
     }

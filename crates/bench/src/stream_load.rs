@@ -4,10 +4,10 @@ mod client;
 
 use self::client::{Client, EMPTY_MAP, Frame, key};
 use crate::BenchError;
-use crate::cli::{self, refuse};
+use crate::cli::{self, usage_error};
 use crate::engine::Counts;
 use crate::meter::Meter;
-use crate::numbers::{count, length};
+use crate::numbers::{to_u64, to_usize};
 use crate::progress::Progress;
 use crate::report::{Row, render};
 
@@ -48,22 +48,22 @@ pub(crate) struct Options {
     #[arg(long, default_value = "/")]
     vhost: String,
     /// Messages for each stream
-    #[arg(long, value_name = "N", default_value = "5M", value_parser = cli::count::<u64>(1, 1 << 40))]
+    #[arg(long, value_name = "N", default_value = "5M", value_parser = cli::count_parser::<u64>(1, 1 << 40))]
     messages: u64,
     /// Body size
-    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = cli::bytes(8, 1_000_000))]
+    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = cli::size_parser(8, 1_000_000))]
     size: usize,
     /// Messages in each Publish frame
-    #[arg(long, value_name = "N", default_value = "100", value_parser = cli::count::<u64>(1, 10_000))]
+    #[arg(long, value_name = "N", default_value = "100", value_parser = cli::count_parser::<u64>(1, 10_000))]
     batch: u64,
     /// Unconfirmed messages
-    #[arg(long, value_name = "N", default_value = "50k", value_parser = cli::count::<u64>(1, 100_000))]
+    #[arg(long, value_name = "N", default_value = "50k", value_parser = cli::count_parser::<u64>(1, 100_000))]
     window: u64,
     /// Number of streams
-    #[arg(long, value_name = "N", default_value = "1", value_parser = cli::count::<u8>(1, 255))]
+    #[arg(long, value_name = "N", default_value = "1", value_parser = cli::count_parser::<u8>(1, 255))]
     streams: u8,
     /// Connections that replay the first stream at once
-    #[arg(long, value_name = "N", default_value = "1", value_parser = cli::count::<u8>(1, 100))]
+    #[arg(long, value_name = "N", default_value = "1", value_parser = cli::count_parser::<u8>(1, 100))]
     readers: u8,
     /// Name the streams NAME.0, NAME.1 and so on, and keep them
     #[arg(long)]
@@ -86,18 +86,18 @@ pub(crate) struct Options {
 pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let (options, _) = cli::parse::<Options>(args)?;
     if !options.runs("publish") && options.name.is_none() {
-        return refuse("--only replay needs the --name of an earlier run");
+        return usage_error("--only replay needs the --name of an earlier run");
     }
     if !options.runs("replay") && options.readers > 1 {
-        return refuse("--readers has no effect with --only publish");
+        return usage_error("--readers has no effect with --only publish");
     }
     if options.batch > options.window {
-        return refuse("--batch must not exceed --window");
+        return usage_error("--batch must not exceed --window");
     }
-    if length(options.batch) * (options.size + MESSAGE_OVERHEAD_BYTES) + PUBLISH_HEADER_BYTES
+    if to_usize(options.batch) * (options.size + MESSAGE_OVERHEAD_BYTES) + PUBLISH_HEADER_BYTES
         > FRAME_BYTES_MAX
     {
-        return refuse("a Publish frame would exceed 1 MiB; lower --batch or --size");
+        return usage_error("a Publish frame would exceed 1 MiB; lower --batch or --size");
     }
 
     let prefix = options
@@ -141,11 +141,11 @@ impl Options {
         let batch = self.batch;
         let streams = self.streams;
         Ok(Row {
-            setup: format!("{size} B, {batch} per frame, streams: {streams}"),
+            load_description: format!("{size} B, {batch} per frame, streams: {streams}"),
             unit: "messages",
-            done,
+            completed: done,
             counts,
-            body_bytes: Some(done * count(size)),
+            body_bytes: Some(done * to_u64(size)),
             ..meter.stop()?.row(format!("stream {phase}"))
         })
     }
@@ -181,10 +181,10 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
     let total = options.messages * u64::from(options.streams);
     let mut progress = Progress::new("publish", options.quiet);
 
-    let meter = Meter::of(options.pid, None)?;
+    let meter = Meter::start_for_broker(options.pid, None)?;
     let mut sent = 0;
     let mut confirmed = 0;
-    for first in (0..options.messages).step_by(length(options.batch)) {
+    for first in (0..options.messages).step_by(to_usize(options.batch)) {
         let batch = options.batch.min(options.messages - first);
         for publisher in 0..options.streams {
             while sent + batch > confirmed + options.window {
@@ -203,7 +203,7 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
             client.send(frame)?;
             sent += batch;
         }
-        progress.count(confirmed, Some(total), "confirmed");
+        progress.show_count(confirmed, Some(total), "confirmed");
     }
 
     while confirmed < total {
@@ -222,7 +222,7 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
 fn read_confirms(client: &mut Client) -> Result<u64, BenchError> {
     match client.next("confirms")? {
         // The publisher ID and a count take 5 bytes, and each publishing ID takes 8.
-        (key::PUBLISH_CONFIRM, content) => Ok(count(content.len().saturating_sub(5) / 8)),
+        (key::PUBLISH_CONFIRM, content) => Ok(to_u64(content.len().saturating_sub(5) / 8)),
         (key::PUBLISH_ERROR, [.., code]) => Err(BenchError::Denied {
             what: "Publish",
             code: *code,
@@ -237,7 +237,7 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
     let others: Vec<Client> = (1..options.readers)
         .map(|_| options.open())
         .collect::<Result<_, _>>()?;
-    let meter = Meter::of(options.pid, None)?;
+    let meter = Meter::start_for_broker(options.pid, None)?;
     let received = std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for client in others {
@@ -259,7 +259,7 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
     };
     let mut row = options.row("replay", meter, counts)?;
     if options.readers > 1 {
-        row.setup = format!("{}, readers: {}", row.setup, options.readers);
+        row.load_description = format!("{}, readers: {}", row.load_description, options.readers);
         // The meter sees only this thread's share of the generator's work.
         row.generator = None;
     }
@@ -296,7 +296,7 @@ fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Resul
                 .bytes(&[SUBSCRIPTION_ID])
                 .bytes(&1u16.to_be_bytes()),
         )?;
-        progress.count(received, Some(options.messages), "received");
+        progress.show_count(received, Some(options.messages), "received");
     }
     progress.end();
     Ok(received)

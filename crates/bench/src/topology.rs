@@ -7,9 +7,9 @@
 
 use crate::BenchError;
 use crate::connection::Connection;
-use crate::numbers::{count, length};
+use crate::numbers::{to_u64, to_usize};
 use crate::options::{ExchangeKind, Options};
-use crate::scenario::{Churned, Kind};
+use crate::scenario::{ChurnResource, Kind};
 use crate::wire::{self, id};
 use std::hash::{BuildHasher, RandomState};
 
@@ -50,7 +50,7 @@ pub(crate) struct Topology {
 }
 
 impl Topology {
-    pub(crate) fn of(options: &Options) -> Self {
+    pub(crate) fn from_options(options: &Options) -> Self {
         let suffix = RandomState::new().hash_one(std::process::id());
         let name = options
             .name
@@ -65,7 +65,7 @@ impl Topology {
             queue_count: options.queue_count,
             dead_queue_count: options.dead_queue_count,
             non_matching_count: options.binding_count.saturating_sub(options.queue_count),
-            churns_bindings: options.scenario.kind == Kind::Churn(Churned::Bindings),
+            churns_bindings: options.scenario.kind == Kind::Churn(ChurnResource::Bindings),
             apart: options.apart,
             reach: options.reach,
         }
@@ -139,8 +139,8 @@ impl Topology {
         }
 
         let queues = self.all_queues();
-        connection.call_all(
-            count(queues.len()),
+        connection.call_pipelined(
+            to_u64(queues.len()),
             id::QUEUE_DECLARE,
             id::QUEUE_DECLARE_OK,
             |index, out| self.put_declare(out, name_at(&queues, index)),
@@ -150,17 +150,22 @@ impl Topology {
         }
 
         let reached = self.queue_count + self.dead_queue_count;
-        connection.call_all(reached, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
+        connection.call_pipelined(reached, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
             self.put_binding(out, name_at(&queues, index), &self.matching(index, &queues));
         })?;
         // With `--reach`, each queue's routing key is also bound to the queues that follow it.
         for key in 0..self.queue_count {
             // The first queue of each key was bound above.
             let further = self.queue_count_for_key(key) - 1;
-            connection.call_all(further, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
-                let queue = self.queue((key + 1 + index) % self.queue_count);
-                self.put_binding(out, &queue, &Binding::key(&self.queue(key)));
-            })?;
+            connection.call_pipelined(
+                further,
+                id::QUEUE_BIND,
+                id::QUEUE_BIND_OK,
+                |index, out| {
+                    let queue = self.queue((key + 1 + index) % self.queue_count);
+                    self.put_binding(out, &queue, &Binding::key(&self.queue(key)));
+                },
+            )?;
         }
         self.bind_non_matching(connection, 0..self.non_matching_count)
     }
@@ -198,7 +203,7 @@ impl Topology {
         let non_matching_queue = self.non_matching_queue();
         let first = indexes.start;
         let bindings = indexes.end - indexes.start;
-        connection.call_all(bindings, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
+        connection.call_pipelined(bindings, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
             self.put_binding(out, &non_matching_queue, &self.non_matching(first + index));
         })
     }
@@ -213,9 +218,9 @@ impl Topology {
         connection
             .call(id::QUEUE_UNBIND, id::QUEUE_UNBIND_OK, |out| {
                 out.extend_from_slice(wire::RESERVED);
-                wire::put_short(out, &self.non_matching_queue());
-                wire::put_short(out, &self.exchange());
-                wire::put_short(out, &binding.key);
+                wire::put_short_string(out, &self.non_matching_queue());
+                wire::put_short_string(out, &self.exchange());
+                wire::put_short_string(out, &binding.key);
                 put_arguments(out, &binding.arguments);
             })
             .map(drop)
@@ -230,13 +235,13 @@ impl Topology {
     pub(crate) fn delete(&self, options: &Options) -> Result<(), BenchError> {
         let mut connection = Connection::open(&options.target)?;
         let queues = self.all_queues();
-        connection.call_all(
-            count(queues.len()),
+        connection.call_pipelined(
+            to_u64(queues.len()),
             id::QUEUE_DELETE,
             id::QUEUE_DELETE_OK,
             |index, out| {
                 out.extend_from_slice(wire::RESERVED);
-                wire::put_short(out, name_at(&queues, index));
+                wire::put_short_string(out, name_at(&queues, index));
                 out.push(wire::NO_FLAGS);
             },
         )?;
@@ -253,9 +258,9 @@ impl Topology {
     /// Appends the arguments of the `queue.declare` for a queue of this run.
     pub(crate) fn put_declare(&self, out: &mut Vec<u8>, queue: &str) {
         out.extend_from_slice(wire::RESERVED);
-        wire::put_short(out, queue);
+        wire::put_short_string(out, queue);
         out.push(wire::DURABLE);
-        wire::put_long(out, |arguments| {
+        wire::put_length_prefixed(out, |arguments| {
             if let Some(kind) = &self.queue_type {
                 wire::put_text_entry(arguments, "x-queue-type", kind);
             }
@@ -270,9 +275,9 @@ impl Topology {
 
     fn put_binding(&self, out: &mut Vec<u8>, queue: &str, binding: &Binding) {
         out.extend_from_slice(wire::RESERVED);
-        wire::put_short(out, queue);
-        wire::put_short(out, &self.exchange());
-        wire::put_short(out, &binding.key);
+        wire::put_short_string(out, queue);
+        wire::put_short_string(out, &self.exchange());
+        wire::put_short_string(out, &binding.key);
         out.push(wire::NO_FLAGS);
         put_arguments(out, &binding.arguments);
     }
@@ -389,8 +394,8 @@ fn declare_exchange(
 ) -> Result<(), BenchError> {
     let declared = connection.call(id::EXCHANGE_DECLARE, id::EXCHANGE_DECLARE_OK, |out| {
         out.extend_from_slice(wire::RESERVED);
-        wire::put_short(out, name);
-        wire::put_short(out, kind);
+        wire::put_short_string(out, name);
+        wire::put_short_string(out, kind);
         out.push(wire::DURABLE);
         put_arguments(out, arguments);
     });
@@ -400,14 +405,14 @@ fn declare_exchange(
 fn delete_exchange(connection: &mut Connection, name: &str) -> Result<(), BenchError> {
     let deleted = connection.call(id::EXCHANGE_DELETE, id::EXCHANGE_DELETE_OK, |out| {
         out.extend_from_slice(wire::RESERVED);
-        wire::put_short(out, name);
+        wire::put_short_string(out, name);
         out.push(wire::NO_FLAGS);
     });
     deleted.map(drop)
 }
 
 fn put_arguments(out: &mut Vec<u8>, arguments: &[(&'static str, String)]) {
-    wire::put_long(out, |table| {
+    wire::put_length_prefixed(out, |table| {
         for (key, value) in arguments {
             wire::put_text_entry(table, key, value);
         }
@@ -415,7 +420,7 @@ fn put_arguments(out: &mut Vec<u8>, arguments: &[(&'static str, String)]) {
 }
 
 fn name_at(queues: &[String], index: u64) -> &str {
-    queues.get(length(index)).map_or("", String::as_str)
+    queues.get(to_usize(index)).map_or("", String::as_str)
 }
 
 #[cfg(test)]
@@ -423,7 +428,7 @@ mod tests {
     use super::*;
 
     fn topology(line: &str) -> Topology {
-        Topology::of(&Options::from_args(&crate::cli::split(line)).unwrap())
+        Topology::from_options(&Options::from_args(&crate::cli::split_arguments(line)).unwrap())
     }
 
     #[test]

@@ -16,7 +16,7 @@ struct Batch {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Unconfirmed {
+pub(crate) struct UnconfirmedMessages {
     batches: VecDeque<Batch>,
     /// All tags up to this one are settled.
     settled: u64,
@@ -26,9 +26,9 @@ pub(crate) struct Unconfirmed {
     settled_out_of_order: BTreeSet<u64>,
 }
 
-impl Unconfirmed {
+impl UnconfirmedMessages {
     pub(crate) fn outstanding(&self) -> u64 {
-        self.submitted - self.settled - crate::numbers::count(self.settled_out_of_order.len())
+        self.submitted - self.settled - crate::numbers::to_u64(self.settled_out_of_order.len())
     }
 
     pub(crate) fn submit(&mut self, messages: u64, now: u64) {
@@ -87,7 +87,7 @@ impl Unconfirmed {
             let mut messages = end.saturating_sub(self.settled);
             if !self.settled_out_of_order.is_empty() {
                 let rest = self.settled_out_of_order.split_off(&(end + 1));
-                messages -= crate::numbers::count(self.settled_out_of_order.len());
+                messages -= crate::numbers::to_u64(self.settled_out_of_order.len());
                 self.settled_out_of_order = rest;
             }
             if messages > 0 {
@@ -107,11 +107,11 @@ mod tests {
 
     #[test]
     fn confirms_in_any_order_settle_each_message_once() {
-        let mut unconfirmed = Unconfirmed::default();
+        let mut unconfirmed = UnconfirmedMessages::default();
         unconfirmed.submit(4, 7);
         unconfirmed.submit(2, 9);
         let mut sent = Vec::new();
-        let mut settle = |unconfirmed: &mut Unconfirmed, tag, multiple| {
+        let mut settle = |unconfirmed: &mut UnconfirmedMessages, tag, multiple| {
             unconfirmed.settle(tag, multiple, |at, count| {
                 sent.extend(std::iter::repeat_n(at, usize::try_from(count).unwrap()));
             })
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn it_agrees_with_a_set_of_tags() {
         for case in 0..10u64.pow(4) {
-            let mut unconfirmed = Unconfirmed::default();
+            let mut unconfirmed = UnconfirmedMessages::default();
             unconfirmed.submit(2, 1);
             unconfirmed.submit(3, 2);
             let mut open: BTreeSet<u64> = (1..=5).collect();

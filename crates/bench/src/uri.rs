@@ -5,7 +5,7 @@ use std::path::Path;
 use menzil_parse::amqp_url::{AmqpUrl, Syntax, UrlError};
 
 use crate::BenchError;
-use crate::cli::refuse;
+use crate::cli::usage_error;
 use crate::stream::Tls;
 
 /// The broker's address, and the credentials for it.
@@ -58,7 +58,7 @@ impl Target {
         if self.secure {
             self.tls = Some(Tls::new(&self.host, ca_file)?);
         } else if ca_file.is_some() {
-            return refuse("--ca-file needs an amqps:// URI");
+            return usage_error("--ca-file needs an amqps:// URI");
         }
         Ok(())
     }

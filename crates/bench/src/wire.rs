@@ -134,9 +134,9 @@ pub(crate) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Result<Option<Frame<'a>>,
 
 /// A cursor over the fields of a payload. A read past the end returns `None`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
+pub(crate) struct FieldReader<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     #[inline]
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (head, rest) = self.0.split_first_chunk::<N>()?;
@@ -179,14 +179,14 @@ impl<'a> Fields<'a> {
 }
 
 /// Appends a short string, truncated to 255 bytes.
-pub(crate) fn put_short(out: &mut Vec<u8>, text: &str) {
+pub(crate) fn put_short_string(out: &mut Vec<u8>, text: &str) {
     let size = u8::try_from(text.len()).unwrap_or(u8::MAX);
     out.push(size);
     out.extend_from_slice(text.as_bytes().get(..usize::from(size)).unwrap_or_default());
 }
 
 /// Appends what `fill` writes, preceded by its length as `u32`: a long string or a table.
-pub(crate) fn put_long(out: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn put_length_prefixed(out: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<u8>)) {
     let at = out.len();
     out.extend_from_slice(&[0; 4]);
     fill(out);
@@ -205,7 +205,7 @@ pub(crate) fn put_frame(
 ) {
     out.push(kind);
     out.extend_from_slice(&channel.to_be_bytes());
-    put_long(out, fill);
+    put_length_prefixed(out, fill);
     out.push(FRAME_END);
 }
 
@@ -237,14 +237,14 @@ pub(crate) fn put_ack(out: &mut Vec<u8>, channel: u16, delivery_tag: u64, multip
 
 /// Appends an entry of a table whose value is a long string.
 pub(crate) fn put_text_entry(table: &mut Vec<u8>, key: &str, value: &str) {
-    put_short(table, key);
+    put_short_string(table, key);
     table.push(b'S');
-    put_long(table, |text| text.extend_from_slice(value.as_bytes()));
+    put_length_prefixed(table, |text| text.extend_from_slice(value.as_bytes()));
 }
 
 /// Appends an entry of a table whose value is a signed 32-bit integer.
 pub(crate) fn put_integer_entry(table: &mut Vec<u8>, key: &str, value: i32) {
-    put_short(table, key);
+    put_short_string(table, key);
     table.push(b'I');
     table.extend_from_slice(&value.to_be_bytes());
 }
@@ -254,7 +254,7 @@ pub(crate) fn put_integer_entry(table: &mut Vec<u8>, key: &str, value: i32) {
 pub(crate) struct Offsets {
     pub(crate) body: Option<usize>,
     pub(crate) delay: Option<usize>,
-    pub(crate) real: Option<real::Values>,
+    pub(crate) realistic_values: Option<real::ValueOffsets>,
 }
 
 /// The template of a message that is published repeatedly.
@@ -268,9 +268,9 @@ pub(crate) struct Publish<'a> {
     pub(crate) persistent: bool,
     /// Whether the message imitates that of an application (`--real-messages`). It is then
     /// mandatory and has the properties of [`real`].
-    pub(crate) real: bool,
+    pub(crate) is_realistic: bool,
     /// Whether the message has an `x-delay` header, whose value the publisher fills in.
-    pub(crate) delayed: bool,
+    pub(crate) has_delay: bool,
     /// The `expiration` property, which is omitted if it is empty.
     pub(crate) expiration: &'a str,
     pub(crate) body_bytes: usize,
@@ -282,20 +282,20 @@ impl Publish<'_> {
     /// parts that the publisher overwrites.
     pub(crate) fn put(&self, out: &mut Vec<u8>) -> Offsets {
         let mut offsets = Offsets {
-            real: self.real.then(real::Values::default),
+            realistic_values: self.is_realistic.then(real::ValueOffsets::default),
             ..Offsets::default()
         };
         put_method(out, self.channel, id::BASIC_PUBLISH, |out| {
             out.extend_from_slice(RESERVED);
-            put_short(out, self.exchange);
-            put_short(out, self.routing_key);
+            put_short_string(out, self.exchange);
+            put_short_string(out, self.routing_key);
             // The lowest bit is the `mandatory` flag.
-            out.push(u8::from(self.real));
+            out.push(u8::from(self.is_realistic));
         });
         put_frame(out, FRAME_HEADER, self.channel, |out| {
             out.extend_from_slice(&CLASS_BASIC.to_be_bytes());
             out.extend_from_slice(RESERVED);
-            out.extend_from_slice(&crate::numbers::count(self.body_bytes).to_be_bytes());
+            out.extend_from_slice(&crate::numbers::to_u64(self.body_bytes).to_be_bytes());
             self.put_properties(out, &mut offsets);
         });
         offsets.body = (self.body_bytes > 0).then_some(out.len() + FRAME_HEAD_BYTES);
@@ -315,7 +315,7 @@ impl Publish<'_> {
     fn put_properties(&self, out: &mut Vec<u8>, offsets: &mut Offsets) {
         const REAL: u16 =
             FLAG_CONTENT_TYPE | FLAG_CORRELATION_ID | FLAG_MESSAGE_ID | FLAG_TIMESTAMP;
-        let has_headers = !self.headers.is_empty() || self.delayed || self.real;
+        let has_headers = !self.headers.is_empty() || self.has_delay || self.is_realistic;
         let expires = !self.expiration.is_empty();
         let mut flags = FLAG_DELIVERY_MODE;
         if has_headers {
@@ -324,23 +324,23 @@ impl Publish<'_> {
         if expires {
             flags |= FLAG_EXPIRATION;
         }
-        if self.real {
+        if self.is_realistic {
             flags |= REAL;
         }
 
         out.extend_from_slice(&flags.to_be_bytes());
-        if self.real {
-            put_short(out, real::CONTENT_TYPE);
+        if self.is_realistic {
+            put_short_string(out, real::CONTENT_TYPE);
         }
         if has_headers {
-            put_long(out, |table| {
+            put_length_prefixed(out, |table| {
                 for (key, value) in self.headers {
                     put_text_entry(table, key, value);
                 }
-                if let Some(values) = &mut offsets.real {
+                if let Some(values) = &mut offsets.realistic_values {
                     values.put_headers(table);
                 }
-                if self.delayed {
+                if self.has_delay {
                     put_integer_entry(table, "x-delay", 0);
                     offsets.delay = Some(table.len() - 4);
                 }
@@ -352,13 +352,13 @@ impl Publish<'_> {
         } else {
             TRANSIENT
         });
-        if let Some(values) = &mut offsets.real {
+        if let Some(values) = &mut offsets.realistic_values {
             values.put_correlation_id(out);
         }
         if expires {
-            put_short(out, self.expiration);
+            put_short_string(out, self.expiration);
         }
-        if let Some(values) = &mut offsets.real {
+        if let Some(values) = &mut offsets.realistic_values {
             values.put_message_id_and_timestamp(out);
         }
     }
@@ -378,8 +378,8 @@ mod tests {
         routing_key: "key",
         headers: &[],
         persistent: true,
-        real: false,
-        delayed: false,
+        is_realistic: false,
+        has_delay: false,
         expiration: "",
         body_bytes: 10_000,
         frame_bytes_max: 4096,
@@ -391,7 +391,7 @@ mod tests {
         PUBLISH.put(&mut bytes);
         let mut rest = bytes.as_slice();
         let method = split_frame(&mut rest).unwrap().unwrap();
-        let mut fields = Fields(method.payload);
+        let mut fields = FieldReader(method.payload);
         assert_eq!(fields.method(), Some(id::BASIC_PUBLISH));
         assert_eq!(fields.u16(), Some(0));
         assert_eq!(fields.short_string(), Some(b"x".as_slice()));
@@ -456,7 +456,7 @@ mod tests {
     fn the_delay_lies_where_it_is_said_to() {
         for (body_bytes, expiration) in [(0, ""), (8, "60"), (10_000, "")] {
             let publish = Publish {
-                delayed: true,
+                has_delay: true,
                 expiration,
                 body_bytes,
                 ..PUBLISH
@@ -483,7 +483,9 @@ mod tests {
     #[test]
     fn a_frame_cut_anywhere_is_not_taken() {
         let mut bytes = Vec::new();
-        put_method(&mut bytes, 7, id::CHANNEL_OPEN, |out| put_short(out, ""));
+        put_method(&mut bytes, 7, id::CHANNEL_OPEN, |out| {
+            put_short_string(out, "")
+        });
         for cut in 0..bytes.len() {
             let mut part = &bytes[..cut];
             assert!(split_frame(&mut part).unwrap().is_none());

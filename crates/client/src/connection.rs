@@ -39,7 +39,7 @@ pub(crate) struct Connection {
     /// A message that has not arrived in full.
     content: Option<Content>,
     /// The broker's reason, while it blocks publishers.
-    pub(crate) blocked: Option<String>,
+    pub(crate) blocked_reason: Option<String>,
     /// The tag of the last consumer that `open_channel` has started.
     pub(crate) consumer_tag: Vec<u8>,
     /// The broker's properties, as an encoded table.
@@ -124,7 +124,7 @@ impl Connection {
 
     /// Waits for the reply to the oldest request that has none yet.
     pub(crate) async fn next_reply(&mut self) -> Result<Bytes, Error> {
-        within(self.timeout, self.reply()).await
+        with_timeout(self.timeout, self.reply()).await
     }
 
     async fn reply(&mut self) -> Result<Bytes, Error> {
@@ -197,13 +197,13 @@ impl Connection {
         self.socket.send(0, &close);
         // From now on, frames of the old channel are discarded, so the next reply is `close-ok`.
         self.channel = 0;
-        within(CLOSE_TIMEOUT, self.reply()).await?;
+        with_timeout(CLOSE_TIMEOUT, self.reply()).await?;
         Ok(())
     }
 }
 
 /// Runs `work`, and fails with a network error if it takes longer than `limit`.
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {

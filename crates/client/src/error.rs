@@ -60,7 +60,7 @@ impl Error {
     pub(crate) fn reply(kind: ErrorKind, code: u16, text: &[u8]) -> Self {
         Self {
             reply_code: Some(code),
-            ..Self::new(kind, reply_text(code, text))
+            ..Self::new(kind, format_reply(code, text))
         }
     }
 
@@ -84,7 +84,7 @@ impl Error {
 
 /// Formats an error followed by its sources. The PostgreSQL driver reports the server's message
 /// only as a source.
-pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
+pub(crate) fn format_with_causes(error: &(dyn std::error::Error + 'static)) -> String {
     const CAUSES_MAX: usize = 16;
     let causes = std::iter::successors(Some(error), |error| error.source());
     let texts: Vec<_> = causes.take(CAUSES_MAX).map(ToString::to_string).collect();
@@ -92,7 +92,7 @@ pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// Formats a broker's reply on one line.
-pub(crate) fn reply_text(code: u16, text: &[u8]) -> String {
+pub(crate) fn format_reply(code: u16, text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text).replace(char::is_control, " ");
     format!("{code} {text}")
 }
@@ -106,11 +106,11 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 /// Converts a socket error, and adds advice to the common TLS errors.
-pub(crate) fn from_socket(error: &io::Error) -> Error {
+pub(crate) fn from_socket_error(error: &io::Error) -> Error {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
         return Error::new(ErrorKind::Network, error);
     };
-    if let Some(reason) = menzil_tls::CaValidityError::of_io(error) {
+    if let Some(reason) = menzil_tls::CaValidityError::from_io_error(error) {
         let text = format!("TLS failed: the broker's certificate is refused: {reason}");
         return Error::new(ErrorKind::Tls, text);
     }

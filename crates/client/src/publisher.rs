@@ -134,7 +134,7 @@ impl Publisher {
 
     /// When a message that is published now expires.
     pub(crate) fn deadline(&self) -> Instant {
-        after(Instant::now(), self.0.shared.options.timeout)
+        saturating_deadline(Instant::now(), self.0.shared.options.timeout)
     }
 
     /// Like [`Self::send`], but the message expires at `deadline`. Unless `retries_nacks` is set,
@@ -187,7 +187,9 @@ impl Publisher {
     /// The error lists those that were still open; their futures end with [`Failure::Closed`].
     /// `Ok` does not mean that all were confirmed: see [`Counts::failed`].
     pub async fn close(&self, timeout: Duration) -> Result<Counts, CloseError> {
-        self.0.shared.close_at(after(Instant::now(), timeout));
+        self.0
+            .shared
+            .close_at(saturating_deadline(Instant::now(), timeout));
         self.stopped().await;
         let state = self.0.shared.state.lock();
         if state.abandoned.is_empty() {
@@ -203,7 +205,8 @@ impl Publisher {
 impl Drop for Handle {
     fn drop(&mut self) {
         // Close once the open messages have their outcomes, without a time limit.
-        self.shared.close_at(after(Instant::now(), Duration::MAX));
+        self.shared
+            .close_at(saturating_deadline(Instant::now(), Duration::MAX));
     }
 }
 
@@ -214,7 +217,7 @@ impl std::fmt::Debug for Publisher {
 }
 
 /// Adds a duration to a time without overflow, so that `Duration::MAX` can stand for no limit.
-pub(crate) fn after(now: Instant, duration: Duration) -> Instant {
+pub(crate) fn saturating_deadline(now: Instant, duration: Duration) -> Instant {
     const CENTURY: Duration = Duration::from_hours(100 * 365 * 24);
     now + duration.min(CENTURY)
 }

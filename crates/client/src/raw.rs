@@ -153,7 +153,7 @@ impl Channel {
 
     /// The broker's reason, while it blocks publishers.
     pub fn blocked(&self) -> Option<&str> {
-        self.connection.blocked.as_deref()
+        self.connection.blocked_reason.as_deref()
     }
 
     /// Sends a request and returns its reply. Use this only when no delivery or confirm can arrive,

@@ -38,7 +38,9 @@ impl TlsFiles {
 
     fn read(&self, restrictions: Option<&dyn Restrictions>) -> Result<Arc<ClientConfig>, Error> {
         let authorities = match &self.roots {
-            Some(file) => Authorities::listed(read_certificates("cacertfile", file, restrictions)?),
+            Some(file) => {
+                Authorities::from_certificates(read_certificates("cacertfile", file, restrictions)?)
+            }
             None => Authorities::system(),
         };
         let mut config = ServerVerifier::new(Trust::Authorities(authorities), "cacertfile")

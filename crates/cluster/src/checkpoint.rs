@@ -13,7 +13,7 @@ use menzil_model::{Fact, ShardId};
 
 use crate::entry::push_fact;
 use crate::error::ReplicaError;
-use crate::record::{Record, Start};
+use crate::record::{Record, ReplicaStart};
 
 /// The position of a checkpoint in a replica's log.
 #[derive(Debug)]
@@ -21,15 +21,15 @@ pub struct CheckpointPosition {
     pub(crate) shard: ShardId,
     /// The journal's state at this position, which is needed to install the checkpoint.
     pub(crate) freeze: Freeze,
-    pub(crate) start: Start,
+    pub(crate) start: ReplicaStart,
     /// The last entry whose records the checkpoint does not keep.
-    pub(crate) unneeded: u64,
+    pub(crate) last_discarded: u64,
 }
 
 /// A frozen state and its position in the log.
 #[derive(Debug)]
 pub struct Checkpoint {
-    pub(crate) cut: CheckpointPosition,
+    pub(crate) position: CheckpointPosition,
     pub(crate) content: Option<Content>,
 }
 
@@ -42,24 +42,24 @@ pub(crate) enum Content {
 
 impl Checkpoint {
     /// Creates a leader's checkpoint from its frozen shard. `cut` is the position in the log that
-    /// was requested with [`crate::Proposal::request_cut`].
+    /// was requested with [`crate::Proposal::request_checkpoint`].
     pub fn new(cut: CheckpointPosition, frozen: Frozen) -> Self {
         Self {
-            cut,
+            position: cut,
             content: Some(Content::Shard(Box::new(frozen))),
         }
     }
 
-    /// Writes the checkpoint. If that succeeds, pass it to [`crate::Engine::checkpointed`].
+    /// Writes the checkpoint. If that succeeds, pass it to [`crate::Engine::record_checkpoint`].
     pub fn install<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), CheckpointError> {
-        let mut payload = header(&Record::Start(self.cut.start.clone()));
+        let mut payload = start_payload(&Record::Start(self.position.start.clone()));
         let mut write = |fact: &Fact| write_checkpoint_fact(fact, &mut payload);
         match self.content.take() {
             Some(Content::Shard(frozen)) => frozen.write(&mut write),
             Some(Content::Catalog(facts)) => facts.iter().for_each(write),
             None => return Ok(()),
         }
-        journal.install_checkpoint(self.cut.freeze.clone(), &[&payload])
+        journal.install_checkpoint(self.position.freeze.clone(), &[&payload])
     }
 }
 
@@ -69,7 +69,7 @@ pub fn write_checkpoint_fact(fact: &Fact, payload: &mut Vec<u8>) {
 }
 
 /// Returns a new payload that has `record` as its first item.
-pub(crate) fn header(record: &Record) -> Vec<u8> {
+pub(crate) fn start_payload(record: &Record) -> Vec<u8> {
     let mut payload = Vec::new();
     push_fact(&mut payload, |out| record.encode(out));
     payload
@@ -77,7 +77,7 @@ pub(crate) fn header(record: &Record) -> Vec<u8> {
 
 /// Splits a payload into its replication record and its facts. The checkpoint of a single node has
 /// no replication record.
-pub(crate) fn split(payload: &[u8]) -> Result<(Option<Record>, &[u8]), ReplicaError> {
+pub(crate) fn split_payload(payload: &[u8]) -> Result<(Option<Record>, &[u8]), ReplicaError> {
     let mut reader = Reader::new(payload);
     let first_item = reader.long_string().unwrap_or_default();
     match Record::decode(first_item)? {

@@ -10,7 +10,7 @@ use menzil_model::{Fact, ShardId};
 use crate::offsets::Offsets;
 
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct ReferenceChanges {
     added: Vec<Run>,
     removed: Vec<Run>,
 }
@@ -23,7 +23,7 @@ struct Run {
     references: u32,
 }
 
-impl Counts {
+impl ReferenceChanges {
     pub(crate) fn is_empty(&self) -> bool {
         self.added.is_empty() && self.removed.is_empty()
     }
@@ -48,15 +48,16 @@ impl Counts {
     ) -> u64 {
         let mut missing = 0;
         for run in self.added.drain(..) {
-            let first = offsets.record_of(run.first);
+            let first = offsets.record_index(run.first);
             if run.first > new_after {
-                missing += run.records - journal.need(shard, first, run.records, run.references);
+                missing += run.records
+                    - journal.restore_references(shard, first, run.records, run.references);
             } else {
                 journal.adjust(shard, first, run.records, i64::from(run.references));
             }
         }
         for run in self.removed.drain(..) {
-            let first = offsets.record_of(run.first);
+            let first = offsets.record_index(run.first);
             journal.adjust(shard, first, run.records, -i64::from(run.references));
         }
         missing
@@ -84,7 +85,7 @@ fn push(runs: &mut Vec<Run>, first: u64, records: u64, references: u32) {
 }
 
 /// A follower appends no facts, so its log only counts references.
-impl Log for Counts {
+impl Log for ReferenceChanges {
     fn append(&mut self, fact: &Fact, _: u32) -> u64 {
         self.append_lazy(fact)
     }

@@ -2,7 +2,7 @@
 //! them.
 //!
 //! A *group* is the Raft group of one virtual host or of the catalog. The *host* is the server or
-//! simulator that drives the engine. A *turn* is one call of [`Engine::turn`], which does the
+//! simulator that drives the engine. A *turn* is one call of [`Engine::process_pending`], which does the
 //! pending work. A *claim* is a node's announcement that it leads a group.
 
 mod forced;
@@ -27,8 +27,8 @@ use crate::leadership::Leadership;
 use crate::log_read::LogRead;
 use crate::message::{Body, Envelope, Message, Ping};
 use crate::record::Tombstone;
-use crate::replica::{Replica, Shared};
-use status::Start;
+use crate::replica::{Replica, ReplicaContext};
+use status::StartupState;
 
 pub use forced::LogEnd;
 pub use resources::Resources;
@@ -47,7 +47,7 @@ pub struct Options {
     pub seed: u64,
     /// Entries are kept for an absent member while they are within this many bytes of the journal's
     /// end.
-    pub log_bytes: u64,
+    pub log_retention_bytes: u64,
     /// The size at which an entry is ended.
     pub entry_bytes: usize,
     /// The silence after which a node counts as lost, and a leader is replaced.
@@ -69,16 +69,16 @@ pub enum Event {
         to: NodeId,
         message: Message,
     },
-    /// This node leads. For a virtual host, start its shard with [`Leadership::propose`] as the log.
+    /// This node leads. For a virtual host, start its shard with [`Leadership::begin_proposal`] as the log.
     Promoted {
         leadership: Arc<Leadership>,
         shard: Option<Box<Shard>>,
     },
-    /// Release what waited for [`Leadership::committed`] or [`Leadership::take_cut`].
+    /// Release what waited for [`Leadership::committed`] or [`Leadership::take_checkpoint_position`].
     Committed(Arc<Leadership>),
     /// The host must prepare to transfer a virtual host's leadership; see
     /// [`Engine::set_prepares_transfers`]. A transfer is optional if it was requested with
-    /// [`Engine::transfer`]. Any other transfer is planned again if the host cancels it.
+    /// [`Engine::transfer_leadership`]. Any other transfer is planned again if the host cancels it.
     TransferPlanned {
         leadership: Arc<Leadership>,
         to: NodeId,
@@ -91,18 +91,18 @@ pub enum Event {
     /// Run the read on another thread, and pass the result to [`Engine::finish_read`].
     Read(LogRead),
     /// Make a checkpoint, and send it with [`crate::Outgoing`].
-    SnapshotWanted {
+    SnapshotRequested {
         group: GroupId,
         to: NodeId,
     },
-    /// That follower stays behind because its disk is full. Consider [`Engine::rebuild`].
-    FollowerFull {
+    /// That follower stays behind because its disk is full. Consider [`Engine::rebuild_follower`].
+    FollowerDiskFull {
         group: GroupId,
         node: NodeId,
     },
     /// The catalog is committed up to the fact index `through`. If `is_whole` is set, `facts` holds
     /// the complete catalog. Otherwise it holds the changes since the previous event.
-    Catalog {
+    CatalogCommitted {
         facts: Vec<Fact>,
         is_whole: bool,
         through: u64,
@@ -126,7 +126,7 @@ pub enum Warning {
 }
 
 pub struct Engine<D: Disk> {
-    shared: Shared<D>,
+    shared: ReplicaContext<D>,
     replicas: BTreeMap<GroupId, Replica<D>>,
     /// The membership that the catalog specifies for each group.
     placements: BTreeMap<GroupId, Placement>,
@@ -144,7 +144,7 @@ pub struct Engine<D: Disk> {
     own_claims: Vec<crate::Claim>,
     has_view_changed: bool,
     /// How far this node has caught up since it started.
-    start: Start,
+    start: StartupState,
 }
 
 /// A shard of the journal that belongs to no replica.
@@ -164,7 +164,7 @@ impl<D: Disk> Engine<D> {
         message: Message,
         now_ms: u64,
     ) -> Result<(), ReplicaError> {
-        if self.shared.nodes.note_message(from) {
+        if self.shared.nodes.record_message(from) {
             // The sender counted as lost until now, so it needs this node's status and claims, and
             // may lack entries.
             self.shared.now_ms = now_ms;
@@ -177,7 +177,7 @@ impl<D: Disk> Engine<D> {
         match message.0 {
             Body::Raft(envelope) => return self.receive_raft(from, *envelope),
             Body::Ping(ping) => {
-                if self.shared.nodes.note_ping(from, ping, now_ms) {
+                if self.shared.nodes.record_ping(from, ping, now_ms) {
                     self.wake_leaders();
                     self.has_view_changed = true;
                 }
@@ -193,9 +193,9 @@ impl<D: Disk> Engine<D> {
                 }
                 self.has_view_changed |= self.shared.nodes.set_claims(from, claims);
             }
-            Body::Missing(group) => {
+            Body::NoReplica(group) => {
                 if let Some(replica) = self.replicas.get_mut(&group) {
-                    replica.note_missing(from);
+                    replica.handle_missing_replica(from);
                     self.dirty.insert(group);
                 }
             }
@@ -213,7 +213,7 @@ impl<D: Disk> Engine<D> {
                 .map_err(|error| error.in_group(group));
         }
         if envelope.raft.msg_type == MessageType::MsgHeartbeat {
-            self.send(from, Body::Missing(group));
+            self.send(from, Body::NoReplica(group));
         }
         Ok(())
     }
@@ -237,7 +237,7 @@ impl<D: Disk> Engine<D> {
         let shared = &mut self.shared;
         shared.now_ms = now_ms;
         shared.ticks += 1;
-        shared.written = shared.journal.counters().bytes;
+        shared.journal_bytes_written = shared.journal.counters().bytes;
         for node in shared.nodes.tick(shared.options.election_ticks().start) {
             self.mark_lost(node);
         }
@@ -245,7 +245,7 @@ impl<D: Disk> Engine<D> {
         self.take_signals();
         // Nodes that are leaving the cluster stay in the catalog's group until the other groups
         // have removed them. That interim membership overrides the placement.
-        let catalog = self.catalog_with_leavers();
+        let catalog = self.interim_catalog_members();
         if catalog.is_some() {
             self.wake(GroupId::CATALOG);
         }
@@ -268,7 +268,7 @@ impl<D: Disk> Engine<D> {
         }
         if self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS) {
             // The result is not needed: the call also records whether this node has caught up.
-            self.behind_since_start();
+            self.check_startup_catch_up();
             self.shared.has_new_claims = true;
         } else if self
             .own_claims
@@ -282,7 +282,7 @@ impl<D: Disk> Engine<D> {
     /// Whether a member that the claim lists as behind has caught up since.
     fn has_recovered(&self, claim: &crate::Claim) -> bool {
         claim
-            .behind
+            .lagging_members
             .iter()
             .filter(|id| self.shared.nodes.is_alive(**id))
             .any(|id| {
@@ -295,7 +295,7 @@ impl<D: Disk> Engine<D> {
     /// Does the pending work of all replicas. Call it after messages, ticks and commits of the
     /// journal, and whenever the engine asks for it. Returns whether work is left. After an error
     /// the node must stop.
-    pub fn turn(&mut self, now_ms: u64) -> Result<bool, ReplicaError> {
+    pub fn process_pending(&mut self, now_ms: u64) -> Result<bool, ReplicaError> {
         self.shared.now_ms = now_ms;
         self.take_signals();
         let synced = |group: &&GroupId| self.replicas.get(group).is_some_and(Replica::has_synced);
@@ -305,10 +305,10 @@ impl<D: Disk> Engine<D> {
                 continue;
             };
             let has_more = replica
-                .turn(&mut self.shared)
+                .process_pending(&mut self.shared)
                 .map_err(|error| error.in_group(group))?;
             insert_or_remove(&mut self.dirty, group, has_more);
-            insert_or_remove(&mut self.awake, group, !replica.timers.is_quiet);
+            insert_or_remove(&mut self.awake, group, !replica.timers.is_quiescent);
             insert_or_remove(&mut self.syncing, group, replica.is_syncing());
         }
         if std::mem::take(&mut self.shared.has_new_claims) {
@@ -320,12 +320,12 @@ impl<D: Disk> Engine<D> {
         Ok(!self.dirty.is_empty())
     }
 
-    /// As [`Engine::turn`], but the facts of a shard that is in a batch of commands are left for the
+    /// As [`Engine::process_pending`], but the facts of a shard that is in a batch of commands are left for the
     /// next turn. Only the end of a leadership still waits for that batch.
-    pub fn turn_without_waiting(&mut self, now_ms: u64) -> Result<bool, ReplicaError> {
-        self.shared.may_wait = false;
-        let has_more = self.turn(now_ms);
-        self.shared.may_wait = true;
+    pub fn process_pending_nonblocking(&mut self, now_ms: u64) -> Result<bool, ReplicaError> {
+        self.shared.can_block = false;
+        let has_more = self.process_pending(now_ms);
+        self.shared.can_block = true;
         has_more
     }
 
@@ -346,11 +346,11 @@ impl<D: Disk> Engine<D> {
             // The ping is sent at once, because another node may be drained right after this one is
             // revived.
             self.ping_all();
-            (self.shared.signal.wake)();
+            (self.shared.notifier.wake)();
         }
     }
 
-    /// Ends all leaderships. The host calls this before it stops calling [`Engine::turn`].
+    /// Ends all leaderships. The host calls this before it stops calling [`Engine::process_pending`].
     pub fn resign(&mut self) {
         for replica in self.replicas.values_mut() {
             replica.demote(&mut self.shared);
@@ -359,7 +359,7 @@ impl<D: Disk> Engine<D> {
 
     /// Wakes the groups whose shards have appended facts.
     fn take_signals(&mut self) {
-        let groups = std::mem::take(&mut *self.shared.signal.groups.lock());
+        let groups = std::mem::take(&mut *self.shared.notifier.groups.lock());
         for group in groups {
             self.wake(group);
         }
@@ -373,10 +373,10 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// Wakes the group, and asks the host to call [`Engine::turn`].
+    /// Wakes the group, and asks the host to call [`Engine::process_pending`].
     fn schedule_turn(&mut self, group: GroupId) {
         self.wake(group);
-        (self.shared.signal.wake)();
+        (self.shared.notifier.wake)();
     }
 
     fn wake_leaders(&mut self) {
@@ -397,7 +397,7 @@ impl<D: Disk> Engine<D> {
     fn ping(&mut self, to: NodeId) {
         let ping = Ping {
             time_ms: self.shared.now_ms,
-            has_room: self.shared.nodes.resources.has_room,
+            has_disk_space: self.shared.nodes.resources.has_disk_space,
             has_memory_alarm: self.shared.nodes.resources.has_memory_alarm,
             is_draining: self.shared.nodes.is_draining,
         };
@@ -408,7 +408,7 @@ impl<D: Disk> Engine<D> {
         let claims: Vec<_> = self
             .replicas
             .values()
-            .filter(|replica| replica.lead.is_some())
+            .filter(|replica| replica.leader_state.is_some())
             .filter_map(|replica| replica.claim(&self.shared))
             .collect();
         let current = claims.iter().map(|(claim, _)| claim);

@@ -18,10 +18,10 @@ const LENGTH_BYTES: usize = 4;
 
 /// The metadata of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Summary {
+pub(crate) struct EntryMetadata {
     pub(crate) first_fact: u64,
     /// The number of facts in the entry.
-    pub(crate) count: u64,
+    pub(crate) fact_count: u64,
     /// The group's time when the entry was proposed.
     pub(crate) time_ms: u64,
     /// Whether the entry ends a batch of commands. If so, no later fact refers to a chunk of a
@@ -33,7 +33,7 @@ pub(crate) struct Summary {
 
 /// A position in a log, with the group's time and membership at that position.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Point {
+pub(crate) struct LogPoint {
     /// The Raft index and term of the last entry.
     pub(crate) index: u64,
     pub(crate) term: u64,
@@ -43,15 +43,15 @@ pub(crate) struct Point {
     pub(crate) members: Members,
 }
 
-impl Summary {
+impl EntryMetadata {
     /// The fact index of the trailer.
     pub(crate) fn last_fact(&self) -> u64 {
-        self.first_fact + self.count
+        self.first_fact + self.fact_count
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.first_fact);
-        out.put_varint(self.count);
+        out.put_varint(self.fact_count);
         out.put_varint(self.time_ms);
         let mut flags = 0;
         if self.ends_batch {
@@ -78,7 +78,7 @@ impl Summary {
         };
         Ok(Self {
             first_fact,
-            count,
+            fact_count: count,
             time_ms,
             ends_batch: flags & FLAG_ENDS_BATCH != 0,
             members,
@@ -86,9 +86,9 @@ impl Summary {
     }
 }
 
-impl Point {
+impl LogPoint {
     /// Returns the first position of a new group whose state includes the facts up to `fact`.
-    pub(crate) fn first(fact: u64, time_ms: u64, members: Members) -> Self {
+    pub(crate) fn initial(fact: u64, time_ms: u64, members: Members) -> Self {
         Self {
             index: 1,
             term: 1,
@@ -99,7 +99,7 @@ impl Point {
     }
 
     /// Advances the position by one entry.
-    pub(crate) fn advance(&mut self, term: u64, summary: &Summary) {
+    pub(crate) fn advance(&mut self, term: u64, summary: &EntryMetadata) {
         self.index += 1;
         self.term = term;
         self.fact = summary.last_fact();

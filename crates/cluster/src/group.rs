@@ -26,7 +26,7 @@ pub struct Members {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     /// The first voters, which start with an empty log. The first of them stands for election.
-    pub founders: Vec<NodeId>,
+    pub initial_voters: Vec<NodeId>,
     pub members: Members,
 }
 
@@ -39,11 +39,11 @@ pub struct Claim {
     /// The membership as of a committed entry.
     pub members: Members,
     /// Members that are unreachable or still catching up.
-    pub behind: Vec<NodeId>,
+    pub lagging_members: Vec<NodeId>,
 }
 
 impl Members {
-    pub fn voting(voters: Vec<NodeId>) -> Self {
+    pub fn from_voters(voters: Vec<NodeId>) -> Self {
         Self {
             voters,
             learners: Vec::new(),
@@ -70,7 +70,7 @@ impl Members {
     }
 
     /// Whether both have the same voters and the same learners, in any order.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub fn has_same_nodes(&self, other: &Self) -> bool {
         let is_same = |left: &[NodeId], right: &[NodeId]| {
             left.len() == right.len() && left.iter().all(|node| right.contains(node))
         };

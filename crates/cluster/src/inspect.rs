@@ -8,7 +8,7 @@ use menzil_model::{Position, ShardId};
 
 use crate::group::Members;
 use crate::offsets::Offsets;
-use crate::record::{Record, Start, Vote};
+use crate::record::{Record, ReplicaStart, Vote};
 
 /// Maps the journal records of each shard to the facts of its log. In a single node's directory,
 /// every record is a fact.
@@ -54,20 +54,20 @@ impl Logs {
     }
 
     /// The fact index of a record. `None` if its entry is incomplete or was superseded.
-    pub fn fact_of(&self, Position { shard, index }: Position) -> Option<u64> {
+    pub fn fact_index(&self, Position { shard, index }: Position) -> Option<u64> {
         let Some(log) = self.0.get(&shard) else {
             return Some(index);
         };
         log.offsets
-            .fact_of(index)
+            .fact_index(index)
             .filter(|fact| *fact <= log.last_fact)
     }
 
     /// The journal index of a fact.
-    pub fn record_of(&self, shard: ShardId, fact: u64) -> u64 {
+    pub fn record_index(&self, shard: ShardId, fact: u64) -> u64 {
         self.0
             .get(&shard)
-            .map_or(fact, |log| log.offsets.record_of(fact))
+            .map_or(fact, |log| log.offsets.record_index(fact))
     }
 }
 
@@ -82,7 +82,7 @@ impl Extent {
             }
             Record::Trailer { summary, .. } => {
                 self.offsets
-                    .note(summary.first_fact, index.saturating_sub(summary.count));
+                    .insert(summary.first_fact, index.saturating_sub(summary.fact_count));
                 self.last_fact = summary.last_fact();
             }
             Record::Staged(_) | Record::Retired(_) => self.is_vacant = true,
@@ -122,11 +122,11 @@ pub fn describe_record(payload: &[u8]) -> Option<String> {
         }) => format!(
             "Trailer entry={index} term={term} commit={commit} first-fact={} facts={}{}",
             summary.first_fact,
-            summary.count,
+            summary.fact_count,
             summary.members.as_deref().map(members).unwrap_or_default()
         ),
         Ok(Record::Vote(Vote { term, node })) => format!("Vote term={term} node={node}"),
-        Ok(Record::Start(Start { group, point, .. })) => format!(
+        Ok(Record::Start(ReplicaStart { group, point, .. })) => format!(
             "Start group={} entry={} term={} fact={}{}",
             group.0,
             point.index,

@@ -13,14 +13,14 @@ use parking_lot::Mutex;
 use crate::checkpoint::CheckpointPosition;
 use crate::group::{GroupId, NodeId};
 use crate::offsets::Offsets;
-use crate::proposal::{Buffer, Proposal};
+use crate::proposal::{Proposal, ProposalBuffer};
 
 /// The state that a leader's shard shares with the replication engine.
 pub struct Leadership {
     pub group: GroupId,
     pub term: u64,
     /// Where the previous leader's log ended.
-    pub follows: LogPosition,
+    pub previous_log_end: LogPosition,
     /// The shard of this node's journal that stores the group.
     pub shard: ShardId,
     pub offsets: Offsets,
@@ -28,21 +28,21 @@ pub struct Leadership {
     /// clocks of a majority, and is never earlier than the last entry.
     pub clock_offset_ms: i64,
     /// By how much the group's time is ahead of the clocks of a majority.
-    pub clock_lead_ms: u64,
+    pub clock_ahead_ms: u64,
     /// The facts that were appended and are not yet proposed to Raft.
-    pub(crate) buffer: Mutex<Buffer>,
+    pub(crate) buffer: Mutex<ProposalBuffer>,
     pub(crate) appended: AtomicU64,
     pub(crate) committed: AtomicU64,
-    pub(crate) is_paused: AtomicBool,
+    pub(crate) is_admission_paused: AtomicBool,
     /// Whether new facts are discarded. Earlier facts may still be committed.
-    pub(crate) is_over: AtomicBool,
+    pub(crate) is_log_closed: AtomicBool,
     /// Whether the commit index has stopped for good.
     pub(crate) has_ended: AtomicBool,
-    pub(crate) has_room: AtomicBool,
+    pub(crate) has_disk_space: AtomicBool,
     /// The position in the log for a requested checkpoint, once it is committed.
-    pub(crate) cut: Mutex<Option<CheckpointPosition>>,
+    pub(crate) checkpoint_position: Mutex<Option<CheckpointPosition>>,
     pub(crate) approved_voters: Mutex<Option<Vec<NodeId>>>,
-    pub(crate) signal: Arc<Signal>,
+    pub(crate) notifier: Arc<EngineNotifier>,
 }
 
 /// The end of one leader's log. Entries without facts do not change it.
@@ -78,7 +78,7 @@ pub struct ClosedLog {
 }
 
 /// The shared state through which shards notify the engine without locking it.
-pub(crate) struct Signal {
+pub(crate) struct EngineNotifier {
     /// The groups that have something to propose.
     pub(crate) groups: Mutex<Vec<GroupId>>,
     /// Bytes of all groups that are not committed.
@@ -90,9 +90,9 @@ pub(crate) struct Signal {
 }
 
 /// The bytes that wait for their commit in all groups that a node leads.
-pub struct Uncommitted(pub(crate) Arc<Signal>);
+pub struct UncommittedGauge(pub(crate) Arc<EngineNotifier>);
 
-impl Uncommitted {
+impl UncommittedGauge {
     pub fn bytes(&self) -> u64 {
         self.0.uncommitted_bytes.load(Ordering::Relaxed)
     }
@@ -105,7 +105,7 @@ impl Uncommitted {
 
 impl Leadership {
     /// Locks the group's log for one batch of commands.
-    pub fn propose(&self) -> Proposal<'_> {
+    pub fn begin_proposal(&self) -> Proposal<'_> {
         Proposal::new(self)
     }
 
@@ -120,12 +120,12 @@ impl Leadership {
     }
 
     /// Whether new facts are discarded. The outcome of the uncommitted ones is unknown.
-    pub fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Acquire)
+    pub fn is_log_closed(&self) -> bool {
+        self.is_log_closed.load(Ordering::Acquire)
     }
 
     /// Whether the commit index has stopped for good. This normally becomes true together with
-    /// [`Leadership::is_over`], but after [`crate::Engine::close_log`] it becomes true later.
+    /// [`Leadership::is_log_closed`], but after [`crate::Engine::close_log`] it becomes true later.
     pub fn has_ended(&self) -> bool {
         self.has_ended.load(Ordering::Acquire)
     }
@@ -133,22 +133,22 @@ impl Leadership {
     /// Notes that a transfer is about to end the leadership, so new clients wait for the next one.
     /// Cancelling the transfer ends the pause.
     pub fn pause_admission(&self) {
-        self.is_paused.store(true, Ordering::Release);
+        self.is_admission_paused.store(true, Ordering::Release);
     }
 
     /// Whether new clients are served.
     pub fn admits_clients(&self) -> bool {
-        !self.is_paused.load(Ordering::Acquire) && !self.is_over()
+        !self.is_admission_paused.load(Ordering::Acquire) && !self.is_log_closed()
     }
 
     /// Whether a majority has disk space for more messages.
-    pub fn has_room(&self) -> bool {
-        self.has_room.load(Ordering::Relaxed)
+    pub fn has_disk_space(&self) -> bool {
+        self.has_disk_space.load(Ordering::Relaxed)
     }
 
     /// Bytes of all groups that the journal will get and does not know of yet.
     pub fn buffered_bytes(&self) -> u64 {
-        self.signal.buffered_bytes.load(Ordering::Relaxed)
+        self.notifier.buffered_bytes.load(Ordering::Relaxed)
     }
 
     /// The group's time when the node's clock shows `node_ms`.
@@ -166,13 +166,13 @@ impl Leadership {
 
     /// Requests a new entry, and returns a fact index in it. The commit of that index shows that
     /// all earlier facts are committed, and that this node was still the leader after this call.
-    pub fn sync(&self) -> u64 {
+    pub fn request_entry(&self) -> u64 {
         let index = self.appended() + 1;
-        self.propose().reach(index);
+        self.begin_proposal().request_commit_through(index);
         index
     }
 
-    /// Lets the voters change to these. See [`crate::Engine::require_approval`].
+    /// Lets the voters change to these. See [`crate::Engine::require_voter_approval`].
     pub fn approve_voters(&self, voters: Vec<NodeId>) {
         *self.approved_voters.lock() = Some(voters);
     }
@@ -182,9 +182,9 @@ impl Leadership {
         self.approved_voters.lock().clone()
     }
 
-    /// The result of [`Proposal::request_cut`], once it is committed.
-    pub fn take_cut(&self) -> Option<CheckpointPosition> {
-        self.cut.lock().take()
+    /// The result of [`Proposal::request_checkpoint`], once it is committed.
+    pub fn take_checkpoint_position(&self) -> Option<CheckpointPosition> {
+        self.checkpoint_position.lock().take()
     }
 }
 
@@ -207,7 +207,7 @@ impl Barrier {
     /// Returns the fact index that a reply must wait for: the later of `after`, on which the reply
     /// itself depends, and the barrier's index.
     #[inline]
-    pub fn after(&mut self, after: u64) -> u64 {
+    pub fn reply_index(&mut self, after: u64) -> u64 {
         if after >= self.index {
             return after;
         }
@@ -215,8 +215,8 @@ impl Barrier {
         self.index
     }
 
-    /// Applies [`Barrier::after`] to every effect but deliveries, which are of committed messages.
-    pub fn delay(&mut self, effect: &mut Effect) {
+    /// Applies [`Barrier::reply_index`] to every effect but deliveries, which are of committed messages.
+    pub fn delay_effects(&mut self, effect: &mut Effect) {
         match effect {
             Effect::Fetch { .. }
             | Effect::Channel {
@@ -234,13 +234,13 @@ impl Barrier {
             Effect::Channel { after, .. }
             | Effect::Connection { after, .. }
             | Effect::Stream { after, .. }
-            | Effect::Session { after, .. } => *after = self.after(*after),
+            | Effect::Session { after, .. } => *after = self.reply_index(*after),
         }
     }
 
-    /// The index to pass to [`Proposal::reach`] at the end of the batch, if a reply waits for it.
+    /// The index to pass to [`Proposal::request_commit_through`] at the end of the batch, if a reply waits for it.
     #[inline]
-    pub fn awaited(self) -> Option<u64> {
+    pub fn awaited_index(self) -> Option<u64> {
         self.is_used.then_some(self.index)
     }
 }

@@ -3,15 +3,15 @@
 //!
 //! The [`Engine`] holds a node's replicas. It has no threads, sockets or clock, and reaches the disk
 //! only through the journal, so the server and the simulator run the same code. Its host passes in
-//! [`Message`]s and ticks, calls [`Engine::turn`], and carries out the resulting [`Event`]s.
+//! [`Message`]s and ticks, calls [`Engine::process_pending`], and carries out the resulting [`Event`]s.
 //!
 //! ```text
 //! leader:    Shard → Proposal → entry ─┬─► journal ─────────────┬─► commit → Leadership::committed
 //! follower:                            └─► journal → response ──┘   commit → Shard::follow
 //! ```
 //!
-//! Work that reads or writes much ([`Checkpoint`], [`Reload`], [`LogRead`], [`Outgoing`],
-//! [`Incoming`]) begins and ends in the engine and runs outside of it. The host runs checkpoints and
+//! Work that reads or writes much ([`Checkpoint`], [`Reload`], [`LogRead`], [`SnapshotSender`],
+//! [`SnapshotReceiver`]) begins and ends in the engine and runs outside of it. The host runs checkpoints and
 //! reloads one at a time. A read must wait for neither, because a checkpoint may wait for it.
 //!
 //! Invariants:
@@ -53,13 +53,13 @@ pub use engine::{
 pub use error::{LogGap, ReplicaError, SnapshotError};
 pub use group::{Claim, GroupId, Members, NodeId, Placement};
 pub use inspect::{Logs, describe_record};
-pub use leadership::{Barrier, ClosedLog, Leadership, LogPosition, Uncommitted};
+pub use leadership::{Barrier, ClosedLog, Leadership, LogPosition, UncommittedGauge};
 pub use log_read::{LogData, LogRead};
 pub use message::Message;
-pub use offline::Offline;
+pub use offline::OfflineReplicas;
 pub use offsets::Offsets;
 pub use proposal::Proposal;
 pub use record::is_replica_record;
-pub use recovery::{Recovered, Recovery};
-pub use reload::{Reload, Reloaded};
-pub use snapshot::{Incoming, Outgoing, RecordCopy, SnapshotSource, Staged};
+pub use recovery::{RecoveredShards, Recovery};
+pub use reload::{Reload, ReloadResult};
+pub use snapshot::{RecordCopy, SnapshotReceiver, SnapshotSender, SnapshotSource, StagedSnapshot};

@@ -15,7 +15,7 @@ use menzil_model::{Class, RecordIndex, ShardId};
 use raft::eraftpb::{Entry, EntryType, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
-use crate::entry::{Summary, facts, push_fact};
+use crate::entry::{EntryMetadata, facts, push_fact};
 use crate::error::{LogGap, ReplicaError};
 use crate::group::NodeId;
 use crate::log_read::Reads;
@@ -29,23 +29,23 @@ const CACHE_BYTES_MAX: u64 = 32 << 20;
 
 /// The metadata of one entry, and its data while that is cached.
 #[derive(Clone, Debug)]
-pub(crate) struct Slot {
+pub(crate) struct LogEntry {
     pub(crate) term: u64,
-    pub(crate) summary: Summary,
+    pub(crate) metadata: EntryMetadata,
     /// The journal index of its trailer.
     pub(crate) record: u64,
     pub(crate) bytes: u64,
     /// The total bytes that the journal had written before this entry, which measures its age.
-    pub(crate) written: u64,
+    pub(crate) journal_bytes_before: u64,
     pub(crate) data: Option<Bytes>,
 }
 
 /// The entries that are kept.
 #[derive(Debug)]
-pub(crate) struct Slots {
+pub(crate) struct LogEntries {
     /// The entry before the first.
     before: EntryId,
-    slots: VecDeque<Slot>,
+    slots: VecDeque<LogEntry>,
     pub(crate) offsets: Offsets,
     /// No entry below this index has its data.
     cached_from: u64,
@@ -66,24 +66,24 @@ pub(crate) struct EntryId {
 pub(crate) struct Log<D: Disk> {
     pub(crate) journal: Arc<Journal<D>>,
     pub(crate) shard: ShardId,
-    pub(crate) slots: Slots,
+    pub(crate) log_entries: LogEntries,
     /// The vote and membership with which Raft starts.
-    pub(crate) initial: RaftState,
+    pub(crate) initial_state: RaftState,
     /// Followers that need entries which are gone.
-    pub(crate) snapshots_wanted: RefCell<Vec<NodeId>>,
+    pub(crate) snapshot_requests: RefCell<Vec<NodeId>>,
     pub(crate) reads: RefCell<Reads>,
 }
 
-impl Slot {
+impl LogEntry {
     /// The journal index of its first record.
     pub(crate) fn first_record(&self) -> u64 {
-        self.record - self.summary.count
+        self.record - self.metadata.fact_count
     }
 }
 
-impl Slots {
+impl LogEntries {
     /// Creates an empty log that continues after `point`.
-    pub(crate) fn after(point: &crate::entry::Point, offsets: Offsets) -> Self {
+    pub(crate) fn starting_after(point: &crate::entry::LogPoint, offsets: Offsets) -> Self {
         Self {
             before: EntryId {
                 index: point.index,
@@ -106,12 +106,12 @@ impl Slots {
         self.before.index + self.slots.len() as u64
     }
 
-    pub(crate) fn get(&self, index: u64) -> Option<&Slot> {
+    pub(crate) fn get(&self, index: u64) -> Option<&LogEntry> {
         self.slots.get(self.offset(index)?)
     }
 
     /// The entries from that index on.
-    pub(crate) fn from(&self, index: u64) -> impl Iterator<Item = &Slot> {
+    pub(crate) fn iter_from(&self, index: u64) -> impl Iterator<Item = &LogEntry> {
         let offset = self.offset(index).unwrap_or(0).min(self.slots.len());
         self.slots.range(offset..)
     }
@@ -121,25 +121,25 @@ impl Slots {
     }
 
     /// Returns the ID of the entry at a Raft index, which may be the last trimmed entry.
-    pub(crate) fn at(&self, index: u64) -> Option<EntryId> {
+    pub(crate) fn id_at(&self, index: u64) -> Option<EntryId> {
         if index == self.before.index {
             return Some(self.before);
         }
         self.get(index).map(|slot| EntryId {
             index,
             term: slot.term,
-            fact: slot.summary.last_fact(),
-            time_ms: slot.summary.time_ms,
+            fact: slot.metadata.last_fact(),
+            time_ms: slot.metadata.time_ms,
         })
     }
 
     /// Adds an entry, in place of those from its index on.
-    pub(crate) fn push(&mut self, index: u64, slot: Slot) -> Result<(), LogGap> {
-        let previous = self.at(index.saturating_sub(1));
-        if previous.is_none_or(|previous| previous.fact + 1 != slot.summary.first_fact) {
+    pub(crate) fn push(&mut self, index: u64, slot: LogEntry) -> Result<(), LogGap> {
+        let previous = self.id_at(index.saturating_sub(1));
+        if previous.is_none_or(|previous| previous.fact + 1 != slot.metadata.first_fact) {
             return Err(LogGap {
                 index,
-                first_fact: slot.summary.first_fact,
+                first_fact: slot.metadata.first_fact,
             });
         }
         while self.last_index() >= index {
@@ -150,7 +150,7 @@ impl Slots {
             }
         }
         self.offsets
-            .note(slot.summary.first_fact, slot.first_record());
+            .insert(slot.metadata.first_fact, slot.first_record());
         self.cached_from = self.cached_from.min(index);
         if slot.data.is_some() {
             self.cached_bytes += slot.bytes;
@@ -189,7 +189,7 @@ impl Slots {
     /// Forgets the entries up to that index.
     pub(crate) fn trim(&mut self, through: u64) {
         if let Some(offset) = self.offset(through)
-            && let Some(before) = self.at(through)
+            && let Some(before) = self.id_at(through)
         {
             self.drop_data(through);
             self.slots.drain(..=offset);
@@ -199,8 +199,11 @@ impl Slots {
     }
 
     /// The last entry that was appended before the journal had written that many bytes.
-    pub(crate) fn last_before(&self, written: u64) -> u64 {
-        self.before.index + self.slots.partition_point(|slot| slot.written < written) as u64
+    pub(crate) fn last_written_before(&self, written: u64) -> u64 {
+        self.before.index
+            + self
+                .slots
+                .partition_point(|slot| slot.journal_bytes_before < written) as u64
     }
 }
 
@@ -215,7 +218,7 @@ impl<D: Disk> Log<D> {
         let index = entry.index;
         let term = entry.term;
         let summary = self.summary_of(&entry)?;
-        if facts(&entry.data).count() as u64 != summary.count {
+        if facts(&entry.data).count() as u64 != summary.fact_count {
             return Err(ReplicaError::WrongFactCount { index });
         }
         if self.journal.is_longer_than_segment(entry.data.len() as u64) {
@@ -243,38 +246,42 @@ impl<D: Disk> Log<D> {
         let trailer = batch.append(self.shard, Class::Topology, 0, |out| trailer.encode(out));
         drop(batch);
 
-        let slot = Slot {
+        let slot = LogEntry {
             term,
-            summary,
+            metadata: summary,
             record: trailer.index,
             bytes: entry.data.len() as u64,
-            written,
+            journal_bytes_before: written,
             data: Some(entry.data),
         };
-        self.slots.push(index, slot).map_err(ReplicaError::Gap)
+        self.log_entries
+            .push(index, slot)
+            .map_err(ReplicaError::Gap)
     }
 
-    fn summary_of(&self, entry: &Entry) -> Result<Summary, ReplicaError> {
+    fn summary_of(&self, entry: &Entry) -> Result<EntryMetadata, ReplicaError> {
         let summary = if entry.context.is_empty() {
             // This is the empty entry that Raft appends for a new leader.
-            self.slots.at(entry.index - 1).map(|previous| Summary {
-                first_fact: previous.fact + 1,
-                count: 0,
-                time_ms: previous.time_ms,
-                ends_batch: true,
-                members: None,
-            })
+            self.log_entries
+                .id_at(entry.index - 1)
+                .map(|previous| EntryMetadata {
+                    first_fact: previous.fact + 1,
+                    fact_count: 0,
+                    time_ms: previous.time_ms,
+                    ends_batch: true,
+                    members: None,
+                })
         } else {
-            Summary::decode(&mut Reader::new(&entry.context)).ok()
+            EntryMetadata::decode(&mut Reader::new(&entry.context)).ok()
         };
         summary.ok_or(ReplicaError::MalformedEntry { index: entry.index })
     }
 
     /// Returns the data of `slots`, which begin at the index `first`, up to the first entry that is
     /// not in memory. If the result is empty, a [`crate::LogRead`] is requested.
-    pub(crate) fn data_of(&self, first: u64, slots: &[&Slot]) -> Vec<Bytes> {
+    pub(crate) fn cached_data(&self, first: u64, slots: &[&LogEntry]) -> Vec<Bytes> {
         let mut reads = self.reads.borrow_mut();
-        let present = |slot: &&Slot| {
+        let present = |slot: &&LogEntry| {
             slot.data
                 .as_ref()
                 .or_else(|| reads.loaded.get(&slot.record))
@@ -283,16 +290,18 @@ impl<D: Disk> Log<D> {
         let data: Vec<Bytes> = slots.iter().map_while(present).collect();
         if data.is_empty() && !slots.is_empty() && !reads.is_running {
             let absent = slots.iter().copied().take_while(|slot| slot.data.is_none());
-            reads.wanted.insert(first, absent.cloned().collect());
+            reads.requested.insert(first, absent.cloned().collect());
         }
         data
     }
 
     /// Returns as many entries from `first` to `last` as fit in `bytes_max`. The first entry is
     /// included whatever its size.
-    pub(crate) fn limited_range(&self, first: u64, last: u64, bytes_max: u64) -> Vec<&Slot> {
+    pub(crate) fn limited_range(&self, first: u64, last: u64, bytes_max: u64) -> Vec<&LogEntry> {
         let mut bytes = 0;
-        let slots = (first..=last).zip(self.slots.from(first)).take(ENTRIES_MAX);
+        let slots = (first..=last)
+            .zip(self.log_entries.iter_from(first))
+            .take(ENTRIES_MAX);
         slots
             .take_while(|(index, slot)| {
                 bytes += slot.bytes;
@@ -304,10 +313,10 @@ impl<D: Disk> Log<D> {
 }
 
 /// Reads the data of entries from the journal.
-pub(crate) fn read<D: Disk>(
+pub(crate) fn read_entries<D: Disk>(
     journal: &Journal<D>,
     shard: ShardId,
-    slots: &[&Slot],
+    slots: &[&LogEntry],
 ) -> Result<Vec<Bytes>, ReadError> {
     let records = slots
         .iter()
@@ -318,7 +327,7 @@ pub(crate) fn read<D: Disk>(
     let mut entries = Vec::with_capacity(slots.len());
     for slot in slots {
         let mut data = Vec::with_capacity(usize::try_from(slot.bytes).unwrap_or_default());
-        for (_, fact) in (0..slot.summary.count).zip(&mut payloads) {
+        for (_, fact) in (0..slot.metadata.fact_count).zip(&mut payloads) {
             let fact = fact?;
             push_fact(&mut data, |out| out.extend_from_slice(&fact));
         }
@@ -328,7 +337,7 @@ pub(crate) fn read<D: Disk>(
 }
 
 /// An entry for Raft. Its protobuf fields stay empty, so that Raft parses nothing from the network.
-pub(crate) fn raft_entry(summary: &Summary, data: Bytes) -> Entry {
+pub(crate) fn raft_entry(summary: &EntryMetadata, data: Bytes) -> Entry {
     let mut context = Vec::new();
     summary.encode(&mut context);
     Entry {
@@ -339,7 +348,7 @@ pub(crate) fn raft_entry(summary: &Summary, data: Bytes) -> Entry {
     }
 }
 
-fn entry_type(summary: &Summary) -> EntryType {
+fn entry_type(summary: &EntryMetadata) -> EntryType {
     match summary.members {
         Some(_) => EntryType::EntryConfChange,
         None => EntryType::EntryNormal,
@@ -348,7 +357,7 @@ fn entry_type(summary: &Summary) -> EntryType {
 
 impl<D: Disk> raft::Storage for Log<D> {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(self.initial.clone())
+        Ok(self.initial_state.clone())
     }
 
     fn entries(
@@ -358,18 +367,18 @@ impl<D: Disk> raft::Storage for Log<D> {
         max_size: impl Into<Option<u64>>,
         context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low < self.slots.first_index() {
+        if low < self.log_entries.first_index() {
             return Err(StorageError::Compacted.into());
         }
         if !context.can_async() {
             // Only a request for entries to send may be answered later. In the other requests, Raft
             // looks only at the entries' types, so their data need not be read.
             let mut entries = (low..high)
-                .zip(self.slots.from(low))
+                .zip(self.log_entries.iter_from(low))
                 .map(|(index, slot)| Entry {
                     index,
                     term: slot.term,
-                    entry_type: entry_type(&slot.summary),
+                    entry_type: entry_type(&slot.metadata),
                     ..Entry::default()
                 })
                 .collect();
@@ -378,7 +387,7 @@ impl<D: Disk> raft::Storage for Log<D> {
         }
 
         let slots = self.limited_range(low, high - 1, max_size.into().unwrap_or(u64::MAX));
-        let data = self.data_of(low, &slots);
+        let data = self.cached_data(low, &slots);
         if data.is_empty() {
             return Err(StorageError::LogTemporarilyUnavailable.into());
         }
@@ -388,30 +397,30 @@ impl<D: Disk> raft::Storage for Log<D> {
             .map(|((index, slot), data)| Entry {
                 index,
                 term: slot.term,
-                ..raft_entry(&slot.summary, data)
+                ..raft_entry(&slot.metadata, data)
             });
         Ok(entries.collect())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        match self.slots.at(index) {
+        match self.log_entries.id_at(index) {
             Some(entry) => Ok(entry.term),
-            None if index < self.slots.first_index() => Err(StorageError::Compacted.into()),
+            None if index < self.log_entries.first_index() => Err(StorageError::Compacted.into()),
             None => Err(StorageError::Unavailable.into()),
         }
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.slots.first_index())
+        Ok(self.log_entries.first_index())
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.slots.last_index())
+        Ok(self.log_entries.last_index())
     }
 
     /// Snapshots bypass Raft, which learns of one from the follower's next response.
     fn snapshot(&self, _: u64, to: u64) -> raft::Result<Snapshot> {
-        self.snapshots_wanted.borrow_mut().push(to);
+        self.snapshot_requests.borrow_mut().push(to);
         Err(StorageError::SnapshotTemporarilyUnavailable.into())
     }
 }

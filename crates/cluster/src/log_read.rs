@@ -11,16 +11,16 @@ use menzil_journal::{Disk, Journal};
 use menzil_model::ShardId;
 
 use crate::group::GroupId;
-use crate::log::{Slot, read};
+use crate::log::{LogEntry, read_entries};
 
 /// Runs of consecutive entries, by the Raft index of the first.
-pub(crate) type Runs = BTreeMap<u64, Vec<Slot>>;
+pub(crate) type EntryRanges = BTreeMap<u64, Vec<LogEntry>>;
 
 /// The entries that a replica waits for.
 pub struct LogRead {
     pub(crate) group: GroupId,
     pub(crate) shard: ShardId,
-    pub(crate) runs: Runs,
+    pub(crate) ranges: EntryRanges,
 }
 
 /// The result of a [`LogRead`], for [`crate::Engine::finish_read`].
@@ -29,11 +29,11 @@ pub struct LogData {
     pub(crate) shard: ShardId,
     /// The data of each entry, by the journal index of its trailer, which no later entry reuses.
     pub(crate) entries: BTreeMap<u64, Bytes>,
-    pub(crate) failures: Vec<Failure>,
+    pub(crate) failures: Vec<ReadFailure>,
 }
 
 /// A run that cannot be read.
-pub(crate) struct Failure {
+pub(crate) struct ReadFailure {
     /// The Raft index of the run's first entry.
     pub(crate) index: u64,
     /// The journal index of that entry's trailer.
@@ -44,10 +44,10 @@ pub(crate) struct Failure {
 /// A replica's reads.
 #[derive(Default)]
 pub(crate) struct Reads {
-    pub(crate) wanted: Runs,
+    pub(crate) requested: EntryRanges,
     pub(crate) is_running: bool,
     /// The data from the last read; see [`LogData::entries`]. It is dropped at the end of the next
-    /// [`crate::Engine::turn`].
+    /// [`crate::Engine::process_pending`].
     pub(crate) loaded: BTreeMap<u64, Bytes>,
 }
 
@@ -56,13 +56,13 @@ impl LogRead {
     pub fn run<D: Disk>(self, journal: &Journal<D>) -> LogData {
         let mut entries = BTreeMap::new();
         let mut failures = Vec::new();
-        for (index, slots) in self.runs {
+        for (index, slots) in self.ranges {
             let mut records = slots.iter().map(|slot| slot.record);
-            match read(journal, self.shard, &Vec::from_iter(&slots)) {
+            match read_entries(journal, self.shard, &Vec::from_iter(&slots)) {
                 Ok(data) => entries.extend(records.zip(data)),
                 Err(error) => {
                     if let Some(record) = records.next() {
-                        failures.push(Failure {
+                        failures.push(ReadFailure {
                             index,
                             record,
                             error: error.to_string(),

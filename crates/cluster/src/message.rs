@@ -21,7 +21,7 @@ pub(crate) enum Body {
     /// All groups that the sender leads, each with the Raft index that it has applied.
     Claims(Vec<(Claim, u64)>),
     /// The sender has no replica of that group.
-    Missing(GroupId),
+    NoReplica(GroupId),
 }
 
 /// A Raft message, with its group and the fields that Menzil adds.
@@ -29,9 +29,9 @@ pub(crate) enum Body {
 pub(crate) struct Envelope {
     pub(crate) group: GroupId,
     /// The Raft index up to which every member has the log. Only a leader's value is used.
-    pub(crate) floor: u64,
+    pub(crate) min_replicated_index: u64,
     /// Whether this is the leader's last heartbeat before the idle group stops its timers.
-    pub(crate) is_quiet: bool,
+    pub(crate) is_quiescing: bool,
     /// See [`Message::is_bulk`]. It is not sent.
     pub(crate) is_bulk: bool,
     pub(crate) raft: eraftpb::Message,
@@ -41,7 +41,7 @@ pub(crate) struct Envelope {
 pub(crate) struct Ping {
     pub(crate) time_ms: u64,
     /// Whether the sender's disk can take more messages.
-    pub(crate) has_room: bool,
+    pub(crate) has_disk_space: bool,
     pub(crate) is_draining: bool,
     /// Release 0.2 ignores this flag, and never sets it.
     pub(crate) has_memory_alarm: bool,
@@ -82,7 +82,7 @@ impl Message {
                 } else {
                     0
                 };
-                out.put(&[PING, flags(ping.has_room, ping.is_draining) | alarm]);
+                out.put(&[PING, flags(ping.has_disk_space, ping.is_draining) | alarm]);
                 out.put_varint(ping.time_ms);
             }
             Body::Claims(claims) => {
@@ -93,10 +93,10 @@ impl Message {
                         out.put_varint(number);
                     }
                     claim.members.encode(out);
-                    encode_nodes(&claim.behind, out);
+                    encode_nodes(&claim.lagging_members, out);
                 }
             }
-            Body::Missing(group) => {
+            Body::NoReplica(group) => {
                 out.put_u8(MISSING);
                 out.put_varint(group.0);
             }
@@ -121,7 +121,7 @@ fn decode(from: NodeId, frame: &Bytes, reader: &mut Reader<'_>) -> Result<Body, 
             let (has_room, is_draining) = split_flags(flags);
             Body::Ping(Ping {
                 time_ms: reader.varint()?,
-                has_room,
+                has_disk_space: has_room,
                 is_draining,
                 has_memory_alarm: flags & MEMORY_ALARM != 0,
             })
@@ -130,7 +130,7 @@ fn decode(from: NodeId, frame: &Bytes, reader: &mut Reader<'_>) -> Result<Body, 
             let claims = (0..reader.varint()?).map(|_| decode_claim(from, reader));
             Body::Claims(claims.collect::<Result<_, _>>()?)
         }
-        MISSING => Body::Missing(GroupId(reader.varint()?)),
+        MISSING => Body::NoReplica(GroupId(reader.varint()?)),
         code => {
             let msg_type = RAFT_TYPES.get(usize::from(code)).ok_or(Truncated)?;
             let mut envelope = Envelope::decode(frame, reader)?;
@@ -150,14 +150,14 @@ fn decode_claim(leader: NodeId, reader: &mut Reader<'_>) -> Result<(Claim, u64),
         leader,
         term,
         members: Members::decode(reader)?,
-        behind: decode_nodes(reader)?,
+        lagging_members: decode_nodes(reader)?,
     };
     Ok((claim, index))
 }
 
 impl Envelope {
     /// Whether a message of that type may be sent.
-    pub(crate) fn carries(msg_type: MessageType) -> bool {
+    pub(crate) fn is_allowed_type(msg_type: MessageType) -> bool {
         RAFT_TYPES.contains(&msg_type)
     }
 
@@ -169,10 +169,10 @@ impl Envelope {
             .zip(RAFT_TYPES)
             .find(|(_, msg_type)| *msg_type == raft.msg_type);
         out.put_u8(known.map_or(u8::MAX, |(code, _)| code));
-        out.put_u8(flags(self.is_quiet, raft.reject));
+        out.put_u8(flags(self.is_quiescing, raft.reject));
         for number in [
             self.group.0,
-            self.floor,
+            self.min_replicated_index,
             raft.term,
             raft.log_term,
             raft.index,
@@ -223,8 +223,8 @@ impl Envelope {
         }
         Ok(Self {
             group,
-            floor,
-            is_quiet,
+            min_replicated_index: floor,
+            is_quiescing: is_quiet,
             is_bulk: false,
             raft,
         })

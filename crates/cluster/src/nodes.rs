@@ -11,7 +11,7 @@ use crate::group::{Claim, GroupId, Members, NodeId};
 use crate::message::Ping;
 
 pub(crate) struct Nodes {
-    pub(crate) me: NodeId,
+    pub(crate) local_id: NodeId,
     pub(crate) resources: Resources,
     pub(crate) is_draining: bool,
     /// The nodes that have not been upgraded yet, which are chosen last as leaders.
@@ -32,9 +32,9 @@ struct Peer {
 impl Nodes {
     pub(crate) fn new(me: NodeId) -> Self {
         Self {
-            me,
+            local_id: me,
             resources: Resources {
-                has_room: true,
+                has_disk_space: true,
                 has_memory_alarm: false,
                 spare_bytes: u64::MAX,
             },
@@ -48,7 +48,7 @@ impl Nodes {
     pub(crate) fn set(&mut self, nodes: &[NodeId]) {
         self.others
             .retain(|id, peer| nodes.contains(id) || peer.silence.is_some());
-        for id in nodes.iter().filter(|id| **id != self.me) {
+        for id in nodes.iter().filter(|id| **id != self.local_id) {
             self.others.entry(*id).or_default();
         }
     }
@@ -58,7 +58,7 @@ impl Nodes {
     }
 
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
-        node == self.me
+        node == self.local_id
             || self
                 .others
                 .get(&node)
@@ -66,17 +66,17 @@ impl Nodes {
     }
 
     /// Whether the node's disk can take more messages.
-    pub(crate) fn has_room(&self, node: NodeId) -> bool {
-        if node == self.me {
-            return self.resources.has_room;
+    pub(crate) fn has_disk_space(&self, node: NodeId) -> bool {
+        if node == self.local_id {
+            return self.resources.has_disk_space;
         }
         // A lost node counts as having space, so that its loss causes no nacks. If a majority is
         // lost, the leader steps down instead.
-        !self.is_alive(node) || self.ping(node).is_none_or(|ping| ping.has_room)
+        !self.is_alive(node) || self.ping(node).is_none_or(|ping| ping.has_disk_space)
     }
 
     pub(crate) fn has_memory_alarm(&self, node: NodeId) -> bool {
-        if node == self.me {
+        if node == self.local_id {
             return self.resources.has_memory_alarm;
         }
         self.is_alive(node) && self.ping(node).is_some_and(|ping| ping.has_memory_alarm)
@@ -84,7 +84,7 @@ impl Nodes {
 
     /// Whether that node would block publishers if it led.
     pub(crate) fn has_alarm(&self, node: NodeId) -> bool {
-        !self.has_room(node) || self.has_memory_alarm(node)
+        !self.has_disk_space(node) || self.has_memory_alarm(node)
     }
 
     pub(crate) fn is_draining(&self, node: NodeId) -> bool {
@@ -96,13 +96,13 @@ impl Nodes {
     }
 
     /// Notes a message. Returns whether the node was lost until now.
-    pub(crate) fn note_message(&mut self, node: NodeId) -> bool {
+    pub(crate) fn record_message(&mut self, node: NodeId) -> bool {
         let peer = self.others.entry(node).or_default();
         peer.silence.replace(0).is_none()
     }
 
     /// Records a ping. Returns whether it differs from the previous one in more than its time.
-    pub(crate) fn note_ping(&mut self, node: NodeId, ping: Ping, now_ms: u64) -> bool {
+    pub(crate) fn record_ping(&mut self, node: NodeId, ping: Ping, now_ms: u64) -> bool {
         let before = self
             .others
             .entry(node)
@@ -142,7 +142,7 @@ impl Nodes {
 
     /// A node's clock minus this one's.
     pub(crate) fn clock_offset_ms(&self, node: NodeId) -> Option<i64> {
-        if node == self.me {
+        if node == self.local_id {
             return Some(0);
         }
         let (ping, at_ms) = self.others.get(&node)?.ping?;

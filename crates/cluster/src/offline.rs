@@ -8,29 +8,29 @@ use menzil_core::{Shard, ShardSettings};
 use menzil_journal::{Disk, Journal, StorageError};
 use menzil_model::{Class, Fact, Name, ShardId};
 
-use crate::checkpoint::{header, write_checkpoint_fact};
-use crate::entry::Summary;
+use crate::checkpoint::{start_payload, write_checkpoint_fact};
+use crate::entry::EntryMetadata;
 use crate::error::{ReplicaError, SnapshotError};
 use crate::group::{GroupId, Members, NodeId};
 use crate::offsets::Offsets;
-use crate::record::{Record, Start, Vote};
-use crate::recovery::Recovered;
-use crate::replica::Stored;
-use crate::snapshot::{Incoming, Outgoing, RecordCopy};
+use crate::record::{Record, ReplicaStart, Vote};
+use crate::recovery::RecoveredShards;
+use crate::replica::StoredReplica;
+use crate::snapshot::{RecordCopy, SnapshotReceiver, SnapshotSender};
 use crate::state::State;
 
 /// One replica of each group, with its whole log applied.
-pub struct Offline {
-    replicas: Vec<Stored>,
+pub struct OfflineReplicas {
+    replicas: Vec<StoredReplica>,
     /// Shards whose replica a snapshot has replaced.
     replaced: Vec<ShardId>,
     /// The highest shard ID in use.
     last_shard: u32,
 }
 
-impl Offline {
-    pub fn new(recovered: Recovered) -> Result<Self, ReplicaError> {
-        let mut found: Vec<Stored> = recovered
+impl OfflineReplicas {
+    pub fn new(recovered: RecoveredShards) -> Result<Self, ReplicaError> {
+        let mut found: Vec<StoredReplica> = recovered
             .replicas
             .into_iter()
             .map(|(stored, _)| stored)
@@ -38,7 +38,7 @@ impl Offline {
         let last_shard = found
             .iter()
             .map(|replica| replica.shard)
-            .chain(recovered.singles.iter().map(|(shard, _)| *shard))
+            .chain(recovered.unreplicated.iter().map(|(shard, _)| *shard))
             .chain(recovered.vacant.into_keys())
             .max();
 
@@ -49,7 +49,7 @@ impl Offline {
                 std::cmp::Reverse(replica.applied.point.index),
             )
         });
-        let mut replicas = Vec::<Stored>::new();
+        let mut replicas = Vec::<StoredReplica>::new();
         let mut replaced = Vec::new();
         for mut stored in found {
             if replicas
@@ -58,7 +58,7 @@ impl Offline {
             {
                 replaced.push(stored.shard);
             } else {
-                stored.apply_through(stored.slots.last_index())?;
+                stored.apply_through(stored.log_entries.last_index())?;
                 replicas.push(stored);
             }
         }
@@ -83,13 +83,13 @@ impl Offline {
             return Ok(None);
         };
 
-        let mut start = Start {
+        let mut start = ReplicaStart {
             group,
-            vote: Vote::default().at_least(stored.vote.term.max(stored.applied.point.term)),
+            vote: Vote::default().with_min_term(stored.vote.term.max(stored.applied.point.term)),
             point: stored.applied.point.clone(),
-            offsets: stored.slots.offsets.clone(),
+            offsets: stored.log_entries.offsets.clone(),
         };
-        let mut payload = header(&Record::Start(start.clone()));
+        let mut payload = start_payload(&Record::Start(start.clone()));
         let mut push = |fact: &Fact| write_checkpoint_fact(fact, &mut payload);
         let name = match &stored.state {
             State::Shard(shard) => {
@@ -105,9 +105,9 @@ impl Offline {
         // The replica is copied as a snapshot, without a network in between. The sender's term is
         // unused and therefore 0, and there is no other replica to ask for a damaged record.
         let settings = ShardSettings::default();
-        let mut outgoing = Outgoing::of_checkpoint(&payload, stored.shard, 0, &settings)?;
+        let mut outgoing = SnapshotSender::from_checkpoint(&payload, stored.shard, 0, &settings)?;
         self.last_shard += 1;
-        let mut incoming = Incoming::new(ShardId(self.last_shard), settings);
+        let mut incoming = SnapshotReceiver::new(ShardId(self.last_shard), settings);
         while let Some(piece) = outgoing.next_piece(other_journal, &mut |_| RecordCopy::Unknown)? {
             incoming.add_piece(journal, &piece)?;
         }
@@ -145,7 +145,7 @@ impl Offline {
         self.replicas
             .into_iter()
             .filter_map(|replica| match replica.state {
-                State::Shard(shard) => Some((replica.shard, *shard, replica.slots.offsets)),
+                State::Shard(shard) => Some((replica.shard, *shard, replica.log_entries.offsets)),
                 State::Catalog(_) => None,
             })
             .collect()
@@ -163,16 +163,17 @@ impl Offline {
             write(journal, shard, &Record::Retired(None));
         }
         for stored in self.replicas {
-            let mut start = Start {
+            let mut start = ReplicaStart {
                 group: stored.group,
-                vote: Vote::default().at_least(stored.vote.term.max(stored.applied.point.term) + 1),
+                vote: Vote::default()
+                    .with_min_term(stored.vote.term.max(stored.applied.point.term) + 1),
                 point: stored.applied.point,
-                offsets: stored.slots.offsets,
+                offsets: stored.log_entries.offsets,
             };
             if start.group == GroupId::CATALOG {
                 append_entry(journal, stored.shard, &mut start, change);
             }
-            start.point.members = Members::voting(vec![node]);
+            start.point.members = Members::from_voters(vec![node]);
             write(journal, stored.shard, &Record::Start(start));
         }
         journal.finish()
@@ -180,17 +181,22 @@ impl Offline {
 }
 
 /// Appends an entry with one fact, and advances `start` to the end of that entry.
-fn append_entry<D: Disk>(journal: &Journal<D>, shard: ShardId, start: &mut Start, fact: &Fact) {
+fn append_entry<D: Disk>(
+    journal: &Journal<D>,
+    shard: ShardId,
+    start: &mut ReplicaStart,
+    fact: &Fact,
+) {
     let record = journal.append(shard, Class::Message, 0, |out| fact.encode(out));
-    let summary = Summary {
+    let summary = EntryMetadata {
         first_fact: start.point.fact + 1,
-        count: 1,
+        fact_count: 1,
         time_ms: start.point.time_ms,
         ends_batch: true,
         members: None,
     };
     let commit = start.point.index;
-    start.offsets.note(summary.first_fact, record.index);
+    start.offsets.insert(summary.first_fact, record.index);
     start.point.advance(start.vote.term, &summary);
     let trailer = Record::Trailer {
         index: start.point.index,

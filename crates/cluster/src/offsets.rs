@@ -20,27 +20,27 @@ struct Run {
 impl Offsets {
     /// Where this node's journal has a fact.
     pub fn locate(&self, fact: FactIndex) -> RecordIndex {
-        RecordIndex(self.record_of(fact.0))
+        RecordIndex(self.record_index(fact.0))
     }
 
     /// The journal index of a fact.
-    pub fn record_of(&self, fact: u64) -> u64 {
+    pub fn record_index(&self, fact: u64) -> u64 {
         fact + self.offset_of(fact)
     }
 
     /// Returns the fact index of a journal record, or `None` for a vote or a superseded record. The
     /// caller must check that the log reaches that fact.
-    pub(crate) fn fact_of(&self, record: u64) -> Option<u64> {
+    pub(crate) fn fact_index(&self, record: u64) -> Option<u64> {
         let fact = record - self.last_offset(|run| run.first_fact + run.offset <= record);
-        (self.record_of(fact) == record).then_some(fact)
+        (self.record_index(fact) == record).then_some(fact)
     }
 
     /// Records that an entry's first fact, `fact`, is at the journal index `record`. The entry
     /// supersedes any earlier mapping from that fact on.
-    pub(crate) fn note(&mut self, fact: u64, record: u64) {
+    pub(crate) fn insert(&mut self, fact: u64, record: u64) {
         self.0
             .truncate(self.0.partition_point(|run| run.first_fact < fact));
-        if self.record_of(fact) != record {
+        if self.record_index(fact) != record {
             self.0.push(Run {
                 first_fact: fact,
                 offset: record.saturating_sub(fact),
@@ -87,14 +87,14 @@ mod tests {
     #[test]
     fn a_superseding_entry_moves_only_the_facts_from_its_first_on() {
         let mut offsets = Offsets::default();
-        offsets.note(5, 6);
-        offsets.note(9, 10);
-        offsets.note(12, 15);
-        offsets.note(9, 20);
-        let records = [4, 5, 8, 9, 12].map(|fact| offsets.record_of(fact));
+        offsets.insert(5, 6);
+        offsets.insert(9, 10);
+        offsets.insert(12, 15);
+        offsets.insert(9, 20);
+        let records = [4, 5, 8, 9, 12].map(|fact| offsets.record_index(fact));
         assert_eq!(records, [4, 6, 9, 20, 23]);
         assert_eq!(offsets.0.len(), 2);
-        let facts = [4, 5, 6, 9, 10, 19, 20].map(|record| offsets.fact_of(record));
+        let facts = [4, 5, 6, 9, 10, 19, 20].map(|record| offsets.fact_index(record));
         assert_eq!(
             facts,
             [Some(4), None, Some(5), Some(8), None, None, Some(9)]

@@ -21,7 +21,7 @@ use menzil_model::Fact;
 use menzil_model::fact::PublishedRef;
 use parking_lot::MutexGuard;
 
-use crate::counts::Counts;
+use crate::counts::ReferenceChanges;
 use crate::entry::push_fact;
 use crate::leadership::Leadership;
 
@@ -31,22 +31,22 @@ const WHOLE_BATCH_BYTES_MAX: usize = 64 << 20;
 
 /// An entry that is not proposed yet.
 #[derive(Debug, Default)]
-pub(crate) struct Draft {
+pub(crate) struct PendingEntry {
     pub(crate) first_fact: u64,
-    pub(crate) count: u64,
+    pub(crate) fact_count: u64,
     pub(crate) data: Vec<u8>,
     /// The changes of reference counts that take effect when the entry is committed.
-    pub(crate) counts: Counts,
+    pub(crate) reference_changes: ReferenceChanges,
     pub(crate) ends_batch: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct Buffer {
-    pub(crate) sealed: Vec<Draft>,
-    open: Draft,
+pub(crate) struct ProposalBuffer {
+    pub(crate) sealed: Vec<PendingEntry>,
+    open: PendingEntry,
     pub(crate) urgency: Urgency,
     /// The fact index after which a checkpoint is wanted.
-    pub(crate) cut_after: Option<u64>,
+    pub(crate) checkpoint_after: Option<u64>,
     /// Whether the last fact was a chunk of a large message body.
     is_after_chunk: bool,
     /// The shard records progress, so entries end only between batches.
@@ -62,17 +62,17 @@ pub(crate) enum Urgency {
     Now,
 }
 
-impl Buffer {
+impl ProposalBuffer {
     /// Continues the log after that fact.
-    pub(crate) fn after(fact: u64) -> Self {
+    pub(crate) fn starting_after(fact: u64) -> Self {
         Self {
             sealed: Vec::new(),
-            open: Draft {
+            open: PendingEntry {
                 first_fact: fact + 1,
-                ..Draft::default()
+                ..PendingEntry::default()
             },
             urgency: Urgency::Never,
-            cut_after: None,
+            checkpoint_after: None,
             is_after_chunk: false,
             keeps_batches_whole: false,
         }
@@ -80,16 +80,16 @@ impl Buffer {
 
     /// The last fact index that was given out.
     pub(crate) fn appended(&self) -> u64 {
-        self.open.first_fact + self.open.count - 1
+        self.open.first_fact + self.open.fact_count - 1
     }
 
     /// Ends the open entry, even if it is empty. `ends_batch` says whether the entry ends at the
     /// end of a batch of commands.
     pub(crate) fn seal(&mut self, ends_batch: bool) {
         // The trailer of the sealed entry takes one fact index.
-        let next = Draft {
+        let next = PendingEntry {
             first_fact: self.appended() + 2,
-            ..Draft::default()
+            ..PendingEntry::default()
         };
         let mut draft = std::mem::replace(&mut self.open, next);
         draft.ends_batch = ends_batch;
@@ -102,7 +102,7 @@ impl Buffer {
 /// appended gets an index and is discarded.
 pub struct Proposal<'a> {
     leadership: &'a Leadership,
-    buffer: MutexGuard<'a, Buffer>,
+    buffer: MutexGuard<'a, ProposalBuffer>,
     /// The buffer's urgency at the start of the batch. The engine is notified if it rises.
     urgency_before: Urgency,
     /// Whether the engine must be woken for a sealed entry or a checkpoint request.
@@ -133,7 +133,7 @@ impl<'a> Proposal<'a> {
     /// Ends a full entry now. A [`crate::Barrier`] that is taken afterwards lies in the entry of
     /// this batch, so that no reply overtakes the batch's progress.
     pub fn begin_batch(&mut self) {
-        if self.buffer.open.data.len() >= self.leadership.signal.entry_bytes {
+        if self.buffer.open.data.len() >= self.leadership.notifier.entry_bytes {
             self.seal(true);
             self.leadership
                 .appended
@@ -147,21 +147,21 @@ impl<'a> Proposal<'a> {
     }
 
     /// Makes sure that the log is soon committed up to that index, with an empty entry if needed.
-    pub fn reach(&mut self, index: u64) {
+    pub fn request_commit_through(&mut self, index: u64) {
         if index >= self.buffer.open.first_fact {
             self.buffer.urgency = Urgency::Now;
         }
     }
 
     /// Asks for a checkpoint of the state after everything that was appended. Call it with the
-    /// shard locked; see [`Leadership::take_cut`].
-    pub fn request_cut(mut self) {
+    /// shard locked; see [`Leadership::take_checkpoint_position`].
+    pub fn request_checkpoint(mut self) {
         if self.buffer.urgency != Urgency::Never {
             self.buffer.seal(true);
         }
         // Discard the result of any earlier request.
-        self.leadership.take_cut();
-        self.buffer.cut_after = Some(self.buffer.appended());
+        self.leadership.take_checkpoint_position();
+        self.buffer.checkpoint_after = Some(self.buffer.appended());
         self.must_signal = true;
     }
 
@@ -182,7 +182,7 @@ impl<'a> Proposal<'a> {
                 self.mark_split(true);
                 self.seal(false);
             }
-        } else if length >= self.leadership.signal.entry_bytes && !(is_after_chunk && is_chunk) {
+        } else if length >= self.leadership.notifier.entry_bytes && !(is_after_chunk && is_chunk) {
             // The chunks of a body have consecutive indexes, so no trailer may come between them.
             self.seal(self.bytes == 0);
         }
@@ -211,11 +211,11 @@ impl<'a> Proposal<'a> {
     ) -> u64 {
         let buffer = &mut *self.buffer;
         let open = &mut buffer.open;
-        let index = open.first_fact + open.count;
+        let index = open.first_fact + open.fact_count;
         let before = open.data.len();
         push_fact(&mut open.data, encode);
-        open.count += 1;
-        open.counts.add(index, 1, references);
+        open.fact_count += 1;
+        open.reference_changes.add(index, 1, references);
         self.bytes += (open.data.len() - before) as u64;
         buffer.urgency = buffer.urgency.max(urgency);
         index
@@ -223,7 +223,7 @@ impl<'a> Proposal<'a> {
 }
 
 /// A proposal always reports room, because the host checks its journal and
-/// [`Leadership::has_room`].
+/// [`Leadership::has_disk_space`].
 impl Log for Proposal<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
         self.buffer.keeps_batches_whole |= is_resume_fact(fact);
@@ -248,19 +248,19 @@ impl Log for Proposal<'_> {
     }
 
     fn release(&mut self, index: u64, count: u32) {
-        self.buffer.open.counts.remove(index, 1, count);
+        self.buffer.open.reference_changes.remove(index, 1, count);
     }
 
     fn release_run(&mut self, first: u64, count: u64) {
-        self.buffer.open.counts.remove(first, count, 1);
+        self.buffer.open.reference_changes.remove(first, count, 1);
     }
 
     fn retain(&mut self, index: u64, count: u32) {
-        self.buffer.open.counts.add(index, 1, count);
+        self.buffer.open.reference_changes.add(index, 1, count);
     }
 
     fn retain_run(&mut self, first: u64, count: u64) {
-        self.buffer.open.counts.add(first, count, 1);
+        self.buffer.open.reference_changes.add(first, count, 1);
     }
 }
 
@@ -274,15 +274,15 @@ impl Drop for Proposal<'_> {
         leadership
             .appended
             .store(buffer.appended(), Ordering::Release);
-        if leadership.is_over() {
-            *buffer = Buffer::after(buffer.appended());
+        if leadership.is_log_closed() {
+            *buffer = ProposalBuffer::starting_after(buffer.appended());
             return;
         }
 
-        if !buffer.open.counts.is_empty() {
+        if !buffer.open.reference_changes.is_empty() {
             buffer.urgency = buffer.urgency.max(Urgency::NextTick);
         }
-        let signal = &leadership.signal;
+        let signal = &leadership.notifier;
         for total in [&signal.uncommitted_bytes, &signal.buffered_bytes] {
             total.fetch_add(self.bytes, Ordering::Relaxed);
         }

@@ -13,7 +13,7 @@
 
 use menzil_model::wire::{Reader, Truncated, Writer};
 
-use crate::entry::{Point, Summary};
+use crate::entry::{EntryMetadata, LogPoint};
 use crate::error::ReplicaError;
 use crate::group::{GroupId, NodeId};
 use crate::offsets::Offsets;
@@ -25,10 +25,10 @@ pub(crate) enum Record {
         term: u64,
         /// An index that was known to be committed; at most `index`.
         commit: u64,
-        summary: Summary,
+        summary: EntryMetadata,
     },
     Vote(Vote),
-    Start(Start),
+    Start(ReplicaStart),
     Staged(GroupId),
     Retired(Option<Tombstone>),
 }
@@ -42,10 +42,10 @@ pub(crate) struct Vote {
 
 /// The starting position of a replica: its vote, and how much of the log its state includes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Start {
+pub(crate) struct ReplicaStart {
     pub(crate) group: GroupId,
     pub(crate) vote: Vote,
-    pub(crate) point: Point,
+    pub(crate) point: LogPoint,
     pub(crate) offsets: Offsets,
 }
 
@@ -64,7 +64,7 @@ pub fn is_replica_record(payload: &[u8]) -> bool {
 
 impl Vote {
     /// Returns this vote, or an empty vote in `term` if that term is later.
-    pub(crate) fn at_least(self, term: u64) -> Self {
+    pub(crate) fn with_min_term(self, term: u64) -> Self {
         self.max(Self { term, node: 0 })
     }
 
@@ -141,13 +141,13 @@ impl Record {
                 index: reader.varint()?,
                 term: reader.varint()?,
                 commit: reader.varint()?,
-                summary: Summary::decode(reader)?,
+                summary: EntryMetadata::decode(reader)?,
             },
             VOTE => Self::Vote(Vote::decode(reader)?),
-            START => Self::Start(Start {
+            START => Self::Start(ReplicaStart {
                 group: GroupId(reader.varint()?),
                 vote: Vote::decode(reader)?,
-                point: Point::decode(reader)?,
+                point: LogPoint::decode(reader)?,
                 offsets: Offsets::decode(reader)?,
             }),
             STAGED => Self::Staged(GroupId(reader.varint()?)),

@@ -13,13 +13,13 @@ use menzil_core::ShardSettings;
 use menzil_journal::{Damage, Replay};
 use menzil_model::{Class, Fact, Position, ShardId};
 
-use crate::checkpoint::split;
-use crate::entry::{Summary, push_fact};
+use crate::checkpoint::split_payload;
+use crate::entry::{EntryMetadata, push_fact};
 use crate::error::ReplicaError;
 use crate::group::GroupId;
-use crate::log::{Slot, Slots};
-use crate::record::{Record, Start, Tombstone};
-use crate::replica::{Applied, Stored};
+use crate::log::{LogEntries, LogEntry};
+use crate::record::{Record, ReplicaStart, Tombstone};
+use crate::replica::{AppliedPosition, StoredReplica};
 use crate::state::State;
 
 /// The receiver of the records that [`menzil_journal::Journal::open`] replays.
@@ -44,7 +44,7 @@ enum ShardRole {
 
 /// A replica whose records are being replayed.
 struct Replaying {
-    stored: Stored,
+    stored: StoredReplica,
     /// Facts without a trailer so far, by journal index.
     pending_facts: VecDeque<(u64, Vec<u8>)>,
     /// Whether the state cannot be rebuilt from the replica's checkpoint and entries.
@@ -52,10 +52,10 @@ struct Replaying {
 }
 
 /// The shards of a data directory, for [`crate::Engine::new`].
-pub struct Recovered {
+pub struct RecoveredShards {
     /// Each replica, and whether it needs a new checkpoint.
-    pub(crate) replicas: Vec<(Stored, bool)>,
-    pub(crate) singles: Vec<(ShardId, State)>,
+    pub(crate) replicas: Vec<(StoredReplica, bool)>,
+    pub(crate) unreplicated: Vec<(ShardId, State)>,
     pub(crate) vacant: BTreeMap<ShardId, Option<Tombstone>>,
     /// Damaged records that no log needs. Bodies among them are read from other replicas.
     pub quarantined: Vec<(Position, Damage)>,
@@ -71,10 +71,10 @@ impl Recovery {
         }
     }
 
-    pub fn finish(self) -> Recovered {
-        let mut recovered = Recovered {
+    pub fn finish(self) -> RecoveredShards {
+        let mut recovered = RecoveredShards {
             replicas: Vec::new(),
-            singles: Vec::new(),
+            unreplicated: Vec::new(),
             vacant: BTreeMap::new(),
             quarantined: self.quarantined,
         };
@@ -87,7 +87,7 @@ impl Recovery {
                 ShardRole::Single(State::Shard(state)) if state.name().is_empty() => {
                     recovered.vacant.insert(shard, None);
                 }
-                ShardRole::Single(state) => recovered.singles.push((shard, state)),
+                ShardRole::Single(state) => recovered.unreplicated.push((shard, state)),
                 ShardRole::Staged(_) => {
                     recovered.vacant.insert(shard, None);
                 }
@@ -108,7 +108,7 @@ impl Recovery {
     fn start(
         &mut self,
         Position { shard, index }: Position,
-        start: Start,
+        start: ReplicaStart,
     ) -> Result<(), ReplicaError> {
         let (state, needs_checkpoint) = match self.shards.remove(&shard) {
             None | Some(ShardRole::Vacant(_)) => (State::new(start.group, &self.settings), false),
@@ -120,7 +120,7 @@ impl Recovery {
             }
         };
         let replica = Replaying {
-            stored: Stored::new(shard, index, start, state),
+            stored: StoredReplica::new(shard, index, start, state),
             pending_facts: VecDeque::new(),
             needs_checkpoint,
         };
@@ -135,7 +135,7 @@ impl Recovery {
         index: u64,
         payload: &[u8],
     ) -> Result<(), ReplicaError> {
-        let (record, facts) = split(payload)?;
+        let (record, facts) = split_payload(payload)?;
         let load = |group: GroupId, fact: u64| {
             let mut state = State::new(group, &self.settings);
             state.load(fact, facts).map(|()| state)
@@ -193,7 +193,7 @@ impl Recovery {
                 let slot = replica.take_entry(index, term, summary)?;
                 replica
                     .stored
-                    .slots
+                    .log_entries
                     .push(entry, slot)
                     .map_err(ReplicaError::StoredGap)?;
                 replica.stored.apply_through(commit)?;
@@ -231,62 +231,62 @@ impl Replaying {
         &mut self,
         record: u64,
         term: u64,
-        summary: Summary,
-    ) -> Result<Slot, ReplicaError> {
-        let first = record.saturating_sub(summary.count);
+        summary: EntryMetadata,
+    ) -> Result<LogEntry, ReplicaError> {
+        let first = record.saturating_sub(summary.fact_count);
         self.pending_facts.retain(|(index, _)| *index >= first);
-        if self.pending_facts.len() as u64 != summary.count {
+        if self.pending_facts.len() as u64 != summary.fact_count {
             return Err(ReplicaError::DamagedRecord);
         }
         let mut data = Vec::new();
         for (_, fact) in self.pending_facts.drain(..) {
             push_fact(&mut data, |out| out.extend_from_slice(&fact));
         }
-        Ok(Slot {
+        Ok(LogEntry {
             term,
-            summary,
+            metadata: summary,
             record,
             bytes: data.len() as u64,
-            written: 0,
+            journal_bytes_before: 0,
             data: Some(Bytes::from(data)),
         })
     }
 }
 
-impl Stored {
+impl StoredReplica {
     /// A replica without entries, whose `Start` record or checkpoint is at that journal index.
-    pub(crate) fn new(shard: ShardId, record: u64, start: Start, state: State) -> Self {
+    pub(crate) fn new(shard: ShardId, record: u64, start: ReplicaStart, state: State) -> Self {
         Self {
             group: start.group,
             shard,
             vote: start.vote,
             state,
-            slots: Slots::after(&start.point, start.offsets),
-            applied: Applied::at(start.point, record),
+            log_entries: LogEntries::starting_after(&start.point, start.offsets),
+            applied: AppliedPosition::starting_at(start.point, record),
         }
     }
 
     /// Applies the entries up to the Raft index `last`, and drops their cached data.
     pub(crate) fn apply_through(&mut self, last: u64) -> Result<(), ReplicaError> {
         while self.applied.point.index < last {
-            let slot = self.slots.get(self.applied.point.index + 1);
+            let slot = self.log_entries.get(self.applied.point.index + 1);
             let (slot, data) = slot
                 .and_then(|slot| Some((slot, slot.data.as_ref()?)))
                 .ok_or(ReplicaError::IncompleteLog)?;
-            self.state.apply_entry(&slot.summary, data)?;
+            self.state.apply_entry(&slot.metadata, data)?;
             self.applied.advance(slot);
         }
-        self.slots.drop_data(self.applied.point.index);
+        self.log_entries.drop_data(self.applied.point.index);
         Ok(())
     }
 }
 
-impl Recovered {
+impl RecoveredShards {
     /// The catalog's entries, as far as they are known to be committed.
     pub fn catalog(&self) -> Vec<Fact> {
         let replicas = self.replicas.iter().map(|(stored, _)| &stored.state);
         let mut tables = replicas
-            .chain(self.singles.iter().map(|(_, state)| state))
+            .chain(self.unreplicated.iter().map(|(_, state)| state))
             .filter_map(|state| match state {
                 State::Catalog(table) => Some(table.facts()),
                 State::Shard(_) => None,

@@ -9,7 +9,7 @@ use menzil_model::ShardId;
 
 use crate::error::ReplicaError;
 use crate::group::GroupId;
-use crate::log::{Slot, read};
+use crate::log::{LogEntry, read_entries};
 use crate::offsets::Offsets;
 use crate::state::State;
 
@@ -23,12 +23,12 @@ pub struct Reload {
     /// The fact index of the checkpoint.
     pub(crate) checkpoint_fact: u64,
     /// The applied entries after the checkpoint.
-    pub(crate) slots: Vec<Slot>,
+    pub(crate) log_entries: Vec<LogEntry>,
     pub(crate) offsets: Offsets,
 }
 
 /// The result of a [`Reload`], for [`crate::Engine::finish_reload`].
-pub struct Reloaded {
+pub struct ReloadResult {
     pub(crate) group: GroupId,
     pub(crate) shard: ShardId,
     pub(crate) state: State,
@@ -36,7 +36,7 @@ pub struct Reloaded {
 
 impl Reload {
     /// Reads the state and recounts its references. An error means that the replica is damaged.
-    pub fn run<D: Disk>(self, journal: &Journal<D>) -> Result<Reloaded, ReplicaError> {
+    pub fn run<D: Disk>(self, journal: &Journal<D>) -> Result<ReloadResult, ReplicaError> {
         let group = self.group;
         let shard = self.shard;
         let mut state = State::new(group, &self.settings);
@@ -45,12 +45,12 @@ impl Reload {
             .map_err(ReplicaError::ReadCheckpoint)?;
         // `covered` is the journal index of the last record that the checkpoint includes.
         let (covered, payload) = stored.unwrap_or_default();
-        let (_, facts) = crate::checkpoint::split(&payload)?;
+        let (_, facts) = crate::checkpoint::split_payload(&payload)?;
         state.load(self.checkpoint_fact, facts)?;
         drop(payload);
 
         let mut slots = self
-            .slots
+            .log_entries
             .iter()
             .filter(|slot| slot.record > covered)
             .peekable();
@@ -63,16 +63,16 @@ impl Reload {
                 bytes += slot.bytes;
                 batch.push(slot);
             }
-            let entries = read(journal, shard, &batch).map_err(ReplicaError::ReadRecord)?;
+            let entries = read_entries(journal, shard, &batch).map_err(ReplicaError::ReadRecord)?;
             for (slot, data) in batch.iter().zip(entries) {
-                state.apply_entry(&slot.summary, &data)?;
+                state.apply_entry(&slot.metadata, &data)?;
             }
         }
 
         journal.recount(shard, || {
             state.start_following(journal, shard, &self.offsets)
         });
-        Ok(Reloaded {
+        Ok(ReloadResult {
             group,
             shard,
             state,

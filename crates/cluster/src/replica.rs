@@ -52,17 +52,17 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use menzil_journal::{Disk, Journal, Marks};
+use menzil_journal::{Disk, Journal, ShardIndexes};
 use menzil_model::ShardId;
 use raft::eraftpb::{ConfState, HardState};
 use raft::{RaftState, RawNode, StateRole};
 
 use crate::engine::{Counters, Event, Options};
-use crate::entry::Point;
+use crate::entry::LogPoint;
 use crate::error::ReplicaError;
 use crate::group::{GroupId, Members, NodeId};
-use crate::leadership::Signal;
-use crate::log::{Log, Slots};
+use crate::leadership::EngineNotifier;
+use crate::log::{Log, LogEntries};
 use crate::nodes::Nodes;
 use crate::record::Vote;
 use crate::state::State;
@@ -79,7 +79,7 @@ pub(crate) struct Replica<D: Disk> {
     pub(crate) group: GroupId,
     pub(crate) node: RawNode<Log<D>>,
     /// The journal's appended and synced indexes for this replica's shard.
-    marks: Arc<Marks>,
+    marks: Arc<ShardIndexes>,
     /// The last vote that was appended to the journal.
     pub(crate) vote: Vote,
     /// The membership that Raft uses.
@@ -91,7 +91,7 @@ pub(crate) struct Replica<D: Disk> {
     /// The membership before a removal, until an entry is committed without the removed node.
     before_removal: Option<Members>,
     /// Recent commit indexes, from which the lag of followers is measured.
-    commits: lag::Commits,
+    commits: lag::RecentCommits,
     /// The followers whose appends use the connection for large entries.
     bulk: bulk::BulkFollowers,
     pub(crate) rebuilds: rebuild::Rebuilds,
@@ -99,10 +99,10 @@ pub(crate) struct Replica<D: Disk> {
     pub(crate) committed: u64,
     /// The applied state. It is `None` while the replica leads a virtual host or reloads.
     pub(crate) state: Option<State>,
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedPosition,
     /// The state has work left from facts that it has applied.
     has_housekeeping: bool,
-    pub(crate) lead: Option<lead::Lead>,
+    pub(crate) leader_state: Option<lead::LeaderState>,
     /// Whether this replica, or one that has voted for it, has had a leader since its process
     /// started. If so, the group was not restarted as a whole, and a new leader keeps the transient
     /// state.
@@ -110,11 +110,11 @@ pub(crate) struct Replica<D: Disk> {
     /// The last term in which this node was promoted, or 0.
     promoted_term: u64,
     /// The Raft index of the current checkpoint.
-    pub(crate) checkpointed: u64,
+    pub(crate) checkpoint_index: u64,
     /// Every member has the log up to this index, as the leader last said.
     floor: u64,
     /// The output of Raft that waits for a sync of the journal, oldest first.
-    unsynced: VecDeque<ready::Unsynced>,
+    unsynced: VecDeque<ready::UnsyncedReady>,
     pub(crate) timers: election::Timers,
     /// The progress of snapshots for the followers that have needed one.
     snapshots: BTreeMap<NodeId, retention::SnapshotState>,
@@ -124,8 +124,8 @@ pub(crate) struct Replica<D: Disk> {
 
 /// How far the state has followed the log.
 #[derive(Clone, Debug)]
-pub(crate) struct Applied {
-    pub(crate) point: Point,
+pub(crate) struct AppliedPosition {
+    pub(crate) point: LogPoint,
     /// The journal index of the entry's trailer.
     pub(crate) record: u64,
     /// The last fact index that ended a batch of commands.
@@ -135,49 +135,49 @@ pub(crate) struct Applied {
 }
 
 /// A replica as it is stored.
-pub(crate) struct Stored {
+pub(crate) struct StoredReplica {
     pub(crate) group: GroupId,
     pub(crate) shard: ShardId,
     pub(crate) vote: Vote,
     pub(crate) state: State,
-    pub(crate) applied: Applied,
-    pub(crate) slots: Slots,
+    pub(crate) applied: AppliedPosition,
+    pub(crate) log_entries: LogEntries,
 }
 
 /// What the replicas of a node share.
-pub(crate) struct Shared<D: Disk> {
+pub(crate) struct ReplicaContext<D: Disk> {
     pub(crate) journal: Arc<Journal<D>>,
     pub(crate) options: Options,
     pub(crate) nodes: Nodes,
-    pub(crate) signal: Arc<Signal>,
+    pub(crate) notifier: Arc<EngineNotifier>,
     pub(crate) events: Vec<Event>,
     pub(crate) counters: Counters,
     pub(crate) now_ms: u64,
     pub(crate) ticks: u64,
     /// The bytes that the journal had written at the last tick.
-    pub(crate) written: u64,
+    pub(crate) journal_bytes_written: u64,
     /// For how many ticks this node has had an alarm.
     pub(crate) alarm_ticks: u64,
     /// The groups that this node leads, or their members, have changed.
     pub(crate) has_new_claims: bool,
-    /// See [`crate::Engine::require_approval`].
-    pub(crate) needs_approval: bool,
+    /// See [`crate::Engine::require_voter_approval`].
+    pub(crate) requires_voter_approval: bool,
     /// See [`crate::Engine::set_prepares_transfers`].
     pub(crate) prepares_transfers: bool,
     /// Whether the turn may block on a shard's proposal buffer. It is false during
-    /// [`crate::Engine::turn_without_waiting`].
-    pub(crate) may_wait: bool,
+    /// [`crate::Engine::process_pending_nonblocking`].
+    pub(crate) can_block: bool,
 }
 
-impl<D: Disk> Shared<D> {
+impl<D: Disk> ReplicaContext<D> {
     pub(crate) fn has_lasting_alarm(&self) -> bool {
         self.alarm_ticks >= ALARM_TICKS
     }
 }
 
-impl Applied {
+impl AppliedPosition {
     /// Starts at `point`, which must be the end of a batch.
-    pub(crate) fn at(point: Point, record: u64) -> Self {
+    pub(crate) fn starting_at(point: LogPoint, record: u64) -> Self {
         Self {
             batch_end: point.fact,
             previous_term: 0,
@@ -186,13 +186,13 @@ impl Applied {
         }
     }
 
-    pub(crate) fn advance(&mut self, slot: &crate::log::Slot) {
+    pub(crate) fn advance(&mut self, slot: &crate::log::LogEntry) {
         if slot.term != self.point.term {
             self.previous_term = self.point.term;
         }
-        self.point.advance(slot.term, &slot.summary);
+        self.point.advance(slot.term, &slot.metadata);
         self.record = slot.record;
-        if slot.summary.ends_batch {
+        if slot.metadata.ends_batch {
             self.batch_end = self.point.fact;
         }
     }
@@ -205,18 +205,21 @@ impl Applied {
 }
 
 impl<D: Disk> Replica<D> {
-    pub(crate) fn new(stored: Stored, shared: &Shared<D>) -> Result<Self, ReplicaError> {
-        let Stored {
+    pub(crate) fn new(
+        stored: StoredReplica,
+        shared: &ReplicaContext<D>,
+    ) -> Result<Self, ReplicaError> {
+        let StoredReplica {
             group,
             shard,
             vote,
             state,
             applied,
-            slots,
+            log_entries: slots,
         } = stored;
-        let Point { index, members, .. } = applied.point.clone();
+        let LogPoint { index, members, .. } = applied.point.clone();
         let config = raft::Config {
-            id: shared.nodes.me,
+            id: shared.nodes.local_id,
             applied: index,
             heartbeat_tick: HEARTBEAT_TICKS,
             election_tick: shared.options.election_ticks().start,
@@ -241,9 +244,9 @@ impl<D: Disk> Replica<D> {
         let log = Log {
             journal: Arc::clone(&shared.journal),
             shard,
-            slots,
-            initial: RaftState::new(hard_state, conf_state),
-            snapshots_wanted: RefCell::default(),
+            log_entries: slots,
+            initial_state: RaftState::new(hard_state, conf_state),
+            snapshot_requests: RefCell::default(),
             reads: RefCell::default(),
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -258,17 +261,17 @@ impl<D: Disk> Replica<D> {
             members,
             changed_at: index,
             before_removal: None,
-            commits: lag::Commits::default(),
+            commits: lag::RecentCommits::default(),
             bulk: bulk::BulkFollowers::default(),
             rebuilds: rebuild::Rebuilds::default(),
             committed: index,
             state: Some(state),
             applied,
             has_housekeeping: false,
-            lead: None,
+            leader_state: None,
             has_had_leader: false,
             promoted_term: 0,
-            checkpointed,
+            checkpoint_index: checkpointed,
             floor: 0,
             unsynced: VecDeque::new(),
             timers: election::Timers::default(),
@@ -281,8 +284,8 @@ impl<D: Disk> Replica<D> {
         self.node.store().shard
     }
 
-    pub(crate) fn slots(&self) -> &Slots {
-        &self.node.store().slots
+    pub(crate) fn log_entries(&self) -> &LogEntries {
+        &self.node.store().log_entries
     }
 
     pub(crate) fn is_raft_leader(&self) -> bool {
@@ -302,7 +305,10 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Does the replica's pending work. Returns whether work is left for the next turn.
-    pub(crate) fn turn(&mut self, shared: &mut Shared<D>) -> Result<bool, ReplicaError> {
+    pub(crate) fn process_pending(
+        &mut self,
+        shared: &mut ReplicaContext<D>,
+    ) -> Result<bool, ReplicaError> {
         // Syncs and messages since the last turn may have committed entries, or deposed this
         // leader.
         self.finish_synced(shared);
@@ -312,7 +318,7 @@ impl<D: Disk> Replica<D> {
 
         // A promotion needs the whole log to be applied, so it comes next. A node that has already
         // led a virtual host in this term may first need a new election.
-        self.leave_used_term(shared);
+        self.campaign_if_term_used(shared);
         self.promote(shared);
 
         // New entries are written and sent in the turn that proposes them.
@@ -323,7 +329,7 @@ impl<D: Disk> Replica<D> {
         // While Raft prepared its appends, it may have asked for entries that are not in memory.
         self.request_snapshots(shared);
         self.request_reads(shared);
-        self.evict(shared);
+        self.evict_cached_entries(shared);
 
         if cfg!(debug_assertions) {
             self.assert_invariants();
@@ -341,7 +347,7 @@ impl<D: Disk> Replica<D> {
             self.group != GroupId::CATALOG || self.state.is_some(),
             "the catalog has lost its state"
         );
-        if let Some(lead) = &self.lead {
+        if let Some(lead) = &self.leader_state {
             let leadership = &lead.leadership;
             debug_assert!(
                 self.is_raft_leader() && self.node.raft.term == leadership.term,

@@ -16,8 +16,8 @@ use menzil_journal::{Disk, Journal};
 use menzil_model::wire::{Reader, Truncated, Writer};
 use menzil_model::{FactIndex, ShardId};
 
-use crate::checkpoint::{header, split};
-use crate::entry::Point;
+use crate::checkpoint::{split_payload, start_payload};
+use crate::entry::LogPoint;
 use crate::error::SnapshotError;
 use crate::group::GroupId;
 use crate::offsets::Offsets;
@@ -48,7 +48,7 @@ pub enum RecordCopy {
 impl RecordCopy {
     /// Combines the answers of all other replicas. The result is `Damaged` only if every answer is,
     /// and only then may the message be dropped.
-    pub fn best(answers: impl IntoIterator<Item = Self>) -> Self {
+    pub fn combine(answers: impl IntoIterator<Item = Self>) -> Self {
         let mut outcome = Self::Damaged;
         for answer in answers {
             match answer {
@@ -70,7 +70,7 @@ pub struct SnapshotSource {
 }
 
 /// The sending side. Call [`crate::Engine::end_snapshot`] when it is done or has failed.
-pub struct Outgoing {
+pub struct SnapshotSender {
     pub(crate) shard: ShardId,
     offsets: Offsets,
     begin: Option<Vec<u8>>,
@@ -84,7 +84,7 @@ pub struct Outgoing {
     has_ended: bool,
 }
 
-impl Outgoing {
+impl SnapshotSender {
     /// Starts a snapshot from the shard's checkpoint, which the caller should have just written.
     pub fn open<D: Disk>(
         journal: &Journal<D>,
@@ -93,16 +93,16 @@ impl Outgoing {
     ) -> Result<Self, SnapshotError> {
         let stored = journal.read_checkpoint(shard).map_err(SnapshotError::Io)?;
         let (_, payload) = stored.unwrap_or_default();
-        Self::of_checkpoint(&payload, shard, term, settings)
+        Self::from_checkpoint(&payload, shard, term, settings)
     }
 
-    pub(crate) fn of_checkpoint(
+    pub(crate) fn from_checkpoint(
         payload: &[u8],
         shard: ShardId,
         term: u64,
         settings: &ShardSettings,
     ) -> Result<Self, SnapshotError> {
-        let (Some(Record::Start(start)), facts) = split(payload)? else {
+        let (Some(Record::Start(start)), facts) = split_payload(payload)? else {
             return Err(SnapshotError::NoCheckpoint);
         };
         let mut state = State::new(start.group, settings);
@@ -205,7 +205,7 @@ impl Outgoing {
 /// Returns the fact indexes of the records that the state refers to, as ascending, disjoint ranges.
 fn needed_runs(state: &State) -> VecDeque<std::ops::Range<u64>> {
     let mut runs = Vec::new();
-    state.needs(&mut |first, records, _| runs.push(first..first + records));
+    state.for_each_referenced_range(&mut |first, records, _| runs.push(first..first + records));
     runs.sort_unstable_by_key(|run| run.start);
     runs.dedup_by(|next, last| {
         let joins = next.start <= last.end;
@@ -218,7 +218,7 @@ fn needed_runs(state: &State) -> VecDeque<std::ops::Range<u64>> {
 }
 
 /// The receiving side. Unless it completes, pass it to [`crate::Engine::abandon_snapshot`].
-pub struct Incoming {
+pub struct SnapshotReceiver {
     pub(crate) shard: ShardId,
     settings: ShardSettings,
     begin: Option<Begin>,
@@ -234,21 +234,21 @@ pub struct Incoming {
 struct Begin {
     group: GroupId,
     term: u64,
-    point: Point,
+    point: LogPoint,
     length: u64,
 }
 
 /// A complete snapshot, for [`crate::Engine::install_snapshot`].
-pub struct Staged {
+pub struct StagedSnapshot {
     pub(crate) group: GroupId,
     pub(crate) shard: ShardId,
     /// The sender's term.
     pub(crate) term: u64,
-    pub(crate) point: Point,
+    pub(crate) point: LogPoint,
     pub(crate) state: State,
 }
 
-impl Incoming {
+impl SnapshotReceiver {
     pub(crate) fn new(shard: ShardId, settings: ShardSettings) -> Self {
         Self {
             shard,
@@ -267,7 +267,7 @@ impl Incoming {
         &mut self,
         journal: &Journal<D>,
         piece: &[u8],
-    ) -> Result<Option<Staged>, SnapshotError> {
+    ) -> Result<Option<StagedSnapshot>, SnapshotError> {
         let malformed = |_: Truncated| SnapshotError::Malformed;
         let mut reader = Reader::new(piece);
         match (reader.u8().map_err(malformed)?, &self.begin, &self.state) {
@@ -310,7 +310,10 @@ impl Incoming {
         state.load(begin.point.fact, facts)?;
         journal.begin_after(self.shard, begin.point.fact);
         let freeze = journal.freeze_after(self.shard, begin.point.fact);
-        let payload = [&header(&Record::Staged(begin.group)), facts.as_slice()];
+        let payload = [
+            &start_payload(&Record::Staged(begin.group)),
+            facts.as_slice(),
+        ];
         journal
             .install_checkpoint(freeze, &payload)
             .map_err(SnapshotError::WriteCheckpoint)?;
@@ -334,7 +337,7 @@ impl Incoming {
         &mut self,
         journal: &Journal<D>,
         lost: u64,
-    ) -> Result<Option<Staged>, SnapshotError> {
+    ) -> Result<Option<StagedSnapshot>, SnapshotError> {
         self.store_records(journal)?;
         let (Some(begin), Some(mut state)) = (self.begin.take(), self.state.take()) else {
             return Ok(None);
@@ -350,7 +353,7 @@ impl Incoming {
         if self.received + lost != needed || missing > 0 && lost == 0 {
             return Err(SnapshotError::MissingRecords);
         }
-        Ok(Some(Staged {
+        Ok(Some(StagedSnapshot {
             group: begin.group,
             shard: self.shard,
             term: begin.term,
@@ -365,7 +368,7 @@ impl Begin {
         Ok(Self {
             group: GroupId(reader.varint()?),
             term: reader.varint()?,
-            point: Point::decode(reader)?,
+            point: LogPoint::decode(reader)?,
             length: reader.varint()?,
         })
     }

@@ -8,8 +8,8 @@ use menzil_journal::{Disk, Journal};
 use menzil_model::fact::Content;
 use menzil_model::{Fact, Name, ShardId};
 
-use crate::counts::Counts;
-use crate::entry::{Summary, facts};
+use crate::counts::ReferenceChanges;
+use crate::entry::{EntryMetadata, facts};
 use crate::error::ReplicaError;
 use crate::group::GroupId;
 use crate::offsets::Offsets;
@@ -17,17 +17,17 @@ use crate::offsets::Offsets;
 #[derive(Debug)]
 pub(crate) enum State {
     Shard(Box<Shard>),
-    Catalog(Table),
+    Catalog(CatalogTable),
 }
 
 /// The catalog's values by section and key. Only the host knows what they mean.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Table(BTreeMap<(Name, Vec<Name>), Bytes>);
+pub(crate) struct CatalogTable(BTreeMap<(Name, Vec<Name>), Bytes>);
 
 impl State {
     pub(crate) fn new(group: GroupId, settings: &ShardSettings) -> Self {
         if group == GroupId::CATALOG {
-            Self::Catalog(Table::default())
+            Self::Catalog(CatalogTable::default())
         } else {
             Self::Shard(Box::new(Shard::new(settings.clone())))
         }
@@ -53,7 +53,7 @@ impl State {
     /// Applies the facts of an entry without counting references.
     pub(crate) fn apply_entry(
         &mut self,
-        summary: &Summary,
+        summary: &EntryMetadata,
         data: &[u8],
     ) -> Result<(), ReplicaError> {
         self.set_time(summary.time_ms);
@@ -70,9 +70,9 @@ impl State {
 
     /// Calls `each` for every range of records that the state refers to, with its first fact index,
     /// its length and the references to each record.
-    pub(crate) fn needs(&self, each: &mut dyn FnMut(u64, u64, u32)) {
+    pub(crate) fn for_each_referenced_range(&self, each: &mut dyn FnMut(u64, u64, u32)) {
         if let Self::Shard(shard) = self {
-            shard.needs(each);
+            shard.for_each_reference(each);
         }
     }
 
@@ -84,8 +84,10 @@ impl State {
         shard: ShardId,
         offsets: &Offsets,
     ) -> u64 {
-        let mut counts = Counts::default();
-        self.needs(&mut |first, records, references| counts.add(first, records, references));
+        let mut counts = ReferenceChanges::default();
+        self.for_each_referenced_range(&mut |first, records, references| {
+            counts.add(first, records, references)
+        });
         if let Self::Shard(shard) = self {
             shard.start_following();
         }
@@ -94,7 +96,7 @@ impl State {
     }
 }
 
-impl Table {
+impl CatalogTable {
     pub(crate) fn apply(&mut self, fact: &Fact) {
         for part in fact.parts() {
             if let Fact::Catalogued {

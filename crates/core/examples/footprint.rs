@@ -174,7 +174,7 @@ fn backlog(what: &str, messages: u64, size: impl Fn(u64) -> usize) {
     }
     let applied = timed.elapsed();
     let mut needed = 0;
-    again.needs(&mut |_, count, _| needed += count);
+    again.for_each_reference(&mut |_, count, _| needed += count);
     println!(
         "  recovered in {applied:?}, with needs {:?} ({needed})",
         timed.elapsed()
@@ -210,7 +210,9 @@ fn idle_queues(count: u64) {
     let before = resident();
     let started = Instant::now();
     for number in 0..count {
-        world.declare(&Name::cut(format!("an idle queue {number}").as_bytes()));
+        world.declare(&Name::truncated_from(
+            format!("an idle queue {number}").as_bytes(),
+        ));
     }
     let grown = resident().saturating_sub(before);
     println!(

@@ -29,7 +29,7 @@ impl CpuBudget {
     }
 
     /// Whether the CPU budget is used up, so that work that can wait must be postponed.
-    pub(crate) fn is_spent(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.spent >= BUDGET_STEPS
     }
 

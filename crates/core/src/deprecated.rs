@@ -1,4 +1,4 @@
-//! The names that public items had in release 0.2.0.
+//! The names that public items had in earlier releases.
 
 use crate::{
     ArgumentValue, DeliveryContent, DeliveryCounters, Effects, FetchRequest, Log, MoveError,
@@ -12,6 +12,12 @@ pub type Given = ArgumentValue;
 pub type Carried<'a> = DeliveryContent<'a>;
 #[deprecated(note = "use `DeliveryCounters`")]
 pub type Manners = DeliveryCounters;
+#[deprecated(note = "use `DeliveryRef`")]
+pub type Delivering<'a> = crate::DeliveryRef<'a>;
+#[deprecated(note = "use `TopicDelivery`")]
+pub type Copy<'a> = crate::TopicDelivery<'a>;
+#[deprecated(note = "use `OwnedTopicDelivery`")]
+pub type OwnedCopy = crate::OwnedTopicDelivery;
 #[deprecated(note = "use `FetchRequest`")]
 pub type Wanted = FetchRequest;
 #[deprecated(note = "use `MoveError`")]
@@ -35,6 +41,11 @@ pub const VIEWED_AT_ONCE: usize = crate::VIEW_PAGE_SLOTS;
 
 #[doc(hidden)]
 impl Shard {
+    #[deprecated(note = "use `for_each_reference`")]
+    pub fn needs(&self, each: &mut dyn FnMut(u64, u64, u32)) {
+        self.for_each_reference(each);
+    }
+
     #[deprecated(note = "use `set_system_topic`")]
     pub fn tell(
         &mut self,

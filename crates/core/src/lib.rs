@@ -48,9 +48,9 @@ pub mod testing;
 mod topology;
 
 pub use api::mqtt::{
-    Copy, CopyContent, EndReason, Filter, Options, OwnedCopy, SessionOpen, SessionOutput,
-    SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Verdict, matches,
-    overlaps, plain_filter,
+    CopyContent, EndReason, Filter, Options, OwnedTopicDelivery, SessionOpen, SessionOutput,
+    SessionOwner, SessionRequest, TopicDelivery, TopicNotes, TopicPublish, TopicRights, Verdict,
+    matches, overlaps, plain_filter,
 };
 pub use api::stream::{
     Chunk, ChunkContent, Pairs, StartOffset, StreamAction, StreamEntry, StreamError, StreamOutput,
@@ -58,8 +58,8 @@ pub use api::stream::{
 };
 pub use api::{
     ArgumentValue, Body, ChannelKey, Command, ConnectionOutput, Consume, DIRECT_REPLY_TO,
-    Delivering, DeliveryContent, Effect, Effects, ExchangeBind, ExchangeDeclare, FetchRequest, Log,
-    Object, Outbox, Output, PAGED, Publish, PublishRef, QueueBind, QueueDeclare, Refusal,
+    DeliveryContent, DeliveryRef, Effect, Effects, ExchangeBind, ExchangeDeclare, FetchRequest,
+    Log, Object, Outbox, Output, PAGED, Publish, PublishRef, QueueBind, QueueDeclare, Refusal,
     Rejection, Reply, Request, Right, SendBuffer, Subject, Warning, credit_bytes,
 };
 pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus, forwarding};
@@ -112,17 +112,17 @@ pub use self::{
     api::{DeliveryRun, ReplayRefusal, TargetName, TransferError, import, resume, story},
     headers::death::properties_with_bcc,
     mqtt::{
-        ClientInFlight, HeldDelivery, mqtt_properties_as_amqp, shared_filter_of_name,
+        ClientDelivery, ClientInFlight, mqtt_properties_as_amqp, shared_filter_of_name,
         shared_queue_hint,
     },
     policy::Inclusion,
-    queue::{Arrival, Oldest},
+    queue::{Arrival, OldestArrivals},
     shard::{
-        ActionStep, DryRunTotals, Export, FullTargets, Handoff, ImportTarget, ImportedLine,
-        ObjectLimit, ObjectLimits, OldestView, QueueUser, ReceiveLimits, ReplayError,
-        ReplayOptions, ReplayedEntry, ReplayedMessage, ResumedSessionClient, RetainedLevel,
-        ShardRules, Stamp, Stamps, TransferOutcome, TransferSource, TransferTarget,
-        batch_split_fact, is_resume_fact,
+        ActionStep, DryRunTotals, FullTargets, Handoff, HandoffExport, ImportTarget, ImportedLine,
+        InterceptorMode, ObjectLimit, ObjectLimits, OldestEntriesView, PublishInterceptors,
+        QueueUser, ReceiveLimits, ReplayError, ReplayOptions, ReplayedEntry, ReplayedMessage,
+        ResumedSessionClient, RetainedLevel, ShardRules, TransferOutcome, TransferSource,
+        TransferTarget, batch_split_fact, is_resume_fact,
     },
     stream::BatchFilter,
 };

@@ -24,7 +24,7 @@ use crate::queue::{Queue, SettleBatch};
 #[inline]
 pub(crate) fn allows_fast_path(id: QueueId, queue: &Queue) -> bool {
     queue.settings.deduplication.is_none()
-        && queue.groups.is_none()
+        && queue.message_groups.is_none()
         && !id.is_backlog()
         && !queue.role.is_stream()
         && !queue.holds_delayed_messages()
@@ -58,7 +58,7 @@ pub(crate) fn is_session_full(queue: &Queue, pending: PendingTotals, bytes: u64)
 /// This applies to QoS 0 messages, unless `queues_qos0` says that they are queued for offline
 /// clients.
 #[inline]
-pub(crate) fn drops_offline(qos: u8, is_connected: bool, queues_qos0: bool) -> bool {
+pub(crate) fn drops_while_offline(qos: u8, is_connected: bool, queues_qos0: bool) -> bool {
     qos == 0 && !is_connected && !queues_qos0
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn is_session_entry_durable(is_stored: bool, qos: u8, is_durable: boo
 
 /// Whether a message with these entries is written to the journal.
 #[inline]
-pub(crate) fn is_stored(entries: &[Entry]) -> bool {
+pub(crate) fn is_journaled(entries: &[Entry]) -> bool {
     entries.iter().any(|entry| entry.durable)
 }
 
@@ -100,7 +100,7 @@ pub(crate) fn is_stored(entries: &[Entry]) -> bool {
 /// publisher confirm also guarantees that earlier acknowledgements are on disk. If the message gets
 /// no confirm, a buffer of only automatic acknowledgements is left for later.
 #[inline]
-pub(crate) fn write_settles(settles: &mut SettleBatch, log: &mut dyn Log, is_confirmed: bool) {
+pub(crate) fn flush_settlements(settles: &mut SettleBatch, log: &mut dyn Log, is_confirmed: bool) {
     if is_confirmed {
         settles.write_to_journal(log);
     } else {
@@ -111,7 +111,7 @@ pub(crate) fn write_settles(settles: &mut SettleBatch, log: &mut dyn Log, is_con
 /// Returns the journal index that a confirm, PUBACK or PUBREC waits for: the message's `record`
 /// and, for a duplicate, the record of the `original`. Each is 0 if there is none.
 #[inline]
-pub(crate) fn confirm_waits_for(record: u64, original: u64) -> u64 {
+pub(crate) fn confirm_commit_index(record: u64, original: u64) -> u64 {
     record.max(original)
 }
 
@@ -119,7 +119,11 @@ pub(crate) fn confirm_waits_for(record: u64, original: u64) -> u64 {
 /// enqueued. `record` is the index of the message's own record. `watermark_record` is the index of the record
 /// that flags it as possibly delivered, or 0 if it needs none.
 #[inline]
-pub(crate) fn delivery_waits_for(record: u64, watermark_record: u64, is_replicated: bool) -> u64 {
+pub(crate) fn delivery_commit_index(
+    record: u64,
+    watermark_record: u64,
+    is_replicated: bool,
+) -> u64 {
     if is_replicated {
         record.max(watermark_record)
     } else {

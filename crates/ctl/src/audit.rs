@@ -4,9 +4,12 @@ use clap::Args;
 use csv::QuoteStyle;
 use serde_json::Value;
 
-use crate::client::{Client, Target, path};
+use crate::client::{Client, Target, encode_path};
 use crate::error::Error;
-use crate::output::{field, indented_table, items, joined, json_lines, print, safe, text, warning};
+use crate::output::{
+    array_items, escape_for_terminal, field, format_indented_table, join, print, print_json_lines,
+    print_warning, value_text,
+};
 use crate::spreadsheet::{Cell, CsvWriter};
 
 const COLUMNS: [&str; 8] = [
@@ -63,14 +66,14 @@ impl Audit {
         let client = self.server.named_or_local()?;
         let answer = client.send(client.request("GET", &route), &[])?;
         // A paged response has the records in `items`. Any other response is a plain array.
-        let records = items(answer.get("items").unwrap_or(&answer));
+        let records = array_items(answer.get("items").unwrap_or(&answer));
         if self.json {
-            json_lines(records);
+            print_json_lines(records);
         } else if self.csv {
             // A closed pipe is not an error.
             let _ = print_csv(records);
         } else if records.is_empty() {
-            warning("No audit records match.");
+            print_warning("No audit records match.");
         } else {
             let header = COLUMNS.map(str::to_owned).to_vec();
             let rows: Vec<_> = [header]
@@ -78,7 +81,7 @@ impl Audit {
                 .chain(records.iter().map(row))
                 .collect();
             // The indexes name the columns that are aligned left.
-            print(&indented_table(&rows, &[0, 1, 2, 3, 4, 5, 6, 7]));
+            print(&format_indented_table(&rows, &[0, 1, 2, 3, 4, 5, 6, 7]));
         }
         let [page, pages] = ["page", "page_count"].map(|name| field(&answer, name).as_u64());
         if let Some(page) = page
@@ -86,7 +89,7 @@ impl Audit {
             && page < pages
         {
             let next = page + 1;
-            warning(&format!(
+            print_warning(&format!(
                 "Page {page} of {pages}; use --page {next} or --all for more."
             ));
         }
@@ -110,10 +113,10 @@ impl Audit {
             ("page", &page),
             ("page_size", &size),
         ];
-        let given = parameters
-            .into_iter()
-            .filter_map(|(name, value)| Some(format!("{name}={}", path(&[value.as_deref()?]))));
-        format!("audit?{}", joined(given, "&"))
+        let given = parameters.into_iter().filter_map(|(name, value)| {
+            Some(format!("{name}={}", encode_path(&[value.as_deref()?])))
+        });
+        format!("audit?{}", join(given, "&"))
     }
 }
 
@@ -127,20 +130,20 @@ fn row(record: &Value) -> Vec<String> {
 /// Formats a value for a table. An object becomes a list of `NAME=VALUE`.
 fn cell(value: &Value) -> String {
     let Some(details) = value.as_object() else {
-        return safe(&text(value));
+        return escape_for_terminal(&value_text(value));
     };
     let pairs = details
         .iter()
-        .map(|(name, value)| format!("{name}={}", text(value)));
-    safe(&joined(pairs, " "))
+        .map(|(name, value)| format!("{name}={}", value_text(value)));
+    escape_for_terminal(&join(pairs, " "))
 }
 
 /// Prints the records as CSV. Every cell is marked as text (`false`), not as a number.
 fn print_csv(records: &[Value]) -> csv::Result<()> {
     let mut writer = CsvWriter::new(std::io::stdout().lock(), QuoteStyle::Necessary);
-    writer.row(COLUMNS.iter().map(|name| Cell::new(name, false)))?;
+    writer.write_row(COLUMNS.iter().map(|name| Cell::new(name, false)))?;
     for record in records {
-        writer.row(row(record).iter().map(|cell| Cell::new(cell, false)))?;
+        writer.write_row(row(record).iter().map(|cell| Cell::new(cell, false)))?;
     }
     Ok(writer.flush()?)
 }
@@ -149,16 +152,16 @@ fn print_csv(records: &[Value]) -> csv::Result<()> {
 fn warn_of_missing_records(client: &Client) -> Result<(), Error> {
     let status = client.get(&["audit", "status"])?;
     if field(&status, "enabled").as_bool() == Some(false) {
-        warning(
+        print_warning(
             "Nothing is being recorded: audit_records_max is 0, or a cluster member runs an \
              older release.",
         );
     }
-    for category in items(field(&status, "categories")) {
+    for category in array_items(field(&status, "categories")) {
         let [name, count, time] =
-            ["name", "evicted", "evicted_through"].map(|name| text(field(category, name)));
+            ["name", "evicted", "evicted_through"].map(|name| value_text(field(category, name)));
         if !time.is_empty() {
-            warning(&format!(
+            print_warning(&format!(
                 "Evicted {name} records: {count}, up to {time}. To keep more, raise \
                  audit_records_max."
             ));

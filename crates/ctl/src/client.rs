@@ -23,10 +23,10 @@ use ureq::{Agent, Body};
 
 pub use amqp::{AmqpTarget, Endpoint};
 pub use local::{set_settings_reader, usual_folder};
-pub use target::{Target, of_folder};
+pub use target::{Target, client_for_data_dir};
 
 use crate::error::{Cause, Error, Exit};
-use crate::output::{escaped, field, items, joined, text, warning};
+use crate::output::{array_items, escape_controls, field, join, print_warning, value_text};
 
 /// A client for one server, with the credentials for its requests.
 #[derive(Clone)]
@@ -42,7 +42,7 @@ pub struct Client {
 }
 
 /// Percent-encodes the names, and joins them into a path.
-pub(crate) fn path(names: &[&str]) -> String {
+pub(crate) fn encode_path(names: &[&str]) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
     let encoded = names.iter().map(|name| match *name {
         // Without an escape, these names of users or virtual hosts would select other routes.
@@ -67,7 +67,7 @@ fn missing_parts(headers: &HeaderMap) -> Option<String> {
             percent_decode_str(&names).decode_utf8_lossy()
         ))
     });
-    Some(joined(missing, " and ")).filter(|missing| !missing.is_empty())
+    Some(join(missing, " and ")).filter(|missing| !missing.is_empty())
 }
 
 impl Client {
@@ -91,7 +91,7 @@ impl Client {
 
     /// Sends a `GET` request, and returns a reader of the body. `path` is what follows `/api/`.
     pub fn stream(&self, path: &str) -> Result<impl Read + use<>, Error> {
-        self.answer(self.request("GET", path), &[])
+        self.send_streaming(self.request("GET", path), &[])
     }
 
     /// Calls an operation of `/api/control`. `vhost` is the default virtual host of an import.
@@ -101,19 +101,22 @@ impl Client {
         vhost: Option<&str>,
         content: &[u8],
     ) -> Result<Value, Error> {
-        let target = format!("control/{operation}?vhost={}", path(vhost.as_slice()));
+        let target = format!(
+            "control/{operation}?vhost={}",
+            encode_path(vhost.as_slice())
+        );
         self.send(self.request("POST", &target), content)
     }
 
     /// Sends a `GET` request, and returns the parsed response.
     pub fn get(&self, names: &[&str]) -> Result<Value, Error> {
-        self.send(self.request("GET", &path(names)), &[])
+        self.send(self.request("GET", &encode_path(names)), &[])
     }
 
     /// Sends a `PUT` request.
     pub fn put(&self, names: &[&str], body: &Value) -> Result<(), Error> {
         self.send(
-            self.request("PUT", &path(names)),
+            self.request("PUT", &encode_path(names)),
             body.to_string().as_bytes(),
         )
         .map(drop)
@@ -122,7 +125,7 @@ impl Client {
     /// Creates an object. Returns false, and changes nothing, if the object exists.
     pub(crate) fn create(&self, names: &[&str], body: &Value) -> Result<bool, Error> {
         let request = self
-            .request("PUT", &path(names))
+            .request("PUT", &encode_path(names))
             .header("if-none-match", "*");
         match self.send(request, body.to_string().as_bytes()) {
             Err(error) if error.status == Some(412) => Ok(false),
@@ -139,7 +142,7 @@ impl Client {
         kept: &[&str],
     ) -> Result<(), Error> {
         match self.send(
-            self.request("PATCH", &path(names)),
+            self.request("PATCH", &encode_path(names)),
             changes.to_string().as_bytes(),
         ) {
             Err(error) if error.status == Some(405) => {}
@@ -154,7 +157,7 @@ impl Client {
     /// Posts JSON to the path made of `names`, and returns the response.
     pub fn post(&self, names: &[&str], body: &Value) -> Result<Value, Error> {
         self.send(
-            self.request("POST", &path(names)),
+            self.request("POST", &encode_path(names)),
             body.to_string().as_bytes(),
         )
     }
@@ -165,26 +168,28 @@ impl Client {
     /// The method sends an empty import, which stores nothing. The token is the second of the
     /// hyphen-separated parts of the response's `import_position`.
     #[doc(hidden)]
-    pub fn leadership(&self, vhost: &str, queue: &str) -> Result<String, Error> {
-        let request = self.request("POST", &path(&["queues", vhost, queue, "import"]));
+    pub fn leadership_token(&self, vhost: &str, queue: &str) -> Result<String, Error> {
+        let request = self.request("POST", &encode_path(&["queues", vhost, queue, "import"]));
         let response: Value = self.send(request, &[])?;
         response
             .get("import_position")
             .and_then(|position| position.as_str()?.split('-').nth(1))
             .map(str::to_owned)
-            .ok_or_else(|| Exit::SOFTWARE.because("the server's response has no import_position"))
+            .ok_or_else(|| {
+                Exit::SOFTWARE.with_message("the server's response has no import_position")
+            })
     }
 
     /// Sends a `DELETE` request.
     pub fn delete(&self, names: &[&str]) -> Result<(), Error> {
-        self.send(self.request("DELETE", &path(names)), &[])
+        self.send(self.request("DELETE", &encode_path(names)), &[])
             .map(drop)
     }
 
     /// The node's metrics, in Prometheus's text format.
     pub(crate) fn metrics(&self) -> Result<String, Error> {
         let request = self.request("GET", "");
-        let body = self.answer(request.uri(format!("{}/metrics", self.base)), &[])?;
+        let body = self.send_streaming(request.uri(format!("{}/metrics", self.base)), &[])?;
         std::io::read_to_string(body).map_err(|error| self.unreachable(&error.into()))
     }
 
@@ -203,7 +208,7 @@ impl Client {
     /// Sends a request and parses the response. An empty response is null. Of a response with
     /// progress reports, only the last value is returned.
     pub(crate) fn send(&self, request: Builder, body: &[u8]) -> Result<Value, Error> {
-        self.json(self.answer(request, body)?)
+        self.json(self.send_streaming(request, body)?)
     }
 
     /// Sends a `GET` request. Returns the parsed response and, if it is incomplete, a description
@@ -232,7 +237,7 @@ impl Client {
         read.map_err(|error| self.unreachable(&error.into()))?;
         let mut values = serde_json::Deserializer::from_slice(&bytes).into_iter();
         values.try_fold(Value::Null, |_, value| value).map_err(|_| {
-            Exit::Unavailable.because(format!(
+            Exit::Unavailable.with_message(format!(
                 "{}: the response is not from a management API",
                 self.place
             ))
@@ -240,7 +245,11 @@ impl Client {
     }
 
     /// Sends a request, and returns a reader that streams the body of the successful response.
-    pub(crate) fn answer(&self, request: Builder, body: &[u8]) -> Result<impl Read + use<>, Error> {
+    pub(crate) fn send_streaming(
+        &self,
+        request: Builder,
+        body: &[u8],
+    ) -> Result<impl Read + use<>, Error> {
         let response = self.response(request, body)?;
         self.warn_if_incomplete(response.headers());
         Ok(response.into_body().into_reader())
@@ -250,11 +259,11 @@ impl Client {
     fn response(&self, request: Builder, body: &[u8]) -> Result<Response<Body>, Error> {
         let request = request
             .body(body)
-            .map_err(|error| Exit::Usage.because(error))?;
+            .map_err(|error| Exit::Usage.with_message(error))?;
         let path = request.uri().path().to_owned();
         // An empty name would select another route, usually one that affects more objects.
         if path.ends_with('/') || path.contains("//") {
-            return Err(Exit::Usage.because("a name must not be empty"));
+            return Err(Exit::Usage.with_message("a name must not be empty"));
         }
 
         let mut response = self
@@ -276,7 +285,7 @@ impl Client {
         static WARNED: Once = Once::new();
         if let Some(missing) = missing_parts(headers) {
             WARNED.call_once(|| {
-                warning(&format!(
+                print_warning(&format!(
                     "menzil: warning: the answer of {} is incomplete, because it lacks the \
                      {missing}; see `menzil ctl cluster_status`",
                     self.place
@@ -292,36 +301,36 @@ impl Client {
             status.to_string()
         } else {
             // RabbitMQ's reasons have a heading, followed by an empty line.
-            escaped(
-                &text(reason)
+            escape_controls(
+                &value_text(reason)
                     .trim_end()
                     .replacen("\n\n", ": ", 1)
                     .replace('\n', "; "),
             )
         };
-        let alarms = items(field(error_body, "alarms"));
+        let alarms = array_items(field(error_body, "alarms"));
         let kind = field(error_body, "error").as_str();
-        let cause = Cause::of_response(status.as_u16(), kind, &reason);
+        let cause = Cause::from_response(status.as_u16(), kind, &reason);
         let mut error = match status.as_u16() {
-            503 if cause == Cause::NoQuorum => Exit::Unavailable.because(format!(
+            503 if cause == Cause::NoQuorum => Exit::Unavailable.with_message(format!(
                 "{reason}; start the stopped nodes, or see `menzil ctl cluster_status`"
             )),
-            401 if cause == Cause::NoManagementTag => Exit::Denied.because(format!(
+            401 if cause == Cause::NoManagementTag => Exit::Denied.with_message(format!(
                 "{}: {reason}; an administrator can grant access with `menzil ctl set_user_tags USER management`",
                 self.place
             )),
-            401 | 403 | 429 => Exit::Denied.because(format!("{}: {reason}", self.place)),
+            401 | 403 | 429 => Exit::Denied.with_message(format!("{}: {reason}", self.place)),
             404 if cause == Cause::UnexplainedNotFound => {
-                Exit::Data.because(format!("{path}: {reason}"))
+                Exit::Data.with_message(format!("{path}: {reason}"))
             }
-            404 => Exit::Data.because(reason),
+            404 => Exit::Data.with_message(reason),
             503 if !alarms.is_empty() => {
                 let names = alarms
                     .iter()
-                    .map(|alarm| escaped(&text(field(alarm, "resource"))));
-                Exit::Unavailable.because(format!("{reason}: {}", joined(names, ", ")))
+                    .map(|alarm| escape_controls(&value_text(field(alarm, "resource"))));
+                Exit::Unavailable.with_message(format!("{reason}: {}", join(names, ", ")))
             }
-            _ => Exit::Unavailable.because(reason),
+            _ => Exit::Unavailable.with_message(reason),
         };
         error.cause = cause;
         error
@@ -331,12 +340,12 @@ impl Client {
     fn unreachable(&self, error: &ureq::Error) -> Error {
         let place = &self.place;
         if matches!(error, ureq::Error::Timeout(_)) {
-            return Exit::Timeout.because(format!(
+            return Exit::Timeout.with_message(format!(
                 "{place}: timed out waiting for a response; the operation may still complete"
             ));
         }
         if let ureq::Error::Io(error) = error
-            && let Some(reason) = menzil_tls::CaValidityError::of_io(error)
+            && let Some(reason) = menzil_tls::CaValidityError::from_io_error(error)
         {
             return Error::unanswered(format!("the certificate of {place} is refused: {reason}"));
         }

@@ -47,7 +47,7 @@ pub(crate) enum Cause {
 impl Cause {
     /// Classifies a response by its status and its fields `error` and `reason`. RabbitMQ and
     /// released servers distinguish these cases only by the reason.
-    pub(crate) fn of_response(status: u16, error: Option<&str>, reason: &str) -> Self {
+    pub(crate) fn from_response(status: u16, error: Option<&str>, reason: &str) -> Self {
         // A reason that names the missing object has several words.
         let is_sentence = reason.contains(' ');
         match status {
@@ -61,7 +61,7 @@ impl Cause {
 
 impl Error {
     /// Whether no server runs, as opposed to one that this user may not reach.
-    pub(crate) fn is_server_absent(&self) -> bool {
+    pub(crate) fn is_server_not_running(&self) -> bool {
         let is_absent = self.exit == Exit::Unavailable && self.status.is_none();
         is_absent && !self.text.contains("Permission denied")
     }
@@ -91,7 +91,7 @@ impl Exit {
     pub const SOFTWARE: Self = Self::Exists;
 
     /// Creates an error with this exit code and the message `text`.
-    pub(crate) fn because(self, text: impl fmt::Display) -> Error {
+    pub(crate) fn with_message(self, text: impl fmt::Display) -> Error {
         Error {
             exit: self,
             is_unanswered: false,
@@ -111,19 +111,19 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 /// Handles a request's failure to find an object.
-pub(crate) trait Found<T>: Sized {
+pub(crate) trait NotFoundExt<T>: Sized {
     /// Turns the error for a missing object into `None`.
-    fn found(self) -> Result<Option<T>, Error>;
+    fn optional(self) -> Result<Option<T>, Error>;
 
     /// Replaces the error for a missing object with one that names the object.
-    fn or_missing(self, exit: Exit, object: &str) -> Result<T, Error> {
-        self.found()?
-            .ok_or_else(|| exit.because(format!("there is no {object}")))
+    fn or_not_found(self, exit: Exit, object: &str) -> Result<T, Error> {
+        self.optional()?
+            .ok_or_else(|| exit.with_message(format!("there is no {object}")))
     }
 }
 
-impl<T> Found<T> for Result<T, Error> {
-    fn found(self) -> Result<Option<T>, Error> {
+impl<T> NotFoundExt<T> for Result<T, Error> {
+    fn optional(self) -> Result<Option<T>, Error> {
         match self {
             Err(error) if error.exit == Exit::Data => Ok(None),
             other => other.map(Some),

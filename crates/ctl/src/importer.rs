@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-use crate::client::{Client, path};
+use crate::client::{Client, encode_path};
 use crate::error::{Error, Exit};
-use crate::output::{escaped, field, items, text, warning};
+use crate::output::{array_items, escape_controls, field, print_warning, value_text};
 
 /// The maximum number of lines in a batch. A response can list no more failed lines than this.
 const BATCH_LINES_MAX: usize = 1000;
@@ -31,7 +31,7 @@ pub struct Importer {
     route: String,
     /// How long requests are repeated without progress.
     timeout: Duration,
-    /// Whether the initial empty request of [`Self::check`] has been sent.
+    /// Whether the initial empty request of [`Self::check_target`] has been sent.
     is_checked: bool,
     is_wait_explained: bool,
     is_interrupted: Arc<AtomicBool>,
@@ -46,7 +46,7 @@ pub struct Importer {
 #[derive(Default)]
 pub struct ImportBatch {
     /// The line numbers, which are consecutive.
-    numbers: Vec<u64>,
+    line_numbers: Vec<u64>,
     text: Vec<u8>,
 }
 
@@ -56,7 +56,7 @@ pub struct ImportOutcome {
     /// The number of messages that were stored.
     pub stored: u64,
     /// The part of `stored` for which a message may have been discarded.
-    pub incomplete: u64,
+    pub stored_with_possible_loss: u64,
     /// The lines that failed, in order, each with its reason.
     pub failures: Vec<(u64, String)>,
     /// Why the import must end. It names the remaining lines.
@@ -65,7 +65,7 @@ pub struct ImportOutcome {
 
 impl Importer {
     pub(crate) fn new(client: Client, vhost: &str, queue: &str, timeout: Duration) -> Self {
-        let path = path(&["queues", vhost, queue, "import"]);
+        let path = encode_path(&["queues", vhost, queue, "import"]);
         // The shift keeps the random ID within the range of a signed 64-bit integer.
         let id = RandomState::new().hash_one(std::process::id()) >> 1;
         Self {
@@ -85,12 +85,14 @@ impl Importer {
     }
 
     /// Sends an empty batch, to detect a wrong server, login or queue before any line is sent.
-    pub(crate) fn check(&mut self) -> Result<(), Error> {
+    pub(crate) fn check_target(&mut self) -> Result<(), Error> {
         self.is_checked = true;
         match self.request(&ImportBatch::default()) {
-            Err(error) if error.status == Some(404) && self.client.needs_upgrade() => Err(error
-                .exit
-                .because("an import needs release 0.4.0 on every node: finish the upgrade first")),
+            Err(error) if error.status == Some(404) && self.client.needs_upgrade() => {
+                Err(error.exit.with_message(
+                    "an import needs release 0.4.0 on every node: finish the upgrade first",
+                ))
+            }
             result => result.map(drop),
         }
     }
@@ -116,18 +118,21 @@ impl Importer {
     /// Sends a batch to the server, and returns what became of its lines.
     pub fn send(&mut self, mut batch: ImportBatch) -> ImportOutcome {
         if !self.is_checked
-            && !batch.numbers.is_empty()
-            && let Err(error) = self.check()
+            && !batch.line_numbers.is_empty()
+            && let Err(error) = self.check_target()
             && !error.is_temporary()
         {
             self.stopped = Some(error.to_string());
         }
         let mut outcome = ImportOutcome::default();
-        if self.stopped.is_none() && !batch.numbers.is_empty() {
+        if self.stopped.is_none() && !batch.line_numbers.is_empty() {
             outcome.error = self.send_with_retries(&mut batch, &mut outcome).err();
         }
         if let Some(reason) = &self.stopped {
-            let rest = batch.numbers.iter().map(|line| (*line, reason.clone()));
+            let rest = batch
+                .line_numbers
+                .iter()
+                .map(|line| (*line, reason.clone()));
             outcome.failures.extend(rest);
         }
         outcome
@@ -153,7 +158,7 @@ impl Importer {
                     if matches!(stop, "destination_full" | "disk_full" | "stream_full") {
                         may_be_stored = false;
                     }
-                    let error = Exit::Data.because(reason_of(&response));
+                    let error = Exit::Data.with_message(reason_of(&response));
                     (error, matches!(stop, "destination_full" | "unavailable"))
                 }
                 Err(error) => {
@@ -167,7 +172,8 @@ impl Importer {
                 }
             };
             // The error matters only if lines remain in the batch.
-            let (Some(first), Some(last)) = (batch.numbers.first(), batch.numbers.last()) else {
+            let (Some(first), Some(last)) = (batch.line_numbers.first(), batch.line_numbers.last())
+            else {
                 return Ok(());
             };
             if is_temporary && self.wait_to_retry(progress_at.elapsed(), &error) {
@@ -181,7 +187,7 @@ impl Importer {
                 self.stopped = Some(error.to_string());
                 return Ok(());
             };
-            return Err(error.exit.because(format!("{lines}: {error}")));
+            return Err(error.exit.with_message(format!("{lines}: {error}")));
         }
     }
 
@@ -192,14 +198,14 @@ impl Importer {
         }
         if waited >= NOTICE_DELAY && !self.is_wait_explained {
             self.is_wait_explained = true;
-            warning(&format!("menzil: retrying until --timeout: {cause}"));
+            print_warning(&format!("menzil: retrying until --timeout: {cause}"));
         }
         std::thread::sleep(RETRY_DELAY);
         !self.is_interrupted.load(Relaxed)
     }
 
     fn request(&mut self, batch: &ImportBatch) -> Result<Value, Error> {
-        let first_line = batch.numbers.first().unwrap_or(&1);
+        let first_line = batch.line_numbers.first().unwrap_or(&1);
         let mut target = format!("{}&first_line={first_line}", self.route);
         if let Some(position) = &self.position {
             target = format!("{target}&import_position={position}");
@@ -215,15 +221,18 @@ impl Importer {
 
 impl ImportBatch {
     /// Whether the line with this number can be added.
-    pub fn accepts(&self, number: u64) -> bool {
-        self.numbers.len() < BATCH_LINES_MAX
+    pub fn can_add(&self, number: u64) -> bool {
+        self.line_numbers.len() < BATCH_LINES_MAX
             && self.text.len() < BATCH_BYTES
-            && self.numbers.last().is_none_or(|last| last + 1 == number)
+            && self
+                .line_numbers
+                .last()
+                .is_none_or(|last| last + 1 == number)
     }
 
     /// Adds a JSON object, which may be indented.
     pub fn push(&mut self, number: u64, object: &[u8]) {
-        self.numbers.push(number);
+        self.line_numbers.push(number);
         for part in object.split(|byte| *byte == b'\n') {
             self.text.extend_from_slice(part);
         }
@@ -231,8 +240,8 @@ impl ImportBatch {
     }
 
     /// The numbers of the batch's lines.
-    pub fn numbers(&self) -> &[u64] {
-        &self.numbers
+    pub fn line_numbers(&self) -> &[u64] {
+        &self.line_numbers
     }
 
     /// Removes the lines that the server has processed, and records their results in `outcome`.
@@ -240,14 +249,15 @@ impl ImportBatch {
     /// batch.
     fn settle(&mut self, response: &Value, outcome: &mut ImportOutcome) -> usize {
         let end = field(response, "stopped_line").as_u64().unwrap_or(u64::MAX);
-        let count = self.numbers.partition_point(|line| *line < end);
+        let count = self.line_numbers.partition_point(|line| *line < end);
         let lines = self.text.split_inclusive(|byte| *byte == b'\n');
         let bytes: usize = lines.take(count).map(<[u8]>::len).sum();
-        self.numbers.drain(..count);
+        self.line_numbers.drain(..count);
         self.text.drain(..bytes);
-        let failures = items(field(response, "failures"));
+        let failures = array_items(field(response, "failures"));
         outcome.stored += count.saturating_sub(failures.len()) as u64;
-        outcome.incomplete += field(response, "incomplete").as_u64().unwrap_or_default();
+        outcome.stored_with_possible_loss +=
+            field(response, "incomplete").as_u64().unwrap_or_default();
         for failure in failures {
             let line = field(failure, "line").as_u64().unwrap_or_default();
             outcome.failures.push((line, reason_of(failure)));
@@ -257,5 +267,5 @@ impl ImportBatch {
 }
 
 fn reason_of(object: &Value) -> String {
-    escaped(&text(field(object, "reason")))
+    escape_controls(&value_text(field(object, "reason")))
 }

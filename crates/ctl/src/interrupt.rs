@@ -9,7 +9,7 @@ use std::time::Duration;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::output::warning;
+use crate::output::print_warning;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -40,7 +40,7 @@ pub(crate) fn with_notice<T>(notice: &'static str, request: impl FnOnce() -> T) 
     std::thread::spawn(move || {
         while finished.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             if is_interrupted.load(Relaxed) {
-                warning(notice);
+                print_warning(notice);
                 let _ = signal_hook::low_level::emulate_default_handler(SIGINT);
             }
         }

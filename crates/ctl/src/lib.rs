@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-pub use client::{Client, Target, of_folder, usual_folder};
+pub use client::{Client, Target, client_for_data_dir, usual_folder};
 pub use commands::Command;
 pub use commands::definitions::import as import_definitions;
 pub use commands::trace::Trace;
@@ -31,6 +31,10 @@ use output::Output;
 pub use top::Top;
 pub use verbs::read_file;
 use verbs::{Context, Verb};
+
+// The former name of a released item.
+#[doc(hidden)]
+pub use client_for_data_dir as of_folder;
 
 // These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
@@ -133,7 +137,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         verb.refuse_if_beyond_vhost()?;
     }
     if dry_run {
-        output.important_remark("Dry run: nothing was done");
+        output.print_notice("Dry run: nothing was done");
         return Ok(());
     }
 
@@ -175,8 +179,8 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         let answer = target
             .client(timeout)
             .and_then(|client| client.get(&["whoami"]));
-        if answer.is_err_and(|error| error.is_server_absent()) {
-            output.remark("The server is not running");
+        if answer.is_err_and(|error| error.is_server_not_running()) {
+            output.print_info("The server is not running");
             return Ok(());
         }
     }
@@ -202,7 +206,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
 /// The error for a `-p` that cannot be a password. The user probably means a virtual host, so the
 /// command must not act on `/`.
 fn unused_password(reason: &str) -> Error {
-    Exit::Usage.because(format!(
+    Exit::Usage.with_message(format!(
         "for this command -p sets the password, but {reason}; use -V to select a virtual host"
     ))
 }

@@ -3,7 +3,7 @@
 //! A *remark* is an informational line that is omitted from quiet and machine-readable output. A
 //! *banner* is a remark that announces an action.
 //!
-//! Names come from clients, so they are escaped before they are printed. [`escaped`] handles
+//! Names come from clients, so they are escaped before they are printed. [`escape_controls`] handles
 //! control characters, [`shown`] also backslashes, and [`safe`] also Unicode direction marks.
 
 use std::io::{self, Write as _};
@@ -64,23 +64,23 @@ impl Output {
     }
 
     /// Announces an action before it starts.
-    pub(crate) fn banner(&self, text: &str) {
-        self.remark(&format!("{text} ..."));
+    pub(crate) fn print_banner(&self, text: &str) {
+        self.print_info(&format!("{text} ..."));
     }
 
     /// Prints an informational line, unless the output is quiet, JSON or CSV.
-    pub(crate) fn remark(&self, text: &str) {
+    pub(crate) fn print_info(&self, text: &str) {
         if self.has_remarks() {
-            line(&escaped(text));
+            print_line(&escape_controls(text));
         }
     }
 
     /// Prints a remark that the user must see. If remarks are omitted, it goes to standard error.
-    pub(crate) fn important_remark(&self, text: &str) {
+    pub(crate) fn print_notice(&self, text: &str) {
         if self.has_remarks() {
-            self.remark(text);
+            self.print_info(text);
         } else {
-            warning(text);
+            print_warning(text);
         }
     }
 
@@ -89,39 +89,44 @@ impl Output {
     }
 
     /// Prints `value` if the format is JSON, and otherwise `lines`.
-    pub(crate) fn result(&self, value: &Value, lines: &[String]) {
+    pub(crate) fn print_result(&self, value: &Value, lines: &[String]) {
         if self.is_json() {
-            return line(&value.to_string());
+            return print_line(&value.to_string());
         }
         // A closed pipe is not an error.
-        let _ = lines.iter().try_for_each(|text| self.text_line(text));
+        let _ = lines.iter().try_for_each(|text| self.print_text_line(text));
     }
 
     /// Prints a line that has no columns. In CSV it is a row with one cell.
-    pub(crate) fn text_line(&self, text: &str) -> io::Result<()> {
-        let text = escaped(text);
+    pub(crate) fn print_text_line(&self, text: &str) -> io::Result<()> {
+        let text = escape_controls(text);
         if !self.is_csv() {
             return writeln!(io::stdout(), "{text}");
         }
         let mut writer = CsvWriter::new(io::stdout().lock(), QuoteStyle::Necessary);
-        writer.row(std::iter::once(Cell::new(&text, false)))?;
+        writer.write_row(std::iter::once(Cell::new(&text, false)))?;
         writer.flush()
     }
 
     /// Prints one item of a list that arrives gradually: the object in JSON, and otherwise the cells.
-    pub(crate) fn record(&self, object: &Value, cells: Vec<Value>) -> io::Result<()> {
+    pub(crate) fn print_record(&self, object: &Value, cells: Vec<Value>) -> io::Result<()> {
         match self.formatter {
             Formatter::Json => writeln!(io::stdout(), "{object}"),
             Formatter::Csv => Ok(print_csv(None, &[cells])?),
             Formatter::Table | Formatter::PrettyTable => {
-                let row = joined(cells.iter().map(|cell| safe(&text(cell))), "\t");
+                let row = join(
+                    cells
+                        .iter()
+                        .map(|cell| escape_for_terminal(&value_text(cell))),
+                    "\t",
+                );
                 writeln!(io::stdout(), "{row}")
             }
         }
     }
 
-    /// Prints the column names before the first call of [`Self::record`]. Only CSV has this header.
-    pub(crate) fn record_header(&self, columns: &[&str]) {
+    /// Prints the column names before the first call of [`Self::print_record`]. Only CSV has this header.
+    pub(crate) fn print_record_header(&self, columns: &[&str]) {
         if self.is_csv() && !self.silent && !self.no_table_headers {
             // A closed pipe is noticed at the first record.
             let _ = print_csv(Some(columns), &[]);
@@ -129,9 +134,9 @@ impl Output {
     }
 
     /// Prints the objects as a table. In JSON, it prints one object that lists them under `key`.
-    pub(crate) fn keyed_table(&self, key: &str, columns: &[&str], objects: &[Value]) {
+    pub(crate) fn print_keyed_table(&self, key: &str, columns: &[&str], objects: &[Value]) {
         if self.is_json() {
-            return line(&serde_json::json!({"result": "ok", key: objects}).to_string());
+            return print_line(&serde_json::json!({"result": "ok", key: objects}).to_string());
         }
         let row = |object| {
             columns
@@ -139,19 +144,23 @@ impl Output {
                 .map(|name| field(object, name).clone())
                 .collect()
         };
-        self.table(columns, &objects.iter().map(row).collect::<Vec<_>>());
+        self.print_table(columns, &objects.iter().map(row).collect::<Vec<_>>());
     }
 
     pub(crate) fn version(&self, version: &str) {
         let value = serde_json::json!({"result": "ok", "value": version});
-        self.result(&value, &[version.to_owned()]);
+        self.print_result(&value, &[version.to_owned()]);
     }
 
     /// Prints a table. A table without rows has no header either.
-    pub(crate) fn table(&self, columns: &[&str], rows: &[Vec<Value>]) {
+    pub(crate) fn print_table(&self, columns: &[&str], rows: &[Vec<Value>]) {
         let has_header = !(self.silent || self.no_table_headers || rows.is_empty());
-        let header = has_header.then(|| columns.iter().map(|name| escaped(name)).collect());
-        let cells = |row: &Vec<Value>| row.iter().map(|cell| escaped(&text(cell))).collect();
+        let header = has_header.then(|| columns.iter().map(|name| escape_controls(name)).collect());
+        let cells = |row: &Vec<Value>| {
+            row.iter()
+                .map(|cell| escape_controls(&value_text(cell)))
+                .collect()
+        };
         let texts = header.into_iter().chain(rows.iter().map(cells));
         let lines: Vec<String> = match self.formatter {
             Formatter::Json if rows.is_empty() => vec!["[]".to_owned()],
@@ -166,7 +175,7 @@ impl Output {
             Formatter::PrettyTable => aligned(&texts.collect::<Vec<_>>(), |_| true, PADDED_MAX),
         };
         if !lines.is_empty() {
-            line(&lines.join("\n"));
+            print_line(&lines.join("\n"));
         }
     }
 }
@@ -177,7 +186,7 @@ fn json(columns: &[&str], rows: &[Vec<Value>]) -> Vec<String> {
     let mut lines = vec!["[".to_owned()];
     for (at, row) in rows.iter().enumerate() {
         let pair = |(name, cell): (&&str, _)| format!("{}:{cell}", Value::from(*name));
-        let pairs = joined(columns.iter().zip(row).map(pair), ",");
+        let pairs = join(columns.iter().zip(row).map(pair), ",");
         lines.push(format!("{}{{{pairs}}}", if at == 0 { "" } else { "," }));
     }
     lines.push("]".to_owned());
@@ -187,11 +196,16 @@ fn json(columns: &[&str], rows: &[Vec<Value>]) -> Vec<String> {
 fn print_csv(header: Option<&[&str]>, rows: &[Vec<Value>]) -> csv::Result<()> {
     let mut writer = CsvWriter::new(io::stdout().lock(), QuoteStyle::Always);
     if let Some(names) = header {
-        writer.row(names.iter().map(|name| Cell::new(&escaped(name), false)))?;
+        writer.write_row(
+            names
+                .iter()
+                .map(|name| Cell::new(&escape_controls(name), false)),
+        )?;
     }
     for row in rows {
-        let cell = |value: &Value| Cell::new(&escaped(&text(value)), value.is_number());
-        writer.row(row.iter().map(cell))?;
+        let cell =
+            |value: &Value| Cell::new(&escape_controls(&value_text(value)), value.is_number());
+        writer.write_row(row.iter().map(cell))?;
     }
     Ok(writer.flush()?)
 }
@@ -212,7 +226,7 @@ fn aligned(rows: &[Vec<String>], is_left: impl Fn(usize) -> bool, width_max: usi
         }
     };
     let line = |row: &Vec<String>| {
-        joined(row.iter().zip(&widths).enumerate().map(padded), "  ")
+        join(row.iter().zip(&widths).enumerate().map(padded), "  ")
             .trim_end()
             .to_owned()
     };
@@ -220,14 +234,14 @@ fn aligned(rows: &[Vec<String>], is_left: impl Fn(usize) -> bool, width_max: usi
 }
 
 /// Formats a table as in `menzil stats`. The `left` columns are left-aligned, the others right.
-pub(crate) fn indented_table(rows: &[Vec<String>], left: &[usize]) -> String {
-    let safe = |row: &Vec<String>| row.iter().map(|cell| shown(cell)).collect();
+pub(crate) fn format_indented_table(rows: &[Vec<String>], left: &[usize]) -> String {
+    let safe = |row: &Vec<String>| row.iter().map(|cell| escape_unambiguously(cell)).collect();
     let rows: Vec<_> = rows.iter().map(safe).collect();
     let lines = aligned(&rows, |column| left.contains(&column), u16::MAX.into());
-    joined(lines.iter().map(|line| format!("  {line}\n")), "")
+    join(lines.iter().map(|line| format!("  {line}\n")), "")
 }
 
-pub(crate) fn joined(parts: impl Iterator<Item = String>, between: &str) -> String {
+pub(crate) fn join(parts: impl Iterator<Item = String>, between: &str) -> String {
     parts.collect::<Vec<_>>().join(between)
 }
 
@@ -236,20 +250,20 @@ pub(crate) fn print(text: &str) {
     let _ = io::stdout().lock().write_all(text.as_bytes());
 }
 
-pub(crate) fn line(text: &str) {
+pub(crate) fn print_line(text: &str) {
     print(&format!("{text}\n"));
 }
 
 /// Prints one line of JSON for each value.
-pub(crate) fn json_lines(values: &[Value]) {
+pub(crate) fn print_json_lines(values: &[Value]) {
     for value in values {
-        line(&value.to_string());
+        print_line(&value.to_string());
     }
 }
 
 /// Prints a line to standard error, regardless of the output flags.
-pub(crate) fn warning(text: &str) {
-    let _ = writeln!(io::stderr().lock(), "{}", escaped(text));
+pub(crate) fn print_warning(text: &str) {
+    let _ = writeln!(io::stderr().lock(), "{}", escape_controls(text));
 }
 
 /// Returns the value at a path such as `queue.name`, or null if there is none.
@@ -260,12 +274,12 @@ pub(crate) fn field<'v>(value: &'v Value, path: &str) -> &'v Value {
 }
 
 /// Returns the elements of an array, or an empty slice for any other value.
-pub(crate) fn items(value: &Value) -> &[Value] {
+pub(crate) fn array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Formats a string without its quotes, null as an empty string, and other values as JSON.
-pub(crate) fn text(value: &Value) -> String {
+pub(crate) fn value_text(value: &Value) -> String {
     match value.as_str() {
         Some(text) => text.to_owned(),
         None if value.is_null() => String::new(),
@@ -275,7 +289,7 @@ pub(crate) fn text(value: &Value) -> String {
 
 /// Escapes control characters, so that a name from a client cannot add a column or a row, or
 /// control the terminal.
-pub(crate) fn escaped(text: &str) -> String {
+pub(crate) fn escape_controls(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() {
@@ -287,18 +301,18 @@ pub(crate) fn escaped(text: &str) -> String {
     shown
 }
 
-/// As [`escaped`], but where control characters are escaped, backslashes are too.
-pub(crate) fn shown(text: &str) -> String {
+/// As [`escape_controls`], but where control characters are escaped, backslashes are too.
+pub(crate) fn escape_unambiguously(text: &str) -> String {
     if !text.contains(char::is_control) {
         return text.to_owned();
     }
-    escaped(&text.replace('\\', r"\\"))
+    escape_controls(&text.replace('\\', r"\\"))
 }
 
 /// Escapes control characters, and those that would reorder or break a line.
-pub(crate) fn safe(text: &str) -> String {
+pub(crate) fn escape_for_terminal(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
-    for character in shown(text).chars() {
+    for character in escape_unambiguously(text).chars() {
         match character {
             '\u{61c}'
             | '\u{200e}'

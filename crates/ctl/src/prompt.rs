@@ -3,16 +3,16 @@
 use std::io::{self, IsTerminal as _, Write as _};
 
 use crate::error::{Error, Exit};
-use crate::output::escaped;
+use crate::output::escape_controls;
 
 /// Succeeds if `--yes` was given, or if the user answers the question with yes on a terminal.
 pub(crate) fn confirm(question: &str, has_yes_flag: bool) -> Result<(), Error> {
     if has_yes_flag {
         return Ok(());
     }
-    let question = escaped(question);
+    let question = escape_controls(question);
     if !io::stdin().is_terminal() {
-        return Err(Exit::Usage.because(format!(
+        return Err(Exit::Usage.with_message(format!(
             "{question} Pass --yes to confirm; nothing was changed"
         )));
     }
@@ -22,5 +22,5 @@ pub(crate) fn confirm(question: &str, has_yes_flag: bool) -> Result<(), Error> {
     if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
         return Ok(());
     }
-    Err(Exit::Usage.because("cancelled; nothing was changed"))
+    Err(Exit::Usage.with_message("cancelled; nothing was changed"))
 }

@@ -18,7 +18,7 @@ impl<W: Write> CsvWriter<W> {
         Self(WriterBuilder::new().quote_style(quotes).from_writer(output))
     }
 
-    pub(crate) fn row(&mut self, cells: impl Iterator<Item = Cell>) -> csv::Result<()> {
+    pub(crate) fn write_row(&mut self, cells: impl Iterator<Item = Cell>) -> csv::Result<()> {
         self.0.write_record(cells.map(|cell| cell.0))
     }
 

@@ -18,10 +18,10 @@ use clap::Args;
 
 use crate::client::{Client, Target};
 use crate::error::{Error, Exit};
-use crate::output::{joined, line};
+use crate::output::{join, print_line};
 use columns::Tab;
-use fetch::Source;
-use view::{Selection, View};
+use fetch::SnapshotFetcher;
+use view::{PageQuery, View};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const SNAPSHOT_ROWS: usize = 20;
@@ -58,7 +58,7 @@ pub struct Top {
 impl Top {
     /// Runs until the user quits. Fails if the first request fails; later failures are retried.
     pub fn run(self) -> Result<(), Error> {
-        let mut selection = Selection::new(self.tab, SNAPSHOT_ROWS);
+        let mut selection = PageQuery::new(self.tab, SNAPSHOT_ROWS);
         selection.filter = self.filter.unwrap_or_default();
         if let Some(name) = &self.sort {
             selection.sort_by(self.tab.column_named(name)?);
@@ -69,26 +69,26 @@ impl Top {
 }
 
 /// Runs `menzil top` with its default view, for `rabbitmq-diagnostics observer`.
-pub(crate) fn observe(client: Client, interval: u64) -> Result<(), Error> {
-    let selection = Selection::new(Tab::Queues, SNAPSHOT_ROWS);
+pub(crate) fn run_observer(client: Client, interval: u64) -> Result<(), Error> {
+    let selection = PageQuery::new(Tab::Queues, SNAPSHOT_ROWS);
     show(client, selection, interval, false)
 }
 
 /// Runs the interactive view. If `once` is true or there is no usable terminal, it prints one
 /// snapshot instead.
-fn show(client: Client, selection: Selection, interval: u64, once: bool) -> Result<(), Error> {
-    let mut source = Source::new(client);
+fn show(client: Client, selection: PageQuery, interval: u64, once: bool) -> Result<(), Error> {
+    let mut source = SnapshotFetcher::new(client);
     let view = View::new(source.fetch(selection)?);
     let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
     if once || is_dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        let lines = screen::snapshot(&view);
+        let lines = screen::render_snapshot(&view);
         let plain = lines
             .iter()
             .map(|line| line.to_string().trim_end().to_owned());
-        line(&joined(plain, "\n"));
+        print_line(&join(plain, "\n"));
         return Ok(());
     }
     terminal::run(view, source, Duration::from_secs(interval)).map_err(|error| {
-        Exit::Unavailable.because(format!("cannot use the terminal: {error}; try --once"))
+        Exit::Unavailable.with_message(format!("cannot use the terminal: {error}; try --once"))
     })
 }

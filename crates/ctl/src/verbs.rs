@@ -39,8 +39,8 @@ use serde_json::Value;
 
 use crate::AskPassword;
 use crate::client::{Client, Target};
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{Output, field, items, text};
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{Output, array_items, field, value_text};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -102,7 +102,7 @@ impl Verb {
         }
         if let Self::Cluster(cluster::Verb::Eval { expression }) = self {
             // Only Erlang expressions that have an equivalent health check are supported.
-            cluster::health_check(expression)?;
+            cluster::health_check_path(expression)?;
         }
         if let Self::Operations(operations::Verb::ForgetClusterNode {
             name,
@@ -110,7 +110,7 @@ impl Verb {
             ..
         }) = self
         {
-            return Err(Exit::Usage.because(operations::offline_alternative(name)));
+            return Err(Exit::Usage.with_message(operations::offline_forget_message(name)));
         }
         Ok(())
     }
@@ -128,7 +128,7 @@ impl Verb {
                     | node::Verb::SuspendListeners { .. }
             ) | Self::Objects(objects::Verb::CloseAllUserConnections { .. })
         ) {
-            return Err(Exit::Usage.because(
+            return Err(Exit::Usage.with_message(
                 "this command acts on all virtual hosts, so nothing was done; omit --vhost and -p, \
                  or use `delete_vhost` or `close_all_connections` for one virtual host",
             ));
@@ -148,7 +148,7 @@ impl Verb {
     /// Returns the client for this command. Some commands first wait for the server to start.
     pub(crate) fn connect(&self, target: &Target, timeout: Duration) -> Result<Client, Error> {
         if let Self::Node(node::Verb::Wait { pid, .. }) = self {
-            wait::wait(target, *pid, timeout)?;
+            wait::wait_for_server(target, *pid, timeout)?;
         }
         if matches!(
             self,
@@ -230,17 +230,18 @@ impl Context {
             host.split('.').next()
         }
 
-        let status = match cluster_status::cluster(self) {
+        let status = match cluster_status::fetch_cluster_status(self) {
             Ok(Some(cluster)) => cluster,
             Ok(None) | Err(_) => self.client.get(&["overview"])?,
         };
-        let connected = text(field(&status, "node"));
+        let connected = value_text(field(&status, "node"));
         let is_member = |node: &Value| field(node, "name") == wanted;
         // Cluster members can share a host, so the part before `@` must match too. The name
         // `rabbit` is always accepted, because scripts for RabbitMQ use it for every node.
         let is_name_wrong = field(&status, "enabled") == true
             && ![connected.split('@').next(), Some("rabbit")].contains(&wanted.split('@').next());
-        let is_other = wanted != connected && items(field(&status, "nodes")).iter().any(is_member);
+        let is_other =
+            wanted != connected && array_items(field(&status, "nodes")).iter().any(is_member);
         let fix = if is_other || is_name_wrong {
             "select that member with --url or --data-dir"
         } else if [None, Some("localhost"), host(&connected)].contains(&host(wanted))
@@ -250,7 +251,7 @@ impl Context {
         } else {
             "use --url to reach another host"
         };
-        Err(Exit::Unavailable.because(format!(
+        Err(Exit::Unavailable.with_message(format!(
             "connected to node {connected:?}, not {wanted:?}; {fix}"
         )))
     }
@@ -258,8 +259,8 @@ impl Context {
     /// Returns a suffix for messages, such as ` on node menzil@host1`. It is empty outside a
     /// cluster.
     fn on_member(&self) -> String {
-        match cluster_status::cluster(self) {
-            Ok(Some(cluster)) => format!(" on node {}", text(field(&cluster, "node"))),
+        match cluster_status::fetch_cluster_status(self) {
+            Ok(Some(cluster)) => format!(" on node {}", value_text(field(&cluster, "node"))),
             Ok(None) | Err(_) => String::new(),
         }
     }
@@ -269,7 +270,7 @@ impl Context {
         let overview = self.client.get(&["overview"])?;
         if field(&overview, "node").is_null() {
             return Err(
-                Exit::Denied.because("this command requires a user with the monitoring tag")
+                Exit::Denied.with_message("this command requires a user with the monitoring tag")
             );
         }
         Ok(overview)
@@ -277,7 +278,7 @@ impl Context {
 
     /// The name of the node that answers.
     fn node_name(&self) -> Result<String, Error> {
-        Ok(text(field(&self.whole_overview()?, "node")))
+        Ok(value_text(field(&self.whole_overview()?, "node")))
     }
 
     fn vhost(&self) -> &str {
@@ -292,13 +293,13 @@ impl Context {
     fn user(&self, name: &str) -> Result<Value, Error> {
         self.client
             .get(&["users", name])
-            .or_missing(Exit::NoUser, &format!("user {name:?}"))
+            .or_not_found(Exit::NoUser, &format!("user {name:?}"))
     }
 
     fn virtual_host(&self, name: &str) -> Result<Value, Error> {
         self.client
             .get(&["vhosts", name])
-            .or_missing(Exit::Unavailable, &format!("vhost {name:?}"))
+            .or_not_found(Exit::Unavailable, &format!("vhost {name:?}"))
     }
 }
 
@@ -310,7 +311,7 @@ fn has_local_address(node: &str) -> bool {
 }
 
 /// Calls `is_done` until it returns true. Returns false if the timeout passes first.
-pub(crate) fn poll(
+pub(crate) fn poll_until(
     timeout: Duration,
     is_done: impl FnMut() -> Result<bool, Error>,
 ) -> Result<bool, Error> {
@@ -340,7 +341,7 @@ pub fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
     } else {
         std::fs::read(file)
     };
-    read.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
+    read.map_err(|error| Exit::Data.with_message(format!("{}: {error}", file.display())))
 }
 
 fn parse_pattern(text: &str) -> Result<regex_lite::Regex, String> {

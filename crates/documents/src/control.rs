@@ -1,6 +1,6 @@
 //! Lets the broker stop a running query, and limits the memory that all queries hold together.
 //!
-//! A query runs on one thread from start to end. Its [`Control`] belongs to that thread, so it also
+//! A query runs on one thread from start to end. Its [`QueryControl`] belongs to that thread, so it also
 //! reaches the waits and statements behind [`crate::sink::Sink`].
 
 use std::cell::RefCell;
@@ -21,12 +21,12 @@ const GUARANTEED_BYTES: u64 = 8 << 20;
 static HELD_BYTES: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    static CURRENT: RefCell<Option<Control>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<QueryControl>> = const { RefCell::new(None) };
 }
 
 /// A handle on one query. The default has no user and no limit.
 #[derive(Clone, Default)]
-pub struct Control(Arc<State>);
+pub struct QueryControl(Arc<State>);
 
 #[derive(Default)]
 struct State {
@@ -38,12 +38,12 @@ struct State {
 }
 
 /// Memory that a query holds until this is dropped.
-pub(crate) struct Memory {
-    control: Control,
+pub(crate) struct MemoryReservation {
+    control: QueryControl,
     bytes: u64,
 }
 
-impl Control {
+impl QueryControl {
     /// Creates the handle for a query of `user`.
     pub fn new(user: &str) -> Self {
         Self(Arc::new(State {
@@ -54,7 +54,7 @@ impl Control {
 
     /// Runs the query on this thread.
     pub fn run<T>(&self, query: impl FnOnce() -> T) -> T {
-        struct Restore(Option<Control>);
+        struct Restore(Option<QueryControl>);
         impl Drop for Restore {
             fn drop(&mut self) {
                 CURRENT.set(self.0.take());
@@ -71,7 +71,7 @@ impl Control {
 
     /// Updates the memory limit from the process's current use and its high watermark. All queries
     /// together may hold half of the watermark, but may not take the process above it.
-    pub fn set_memory(&self, used_bytes: u64, watermark_bytes: u64) {
+    pub fn update_memory_limit(&self, used_bytes: u64, watermark_bytes: u64) {
         let available = HELD_BYTES.load(Relaxed).saturating_add(watermark_bytes);
         let bytes_max = available
             .saturating_sub(used_bytes)
@@ -92,7 +92,7 @@ impl Control {
         self.0.is_stopped.load(Relaxed)
     }
 
-    pub(crate) fn check(&self) -> Result<(), Error> {
+    pub(crate) fn check_not_stopped(&self) -> Result<(), Error> {
         if self.is_stopped() {
             return Err(Error::Unavailable("the query was stopped".to_owned()));
         }
@@ -100,11 +100,11 @@ impl Control {
     }
 }
 
-impl Memory {
+impl MemoryReservation {
     /// Creates an empty reservation for the query that runs on this thread.
     pub(crate) fn new() -> Self {
         Self {
-            control: Control::current(),
+            control: QueryControl::current(),
             bytes: 0,
         }
     }
@@ -148,7 +148,7 @@ impl Memory {
     }
 }
 
-impl Drop for Memory {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.release(self.bytes);
     }

@@ -86,7 +86,7 @@ pub struct Query {
 impl Query {
     /// Parses `{filter, sort, skip, limit, projection}`. `limit` applies if the body has none.
     pub fn find(body: &str, limit: Option<u64>) -> Result<Self, Error> {
-        let body = syntax::body(body, &FIND_KEYS)?;
+        let body = syntax::parse_body(body, &FIND_KEYS)?;
         // An empty object is the same as a missing key.
         let non_empty = |key| {
             body.get(key)
@@ -98,7 +98,7 @@ impl Query {
         let mut near = None;
         if let Some(filter) = filter_of(&body)? {
             near = filter.near()?;
-            stages.push(Stage::matching(filter));
+            stages.push(Stage::from_filter(filter));
         }
         if let Some(keys) = non_empty("sort") {
             stages.push(Stage::Sort(Sort::parse("sort", keys)?));
@@ -122,20 +122,20 @@ impl Query {
     /// Builds a query that returns a document if `limit` cuts off the result of a `find`. Returns
     /// `None` if the body has its own limit.
     #[doc(hidden)]
-    pub fn beyond_limit(body: &str, limit: u64) -> Result<Option<Self>, Error> {
-        let body = syntax::body(body, &FIND_KEYS)?;
+    pub fn first_beyond_limit(body: &str, limit: u64) -> Result<Option<Self>, Error> {
+        let body = syntax::parse_body(body, &FIND_KEYS)?;
         if body.get("limit").is_some() {
             return Ok(None);
         }
         let skip = optional_natural(&body, "skip")?.unwrap_or(0);
-        let filter = filter_of(&body)?.map(Stage::matching);
+        let filter = filter_of(&body)?.map(Stage::from_filter);
         let next = [Stage::Skip(skip.saturating_add(limit)), Stage::Limit(1)];
         Ok(Some(Self::new(filter.into_iter().chain(next).collect())))
     }
 
     /// Parses `{filter}`. The result is the one document `{"count": n}`.
     pub fn count(body: &str) -> Result<Self, Error> {
-        let filter = filter_of(&syntax::body(body, &["filter"])?)?.map(Stage::matching);
+        let filter = filter_of(&syntax::parse_body(body, &["filter"])?)?.map(Stage::from_filter);
         let count = Stage::Count {
             name: "count".to_owned(),
             report_zero: true,
@@ -145,14 +145,14 @@ impl Query {
 
     /// Parses `{pipeline}`.
     pub fn aggregate(body: &str) -> Result<Self, Error> {
-        let body = syntax::body(body, &["pipeline"])?;
+        let body = syntax::parse_body(body, &["pipeline"])?;
         let stages = body
             .get("pipeline")
             .and_then(value::Value::as_array)
             .filter(|stages| stages.len() <= STAGES_MAX)
             .ok_or_else(|| {
                 let form = format!("a pipeline, which is an array of at most {STAGES_MAX} stages");
-                syntax::needs("aggregate", &form)
+                syntax::operand_error("aggregate", &form)
             })?;
         let parsed = stages.iter().map(Stage::parse).collect::<Result<_, _>>()?;
         Ok(Self::new(parsed))
@@ -206,7 +206,7 @@ fn filter_of(body: &value::Value) -> Result<Option<Filter>, Error> {
 
 fn optional_natural(body: &value::Value, key: &str) -> Result<Option<u64>, Error> {
     body.get(key)
-        .map(|value| syntax::natural(key, value))
+        .map(|value| syntax::parse_unsigned(key, value))
         .transpose()
 }
 
@@ -215,16 +215,16 @@ pub fn create_index(sink: &dyn Sink, name: &CollectionName, path: &str) -> Resul
     let parsed = Path::parse(path)?;
     if parsed.parts().len() > INDEX_PARTS_MAX || path.len() > INDEX_BYTES_MAX {
         let form = format!("a path of at most {INDEX_PARTS_MAX} parts and {INDEX_BYTES_MAX} bytes");
-        return Err(syntax::needs("an index", &form));
+        return Err(syntax::operand_error("an index", &form));
     }
-    if translate::column(&parsed).is_some() {
+    if translate::column_for_path(&parsed).is_some() {
         // A column always has an index, so it is enough to check that the collection exists.
-        stored::collection(Table {
+        stored::collection_info(Table {
             sink,
             name,
             deadline: None,
         })?;
         return Ok(false);
     }
-    sink.create_index(name, path, &key::of_path(sink.dialect(), &parsed))
+    sink.create_index(name, path, &key::path_key_sql(sink.dialect(), &parsed))
 }

@@ -21,22 +21,22 @@ use std::time::Instant;
 
 use menzil_model::CollectionName;
 
-use self::fold::Fold;
-pub use self::fold::Skipped;
-pub use self::query::{Bucket, Latest, Plan, Range};
+use self::fold::Aggregator;
+pub use self::fold::SkippedReadings;
+pub use self::query::{Bucket, LatestReading, Plan, Range};
 pub use self::state::{Settings, State};
 pub use self::step::{Step, parse_duration};
 pub use self::summary::Resolution;
 use self::tables::Tables;
 pub use self::transfer::{Page, Position, Rewind};
 use crate::Error;
-use crate::control::{CHECK_INTERVAL, Control};
+use crate::control::{CHECK_INTERVAL, QueryControl};
 use crate::document::Row;
 use crate::sink::pool::READ_TIMEOUT;
 use crate::sink::transaction::Database;
 use crate::sink::{Cursor, Retention};
 
-/// The limits on the documents that one call of [`Series::fill`] counts.
+/// The limits on the documents that one call of [`Series::backfill`] counts.
 const FILL_PAGES_MAX: usize = 6;
 const FILL_BYTES_MAX: usize = 4 * tables::PAGE_BYTES;
 
@@ -77,16 +77,16 @@ impl<'a> Series<'a> {
                 has_gap: false,
                 ..before.clone()
             };
-            if !tables.are_present()? {
+            if !tables.all_exist()? {
                 return tables.create(state).map(Some);
             }
-            tables.save_change(&before, state).map(Some)
+            tables.save_if_changed(&before, state).map(Some)
         })
     }
 
     /// Waits until the series have counted the documents that are stored now. If `is_on` is false,
     /// nothing counts them, so the call fails instead of waiting.
-    pub fn complete_state(self, is_on: bool, deadline: Instant) -> Result<State, Error> {
+    pub fn wait_until_aggregated(self, is_on: bool, deadline: Instant) -> Result<State, Error> {
         let name = self.name;
         let mut target = None;
         loop {
@@ -97,7 +97,7 @@ impl<'a> Series<'a> {
             })?;
             match state {
                 Some(state) if Some(state.counted_id) >= target => return Ok(state),
-                None if !is_on => return Err(tables::no_series(name)),
+                None if !is_on => return Err(tables::series_not_found(name)),
                 Some(_) if !is_on => {
                     return Err(Error::Invalid(format!(
                         "the series of collection {name} lack its latest documents: set series = \
@@ -115,7 +115,7 @@ impl<'a> Series<'a> {
                 Some(_) | None => {}
             }
             std::thread::sleep(CHECK_INTERVAL / 2);
-            Control::current().check()?;
+            QueryControl::current().check_not_stopped()?;
         }
     }
 
@@ -125,17 +125,22 @@ impl<'a> Series<'a> {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
             state.configure(settings);
-            tables.save_change(&before, state)
+            tables.save_if_changed(&before, state)
         })
     }
 
     /// Stores rows like [`crate::sink::Sink::append`]. It counts them in the same transaction,
     /// unless earlier documents are still to be counted.
-    pub fn append(self, rows: &[Row], from: Cursor, to: Cursor) -> Result<(State, Skipped), Error> {
+    pub fn append(
+        self,
+        rows: &[Row],
+        from: Cursor,
+        to: Cursor,
+    ) -> Result<(State, SkippedReadings), Error> {
         self.write(|tables| {
             tables.db.append(self.name, rows, from, to)?;
             let before = tables.existing_state()?;
-            let mut fold = Fold::new(before.clone());
+            let mut fold = Aggregator::new(before.clone());
             if before.counted_id >= from.last_id {
                 for row in rows.iter().filter(|row| row.id > before.counted_id) {
                     fold.add(row);
@@ -144,17 +149,17 @@ impl<'a> Series<'a> {
                 fold.state.counted_id = before.counted_id.max(to.last_id);
             }
             let (state, skipped) = fold.finish(tables)?;
-            Ok((tables.save_change(&before, state)?, skipped))
+            Ok((tables.save_if_changed(&before, state)?, skipped))
         })
     }
 
     /// Counts a bounded number of the stored documents up to the id `until`. Returns the new state,
     /// and the readings that a limit excluded.
-    pub fn fill(self, until: u64) -> Result<(State, Skipped), Error> {
+    pub fn backfill(self, until: u64) -> Result<(State, SkippedReadings), Error> {
         self.write_even_if_full(|tables, rows_max| {
             let before = tables.existing_state()?;
             let until = until.min(tables.db.cursor(self.name)?.last_id);
-            let mut fold = Fold::new(before.clone());
+            let mut fold = Aggregator::new(before.clone());
             let mut bytes = 0;
             for _ in 0..FILL_PAGES_MAX {
                 if fold.state.counted_id >= until || bytes >= FILL_BYTES_MAX {
@@ -162,7 +167,7 @@ impl<'a> Series<'a> {
                 }
                 // `None` selects the documents of all topics.
                 let (rows, last) =
-                    tables.documents(fold.state.counted_id, until, rows_max, None)?;
+                    tables.read_documents(fold.state.counted_id, until, rows_max, None)?;
                 for row in &rows {
                     bytes += row.doc.len();
                     fold.add(row);
@@ -171,7 +176,7 @@ impl<'a> Series<'a> {
                 fold.state.counted_id = last;
             }
             let (state, skipped) = fold.finish(tables)?;
-            Ok((tables.save_change(&before, state)?, skipped))
+            Ok((tables.save_if_changed(&before, state)?, skipped))
         })
     }
 
@@ -185,13 +190,13 @@ impl<'a> Series<'a> {
 
     /// Deletes a bounded number of the rollups that begin before the time given for their
     /// resolution, and returns that number.
-    pub fn trim(self, starts: [i64; 3]) -> Result<u64, Error> {
+    pub fn trim_rollups(self, starts: [i64; 3]) -> Result<u64, Error> {
         self.write_even_if_full(|tables, rows_max| {
             let before = tables.existing_state()?;
             let mut state = before.clone();
             state.details.starts = starts;
             let deleted = tables.delete_expired(&mut state, rows_max)?;
-            tables.save_change(&before, state)?;
+            tables.save_if_changed(&before, state)?;
             Ok(deleted)
         })
     }
@@ -206,7 +211,7 @@ impl<'a> Series<'a> {
             result = Some(work(&mut Tables::new(db, self.name))?);
             Ok(())
         })?;
-        result.ok_or_else(|| tables::no_series(self.name))
+        result.ok_or_else(|| tables::series_not_found(self.name))
     }
 
     /// Runs a transaction that stores documents or rollups.
@@ -219,7 +224,7 @@ impl<'a> Series<'a> {
             result = Some(work(&mut Tables::new(db, self.name))?);
             Ok(())
         })?;
-        result.ok_or_else(|| tables::no_series(self.name))
+        result.ok_or_else(|| tables::series_not_found(self.name))
     }
 
     /// Runs a transaction that must also work on a full disk. `work` gets the number of rows that
@@ -233,6 +238,6 @@ impl<'a> Series<'a> {
             result = Some(work(&mut Tables::new(db, self.name), rows_max)?);
             Ok(())
         })?;
-        result.ok_or_else(|| tables::no_series(self.name))
+        result.ok_or_else(|| tables::series_not_found(self.name))
     }
 }

@@ -34,7 +34,7 @@ pub use sqlite::copies::{Copies, CopyState, Generation, Page};
 #[doc(hidden)]
 pub mod transaction;
 #[doc(hidden)]
-pub use self::{errors::is_foreign, sqlite::damage::CollectionFile};
+pub use self::{errors::is_schema_not_owned, sqlite::damage::CollectionFile};
 
 /// The collections of all virtual hosts.
 pub struct Store {
@@ -232,7 +232,7 @@ impl Store {
 
     /// Like [`Store::postgres`], for a broker, which uses only the schemas that it owns.
     #[doc(hidden)]
-    pub fn postgres_as(url: &str, identity: Identity) -> Result<Self, Error> {
+    pub fn postgres_with_identity(url: &str, identity: Identity) -> Result<Self, Error> {
         let mut server = postgres::Server::from_url(url)?;
         server.identity = Some(identity);
         Ok(Self::new(Database::Postgres(Arc::new(server))))
@@ -256,7 +256,7 @@ impl Store {
 
     /// The name of a virtual host's SQLite file in the directory.
     pub fn sqlite_file_name(vhost: &str) -> String {
-        format!("{}.sqlite", names::of_vhost(vhost))
+        format!("{}.sqlite", names::vhost_storage_name(vhost))
     }
 
     fn new(database: Database) -> Self {
@@ -275,7 +275,7 @@ impl Store {
             .or_insert_with(|| match &self.database {
                 Database::Postgres(server) => Arc::new(postgres::Postgres::new(
                     Arc::clone(server),
-                    names::of_vhost(vhost),
+                    names::vhost_storage_name(vhost),
                     // There is no leadership to check. A cluster uses `Store::fenced_sink` instead.
                     None,
                 )),

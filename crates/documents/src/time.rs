@@ -8,7 +8,7 @@ use menzil_parse::time;
 use crate::Error;
 
 /// Parses a name such as `Europe/Istanbul`, or an offset such as `+03:00`, `+0300` or `+03`.
-pub fn zone(name: &str) -> Result<TimeZone, Error> {
+pub fn parse_zone(name: &str) -> Result<TimeZone, Error> {
     time::parse_zone(name).map_err(|_| {
         Error::Invalid(format!(
             "the timezone {name:?} is unknown: use a name such as \"Europe/Istanbul\", or an offset \
@@ -67,9 +67,9 @@ mod tests {
             assert_eq!(parse_iso(text, &TimeZone::UTC), time, "{text}");
         }
         for name in ["Europe/Istanbul", "+03:00", "+0300", "+03"] {
-            let zone = zone(name).unwrap();
+            let zone = parse_zone(name).unwrap();
             assert_eq!(parse_iso("2026-12-27T09:00", &zone), Some(six), "{name}");
         }
-        assert!(zone("Mars/Olympus").is_err() && zone("+3 hours").is_err());
+        assert!(parse_zone("Mars/Olympus").is_err() && parse_zone("+3 hours").is_err());
     }
 }

@@ -6,11 +6,11 @@
 use menzil_core::{EntryState, PeekedEntry, QueueSlice};
 use menzil_documents::Error;
 use menzil_documents::document::Row;
-use menzil_documents::document::description::Flaw;
+use menzil_documents::document::description::PayloadWarning;
 use menzil_documents::sink::Cursor;
 use menzil_model::{QueueId, Sequence};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::inspection::peek::{self, Peeked};
+use menzil_node::inspection::peek::{self, PeekedItem};
 
 use crate::Ingest;
 use crate::cluster::not_leader;
@@ -41,7 +41,7 @@ pub(crate) struct Batch {
     /// The rows of the entries that are past the cursor.
     pub(crate) rows: Vec<Row>,
     /// The problems found in payloads, each with the index in `rows` of its message's first row.
-    pub(crate) flaws: Vec<(Flaw, usize)>,
+    pub(crate) flaws: Vec<(PayloadWarning, usize)>,
     /// The memory that the rows occupy.
     bytes: usize,
     /// Entries whose message cannot be read.
@@ -115,7 +115,7 @@ impl Batch {
             ingest
                 .node
                 .log
-                .sync_blocking(&shard.marks)
+                .sync_blocking(&shard.commit_progress)
                 .map_err(|_| not_leader())?;
             for chunk in entries.chunks(READ_AT_ONCE) {
                 let messages = peek::read_all(&ingest.node, shard, chunk.to_vec());
@@ -132,7 +132,7 @@ impl Batch {
         })?
     }
 
-    fn add(&mut self, rules: &Rules, Peeked { entry, message }: Peeked) {
+    fn add(&mut self, rules: &Rules, PeekedItem { entry, message }: PeekedItem) {
         self.cursor.sequence = entry.sequence().0;
         let Some(message) = message else {
             self.damaged.push(entry.sequence());
@@ -142,13 +142,13 @@ impl Batch {
         let id = self.cursor.sequence.max(self.cursor.last_id + 1);
         let entry = Entry {
             receipt: entry.receipt(),
-            is_split: entry.is_split(),
+            splits_arrays: entry.is_split(),
             message: &message,
         };
 
         let first_row = self.rows.len();
         let mut flaws = Vec::new();
-        rules.rows(id, entry, &mut self.rows, &mut flaws);
+        rules.append_rows(id, entry, &mut self.rows, &mut flaws);
         self.flaws
             .extend(flaws.into_iter().map(|flaw| (flaw, first_row)));
         for row in self.rows.iter_mut().skip(first_row) {
@@ -163,7 +163,7 @@ impl Batch {
 }
 
 fn unreadable_error(shard: &ShardDriver) -> Error {
-    if shard.marks.is_over() {
+    if shard.commit_progress.has_ended() {
         return not_leader();
     }
     Error::Unavailable(

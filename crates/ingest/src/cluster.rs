@@ -28,7 +28,7 @@ use menzil_model::{CollectionName, QueueId, text_of};
 use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::storage::commit_log::CommitMarks;
+use menzil_node::storage::commit_log::ShardCommitProgress;
 use parking_lot::{Condvar, Mutex};
 
 use crate::Ingest;
@@ -63,10 +63,10 @@ impl Leader {
         let vhost = text_of(shard.name.as_bytes());
         Some(Arc::new(Self {
             node: Arc::clone(&ingest.node),
-            leadership: Arc::clone(shard.marks.leadership()?),
+            leadership: Arc::clone(shard.commit_progress.leadership()?),
             sink: ingest
                 .store
-                .fenced_sink(&vhost, fence(&ingest.node, cluster, &shard.marks)),
+                .fenced_sink(&vhost, fence(&ingest.node, cluster, &shard.commit_progress)),
             copies: ingest.store.copies(&vhost, &cluster_id(cluster)),
             location: ingest.store.location(),
             prepared: Mutex::new(Err(not_prepared())),
@@ -76,8 +76,8 @@ impl Leader {
         }))
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        self.leadership.is_over() || *self.node.stopping.borrow()
+    pub(crate) fn has_ended(&self) -> bool {
+        self.leadership.is_log_closed() || *self.node.stopping.borrow()
     }
 
     pub(crate) fn has_copies(&self) -> bool {
@@ -129,7 +129,7 @@ impl Leader {
 
     /// Waits until the shard's facts are committed, which proves that this node still leads.
     pub(crate) fn sync(&self) -> Result<(), Error> {
-        sync(&self.node, &self.shard.marks)
+        sync(&self.node, &self.shard.commit_progress)
     }
 
     /// Waits until a majority has the rows up to a sequence, which this node has stored.
@@ -179,8 +179,8 @@ impl Leader {
 
 /// Approves the intended voters of a virtual host that has no collections. A change of voters
 /// normally waits until the new voters have the documents, but here there are none to copy.
-pub(crate) fn approve_if_empty(node: &Node, shard: &ShardDriver) {
-    let Some(leadership) = shard.marks.leadership() else {
+pub(crate) fn approve_voters_if_empty(node: &Node, shard: &ShardDriver) {
+    let Some(leadership) = shard.commit_progress.leadership() else {
         return;
     };
     let Some(voters) = intended_voters(node, shard) else {
@@ -199,7 +199,7 @@ fn intended_voters(node: &Node, shard: &ShardDriver) -> Option<Vec<NodeId>> {
 }
 
 /// Returns the check with which a sink confirms that this node still leads.
-pub(crate) fn fence(node: &Arc<Node>, cluster: &Cluster, marks: &CommitMarks) -> Fence {
+pub(crate) fn fence(node: &Arc<Node>, cluster: &Cluster, marks: &ShardCommitProgress) -> Fence {
     let node = Arc::clone(node);
     let marks = marks.clone();
     Fence {
@@ -208,7 +208,7 @@ pub(crate) fn fence(node: &Arc<Node>, cluster: &Cluster, marks: &CommitMarks) ->
     }
 }
 
-fn sync(node: &Node, marks: &CommitMarks) -> Result<(), Error> {
+fn sync(node: &Node, marks: &ShardCommitProgress) -> Result<(), Error> {
     node.log.sync_blocking(marks).map_err(|_| not_leader())
 }
 

@@ -33,7 +33,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 type Outcome = Result<(), String>;
 
 #[derive(Default)]
-pub(crate) struct Feeder {
+pub(crate) struct IngestWorker {
     /// The state of the period of leadership that this feeder serves, or `None` on a single node.
     pub(crate) leader: Option<Arc<Leader>>,
     /// The writer of each backlog. The lock is held while a collection is written, so that the
@@ -51,7 +51,7 @@ pub(crate) struct Feeder {
     is_finishing: AtomicBool,
 }
 
-impl Feeder {
+impl IngestWorker {
     pub(crate) fn start(
         ingest: &Arc<Ingest>,
         vhost: Name,
@@ -71,7 +71,7 @@ impl Feeder {
     }
 
     /// Whether this feeder belongs to the shard's leadership. This is always true on a single node.
-    pub(crate) fn serves(&self, shard: &ShardDriver) -> bool {
+    pub(crate) fn belongs_to(&self, shard: &ShardDriver) -> bool {
         self.leader
             .as_ref()
             .is_none_or(|leader| std::ptr::eq(&raw const *leader.shard, shard))
@@ -125,13 +125,16 @@ impl Feeder {
     fn lead(&self, ingest: &Ingest, leader: &Arc<Leader>) {
         let shard = &leader.shard;
         let mut last_attempt = None;
-        while !leader.is_over() && ingest.has_collections(shard) {
+        while !leader.has_ended() && ingest.has_collections(shard) {
             // A fetch attempt exists while a lost file is being refilled from other nodes.
             let attempt = leader.fetch_attempt();
             if attempt.is_some() && attempt != last_attempt {
                 // The file has been replaced, so every collection must be opened again.
-                self.writers.lock().values_mut().for_each(Writer::reopen);
-                leader.forget_opened();
+                self.writers
+                    .lock()
+                    .values_mut()
+                    .for_each(Writer::invalidate_cursor);
+                leader.clear_open_collections();
             } else if attempt.is_some() && leader.finish_fetch() {
                 ingest.progress.notify_waiters();
             }
@@ -148,7 +151,7 @@ impl Feeder {
         let mut feeders = ingest.feeders.lock();
         if feeders
             .get(&shard.name)
-            .is_some_and(|feeder| feeder.serves(shard))
+            .is_some_and(|feeder| feeder.belongs_to(shard))
         {
             feeders.remove(&shard.name);
         }
@@ -204,8 +207,11 @@ impl Feeder {
                 rules: &Rules::new(rules.get(first..end).unwrap_or_default(), name),
                 flaws: &self.flaws,
             };
-            let result = writers.entry(backlog.id).or_default().turn(&target);
-            if leader.is_some_and(Leader::is_over) {
+            let result = writers
+                .entry(backlog.id)
+                .or_default()
+                .write_batches(&target);
+            if leader.is_some_and(Leader::has_ended) {
                 return false;
             }
             has_more |= result == Ok(true);
@@ -264,7 +270,7 @@ impl Feeder {
         self.flaws.lock().clear();
 
         let remove_catalog_entry = || {
-            changes::change(&ingest.node, &Name::from("menzil"), |draft| {
+            changes::change_catalog(&ingest.node, &Name::from("menzil"), |draft| {
                 Ok(draft.catalog.deleted_collections.remove([vhost]))
             })
         };

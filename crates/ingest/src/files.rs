@@ -23,7 +23,7 @@ use crate::{identity, sqlite_directory};
 const START_BYTES_MAX: u64 = 64 << 20;
 
 /// The SQLite files of a data directory.
-pub struct Files {
+pub struct CollectionFiles {
     data_dir: PathBuf,
     store: Store,
     /// Whether the directory belongs to a member of a cluster.
@@ -48,7 +48,7 @@ pub struct Problem {
     file: CollectionFile,
 }
 
-impl Files {
+impl CollectionFiles {
     /// Opens the files without changing them. `vhosts` has the backlogs of each virtual host in the
     /// journal.
     pub fn open(
@@ -130,7 +130,7 @@ impl Files {
 
         if self.is_member {
             for problem in problems.drain(..) {
-                fetch_again(&problem.file, &problem.text)?;
+                discard_for_refetch(&problem.file, &problem.text)?;
             }
         }
         // A full disk must not prevent the start.
@@ -143,7 +143,9 @@ impl Files {
 
     /// Lists the intact files in the inventory, and deletes the empty files that are not needed.
     fn update_inventory(&self, intact: &[CollectionFile]) -> Result<(), Error> {
-        intact.iter().try_for_each(CollectionFile::list)?;
+        intact
+            .iter()
+            .try_for_each(CollectionFile::record_in_inventory)?;
         if !self.needed.is_empty() {
             self.store.store_inventory()?;
         }
@@ -220,7 +222,7 @@ pub fn open_store(node: &Node) -> Result<Store, String> {
     let data_dir = &node.settings.data_dir;
     let url = &node.settings.ingest_url;
     if !url.is_empty() {
-        let store = Store::postgres_as(url, identity::load(data_dir)?);
+        let store = Store::postgres_with_identity(url, identity::load(data_dir)?);
         return store.map_err(|error| format!("ingest_url: {error}"));
     }
 
@@ -230,7 +232,7 @@ pub fn open_store(node: &Node) -> Result<Store, String> {
         .shards
         .all()
         .map(|shard| (shard.name.clone(), shard.inspect(Shard::backlogs)));
-    let files = Files::open(data_dir, node.cluster.is_some(), vhosts).map_err(failed)?;
+    let files = CollectionFiles::open(data_dir, node.cluster.is_some(), vhosts).map_err(failed)?;
     let problems = files.prepare().map_err(failed)?;
     if problems.is_empty() {
         return Ok(files.store);
@@ -244,12 +246,12 @@ pub fn open_store(node: &Node) -> Result<Store, String> {
 }
 
 /// Discards a member's lost file, so that its documents are fetched from other nodes.
-pub(crate) fn fetch_again(file: &CollectionFile, reason: &str) -> Result<(), Error> {
+pub(crate) fn discard_for_refetch(file: &CollectionFile, reason: &str) -> Result<(), Error> {
     log::warn(
         "a file of collections is lost; fetching its documents from other nodes",
         &[("why", &reason)],
     );
-    file.fetch_again()
+    file.quarantine_for_refetch()
 }
 
 fn warn(error: &Error) {

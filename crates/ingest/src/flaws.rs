@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use menzil_base::config::IngestRule;
-use menzil_documents::document::description::Flaw;
-use menzil_documents::series::Skipped;
+use menzil_documents::document::description::PayloadWarning;
+use menzil_documents::series::SkippedReadings;
 
 use crate::rules::Rules;
 
@@ -21,22 +21,22 @@ const EXAMPLE_CHARS_MAX: usize = 200;
 #[derive(Clone, Default)]
 pub struct Flaws {
     /// Payloads that are not JSON.
-    pub not_json: Tally,
+    pub not_json: FlawCounter,
     /// Whether the collection seems to be meant for JSON.
     pub expects_json: bool,
     /// Documents whose time field is missing or invalid, so that their arrival time is used.
-    pub times: Tally,
+    pub invalid_times: FlawCounter,
     /// Arrays that were too long to be split.
-    pub not_split: Tally,
+    pub unsplit_arrays: FlawCounter,
     /// Readings that belong to no series, because of a limit.
-    pub skipped: Tally,
+    pub skipped_readings: FlawCounter,
     /// The rules under which the recent flaws occurred.
     pub rules: Vec<IngestRule>,
 }
 
 /// The occurrences of one kind of flaw.
 #[derive(Clone, Default)]
-pub struct Tally {
+pub struct FlawCounter {
     /// The number of all occurrences.
     pub total: u64,
     /// Some recent topics.
@@ -50,12 +50,12 @@ impl Flaws {
     pub(crate) fn set_rules(&mut self, rules: &Rules) {
         if !rules.iter().eq(&self.rules) {
             self.rules = rules.iter().cloned().collect();
-            self.expects_json = self.rules.iter().any(IngestRule::describes_readings);
+            self.expects_json = self.rules.iter().any(IngestRule::has_sensor_options);
             for tally in [
                 &mut self.not_json,
-                &mut self.times,
-                &mut self.not_split,
-                &mut self.skipped,
+                &mut self.invalid_times,
+                &mut self.unsplit_arrays,
+                &mut self.skipped_readings,
             ] {
                 tally.recent = None;
             }
@@ -63,16 +63,20 @@ impl Flaws {
     }
 
     /// Adds the flaws of `count` documents, each with its topic.
-    pub(crate) fn add<'a>(&mut self, count: usize, flaws: impl Iterator<Item = (Flaw, &'a str)>) {
+    pub(crate) fn add<'a>(
+        &mut self,
+        count: usize,
+        flaws: impl Iterator<Item = (PayloadWarning, &'a str)>,
+    ) {
         let mut plain_payloads = 0;
         for (flaw, topic) in flaws {
-            if flaw == Flaw::NotJson {
+            if flaw == PayloadWarning::NotJson {
                 plain_payloads += 1;
             }
             let tally = match flaw {
-                Flaw::NotJson | Flaw::BrokenJson => &mut self.not_json,
-                Flaw::Time => &mut self.times,
-                Flaw::NotSplit => &mut self.not_split,
+                PayloadWarning::NotJson | PayloadWarning::InvalidJson => &mut self.not_json,
+                PayloadWarning::NoUsableTime => &mut self.invalid_times,
+                PayloadWarning::ArrayTooLong => &mut self.unsplit_arrays,
             };
             tally.add(1, [topic]);
         }
@@ -80,15 +84,15 @@ impl Flaws {
         self.expects_json |= plain_payloads < count;
     }
 
-    pub(crate) fn add_skipped(&mut self, skipped: &Skipped) {
+    pub(crate) fn add_skipped(&mut self, skipped: &SkippedReadings) {
         if skipped.readings > 0 {
-            self.skipped
+            self.skipped_readings
                 .add(skipped.readings, skipped.topics.iter().map(String::as_str));
         }
     }
 }
 
-impl Tally {
+impl FlawCounter {
     /// Returns the number of recent occurrences, as defined by `RECENT`.
     pub fn recent(&self) -> u64 {
         self.recent

@@ -51,12 +51,12 @@ impl Ingest {
             // Confirm the leadership with a commit, because a former leader does not know what its
             // successor has acknowledged.
             if !is_leader {
-                is_leader = self.node.log.sync(&shard.marks).await.is_ok();
+                is_leader = self.node.log.sync(&shard.commit_progress).await.is_ok();
             }
             loop {
                 // Subscribe before checking, so that no notification is missed.
                 let progress = self.progress.notified();
-                if self.lag(shard, &targets).is_none() || shard.marks.is_over() {
+                if self.lag(shard, &targets).is_none() || shard.commit_progress.has_ended() {
                     return;
                 }
                 if let Some(feeder) = self.feeder(shard) {
@@ -71,7 +71,7 @@ impl Ingest {
             .node
             .until_stopped(tokio::time::timeout(timeout, wait))
             .await;
-        if !is_leader || shard.marks.is_over() {
+        if !is_leader || shard.commit_progress.has_ended() {
             return Err(Lag {
                 messages: 0,
                 error: Some(not_leader().to_string()),

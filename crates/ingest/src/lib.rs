@@ -43,7 +43,7 @@ use tokio::sync::Notify;
 pub use lag::Lag;
 
 use cluster::Leader;
-use feeder::Feeder;
+use feeder::IngestWorker;
 
 // These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
@@ -61,7 +61,7 @@ pub struct Ingest {
     node: Arc<Node>,
     store: Store,
     /// The feeder of each virtual host. A feeder removes itself when it has nothing left to do.
-    feeders: Mutex<BTreeMap<Name, Arc<Feeder>>>,
+    feeders: Mutex<BTreeMap<Name, Arc<IngestWorker>>>,
     /// Notified when a feeder has written, opened or deleted something.
     progress: Notify,
     /// Whether feeders may use the journal. A feeder holds the read lock while it does.
@@ -120,7 +120,7 @@ impl Ingest {
         tokio::spawn(cluster::sweep::run(Arc::clone(&self)));
         if self.store.is_sqlite() {
             tokio::spawn(monitor::run(Arc::clone(&self)));
-            tokio::spawn(monitor::check(Arc::clone(&self)));
+            tokio::spawn(monitor::run_integrity_checks(Arc::clone(&self)));
         }
         loop {
             let ingest = Arc::clone(&self);
@@ -149,7 +149,7 @@ impl Ingest {
         for vhost in deleted.chain(current) {
             let mut feeders = self.feeders.lock();
             if !feeders.contains_key(&vhost) && self.needs_feeder(&vhost) {
-                feeders.insert(vhost.clone(), Feeder::start(self, vhost, None));
+                feeders.insert(vhost.clone(), IngestWorker::start(self, vhost, None));
             }
         }
     }
@@ -157,13 +157,13 @@ impl Ingest {
     /// Starts a feeder for a shard that this node leads, replacing any feeder from an earlier
     /// period of leadership.
     fn start_leader_feeder(self: &Arc<Self>, shard: Arc<ShardDriver>) {
-        cluster::approve_if_empty(&self.node, &shard);
-        let is_over = shard.marks.is_over() || *self.node.stopping.borrow();
+        cluster::approve_voters_if_empty(&self.node, &shard);
+        let is_over = shard.commit_progress.has_ended() || *self.node.stopping.borrow();
         if !is_over && self.feeder(&shard).is_none() && self.has_collections(&shard) {
             let vhost = shard.name.clone();
             let leader = Leader::new(self, shard);
             let mut feeders = self.feeders.lock();
-            feeders.insert(vhost.clone(), Feeder::start(self, vhost, leader));
+            feeders.insert(vhost.clone(), IngestWorker::start(self, vhost, leader));
         }
     }
 
@@ -179,7 +179,7 @@ impl Ingest {
     fn leader(&self, shard: &ShardDriver) -> Result<Option<Arc<Leader>>, Error> {
         match self.feeder(shard).and_then(|feeder| feeder.leader.clone()) {
             Some(leader) => leader.check_prepared().map(|()| Some(leader)),
-            None if shard.marks.is_over() => Err(cluster::not_leader()),
+            None if shard.commit_progress.has_ended() => Err(cluster::not_leader()),
             None if self.node.cluster.is_some() && self.has_collections(shard) => {
                 Err(cluster::not_prepared())
             }
@@ -199,11 +199,11 @@ impl Ingest {
         catalog.deleted_collections.get([vhost]).is_some()
     }
 
-    fn feeder(&self, shard: &ShardDriver) -> Option<Arc<Feeder>> {
+    fn feeder(&self, shard: &ShardDriver) -> Option<Arc<IngestWorker>> {
         let feeders = self.feeders.lock();
         feeders
             .get(&shard.name)
-            .filter(|feeder| feeder.serves(shard))
+            .filter(|feeder| feeder.belongs_to(shard))
             .cloned()
     }
 
@@ -242,7 +242,7 @@ impl Ingest {
         Ok(match (self.leader(shard)?, &self.node.cluster) {
             (Some(leader), _) => Arc::clone(&leader.sink),
             (None, Some(cluster)) => {
-                let fence = cluster::fence(&self.node, cluster, &shard.marks);
+                let fence = cluster::fence(&self.node, cluster, &shard.commit_progress);
                 self.store.fenced_sink(&vhost, fence)
             }
             (None, None) => self.store.sink(&vhost),
@@ -331,11 +331,11 @@ impl Ingest {
 
         self.with_journal(|| {
             shard.delete_backlog(&self.node, name);
-            self.node.log.sync_blocking(&shard.marks)
+            self.node.log.sync_blocking(&shard.commit_progress)
         })?
         .map_err(|error| Error::Unavailable(error.to_string()))?;
         if let Some(leader) = leader {
-            leader.deleted(name);
+            leader.notify_deleted(name);
             sink.drop_collection(name)?;
         }
         Ok(())

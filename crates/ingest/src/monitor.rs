@@ -34,7 +34,7 @@ struct Monitor {
 pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
     let node = &ingest.node;
     let mut monitor = Monitor::default();
-    while let Some(_round) = node.next_round(PAUSE).await {
+    while let Some(_round) = node.wait_for_next_run(PAUSE).await {
         let mut has_more = ingest.store.has_listed_files();
         while has_more {
             let ingest = Arc::clone(&ingest);
@@ -46,16 +46,16 @@ pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
 }
 
 /// Reads all files periodically to find damage. Returns `None` when the server stops.
-pub(crate) async fn check(ingest: Arc<Ingest>) -> Option<()> {
+pub(crate) async fn run_integrity_checks(ingest: Arc<Ingest>) -> Option<()> {
     let node = &ingest.node;
     let mut pause = FIRST_CHECK_AFTER;
-    while let Some(_round) = node.next_round(pause).await {
+    while let Some(_round) = node.wait_for_next_run(pause).await {
         let began = Instant::now();
         for vhost in node.vhost_names() {
             if let Some(file) = ingest.file(&vhost) {
                 // The result can be ignored: the file records any damage, which `run` then handles.
                 let _ = node
-                    .until_stopped(spawn_blocking(move || file.check()))
+                    .until_stopped(spawn_blocking(move || file.check_integrity()))
                     .await?;
             }
         }
@@ -72,7 +72,7 @@ impl Monitor {
     /// once.
     fn round(&mut self, ingest: &Ingest) -> bool {
         let mut has_more = false;
-        let is_disk_low = ingest.node.alarms.is_disk_raised();
+        let is_disk_low = ingest.node.alarms.has_disk_alarm();
         self.failures
             .retain(|_, failed_at| failed_at.elapsed() < RETRY_AFTER);
         for (vhost, file) in ingest.files() {
@@ -81,7 +81,9 @@ impl Monitor {
             }
             let shrunk = file.shrink(is_disk_low);
             let outcome = match file.damage() {
-                Some(damage) if ingest.node.cluster.is_some() => files::fetch_again(&file, &damage),
+                Some(damage) if ingest.node.cluster.is_some() => {
+                    files::discard_for_refetch(&file, &damage)
+                }
                 Some(damage) => {
                     self.report(vhost, &damage);
                     continue;

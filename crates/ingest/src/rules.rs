@@ -6,9 +6,9 @@
 use std::borrow::Cow;
 
 use menzil_base::config::IngestRule;
-use menzil_base::json_table::json_of_value;
+use menzil_base::json_table::value_to_json;
 use menzil_core::{Receipt, TopicNotes, matches, mqtt_properties_as_amqp};
-use menzil_documents::document::description::{Arrival, Description, Flaw};
+use menzil_documents::document::description::{DocumentMapping, IncomingMessage, PayloadWarning};
 use menzil_documents::document::{Row, Source};
 use menzil_documents::series::Settings;
 use menzil_model::{Message, Properties, TopicLevels, Value, text_of};
@@ -24,7 +24,7 @@ pub struct Rules {
 /// An ingest rule, with the parsed form of the settings that shape documents.
 struct Rule {
     config: IngestRule,
-    description: Description,
+    description: DocumentMapping,
 }
 
 /// An entry of a backlog.
@@ -33,15 +33,15 @@ pub(crate) struct Entry<'a> {
     /// When the message arrived, and whether a rule matched it by its MQTT topic name.
     pub(crate) receipt: Receipt,
     /// Whether a payload that is an array becomes one document for each element.
-    pub(crate) is_split: bool,
+    pub(crate) splits_arrays: bool,
     pub(crate) message: &'a Message,
 }
 
 impl Rule {
     fn new(config: &IngestRule) -> Self {
-        let description = Description {
+        let description = DocumentMapping {
             time_field: config.time_field.clone(),
-            levels: config
+            topic_levels: config
                 .topic_levels
                 .as_ref()
                 .and_then(|text| text.parse().ok()),
@@ -72,8 +72,8 @@ impl Rule {
     }
 
     fn levels<'a>(&'a self, topic: &'a str, separator: char) -> Vec<(&'a str, &'a str)> {
-        match &self.description.levels {
-            Some(levels) => levels.of(topic, separator),
+        match &self.description.topic_levels {
+            Some(levels) => levels.extract(topic, separator),
             None => Vec::new(),
         }
     }
@@ -113,7 +113,12 @@ impl Rules {
     pub fn level_names(&self) -> Vec<&str> {
         let mut names = Vec::new();
         for rule in &self.rules {
-            for name in rule.description.levels.iter().flat_map(TopicLevels::names) {
+            for name in rule
+                .description
+                .topic_levels
+                .iter()
+                .flat_map(TopicLevels::names)
+            {
                 if !names.contains(&name) {
                     names.push(name);
                 }
@@ -124,7 +129,7 @@ impl Rules {
 
     /// Returns the name and value of each named level in a series' topic name or routing key. If no
     /// rule matches, the first rule that names levels is used.
-    pub fn levels<'a>(&'a self, topic: &'a str) -> Vec<(&'a str, &'a str)> {
+    pub fn named_levels<'a>(&'a self, topic: &'a str) -> Vec<(&'a str, &'a str)> {
         if let Some(rule) = self.rule_for_topic(topic.as_bytes()) {
             return rule.levels(topic, '/');
         }
@@ -134,12 +139,12 @@ impl Rules {
         }
         self.rules
             .iter()
-            .find(|rule| rule.description.levels.is_some())
+            .find(|rule| rule.description.topic_levels.is_some())
             .map_or_else(Vec::new, |rule| rule.levels(topic, '/'))
     }
 
     /// Whether an MQTT topic filter selects a series. The dots of a routing key count as slashes.
-    pub fn selects(&self, filter: &str, topic: &str) -> bool {
+    pub fn filter_matches_series(&self, filter: &str, topic: &str) -> bool {
         if matches(filter.as_bytes(), topic.as_bytes()) {
             return true;
         }
@@ -163,12 +168,12 @@ impl Rules {
 
     /// Appends the rows of an entry to `rows`, with ids that start at `id`. Problems with the
     /// payload are appended to `flaws`.
-    pub(crate) fn rows(
+    pub(crate) fn append_rows(
         &self,
         id: u64,
         entry: Entry<'_>,
         rows: &mut Vec<Row>,
-        flaws: &mut Vec<Flaw>,
+        flaws: &mut Vec<PayloadWarning>,
     ) {
         let Entry {
             receipt, message, ..
@@ -203,16 +208,16 @@ impl Rules {
             Some(_) | None => headers(message.properties()),
         });
 
-        let arrival = Arrival {
+        let arrival = IncomingMessage {
             received_at: receipt.received_at,
             source,
             payload: menzil_core::plain_body(message.properties(), &payload),
             headers: headers.as_deref(),
-            splits: entry.is_split,
+            splits_arrays: entry.splits_arrays,
         };
         match rule {
-            Some(rule) => rule.description.rows(id, arrival, rows, flaws),
-            None => Description::default().rows(id, arrival, rows, flaws),
+            Some(rule) => rule.description.append_rows(id, arrival, rows, flaws),
+            None => DocumentMapping::default().append_rows(id, arrival, rows, flaws),
         }
     }
 
@@ -273,6 +278,6 @@ fn headers(stored: &[u8]) -> String {
         .chain(numbers)
         .filter_map(|(name, value)| Some((name.to_owned(), value?)))
         .collect();
-    let headers = json_of_value(Value::Table(properties.header_fields()));
+    let headers = value_to_json(Value::Table(properties.header_fields()));
     json!({"_headers": headers, "_properties": fields}).to_string()
 }

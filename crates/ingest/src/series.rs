@@ -4,16 +4,16 @@
 //! cluster, the series of a majority must have counted it.
 //!
 //! Counting a document adds its readings to the rollups, which summarize each quarter hour, hour
-//! and day. Filling counts the documents that are already stored. After each change, `Target::send`
+//! and day. Filling counts the documents that are already stored. After each change, `Target::start_replication`
 //! has the change replicated to the other members of a cluster.
 
 use std::time::{Duration, Instant};
 
 use menzil_documents::Error;
 use menzil_documents::document::Row;
-use menzil_documents::series::{Resolution, Series, Settings, Skipped, State};
+use menzil_documents::series::{Resolution, Series, Settings, SkippedReadings, State};
 use menzil_documents::sink::{Cursor, Retention};
-use menzil_node::metadata::ingest_rules::supports_readings;
+use menzil_node::metadata::ingest_rules::supports_sensor_readings;
 
 use crate::writer::Target;
 
@@ -42,7 +42,7 @@ impl SeriesWriter {
             );
         }
         Ok(Self {
-            starts: state.as_ref().map_or(KEEP_ALL, State::starts),
+            starts: state.as_ref().map_or(KEEP_ALL, State::retention_cutoffs),
             state,
             settings: None,
         })
@@ -57,31 +57,31 @@ impl SeriesWriter {
     pub(crate) fn configure(&mut self, target: &Target<'_>) -> Result<(), Error> {
         let mut settings = target.rules.series_settings();
         // Series stay off until the feature level supports them.
-        if settings.is_some() && !supports_readings(&target.ingest.node.catalog.read()) {
+        if settings.is_some() && !supports_sensor_readings(&target.ingest.node.catalog.read()) {
             settings = None;
         }
         if settings != self.settings
             && let Some(new) = &settings
         {
             self.state = Some(target.series()?.configure(new)?);
-            target.send();
+            target.start_replication();
         }
         self.settings = settings;
         Ok(())
     }
 
     /// Whether documents up to the cursor are still to be counted.
-    pub(crate) fn is_filling(&self, cursor: Cursor) -> bool {
+    pub(crate) fn is_backfilling(&self, cursor: Cursor) -> bool {
         self.settings.is_some() && self.counted_id() < cursor.last_id
     }
 
     /// Counts stored documents for a while.
-    pub(crate) fn fill(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<(), Error> {
+    pub(crate) fn backfill(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<(), Error> {
         let began = Instant::now();
-        while self.is_filling(cursor) && began.elapsed() < FILL_TIME {
-            let (state, skipped) = target.series()?.fill(cursor.last_id)?;
+        while self.is_backfilling(cursor) && began.elapsed() < FILL_TIME {
+            let (state, skipped) = target.series()?.backfill(cursor.last_id)?;
             self.record_progress(target, state, &skipped);
-            target.send();
+            target.start_replication();
         }
         Ok(())
     }
@@ -121,11 +121,11 @@ impl SeriesWriter {
         let is_change = self.state.is_some() && starts != self.starts;
         let can_expire = self.state.is_some() && starts != KEEP_ALL;
         if is_change || can_expire {
-            deleted += series.trim(starts)?;
+            deleted += series.trim_rollups(starts)?;
             self.starts = starts;
         }
         if deleted > 0 || is_change {
-            target.send();
+            target.start_replication();
         }
         Ok(deleted > 0)
     }
@@ -134,7 +134,7 @@ impl SeriesWriter {
     fn deletable_id(&self, target: &Target<'_>) -> u64 {
         let local_id = self.counted_id();
         let majority_id = match target.leader {
-            Some(leader) => leader.counted_by_majority(target.backlog, local_id),
+            Some(leader) => leader.majority_counted_id(target.backlog, local_id),
             None => local_id,
         };
         if majority_id < local_id {
@@ -157,12 +157,12 @@ impl SeriesWriter {
                 Resolution::Day => rule.day_max_age_seconds,
             });
             max_age.map_or(0, |seconds| {
-                resolution.start(target.time_before(seconds).cast_signed())
+                resolution.period_start(target.time_before(seconds).cast_signed())
             })
         })
     }
 
-    fn record_progress(&mut self, target: &Target<'_>, state: State, skipped: &Skipped) {
+    fn record_progress(&mut self, target: &Target<'_>, state: State, skipped: &SkippedReadings) {
         self.state = Some(state);
         target.with_flaws(|flaws| flaws.add_skipped(skipped));
     }

@@ -60,7 +60,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     /// Stores some batches, if there are any. Returns whether more is to be done at once.
-    pub(crate) fn turn(&mut self, target: &Target<'_>) -> Result<bool, Error> {
+    pub(crate) fn write_batches(&mut self, target: &Target<'_>) -> Result<bool, Error> {
         let mut cursor = match self.cursor.take() {
             Some(cursor) => cursor,
             None => self.open(target)?,
@@ -72,14 +72,14 @@ impl Writer {
         if self.trimmed_at.is_none_or(|at| at.elapsed() >= TRIM_EVERY) {
             self.trim(target)?;
         }
-        if self.series.is_filling(cursor) {
-            self.series.fill(target, cursor)?;
+        if self.series.is_backfilling(cursor) {
+            self.series.backfill(target, cursor)?;
             self.trim(target)?;
         }
 
         // While the series are being filled from stored documents, store few new ones, so that the
         // filling catches up.
-        let batches = if self.series.is_filling(cursor) {
+        let batches = if self.series.is_backfilling(cursor) {
             1
         } else {
             BATCHES_MAX
@@ -98,7 +98,7 @@ impl Writer {
             has_more = batch.has_more;
         }
         self.cursor = Some(cursor);
-        Ok(has_more || self.trimmed_at.is_none() || self.series.is_filling(cursor))
+        Ok(has_more || self.trimmed_at.is_none() || self.series.is_backfilling(cursor))
     }
 
     /// Stores a batch while another thread reads and converts the next one.
@@ -118,7 +118,7 @@ impl Writer {
     }
 
     /// Makes the next turn read the sink's cursor again.
-    pub(crate) fn reopen(&mut self) {
+    pub(crate) fn invalidate_cursor(&mut self) {
         self.cursor = None;
     }
 
@@ -232,9 +232,9 @@ impl Target<'_> {
     }
 
     /// Starts replicating the collection's changes to the other members of a cluster.
-    pub(crate) fn send(&self) {
+    pub(crate) fn start_replication(&self) {
         if let Some(leader) = self.leader {
-            leader.send(&self.backlog.collection);
+            leader.notify_changed(&self.backlog.collection);
         }
     }
 
@@ -254,11 +254,11 @@ impl Target<'_> {
     /// Returns the time `seconds` ago, in milliseconds since 1970.
     pub(crate) fn time_before(&self, seconds: u64) -> u64 {
         let node = &self.ingest.node;
-        let now = match self.shard.marks.leadership() {
+        let now = match self.shard.commit_progress.leadership() {
             Some(leadership) => self
                 .shard
                 .now_ms(node)
-                .saturating_sub(leadership.clock_lead_ms),
+                .saturating_sub(leadership.clock_ahead_ms),
             None => node.clock.to_calendar_ms(node.clock.now_ms()),
         };
         now.saturating_sub(seconds.saturating_mul(1000))

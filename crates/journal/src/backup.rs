@@ -9,7 +9,7 @@
 //! Journal::backup → Sender ── chunks ──► Receiver → backup directory ── restore ──► data directory
 //! ```
 //!
-//! A continuous backup reads the same files through a `Base` and a `Tail`, and a download writes
+//! A continuous backup reads the same files through a `BaseBackup` and a `LogTail`, and a download writes
 //! them into a backup directory.
 
 mod chunk;
@@ -36,8 +36,8 @@ use crate::error::OpenError;
 #[doc(hidden)]
 pub use self::{
     chunk::{Chunk, is_file_name},
-    tail::{Base, Extent, Mark, Step, Tail},
-    whole::{restore_downloaded, seal},
+    tail::{BaseBackup, Extent, LogTail, TailPosition, TailStep},
+    whole::{finalize_download, restore_downloaded},
 };
 
 /// An error during a backup or a restore.

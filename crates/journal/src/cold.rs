@@ -52,7 +52,7 @@ impl<F: DiskFile> CompactedFileWriter<F> {
             self.batch.resize(to_usize(batch::HEADER_BYTES), 0);
         }
         let start = self.batch.len();
-        let offset = self.contents.end + start as u64;
+        let offset = self.contents.end_offset + start as u64;
         // The copy starts with 0 references. They are moved to it once the file is complete.
         self.batch.extend_from_slice(&header.encode(0));
         self.batch.extend_from_slice(payload);
@@ -61,7 +61,11 @@ impl<F: DiskFile> CompactedFileWriter<F> {
         record::write_header_checksum(record, offset, self.segment.salt);
         self.classes.insert(header.class);
         self.records += 1;
-        let run = self.contents.runs.entry(header.position.shard).or_default();
+        let run = self
+            .contents
+            .shards
+            .entry(header.position.shard)
+            .or_default();
         run.push_nonconsecutive_record(header.position.index, to_u32(to_usize(offset)), size, 0);
         Ok(())
     }
@@ -77,20 +81,22 @@ impl<F: DiskFile> CompactedFileWriter<F> {
             salt: self.segment.salt,
             segment: self.segment.id,
             number: self.batches,
-            previous: 0,
+            previous_segment: 0,
             length: to_u32(self.batch.len()),
-            count: self.records,
-            offset: self.contents.end,
+            record_count: self.records,
+            offset: self.contents.end_offset,
             seconds: 0,
-            fills_page: false,
+            is_page_padded: false,
         };
         write_field(&mut self.batch, 0, &header.encode());
         let length = round_up_to_sector(self.batch.len() as u64);
         self.batch.resize(to_usize(length), 0);
-        self.segment.file.write_at(&self.batch, self.contents.end)?;
-        self.contents.end += length;
-        self.contents.first_number = 1;
-        self.contents.last_number = self.batches;
+        self.segment
+            .file
+            .write_at(&self.batch, self.contents.end_offset)?;
+        self.contents.end_offset += length;
+        self.contents.first_batch = 1;
+        self.contents.last_batch = self.batches;
         self.batch.clear();
         self.records = 0;
         self.classes = RecordClassSet::default();
@@ -116,8 +122,8 @@ pub(crate) fn create_compacted_file<D: Disk>(
         id,
         salt: disk.entropy(),
         length: 0,
-        fresh: false,
-        cold: true,
+        is_newly_allocated: false,
+        is_cold: true,
     };
     let segment = Segment {
         id,
@@ -128,7 +134,7 @@ pub(crate) fn create_compacted_file<D: Disk>(
     let cold = CompactedFileWriter {
         segment,
         contents: FileIndex {
-            end: segment::HEADER_BYTES,
+            end_offset: segment::HEADER_BYTES,
             ..FileIndex::default()
         },
         batch: Vec::new(),

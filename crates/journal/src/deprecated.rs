@@ -1,5 +1,7 @@
 //! Former names of public items, which released code still uses.
 
+use menzil_model::ShardId;
+
 use crate::damage::Damage;
 use crate::disk::Disk;
 use crate::error::StorageError;
@@ -14,7 +16,22 @@ pub fn remains<D: Disk>(disk: &D, damage: &Damage) -> Option<Vec<u8>> {
     damaged_payload(disk, damage)
 }
 
+#[deprecated(note = "use `ShardIndexes`")]
+pub type Marks = crate::ShardIndexes;
+
 impl<D: Disk> Journal<D> {
+    #[deprecated(note = "use `restore_references`")]
+    #[doc(hidden)]
+    pub fn need(&self, shard: ShardId, first: u64, count: u64, references: u32) -> u64 {
+        self.restore_references(shard, first, count, references)
+    }
+
+    #[deprecated(note = "use `finish_restoring_references`")]
+    #[doc(hidden)]
+    pub fn needs_known(&self) {
+        self.finish_restoring_references();
+    }
+
     #[deprecated(note = "use `reclaim_step`")]
     #[doc(hidden)]
     pub fn evacuate_step(&self) -> Result<Option<Reclaimed>, StorageError> {

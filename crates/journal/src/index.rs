@@ -102,7 +102,7 @@ pub(crate) struct RecordLocation<F> {
     pub(crate) extent: Range<u64>,
     /// The last record index known to start in `extent`. All records between the requested one and
     /// this one start there too.
-    pub(crate) last: u64,
+    pub(crate) last_index: u64,
 }
 
 /// A copy of a record whose references must move to the copy in a cold (compacted) file.
@@ -130,7 +130,7 @@ impl<F> LocationIndex<F> {
     /// Adds a segment or cold (compacted) file and its records to the index.
     pub(crate) fn add_file(&mut self, segment: Segment<F>, contents: FileIndex, kind: FileKind) {
         let id = segment.id;
-        for (shard, run) in &contents.runs {
+        for (shard, run) in &contents.shards {
             self.shards
                 .entry(*shard)
                 .or_default()
@@ -146,7 +146,7 @@ impl<F> LocationIndex<F> {
         if kind != FileKind::Open {
             entry
                 .contents
-                .runs
+                .shards
                 .values_mut()
                 .for_each(ShardRecords::finish_and_shrink);
         }
@@ -167,17 +167,17 @@ impl<F> LocationIndex<F> {
         let entry = self.files.entry(segment.id).or_insert_with(|| FileEntry {
             segment: segment.clone(),
             contents: FileIndex {
-                first_number: number,
-                previous,
+                first_batch: number,
+                previous_segment: previous,
                 ..FileIndex::default()
             },
             kind: FileKind::Open,
             is_compaction_target: false,
         });
-        entry.contents.end = end;
-        entry.contents.last_number = number;
+        entry.contents.end_offset = end;
+        entry.contents.last_batch = number;
         for (shard, batch) in runs {
-            let run = entry.contents.runs.entry(shard).or_default();
+            let run = entry.contents.shards.entry(shard).or_default();
             if run.is_empty() {
                 let shard_files = self.shards.entry(shard).or_default();
                 shard_files.add(segment.id, batch.first, FileKind::Open);
@@ -191,7 +191,7 @@ impl<F> LocationIndex<F> {
             entry.kind = FileKind::Sealed;
             entry
                 .contents
-                .runs
+                .shards
                 .values_mut()
                 .for_each(ShardRecords::finish_and_shrink);
         }
@@ -231,10 +231,10 @@ impl<F> LocationIndex<F> {
             // Apply to the cold files whatever could not be applied to a segment.
             for (index, count) in missed.drain(..) {
                 unknown += u64::from(match change.direction {
-                    ReferenceDirection::Down => {
+                    ReferenceDirection::Decrement => {
                         self.release_refs_in_compacted_files(change.shard, index, count)
                     }
-                    ReferenceDirection::Up => {
+                    ReferenceDirection::Increment => {
                         self.retain_refs_in_compacted_files(change.shard, index, count)
                     }
                 });
@@ -260,10 +260,10 @@ impl<F> LocationIndex<F> {
         let mut next = first;
         for file in shard_files.segments_in_range(first, last) {
             let entry = self.files.get_mut(&file);
-            let run = entry.and_then(|entry| entry.contents.runs.get_mut(&shard));
+            let run = entry.and_then(|entry| entry.contents.shards.get_mut(&shard));
             // A checkpoint has freed the shard's records in this segment. Any that are still needed
             // are in cold (compacted) files.
-            let Some(run) = run.filter(|run| !run.free) else {
+            let Some(run) = run.filter(|run| !run.is_unneeded) else {
                 continue;
             };
             if next < run.first {
@@ -321,7 +321,7 @@ impl<F> LocationIndex<F> {
             return Vec::new();
         };
         let mut duplicates = Vec::new();
-        for (&shard, run) in &entry.contents.runs {
+        for (&shard, run) in &entry.contents.shards {
             let Some(shard_files) = self.shards.get(&shard) else {
                 continue;
             };
@@ -383,9 +383,11 @@ impl<F> LocationIndex<F> {
     /// shard's records in them is referenced or comes after `index`.
     pub(crate) fn unneeded_files(&self, shard: ShardId, index: u64) -> Vec<u64> {
         let unneeded = |entry: &&FileEntry<F>| {
-            let run = entry.contents.runs.get(&shard);
+            let run = entry.contents.shards.get(&shard);
             entry.is_immutable()
-                && run.is_some_and(|run| !run.free && self.are_records_unneeded(shard, run, index))
+                && run.is_some_and(|run| {
+                    !run.is_unneeded && self.are_records_unneeded(shard, run, index)
+                })
         };
         self.files
             .values()
@@ -409,7 +411,7 @@ impl<F> LocationIndex<F> {
                     "a freed run has no live records"
                 );
                 run.references.shrink_to_fit();
-                run.free = true;
+                run.is_unneeded = true;
             }
         }
     }
@@ -418,9 +420,9 @@ impl<F> LocationIndex<F> {
     pub(crate) fn unneeded_bytes(&self, index: impl Fn(ShardId) -> u64) -> u64 {
         let is_unneeded = |entry: &&FileEntry<F>| {
             let is_run_unneeded = |(shard, run): (&ShardId, &ShardRecords)| {
-                run.free || self.are_records_unneeded(*shard, run, index(*shard))
+                run.is_unneeded || self.are_records_unneeded(*shard, run, index(*shard))
             };
-            entry.is_immutable() && entry.contents.runs.iter().all(is_run_unneeded)
+            entry.is_immutable() && entry.contents.shards.iter().all(is_run_unneeded)
         };
         self.files
             .values()
@@ -467,17 +469,17 @@ impl<F> LocationIndex<F> {
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.files
             .values()
-            .flat_map(|entry| entry.contents.runs.values())
+            .flat_map(|entry| entry.contents.shards.values())
             .map(|run| {
-                let points = run.points.capacity() * size_of::<contents::SparseIndexEntry>();
-                (points + run.deltas.capacity()) as u64 + run.references.memory_bytes()
+                let points = run.sparse_index.capacity() * size_of::<contents::SparseIndexEntry>();
+                (points + run.index_deltas.capacity()) as u64 + run.references.memory_bytes()
             })
             .sum()
     }
 
     fn remove(&mut self, file: u64) -> Option<FileEntry<F>> {
         let entry = self.files.remove(&file)?;
-        for (shard, run) in &entry.contents.runs {
+        for (shard, run) in &entry.contents.shards {
             if let Some(shard_files) = self.shards.get_mut(shard) {
                 if entry.kind == FileKind::Cold {
                     shard_files.cold.retain(|cold| *cold != file);
@@ -495,11 +497,11 @@ impl<F> LocationIndex<F> {
     }
 
     fn shard_records(&self, file: u64, shard: ShardId) -> Option<&ShardRecords> {
-        self.files.get(&file)?.contents.runs.get(&shard)
+        self.files.get(&file)?.contents.shards.get(&shard)
     }
 
     fn shard_records_mut(&mut self, file: u64, shard: ShardId) -> Option<&mut ShardRecords> {
-        self.files.get_mut(&file)?.contents.runs.get_mut(&shard)
+        self.files.get_mut(&file)?.contents.shards.get_mut(&shard)
     }
 
     /// Applies a change to the records in log segments. For each record to which it could not be
@@ -524,7 +526,7 @@ impl<F> LocationIndex<F> {
         let mut next = first;
         for file in shard_files.segments_in_range(first, last) {
             let entry = self.files.get_mut(&file);
-            let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
+            let Some(run) = entry.and_then(|entry| entry.contents.shards.get_mut(&shard)) else {
                 continue;
             };
             missed.extend((next..run.first).map(|index| (index, count)));
@@ -532,8 +534,12 @@ impl<F> LocationIndex<F> {
             let end = last.min(run.last);
             let mut missed = |index, count| missed.push((index, count));
             match direction {
-                ReferenceDirection::Down => run.release_references(next, end, count, &mut missed),
-                ReferenceDirection::Up => run.add_references_if_live(next, end, count, &mut missed),
+                ReferenceDirection::Decrement => {
+                    run.release_references(next, end, count, &mut missed)
+                }
+                ReferenceDirection::Increment => {
+                    run.add_references_if_live(next, end, count, &mut missed)
+                }
             }
             next = next.max(end.saturating_add(1));
         }
@@ -549,7 +555,7 @@ impl<F> LocationIndex<F> {
         };
         for file in &shard_files.cold {
             let entry = self.files.get_mut(file);
-            let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
+            let Some(run) = entry.and_then(|entry| entry.contents.shards.get_mut(&shard)) else {
                 continue;
             };
             if left > 0
@@ -569,7 +575,7 @@ impl<F> LocationIndex<F> {
         };
         for file in &shard_files.cold {
             let entry = self.files.get_mut(file);
-            let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
+            let Some(run) = entry.and_then(|entry| entry.contents.shards.get_mut(&shard)) else {
                 continue;
             };
             if let Some(rank) = run.ordinal_in_file(index)
@@ -598,7 +604,7 @@ impl<F> LocationIndex<F> {
             let Some(mut entry) = self.files.remove(file) else {
                 continue;
             };
-            if let Some(run) = entry.contents.runs.get_mut(&shard) {
+            if let Some(run) = entry.contents.shards.get_mut(&shard) {
                 let is_in_newer_file = |index: u64| {
                     cold.iter().take(newer_files).any(|newer| {
                         self.shard_records(*newer, shard)
@@ -643,12 +649,12 @@ impl ShardFiles {
 
 impl<F> FileEntry<F> {
     fn record_location(&self, position: Position) -> Option<RecordLocation<F>> {
-        let run = self.contents.runs.get(&position.shard)?;
-        let (extent, last) = run.byte_range_of(position.index, self.contents.end)?;
+        let run = self.contents.shards.get(&position.shard)?;
+        let (extent, last) = run.byte_range_of(position.index, self.contents.end_offset)?;
         Some(RecordLocation {
             segment: self.segment.clone(),
             extent,
-            last,
+            last_index: last,
         })
     }
 
@@ -659,14 +665,14 @@ impl<F> FileEntry<F> {
     }
 
     fn is_unneeded_by_all_shards(&self) -> bool {
-        self.is_immutable() && self.contents.runs.values().all(|run| run.free)
+        self.is_immutable() && self.contents.shards.values().all(|run| run.is_unneeded)
     }
 
     pub(crate) fn space_usage(&self) -> SegmentUse {
         SegmentUse {
             segment: self.segment.id,
             length: self.segment.length,
-            used_bytes: self.contents.end,
+            used_bytes: self.contents.end_offset,
             records: self.contents.record_count(),
             live_records: self.contents.live_record_count(),
             live_bytes: self.contents.live_bytes(),

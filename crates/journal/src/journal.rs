@@ -29,7 +29,7 @@ use std::sync::{RwLockReadGuard, RwLockWriteGuard};
 use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::append::chunks::RecordProperties;
-use crate::append::marks::{CommitProgress, Marks};
+use crate::append::marks::{CommitProgress, ShardIndexes};
 use crate::append::pending::{PendingAppends, RecordBuffer};
 use crate::append::space::{SegmentSpace, Space};
 use crate::counters::{AtomicCounters, Counters};
@@ -52,7 +52,7 @@ pub struct Journal<D: Disk> {
     pub(crate) options: Options,
     pub(crate) pending: Mutex<PendingAppends>,
     /// Wakes the writer thread, which waits with the lock of `pending`.
-    pub(crate) wake: Condvar,
+    pub(crate) writer_wakeup: Condvar,
     /// The records of the commit that is being written.
     pub(crate) in_flight: RwLock<RecordBuffer>,
     /// The reference changes of that commit, which precede those in `pending`. A thread holds this
@@ -64,21 +64,21 @@ pub struct Journal<D: Disk> {
     pub(crate) reclamation: Reclamation,
     /// Called when the journal may be able to accept publishes again, so that blocked publishers
     /// can be checked.
-    pub(crate) room_hook: OnceLock<SpaceAvailableHook>,
+    pub(crate) space_available_hook: OnceLock<SpaceAvailableHook>,
     /// The bytes of garbage that compaction must still reclaim, beyond the tolerated amount.
-    pub(crate) debt: AtomicU64,
+    pub(crate) reclamation_backlog_bytes: AtomicU64,
     /// The record index of each shard's newest checkpoint.
     pub(crate) checkpoints: Mutex<Map<ShardId, u64>>,
     /// The list of required files. No other lock is taken while this one is held.
     pub(crate) inventory: Mutex<FileInventory>,
     /// Whether the caller has restored the reference counts after opening.
-    pub(crate) needs_known: AtomicBool,
+    pub(crate) finish_restoring_references: AtomicBool,
     /// The last appended and the last committed index of each shard.
     pub(crate) marks: CommitProgress,
     /// The free space in the segments that are already allocated.
-    pub(crate) room: SegmentSpace,
-    pub(crate) counts: AtomicCounters,
-    pub(crate) offsets: sparse::RecordOffsetCache,
+    pub(crate) segment_space: SegmentSpace,
+    pub(crate) counters: AtomicCounters,
+    pub(crate) offset_cache: sparse::RecordOffsetCache,
     /// The checkpoint size in bytes for which disk space is reserved, or 0 if the caller has given
     /// no estimate.
     pub(crate) checkpoint_bytes: AtomicU64,
@@ -88,15 +88,15 @@ pub struct Journal<D: Disk> {
     pub(crate) checkpoint_estimate: AtomicU64,
     /// The bytes by which callers have raised the expected checkpoint size since the last estimate,
     /// through `admit_checkpoint_bytes` and `grow_checkpoint_reserve`.
-    pub(crate) checkpoint_added: AtomicU64,
+    pub(crate) checkpoint_added_bytes: AtomicU64,
     /// The size of the smallest file that reserves space for a checkpoint, as of the last time all
     /// of them were allocated.
-    pub(crate) checkpoint_reserved: AtomicU64,
+    pub(crate) checkpoint_reserved_bytes: AtomicU64,
     /// The observed checkpoint growth per record, in bytes.
     pub(crate) checkpoint_record_bytes: AtomicU64,
     /// The journal's total of written bytes at the last saved `ResumePoint`, from which recovery
     /// can start reading the log.
-    pub(crate) resumed_at: AtomicU64,
+    pub(crate) bytes_at_resume_point: AtomicU64,
     pub(crate) failure: OnceLock<StorageError>,
     pub(crate) report: OpenReport,
     pub(crate) warnings: Vec<String>,
@@ -137,9 +137,9 @@ impl<D: Disk> Journal<D> {
     pub fn batch(&self) -> Batch<'_> {
         Batch {
             pending: Some(lock_mutex(&self.pending)),
-            wake: &self.wake,
+            wake: &self.writer_wakeup,
             marks: &self.marks,
-            room: &self.room,
+            room: &self.segment_space,
             payload_max: self.options.record_bytes_max,
             bytes: 0,
             deferred: 0,
@@ -156,13 +156,19 @@ impl<D: Disk> Journal<D> {
         }
         if pending.commit_requested && pending.should_wake_writer() {
             drop(pending);
-            self.wake.notify_all();
+            self.writer_wakeup.notify_all();
         }
     }
 
     /// Adds `references` to each of `count` consecutive records, and returns the number of records
     /// found. Call it after opening and before any release. Several calls for one record add up.
-    pub fn need(&self, shard: ShardId, first: u64, count: u64, references: u32) -> u64 {
+    pub fn restore_references(
+        &self,
+        shard: ShardId,
+        first: u64,
+        count: u64,
+        references: u32,
+    ) -> u64 {
         if count == 0 || references == 0 {
             return 0;
         }
@@ -170,11 +176,12 @@ impl<D: Disk> Journal<D> {
         write_lock(&self.locations).add_references(shard, first, last, references)
     }
 
-    /// Declares that all references have been restored with [`need`](Self::need). Until then, no
+    /// Declares that all references have been restored with [`restore_references`](Self::need). Until then, no
     /// file is freed or reclaimed.
-    pub fn needs_known(&self) {
+    pub fn finish_restoring_references(&self) {
         write_lock(&self.locations).resolve_duplicate_records();
-        self.needs_known.store(true, Ordering::Release);
+        self.finish_restoring_references
+            .store(true, Ordering::Release);
     }
 
     /// The last index of the shard that is durable, 0 before the first.
@@ -189,7 +196,7 @@ impl<D: Disk> Journal<D> {
 
     /// Returns a handle to the shard's appended and committed indexes, for callers that read them
     /// often.
-    pub fn marks(&self, shard: ShardId) -> Arc<Marks> {
+    pub fn marks(&self, shard: ShardId) -> Arc<ShardIndexes> {
         self.marks.get_or_create(shard)
     }
 
@@ -200,7 +207,7 @@ impl<D: Disk> Journal<D> {
 
     /// Whether the disk has space for new segment files.
     pub fn space(&self) -> Space {
-        self.room.disk_space_state()
+        self.segment_space.disk_space_state()
     }
 
     /// Whether payloads of this total size can be appended without using the space reserved for a
@@ -208,20 +215,23 @@ impl<D: Disk> Journal<D> {
     /// acknowledgements need not.
     pub fn has_room(&self, bytes: u64) -> bool {
         self.failure.get().is_none()
-            && self.room.unwritten_bytes().saturating_add(bytes) <= self.options.pending_bytes_max
-            && self.room.has_room(bytes, self.options.segment_bytes)
+            && self.segment_space.unwritten_bytes().saturating_add(bytes)
+                <= self.options.pending_bytes_max
+            && self
+                .segment_space
+                .has_space_for(bytes, self.options.segment_bytes)
     }
 
     /// Whether this many bytes fit in the prepared segments, without
     /// [`make_room`](Self::make_room).
     pub fn fits(&self, bytes: u64) -> bool {
-        self.room.fits_in_prepared_segments(bytes)
+        self.segment_space.fits_in_prepared_segments(bytes)
     }
 
     /// As [`has_room`](Self::has_room), but also counts the space reserved for a full disk. Use it
     /// for records that lead to freeing space, such as acknowledgements.
     pub fn has_reserve(&self, bytes: u64) -> bool {
-        self.failure.get().is_none() && self.room.has_room_including_reserve(bytes)
+        self.failure.get().is_none() && self.segment_space.has_room_including_reserve(bytes)
     }
 
     /// Whether the disk is full and the space reserved for that case is used up too. Little more
@@ -230,12 +240,12 @@ impl<D: Disk> Journal<D> {
     /// [`renew_reserve`](Self::renew_reserve) after each pass. The first pass frees the reserved
     /// segment, and the second frees the emergency segment in which the log continued.
     pub fn is_reserve_exhausted(&self) -> bool {
-        self.room.is_reserve_exhausted()
+        self.segment_space.is_reserve_exhausted()
     }
 
     /// Bytes appended and not yet committed.
     pub fn pending_bytes(&self) -> u64 {
-        self.room.unwritten_bytes()
+        self.segment_space.unwritten_bytes()
     }
 
     /// Sets a hook that is called whenever a segment is prepared or the backlog of space
@@ -243,11 +253,14 @@ impl<D: Disk> Journal<D> {
     /// that made the change and must return quickly.
     pub fn on_room(&self, hook: impl Fn() + Send + Sync + 'static) {
         // Only the first hook is kept.
-        drop(self.room_hook.set(SpaceAvailableHook(Box::new(hook))));
+        drop(
+            self.space_available_hook
+                .set(SpaceAvailableHook(Box::new(hook))),
+        );
     }
 
     pub(crate) fn notify_space_available(&self) {
-        if let Some(SpaceAvailableHook(hook)) = self.room_hook.get() {
+        if let Some(SpaceAvailableHook(hook)) = self.space_available_hook.get() {
             hook();
         }
     }
@@ -255,7 +268,7 @@ impl<D: Disk> Journal<D> {
     /// Ends [`run`](Self::run) once everything pending is committed.
     pub fn close(&self) {
         lock_mutex(&self.pending).closed = true;
-        self.wake.notify_all();
+        self.writer_wakeup.notify_all();
     }
 
     /// Returns the report of the recovery that ran when the journal was opened.
@@ -280,7 +293,7 @@ impl<D: Disk> Journal<D> {
 
     /// Returns a snapshot of the journal's counters.
     pub fn counters(&self) -> Counters {
-        self.counts.snapshot()
+        self.counters.snapshot()
     }
 
     /// Returns the error that stopped the journal, if any.
@@ -316,7 +329,7 @@ impl<D: Disk> Journal<D> {
         let failure = self.failure.get_or_init(|| error).clone();
         // Take the lock, or a writer that is about to wait could miss the notification.
         drop(lock_mutex(&self.pending));
-        self.wake.notify_all();
+        self.writer_wakeup.notify_all();
         failure
     }
 }
@@ -362,7 +375,7 @@ impl Batch<'_> {
     ) -> Position {
         let position = self.push_record(shard, class, references, encode);
         if let Some(pending) = self.pending.as_mut() {
-            pending.awaited += 1;
+            pending.awaited_records += 1;
         }
         position
     }
@@ -394,7 +407,7 @@ impl Batch<'_> {
     /// delay.
     pub fn wait_for(&mut self, position: Position) {
         if let Some(pending) = self.pending.as_mut()
-            && pending.wait_for(position, self.deferred)
+            && pending.mark_awaited(position, self.deferred)
         {
             self.deferred = 0;
             self.is_awaited = true;
@@ -409,7 +422,7 @@ impl Batch<'_> {
             first: index,
             records: 1,
             count,
-            direction: ReferenceDirection::Down,
+            direction: ReferenceDirection::Decrement,
         });
     }
 
@@ -420,26 +433,26 @@ impl Batch<'_> {
             first,
             records,
             count: 1,
-            direction: ReferenceDirection::Down,
+            direction: ReferenceDirection::Decrement,
         });
     }
 
     /// Adds one reference to each of `records` consecutive records, which must still have
     /// references. This is the inverse of [`release_run`](Self::release_run). It is not stored:
-    /// after a restart, only the counts passed to [`Journal::need`] apply.
+    /// after a restart, only the counts passed to [`Journal::restore_references`] apply.
     pub fn retain_run(&mut self, shard: ShardId, first: u64, records: u64) {
         self.push_reference_change(ReferenceChange {
             shard,
             first,
             records,
             count: 1,
-            direction: ReferenceDirection::Up,
+            direction: ReferenceDirection::Increment,
         });
     }
 
     fn push_reference_change(&mut self, release: ReferenceChange) {
         if let Some(pending) = self.pending.as_mut() {
-            pending.releases.push(release);
+            pending.reference_changes.push(release);
         }
     }
 

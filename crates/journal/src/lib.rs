@@ -66,7 +66,7 @@ mod recovery;
 mod report;
 mod tools;
 
-pub use append::marks::Marks;
+pub use append::marks::ShardIndexes;
 pub use append::space::{Reservation, Space};
 pub use counters::{BATCH_RECORDS_BOUNDS, COMMIT_BOUNDS_US, Counters};
 pub use damage::{Damage, DamageKind};
@@ -95,7 +95,7 @@ pub use tools::verify::{verify, verify_with};
 mod deprecated;
 #[doc(hidden)]
 #[expect(deprecated, reason = "keeps released names working")]
-pub use deprecated::{Evacuated, remains};
+pub use deprecated::{Evacuated, Marks, remains};
 
 // These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]

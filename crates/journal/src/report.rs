@@ -160,7 +160,7 @@ impl Report {
 
     /// Adds the indexes of a file's records to `held`.
     pub(crate) fn add_record_indexes(&mut self, contents: &FileIndex) {
-        for (shard, run) in &contents.runs {
+        for (shard, run) in &contents.shards {
             let held = self.held.entry(*shard).or_default();
             for (index, _) in run.record_indexes_and_ordinals(0, u64::MAX) {
                 match held.last_mut() {

@@ -16,14 +16,14 @@ mod waiting;
 
 use std::time::Duration;
 
-use menzil_base::tls::{BridgeTls, Watch};
+use menzil_base::tls::{BridgeTls, CaTracker};
 use menzil_mqtt::codec::{TextPolicy, TopicName, Version};
 use serde_json::Value;
 
 use self::address::Address;
 use self::topic::{Direction, Route};
 use crate::endpoints::Endpoint;
-use crate::keys::Keys;
+use crate::keys::DefinitionReader;
 
 pub(crate) use task::run;
 
@@ -82,8 +82,8 @@ pub(crate) struct Bridge {
 impl Bridge {
     /// Parses a definition, whose keys are mosquitto's with `-` in place of `_`. The bridge's
     /// `name` and this machine's `host` name form the default client identifier.
-    pub(crate) fn read(value: &Value, name: &str, host: &str) -> Result<Self, String> {
-        let mut definition = Keys::of(value)?;
+    pub(crate) fn parse(value: &Value, name: &str, host: &str) -> Result<Self, String> {
+        let mut definition = DefinitionReader::from_json(value)?;
         let keys = &mut definition;
         let client_id = text(keys, "remote-clientid")?.unwrap_or_else(|| format!("{host}.{name}"));
         let local_client_id =
@@ -100,27 +100,28 @@ impl Bridge {
                 .collect()
         })?;
         let lines: Option<Vec<_>> = keys.take("topic", |value| {
-            texts(value)?.into_iter().map(Route::read).collect()
+            texts(value)?.into_iter().map(Route::parse).collect()
         })?;
-        let addresses =
-            addresses.ok_or_else(|| keys.missing("address", "it is required, as HOST:PORT"))?;
-        let lines = lines
-            .ok_or_else(|| keys.missing("topic", "it is required, such as \"sensors/# out 1\""))?;
+        let addresses = addresses
+            .ok_or_else(|| keys.missing_key_error("address", "it is required, as HOST:PORT"))?;
+        let lines = lines.ok_or_else(|| {
+            keys.missing_key_error("topic", "it is required, such as \"sensors/# out 1\"")
+        })?;
 
         let pauses = keys.take("restart-timeout", parse_pauses)?;
         let [pause_min, pause_max] = pauses.unwrap_or([0, 30]).map(Duration::from_secs);
-        let is_clean = keys.flag_or("cleansession", false)?;
-        let expiry = keys.number("bridge-session-expiry-interval", 0, u32::MAX)?;
-        let packet_bytes_max = keys.number("bridge-max-packet-size", 0, u32::MAX)?;
+        let is_clean = keys.take_bool_or("cleansession", false)?;
+        let expiry = keys.take_number("bridge-session-expiry-interval", 0, u32::MAX)?;
+        let packet_bytes_max = keys.take_number("bridge-max-packet-size", 0, u32::MAX)?;
 
         let bridge = Self {
             addresses,
-            is_round_robin: keys.flag_or("round-robin", false)?,
+            is_round_robin: keys.take_bool_or("round-robin", false)?,
             bind_address: text(keys, "bridge-bind-address")?,
             tls,
             routes: lines.concat(),
             version: keys
-                .choice("bridge-protocol-version", &VERSIONS)?
+                .take_choice("bridge-protocol-version", &VERSIONS)?
                 .unwrap_or(Version::V3_1_1),
             state_topic: state_topic(keys, &client_id)?,
             client_id,
@@ -128,19 +129,21 @@ impl Bridge {
             user: text(keys, "remote-username")?,
             password: text(keys, "remote-password")?,
             is_clean,
-            is_locally_clean: keys.flag_or("local-cleansession", is_clean)?,
+            is_locally_clean: keys.take_bool_or("local-cleansession", is_clean)?,
             session_expiry_seconds: expiry.unwrap_or(if is_clean { 0 } else { u32::MAX }),
             keepalive_seconds: read_u16(keys, "keepalive-interval", 5)?.unwrap_or(60),
             receive_max: read_u16(keys, "bridge-receive-maximum", 1)?,
             packet_bytes_max: packet_bytes_max.filter(|max| *max > 0).unwrap_or(u32::MAX),
-            is_private: keys.flag_or("try-private", true)?,
-            keeps_retain: keys.flag_or("bridge-outgoing-retain", true)?,
-            unsubscribes: keys.flag_or("bridge-attempt-unsubscribe", true)?,
-            needs_all_subscriptions: keys.flag_or("bridge-fatal-sub-errors", false)?,
-            reconnects: keys.choice("start-type", &START_TYPES)?.unwrap_or(true),
+            is_private: keys.take_bool_or("try-private", true)?,
+            keeps_retain: keys.take_bool_or("bridge-outgoing-retain", true)?,
+            unsubscribes: keys.take_bool_or("bridge-attempt-unsubscribe", true)?,
+            needs_all_subscriptions: keys.take_bool_or("bridge-fatal-sub-errors", false)?,
+            reconnects: keys
+                .take_choice("start-type", &START_TYPES)?
+                .unwrap_or(true),
             pause_min,
             pause_max,
-            rate_limit: keys.number("rate-limit", 1, u32::MAX)?,
+            rate_limit: keys.take_number("rate-limit", 1, u32::MAX)?,
         };
         definition.finish("a bridge")?;
         Ok(bridge)
@@ -161,7 +164,7 @@ impl Bridge {
             uri: self
                 .addresses
                 .first()
-                .map(|address| address.shown.clone())
+                .map(|address| address.display_uri.clone())
                 .unwrap_or_default(),
             topics: filters(Direction::In),
             ..Endpoint::default()
@@ -181,7 +184,7 @@ impl Bridge {
 
     /// Returns the topic under which a message is forwarded, or `None` if no `topic` line matches.
     fn map(&self, direction: Direction, topic: &[u8]) -> Option<Vec<u8>> {
-        topic::map(self.routes(direction), topic)
+        topic::map_topic(self.routes(direction), topic)
     }
 
     fn is_state_topic(&self, topic: &[u8]) -> bool {
@@ -193,36 +196,41 @@ impl Bridge {
 
 /// Reads the TLS options. As in mosquitto, TLS is on only if a key names certificates or selects
 /// those of the system. Otherwise this returns `None`.
-fn tls(keys: &mut Keys) -> Result<Option<BridgeTls>, String> {
+fn tls(keys: &mut DefinitionReader) -> Result<Option<BridgeTls>, String> {
     let files = ["cafile", "capath", "certfile", "keyfile"];
-    let has_file = files.iter().any(|key| keys.has(&format!("bridge-{key}")));
-    if keys.has("bridge-keyfile") && !keys.has("bridge-certfile") {
+    let has_file = files
+        .iter()
+        .any(|key| keys.contains(&format!("bridge-{key}")));
+    if keys.contains("bridge-keyfile") && !keys.contains("bridge-certfile") {
         return Err("bridge-keyfile: it needs bridge_certfile".to_owned());
     }
     let tls = BridgeTls {
         ca_file: text(keys, "bridge-cafile")?.unwrap_or_default().into(),
         ca_directory: text(keys, "bridge-capath")?.unwrap_or_default().into(),
-        trusts_system: keys.flag_or("bridge-tls-use-os-certs", false)?,
+        trusts_system_cas: keys.take_bool_or("bridge-tls-use-os-certs", false)?,
         certificate: text(keys, "bridge-certfile")?.unwrap_or_default().into(),
         key: text(keys, "bridge-keyfile")?.unwrap_or_default().into(),
         key_password: text(keys, "bridge-key-password")?.unwrap_or_default(),
-        checks_name: !keys.flag_or("bridge-insecure", false)?,
-        requires_tls_1_3: keys.choice("bridge-tls-version", &TLS_VERSIONS)? == Some(true),
+        verifies_host_name: !keys.take_bool_or("bridge-insecure", false)?,
+        requires_tls_1_3: keys.take_choice("bridge-tls-version", &TLS_VERSIONS)? == Some(true),
         alpn: text(keys, "bridge-alpn")?.unwrap_or_default(),
-        watch: Watch::default(),
+        ca_tracker: CaTracker::default(),
     };
     if tls.alpn.len() > u8::MAX.into() {
         return Err("bridge-alpn: it must have at most 255 bytes".to_owned());
     }
-    Ok((has_file || tls.trusts_system).then_some(tls))
+    Ok((has_file || tls.trusts_system_cas).then_some(tls))
 }
 
 /// Reads the notification keys into the form of [`Bridge::state_topic`].
-fn state_topic(keys: &mut Keys, client_id: &str) -> Result<Option<(String, bool)>, String> {
+fn state_topic(
+    keys: &mut DefinitionReader,
+    client_id: &str,
+) -> Result<Option<(String, bool)>, String> {
     let topic = text(keys, "notification-topic")?
         .unwrap_or_else(|| format!("$SYS/broker/connection/{client_id}/state"));
-    let is_shared = !keys.flag_or("notifications-local-only", false)?;
-    if !keys.flag_or("notifications", true)? {
+    let is_shared = !keys.take_bool_or("notifications-local-only", false)?;
+    if !keys.take_bool_or("notifications", true)? {
         return Ok(None);
     }
     TopicName::parse(topic.as_bytes(), TextPolicy::default(), u16::MAX)
@@ -247,7 +255,7 @@ fn parse_pauses(value: &Value) -> Result<[u64; 2], String> {
     }
 }
 
-fn text(keys: &mut Keys, key: &str) -> Result<Option<String>, String> {
+fn text(keys: &mut DefinitionReader, key: &str) -> Result<Option<String>, String> {
     keys.take(key, |value| {
         value
             .as_str()
@@ -256,8 +264,8 @@ fn text(keys: &mut Keys, key: &str) -> Result<Option<String>, String> {
     })
 }
 
-fn read_u16(keys: &mut Keys, key: &str, min: u32) -> Result<Option<u16>, String> {
-    let number = keys.number(key, min, u16::MAX.into())?;
+fn read_u16(keys: &mut DefinitionReader, key: &str, min: u32) -> Result<Option<u16>, String> {
+    let number = keys.take_number(key, min, u16::MAX.into())?;
     Ok(number.and_then(|number| number.try_into().ok()))
 }
 

@@ -1,14 +1,14 @@
 //! The causes of a link's errors that need their own handling or advice.
 
-/// The text of [`Cause::ConsumerCancelled`]. Other nodes recognize it, so it must not change.
-pub(crate) const CANCELLED: &str =
+/// The text of [`ErrorCause::ConsumerCancelled`]. Other nodes recognize it, so it must not change.
+pub(crate) const CONSUMER_CANCELLED_TEXT: &str =
     "the broker cancelled the consumer, for example because its queue was deleted";
 /// Part of the text for a creator without access. Other nodes recognize it, so it must not change.
-pub(crate) const NO_VHOST_ACCESS: &str = "has no access to vhost";
+pub(crate) const NO_VHOST_ACCESS_TEXT: &str = "has no access to vhost";
 
 /// The cause of a link's error.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Cause {
+pub enum ErrorCause {
     /// The link does not run, because its creator lacks a right that it needs.
     Suspended,
     /// A broker has refused an operation for which the link's user has no permission.
@@ -21,10 +21,10 @@ pub enum Cause {
     Other,
 }
 
-impl Cause {
+impl ErrorCause {
     /// Classifies an AMQP error by RabbitMQ's wording, which Menzil shares. The reply codes do not
     /// distinguish these causes from others.
-    pub(crate) fn of_reply_text(text: &str) -> Self {
+    pub(crate) fn from_reply_text(text: &str) -> Self {
         if text.contains("user_id property set to") {
             Self::UserIdMismatch
         } else if text.contains("refused for user") {
@@ -35,13 +35,13 @@ impl Cause {
     }
 
     /// Classifies an error from another node. The tunnel's frame has no field for the cause.
-    pub(crate) fn of_tunnel_text(text: &str) -> Self {
-        if text == CANCELLED {
+    pub(crate) fn from_tunnel_text(text: &str) -> Self {
+        if text == CONSUMER_CANCELLED_TEXT {
             Self::ConsumerCancelled
-        } else if text.contains(NO_VHOST_ACCESS) {
+        } else if text.contains(NO_VHOST_ACCESS_TEXT) {
             Self::AccessDenied
         } else {
-            Self::of_reply_text(text)
+            Self::from_reply_text(text)
         }
     }
 }

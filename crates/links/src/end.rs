@@ -18,7 +18,7 @@ use menzil_core::{Publish, Request};
 use menzil_model::Name;
 use menzil_node::driver::Node;
 
-use crate::cause::{CANCELLED, Cause};
+use crate::cause::{CONSUMER_CANCELLED_TEXT, ErrorCause};
 use crate::spec::Queue;
 use crate::uri::{Protocol, Uri};
 
@@ -27,30 +27,30 @@ pub(crate) use tunnel::serve as serve_tunnels;
 /// The time limits for connecting and for closing.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most requests that [`End::call_all`] sends before it reads their replies.
+/// The most requests that [`BrokerConnection::call_all`] sends before it reads their replies.
 const CALLS_AT_ONCE: usize = 4096;
 
 /// An open source or destination of a link.
-pub(crate) enum End {
-    Local(Box<local::Local>),
+pub(crate) enum BrokerConnection {
+    Local(Box<local::LocalConnection>),
     /// An end in a virtual host that another node of this cluster leads.
     Tunnel(Box<tunnel::Tunnel>),
-    Amqp091(Box<amqp091::Remote>),
-    Amqp10(Box<amqp10::Remote>),
+    Amqp091(Box<amqp091::Amqp091Connection>),
+    Amqp10(Box<amqp10::Amqp10Connection>),
 }
 
 /// The node and the user on whose behalf an end is opened.
 #[derive(Clone)]
-pub(crate) struct Opener {
+pub(crate) struct ConnectContext {
     pub(crate) node: Arc<Node>,
     /// The user who defined the link, and whose permissions its local ends have. With `None`, they
     /// are unrestricted.
     pub(crate) creator: Option<Name>,
     /// The connection name that a remote broker is given.
-    pub(crate) title: String,
+    pub(crate) connection_name: String,
 }
 
-impl Opener {
+impl ConnectContext {
     /// The largest body that a remote end keeps. It discards a larger one as it arrives, because
     /// ending the connection would count toward a delivery limit.
     fn body_bytes_max(&self) -> usize {
@@ -78,82 +78,91 @@ pub(crate) enum Event {
     /// The broker has returned a published message as unroutable.
     Returned(Publish),
     /// The consumer has started.
-    Consuming,
+    ConsumerStarted,
     /// The number of ready messages, from the reply to a queue's declaration.
-    Length(u32),
+    QueueLength(u32),
 }
 
 /// Why an end failed. The end cannot be used again, unless the broker only refused a request and
-/// [`End::reopen`] succeeds.
+/// [`BrokerConnection::reopen_channel`] succeeds.
 #[derive(Debug)]
-pub(crate) struct Fault {
+pub(crate) struct LinkError {
     pub(crate) text: String,
     /// The AMQP 0-9-1 reply code, if the broker gave one.
-    pub(crate) code: Option<u16>,
-    pub(crate) cause: Cause,
+    pub(crate) reply_code: Option<u16>,
+    pub(crate) cause: ErrorCause,
 }
 
 pub(crate) const NOT_FOUND: u16 = 404;
 const ACCESS_REFUSED: u16 = 403;
 
-impl Fault {
-    fn new(cause: Cause, text: String) -> Self {
+impl LinkError {
+    fn new(cause: ErrorCause, text: String) -> Self {
         Self {
             text,
-            code: None,
+            reply_code: None,
             cause,
         }
     }
 
     /// An error with which a broker has replied.
     fn of_reply(code: Option<u16>, text: String) -> Self {
-        let cause = Cause::of_reply_text(&text);
-        Self { text, code, cause }
+        let cause = ErrorCause::from_reply_text(&text);
+        Self {
+            text,
+            reply_code: code,
+            cause,
+        }
     }
 
     fn consumer_cancelled() -> Self {
-        Self::new(Cause::ConsumerCancelled, CANCELLED.to_owned())
+        Self::new(
+            ErrorCause::ConsumerCancelled,
+            CONSUMER_CANCELLED_TEXT.to_owned(),
+        )
     }
 }
 
-impl From<String> for Fault {
+impl From<String> for LinkError {
     fn from(text: String) -> Self {
-        Self::new(Cause::Other, text)
+        Self::new(ErrorCause::Other, text)
     }
 }
 
-impl From<&str> for Fault {
+impl From<&str> for LinkError {
     fn from(text: &str) -> Self {
         text.to_owned().into()
     }
 }
 
-impl From<menzil_client::Error> for Fault {
+impl From<menzil_client::Error> for LinkError {
     fn from(error: menzil_client::Error) -> Self {
         Self::of_reply(error.reply_code, error.text)
     }
 }
 
-impl End {
-    pub(crate) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
+impl BrokerConnection {
+    pub(crate) async fn open(uri: &Uri, opener: &ConnectContext) -> Result<Self, LinkError> {
         let open = Box::pin(async {
-            Ok::<_, Fault>(match uri.protocol {
+            Ok::<_, LinkError>(match uri.protocol {
                 Protocol::Local => match tunnel::Tunnel::open(&uri.vhost, opener).await? {
                     Some(tunnel) => Self::Tunnel(Box::new(tunnel)),
-                    None => Self::Local(Box::new(local::Local::open(&uri.vhost, opener).await?)),
+                    None => Self::Local(Box::new(
+                        local::LocalConnection::open(&uri.vhost, opener).await?,
+                    )),
                 },
-                Protocol::Amqp091 => {
-                    Self::Amqp091(Box::new(amqp091::Remote::open(uri, opener).await?))
-                }
+                Protocol::Amqp091 => Self::Amqp091(Box::new(
+                    amqp091::Amqp091Connection::open(uri, opener).await?,
+                )),
                 Protocol::Amqp10 => {
-                    Self::Amqp10(Box::new(amqp10::Remote::open(uri, opener).await?))
+                    Self::Amqp10(Box::new(amqp10::Amqp10Connection::open(uri, opener).await?))
                 }
             })
         });
         let opened = tokio::time::timeout(OPEN_TIMEOUT, open).await;
         match opened {
             Ok(Err(mut fault))
-                if fault.code == Some(ACCESS_REFUSED) && uri.protocol != Protocol::Local =>
+                if fault.reply_code == Some(ACCESS_REFUSED) && uri.protocol != Protocol::Local =>
             {
                 let text = fault.text.trim_end_matches('.');
                 fault.text = format!("{text}; check the user and the password in the URI");
@@ -168,17 +177,17 @@ impl End {
         match self {
             Self::Local(end) => Some(end.cluster_name()),
             Self::Tunnel(end) => Some(end.cluster_name.clone()),
-            Self::Amqp091(end) => end.channel.cluster_name().map(Name::cut),
+            Self::Amqp091(end) => end.channel.cluster_name().map(Name::truncated_from),
             Self::Amqp10(_) => None,
         }
     }
 
     /// Whether the broker sends and accepts message identifiers, which only Menzil does.
-    pub(crate) fn has_ids(&self) -> bool {
+    pub(crate) fn supports_message_ids(&self) -> bool {
         match self {
             Self::Local(_) | Self::Tunnel(_) => true,
             Self::Amqp091(end) => end.channel.has_capability(CAPABILITY),
-            Self::Amqp10(end) => end.has_ids,
+            Self::Amqp10(end) => end.supports_message_ids,
         }
     }
 
@@ -194,7 +203,7 @@ impl End {
     /// Sends a request and waits for its reply. This may be used only before messages flow. Returns
     /// the message count for a queue's declaration, and otherwise 0. An AMQP 1.0 end does not wait,
     /// and always returns 0.
-    pub(crate) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
+    pub(crate) async fn call(&mut self, request: Request) -> Result<u32, LinkError> {
         match self {
             Self::Local(end) => end.call(request).await,
             Self::Tunnel(end) => end.call(request).await,
@@ -206,8 +215,8 @@ impl End {
         }
     }
 
-    /// As [`End::call`] for each request, with one round trip and one commit for many.
-    pub(crate) async fn call_all(&mut self, requests: Vec<Request>) -> Result<(), Fault> {
+    /// As [`BrokerConnection::call`] for each request, with one round trip and one commit for many.
+    pub(crate) async fn call_all(&mut self, requests: Vec<Request>) -> Result<(), LinkError> {
         for batch in requests.chunks(CALLS_AT_ONCE) {
             match self {
                 Self::Local(end) => end.call_all(batch).await?,
@@ -219,36 +228,36 @@ impl End {
         Ok(())
     }
 
-    /// Like [`End::call`], but a refusal with the reply code `code` is expected. In that case, this
+    /// Like [`BrokerConnection::call`], but a refusal with the reply code `code` is expected. In that case, this
     /// opens a new channel and returns `None`.
     pub(crate) async fn try_call(
         &mut self,
         request: Request,
         code: u16,
-    ) -> Result<Option<u32>, Fault> {
+    ) -> Result<Option<u32>, LinkError> {
         match self.call(request).await {
-            Err(fault) if fault.code == Some(code) => {}
+            Err(fault) if fault.reply_code == Some(code) => {}
             result => return result.map(Some),
         }
-        self.reopen().await.map(|()| None)
+        self.reopen_channel().await.map(|()| None)
     }
 
     /// Replaces the channel after the broker has refused a request.
-    pub(crate) async fn reopen(&mut self) -> Result<(), Fault> {
+    pub(crate) async fn reopen_channel(&mut self) -> Result<(), LinkError> {
         match self {
-            Self::Local(end) => end.reopen().await,
-            Self::Tunnel(end) => end.reopen().await,
+            Self::Local(end) => end.reopen_channel().await,
+            Self::Tunnel(end) => end.reopen_channel().await,
             Self::Amqp091(end) => Ok(end.channel.reopen().await?),
             Self::Amqp10(_) => Ok(()),
         }
     }
 
     /// Declares the queue unless it exists, and returns its length.
-    pub(crate) async fn ensure(&mut self, queue: &Queue) -> Result<u32, Fault> {
+    pub(crate) async fn ensure_queue(&mut self, queue: &Queue) -> Result<u32, LinkError> {
         if let Self::Amqp10(end) = self {
-            return Box::pin(end.ensure(queue)).await.map(|()| 0);
+            return Box::pin(end.ensure_queue(queue)).await.map(|()| 0);
         }
-        let declare = |passive| Request::QueueDeclare(queue.declare(passive));
+        let declare = |passive| Request::QueueDeclare(queue.declare_request(passive));
         match self.try_call(declare(true), NOT_FOUND).await? {
             Some(length) => Ok(length),
             // A queue that must already exist is declared passively again, which yields the error.
@@ -257,7 +266,7 @@ impl End {
     }
 
     /// Makes a request without waiting for its reply.
-    pub(crate) async fn send(&mut self, request: Request) -> Result<(), Fault> {
+    pub(crate) async fn send(&mut self, request: Request) -> Result<(), LinkError> {
         match self {
             Self::Local(end) => end.client.send(request).await?,
             Self::Tunnel(end) => end.send(request)?,
@@ -268,7 +277,10 @@ impl End {
     }
 
     /// Prepares for publishing with confirms. Only AMQP 1.0 needs the address.
-    pub(crate) async fn start_publishing(&mut self, address: Option<&Name>) -> Result<(), Fault> {
+    pub(crate) async fn start_publishing(
+        &mut self,
+        address: Option<&Name>,
+    ) -> Result<(), LinkError> {
         match self {
             Self::Local(_) | Self::Tunnel(_) => Ok(()),
             Self::Amqp091(end) => end
@@ -280,19 +292,23 @@ impl End {
     }
 
     /// How many messages may be published now, or why the broker blocks publishers.
-    pub(crate) fn room(&self) -> Result<usize, &str> {
+    pub(crate) fn publish_capacity(&self) -> Result<usize, &str> {
         match self {
-            Self::Local(end) => Ok(end.client.room()?.try_into().unwrap_or(usize::MAX)),
-            Self::Tunnel(end) => end.room(),
+            Self::Local(end) => Ok(end
+                .client
+                .publish_credit()?
+                .try_into()
+                .unwrap_or(usize::MAX)),
+            Self::Tunnel(end) => end.publish_capacity(),
             Self::Amqp091(end) => match end.channel.blocked() {
                 Some(reason) => Err(reason),
                 None => Ok(if end.channel.is_full() { 0 } else { usize::MAX }),
             },
-            Self::Amqp10(end) => Ok(end.room()),
+            Self::Amqp10(end) => Ok(end.publish_capacity()),
         }
     }
 
-    pub(crate) async fn publish(&mut self, messages: Vec<&Publish>) -> Result<(), Fault> {
+    pub(crate) async fn publish(&mut self, messages: Vec<&Publish>) -> Result<(), LinkError> {
         match self {
             Self::Local(end) => end.publish(messages.into_iter().cloned().collect()).await,
             Self::Tunnel(end) => messages.iter().try_for_each(|message| end.publish(message)),
@@ -304,16 +320,16 @@ impl End {
     /// Waits until the end makes progress, and appends its events to `events`. Events may be
     /// appended even if the result is an error. If `should_read` is false, this only keeps the
     /// connection alive. It is cancel safe.
-    pub(crate) async fn events(
+    pub(crate) async fn receive_events(
         &mut self,
         events: &mut Vec<Event>,
         should_read: bool,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), LinkError> {
         match self {
-            Self::Local(end) if should_read => end.events(events).await,
+            Self::Local(end) if should_read => end.receive_events(events).await,
             Self::Local(_) => std::future::pending().await,
-            Self::Tunnel(end) => end.events(events, should_read).await,
-            Self::Amqp091(end) if should_read => end.events(events).await,
+            Self::Tunnel(end) => end.receive_events(events, should_read).await,
+            Self::Amqp091(end) if should_read => end.receive_events(events).await,
             Self::Amqp091(end) => Err(end.channel.hold().await.into()),
             Self::Amqp10(end) if should_read => end.events(events).await,
             Self::Amqp10(end) => Err(end.transport.hold().await.into()),
@@ -322,10 +338,10 @@ impl End {
 
     /// Tells a Menzil broker that the link will not consume from this source again, so that the
     /// broker need not keep the queue for it.
-    pub(crate) async fn release_source(&mut self) -> Result<(), Fault> {
+    pub(crate) async fn release_source(&mut self) -> Result<(), LinkError> {
         if let Self::Amqp10(end) = self {
             end.release_source();
-        } else if self.has_ids() {
+        } else if self.supports_message_ids() {
             // The signal is a cancellation with a reserved consumer tag.
             let release = Request::Cancel {
                 consumer_tag: RELEASE_TAG.into(),
@@ -337,7 +353,7 @@ impl End {
     }
 
     /// Closes the end. `Ok` means that the broker has read all that was sent.
-    pub(crate) async fn close(self) -> Result<(), Fault> {
+    pub(crate) async fn close(self) -> Result<(), LinkError> {
         let close = Box::pin(async {
             match self {
                 Self::Local(_) => Ok(()),

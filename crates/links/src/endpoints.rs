@@ -10,7 +10,7 @@ use menzil_model::{Name, Value};
 use menzil_node::driver::Node;
 
 use crate::bridge::Bridge;
-use crate::plan::{Plan, Work};
+use crate::plan::{Plan, TaskKind};
 use crate::spec::{Consumer, Source, Spec};
 use crate::uri::{Protocol, Uri};
 
@@ -49,7 +49,7 @@ impl Endpoint {
         };
         let is_same = |uri: &Uri| uri.protocol == Protocol::Local && uri.vhost == first.vhost;
         Self {
-            uri: first.shown.clone(),
+            uri: first.redacted.clone(),
             vhost: uris.iter().all(is_same).then(|| first.vhost.clone()),
             ..Self::default()
         }
@@ -57,13 +57,14 @@ impl Endpoint {
 }
 
 impl Endpoints {
-    pub(crate) fn of(node: &Arc<Node>, plan: &Plan) -> Self {
+    pub(crate) fn from_plan(node: &Arc<Node>, plan: &Plan) -> Self {
         let vhost = &plan.shard.0.name;
         match &plan.work {
-            Ok(Work::Pump(spec)) => {
+            Ok(TaskKind::Forward(spec)) => {
                 let source = source_of(spec);
                 // The creator of a suspended link may have lost access to another virtual host.
-                let may_count = plan.suspension.is_none() || source.vhost.as_ref() == Some(vhost);
+                let may_count =
+                    plan.suspension_reason.is_none() || source.vhost.as_ref() == Some(vhost);
                 Self {
                     source,
                     destination: destination_of(spec),
@@ -71,7 +72,7 @@ impl Endpoints {
                     reader: may_count.then(|| (Arc::clone(node), spec.consumer.clone())),
                 }
             }
-            Ok(Work::Bridge(bridge)) => {
+            Ok(TaskKind::Bridge(bridge)) => {
                 let [mut source, destination] = bridge.endpoints();
                 source.vhost = Some(vhost.clone());
                 Self {
@@ -81,7 +82,7 @@ impl Endpoints {
                     reader: None,
                 }
             }
-            Ok(Work::Register) | Err(_) => Self::default(),
+            Ok(TaskKind::Register) | Err(_) => Self::default(),
         }
     }
 
@@ -113,7 +114,8 @@ fn count_unread(shard: &Shard, stream: &[u8], consumer: &Consumer) -> Option<u64
         Some(Value::LongString(text)) => Some(text),
         _ => None,
     };
-    let name = text("x-stream-consumer-name").map_or_else(|| consumer.name.clone(), Name::cut);
+    let name =
+        text("x-stream-consumer-name").map_or_else(|| consumer.name.clone(), Name::truncated_from);
     let next = match shard.stored_offset(queue.definition.id, &name) {
         // `u64::MAX` stands for the position before offset 0.
         Some(last) => last.wrapping_add(1),
@@ -145,7 +147,7 @@ fn source_of(spec: &Spec) -> Endpoint {
 
 fn destination_of(spec: &Spec) -> Endpoint {
     let exchange = spec.rewrite.exchange.clone();
-    let key = spec.rewrite.key.clone();
+    let key = spec.rewrite.routing_key.clone();
     let is_default = exchange.as_ref().is_some_and(Name::is_empty);
     let declared = spec
         .destination

@@ -18,8 +18,8 @@ use menzil_core::federation::has_visited;
 use menzil_core::{ExchangeBind, ExchangeDeclare, QueueBind, Request};
 use menzil_model::{Name, Table, TableBuilder, Value};
 
-use crate::end::{End, Fault, NOT_FOUND, Opener};
-use crate::headers::{Headers, field};
+use crate::end::{BrokerConnection, ConnectContext, LinkError, NOT_FOUND};
+use crate::headers::{Headers, table_field};
 use crate::rewrite::Peer;
 use crate::spec::Upstream;
 
@@ -30,21 +30,21 @@ const PRECONDITION_FAILED: u16 = 406;
 const COMMAND_INVALID: u16 = 503;
 /// The type of the internal exchange: a fanout exchange that drops what has made its last hop.
 const UPSTREAM_TYPE: &str = "x-federation-upstream";
-pub(crate) const SUFFIXES: [&str; 2] = [" A", " B"];
+pub(crate) const INTERNAL_EXCHANGE_SUFFIXES: [&str; 2] = [" A", " B"];
 
 /// The keys and encoded arguments of a federated exchange's bindings.
 pub(crate) type Bindings = Arc<BTreeSet<(Name, Vec<u8>)>>;
 
 /// The bindings that a link has made on its upstream.
-pub(crate) struct Bound {
+pub(crate) struct UpstreamBindings {
     /// The internal exchange that is in use. Its name ends with `suffix`.
     internal: Name,
     suffix: &'static str,
     bindings: BTreeSet<(Name, Vec<u8>)>,
 }
 
-pub(crate) fn internal_name(queue: &Name, suffix: &str) -> Name {
-    Name::cut(&[queue.as_bytes(), suffix.as_bytes()].concat())
+pub(crate) fn internal_exchange_name(queue: &Name, suffix: &str) -> Name {
+    Name::truncated_from(&[queue.as_bytes(), suffix.as_bytes()].concat())
 }
 
 pub(crate) fn delete_exchange(exchange: Name) -> Request {
@@ -55,7 +55,7 @@ pub(crate) fn delete_exchange(exchange: Name) -> Request {
     }
 }
 
-pub(crate) fn binding(queue: &Name, exchange: &Name, key: &Name) -> QueueBind {
+pub(crate) fn queue_bind_request(queue: &Name, exchange: &Name, key: &Name) -> QueueBind {
     QueueBind {
         queue: queue.clone(),
         exchange: exchange.clone(),
@@ -65,31 +65,32 @@ pub(crate) fn binding(queue: &Name, exchange: &Name, key: &Name) -> QueueBind {
     }
 }
 
-impl Bound {
+impl UpstreamBindings {
     /// Creates the unused internal exchange with its bindings, and deletes the other. The queue
     /// must exist.
     pub(crate) async fn set_up(
-        end: &mut End,
-        opener: &Opener,
+        end: &mut BrokerConnection,
+        opener: &ConnectContext,
         upstream: &Upstream,
         peer: &Peer,
         queue: &Name,
         bindings: &Bindings,
-    ) -> Result<Self, Fault> {
-        let declare = |passive| Request::ExchangeDeclare(upstream.declare(passive));
+    ) -> Result<Self, LinkError> {
+        let declare = |passive| Request::ExchangeDeclare(upstream.declare_request(passive));
         if end.try_call(declare(true), NOT_FOUND).await?.is_none() {
             end.call(declare(false)).await?;
         }
 
-        let [mut suffix, mut old] = SUFFIXES;
+        let [mut suffix, mut old] = INTERNAL_EXCHANGE_SUFFIXES;
         // A passive declaration shows whether the first internal exchange is in use.
-        let check = declare_internal(upstream, internal_name(queue, suffix), true);
+        let check =
+            declare_internal_exchange(upstream, internal_exchange_name(queue, suffix), true);
         if end.try_call(check, NOT_FOUND).await?.is_some() {
             std::mem::swap(&mut suffix, &mut old);
         }
-        let internal = internal_name(queue, suffix);
+        let internal = internal_exchange_name(queue, suffix);
         create_internal(end, opener, upstream, peer, &internal).await?;
-        end.call(Request::QueueBind(binding(
+        end.call(Request::QueueBind(queue_bind_request(
             queue,
             &internal,
             &Name::empty(),
@@ -102,19 +103,20 @@ impl Bound {
             bindings: BTreeSet::new(),
         };
         end.call_all(bound.update(upstream, peer, bindings)).await?;
-        end.call(delete_exchange(internal_name(queue, old))).await?;
+        end.call(delete_exchange(internal_exchange_name(queue, old)))
+            .await?;
         Ok(bound)
     }
 
     /// Returns the requests that create the bindings again, because they are lost if somebody
     /// deletes the upstream's exchange. The first request is a passive declaration, which fails if
     /// the internal exchange is gone.
-    pub(crate) fn repair(&self, upstream: &Upstream) -> Vec<Request> {
+    pub(crate) fn rebind_requests(&self, upstream: &Upstream) -> Vec<Request> {
         let binds = self
             .bindings
             .iter()
             .filter_map(|binding| self.bind(upstream, binding));
-        let check = declare_internal(upstream, self.internal.clone(), true);
+        let check = declare_internal_exchange(upstream, self.internal.clone(), true);
         [check]
             .into_iter()
             .chain(binds.map(Request::ExchangeBind))
@@ -177,12 +179,12 @@ impl Bound {
     ) -> Option<Vec<u8>> {
         let downstream = &upstream.downstream;
         let mut arguments = Headers(arguments.to_vec());
-        let path = arguments.items(BOUND_FROM);
+        let path = arguments.array_items(BOUND_FROM);
         let mut hops = i128::from(downstream.hops_max);
         if let Some(last) = path.first() {
             // The loop check is skipped for a namesake. Its bindings travel only one hop, so an
             // entry with the shared name refers to this broker.
-            if !peer.is_namesake
+            if !peer.has_same_cluster_name
                 && let Some(cluster) = &peer.cluster
                 && has_visited(
                     path.iter().copied(),
@@ -191,7 +193,7 @@ impl Bound {
             {
                 return None;
             }
-            hops = hops.min(field(last, "hops")?.as_integer()? - 1);
+            hops = hops.min(table_field(last, "hops")?.as_integer()? - 1);
         }
         let hops = i16::try_from(hops).ok().filter(|hops| *hops > 0)?;
 
@@ -220,26 +222,26 @@ impl Bound {
 /// without its federation plugin lacks the exchange type, and gets a fanout exchange. The hop limit
 /// is then applied only by the link.
 async fn create_internal(
-    end: &mut End,
-    opener: &Opener,
+    end: &mut BrokerConnection,
+    opener: &ConnectContext,
     upstream: &Upstream,
     peer: &Peer,
     exchange: &Name,
-) -> Result<(), Fault> {
-    let mut declare = declare_internal(upstream, exchange.clone(), false);
+) -> Result<(), LinkError> {
+    let mut declare = declare_internal_exchange(upstream, exchange.clone(), false);
     let Err(fault) = end.call(declare.clone()).await else {
         return Ok(());
     };
-    let lacks_type = match fault.code {
+    let lacks_type = match fault.reply_code {
         Some(PRECONDITION_FAILED) => {
-            end.reopen().await?;
+            end.reopen_channel().await?;
             fault
                 .text
                 .contains(&format!("exchange type '{UPSTREAM_TYPE}'"))
         }
         // Older versions close the connection instead.
         Some(COMMAND_INVALID) => {
-            *end = End::open(&peer.uri, opener).await?;
+            *end = BrokerConnection::open(&peer.uri, opener).await?;
             true
         }
         _ => return Err(fault),
@@ -255,11 +257,15 @@ async fn create_internal(
     end.call(declare).await.map(drop)
 }
 
-pub(crate) fn declare_internal(upstream: &Upstream, exchange: Name, passive: bool) -> Request {
+pub(crate) fn declare_internal_exchange(
+    upstream: &Upstream,
+    exchange: Name,
+    passive: bool,
+) -> Request {
     let downstream = &upstream.downstream;
     // The exchange drops messages that have visited the named cluster, and would mistake a namesake
     // for this broker. In that case it gets no name, and the link detects loops itself.
-    let name = if downstream.is_named || downstream.hops_max == 1 {
+    let name = if downstream.has_cluster_name || downstream.hops_max == 1 {
         downstream.cluster.as_bytes()
     } else {
         b""

@@ -13,7 +13,7 @@ impl Headers {
     }
 
     /// Returns the items of the array field `name`. They are empty if there is no such array.
-    pub(crate) fn items(&self, name: &str) -> Vec<Value<'_>> {
+    pub(crate) fn array_items(&self, name: &str) -> Vec<Value<'_>> {
         match self.get(name) {
             Some(Value::Array(items)) => items.collect(),
             _ => Vec::new(),
@@ -42,7 +42,7 @@ impl Headers {
     ) {
         let mut list = Vec::new();
         write_value(&mut list, Value::Table(entry.fields()));
-        for item in self.items(name).into_iter().filter(keeps) {
+        for item in self.array_items(name).into_iter().filter(keeps) {
             write_value(&mut list, item);
         }
         self.begin(name);
@@ -74,7 +74,7 @@ pub(crate) fn find<'a>(mut fields: Fields<'a>, name: &str) -> Option<Value<'a>> 
 }
 
 /// Returns the field `name` of an array item, if that item is a table.
-pub(crate) fn field<'a>(item: &Value<'a>, name: &str) -> Option<Value<'a>> {
+pub(crate) fn table_field<'a>(item: &Value<'a>, name: &str) -> Option<Value<'a>> {
     let Value::Table(fields) = item else {
         return None;
     };

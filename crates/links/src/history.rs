@@ -11,7 +11,7 @@ const ERROR_BYTES_MAX: usize = 1000;
 
 /// A state that a link entered, or an error that it had in that state.
 #[derive(Clone, Debug)]
-pub struct Change {
+pub struct StateChange {
     pub state: State,
     pub error: Option<String>,
     /// The first and the latest occurrence, in milliseconds since 1970.
@@ -22,7 +22,7 @@ pub struct Change {
 
 /// The recent changes of one link, with the newest first.
 #[derive(Default)]
-pub(crate) struct History(VecDeque<Change>);
+pub(crate) struct History(VecDeque<StateChange>);
 
 impl History {
     /// Records a state, or an error in that state. An error that repeats within one state is
@@ -42,7 +42,7 @@ impl History {
             return;
         }
         self.0.truncate(CHANGES_MAX - 1);
-        self.0.push_front(Change {
+        self.0.push_front(StateChange {
             state,
             error: error.map(str::to_owned),
             first_ms: now_ms,
@@ -51,7 +51,7 @@ impl History {
         });
     }
 
-    pub(crate) fn changes(&self) -> Vec<Change> {
+    pub(crate) fn changes(&self) -> Vec<StateChange> {
         self.0.iter().cloned().collect()
     }
 }

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use menzil_base::config::distance;
-use menzil_base::json_table::table_of;
+use menzil_base::config::edit_distance;
+use menzil_base::json_table::table_from_json;
 use menzil_model::{Name, Table};
 use serde_json::{Map, Value};
 
@@ -14,22 +14,22 @@ use crate::uri::{Protocol, Uri};
 const URIS_MAX: usize = 64;
 
 /// The keys that have not been read yet.
-pub(crate) struct Keys(Map<String, Value>);
+pub(crate) struct DefinitionReader(Map<String, Value>);
 
-impl Keys {
-    pub(crate) fn of(value: &Value) -> Result<Self, String> {
+impl DefinitionReader {
+    pub(crate) fn from_json(value: &Value) -> Result<Self, String> {
         let keys = value.as_object().ok_or("value: it must be an object")?;
         Ok(Self(keys.clone()))
     }
 
     /// Accepts an older name of a key.
-    pub(crate) fn rename(&mut self, old: &str, new: &str) {
+    pub(crate) fn accept_alias(&mut self, old: &str, new: &str) {
         if let Some(value) = self.0.remove(old) {
             self.0.entry(new).or_insert(value);
         }
     }
 
-    pub(crate) fn has(&self, key: &str) -> bool {
+    pub(crate) fn contains(&self, key: &str) -> bool {
         self.0.get(key).is_some_and(|value| !value.is_null())
     }
 
@@ -48,7 +48,7 @@ impl Keys {
             .map_err(|reason| format!("{key}: {reason}"))
     }
 
-    pub(crate) fn name(&mut self, key: &str) -> Result<Option<Name>, String> {
+    pub(crate) fn take_name(&mut self, key: &str) -> Result<Option<Name>, String> {
         self.take(key, |value| {
             value
                 .as_str()
@@ -57,10 +57,10 @@ impl Keys {
         })
     }
 
-    /// Like [`Keys::name`], but an empty name counts as absent, because forms and templates write
+    /// Like [`DefinitionReader::take_name`], but an empty name counts as absent, because forms and templates write
     /// an unset name as an empty string.
-    pub(crate) fn filled_name(&mut self, key: &str) -> Result<Option<Name>, String> {
-        Ok(self.name(key)?.filter(|name| !name.is_empty()))
+    pub(crate) fn take_nonempty_name(&mut self, key: &str) -> Result<Option<Name>, String> {
+        Ok(self.take_name(key)?.filter(|name| !name.is_empty()))
     }
 
     /// Accepts a key that has no effect. Returns whether it has a value that is not empty.
@@ -73,36 +73,41 @@ impl Keys {
         }
     }
 
-    pub(crate) fn flag(&mut self, key: &str) -> Result<bool, String> {
-        self.flag_or(key, false)
+    pub(crate) fn take_bool(&mut self, key: &str) -> Result<bool, String> {
+        self.take_bool_or(key, false)
     }
 
-    pub(crate) fn flag_or(&mut self, key: &str, default: bool) -> Result<bool, String> {
+    pub(crate) fn take_bool_or(&mut self, key: &str, default: bool) -> Result<bool, String> {
         let read =
-            |value: &Value| boolean(value).ok_or_else(|| "it must be true or false".to_owned());
+            |value: &Value| parse_bool(value).ok_or_else(|| "it must be true or false".to_owned());
         Ok(self.take(key, read)?.unwrap_or(default))
     }
 
-    pub(crate) fn number(&mut self, key: &str, min: u32, max: u32) -> Result<Option<u32>, String> {
-        let number = self.long_number(key, min.into(), max.into())?;
+    pub(crate) fn take_number(
+        &mut self,
+        key: &str,
+        min: u32,
+        max: u32,
+    ) -> Result<Option<u32>, String> {
+        let number = self.take_u64(key, min.into(), max.into())?;
         Ok(number.and_then(|number| number.try_into().ok()))
     }
 
-    pub(crate) fn long_number(
+    pub(crate) fn take_u64(
         &mut self,
         key: &str,
         min: u64,
         max: u64,
     ) -> Result<Option<u64>, String> {
         self.take(key, |value| {
-            whole_number(value)
+            parse_whole_number(value)
                 .filter(|number| (min..=max).contains(number))
                 .ok_or_else(|| format!("it must be a whole number from {min} to {max}"))
         })
     }
 
     /// Reads a duration as a number of seconds, which may have a fraction.
-    pub(crate) fn seconds(&mut self, key: &str) -> Result<Option<Duration>, String> {
+    pub(crate) fn take_seconds(&mut self, key: &str) -> Result<Option<Duration>, String> {
         self.take(key, |value| {
             let seconds = value
                 .as_f64()
@@ -115,7 +120,7 @@ impl Keys {
     }
 
     /// Reads a string that must be one of the names in `choices`, and returns the associated value.
-    pub(crate) fn choice<T: Copy>(
+    pub(crate) fn take_choice<T: Copy>(
         &mut self,
         key: &str,
         choices: &[(&str, T)],
@@ -129,9 +134,9 @@ impl Keys {
         })
     }
 
-    pub(crate) fn table(&mut self, key: &str) -> Result<Table, String> {
+    pub(crate) fn take_table(&mut self, key: &str) -> Result<Table, String> {
         let table = self.take(key, |value| match value {
-            Value::Object(fields) => table_of(fields),
+            Value::Object(fields) => table_from_json(fields),
             // RabbitMQ exports an empty object as an empty list.
             Value::Array(items) if items.is_empty() => Ok(Table::empty()),
             _ => Err("it must be an object".to_owned()),
@@ -140,7 +145,7 @@ impl Keys {
     }
 
     /// Reads a required URI or list of URIs. `vhost` is the default virtual host.
-    pub(crate) fn uris(
+    pub(crate) fn take_uris(
         &mut self,
         key: &str,
         protocol: Protocol,
@@ -159,16 +164,17 @@ impl Keys {
                 .map(|text| Uri::parse(text, protocol, vhost))
                 .collect()
         });
-        uris?.ok_or_else(|| self.missing(key, "it is required; amqp:// names this broker"))
+        uris?
+            .ok_or_else(|| self.missing_key_error(key, "it is required; amqp:// names this broker"))
     }
 
     /// Returns the error for a missing required key. If an unread key is within two edits of it,
     /// the error points out the likely misspelling instead of giving `advice`.
-    pub(crate) fn missing(&self, key: &str, advice: &str) -> String {
+    pub(crate) fn missing_key_error(&self, key: &str, advice: &str) -> String {
         let similar = self
             .0
             .keys()
-            .find(|given| self.has(given) && distance(key, given) <= 2);
+            .find(|given| self.contains(given) && edit_distance(key, given) <= 2);
         match similar {
             Some(given) => {
                 format!("{key}: it is required, and {given:?} is not a key: check its spelling")
@@ -190,7 +196,7 @@ impl Keys {
 }
 
 /// A boolean, or one of its spellings as text.
-pub(crate) fn boolean(value: &Value) -> Option<bool> {
+pub(crate) fn parse_bool(value: &Value) -> Option<bool> {
     let spelled = || match value.as_str()?.trim().to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Some(true),
         "false" | "no" | "off" | "0" => Some(false),
@@ -200,7 +206,7 @@ pub(crate) fn boolean(value: &Value) -> Option<bool> {
 }
 
 /// A whole number, also as text or with a fraction of zero.
-pub(crate) fn whole_number(value: &Value) -> Option<u64> {
+pub(crate) fn parse_whole_number(value: &Value) -> Option<u64> {
     match value {
         Value::String(text) => text.trim().parse().ok(),
         // Rust formats 5.0 as "5", so only a float without a fraction parses as an integer.

@@ -43,25 +43,28 @@ mod window;
 use menzil_node::metadata::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::Value;
 
-pub use cause::Cause;
+pub use cause::ErrorCause;
 pub use endpoints::{Endpoint, Endpoints};
-pub use history::Change;
-pub use permit::permit;
+pub use history::StateChange;
+pub use permit::authorize_definition;
 pub use settings::{StaticLink, static_links};
 pub use shovel::is_protected;
-pub use status::{Family, Key, Kind, Link, State, Status};
+pub use status::{Family, Kind, Link, LinkKey, State, Status};
 pub use supervisor::Links;
 pub use upstream::upstream_uri;
 
 /// Validates the runtime parameter that defines a shovel, a federation upstream or an upstream set.
-pub fn check([vhost, component, name]: [&str; 3], value: &Value) -> Result<(), String> {
+pub fn validate_definition(
+    [vhost, component, name]: [&str; 3],
+    value: &Value,
+) -> Result<(), String> {
     match component {
-        SHOVEL => shovel::read(value, &shovel::Origin::default()).map(drop),
-        UPSTREAM => upstream::Upstream::read(value, vhost).map(drop),
+        SHOVEL => shovel::parse_definition(value, &shovel::ShovelContext::default()).map(drop),
+        UPSTREAM => upstream::Upstream::parse(value, vhost).map(drop),
         // The only remaining component is that of upstream sets.
         _ if name == "all" => {
             Err("name: the set all is predefined: choose another name".to_owned())
         }
-        _ => upstream::read_set(value).map(drop),
+        _ => upstream::parse_upstream_set(value).map(drop),
     }
 }

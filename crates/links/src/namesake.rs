@@ -7,19 +7,21 @@
 
 use menzil_model::Name;
 
-use crate::end::{End, NOT_FOUND, Opener};
-use crate::federation::{SUFFIXES, declare_internal, internal_name};
+use crate::end::{BrokerConnection, ConnectContext, NOT_FOUND};
+use crate::federation::{
+    INTERNAL_EXCHANGE_SUFFIXES, declare_internal_exchange, internal_exchange_name,
+};
 use crate::rewrite::Peer;
 use crate::spec::Upstream;
 use crate::uri::Protocol;
 
 /// The field that marks an entry of the header `x-received-from` as that of a namesake.
-pub(crate) const OTHER_BROKER: &str = "other-broker";
+pub(crate) const OTHER_BROKER_FIELD: &str = "other-broker";
 
 /// Whether the peer could be taken for another virtual host of this broker.
 pub(crate) fn is_ambiguous(upstream: &Upstream, peer: &Peer) -> bool {
     let downstream = &upstream.downstream;
-    !downstream.is_named
+    !downstream.has_cluster_name
         && peer.uri.protocol != Protocol::Local
         && peer.cluster.as_ref() == Some(&downstream.cluster)
         && peer.uri.vhost != downstream.vhost
@@ -28,25 +30,26 @@ pub(crate) fn is_ambiguous(upstream: &Upstream, peer: &Peer) -> bool {
 /// Returns whether each of the link's two internal exchanges exists on this broker, in the virtual
 /// host that the peer's URI names. Returns `None` if that virtual host is missing or unavailable.
 /// The peer then counts as another broker, which at worst causes a duplicate.
-pub(crate) async fn local_exchanges(
-    opener: &Opener,
+pub(crate) async fn internal_exchanges_exist_locally(
+    opener: &ConnectContext,
     upstream: &Upstream,
     peer: &Peer,
     queue: &Name,
 ) -> Option<Vec<bool>> {
     // The check runs without the creator's restrictions, because the creator may have no access to
     // this virtual host. Its result is never shown to a user.
-    let opener = Opener {
+    let opener = ConnectContext {
         creator: None,
         ..opener.clone()
     };
     let mut uri = peer.uri.clone();
     uri.protocol = Protocol::Local;
-    let mut end = End::open(&uri, &opener).await.ok()?;
+    let mut end = BrokerConnection::open(&uri, &opener).await.ok()?;
     let mut found = Vec::new();
-    for suffix in SUFFIXES {
+    for suffix in INTERNAL_EXCHANGE_SUFFIXES {
         // The declaration is passive, so it creates nothing.
-        let check = declare_internal(upstream, internal_name(queue, suffix), true);
+        let check =
+            declare_internal_exchange(upstream, internal_exchange_name(queue, suffix), true);
         found.push(end.try_call(check, NOT_FOUND).await.ok()?.is_some());
     }
     let _ = end.close().await;

@@ -7,21 +7,21 @@ use tokio::time::Instant;
 /// One batch may contain as many messages as the rate allows in this time.
 const BURST: Duration = Duration::from_millis(50);
 
-pub(crate) struct Pace {
+pub(crate) struct Throttle {
     /// The limit in messages per second, or `None` if there is no limit.
     rate: Option<u32>,
     /// The time until which the messages already sent have used up the allowed rate.
     used_until: Instant,
 }
 
-impl Pace {
+impl Throttle {
     pub(crate) fn new(rate: Option<u32>) -> Self {
         let used_until = Instant::now();
         Self { rate, used_until }
     }
 
     /// Returns when the next message may be sent, or `None` if it may be sent now.
-    pub(crate) fn pause(&self) -> Option<Instant> {
+    pub(crate) fn throttled_until(&self) -> Option<Instant> {
         if self.rate.is_some() && self.used_until > Instant::now() {
             Some(self.used_until)
         } else {
@@ -38,7 +38,7 @@ impl Pace {
     }
 
     /// Counts sent messages against the limit.
-    pub(crate) fn spend(&mut self, messages: usize) {
+    pub(crate) fn record_sent(&mut self, messages: usize) {
         let Some(rate) = self.rate else { return };
         let now = Instant::now();
         // A timer that fires late does not lower the rate.

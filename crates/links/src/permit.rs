@@ -15,11 +15,11 @@ use menzil_node::feature_level;
 use menzil_node::metadata::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::{Map, Value};
 
-use crate::keys::boolean;
+use crate::keys::parse_bool;
 use crate::restrictions::Restrictions;
 use crate::shovel;
 use crate::spec::{Source, Spec};
-use crate::upstream::{Upstream, read_set};
+use crate::upstream::{Upstream, parse_upstream_set};
 use crate::uri::{Protocol, Uri};
 
 /// The keys that a set may override without a check of its creator's permissions. They change
@@ -34,7 +34,7 @@ const TUNING_KEYS: [&str; 6] = [
 ];
 
 /// Checks that a user may set a definition that [`crate::check`] has accepted.
-pub fn permit(
+pub fn authorize_definition(
     node: &Node,
     owner: &Owner,
     vhost: &str,
@@ -43,7 +43,8 @@ pub fn permit(
 ) -> Result<(), Denial> {
     let settings = &node.settings;
     if component == SHOVEL {
-        let spec = shovel::read(value, &shovel::Origin::default()).map_err(Denial::Refused)?;
+        let spec = shovel::parse_definition(value, &shovel::ShovelContext::default())
+            .map_err(Denial::Refused)?;
         if spec.rewrite.import_into.is_some() && !node.has_feature_level(feature_level::RELEASE_0_4)
         {
             let reason = "dest-import needs feature level 3: upgrade every node of the cluster";
@@ -53,14 +54,14 @@ pub fn permit(
         return check_uris(owner, &spec.destination_uris, settings);
     }
     if component == UPSTREAM {
-        let upstream = Upstream::read(value, vhost).map_err(Denial::Refused)?;
+        let upstream = Upstream::parse(value, vhost).map_err(Denial::Refused)?;
         return check_uris(owner, upstream.uris(), settings);
     }
     // The definition is that of an upstream set.
     let catalog = node.catalog.read();
-    for (name, overrides) in read_set(value).map_err(Denial::Refused)? {
+    for (name, overrides) in parse_upstream_set(value).map_err(Denial::Refused)? {
         let upstream = catalog.parameters.get([vhost, UPSTREAM, &name]);
-        if let Some(Ok(upstream)) = upstream.map(|value| Upstream::read(value, vhost))
+        if let Some(Ok(upstream)) = upstream.map(|value| Upstream::parse(value, vhost))
             && needs_own_rights(owner, &overrides)
         {
             check_overrides(owner, upstream.uris(), &overrides, settings)?;
@@ -70,17 +71,17 @@ pub fn permit(
 }
 
 /// Checks a link against the current rights of its creator, and restricts its ends to them.
-pub(crate) fn admit(
+pub(crate) fn authorize_link(
     owner: &Owner,
     vhost: &Name,
     spec: &mut Spec,
     settings: &Settings,
 ) -> Result<(), Denial> {
-    owner.check_defines(vhost.as_bytes())?;
+    owner.check_can_create_definitions(vhost.as_bytes())?;
     if owner.is_administrator() {
         return Ok(());
     }
-    let restrictions = Restrictions::of_user(settings);
+    let restrictions = Restrictions::for_non_administrator(settings);
     for uris in [&mut spec.source_uris, &mut spec.destination_uris] {
         check_uris(owner, uris, settings)?;
         for uri in uris {
@@ -90,8 +91,8 @@ pub(crate) fn admit(
     Ok(())
 }
 
-/// As [`admit`], for the creator of a set that replaces keys of the link's upstream.
-pub(crate) fn admit_member(
+/// As [`authorize_link`], for the creator of a set that replaces keys of the link's upstream.
+pub(crate) fn authorize_set_member(
     owner: &Owner,
     vhost: &Name,
     overrides: &Map<String, Value>,
@@ -101,7 +102,7 @@ pub(crate) fn admit_member(
     if !needs_own_rights(owner, overrides) {
         return Ok(());
     }
-    admit(owner, vhost, spec, settings)?;
+    authorize_link(owner, vhost, spec, settings)?;
     check_overrides(owner, &spec.source_uris, overrides, settings)?;
     for vhost in local_vhosts(&spec.source_uris) {
         match &mut spec.source {
@@ -115,10 +116,10 @@ pub(crate) fn admit_member(
             }
             Source::Upstream(upstream) => {
                 // Federation may bind with any key, so the wildcard `#` must be permitted.
-                owner.check_binds(vhost, upstream.exchange.name.as_bytes(), b"#")?;
+                owner.check_can_bind(vhost, upstream.exchange.name.as_bytes(), b"#")?;
             }
             Source::Exchange { exchange, key, .. } => {
-                owner.check_binds(vhost, exchange.as_bytes(), key.as_bytes())?;
+                owner.check_can_bind(vhost, exchange.as_bytes(), key.as_bytes())?;
             }
         }
     }
@@ -141,7 +142,7 @@ fn check_overrides(
     settings: &Settings,
 ) -> Result<(), Denial> {
     check_uris(owner, uris, settings)?;
-    if overrides.get("trust-user-id").and_then(boolean) == Some(true) {
+    if overrides.get("trust-user-id").and_then(parse_bool) == Some(true) {
         owner.check_tag(Tag::Impersonator)?;
     }
     let named = |key: &str| overrides.get(key)?.as_str().filter(|name| !name.is_empty());
@@ -155,7 +156,7 @@ fn check_overrides(
                 vhost,
                 Subject::exchange(exchange.as_bytes(), Right::Configure),
             )?;
-            owner.check_binds(vhost, exchange.as_bytes(), b"#")?;
+            owner.check_can_bind(vhost, exchange.as_bytes(), b"#")?;
         }
     }
     Ok(())
@@ -166,11 +167,11 @@ fn check_uris(owner: &Owner, uris: &[Uri], settings: &Settings) -> Result<(), De
     if owner.is_administrator() {
         return Ok(());
     }
-    local_vhosts(uris).try_for_each(|vhost| owner.check_enters(vhost))?;
-    let restrictions = Restrictions::of_user(settings);
-    let mut files = uris.iter().flat_map(Uri::files);
-    match files.find(|file| !restrictions.permits_name(file)) {
-        Some(file) => Err(owner.refuse(format_args!(
+    local_vhosts(uris).try_for_each(|vhost| owner.check_vhost_access(vhost))?;
+    let restrictions = Restrictions::for_non_administrator(settings);
+    let mut files = uris.iter().flat_map(Uri::tls_files);
+    match files.find(|file| !restrictions.permits_path_lexically(file)) {
+        Some(file) => Err(owner.denial(format_args!(
             "is not an administrator, and so may not use the file {file:?}: put it in a directory \
              that the setting link_file_directories lists"
         ))),

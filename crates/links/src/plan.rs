@@ -22,12 +22,12 @@ use serde_json::{Map, Value, json};
 
 use crate::bridge::Bridge;
 use crate::federation::Bindings;
-use crate::permit::{admit, admit_member};
+use crate::permit::{authorize_link, authorize_set_member};
 use crate::settings::StaticLink;
-use crate::shovel::{self, Origin, ROUTE_KEYS};
+use crate::shovel::{self, ROUTE_KEYS, ShovelContext};
 use crate::spec::{Source, Spec};
-use crate::status::{Key, Kind};
-use crate::upstream::{Site, Upstream, read_set};
+use crate::status::{Kind, LinkKey};
+use crate::upstream::{DownstreamContext, Upstream, parse_upstream_set};
 
 /// The error of a link begins with this while its creator lacks a right that it needs.
 const SUSPENDED: &str = "it is suspended";
@@ -37,7 +37,7 @@ const SUSPENDED: &str = "it is suspended";
 pub(crate) struct Plan {
     /// What the task does, or why the definition is not valid. An import or an earlier release may
     /// have stored an invalid definition.
-    pub(crate) work: Result<Work, String>,
+    pub(crate) work: Result<TaskKind, String>,
     /// The parameter's value, for a dynamic shovel.
     pub(crate) definition: Value,
     /// The names of the link's queues and exchanges, as its status shows them.
@@ -46,17 +46,17 @@ pub(crate) struct Plan {
     /// An encoding of the creator's rights, as far as a change to them needs a restart.
     rights: String,
     /// The reason that the link must not connect, if its creator lacks a permission.
-    pub(crate) suspension: Option<String>,
+    pub(crate) suspension_reason: Option<String>,
     pub(crate) is_paused: bool,
     /// Whether the link has ever run. If it has not, its queues may belong to another broker.
     pub(crate) has_run: bool,
-    pub(crate) shard: Leadership,
+    pub(crate) shard: ShardInstance,
 }
 
 #[derive(Clone, PartialEq)]
-pub(crate) enum Work {
+pub(crate) enum TaskKind {
     /// A shovel or a federation link moves messages.
-    Pump(Arc<Spec>),
+    Forward(Arc<Spec>),
     Bridge(Arc<Bridge>),
     /// A new shovel of the settings file must first store its state in the catalog. That gives it
     /// an identifier, after which it is planned again.
@@ -66,24 +66,24 @@ pub(crate) enum Work {
 impl Plan {
     pub(crate) fn spec(&self) -> Option<&Arc<Spec>> {
         match &self.work {
-            Ok(Work::Pump(spec)) => Some(spec),
-            Ok(Work::Bridge(_) | Work::Register) | Err(_) => None,
+            Ok(TaskKind::Forward(spec)) => Some(spec),
+            Ok(TaskKind::Bridge(_) | TaskKind::Register) | Err(_) => None,
         }
     }
 }
 
 /// A shard that is compared by identity, because a shard is replaced when its leadership ends.
 #[derive(Clone)]
-pub(crate) struct Leadership(pub(crate) Arc<ShardDriver>);
+pub(crate) struct ShardInstance(pub(crate) Arc<ShardDriver>);
 
-impl PartialEq for Leadership {
+impl PartialEq for ShardInstance {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
 /// The plan of each link, with the bindings that an exchange federation link copies upstream.
-pub(crate) type Plans = BTreeMap<Key, (Plan, Bindings)>;
+pub(crate) type Plans = BTreeMap<LinkKey, (Plan, Bindings)>;
 
 /// An upstream as a policy selects it.
 struct SelectedUpstream<'a> {
@@ -104,7 +104,7 @@ pub(crate) struct Planner<'a> {
 
 impl Planner<'_> {
     pub(crate) fn plans(&self, configured: &[StaticLink]) -> Plans {
-        let mut plans = self.shovels(self.parameters(SHOVEL).map(|(name, _)| name));
+        let mut plans = self.shovel_plans(self.parameters(SHOVEL).map(|(name, _)| name));
         for link in configured
             .iter()
             .filter(|link| link.vhost == self.shard.name)
@@ -128,7 +128,7 @@ impl Planner<'_> {
     }
 
     /// The plans of the named dynamic shovels. Unknown names are skipped.
-    pub(crate) fn shovels<'n>(&self, names: impl IntoIterator<Item = &'n Name>) -> Plans {
+    pub(crate) fn shovel_plans<'n>(&self, names: impl IntoIterator<Item = &'n Name>) -> Plans {
         let mut plans = Plans::new();
         for name in names {
             if let Some(value) = self.catalog.parameters.get(self.key(SHOVEL, name)) {
@@ -144,7 +144,10 @@ impl Planner<'_> {
     }
 
     fn parameters(&self, wanted: &'static str) -> impl Iterator<Item = (&Name, &Value)> {
-        let parameters = self.catalog.parameters.under(self.shard.name.as_bytes());
+        let parameters = self
+            .catalog
+            .parameters
+            .iter_prefix(self.shard.name.as_bytes());
         parameters
             .filter(move |([_, component, _], _)| component.as_bytes() == wanted.as_bytes())
             .map(|([.., name], value)| (name, value))
@@ -170,20 +173,19 @@ impl Planner<'_> {
         route: Map<String, Value>,
     ) -> Plan {
         let creator = state.and_then(|state| state.creator.as_deref());
-        let owner = Owner::stored(&self.node.users, creator);
-        let denial = spec
-            .as_mut()
-            .ok()
-            .and_then(|spec| admit(&owner, &self.shard.name, spec, &self.node.settings).err());
-        let creator = creator.map(|user| Name::cut(user.as_bytes()));
+        let owner = Owner::from_creator(&self.node.users, creator);
+        let denial = spec.as_mut().ok().and_then(|spec| {
+            authorize_link(&owner, &self.shard.name, spec, &self.node.settings).err()
+        });
+        let creator = creator.map(|user| Name::truncated_from(user.as_bytes()));
         let rights = creator
             .as_ref()
             .map(|user| self.rights(user.as_bytes(), spec.as_ref().ok()))
             .unwrap_or_default();
         Plan {
-            suspension: denial.map(|reason| format!("{SUSPENDED}: {reason}")),
+            suspension_reason: denial.map(|reason| format!("{SUSPENDED}: {reason}")),
             work: spec
-                .map(|spec| Work::Pump(Arc::new(spec)))
+                .map(|spec| TaskKind::Forward(Arc::new(spec)))
                 .map_err(|reason| format!("its definition is not valid: {reason}")),
             definition: Value::Null,
             route,
@@ -191,13 +193,13 @@ impl Planner<'_> {
             creator,
             is_paused: state.is_none_or(|state| state.is_paused),
             has_run: state.is_some_and(|state| state.has_run),
-            shard: Leadership(Arc::clone(self.shard)),
+            shard: ShardInstance(Arc::clone(self.shard)),
         }
     }
 
     /// Encodes the user's tags and permissions as text that changes whenever the link must restart.
     fn rights(&self, user: &[u8], spec: Option<&Spec>) -> String {
-        let tags = self.node.users.look(|users| {
+        let tags = self.node.users.with_directory(|users| {
             users
                 .account(user)
                 .map(menzil_node::auth::users::Account::tags)
@@ -211,26 +213,26 @@ impl Planner<'_> {
         let permissions: Vec<_> = self
             .catalog
             .permissions
-            .under(user)
+            .iter_prefix(user)
             .map(|([_, vhost], permission)| (vhost.to_string(), permission))
             .collect();
         let topics: Vec<_> = self
             .catalog
             .topic_permissions
-            .under(user)
+            .iter_prefix(user)
             .map(|(key, permission)| (format!("{key:?}"), permission))
             .collect();
-        let rules = format!("{:?}", self.node.users.topics.rights_of(user));
+        let rules = format!("{:?}", self.node.users.topic_access.user_rights(user));
         json!([tags, permissions, topics, rules]).to_string()
     }
 
     fn add_bridge(&self, link: &StaticLink, plans: &mut Plans) {
         let state = self.state(BRIDGE, &link.name);
         let host = menzil_node::auth::sessions::bridges::host_name(self.node);
-        let bridge = Bridge::read(&link.definition, &text_of(link.name.as_bytes()), host);
+        let bridge = Bridge::parse(&link.definition, &text_of(link.name.as_bytes()), host);
         // A bridge has no `Spec`. The empty error below is a placeholder, which `work` replaces.
         let plan = Plan {
-            work: bridge.map(|bridge| Work::Bridge(Arc::new(bridge))),
+            work: bridge.map(|bridge| TaskKind::Bridge(Arc::new(bridge))),
             is_paused: state.is_some_and(|state| state.is_paused),
             ..self.plan(Err(String::new()), state, Map::new())
         };
@@ -248,7 +250,7 @@ impl Planner<'_> {
         state: Option<&LinkState>,
         plans: &mut Plans,
     ) {
-        let origin = Origin {
+        let origin = ShovelContext {
             cluster: self.catalog.cluster_name(),
             vhost: &text_of(self.shard.name.as_bytes()),
             name: &text_of(name.as_bytes()),
@@ -267,20 +269,20 @@ impl Planner<'_> {
             }
         }
 
-        let spec = shovel::read(value, &origin).and_then(shovel::runnable);
+        let spec = shovel::parse_definition(value, &origin).and_then(shovel::check_source_exchange);
         let mut plan = Plan {
             definition: value.clone(),
             ..self.plan(spec, state, route)
         };
         if origin.is_static && state.is_none() {
-            plan.work = Ok(Work::Register);
+            plan.work = Ok(TaskKind::Register);
             plan.is_paused = false;
         }
         plans.insert(self.link_key(kind, name), (plan, Bindings::default()));
     }
 
-    fn link_key(&self, kind: Kind, name: &Name) -> Key {
-        Key {
+    fn link_key(&self, kind: Kind, name: &Name) -> LinkKey {
+        LinkKey {
             vhost: self.shard.name.clone(),
             kind,
             name: name.clone(),
@@ -292,7 +294,7 @@ impl Planner<'_> {
     fn add_federation(&self, plans: &mut Plans) {
         let policies = self.shard.inspect(Shard::view_policies);
         // The outline has the definitions of the virtual host's exchanges and queues.
-        let outline = self.shard.outline();
+        let outline = self.shard.collect_definitions();
         for exchange in &outline.exchanges {
             // RabbitMQ does not federate internal exchanges either.
             let selected = if exchange.internal {
@@ -310,7 +312,7 @@ impl Planner<'_> {
                     Kind::Exchange,
                     &exchange.name,
                     &selection,
-                    |upstream, site| upstream.of_exchange(site, exchange),
+                    |upstream, site| upstream.exchange_link_spec(site, exchange),
                 );
                 plans.insert(key, (plan, Arc::clone(&bindings)));
             }
@@ -323,7 +325,7 @@ impl Planner<'_> {
             for selection in self.select(&policies.of_queue(queue)) {
                 let (key, plan) =
                     self.link(Kind::Queue, &queue.name, &selection, |upstream, site| {
-                        upstream.of_queue(site, queue)
+                        upstream.queue_link_spec(site, queue)
                     });
                 plans.insert(key, (plan, Bindings::default()));
             }
@@ -355,7 +357,7 @@ impl Planner<'_> {
                 self.select_by_name(&|name| pattern.is_match(name))
             }
             (.., Some(b"all")) => self.select_by_name(&|_| true),
-            (.., Some(set)) => self.select_set(&Name::cut(set)),
+            (.., Some(set)) => self.select_set(&Name::truncated_from(set)),
             (None, None, None) => Vec::new(),
         }
     }
@@ -380,7 +382,7 @@ impl Planner<'_> {
             .catalog
             .parameters
             .get(self.key(UPSTREAM_SET, set))
-            .and_then(|value| read_set(value).ok())
+            .and_then(|value| parse_upstream_set(value).ok())
             .unwrap_or_default();
         let creator = self.catalog.creator(self.key(UPSTREAM_SET, set));
         let select = |(wanted, overrides): (String, _)| {
@@ -403,8 +405,8 @@ impl Planner<'_> {
         kind: Kind,
         name: &Name,
         selected: &SelectedUpstream<'_>,
-        spec: impl FnOnce(&Upstream, &Site<'_>) -> Result<Spec, String>,
-    ) -> (Key, Plan) {
+        spec: impl FnOnce(&Upstream, &DownstreamContext<'_>) -> Result<Spec, String>,
+    ) -> (LinkKey, Plan) {
         let mut value = self
             .catalog
             .parameters
@@ -416,19 +418,19 @@ impl Planner<'_> {
         }
 
         let state = self.state(UPSTREAM, selected.name);
-        let site = Site {
+        let site = DownstreamContext {
             cluster: self.catalog.cluster_name(),
-            is_named: self.catalog.global_parameters.get([CLUSTER_NAME]).is_some(),
+            has_cluster_name: self.catalog.global_parameters.get([CLUSTER_NAME]).is_some(),
             vhost: &self.shard.name,
             upstream: &text_of(selected.name.as_bytes()),
             id: state.map_or(0, |state| state.id),
         };
-        let upstream = Upstream::read(&value, &text_of(self.shard.name.as_bytes()));
+        let upstream = Upstream::parse(&value, &text_of(self.shard.name.as_bytes()));
         let mut spec = upstream.and_then(|upstream| spec(&upstream, &site));
 
         let set_suspension = selected.set.as_ref().and_then(|(set, creator)| {
-            let owner = Owner::stored(&self.node.users, Some(creator));
-            let reason = admit_member(
+            let owner = Owner::from_creator(&self.node.users, Some(creator));
+            let reason = authorize_set_member(
                 &owner,
                 &self.shard.name,
                 &selected.overrides,
@@ -443,14 +445,14 @@ impl Planner<'_> {
 
         let route = federation_route(kind, name, spec.as_ref().ok());
         let remote_name = selected.overrides.get(kind.name()).and_then(Value::as_str);
-        let key = Key {
+        let key = LinkKey {
             upstream: selected.name.clone(),
-            remote_name: Name::cut(remote_name.unwrap_or_default().as_bytes()),
+            remote_name: Name::truncated_from(remote_name.unwrap_or_default().as_bytes()),
             ..self.link_key(kind, name)
         };
         let mut plan = self.plan(spec, state, route);
         plan.is_paused |= selected.is_paused;
-        plan.suspension = plan.suspension.or(set_suspension);
+        plan.suspension_reason = plan.suspension_reason.or(set_suspension);
         (key, plan)
     }
 }

@@ -3,7 +3,7 @@
 //! The source stays connected while the destination is replaced, so an outage there causes no
 //! redelivery, which would count against the source queue's delivery limit.
 //!
-//! The [`Window`] holds the messages that the destination has not confirmed. An end that `has_ids`
+//! The [`Window`] holds the messages that the destination has not confirmed. An end that `supports_message_ids`
 //! is a Menzil broker, which recognizes duplicates by message identifiers. An *import* is a shovel
 //! that migrates a queue into this broker.
 
@@ -21,20 +21,20 @@ use menzil_core::{Consume, Rejection, Request};
 use menzil_model::{DeliveryTag, Name, Table, Value};
 use tokio::time::Instant;
 
-use crate::cause::Cause;
-use crate::end::{End, Event, Fault};
-use crate::federation::{Bound, binding};
+use crate::cause::ErrorCause;
+use crate::end::{BrokerConnection, Event, LinkError};
+use crate::federation::{UpstreamBindings, queue_bind_request};
 use crate::headers::Headers;
 use crate::namesake;
-use crate::pace::Pace;
-use crate::rewrite::{Delivered, Peer};
+use crate::pace::Throttle;
+use crate::rewrite::{DeliveryFlags, Peer};
 use crate::shovel::DROP_UNROUTABLE;
-use crate::spec::{Count, Queue, Source, Unroutable, Upstream};
-use crate::status::{Sample, State};
-use crate::task::{Backoff, Context, Order, Side, until};
+use crate::spec::{MessageLimit, Queue, Source, UnroutableAction, Upstream};
+use crate::status::{RateSample, State};
+use crate::task::{Backoff, Context, Side, TaskCommand, sleep_until_or_forever};
 use crate::window::{Refusal, Window};
 
-use excess::Excess;
+use excess::SharedMemoryUsage;
 use handover::OrderCheck;
 pub(crate) use streams::KnownStreams;
 
@@ -61,26 +61,26 @@ const TOO_LARGE: &str = "the next message exceeds message_bytes_max: raise that 
     messages that a restart returns";
 
 /// Why a link has disconnected.
-pub(crate) enum Ending {
+pub(crate) enum DisconnectReason {
     Stopped,
     Restarted,
     /// The shovel has reached the message count or the duration after which it deletes itself.
     Finished,
-    Failed(Fault),
+    Failed(LinkError),
 }
 
 enum Destination {
-    Up(End),
-    Connecting(Pin<Box<dyn Future<Output = Result<End, Fault>> + Send>>),
+    Up(BrokerConnection),
+    Connecting(Pin<Box<dyn Future<Output = Result<BrokerConnection, LinkError>> + Send>>),
 }
 
-pub(crate) struct Pump {
+pub(crate) struct Forwarder {
     cx: Arc<Context>,
-    source: End,
+    source: BrokerConnection,
     peer: Peer,
     queue: Queue,
     /// The bindings that an exchange federation link has made on its upstream.
-    bound: Option<Bound>,
+    bound: Option<UpstreamBindings>,
     is_consuming: bool,
     /// Whether the source queue may keep non-persistent messages on disk too. Every message then
     /// counts as durable, unless the source marks it as transient.
@@ -95,15 +95,15 @@ pub(crate) struct Pump {
     destination: Destination,
     window: Window,
     /// This link's use of the memory that all links share.
-    excess: Excess,
+    excess: SharedMemoryUsage,
     backoff: Backoff,
     /// When refused messages are sent again.
     retry_at: Option<Instant>,
-    pace: Pace,
+    pace: Throttle,
     acked_tag: u64,
     /// How many more deliveries the link may take, if it deletes itself after a number of messages.
     deliveries_left: Option<u64>,
-    sample: Sample,
+    sample: RateSample,
     is_busy: bool,
     /// When the bindings on the source are next made again.
     repair_at: Instant,
@@ -112,9 +112,9 @@ pub(crate) struct Pump {
 impl Destination {
     /// Waits for the connection or for events. Returns whether it has just connected. It is cancel
     /// safe.
-    async fn progress(&mut self, events: &mut Vec<Event>) -> Result<bool, Fault> {
+    async fn progress(&mut self, events: &mut Vec<Event>) -> Result<bool, LinkError> {
         match self {
-            Self::Up(end) => end.events(events, true).await.map(|()| false),
+            Self::Up(end) => end.receive_events(events, true).await.map(|()| false),
             Self::Connecting(connecting) => {
                 *self = Self::Up(connecting.await?);
                 Ok(true)
@@ -124,19 +124,22 @@ impl Destination {
 }
 
 /// Waits for `pause`, and then connects to the destination and prepares it for publishing.
-async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Fault> {
-    let clock = &cx.opener.node.clock;
+async fn open_destination(
+    cx: Arc<Context>,
+    pause: Duration,
+) -> Result<BrokerConnection, LinkError> {
+    let clock = &cx.connect_context.node.clock;
     // The guard tells a test that controls the clock that timed work is in progress.
     let _round = if pause.is_zero() {
-        clock.begin_round()
+        clock.begin_timer_work()
     } else {
         clock.sleep(pause).await
     };
-    let (mut end, _) = cx.open(Side::Destination).await?;
+    let (mut end, _) = cx.connect(Side::Destination).await?;
     handover::check_leadership(&cx)?;
     let queue = cx.spec.destination.queue.as_ref();
     if let Some(queue) = queue {
-        streams::ensure(&cx, Side::Destination, &mut end, queue).await?;
+        streams::ensure_queue(&cx, Side::Destination, &mut end, queue).await?;
     }
     end.start_publishing(queue.map(|queue| &queue.name)).await?;
     Ok(end)
@@ -144,11 +147,11 @@ async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Faul
 
 /// Opens the destination before the source is connected. An import also waits until the destination
 /// has no alarm, because the source may discard messages that are taken and returned.
-async fn open_first_destination(cx: &Arc<Context>) -> Result<End, Fault> {
+async fn open_first_destination(cx: &Arc<Context>) -> Result<BrokerConnection, LinkError> {
     let mut pause = Duration::ZERO;
     loop {
         let end = open_destination(Arc::clone(cx), pause).await?;
-        match end.room() {
+        match end.publish_capacity() {
             Err(reason) if cx.spec.imports_from_remote_source() => {
                 cx.fail_destination(&reason.into());
             }
@@ -163,23 +166,38 @@ async fn open_first_destination(cx: &Arc<Context>) -> Result<End, Fault> {
 /// broker, the peer is this broker itself.
 async fn bind(
     cx: &Context,
-    source: &mut End,
+    source: &mut BrokerConnection,
     upstream: &Upstream,
     peer: &mut Peer,
     queue: &Name,
-) -> Result<Bound, Fault> {
-    peer.is_namesake = namesake::is_ambiguous(upstream, peer);
-    let local_exchanges = || Box::pin(namesake::local_exchanges(&cx.opener, upstream, peer, queue));
-    let before = if peer.is_namesake {
+) -> Result<UpstreamBindings, LinkError> {
+    peer.has_same_cluster_name = namesake::is_ambiguous(upstream, peer);
+    let local_exchanges = || {
+        Box::pin(namesake::internal_exchanges_exist_locally(
+            &cx.connect_context,
+            upstream,
+            peer,
+            queue,
+        ))
+    };
+    let before = if peer.has_same_cluster_name {
         local_exchanges().await
     } else {
         None
     };
     let bindings = Arc::clone(&cx.bindings.borrow());
-    let bound = Bound::set_up(source, &cx.opener, upstream, peer, queue, &bindings).await?;
+    let bound = UpstreamBindings::set_up(
+        source,
+        &cx.connect_context,
+        upstream,
+        peer,
+        queue,
+        &bindings,
+    )
+    .await?;
     if let Some(before) = before {
         let after = local_exchanges().await;
-        peer.is_namesake = after.is_none_or(|after| after == before);
+        peer.has_same_cluster_name = after.is_none_or(|after| after == before);
     }
     Ok(bound)
 }
@@ -197,21 +215,23 @@ fn is_unlimited(queue: &Queue) -> bool {
     limit.is_some_and(|limit| limit.as_integer() == Some(-1))
 }
 
-impl Pump {
+impl Forwarder {
     /// Connects the destination, and then the source. `remaining` is the number of messages left
     /// for a shovel that deletes itself after a count.
-    pub(crate) async fn connect(cx: &Arc<Context>, remaining: Option<u64>) -> Result<Self, Fault> {
+    pub(crate) async fn connect(
+        cx: &Arc<Context>,
+        remaining: Option<u64>,
+    ) -> Result<Self, LinkError> {
         loop {
             let destination = open_first_destination(cx)
                 .await
-                .map_err(|fault| cx.describe(Side::Destination, &fault))?;
+                .map_err(|fault| cx.add_error_context(Side::Destination, &fault))?;
             let pump = Self::with_source(cx, destination, remaining)
                 .await
-                .map_err(|fault| cx.describe(Side::Source, &fault))?;
+                .map_err(|fault| cx.add_error_context(Side::Source, &fault))?;
             // An alarm can begin while an import waits for other consumers to leave the source. No
             // message has been taken yet, so the link can safely start again.
-            let has_alarm =
-                matches!(&pump.destination, Destination::Up(end) if end.room().is_err());
+            let has_alarm = matches!(&pump.destination, Destination::Up(end) if end.publish_capacity().is_err());
             if !has_alarm || cx.spec.consumer_wait().is_none() {
                 return Ok(pump);
             }
@@ -221,27 +241,31 @@ impl Pump {
 
     async fn with_source(
         cx: &Arc<Context>,
-        destination: End,
+        destination: BrokerConnection,
         remaining: Option<u64>,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, LinkError> {
         // The guard tells a test that controls the clock that timed work is in progress.
-        let _round = cx.opener.node.clock.begin_round();
+        let _round = cx.connect_context.node.clock.begin_timer_work();
         let spec = &cx.spec;
-        let (mut source, uri) = cx.open(Side::Source).await?;
+        let (mut source, uri) = cx.connect(Side::Source).await?;
         let mut peer = Peer {
             uri: uri.clone(),
             cluster: source.cluster_name(),
-            is_namesake: false,
+            has_same_cluster_name: false,
         };
         let queue = spec.source.queue(&uri.vhost);
-        let length = streams::ensure(cx, Side::Source, &mut source, &queue).await?;
+        let length = streams::ensure_queue(cx, Side::Source, &mut source, &queue).await?;
 
         let mut bound = None;
         match &spec.source {
             Source::Queue(_) => {}
             Source::Exchange { exchange, key, .. } => {
                 source
-                    .call(Request::QueueBind(binding(&queue.name, exchange, key)))
+                    .call(Request::QueueBind(queue_bind_request(
+                        &queue.name,
+                        exchange,
+                        key,
+                    )))
                     .await?;
             }
             Source::Upstream(upstream) => {
@@ -250,8 +274,8 @@ impl Pump {
         }
 
         let deliveries_left_for = |length: u32| match spec.lifetime.messages {
-            Some(Count::QueueLength) => Some(u64::from(length)),
-            Some(Count::Exactly(_)) | None => remaining,
+            Some(MessageLimit::QueueLength) => Some(u64::from(length)),
+            Some(MessageLimit::Exactly(_)) | None => remaining,
         };
         let prefetch = spec.options.prefetch;
         let prefetch_count = deliveries_left_for(length)
@@ -266,14 +290,15 @@ impl Pump {
             .await?;
 
         // The wait comes last, so that no other request separates it from `basic.consume`.
-        let length = handover::wait_until_unused(cx, &mut source, &queue)
+        let length = handover::wait_for_no_consumers(cx, &mut source, &queue)
             .await?
             .unwrap_or(length);
         let mut status = cx.link.status.lock();
-        status.source_length = (!matches!(source, End::Amqp10(_))).then_some(length.into());
+        status.source_length =
+            (!matches!(source, BrokerConnection::Amqp10(_))).then_some(length.into());
         Ok(Self {
             cx: Arc::clone(cx),
-            may_store_all: source.has_ids() || !is_classic(&queue),
+            may_store_all: source.supports_message_ids() || !is_classic(&queue),
             has_delivered: false,
             order_check: OrderCheck::default(),
             logged_drops: Vec::new(),
@@ -285,13 +310,13 @@ impl Pump {
             link_id: None,
             destination: Destination::Up(destination),
             window: Window::new(prefetch.into()),
-            excess: Excess::default(),
+            excess: SharedMemoryUsage::default(),
             backoff: Backoff::new(spec.options.reconnect_delay),
             retry_at: None,
-            pace: Pace::new(spec.options.rate_limit),
+            pace: Throttle::new(spec.options.rate_limit),
             acked_tag: 0,
             deliveries_left: deliveries_left_for(length),
-            sample: Sample {
+            sample: RateSample {
                 at: Instant::now(),
                 forwarded: status.forwarded,
             },
@@ -301,20 +326,20 @@ impl Pump {
     }
 
     /// Pumps until the source fails or the link is to disconnect. Updates `remaining`.
-    pub(crate) async fn run(mut self, remaining: &mut Option<u64>) -> Ending {
+    pub(crate) async fn run(mut self, remaining: &mut Option<u64>) -> DisconnectReason {
         let cx = Arc::clone(&self.cx);
-        let failed = |fault| Ending::Failed(cx.describe(Side::Source, &fault));
+        let failed = |fault| DisconnectReason::Failed(cx.add_error_context(Side::Source, &fault));
         let ending = self.pump().await;
         match &ending {
             Ok(_) => drop(tokio::time::timeout(DRAIN_TIMEOUT, self.drain()).await),
-            Err(fault) => streams::note_fault(&cx, &self.queue, fault),
+            Err(fault) => streams::detect_deleted_stream(&cx, &self.queue, fault),
         }
         let unconfirmed = (self.window.len() - self.window.done_tags().count()) as u64;
         // Unconfirmed messages return to the source, so they still have to be moved.
         *remaining = self.deliveries_left.map(|count| count + unconfirmed);
         let ending = match ending {
             Ok(ending) => match (self.close(&ending).await, ending) {
-                (Err(fault), Ending::Finished) => failed(fault),
+                (Err(fault), DisconnectReason::Finished) => failed(fault),
                 (_, ending) => ending,
             },
             Err(fault) => failed(fault),
@@ -327,20 +352,20 @@ impl Pump {
     }
 
     /// Moves messages until the link is to disconnect. An error means that the source has failed.
-    async fn pump(&mut self) -> Result<Ending, Fault> {
+    async fn pump(&mut self) -> Result<DisconnectReason, LinkError> {
         let cx = Arc::clone(&self.cx);
         let mut bindings = cx.bindings.clone();
-        let mut interrupted = Box::pin(cx.interrupted());
+        let mut interrupted = Box::pin(cx.wait_for_interrupt());
         bindings.mark_changed();
-        if cx.spec.consumer.on_demand_of.is_some() {
-            cx.link.enter(State::Running);
+        if cx.spec.consumer.federated_queue.is_some() {
+            cx.link.set_state(State::Running);
         }
 
         let mut deliveries = Vec::new();
         let mut answers = Vec::new();
         loop {
             if self.deliveries_left == Some(0) && self.window.len() == 0 {
-                return Ok(Ending::Finished);
+                return Ok(DisconnectReason::Finished);
             }
             self.consume_if_wanted().await?;
 
@@ -381,11 +406,11 @@ impl Pump {
                         return Ok(ending);
                     }
                 }
-                result = self.source.events(&mut deliveries, should_read) => {
+                result = self.source.receive_events(&mut deliveries, should_read) => {
                     result?;
                     deliveries.drain(..).for_each(|event| self.on_source_event(event));
                 }
-                () = until(Some(wake_at)) => {}
+                () = sleep_until_or_forever(Some(wake_at)) => {}
             }
             if self.sample().await? {
                 // The link is idle, so free its buffers.
@@ -399,18 +424,18 @@ impl Pump {
     /// shared memory: it can wait, because it counts no return by a link as a failed delivery.
     fn may_read(&mut self) -> bool {
         let bytes = self.window.excess_bytes();
-        if bytes > 0 && self.source.has_ids() {
+        if bytes > 0 && self.source.supports_message_ids() {
             return false;
         }
         self.excess.set(bytes);
-        self.window.has_room() && self.excess.may_grow(&self.cx)
+        self.window.has_capacity() && self.excess.has_capacity(&self.cx)
     }
 
     /// Starts or cancels the consumer. A federated queue consumes from its upstream only while it
     /// has an idle consumer of its own. Every other link always consumes.
-    async fn consume_if_wanted(&mut self) -> Result<(), Fault> {
+    async fn consume_if_wanted(&mut self) -> Result<(), LinkError> {
         let consumer = &self.cx.spec.consumer;
-        let is_wanted = consumer.on_demand_of.as_ref().is_none_or(|queue| {
+        let is_wanted = consumer.federated_queue.as_ref().is_none_or(|queue| {
             self.cx
                 .shard
                 .inspect(|shard| shard.has_idle_consumer(queue.as_bytes()))
@@ -433,10 +458,10 @@ impl Pump {
         }
 
         let mut arguments = Headers(consumer.arguments.as_bytes().to_vec());
-        if self.source.has_ids() {
+        if self.source.supports_message_ids() {
             let name = Value::LongString(consumer.name.as_bytes());
             arguments.set(forwarding::ARGUMENT, name);
-            streams::set_start(&self.cx, &self.queue, &mut arguments);
+            streams::reset_offset_if_recreated(&self.cx, &self.queue, &mut arguments);
         }
         let arguments =
             Table::new(arguments.0.into()).map_err(|_| "the consumer arguments are invalid")?;
@@ -468,9 +493,9 @@ impl Pump {
             } => {
                 if !self.has_delivered {
                     self.has_delivered = true;
-                    streams::note_delivery(cx, &self.source, &self.queue, &message);
+                    streams::detect_stream(cx, &self.source, &self.queue, &message);
                 }
-                self.order_check.note_delivery(cx, is_redelivered);
+                self.order_check.record_delivery(cx, is_redelivered);
                 if self.link_id.is_none()
                     && let Some(id) = id
                 {
@@ -485,8 +510,8 @@ impl Pump {
 
                 self.deliveries_left = self.deliveries_left.map(|count| count - 1);
                 self.is_busy = true;
-                message.mandatory = cx.spec.destination.unroutable != Unroutable::Ignored;
-                let delivered = Delivered {
+                message.mandatory = cx.spec.destination.unroutable != UnroutableAction::Ignore;
+                let delivered = DeliveryFlags {
                     is_redelivered,
                     is_durable: self.may_store_all && !is_transient,
                 };
@@ -499,20 +524,22 @@ impl Pump {
                 }
                 self.window.push(tag, id_number, message.ok());
             }
-            Event::Consuming if matches!(self.destination, Destination::Up(_)) => {
-                cx.link.enter(State::Running);
+            Event::ConsumerStarted if matches!(self.destination, Destination::Up(_)) => {
+                cx.link.set_state(State::Running);
             }
-            Event::Length(length) => {
+            Event::QueueLength(length) => {
                 cx.link.status.lock().source_length = Some(length.into());
                 // The initial length of a stream includes messages that the link had already moved,
                 // so the count is lowered here. That is safe only with Menzil, which sends the
                 // length in order with its deliveries.
-                if cx.spec.lifetime.messages == Some(Count::QueueLength) && self.source.has_ids() {
+                if cx.spec.lifetime.messages == Some(MessageLimit::QueueLength)
+                    && self.source.supports_message_ids()
+                {
                     self.deliveries_left =
                         self.deliveries_left.map(|count| count.min(length.into()));
                 }
             }
-            Event::Consuming | Event::Confirm { .. } | Event::Returned(_) => {}
+            Event::ConsumerStarted | Event::Confirm { .. } | Event::Returned(_) => {}
         }
     }
 
@@ -527,38 +554,42 @@ impl Pump {
     }
 
     /// Publishes one batch. Returns when to try again if messages are left that no event will send.
-    async fn send(&mut self) -> Result<Option<Instant>, Fault> {
+    async fn send(&mut self) -> Result<Option<Instant>, LinkError> {
         let now = Instant::now();
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
             self.window.retry();
         }
-        if self.window.is_at_end() && matches!(self.destination, Destination::Up(_)) {
-            self.cx.link.fail(Cause::Other, TOO_LARGE);
+        if self.window.is_drained() && matches!(self.destination, Destination::Up(_)) {
+            self.cx.link.fail(ErrorCause::Other, TOO_LARGE);
         }
         let end = match &mut self.destination {
             Destination::Up(end) if self.window.can_send() => end,
             _ => return Ok(self.retry_at),
         };
 
-        let room = end.room();
-        self.cx.link.status.lock().blocked = room.err().map(str::to_owned);
+        let room = end.publish_capacity();
+        self.cx.link.status.lock().blocked_reason = room.err().map(str::to_owned);
         let count = match room {
             Ok(0) => return Ok(Some(now + ROOM_POLL)),
             Ok(room) => room.min(self.pace.batch_max()),
             Err(_) => return Ok(Some(now + DEMAND_POLL)),
         };
-        if let Some(at) = self.pace.pause() {
+        if let Some(at) = self.pace.throttled_until() {
             return Ok(Some(at));
         }
 
-        let link_id = if end.has_ids() { self.link_id } else { None };
+        let link_id = if end.supports_message_ids() {
+            self.link_id
+        } else {
+            None
+        };
         let batch_max = if link_id.is_some() {
             count.min(IDS_MAX)
         } else {
             count
         };
-        let (batch, ids) = self.window.take(batch_max);
+        let (batch, ids) = self.window.take_unsent(batch_max);
         if let Some(link) = link_id {
             let identify = Identify {
                 link,
@@ -567,7 +598,7 @@ impl Pump {
             };
             end.send(Request::Identify(identify)).await?;
         }
-        self.pace.spend(batch.len());
+        self.pace.record_sent(batch.len());
         end.publish(batch).await?;
         // A local destination is always ready, so other tasks need a turn.
         tokio::task::consume_budget().await;
@@ -589,25 +620,25 @@ impl Pump {
                     status.forwarded += count;
                     status.dropped += dropped;
                     drop(status);
-                    self.cx.link.enter(State::Running);
+                    self.cx.link.set_state(State::Running);
                 }
             }
             Event::Returned(message) => {
-                let drops = self.cx.spec.destination.unroutable == Unroutable::Dropped;
-                self.window.returned(&message, drops);
+                let drops = self.cx.spec.destination.unroutable == UnroutableAction::Drop;
+                self.window.record_return(&message, drops);
             }
-            Event::Delivery { .. } | Event::Consuming | Event::Length(_) => {}
+            Event::Delivery { .. } | Event::ConsumerStarted | Event::QueueLength(_) => {}
         }
     }
 
     /// Schedules a retry or a new connection if the destination has refused messages. Returns an
     /// ending if the link must stop.
-    fn after_answers(&mut self, has_connected: bool) -> Option<Ending> {
+    fn after_answers(&mut self, has_connected: bool) -> Option<DisconnectReason> {
         let link = &self.cx.link;
         let spec = &self.cx.spec;
         // If there are messages to send, the link counts as running only after their first confirm.
         if has_connected && self.window.len() == 0 {
-            link.enter(State::Running);
+            link.set_state(State::Running);
         }
         if self.window.in_flight() > 0 || self.retry_at.is_some() {
             return None;
@@ -622,14 +653,19 @@ impl Pump {
                 let mut fault = format!(
                     "exchange '{exchange}' has no route for key '{key}': add a binding or an alternate exchange"
                 );
-                if spec.consumer.on_demand_of.is_none() {
+                if spec.consumer.federated_queue.is_none() {
                     fault.extend([", or set ", DROP_UNROUTABLE, " to drop such messages"]);
                 }
                 self.cx.fail_destination(&fault.into());
                 None
             }
             // The outcomes of AMQP 1.0 do not reliably distinguish these two causes.
-            Refusal::Rejected if matches!(self.destination, Destination::Up(End::Amqp10(_))) => {
+            Refusal::Rejected
+                if matches!(
+                    self.destination,
+                    Destination::Up(BrokerConnection::Amqp10(_))
+                ) =>
+            {
                 Some(
                     "the destination refuses messages: a queue is full, or the exchange has no binding for them",
                 )
@@ -639,17 +675,17 @@ impl Pump {
             }
         };
         if let Some(reason) = fault {
-            link.status.lock().blocked = Some(reason.to_owned());
+            link.status.lock().blocked_reason = Some(reason.to_owned());
         }
-        self.retry_at = Some(Instant::now() + self.backoff.pause());
+        self.retry_at = Some(Instant::now() + self.backoff.next_delay());
         None
     }
 
     /// Starts a new connection to the destination after a failure. Returns an ending if the link
     /// must not reconnect.
-    fn replace_destination(&mut self, fault: &Fault) -> Option<Ending> {
-        let fault = self.cx.describe(Side::Destination, fault);
-        let connecting = open_destination(Arc::clone(&self.cx), self.backoff.pause());
+    fn replace_destination(&mut self, fault: &LinkError) -> Option<DisconnectReason> {
+        let fault = self.cx.add_error_context(Side::Destination, fault);
+        let connecting = open_destination(Arc::clone(&self.cx), self.backoff.next_delay());
         self.destination = Destination::Connecting(Box::pin(connecting));
         self.retry_at = None;
         self.window.restart();
@@ -657,15 +693,15 @@ impl Pump {
         // one to disconnect, and the supervisor may notice the change late.
         let is_replaced = handover::check_leadership(&self.cx).is_err();
         if is_replaced || self.cx.spec.options.reconnect_delay.is_zero() {
-            return Some(Ending::Failed(fault));
+            return Some(DisconnectReason::Failed(fault));
         }
         self.cx.link.fail(fault.cause, &fault.text);
         None
     }
 
     /// Acknowledges up to `count_max` messages at the source. Returns whether more are left.
-    async fn acknowledge(&mut self, count_max: u64) -> Result<bool, Fault> {
-        let last = self.window.ack_tag(self.cx.spec.options.acks_early);
+    async fn acknowledge(&mut self, count_max: u64) -> Result<bool, LinkError> {
+        let last = self.window.ack_tag(self.cx.spec.options.acks_on_publish);
         let tag = last.min(self.acked_tag.saturating_add(count_max));
         if tag > self.acked_tag {
             self.acked_tag = tag;
@@ -686,14 +722,14 @@ impl Pump {
         status.pending = pending;
         status.remaining = self.deliveries_left.map(|count| count + pending);
         if pending == 0 {
-            status.blocked = None;
+            status.blocked_reason = None;
         }
 
         let mut wake_at = self.sample_at();
         if let Some(send_at) = send_at {
             wake_at = wake_at.min(send_at);
         }
-        if self.cx.spec.consumer.on_demand_of.is_some() {
+        if self.cx.spec.consumer.federated_queue.is_some() {
             wake_at = wake_at.min(Instant::now() + DEMAND_POLL);
         }
         wake_at
@@ -709,7 +745,7 @@ impl Pump {
     }
 
     /// Measures the rate and asks for the lag, if that is due. Returns whether the link became idle.
-    async fn sample(&mut self) -> Result<bool, Fault> {
+    async fn sample(&mut self) -> Result<bool, LinkError> {
         let now = Instant::now();
         if now < self.sample_at() {
             return Ok(false);
@@ -721,13 +757,13 @@ impl Pump {
             .status
             .lock()
             .set_rate(before, now - self.sample.at);
-        self.sample = Sample { at: now, forwarded };
+        self.sample = RateSample { at: now, forwarded };
         self.is_busy = forwarded > before || self.window.len() > 0;
         // A passive declaration asks for the queue's length. It is skipped while the source is not
         // read, because its replies would pile up.
         if self.may_read() {
             self.source
-                .send(Request::QueueDeclare(self.queue.declare(true)))
+                .send(Request::QueueDeclare(self.queue.declare_request(true)))
                 .await?;
             if now >= self.repair_at {
                 self.restore_bindings().await?;
@@ -741,11 +777,15 @@ impl Pump {
 
     /// Makes the link's bindings again, because nothing tells a link that its source exchange was
     /// deleted and declared again.
-    async fn restore_bindings(&mut self) -> Result<(), Fault> {
+    async fn restore_bindings(&mut self) -> Result<(), LinkError> {
         let requests = match (&self.cx.spec.source, &self.bound) {
-            (Source::Upstream(upstream), Some(bound)) => bound.repair(upstream),
+            (Source::Upstream(upstream), Some(bound)) => bound.rebind_requests(upstream),
             (Source::Exchange { exchange, key, .. }, _) => {
-                vec![Request::QueueBind(binding(&self.queue.name, exchange, key))]
+                vec![Request::QueueBind(queue_bind_request(
+                    &self.queue.name,
+                    exchange,
+                    key,
+                ))]
             }
             _ => Vec::new(),
         };
@@ -757,7 +797,7 @@ impl Pump {
         Ok(())
     }
 
-    async fn update_bindings(&mut self) -> Result<(), Fault> {
+    async fn update_bindings(&mut self) -> Result<(), LinkError> {
         if let (Some(bound), Source::Upstream(upstream)) = (&mut self.bound, &self.cx.spec.source) {
             let bindings = Arc::clone(&self.cx.bindings.borrow());
             for request in bound.update(upstream, &self.peer, &bindings) {
@@ -768,7 +808,7 @@ impl Pump {
     }
 
     /// Waits for the confirms of what was sent.
-    async fn drain(&mut self) -> Result<(), Fault> {
+    async fn drain(&mut self) -> Result<(), LinkError> {
         let mut answers = Vec::new();
         while self.window.in_flight() > 0 {
             let result = self.destination.progress(&mut answers).await;
@@ -779,9 +819,12 @@ impl Pump {
     }
 
     /// Acknowledges what is confirmed, returns the rest, and disconnects.
-    async fn close(mut self, ending: &Ending) -> Result<(), Fault> {
-        let is_final = matches!(ending, Ending::Finished)
-            || matches!(*self.cx.order.borrow(), Order::Retire | Order::Remove);
+    async fn close(mut self, ending: &DisconnectReason) -> Result<(), LinkError> {
+        let is_final = matches!(ending, DisconnectReason::Finished)
+            || matches!(
+                *self.cx.command.borrow(),
+                TaskCommand::StopAndAbandonQueue | TaskCommand::StopAndDeleteQueue
+            );
         if is_final {
             self.source.release_source().await?;
         }
@@ -792,7 +835,7 @@ impl Pump {
         // delivery limit of another broker's quorum queue. If that queue has no limit, closing is
         // still better, because RabbitMQ then puts nacked messages at the back.
         let returns_by_closing = self.cx.spec.consumer_wait().is_some()
-            && if self.source.has_ids() || is_classic(&self.queue) {
+            && if self.source.supports_message_ids() || is_classic(&self.queue) {
                 !is_final
             } else {
                 is_unlimited(&self.queue)

@@ -29,7 +29,7 @@ pub(crate) struct Restrictions {
 
 impl Restrictions {
     /// The restrictions of a link that a user other than an administrator has defined.
-    pub(crate) fn of_user(settings: &Settings) -> Self {
+    pub(crate) fn for_non_administrator(settings: &Settings) -> Self {
         Self {
             directories: Some(settings.link_file_directories.as_slice().into()),
             refuses_local_guest: settings.loopback_users.iter().any(|user| user == GUEST),
@@ -37,7 +37,7 @@ impl Restrictions {
     }
 
     /// Whether the path is in a permitted directory, judging by its text alone.
-    pub(crate) fn permits_name(&self, file: &str) -> bool {
+    pub(crate) fn permits_path_lexically(&self, file: &str) -> bool {
         let path = Path::new(file);
         self.directories.as_ref().is_none_or(|directories| {
             path.components().all(|part| part != Component::ParentDir)
@@ -61,7 +61,7 @@ impl menzil_client::raw::Restrictions for Restrictions {
         };
         // The path is checked again after symbolic links are resolved.
         let path = Some(file)
-            .filter(|file| self.permits_name(file))
+            .filter(|file| self.permits_path_lexically(file))
             .and_then(|file| fs::canonicalize(file).ok())
             .filter(is_inside);
         path.and_then(|path| read_regular(&path).ok()).ok_or_else(|| {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use menzil_core::Publish;
 use menzil_core::federation::{RECEIVED_FROM, has_visited};
-use menzil_core::import::Import;
+use menzil_core::import::ImportedMessage;
 use menzil_model::table::check_table;
 use menzil_model::{Name, Properties, Table, TableBuilder, Value};
 
-use crate::headers::{Headers, field, find};
-use crate::namesake::OTHER_BROKER;
+use crate::headers::{Headers, find, table_field};
+use crate::namesake::OTHER_BROKER_FIELD;
 use crate::spec::Downstream;
 use crate::uri::Uri;
 
@@ -18,11 +18,11 @@ use crate::uri::Uri;
 pub(crate) struct Rewrite {
     /// The exchange and routing key that replace those of the message.
     pub(crate) exchange: Option<Name>,
-    pub(crate) key: Option<Name>,
+    pub(crate) routing_key: Option<Name>,
     /// The encoded properties that replace those of the message. Empty if there are none.
     pub(crate) properties: Vec<u8>,
     /// The header entry that records the message's passage through this link.
-    pub(crate) mark: Option<Mark>,
+    pub(crate) forwarding_header: Option<ForwardingHeader>,
     pub(crate) adds_timestamp: bool,
     /// Whether the mark and the timestamp are also added under RabbitMQ's `x-opt-` annotation
     /// names.
@@ -45,7 +45,7 @@ pub(crate) struct ImportTarget {
 
 /// The entry that a link adds to a message's headers.
 #[derive(Clone, PartialEq)]
-pub(crate) enum Mark {
+pub(crate) enum ForwardingHeader {
     /// A shovel's entry in `x-shovelled`.
     Shovel(Table),
     /// An exchange federation link's entry in `x-received-from`, with the upstream exchange's name.
@@ -59,12 +59,12 @@ pub(crate) struct Peer {
     pub(crate) uri: Uri,
     pub(crate) cluster: Option<Name>,
     /// Whether the peer is another broker with the same default cluster name as this one.
-    pub(crate) is_namesake: bool,
+    pub(crate) has_same_cluster_name: bool,
 }
 
 /// What the source has said about a message.
 #[derive(Clone, Copy)]
-pub(crate) struct Delivered {
+pub(crate) struct DeliveryFlags {
     pub(crate) is_redelivered: bool,
     /// Whether the source may have the message on disk. It is then forwarded as persistent.
     pub(crate) is_durable: bool,
@@ -75,11 +75,11 @@ impl Rewrite {
     pub(crate) fn apply(
         &self,
         mut message: Publish,
-        delivered: Delivered,
+        delivered: DeliveryFlags,
         peer: &Peer,
     ) -> Result<Publish, &'static str> {
         let mut properties = Properties::of_stored(&message.properties);
-        if let Some(Mark::Exchange(_, downstream)) = &self.mark {
+        if let Some(ForwardingHeader::Exchange(_, downstream)) = &self.forwarding_header {
             check_path(&properties, downstream)?;
         }
 
@@ -92,13 +92,14 @@ impl Rewrite {
             properties.delivery_mode = Some(2);
         }
 
-        let is_edited = self.mark.is_some() || self.adds_timestamp || !self.properties.is_empty();
+        let is_edited =
+            self.forwarding_header.is_some() || self.adds_timestamp || !self.properties.is_empty();
         if has_cc || makes_persistent || is_edited {
             let mut headers = Headers(properties.headers.unwrap_or_default().to_vec());
             if has_cc {
                 headers.rename("CC", "x-original-cc");
             }
-            if let Some(mark) = &self.mark {
+            if let Some(mark) = &self.forwarding_header {
                 mark.add(&mut headers, &message, delivered.is_redelivered, peer);
             }
             if self.adds_timestamp {
@@ -132,14 +133,14 @@ impl Rewrite {
         if let Some(exchange) = &self.exchange {
             message.exchange = exchange.clone();
         }
-        if let Some(key) = &self.key {
+        if let Some(key) = &self.routing_key {
             message.routing_key = key.clone();
         }
         Ok(message)
     }
 
     fn annotate(&self, headers: &mut Headers) {
-        if let Some(Mark::Shovel(shovel)) = &self.mark {
+        if let Some(ForwardingHeader::Shovel(shovel)) = &self.forwarding_header {
             for name in ["shovelled-by", "shovel-type", "shovel-name"] {
                 if let Some(value) = shovel.find(name.as_bytes()) {
                     headers.set(&format!("x-opt-{name}"), value);
@@ -153,14 +154,14 @@ impl Rewrite {
     }
 }
 
-impl Mark {
+impl ForwardingHeader {
     /// Adds the link's entry to the front of its header. Earlier entries are kept, except that
     /// queue federation replaces its entry from an earlier visit and counts the visits.
     fn add(&self, headers: &mut Headers, message: &Publish, is_redelivered: bool, peer: &Peer) {
         fn text(name: &Name) -> Value<'_> {
             Value::LongString(name.as_bytes())
         }
-        let uri = Value::LongString(peer.uri.shown.as_bytes());
+        let uri = Value::LongString(peer.uri.redacted.as_bytes());
         let entry = |kind, name| {
             let entry = TableBuilder::new()
                 .field("uri", uri)
@@ -179,8 +180,8 @@ impl Mark {
                 if let Some(cluster) = &peer.cluster {
                     entry = entry.field("cluster-name", text(cluster));
                 }
-                if peer.is_namesake {
-                    entry = entry.field(OTHER_BROKER, Value::Bool(true));
+                if peer.has_same_cluster_name {
+                    entry = entry.field(OTHER_BROKER_FIELD, Value::Bool(true));
                 }
                 let entry = entry.field("vhost", text(&peer.uri.vhost)).build();
                 headers.prepend(RECEIVED_FROM, &entry, |_| true);
@@ -191,12 +192,12 @@ impl Mark {
                     headers.set("x-original-routing-key", text(&message.routing_key));
                 }
                 let is_same = |hop: &Value<'_>| {
-                    has_text(hop, "uri", peer.uri.shown.as_bytes())
+                    has_text(hop, "uri", peer.uri.redacted.as_bytes())
                         && has_text(hop, "queue", name.as_bytes())
                 };
-                let before = headers.items(RECEIVED_FROM).into_iter().find(is_same);
+                let before = headers.array_items(RECEIVED_FROM).into_iter().find(is_same);
                 let visits = before
-                    .and_then(|hop| field(&hop, "visit-count")?.as_integer())
+                    .and_then(|hop| table_field(&hop, "visit-count")?.as_integer())
                     .and_then(|count| i64::try_from(count + 1).ok());
                 let entry =
                     entry("queue", name).field("visit-count", Value::I64(visits.unwrap_or(1)));
@@ -209,7 +210,7 @@ impl Mark {
 /// Wraps a message for an import. It is stored on disk whatever its delivery mode, because the
 /// source deletes its copy.
 fn import_of(message: Publish, target: &ImportTarget) -> Publish {
-    let import = Import {
+    let import = ImportedMessage {
         earlier_bytes: 0,
         exchange: message.exchange.as_bytes(),
         routing_key: message.routing_key.as_bytes(),
@@ -231,7 +232,9 @@ fn check_path(properties: &Properties<'_>, downstream: &Downstream) -> Result<()
         return Err("x-received-from already has max-hops entries");
     }
     // An entry of another broker that shares the default cluster name does not show a loop.
-    let hops = hops.filter(|hop| downstream.is_named || field(hop, OTHER_BROKER).is_none());
+    let hops = hops.filter(|hop| {
+        downstream.has_cluster_name || table_field(hop, OTHER_BROKER_FIELD).is_none()
+    });
     if has_visited(
         hops,
         [downstream.cluster.as_bytes(), downstream.vhost.as_bytes()],
@@ -246,7 +249,7 @@ fn check_path(properties: &Properties<'_>, downstream: &Downstream) -> Result<()
 
 /// Whether an entry of `x-received-from` has this text under `key`.
 fn has_text(hop: &Value<'_>, key: &str, text: &[u8]) -> bool {
-    matches!(field(hop, key), Some(Value::LongString(found)) if found == text)
+    matches!(table_field(hop, key), Some(Value::LongString(found)) if found == text)
 }
 
 /// Returns `old` with each property that `new` sets replaced. The headers are never replaced.

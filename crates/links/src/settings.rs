@@ -6,7 +6,7 @@ use menzil_node::metadata::catalog::link::{BRIDGE, SHOVEL};
 use serde_json::{Map, Value};
 
 use crate::bridge::Bridge;
-use crate::shovel::{self, Origin};
+use crate::shovel::{self, ShovelContext};
 
 /// An entry of `[[shovels]]` or `[[mqtt_bridges]]`.
 pub struct StaticLink {
@@ -107,13 +107,13 @@ fn read(
     // The definition is parsed only to validate it, so the host name and the origin are
     // placeholders.
     if is_bridge {
-        Bridge::read(&definition, &text_of(name.as_bytes()), "host")?;
+        Bridge::parse(&definition, &text_of(name.as_bytes()), "host")?;
     } else {
-        shovel::read(
+        shovel::parse_definition(
             &definition,
-            &Origin {
+            &ShovelContext {
                 is_static: true,
-                ..Origin::default()
+                ..ShovelContext::default()
             },
         )?;
     }

@@ -5,10 +5,11 @@ use std::time::Duration;
 use menzil_model::{Name, Properties, Table, TableBuilder, Value as Field};
 use serde_json::Value;
 
-use crate::keys::{Keys, boolean, whole_number};
-use crate::rewrite::{ImportTarget, Mark, Rewrite};
+use crate::keys::{DefinitionReader, parse_bool, parse_whole_number};
+use crate::rewrite::{ForwardingHeader, ImportTarget, Rewrite};
 use crate::spec::{
-    Consumer, Count, Destination, Lifetime, Options, Queue, Source, Spec, Unroutable, shortened,
+    Consumer, DeleteAfter, Destination, MessageLimit, Options, Queue, Source, Spec,
+    UnroutableAction, shorten_name,
 };
 use crate::uri::{Protocol, Uri};
 
@@ -45,7 +46,7 @@ pub(crate) const ROUTE_KEYS: [&str; 8] = [
 
 /// The identity of the shovel whose definition is read.
 #[derive(Default)]
-pub(crate) struct Origin<'a> {
+pub(crate) struct ShovelContext<'a> {
     pub(crate) cluster: &'a str,
     pub(crate) vhost: &'a str,
     pub(crate) name: &'a str,
@@ -57,31 +58,31 @@ pub(crate) struct Origin<'a> {
     pub(crate) is_predeclared: bool,
 }
 
-impl Origin<'_> {
+impl ShovelContext<'_> {
     fn unique_name(&self) -> Name {
-        shortened(format!("shovel-{:08x}: {}", self.id, self.name).as_bytes())
+        shorten_name(format!("shovel-{:08x}: {}", self.id, self.name).as_bytes())
     }
 }
 
 /// Parses and validates a definition. An error begins with the key that is wrong.
-pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
-    let mut keys = Keys::of(value)?;
+pub(crate) fn parse_definition(value: &Value, origin: &ShovelContext<'_>) -> Result<Spec, String> {
+    let mut keys = DefinitionReader::from_json(value)?;
     for (old, new) in OLD_NAMES {
-        keys.rename(old, new);
+        keys.accept_alias(old, new);
     }
 
     let from = read_protocol(&mut keys, "src-protocol")?;
     let to = read_protocol(&mut keys, "dest-protocol")?;
-    let source_uris = keys.uris("src-uri", from, "/")?;
-    let destination_uris = keys.uris("dest-uri", to, "/")?;
+    let source_uris = keys.take_uris("src-uri", from, "/")?;
+    let destination_uris = keys.take_uris("dest-uri", to, "/")?;
     let source = read_source(&mut keys, from, origin)?;
     let consumer = Consumer {
         tag: keys
-            .filled_name("src-consumer-name")?
-            .unwrap_or_else(|| shortened(format!("shovel-{}", origin.name).as_bytes())),
+            .take_nonempty_name("src-consumer-name")?
+            .unwrap_or_else(|| shorten_name(format!("shovel-{}", origin.name).as_bytes())),
         name: origin.unique_name(),
-        arguments: keys.table("src-consumer-args")?,
-        on_demand_of: None,
+        arguments: keys.take_table("src-consumer-args")?,
+        federated_queue: None,
     };
 
     let queue = read_queue(&mut keys, "dest", to, origin)?;
@@ -95,26 +96,26 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     let is_loop =
         matches!((&source, &queue), (Source::Queue(from), Some(to)) if from.name == to.name);
     let lifetime = read_lifetime(&mut keys, from, origin.is_static)?;
-    if is_loop && source_uris == destination_uris && lifetime == Lifetime::default() {
+    if is_loop && source_uris == destination_uris && lifetime == DeleteAfter::default() {
         return Err("dest-queue: it is the source, so messages would circle forever".to_owned());
     }
 
     let rewrite = Rewrite {
         exchange,
-        key,
+        routing_key: key,
         properties: keys
             .take("dest-publish-properties", read_properties)?
             .unwrap_or_default(),
-        mark: keys
-            .flag("dest-add-forward-headers")?
-            .then(|| Mark::Shovel(forward_header(value, origin, &destination_uris))),
-        adds_timestamp: keys.flag("dest-add-timestamp-header")?,
+        forwarding_header: keys
+            .take_bool("dest-add-forward-headers")?
+            .then(|| ForwardingHeader::Shovel(forward_header(value, origin, &destination_uris))),
+        adds_timestamp: keys.take_bool("dest-add-timestamp-header")?,
         adds_annotations: to != Protocol::Amqp091,
         keeps_user_id: true,
         import_into,
     };
     let unroutable = read_unroutable(&mut keys, queue.as_ref())?;
-    let options = Options::read(&mut keys, "src-prefetch-count")?;
+    let options = Options::parse(&mut keys, "src-prefetch-count")?;
 
     let ignored_keys = IGNORED_AMQP10_KEYS
         .into_iter()
@@ -122,7 +123,7 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
         .collect();
     // RabbitMQ's plugins mark their own shovels with these keys. They are read here only so that
     // `finish` does not report them as unknown.
-    keys.flag("internal")?;
+    keys.take_bool("internal")?;
     keys.ignore("internal_owner");
     keys.finish("a shovel with these ends")?;
     Ok(Spec {
@@ -138,9 +139,9 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     })
 }
 
-/// Refuses a shovel whose source is the default exchange. This check is separate from [`read`],
+/// Refuses a shovel whose source is the default exchange. This check is separate from [`parse`],
 /// because RabbitMQ also stores such a definition and fails only when it runs it.
-pub(crate) fn runnable(spec: Spec) -> Result<Spec, String> {
+pub(crate) fn check_source_exchange(spec: Spec) -> Result<Spec, String> {
     match &spec.source {
         Source::Exchange { exchange, .. } if exchange.is_empty() => Err(
             "src-exchange: no queue can be bound to the default exchange: set src-queue instead"
@@ -152,13 +153,13 @@ pub(crate) fn runnable(spec: Spec) -> Result<Spec, String> {
 
 /// Whether the key `internal` protects the shovel from deletion.
 pub fn is_protected(value: &Value) -> bool {
-    value.get("internal").and_then(boolean) == Some(true)
+    value.get("internal").and_then(parse_bool) == Some(true)
 }
 
 /// Reads the exchange and the routing key to publish with. Where one is `None`, each message keeps
 /// its own.
 fn read_route(
-    keys: &mut Keys,
+    keys: &mut DefinitionReader,
     queue: Option<&Queue>,
     protocol: Protocol,
 ) -> Result<(Option<Name>, Option<Name>), String> {
@@ -167,8 +168,8 @@ fn read_route(
     }
     match (
         queue,
-        keys.name("dest-exchange")?,
-        keys.name("dest-exchange-key")?,
+        keys.take_name("dest-exchange")?,
+        keys.take_name("dest-exchange-key")?,
     ) {
         (None, exchange, key) => Ok((exchange, key)),
         (Some(_), Some(exchange), _) if !exchange.is_empty() => {
@@ -179,24 +180,24 @@ fn read_route(
     }
 }
 
-fn read_protocol(keys: &mut Keys, key: &str) -> Result<Protocol, String> {
+fn read_protocol(keys: &mut DefinitionReader, key: &str) -> Result<Protocol, String> {
     Ok(keys
-        .choice(key, &Protocol::NAMES)?
+        .take_choice(key, &Protocol::NAMES)?
         .unwrap_or(Protocol::Amqp091))
 }
 
 /// Reads the keys of an import, in which messages enter a local queue with their original exchange
 /// and routing key. `uris` are the destination's. Returns `None` without `dest-import`.
 fn read_import(
-    keys: &mut Keys,
+    keys: &mut DefinitionReader,
     queue: Option<&Queue>,
     source_uris: &[Uri],
     uris: &[Uri],
 ) -> Result<Option<ImportTarget>, String> {
-    if !keys.flag("dest-import")? {
+    if !keys.take_bool("dest-import")? {
         return Ok(None);
     }
-    if keys.has("src-consumer-wait")
+    if keys.contains("src-consumer-wait")
         && source_uris
             .iter()
             .any(|uri| uri.protocol != Protocol::Amqp091)
@@ -207,19 +208,22 @@ fn read_import(
         Some(queue) if uris.iter().all(|uri| uri.protocol == Protocol::Local) => {
             Ok(Some(ImportTarget {
                 queue: queue.name.clone(),
-                allows_transient: keys.flag("dest-allow-transient")?,
-                disconnects_max: keys.number("src-disconnects-max", 1, u32::MAX)?,
-                consumer_wait: keys.seconds("src-consumer-wait")?,
+                allows_transient: keys.take_bool("dest-allow-transient")?,
+                disconnects_max: keys.take_number("src-disconnects-max", 1, u32::MAX)?,
+                consumer_wait: keys.take_seconds("src-consumer-wait")?,
             }))
         }
         _ => Err("dest-import: it needs dest-queue, and a dest-uri without a host".to_owned()),
     }
 }
 
-fn read_unroutable(keys: &mut Keys, queue: Option<&Queue>) -> Result<Unroutable, String> {
-    match (keys.flag(DROP_UNROUTABLE)?, queue) {
-        (false, _) => Ok(Unroutable::Kept),
-        (true, None) => Ok(Unroutable::Dropped),
+fn read_unroutable(
+    keys: &mut DefinitionReader,
+    queue: Option<&Queue>,
+) -> Result<UnroutableAction, String> {
+    match (keys.take_bool(DROP_UNROUTABLE)?, queue) {
+        (false, _) => Ok(UnroutableAction::Retry),
+        (true, None) => Ok(UnroutableAction::Drop),
         (true, Some(_)) => Err(format!(
             "{DROP_UNROUTABLE}: it applies to exchanges, not to dest-queue or dest-address: remove it"
         )),
@@ -228,21 +232,25 @@ fn read_unroutable(keys: &mut Keys, queue: Option<&Queue>) -> Result<Unroutable,
 
 /// Reads the queue or the AMQP 1.0 address of one side, which is `"src"` or `"dest"`.
 fn read_queue(
-    keys: &mut Keys,
+    keys: &mut DefinitionReader,
     side: &str,
     protocol: Protocol,
-    origin: &Origin<'_>,
+    origin: &ShovelContext<'_>,
 ) -> Result<Option<Queue>, String> {
-    let is_predeclared = keys.flag_or(&format!("{side}-predeclared"), origin.is_predeclared)?;
+    let is_predeclared =
+        keys.take_bool_or(&format!("{side}-predeclared"), origin.is_predeclared)?;
     let (name, arguments) = if protocol == Protocol::Amqp10 {
         let key = format!("{side}-address");
         let address = keys
-            .filled_name(&key)?
-            .ok_or_else(|| keys.missing(&key, "an AMQP 1.0 end needs one"))?;
+            .take_nonempty_name(&key)?
+            .ok_or_else(|| keys.missing_key_error(&key, "an AMQP 1.0 end needs one"))?;
         (Some(address), Table::empty())
     } else {
-        let arguments = keys.table(&format!("{side}-queue-args"))?;
-        (keys.filled_name(&format!("{side}-queue"))?, arguments)
+        let arguments = keys.take_table(&format!("{side}-queue-args"))?;
+        (
+            keys.take_nonempty_name(&format!("{side}-queue"))?,
+            arguments,
+        )
     };
     Ok(name.map(|name| Queue {
         is_predeclared,
@@ -250,10 +258,16 @@ fn read_queue(
     }))
 }
 
-fn read_source(keys: &mut Keys, protocol: Protocol, origin: &Origin<'_>) -> Result<Source, String> {
+fn read_source(
+    keys: &mut DefinitionReader,
+    protocol: Protocol,
+    origin: &ShovelContext<'_>,
+) -> Result<Source, String> {
     let queue = read_queue(keys, "src", protocol, origin)?;
-    let key = keys.name("src-exchange-key")?.unwrap_or_else(Name::empty);
-    match (queue, keys.name("src-exchange")?) {
+    let key = keys
+        .take_name("src-exchange-key")?
+        .unwrap_or_else(Name::empty);
+    match (queue, keys.take_name("src-exchange")?) {
         (Some(_), Some(exchange)) if !exchange.is_empty() => {
             Err("src-exchange: a shovel has one source: remove this or the other".to_owned())
         }
@@ -263,28 +277,32 @@ fn read_source(keys: &mut Keys, protocol: Protocol, origin: &Origin<'_>) -> Resu
             exchange,
             key,
         }),
-        (None, None) => Err(keys.missing("src-queue", "set it or src-exchange")),
+        (None, None) => Err(keys.missing_key_error("src-queue", "set it or src-exchange")),
     }
 }
 
-fn read_lifetime(keys: &mut Keys, protocol: Protocol, is_static: bool) -> Result<Lifetime, String> {
+fn read_lifetime(
+    keys: &mut DefinitionReader,
+    protocol: Protocol,
+    is_static: bool,
+) -> Result<DeleteAfter, String> {
     let messages = keys.take("src-delete-after", |value| {
-        match (value.as_str(), whole_number(value)) {
+        match (value.as_str(), parse_whole_number(value)) {
             (Some("never"), _) => Ok(None),
             (Some("queue-length"), _) if protocol == Protocol::Amqp10 => {
                 Err("an AMQP 1.0 source does not report its length: give a number".to_owned())
             }
-            (Some("queue-length"), _) => Ok(Some(Count::QueueLength)),
-            (_, Some(count)) => Ok(Some(Count::Exactly(count))),
+            (Some("queue-length"), _) => Ok(Some(MessageLimit::QueueLength)),
+            (_, Some(count)) => Ok(Some(MessageLimit::Exactly(count))),
             _ => Err("it must be never, queue-length or a number of messages".to_owned()),
         }
     })?;
-    let seconds = keys.number("src-delete-after-duration", 1, u32::MAX)?;
-    let lifetime = Lifetime {
+    let seconds = keys.take_number("src-delete-after-duration", 1, u32::MAX)?;
+    let lifetime = DeleteAfter {
         messages: messages.flatten(),
         duration: seconds.map(|seconds| Duration::from_secs(seconds.into())),
     };
-    if is_static && lifetime != Lifetime::default() {
+    if is_static && lifetime != DeleteAfter::default() {
         return Err("src-delete-after: only a dynamic shovel can delete itself".to_owned());
     }
     Ok(lifetime)
@@ -296,17 +314,17 @@ fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
     if value.as_array().is_some_and(Vec::is_empty) {
         return Ok(Vec::new());
     }
-    let mut keys = Keys::of(value).map_err(|_| "it must be an object")?;
-    let content_type = keys.name("content_type")?;
-    let content_encoding = keys.name("content_encoding")?;
-    let correlation_id = keys.name("correlation_id")?;
-    let reply_to = keys.name("reply_to")?;
-    let expiration = keys.name("expiration")?;
-    let message_id = keys.name("message_id")?;
-    let kind = keys.name("type")?;
-    let user_id = keys.name("user_id")?;
-    let app_id = keys.name("app_id")?;
-    let cluster_id = keys.name("cluster_id")?;
+    let mut keys = DefinitionReader::from_json(value).map_err(|_| "it must be an object")?;
+    let content_type = keys.take_name("content_type")?;
+    let content_encoding = keys.take_name("content_encoding")?;
+    let correlation_id = keys.take_name("correlation_id")?;
+    let reply_to = keys.take_name("reply_to")?;
+    let expiration = keys.take_name("expiration")?;
+    let message_id = keys.take_name("message_id")?;
+    let kind = keys.take_name("type")?;
+    let user_id = keys.take_name("user_id")?;
+    let app_id = keys.take_name("app_id")?;
+    let cluster_id = keys.take_name("cluster_id")?;
 
     let octet = |number: Option<u32>| number.and_then(|number| number.try_into().ok());
     let properties = Properties {
@@ -320,9 +338,9 @@ fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
         user_id: user_id.as_ref().map(Name::as_bytes),
         app_id: app_id.as_ref().map(Name::as_bytes),
         cluster_id: cluster_id.as_ref().map(Name::as_bytes),
-        delivery_mode: octet(keys.number("delivery_mode", 1, 2)?),
-        priority: octet(keys.number("priority", 0, 255)?),
-        timestamp: keys.long_number("timestamp", 0, u64::MAX)?,
+        delivery_mode: octet(keys.take_number("delivery_mode", 1, 2)?),
+        priority: octet(keys.take_number("priority", 0, 255)?),
+        timestamp: keys.take_u64("timestamp", 0, u64::MAX)?,
         headers: None,
     };
     keys.finish("message properties")?;
@@ -332,7 +350,7 @@ fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
 }
 
 /// Builds the shovel's entry for the header `x-shovelled`.
-fn forward_header(value: &Value, origin: &Origin<'_>, destinations: &[Uri]) -> Table {
+fn forward_header(value: &Value, origin: &ShovelContext<'_>, destinations: &[Uri]) -> Table {
     let identity = [
         ("shovelled-by", origin.cluster),
         (
@@ -351,7 +369,7 @@ fn forward_header(value: &Value, origin: &Origin<'_>, destinations: &[Uri]) -> T
         .filter_map(|key| Some((key, value.get(key)?.as_str()?)));
     // The header is added before one of several destinations is chosen.
     let destination = match destinations {
-        [only] => Some(("dest-uri", only.shown.as_str())),
+        [only] => Some(("dest-uri", only.redacted.as_str())),
         _ => None,
     };
     let mut table = TableBuilder::new();

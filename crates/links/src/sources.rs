@@ -24,7 +24,7 @@ use serde_json::Value;
 
 use self::report::Reports;
 use crate::settings::StaticLink;
-use crate::shovel::{self, Origin};
+use crate::shovel::{self, ShovelContext};
 use crate::spec::Spec;
 use crate::upstream::Upstream;
 use crate::uri::Protocol;
@@ -124,7 +124,7 @@ impl Sources {
         for claim @ ((vhost, queue), creator) in shovels.chain(self.reports.values().flatten()) {
             let owner = owners
                 .entry(creator)
-                .or_insert_with(|| Owner::stored(&node.users, creator.as_deref()));
+                .or_insert_with(|| Owner::from_creator(&node.users, creator.as_deref()));
             let read = Subject::Queue(queue.as_bytes(), Right::Read);
             let may_read = owner.check(vhost.as_bytes(), read).is_ok();
             if may_read || owner.is_administrator() {
@@ -132,7 +132,7 @@ impl Sources {
                 Arc::make_mut(&mut sources.names).insert(queue.clone());
                 if may_read && let Some(creator) = creator {
                     Arc::make_mut(&mut sources.creators)
-                        .insert(queue.clone(), Name::cut(creator.as_bytes()));
+                        .insert(queue.clone(), Name::truncated_from(creator.as_bytes()));
                 }
             } else {
                 refused.insert(claim.clone());
@@ -182,7 +182,7 @@ fn local_upstreams(catalog: &Catalog) -> BTreeMap<Name, BTreeSet<Name>> {
     let mut upstreams = BTreeMap::<Name, BTreeSet<Name>>::new();
     for ([vhost, component, _], value) in catalog.parameters.iter() {
         if component.as_bytes() == UPSTREAM.as_bytes()
-            && let Ok(upstream) = Upstream::read(value, &text_of(vhost.as_bytes()))
+            && let Ok(upstream) = Upstream::parse(value, &text_of(vhost.as_bytes()))
         {
             for uri in upstream.uris() {
                 if uri.protocol == Protocol::Local {
@@ -206,7 +206,7 @@ fn id_of(catalog: &Catalog, key: &[Name; 3]) -> u32 {
 
 fn claims_of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> Vec<Claim> {
     let [vhost, component, name] = key;
-    let origin = Origin {
+    let origin = ShovelContext {
         cluster: catalog.cluster_name(),
         vhost: &text_of(vhost.as_bytes()),
         name: &text_of(name.as_bytes()),
@@ -215,7 +215,7 @@ fn claims_of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> V
         is_predeclared: false,
     };
     let creator = catalog.creator(key.each_ref()).map(str::to_owned);
-    match shovel::read(definition, &origin).and_then(shovel::runnable) {
+    match shovel::parse_definition(definition, &origin).and_then(shovel::check_source_exchange) {
         Ok(spec) => of_spec(&spec)
             .into_iter()
             .map(|address| (address, creator.clone()))

@@ -7,7 +7,7 @@ use menzil_core::{ExchangeDeclare, QueueDeclare};
 use menzil_model::fact::{ExchangeDefinition, QueueDefinition};
 use menzil_model::{Name, Table};
 
-use crate::keys::Keys;
+use crate::keys::DefinitionReader;
 use crate::rewrite::Rewrite;
 use crate::uri::{Protocol, Uri};
 
@@ -21,7 +21,7 @@ pub(crate) struct Spec {
     pub(crate) destination: Destination,
     pub(crate) rewrite: Rewrite,
     pub(crate) options: Options,
-    pub(crate) lifetime: Lifetime,
+    pub(crate) lifetime: DeleteAfter,
     /// Keys that changed messages before RabbitMQ 4.2. The link logs that they have no effect.
     pub(crate) ignored_keys: Vec<&'static str>,
 }
@@ -64,9 +64,9 @@ pub(crate) struct Upstream {
     /// The federated exchange.
     pub(crate) downstream: Downstream,
     /// The text that identifies this broker in the name of the upstream queue.
-    pub(crate) site: String,
+    pub(crate) downstream_label: String,
     /// Whether the link's queue on the upstream is deleted when the link is removed.
-    pub(crate) cleans_up: bool,
+    pub(crate) deletes_queue_on_removal: bool,
     /// Whether `max-hops` is reduced, because loops cannot be detected without a cluster name.
     pub(crate) is_limited_to_one_hop: bool,
 }
@@ -75,7 +75,7 @@ pub(crate) struct Upstream {
 pub(crate) struct Downstream {
     pub(crate) cluster: Name,
     /// Whether a cluster name has been set. Other brokers may share the default name.
-    pub(crate) is_named: bool,
+    pub(crate) has_cluster_name: bool,
     pub(crate) vhost: Name,
     pub(crate) exchange: Name,
     pub(crate) hops_max: u32,
@@ -99,25 +99,25 @@ pub(crate) struct Consumer {
     pub(crate) name: Name,
     pub(crate) arguments: Table,
     /// The federated queue, if the link consumes only while that queue has an idle consumer.
-    pub(crate) on_demand_of: Option<Name>,
+    pub(crate) federated_queue: Option<Name>,
 }
 
 #[derive(Clone, PartialEq)]
 pub(crate) struct Destination {
     /// A queue to declare, or an AMQP 1.0 address.
     pub(crate) queue: Option<Queue>,
-    pub(crate) unroutable: Unroutable,
+    pub(crate) unroutable: UnroutableAction,
 }
 
 /// What happens to a message that the destination cannot route.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Unroutable {
+pub(crate) enum UnroutableAction {
     /// The message stays at the source, and the link tries again.
-    Kept,
+    Retry,
     /// The destination returns the message, and the link drops and counts it.
-    Dropped,
+    Drop,
     /// The destination drops it without telling the link.
-    Ignored,
+    Ignore,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -127,36 +127,36 @@ pub(crate) struct Options {
     /// reconnect.
     pub(crate) reconnect_delay: Duration,
     /// The source is acknowledged when a message is sent, not when it is confirmed.
-    pub(crate) acks_early: bool,
+    pub(crate) acks_on_publish: bool,
     /// The limit in messages per second, if there is one.
     pub(crate) rate_limit: Option<u32>,
 }
 
 /// When a shovel deletes itself.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) struct Lifetime {
-    pub(crate) messages: Option<Count>,
+pub(crate) struct DeleteAfter {
+    pub(crate) messages: Option<MessageLimit>,
     pub(crate) duration: Option<Duration>,
 }
 
 /// The number of messages after which a shovel deletes itself.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Count {
+pub(crate) enum MessageLimit {
     /// As many messages as the source queue has when the shovel connects.
     QueueLength,
     Exactly(u64),
 }
 
 impl Options {
-    pub(crate) fn read(keys: &mut Keys, prefetch_key: &str) -> Result<Self, String> {
-        let prefetch = keys.number(prefetch_key, 0, u32::MAX)?.unwrap_or(1000);
-        // Each mode is paired with its value of `acks_early`.
+    pub(crate) fn parse(keys: &mut DefinitionReader, prefetch_key: &str) -> Result<Self, String> {
+        let prefetch = keys.take_number(prefetch_key, 0, u32::MAX)?.unwrap_or(1000);
+        // Each mode is paired with its value of `acks_on_publish`.
         let modes = [
             ("on-confirm", false),
             ("on-publish", true),
             ("no-ack", true),
         ];
-        let delay = keys.seconds("reconnect-delay")?;
+        let delay = keys.take_seconds("reconnect-delay")?;
         Ok(Self {
             // A count of 0 means no limit, and becomes the largest count that AMQP allows.
             prefetch: prefetch
@@ -165,8 +165,8 @@ impl Options {
                 .filter(|count| *count > 0)
                 .unwrap_or(u16::MAX),
             reconnect_delay: delay.unwrap_or(Duration::from_secs(5)),
-            acks_early: keys.choice("ack-mode", &modes)?.unwrap_or(false),
-            rate_limit: keys.number("rate-limit", 1, u32::MAX)?,
+            acks_on_publish: keys.take_choice("ack-mode", &modes)?.unwrap_or(false),
+            rate_limit: keys.take_number("rate-limit", 1, u32::MAX)?,
         })
     }
 }
@@ -187,11 +187,11 @@ impl Source {
 
 impl Spec {
     /// The queue that exists only for this link, and is deleted with it.
-    pub(crate) fn own_queue(&self, vhost: &Name) -> Option<Name> {
+    pub(crate) fn owned_queue(&self, vhost: &Name) -> Option<Name> {
         let is_own = match &self.source {
             Source::Queue(_) => false,
             Source::Exchange { .. } => true,
-            Source::Upstream(upstream) => upstream.cleans_up,
+            Source::Upstream(upstream) => upstream.deletes_queue_on_removal,
         };
         is_own.then(|| self.source.queue(vhost).name)
     }
@@ -207,7 +207,7 @@ impl Upstream {
             b"federation: ",
             source.as_bytes(),
             b" -> ",
-            self.site.as_bytes(),
+            self.downstream_label.as_bytes(),
         ]
         .concat();
         if *vhost != downstream.vhost {
@@ -216,10 +216,10 @@ impl Upstream {
         if *vhost != downstream.vhost || *source != downstream.exchange {
             name.extend([b":", downstream.exchange.as_bytes()].concat());
         }
-        Queue::new(shortened(&name), self.queue_arguments.clone())
+        Queue::new(shorten_name(&name), self.queue_arguments.clone())
     }
 
-    pub(crate) fn declare(&self, passive: bool) -> ExchangeDeclare {
+    pub(crate) fn declare_request(&self, passive: bool) -> ExchangeDeclare {
         let exchange = &self.exchange;
         ExchangeDeclare {
             exchange: exchange.name.clone(),
@@ -236,14 +236,14 @@ impl Upstream {
 
 /// Shortens a name to 253 bytes, which leaves room for federation's two-byte suffix. The end of a
 /// longer name is replaced by a 16-digit hash of the whole name.
-pub(crate) fn shortened(name: &[u8]) -> Name {
+pub(crate) fn shorten_name(name: &[u8]) -> Name {
     const BYTES_MAX: usize = 253;
     if name.len() <= BYTES_MAX {
-        return Name::cut(name);
+        return Name::truncated_from(name);
     }
     let text = String::from_utf8_lossy(name);
     let (start, _) = text.split_at(text.floor_char_boundary(BYTES_MAX - 16));
-    Name::cut(format!("{start}{:016x}", stable_hash(name)).as_bytes())
+    Name::truncated_from(format!("{start}{:016x}", stable_hash(name)).as_bytes())
 }
 
 /// FNV-1a, which is the same in every release.
@@ -265,7 +265,7 @@ impl Queue {
     }
 
     /// Creates a queue with this name, and with the flags and arguments of `queue`.
-    pub(crate) fn like(name: Name, queue: &QueueDefinition) -> Self {
+    pub(crate) fn from_template(name: Name, queue: &QueueDefinition) -> Self {
         Self {
             durable: queue.durable,
             auto_delete: queue.auto_delete,
@@ -273,7 +273,7 @@ impl Queue {
         }
     }
 
-    pub(crate) fn declare(&self, passive: bool) -> QueueDeclare {
+    pub(crate) fn declare_request(&self, passive: bool) -> QueueDeclare {
         QueueDeclare {
             queue: self.name.clone(),
             passive,

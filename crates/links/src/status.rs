@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
-use crate::cause::Cause;
+use crate::cause::ErrorCause;
 use crate::endpoints::Endpoints;
-use crate::history::{Change, History};
+use crate::history::{History, StateChange};
 use crate::pump::KnownStreams;
 
 /// A link's identity on a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key {
+pub struct LinkKey {
     pub vhost: Name,
     pub kind: Kind,
     /// The name of the shovel or bridge, or of the federated exchange or queue.
@@ -68,9 +68,9 @@ impl Kind {
     }
 }
 
-impl Key {
+impl LinkKey {
     /// Returns the name that the link gives its connections, in RabbitMQ's form.
-    pub(crate) fn title(&self) -> String {
+    pub(crate) fn connection_name(&self) -> String {
         if self.kind.family() == Family::Shovel {
             format!("Shovel {}", self.name)
         } else {
@@ -85,12 +85,12 @@ impl Key {
 
     /// An identifier that stays the same across restarts and nodes.
     pub fn id(&self) -> String {
-        format!("{:016x}", self.number())
+        format!("{:016x}", self.stable_hash())
     }
 
     /// Returns the string that addresses the link in `/api/links`. It is unique within the virtual
-    /// host, and equals [`Key::id`] only for a federation link.
-    pub fn address(&self) -> String {
+    /// host, and equals [`LinkKey::id`] only for a federation link.
+    pub fn api_address(&self) -> String {
         let component = match self.kind {
             Kind::DynamicShovel => SHOVEL,
             Kind::StaticShovel => STATIC_SHOVEL,
@@ -100,8 +100,8 @@ impl Key {
         format!("{component}:{}", text_of(self.name.as_bytes()))
     }
 
-    /// Returns the hash of the key, of which [`Key::id`] is the hexadecimal form.
-    pub fn number(&self) -> u64 {
+    /// Returns the hash of the key, of which [`LinkKey::id`] is the hexadecimal form.
+    pub fn stable_hash(&self) -> u64 {
         let Self {
             vhost,
             kind,
@@ -136,13 +136,13 @@ pub struct Status {
     /// When the state began, in milliseconds since 1970.
     pub since_ms: u64,
     /// Why the destination takes no messages now.
-    pub blocked: Option<String>,
-    /// Whether `blocked` only reports that a bridge runs without one of its subscriptions.
+    pub blocked_reason: Option<String>,
+    /// Whether `blocked_reason` only reports that a bridge runs without one of its subscriptions.
     pub lacks_subscription: bool,
     /// The text of the latest error, and its time in milliseconds since 1970. The error is kept
     /// after the link has recovered.
     pub last_error: Option<(String, u64)>,
-    pub last_error_cause: Cause,
+    pub last_error_cause: ErrorCause,
     pub errors: u64,
     /// How often a connection to the source has ended, which returns the messages in transit.
     pub source_disconnects: u64,
@@ -167,7 +167,7 @@ pub struct Status {
 }
 
 /// The start of the period over which a link's rate is measured.
-pub(crate) struct Sample {
+pub(crate) struct RateSample {
     pub(crate) at: tokio::time::Instant,
     /// The count of forwarded messages at that time.
     pub(crate) forwarded: u64,
@@ -191,7 +191,7 @@ impl Status {
 
 /// The state of a link that its task shares with the HTTP API.
 pub struct Link {
-    pub key: Key,
+    pub key: LinkKey,
     /// The queue and exchange names of the link's definition, under RabbitMQ's status field names.
     pub(crate) route: Mutex<Map<String, Value>>,
     pub(crate) endpoints: Mutex<Arc<Endpoints>>,
@@ -203,7 +203,7 @@ pub struct Link {
 }
 
 impl Link {
-    pub(crate) fn new(key: Key) -> Self {
+    pub(crate) fn new(key: LinkKey) -> Self {
         let status = Status {
             since_ms: clock::system_ms(),
             ..Status::default()
@@ -225,7 +225,7 @@ impl Link {
     /// lag, so the length of a local source is read here.
     pub fn status(&self) -> Status {
         let mut status = self.status.lock().clone();
-        if status.state != State::Running || status.blocked.is_some() {
+        if status.state != State::Running || status.blocked_reason.is_some() {
             let length = self.endpoints().source_length(status.pending);
             status.source_length = length.or(status.source_length);
         }
@@ -237,7 +237,7 @@ impl Link {
     }
 
     /// Returns the link's recent changes of state, with the newest first.
-    pub fn changes(&self) -> Vec<Change> {
+    pub fn changes(&self) -> Vec<StateChange> {
         self.history.lock().changes()
     }
 
@@ -251,14 +251,14 @@ impl Link {
     }
 
     /// Changes the link's state, and records the change in its history.
-    pub(crate) fn enter(&self, state: State) {
+    pub(crate) fn set_state(&self, state: State) {
         let mut status = self.status.lock();
         if status.state == state {
             return;
         }
         status.state = state;
         status.since_ms = clock::system_ms();
-        status.blocked = None;
+        status.blocked_reason = None;
         self.history.lock().record(state, None);
         drop(status);
         if state == State::Running {
@@ -268,10 +268,10 @@ impl Link {
 
     /// Records an error after which the link keeps its state.
     pub(crate) fn record_error(&self, reason: &str) {
-        self.note_error(&mut self.status.lock(), Cause::Other, reason);
+        self.note_error(&mut self.status.lock(), ErrorCause::Other, reason);
     }
 
-    fn note_error(&self, status: &mut Status, cause: Cause, reason: &str) {
+    fn note_error(&self, status: &mut Status, cause: ErrorCause, reason: &str) {
         status.last_error_cause = cause;
         status.last_error = Some((reason.to_owned(), clock::system_ms()));
         status.errors += 1;
@@ -279,14 +279,14 @@ impl Link {
     }
 
     /// Enters the failed state. An error that repeats is logged once.
-    pub(crate) fn fail(&self, cause: Cause, reason: &str) {
+    pub(crate) fn fail(&self, cause: ErrorCause, reason: &str) {
         let mut status = self.status.lock();
         let has_failed = status.state == State::Failed;
         if !has_failed {
             status.state = State::Failed;
             status.since_ms = clock::system_ms();
         }
-        status.blocked = None;
+        status.blocked_reason = None;
         let repeats = has_failed
             && status
                 .last_error

@@ -25,17 +25,17 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::cause::Cause;
-use crate::end::Opener;
+use crate::cause::ErrorCause;
+use crate::end::ConnectContext;
 use crate::endpoints::Endpoints;
 use crate::federation::Bindings;
-use crate::plan::{Leadership, Plan, Planner, Plans};
+use crate::plan::{Plan, Planner, Plans, ShardInstance};
 use crate::settings::StaticLink;
 use crate::sources::Sources;
 use crate::sources::report::{self, Reports};
 use crate::spec::Source;
-use crate::status::{Key, Kind, Link, State};
-use crate::task::{self, Order};
+use crate::status::{Kind, Link, LinkKey, State};
+use crate::task::{self, TaskCommand};
 
 /// How often leaderships, policies and bindings are compared while any link is defined. A
 /// comparison that takes long is repeated less often.
@@ -57,7 +57,7 @@ pub struct Links {
     /// The inputs of the current plans. The lock is held throughout planning, which blocks a
     /// thread.
     planned: Mutex<Planned>,
-    running: Mutex<BTreeMap<Key, Running>>,
+    running: Mutex<BTreeMap<LinkKey, Running>>,
     /// The reports of the virtual hosts that this node leads.
     reports: watch::Sender<Reports>,
 }
@@ -74,7 +74,7 @@ struct Inputs {
     catalog: Arc<Catalog>,
     users: Arc<UserTable>,
     topic_rules: Option<Arc<TopicRules>>,
-    shard: Leadership,
+    shard: ShardInstance,
     /// The generation of the topology and the policies, if there are upstreams.
     federated: Option<(u64, Vec<PolicyDefinition>)>,
 }
@@ -83,7 +83,7 @@ struct Running {
     link: Arc<Link>,
     /// The link's plan, or `None` if the link was removed and its task may still be ending.
     plan: Option<Plan>,
-    order: watch::Sender<Order>,
+    order: watch::Sender<TaskCommand>,
     bindings: watch::Sender<Bindings>,
     task: JoinHandle<()>,
 }
@@ -116,10 +116,10 @@ impl Links {
             let may_have_links = self.may_have_links();
             if may_have_links {
                 // The guard tells a test that controls the clock that timed work is in progress.
-                let _round = clock.begin_round();
+                let _round = clock.begin_timer_work();
                 self.refresh().await;
             }
-            let pause = (POLL_PAUSE_FACTOR * clock.since(started_ms)).clamp(POLL, POLL_MAX);
+            let pause = (POLL_PAUSE_FACTOR * clock.elapsed_since(started_ms)).clamp(POLL, POLL_MAX);
             let changed = async {
                 tokio::select! {
                     () = self.node.catalog_changed.notified() => {}
@@ -138,9 +138,9 @@ impl Links {
             return;
         };
         let links = Arc::downgrade(&self);
-        cluster
-            .peers
-            .answer(REPORT_SERVICE, move |sender, encoded: report::Encoded| {
+        cluster.peers.answer(
+            REPORT_SERVICE,
+            move |sender, encoded: report::EncodedReports| {
                 let links = links.upgrade();
                 async move {
                     if let Some(links) = links {
@@ -148,14 +148,15 @@ impl Links {
                         let _ = tokio::task::spawn_blocking(accept).await;
                     }
                 }
-            });
+            },
+        );
         let mut reports = self.reports.subscribe();
         loop {
             let encoded = report::encode(&reports.borrow_and_update());
             if !encoded.is_empty() && self.node.has_feature_level(feature_level::RELEASE_0_4) {
                 let view = cluster.view();
                 cluster
-                    .ask::<()>(&view.alive, REPORT_SERVICE, &encoded, REPORT_PERIOD)
+                    .query_nodes::<()>(&view.live_nodes, REPORT_SERVICE, &encoded, REPORT_PERIOD)
                     .await;
             }
             let due = tokio::time::timeout(REPORT_PERIOD, reports.changed());
@@ -202,7 +203,7 @@ impl Links {
     }
 
     /// The virtual hosts and names of the links of the settings whose virtual host does not exist.
-    pub fn without_vhost(&self) -> impl Iterator<Item = (&Name, &Name)> {
+    pub fn links_with_missing_vhost(&self) -> impl Iterator<Item = (&Name, &Name)> {
         let names = self.configured.iter().map(|link| (&link.vhost, &link.name));
         names.filter(|(vhost, _)| !self.node.has_vhost(vhost.as_bytes()))
     }
@@ -216,7 +217,7 @@ impl Links {
 
     /// Applies the permission changes since the catalog `before`. When this returns, no link takes
     /// messages with a permission that it has lost.
-    pub async fn apply_rights_since(self: &Arc<Self>, before: &Catalog) {
+    pub async fn apply_permission_changes(self: &Arc<Self>, before: &Catalog) {
         if self.may_have_links() && !self.node.catalog.read().has_same_rights(before) {
             self.refresh().await;
         }
@@ -238,7 +239,7 @@ impl Links {
         self.planned.lock().is_stopped = true;
         let running = std::mem::take(&mut *self.running.lock());
         for entry in running.values().filter(|entry| entry.plan.is_some()) {
-            entry.order.send_replace(Order::Stop);
+            entry.order.send_replace(TaskCommand::Stop);
         }
         let deadline = Instant::now() + STOP_TIMEOUT;
         for entry in running.into_values() {
@@ -261,7 +262,11 @@ impl Links {
             .update_shovels(node, &catalog, &self.configured);
 
         let mut before = std::mem::take(&mut planned.inputs);
-        for shard in node.shards.all().filter(|shard| !shard.marks.is_over()) {
+        for shard in node
+            .shards
+            .all()
+            .filter(|shard| !shard.commit_progress.has_ended())
+        {
             let planner = Planner {
                 node,
                 catalog: &catalog,
@@ -276,16 +281,21 @@ impl Links {
             let shovels = old.and_then(|old| inputs.changed_shovels(&old));
             if shovels.as_ref().is_none_or(|names| !names.is_empty()) {
                 let plans = match &shovels {
-                    Some(names) => planner.shovels(names),
+                    Some(names) => planner.shovel_plans(names),
                     None => planner.plans(&self.configured),
                 };
                 // A shard that was replaced during planning looks empty, so its plans must not be
                 // applied. The loop below stops its links instead.
-                if shard.is_deleted() || shard.marks.is_over() {
+                if shard.is_deleted() || shard.commit_progress.has_ended() {
                     before.insert(shard.name.clone(), inputs);
                     continue;
                 }
-                self.apply(&shard.name, shovels.as_ref(), plans, Order::Remove);
+                self.apply(
+                    &shard.name,
+                    shovels.as_ref(),
+                    plans,
+                    TaskCommand::StopAndDeleteQueue,
+                );
             }
             planned.inputs.insert(shard.name.clone(), inputs);
         }
@@ -299,9 +309,9 @@ impl Links {
                 None,
                 Plans::new(),
                 if has_moved {
-                    Order::Stop
+                    TaskCommand::Stop
                 } else {
-                    Order::Remove
+                    TaskCommand::StopAndDeleteQueue
                 },
             );
         }
@@ -323,7 +333,7 @@ impl Links {
             if let Some(plan) = &entry.plan
                 && let Some(sources) = reports.get_mut(&key.vhost)
             {
-                sources.extend(report::of_link(key, plan));
+                sources.extend(report::local_sources(key, plan));
             }
         }
         if *self.reports.borrow() != reports {
@@ -334,7 +344,13 @@ impl Links {
 
     /// Makes the running links of a virtual host match `plans`. A link without a plan is sent
     /// `order`. If `shovels` is given, only the dynamic shovels with those names are affected.
-    fn apply(&self, vhost: &Name, shovels: Option<&BTreeSet<Name>>, plans: Plans, order: Order) {
+    fn apply(
+        &self,
+        vhost: &Name,
+        shovels: Option<&BTreeSet<Name>>,
+        plans: Plans,
+        order: TaskCommand,
+    ) {
         let mut running = self.running.lock();
         for (key, entry) in &mut *running {
             let is_selected = |names: &BTreeSet<Name>| {
@@ -371,7 +387,7 @@ impl Links {
     /// changed keeps its status and counters.
     fn start(
         &self,
-        key: Key,
+        key: LinkKey,
         plan: Plan,
         bindings: Bindings,
         previous: Option<Running>,
@@ -388,21 +404,21 @@ impl Links {
                 (Some(old), Some(new)) => {
                     order_for_old_task(&old.source, &new.source, &existing.key.vhost)
                 }
-                _ => Order::Stop,
+                _ => TaskCommand::Stop,
             });
             link = Arc::clone(existing);
         }
         link.route.lock().clone_from(&plan.route);
-        *link.endpoints.lock() = Arc::new(Endpoints::of(&self.node, &plan));
+        *link.endpoints.lock() = Arc::new(Endpoints::from_plan(&self.node, &plan));
 
-        let order = watch::Sender::new(Order::Run);
+        let order = watch::Sender::new(TaskCommand::Run);
         let bindings = watch::Sender::new(bindings);
         let order_receiver = order.subscribe();
         let bindings_receiver = bindings.subscribe();
-        let opener = Opener {
+        let opener = ConnectContext {
             node: Arc::clone(&self.node),
             creator: plan.creator.clone(),
-            title: link.key.title(),
+            connection_name: link.key.connection_name(),
         };
         if previous.is_none() {
             set_initial_status(&link, &plan);
@@ -436,11 +452,11 @@ impl Links {
 
 /// Returns the order that stops a changed link's old task. It says what happens to the queue that
 /// the link had created on its source.
-fn order_for_old_task(old: &Source, new: &Source, vhost: &Name) -> Order {
+fn order_for_old_task(old: &Source, new: &Source, vhost: &Name) -> TaskCommand {
     match old {
-        _ if old.queue(vhost).name != new.queue(vhost).name => Order::Retire,
-        Source::Exchange { .. } if old != new => Order::Unbind,
-        _ => Order::Stop,
+        _ if old.queue(vhost).name != new.queue(vhost).name => TaskCommand::StopAndAbandonQueue,
+        Source::Exchange { .. } if old != new => TaskCommand::StopAndUnbind,
+        _ => TaskCommand::Stop,
     }
 }
 
@@ -449,7 +465,7 @@ fn set_initial_status(link: &Link, plan: &Plan) {
     if let Some(spec) = plan.spec() {
         let first = |uris: &[crate::uri::Uri]| {
             uris.first()
-                .map(|uri| uri.shown.clone())
+                .map(|uri| uri.redacted.clone())
                 .unwrap_or_default()
         };
         let mut status = link.status.lock();
@@ -457,11 +473,11 @@ fn set_initial_status(link: &Link, plan: &Plan) {
         status.source_uri = first(&spec.source_uris);
         status.destination_uri = first(&spec.destination_uris);
     }
-    match (&plan.work, &plan.suspension) {
-        _ if plan.is_paused => link.enter(State::Paused),
-        (Err(reason), _) => link.fail(Cause::Other, reason),
-        (Ok(_), Some(reason)) => link.fail(Cause::Suspended, reason),
-        (Ok(_), None) => link.enter(State::Starting),
+    match (&plan.work, &plan.suspension_reason) {
+        _ if plan.is_paused => link.set_state(State::Paused),
+        (Err(reason), _) => link.fail(ErrorCause::Other, reason),
+        (Ok(_), Some(reason)) => link.fail(ErrorCause::Suspended, reason),
+        (Ok(_), None) => link.set_state(State::Starting),
     }
 }
 
@@ -476,7 +492,7 @@ impl Inputs {
             catalog: Arc::clone(catalog),
             users: node.users.table(),
             topic_rules: node.topic_rules.lock().clone(),
-            shard: Leadership(Arc::clone(shard)),
+            shard: ShardInstance(Arc::clone(shard)),
             federated: has_upstreams.then(|| {
                 (
                     shard.inspect(|shard| shard.topology().generation()),

@@ -1,4 +1,4 @@
-//! The task of a link, such as a shovel. It connects, moves messages with a [`Pump`], and
+//! The task of a link, such as a shovel. It connects, moves messages with a [`Forwarder`], and
 //! reconnects after failures until its supervisor stops it.
 //!
 //! A link whose source is an exchange creates a queue there, which is called its *own queue*.
@@ -17,12 +17,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::bridge;
-use crate::cause::Cause;
-use crate::end::{End, Fault, NOT_FOUND, Opener};
-use crate::federation::{Bindings, SUFFIXES, binding, delete_exchange, internal_name};
-use crate::plan::{Plan, Work};
-use crate::pump::{Ending, Pump};
-use crate::spec::{Count, Source, Spec};
+use crate::cause::ErrorCause;
+use crate::end::{BrokerConnection, ConnectContext, LinkError, NOT_FOUND};
+use crate::federation::{
+    Bindings, INTERNAL_EXCHANGE_SUFFIXES, delete_exchange, internal_exchange_name,
+    queue_bind_request,
+};
+use crate::plan::{Plan, TaskKind};
+use crate::pump::{DisconnectReason, Forwarder};
+use crate::spec::{MessageLimit, Source, Spec};
 use crate::status::{Link, State};
 use crate::uri::Uri;
 
@@ -31,15 +34,15 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the supervisor asks of a task.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum TaskCommand {
     Run,
     Stop,
     /// Stop, and remove the bindings of the link's own queue, which its successor uses.
-    Unbind,
-    /// As `Unbind`, but no link uses the queue any more. It is deleted unless it has messages.
-    Retire,
+    StopAndUnbind,
+    /// As `StopAndUnbind`, but no link uses the queue any more. It is deleted unless it has messages.
+    StopAndAbandonQueue,
     /// Stop, and delete the link's own queue with its messages.
-    Remove,
+    StopAndDeleteQueue,
 }
 
 /// What the parts of a running link share.
@@ -47,8 +50,8 @@ pub(crate) struct Context {
     pub(crate) link: Arc<Link>,
     pub(crate) spec: Arc<Spec>,
     pub(crate) shard: Arc<ShardDriver>,
-    pub(crate) opener: Opener,
-    pub(crate) order: watch::Receiver<Order>,
+    pub(crate) connect_context: ConnectContext,
+    pub(crate) command: watch::Receiver<TaskCommand>,
     pub(crate) bindings: watch::Receiver<Bindings>,
     /// When `src-delete-after-duration` ends.
     pub(crate) ends_at: Option<Instant>,
@@ -82,7 +85,7 @@ impl Backoff {
     }
 
     /// Returns the next pause, shortened at random by up to a quarter.
-    pub(crate) fn pause(&mut self) -> Duration {
+    pub(crate) fn next_delay(&mut self) -> Duration {
         let pause = self.next;
         self.next = self.max.min(2 * pause);
         pause.mul_f64(0.75 + fastrand::f64() / 4.0)
@@ -91,7 +94,7 @@ impl Backoff {
 
 impl Context {
     /// Connects to the side's next URI.
-    pub(crate) async fn open(&self, side: Side) -> Result<(End, &Uri), Fault> {
+    pub(crate) async fn connect(&self, side: Side) -> Result<(BrokerConnection, &Uri), LinkError> {
         let [source, destination] = &self.attempts;
         let (uris, attempts) = match side {
             Side::Source => (&self.spec.source_uris, source),
@@ -101,60 +104,63 @@ impl Context {
         let uri = uris.get(attempt % uris.len()).ok_or("there is no URI")?;
         match side {
             Side::Source => uri
-                .shown
+                .redacted
                 .clone_into(&mut self.link.status.lock().source_uri),
             Side::Destination => uri
-                .shown
+                .redacted
                 .clone_into(&mut self.link.status.lock().destination_uri),
         }
-        Ok((End::open(uri, &self.opener).await?, uri))
+        Ok((
+            BrokerConnection::open(uri, &self.connect_context).await?,
+            uri,
+        ))
     }
 
     /// Returns the fault with the side's name and URI added to its text.
-    pub(crate) fn describe(&self, side: Side, fault: &Fault) -> Fault {
+    pub(crate) fn add_error_context(&self, side: Side, fault: &LinkError) -> LinkError {
         let status = self.link.status.lock();
         // Released versions of `menzil migrate` depend on the wording: they match the prefixes
         // "source" and "destination", and ": 404 NOT_FOUND" where the fault's text begins.
         let text = match side {
             Side::Source => format!("source {}: {}", status.source_uri, fault.text),
-            Side::Destination if fault.cause == Cause::UserIdMismatch => format!(
+            Side::Destination if fault.cause == ErrorCause::UserIdMismatch => format!(
                 "destination {}: {}; give that user the tag impersonator",
                 status.destination_uri, fault.text
             ),
             Side::Destination => format!("destination {}: {}", status.destination_uri, fault.text),
         };
-        Fault { text, ..*fault }
+        LinkError { text, ..*fault }
     }
 
     /// Puts the link into the failed state because of its destination.
-    pub(crate) fn fail_destination(&self, fault: &Fault) {
-        let fault = self.describe(Side::Destination, fault);
+    pub(crate) fn fail_destination(&self, fault: &LinkError) {
+        let fault = self.add_error_context(Side::Destination, fault);
         self.link.fail(fault.cause, &fault.text);
     }
 
     /// Completes when the link is to disconnect. It is cancel safe.
-    pub(crate) async fn interrupted(&self) -> Ending {
-        interrupted(&self.link, &self.order, self.ends_at).await
+    pub(crate) async fn wait_for_interrupt(&self) -> DisconnectReason {
+        wait_for_interrupt(&self.link, &self.command, self.ends_at).await
     }
 }
 
 /// Completes when the supervisor stops the link, an operator restarts it, or `ends_at` is reached.
-pub(crate) async fn interrupted(
+pub(crate) async fn wait_for_interrupt(
     link: &Link,
-    order: &watch::Receiver<Order>,
+    order: &watch::Receiver<TaskCommand>,
     ends_at: Option<Instant>,
-) -> Ending {
+) -> DisconnectReason {
     let mut order = order.clone();
     tokio::select! {
         biased;
-        _ = order.wait_for(|order| *order != Order::Run) => Ending::Stopped,
-        () = link.restart.notified() => Ending::Restarted,
-        () = until(ends_at) => Ending::Finished,
+        _ = order.wait_for(|order| *order != TaskCommand::Run) => DisconnectReason::Stopped,
+        () = link.restart.notified() => DisconnectReason::Restarted,
+        () = sleep_until_or_forever(ends_at) => DisconnectReason::Finished,
     }
 }
 
 /// Sleeps until `time`, or forever if it is `None`.
-pub(crate) async fn until(time: Option<Instant>) {
+pub(crate) async fn sleep_until_or_forever(time: Option<Instant>) {
     match time {
         Some(time) => sleep_until(time).await,
         None => std::future::pending().await,
@@ -165,13 +171,13 @@ pub(crate) async fn until(time: Option<Instant>) {
 pub(crate) async fn run(
     link: Arc<Link>,
     plan: Plan,
-    opener: Opener,
-    mut order: watch::Receiver<Order>,
+    opener: ConnectContext,
+    mut order: watch::Receiver<TaskCommand>,
     bindings: watch::Receiver<Bindings>,
 ) {
     let spec = match &plan.work {
-        Ok(Work::Pump(spec)) => spec,
-        Ok(Work::Bridge(bridge)) => {
+        Ok(TaskKind::Forward(spec)) => spec,
+        Ok(TaskKind::Bridge(bridge)) => {
             return Box::pin(bridge::run(
                 &link,
                 bridge,
@@ -183,11 +189,11 @@ pub(crate) async fn run(
             .await;
         }
         // A new shovel of the settings file only stores its state. The supervisor then restarts it.
-        Ok(Work::Register) => {
+        Ok(TaskKind::Register) => {
             let register = move |vhost: &str, name: &str| {
                 let key = [vhost, STATIC_SHOVEL, name];
                 let actor = Name::from(SHOVEL);
-                changes::change(&opener.node, &actor, |draft| {
+                changes::change_catalog(&opener.node, &actor, |draft| {
                     draft.set_static_link(key, None)
                 })
                 .map_err(|reason| reason.to_string())
@@ -202,8 +208,8 @@ pub(crate) async fn run(
         link,
         spec: Arc::clone(spec),
         shard: Arc::clone(&plan.shard.0),
-        opener,
-        order: order.clone(),
+        connect_context: opener,
+        command: order.clone(),
         bindings,
         ends_at: spec
             .lifetime
@@ -211,7 +217,7 @@ pub(crate) async fn run(
             .map(|duration| Instant::now() + duration),
         attempts: Default::default(),
     });
-    if !plan.is_paused && plan.suspension.is_none() {
+    if !plan.is_paused && plan.suspension_reason.is_none() {
         let has_finished = keep_connected(&cx).await;
         if has_finished {
             delete_definition(&cx, &plan).await;
@@ -219,23 +225,27 @@ pub(crate) async fn run(
     }
 
     let order = order
-        .wait_for(|order| *order != Order::Run)
+        .wait_for(|order| *order != TaskCommand::Run)
         .await
         .map(|order| *order);
     // The virtual host affects only the queue's name, which is not needed here.
-    let has_own_queue = spec.own_queue(&Name::empty()).is_some();
-    if let Ok(order @ (Order::Unbind | Order::Retire | Order::Remove)) = order
+    let has_own_queue = spec.owned_queue(&Name::empty()).is_some();
+    if let Ok(
+        order @ (TaskCommand::StopAndUnbind
+        | TaskCommand::StopAndAbandonQueue
+        | TaskCommand::StopAndDeleteQueue),
+    ) = order
         && plan.has_run
         && has_own_queue
     {
         // The outer result is the timeout's. A suspended link must not connect, so its cleanup
         // fails.
-        let cleaned = match &plan.suspension {
+        let cleaned = match &plan.suspension_reason {
             Some(reason) => Ok(Err(reason.as_str().into())),
             None => tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(&cx, order))).await,
         };
         if let Err(fault) = cleaned.unwrap_or_else(|_| Err("no answer".into())) {
-            let reason = cx.describe(Side::Source, &fault).text;
+            let reason = cx.add_error_context(Side::Source, &fault).text;
             let message =
                 "a link could not remove its queue or bindings: delete them on the source";
             cx.link.log(log::warn, message, Some(("why", &reason)));
@@ -247,20 +257,20 @@ pub(crate) async fn run(
 async fn keep_connected(cx: &Arc<Context>) -> bool {
     let link = &cx.link;
     let delay = cx.spec.options.reconnect_delay;
-    let clock = &cx.opener.node.clock;
+    let clock = &cx.connect_context.node.clock;
     log_warnings(link, &cx.spec);
     let mut backoff = Backoff::new(delay);
     let mut remaining = match cx.spec.lifetime.messages {
-        Some(Count::Exactly(count)) => Some(count),
-        Some(Count::QueueLength) | None => None,
+        Some(MessageLimit::Exactly(count)) => Some(count),
+        Some(MessageLimit::QueueLength) | None => None,
     };
     let import = cx.spec.rewrite.import_into.as_ref();
     let mut connections_left = import.and_then(|target| target.disconnects_max);
     loop {
         let connected = tokio::select! {
             biased;
-            ending = cx.interrupted() => Err(ending),
-            pump = Box::pin(Pump::connect(cx, remaining)) => pump.map_err(Ending::Failed),
+            ending = cx.wait_for_interrupt() => Err(ending),
+            pump = Box::pin(Forwarder::connect(cx, remaining)) => pump.map_err(DisconnectReason::Failed),
         };
 
         let started_ms = clock.now_ms();
@@ -275,11 +285,11 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
             Err(ending) => ending,
         };
         // A connection that lasted or moved messages was healthy, so the next pause is short again.
-        if clock.since(started_ms) > delay || link.status.lock().forwarded > before {
+        if clock.elapsed_since(started_ms) > delay || link.status.lock().forwarded > before {
             backoff.reset();
         }
 
-        if let Ending::Failed(fault) = &ending {
+        if let DisconnectReason::Failed(fault) = &ending {
             let reason = &fault.text;
             let is_exhausted = connections_left == Some(0);
             if is_exhausted {
@@ -292,14 +302,16 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
                 link.fail(fault.cause, reason);
             }
             ending = tokio::select! {
-                ending = cx.interrupted() => ending,
-                _ = clock.sleep(backoff.pause()), if !delay.is_zero() && !is_exhausted => continue,
+                ending = cx.wait_for_interrupt() => ending,
+                _ = clock.sleep(backoff.next_delay()), if !delay.is_zero() && !is_exhausted => continue,
             };
         }
         match ending {
-            Ending::Restarted | Ending::Failed(_) => link.enter(State::Starting),
-            Ending::Stopped => return false,
-            Ending::Finished => return true,
+            DisconnectReason::Restarted | DisconnectReason::Failed(_) => {
+                link.set_state(State::Starting)
+            }
+            DisconnectReason::Stopped => return false,
+            DisconnectReason::Finished => return true,
         }
     }
 }
@@ -315,10 +327,10 @@ fn log_warnings(link: &Link, spec: &Spec) {
         link.log(log::warn, message, None);
     }
     let uris = spec.source_uris.iter().chain(&spec.destination_uris);
-    for uri in uris.filter(|uri| uri.is_unverified()) {
+    for uri in uris.filter(|uri| uri.skips_tls_verification()) {
         let message = "the link does not verify the broker's certificate: replace \
                        verify=verify_none with cacertfile";
-        link.log(log::warn, message, Some(("uri", &uri.shown)));
+        link.log(log::warn, message, Some(("uri", &uri.redacted)));
     }
 }
 
@@ -334,11 +346,11 @@ async fn delete_definition(cx: &Arc<Context>, plan: &Plan) {
     let context = Arc::clone(cx);
     let definition = plan.definition.clone();
     let delete = move |vhost: &str, name: &str| {
-        let node = &context.opener.node;
+        let node = &context.connect_context.node;
         // A shovel that is deleted must not have its last acknowledgements undone by a crash.
-        let synced = node.log.sync_blocking(&context.shard.marks);
+        let synced = node.log.sync_blocking(&context.shard.commit_progress);
         synced.map_err(|reason| reason.to_string())?;
-        let deleted = changes::change(node, &Name::from(SHOVEL), |draft| {
+        let deleted = changes::change_catalog(node, &Name::from(SHOVEL), |draft| {
             let key = [vhost, SHOVEL, name];
             Ok(draft.catalog.parameters.get(key) == Some(&definition)
                 && draft.remove_parameter(key))
@@ -346,14 +358,14 @@ async fn delete_definition(cx: &Arc<Context>, plan: &Plan) {
         deleted.map(drop).map_err(|reason| reason.to_string())
     };
     let failure = "it has finished, but cannot be deleted";
-    retry_change(&cx.link, &cx.order, failure, delete).await;
+    retry_change(&cx.link, &cx.command, failure, delete).await;
 }
 
 /// Calls `change` on a blocking thread with the link's virtual host and name, until it succeeds or
 /// the link stops. Each error is shown in the link's status, after the text `failure`.
 async fn retry_change(
     link: &Link,
-    order: &watch::Receiver<Order>,
+    order: &watch::Receiver<TaskCommand>,
     failure: &str,
     change: impl Fn(&str, &str) -> Result<(), String> + Send + Sync + 'static,
 ) {
@@ -361,26 +373,26 @@ async fn retry_change(
     let name = text_of(link.key.name.as_bytes());
     let change = Arc::new(move || change(&vhost, &name));
     let mut backoff = Backoff::new(Duration::from_secs(5));
-    while *order.borrow() == Order::Run {
+    while *order.borrow() == TaskCommand::Run {
         let change = Arc::clone(&change);
         match tokio::task::spawn_blocking(move || change()).await {
-            Ok(Err(reason)) => link.fail(Cause::Other, &format!("{failure}: {reason}")),
+            Ok(Err(reason)) => link.fail(ErrorCause::Other, &format!("{failure}: {reason}")),
             Ok(Ok(())) | Err(_) => return,
         }
         tokio::select! {
-            Ending::Stopped = interrupted(link, order, None) => {}
-            () = sleep(backoff.pause()) => {}
+            DisconnectReason::Stopped = wait_for_interrupt(link, order, None) => {}
+            () = sleep(backoff.next_delay()) => {}
         }
     }
 }
 
 /// Removes the bindings of the link's own queue, and deletes the queue if `order` requires it.
-async fn clean_up(cx: &Context, order: Order) -> Result<(), Fault> {
+async fn clean_up(cx: &Context, order: TaskCommand) -> Result<(), LinkError> {
     // Each call of `open` uses the next URI, so this tries every URI once.
-    let mut opened = cx.open(Side::Source).await;
+    let mut opened = cx.connect(Side::Source).await;
     for _ in 1..cx.spec.source_uris.len() {
         if opened.is_err() {
-            opened = cx.open(Side::Source).await;
+            opened = cx.connect(Side::Source).await;
         }
     }
     let (mut end, uri) = opened?;
@@ -388,10 +400,14 @@ async fn clean_up(cx: &Context, order: Order) -> Result<(), Fault> {
     let queue = cx.spec.source.queue(&uri.vhost);
     let unbind = match &cx.spec.source {
         Source::Exchange { exchange, key, .. } => {
-            vec![Request::QueueUnbind(binding(&queue.name, exchange, key))]
+            vec![Request::QueueUnbind(queue_bind_request(
+                &queue.name,
+                exchange,
+                key,
+            ))]
         }
-        Source::Upstream(_) => SUFFIXES
-            .map(|suffix| delete_exchange(internal_name(&queue.name, suffix)))
+        Source::Upstream(_) => INTERNAL_EXCHANGE_SUFFIXES
+            .map(|suffix| delete_exchange(internal_exchange_name(&queue.name, suffix)))
             .into(),
         Source::Queue(_) => Vec::new(),
     };
@@ -401,18 +417,21 @@ async fn clean_up(cx: &Context, order: Order) -> Result<(), Fault> {
 
     // A passive declaration returns the queue's length, or `None` if the queue is gone.
     let length = end
-        .try_call(Request::QueueDeclare(queue.declare(true)), NOT_FOUND)
+        .try_call(
+            Request::QueueDeclare(queue.declare_request(true)),
+            NOT_FOUND,
+        )
         .await?;
     let warn = |message, count: u32| {
         let what = format!("{count} in queue '{}'", queue.name);
         cx.link.log(log::warn, message, Some(("messages", &what)));
     };
     match (order, length) {
-        (Order::Retire, Some(count @ 1..)) => warn(
+        (TaskCommand::StopAndAbandonQueue, Some(count @ 1..)) => warn(
             "a changed link has left messages on its source: move or delete them",
             count,
         ),
-        (Order::Retire | Order::Remove, Some(count)) => {
+        (TaskCommand::StopAndAbandonQueue | TaskCommand::StopAndDeleteQueue, Some(count)) => {
             let queue = queue.name.clone();
             end.call(Request::QueueDelete {
                 queue,

@@ -4,10 +4,11 @@ use menzil_model::fact::{ExchangeDefinition, QueueDefinition};
 use menzil_model::{Name, Table, TableBuilder, Value as Field};
 use serde_json::{Map, Value};
 
-use crate::keys::Keys;
-use crate::rewrite::{Mark, Rewrite};
+use crate::keys::DefinitionReader;
+use crate::rewrite::{ForwardingHeader, Rewrite};
 use crate::spec::{
-    self, Consumer, Destination, Downstream, Lifetime, Options, Queue, Source, Spec, Unroutable,
+    self, Consumer, DeleteAfter, Destination, Downstream, Options, Queue, Source, Spec,
+    UnroutableAction,
 };
 use crate::uri::{Protocol, Uri};
 
@@ -32,11 +33,11 @@ pub(crate) struct Upstream {
 }
 
 /// The downstream side of a federation link, which is this broker.
-pub(crate) struct Site<'a> {
+pub(crate) struct DownstreamContext<'a> {
     /// The cluster name.
     pub(crate) cluster: &'a str,
     /// Whether a cluster name has been set. Other brokers may share the default name.
-    pub(crate) is_named: bool,
+    pub(crate) has_cluster_name: bool,
     pub(crate) vhost: &'a Name,
     /// The name under which the upstream is defined.
     pub(crate) upstream: &'a str,
@@ -47,7 +48,7 @@ pub(crate) struct Site<'a> {
 /// A member of an upstream set: the name of an upstream, and the keys that the set overrides.
 type Member = (String, Map<String, Value>);
 
-pub(crate) fn read_set(value: &Value) -> Result<Vec<Member>, String> {
+pub(crate) fn parse_upstream_set(value: &Value) -> Result<Vec<Member>, String> {
     const FORM: &str = r#"value: it must be a list such as [{"upstream": "NAME"}]"#;
     let member = |member: &Value| {
         let mut keys = member.as_object().ok_or(FORM)?.clone();
@@ -60,7 +61,7 @@ pub(crate) fn read_set(value: &Value) -> Result<Vec<Member>, String> {
         // Validate the overrides by parsing them as an upstream with a placeholder URI.
         let mut whole = keys.clone();
         whole.insert("uri".to_owned(), "amqp://".into());
-        Upstream::read(&whole.into(), "/")?;
+        Upstream::parse(&whole.into(), "/")?;
         Ok((name, keys))
     };
     value.as_array().ok_or(FORM)?.iter().map(member).collect()
@@ -69,21 +70,21 @@ pub(crate) fn read_set(value: &Value) -> Result<Vec<Member>, String> {
 /// Returns the first URI of an upstream without its user and password, or `None` if the definition
 /// is not valid.
 pub fn upstream_uri(value: &Value) -> Option<String> {
-    let upstream = Upstream::read(value, "/").ok()?;
-    upstream.uris.first().map(|uri| uri.shown.clone())
+    let upstream = Upstream::parse(value, "/").ok()?;
+    upstream.uris.first().map(|uri| uri.redacted.clone())
 }
 
 impl Upstream {
-    pub(crate) fn read(value: &Value, vhost: &str) -> Result<Self, String> {
-        let mut keys = Keys::of(value)?;
-        let uris = keys.uris("uri", Protocol::Amqp091, vhost)?;
+    pub(crate) fn parse(value: &Value, vhost: &str) -> Result<Self, String> {
+        let mut keys = DefinitionReader::from_json(value)?;
+        let uris = keys.take_uris("uri", Protocol::Amqp091, vhost)?;
         let mut arguments = TableBuilder::new();
         for (key, min) in [("expires", 1), ("message-ttl", 0)] {
-            if let Some(ms) = keys.long_number(key, min, TTL_MS_MAX)? {
+            if let Some(ms) = keys.take_u64(key, min, TTL_MS_MAX)? {
                 arguments = arguments.field(&format!("x-{key}"), Field::I64(ms.cast_signed()));
             }
         }
-        let kind = keys.choice(
+        let kind = keys.take_choice(
             "queue-type",
             &[("classic", "classic"), ("quorum", "quorum")],
         )?;
@@ -97,21 +98,21 @@ impl Upstream {
         keys.ignore("ha-policy");
         // These two keys are validated but have no effect. A link has one channel, and never waits
         // for one binding before it sends the next.
-        keys.flag("bind-nowait")?;
-        keys.choice("channel-use-mode", &[("multiple", ()), ("single", ())])?;
-        let cleanup = keys.choice(
+        keys.take_bool("bind-nowait")?;
+        keys.take_choice("channel-use-mode", &[("multiple", ()), ("single", ())])?;
+        let cleanup = keys.take_choice(
             "resource-cleanup-mode",
             &[("default", true), ("never", false)],
         )?;
         let upstream = Self {
             uris,
-            exchange: keys.filled_name("exchange")?,
-            queue: keys.filled_name("queue")?,
-            consumer_tag: keys.filled_name("consumer-tag")?,
-            options: Options::read(&mut keys, "prefetch-count")?,
-            hops_max: keys.number("max-hops", 1, HOPS_MAX)?.unwrap_or(1),
+            exchange: keys.take_nonempty_name("exchange")?,
+            queue: keys.take_nonempty_name("queue")?,
+            consumer_tag: keys.take_nonempty_name("consumer-tag")?,
+            options: Options::parse(&mut keys, "prefetch-count")?,
+            hops_max: keys.take_number("max-hops", 1, HOPS_MAX)?.unwrap_or(1),
             queue_arguments: arguments.build(),
-            trusts_user_id: keys.flag("trust-user-id")?,
+            trusts_user_id: keys.take_bool("trust-user-id")?,
             cleans_up: cleanup.unwrap_or(true),
         };
         keys.finish("a federation upstream")?;
@@ -123,22 +124,22 @@ impl Upstream {
     }
 
     /// Describes the link that federates `exchange` from this upstream.
-    pub(crate) fn of_exchange(
+    pub(crate) fn exchange_link_spec(
         &self,
-        site: &Site<'_>,
+        site: &DownstreamContext<'_>,
         exchange: &ExchangeDefinition,
     ) -> Result<Spec, String> {
         // Loops are detected by cluster name, so without one a link is limited to one hop. That is
         // unnecessary within one broker, where the names of the virtual hosts are enough.
         let is_local = self.uris.iter().all(|uri| uri.protocol == Protocol::Local);
-        let is_limited = self.hops_max > 1 && !site.is_named && !is_local;
+        let is_limited = self.hops_max > 1 && !site.has_cluster_name && !is_local;
         let name = self
             .exchange
             .clone()
             .unwrap_or_else(|| exchange.name.clone());
         let downstream = Downstream {
-            cluster: Name::cut(site.cluster.as_bytes()),
-            is_named: site.is_named,
+            cluster: Name::truncated_from(site.cluster.as_bytes()),
+            has_cluster_name: site.has_cluster_name,
             vhost: site.vhost.clone(),
             exchange: exchange.name.clone(),
             hops_max: if is_limited { 1 } else { self.hops_max },
@@ -150,44 +151,49 @@ impl Upstream {
             },
             queue_arguments: self.queue_arguments.clone(),
             downstream: downstream.clone(),
-            site: if site.is_named {
+            downstream_label: if site.has_cluster_name {
                 site.cluster.to_owned()
             } else {
                 format!("{}-{:08x}", site.cluster, site.id)
             },
-            cleans_up: self.cleans_up,
+            deletes_queue_on_removal: self.cleans_up,
             is_limited_to_one_hop: is_limited,
         }));
-        let mut spec = self.spec(site, source, Mark::Exchange(name, downstream))?;
+        let mut spec = self.spec(site, source, ForwardingHeader::Exchange(name, downstream))?;
         spec.rewrite.exchange = Some(exchange.name.clone());
         Ok(spec)
     }
 
     /// Describes the link that federates `queue` from this upstream.
-    pub(crate) fn of_queue(
+    pub(crate) fn queue_link_spec(
         &self,
-        site: &Site<'_>,
+        site: &DownstreamContext<'_>,
         queue: &QueueDefinition,
     ) -> Result<Spec, String> {
         let name = self.queue.clone().unwrap_or_else(|| queue.name.clone());
-        let source = Source::Queue(Queue::like(name.clone(), queue));
-        let mut spec = self.spec(site, source, Mark::Queue(name))?;
+        let source = Source::Queue(Queue::from_template(name.clone(), queue));
+        let mut spec = self.spec(site, source, ForwardingHeader::Queue(name))?;
         // The negative priority lets the upstream's own consumers get messages first.
         spec.consumer.arguments = TableBuilder::new()
             .field("x-priority", Field::I64(-1))
             .build();
         spec.consumer.name = consumer_name(site, &queue.name.to_string());
-        spec.consumer.on_demand_of = Some(queue.name.clone());
-        spec.destination.unroutable = Unroutable::Kept;
+        spec.consumer.federated_queue = Some(queue.name.clone());
+        spec.destination.unroutable = UnroutableAction::Retry;
         spec.rewrite.exchange = Some(Name::empty());
-        spec.rewrite.key = Some(queue.name.clone());
+        spec.rewrite.routing_key = Some(queue.name.clone());
         Ok(spec)
     }
 
     /// Builds what exchange links and queue links have in common. `mark` is the header entry that
     /// the link adds to each message.
-    fn spec(&self, site: &Site<'_>, source: Source, mark: Mark) -> Result<Spec, String> {
-        let tag = || spec::shortened(format!("federation-link-{}", site.upstream).as_bytes());
+    fn spec(
+        &self,
+        site: &DownstreamContext<'_>,
+        source: Source,
+        mark: ForwardingHeader,
+    ) -> Result<Spec, String> {
+        let tag = || spec::shorten_name(format!("federation-link-{}", site.upstream).as_bytes());
         let vhost = menzil_model::text_of(site.vhost.as_bytes());
         Ok(Spec {
             source_uris: self.uris.clone(),
@@ -196,30 +202,30 @@ impl Upstream {
                 tag: self.consumer_tag.clone().unwrap_or_else(tag),
                 name: consumer_name(site, site.upstream),
                 arguments: Table::empty(),
-                on_demand_of: None,
+                federated_queue: None,
             },
             destination_uris: vec![Uri::parse("amqp://", Protocol::Local, &vhost)?],
             destination: Destination {
                 queue: None,
-                unroutable: Unroutable::Ignored,
+                unroutable: UnroutableAction::Ignore,
             },
             rewrite: Rewrite {
                 exchange: None,
-                key: None,
+                routing_key: None,
                 properties: Vec::new(),
-                mark: Some(mark),
+                forwarding_header: Some(mark),
                 adds_timestamp: false,
                 adds_annotations: false,
                 keeps_user_id: self.trusts_user_id,
                 import_into: None,
             },
             options: self.options,
-            lifetime: Lifetime::default(),
+            lifetime: DeleteAfter::default(),
             ignored_keys: Vec::new(),
         })
     }
 }
 
-fn consumer_name(site: &Site<'_>, name: &str) -> Name {
-    spec::shortened(format!("federation-{:08x}: {name}", site.id).as_bytes())
+fn consumer_name(site: &DownstreamContext<'_>, name: &str) -> Name {
+    spec::shorten_name(format!("federation-{:08x}: {name}", site.id).as_bytes())
 }

@@ -1,5 +1,5 @@
 //! The URI of the source or destination of a shovel or federation link. Invariant: neither an error
-//! nor [`Uri::shown`] contains a password.
+//! nor [`Uri::redacted`] contains a password.
 
 mod parameters;
 
@@ -38,7 +38,7 @@ pub(crate) struct Uri {
     pub(crate) protocol: Protocol,
     pub(crate) vhost: Name,
     /// The URI for logs and listings, without the user, the password and the query.
-    pub(crate) shown: String,
+    pub(crate) redacted: String,
     /// The SASL mechanism of an AMQP 1.0 connection.
     pub(crate) mechanism: &'static str,
     /// The `hostname` field of the AMQP 1.0 `open` frame, if it differs from the URI's host.
@@ -74,7 +74,7 @@ impl Uri {
         let mut uri = Self {
             protocol,
             vhost: Name::new(vhost.as_bytes()).ok_or("the virtual host has more than 255 bytes")?,
-            shown: format!("{scheme}://{host}{}", url.path),
+            redacted: format!("{scheme}://{host}{}", url.path),
             mechanism: if login.is_empty() {
                 "ANONYMOUS"
             } else {
@@ -106,7 +106,7 @@ impl Uri {
         }
 
         for parameter in url.raw_parameters() {
-            uri.set(parameter)?;
+            uri.set_parameter(parameter)?;
         }
         // Validate the URL again, now with the parameters that were passed on to the client.
         uri.options()?;
@@ -126,8 +126,8 @@ impl Uri {
     }
 
     /// Whether the URI turns off certificate verification with `verify=verify_none`.
-    pub(crate) fn is_unverified(&self) -> bool {
-        self.tls.as_ref().is_some_and(|tls| tls.is_unverified)
+    pub(crate) fn skips_tls_verification(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.skips_verification)
     }
 
     /// Parses the URL into the client's options, without reading any file.
@@ -146,7 +146,7 @@ impl Uri {
     }
 
     /// Returns the paths of the certificate and key files that the URI names.
-    pub(crate) fn files(&self) -> Vec<String> {
+    pub(crate) fn tls_files(&self) -> Vec<String> {
         let options = ConnectOptions::new(&self.url);
         options.map(|options| options.files()).unwrap_or_default()
     }
@@ -171,7 +171,7 @@ mod tests {
         ] {
             let uri = Uri::parse(text, Protocol::Amqp091, "own").unwrap();
             assert_eq!(
-                (&*uri.shown, uri.vhost.as_bytes()),
+                (&*uri.redacted, uri.vhost.as_bytes()),
                 (shown, vhost.as_bytes())
             );
             assert_eq!(uri.protocol == Protocol::Local, is_local);

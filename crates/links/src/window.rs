@@ -98,7 +98,7 @@ impl Window {
 
     /// Whether the source may be read. This is still true at exactly the prefetch count, so that
     /// the link keeps reading and notices if the source disconnects.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.entries.len() <= self.count_max
     }
 
@@ -110,7 +110,7 @@ impl Window {
         self.in_flight
     }
 
-    /// Whether [`Window::take`] may return any messages.
+    /// Whether [`Window::take_unsent`] may return any messages.
     pub(crate) fn can_send(&self) -> bool {
         self.refusal.is_none()
             && self.in_flight < self.in_flight_max
@@ -123,7 +123,7 @@ impl Window {
     }
 
     /// Whether only the deliveries after [`Window::close`] are left.
-    pub(crate) fn is_at_end(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         self.start >= self.end
     }
 
@@ -149,7 +149,7 @@ impl Window {
     }
 
     /// The next messages to publish, which count as sent, and their identifiers.
-    pub(crate) fn take(&mut self, count_max: usize) -> (Vec<&Publish>, Vec<u64>) {
+    pub(crate) fn take_unsent(&mut self, count_max: usize) -> (Vec<&Publish>, Vec<u64>) {
         let mut batch = Vec::new();
         let mut ids = Vec::new();
         let mut bytes = 0;
@@ -230,7 +230,7 @@ impl Window {
     /// is set and exactly one publish matches, that message is dropped. Otherwise all candidates
     /// are sent again. They are also sent again while an earlier return is ambiguous, because this
     /// return could belong to one of its candidates.
-    pub(crate) fn returned(&mut self, returned: &Publish, drops_unroutable: bool) {
+    pub(crate) fn record_return(&mut self, returned: &Publish, drops_unroutable: bool) {
         let candidates = self.candidates_for(returned);
         let is_in_doubt = self
             .sent_entries()
@@ -386,7 +386,7 @@ mod tests {
                     delivered += 1;
                     window.push(delivered, 2 * delivered, Some(message(delivered)));
                 }
-                let (batch, ids) = window.take(random.usize(..4));
+                let (batch, ids) = window.take_unsent(random.usize(..4));
                 for (publish, id) in batch.into_iter().zip(ids) {
                     assert_eq!(publish.body, message(id / 2).body);
                     assert_eq!(sent.insert(id / 2), id & RESENT == 0, "seed {seed}");
@@ -399,7 +399,7 @@ mod tests {
                 }
                 if let Some((sequence, fate, publish)) = answers.pop_front() {
                     if fate == 0 {
-                        window.returned(&publish, false);
+                        window.record_return(&publish, false);
                     }
                     window.confirm(sequence, random.bool(), fate != 1);
                 }
@@ -425,8 +425,8 @@ mod tests {
     fn a_return_that_matches_nothing_stands_for_all_in_flight() {
         let mut window = Window::new(8);
         (1..=2).for_each(|tag| window.push(tag, 0, Some(message(tag))));
-        assert_eq!(window.take(8).0.len(), 2);
-        window.returned(&message(7), false);
+        assert_eq!(window.take_unsent(8).0.len(), 2);
+        window.record_return(&message(7), false);
         assert_eq!(window.confirm(2, true, true), 0);
     }
 
@@ -434,15 +434,15 @@ mod tests {
     fn only_the_message_that_was_returned_is_dropped() {
         let mut window = Window::new(8);
         (1..=3).for_each(|tag| window.push(tag, 0, Some(message(tag))));
-        assert_eq!(window.take(8).0.len(), 3);
-        window.returned(&message(2), true);
+        assert_eq!(window.take_unsent(8).0.len(), 3);
+        window.record_return(&message(2), true);
         assert_eq!((window.confirm(2, false, false), window.dropped), (0, 1));
         assert!(window.refusal.is_none());
-        window.returned(&message(7), true);
+        window.record_return(&message(7), true);
         assert_eq!((window.confirm(3, true, false), window.dropped), (0, 1));
         window.retry();
-        assert_eq!(window.take(8).0.len(), 1);
-        window.returned(&message(7), true);
+        assert_eq!(window.take_unsent(8).0.len(), 1);
+        window.record_return(&message(7), true);
         window.confirm(4, false, true);
         assert_eq!((window.dropped, window.ack_tag(false)), (2, 2));
     }
@@ -452,19 +452,19 @@ mod tests {
         let mut window = Window::new(8);
         (1..=2).for_each(|tag| window.push(tag, 0, Some(message(7))));
         window.push(3, 0, Some(message(3)));
-        assert_eq!(window.take(8).0.len(), 3);
+        assert_eq!(window.take_unsent(8).0.len(), 3);
         // The destination has added a property to both equal messages, and a full queue refuses the third.
         let stamped = Publish {
             properties: Bytes::from_static(&[0x08, 0, 1]),
             ..message(7)
         };
-        window.returned(&stamped, true);
-        window.returned(&stamped, true);
+        window.record_return(&stamped, true);
+        window.record_return(&stamped, true);
         window.confirm(3, true, false);
         assert_eq!((window.dropped, window.done_tags().count()), (0, 0));
         window.retry();
-        assert_eq!(window.take(8).0.len(), 1);
-        window.returned(&stamped, true);
+        assert_eq!(window.take_unsent(8).0.len(), 1);
+        window.record_return(&stamped, true);
         window.confirm(4, false, true);
         assert_eq!((window.dropped, window.ack_tag(false)), (1, 1));
     }

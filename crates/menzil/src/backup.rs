@@ -103,8 +103,8 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     } = arguments;
     let key_file = backup_key_file
         .as_deref()
-        .or_else(|| server.other_key_file());
-    let archive = archive::destination(folder, key_file, *follow)?;
+        .or_else(|| server.key_file_without_cert());
+    let archive = archive::open_destination(folder, key_file, *follow)?;
     let client = server
         .client(Duration::from_mins(1))
         .map_err(Failure::new)?;
@@ -217,7 +217,7 @@ fn vhosts_elsewhere(cluster: &Value) -> Vec<Name> {
         .iter()
         .filter(is_elsewhere)
         .filter_map(|vhost| vhost.get("name")?.as_str())
-        .map(|name| Name::cut(name.as_bytes()))
+        .map(|name| Name::truncated_from(name.as_bytes()))
         .collect()
 }
 
@@ -248,7 +248,7 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     if arguments.access.is_archive(folder) {
         return archive::restore(arguments);
     }
-    arguments.access.refuse_for(folder)?;
+    arguments.access.check_plain_backup(folder)?;
     let source = OsDisk::to_read(folder).map_err(|error| failed(folder, error))?;
     // `--data-dir` can be absent only with `--list` or `--verify`.
     let Some(data_dir) = &arguments.data_dir else {
@@ -325,16 +325,17 @@ fn print_cluster_step(data_dir: &Path) {
 
 /// Describes the times and positions to which the backup can be restored, one range on each line.
 fn restore_points(backup: &OsDisk, span: &Span) -> String {
-    let mut names = journal::Names::default();
+    let mut names = journal::ObjectNames::default();
     // An error is ignored: the backup was just read, and positions are valid without names.
-    let _ = menzil_journal::dump_unlocked(backup, &mut |dumped| drop(names.follow(dumped)));
+    let _ =
+        menzil_journal::dump_unlocked(backup, &mut |dumped| drop(names.record_dump_item(dumped)));
     let mut lines = "\n  the end of the backup".to_owned();
     if let Some(seconds) = &span.seconds {
         let first = time(*seconds.start());
         let last = time(*seconds.end());
         let _ = write!(lines, "\n  --to-time {first} to {last}");
     }
-    let option = if names.is_member {
+    let option = if names.is_cluster_member {
         "--before"
     } else {
         "--to-position"
@@ -345,7 +346,7 @@ fn restore_points(backup: &OsDisk, span: &Span) -> String {
         let _ = write!(
             lines,
             "\n  {option} {shard}:{first} to {shard}:{last} ({})",
-            names.of_shard(*shard)
+            names.describe_shard(*shard)
         );
     }
     if !span.indexes.is_empty() {

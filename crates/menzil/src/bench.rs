@@ -66,7 +66,7 @@ fn server_flags(subcommand: &str, options: &Options) -> Result<Vec<String>, Fail
     let vhost = options.value("--vhost");
     let target = AmqpTarget::new(url, vhost, options.value("--ca-file"));
     let endpoint = target
-        .named_endpoint(protocol, Probe::open)
+        .configured_endpoint(protocol, Probe::open)
         .map_err(selection_failure)?;
     let Some(endpoint) = endpoint else {
         return Ok(Vec::new());

@@ -122,7 +122,7 @@ fn begin(ready: &Ready) {
     let [Some(amqp), Some(mqtt), Some(stream), Some(http)] = addresses else {
         return;
     };
-    let client = menzil_ctl::of_folder(&ready.data_dir, Duration::from_mins(1));
+    let client = menzil_ctl::client_for_data_dir(&ready.data_dir, Duration::from_mins(1));
     menzil_bench::demo::start(amqp, mqtt, move || {
         // Restore the objects that the traffic needs. This fails if the user has declared a queue
         // with other arguments, and the traffic generator then tries again.

@@ -22,12 +22,12 @@ use menzil_model::wire::Reader;
 use crate::backup::with_directory;
 use crate::cli::JournalCommand;
 use crate::{Failure, print};
-use fact_line::fact_line;
-use findings::{counted, describe};
-use lost::Lost;
-pub(crate) use lost::Names;
+use fact_line::format_fact;
+use findings::{describe, format_count};
+use lost::LostRecordDescriptions;
+pub(crate) use lost::ObjectNames;
 pub(crate) use member::quoted_names;
-use needed::Needed;
+use needed::RecoveredState;
 
 pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
     match command {
@@ -37,7 +37,7 @@ pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
             to_time,
         } => with_directory(dir, access, *to_time, check),
         JournalCommand::Stats { dir } => {
-            print(&stats::stats(&disk(dir)?).map_err(|error| failed(dir, &error))?);
+            print(&stats::format_stats(&disk(dir)?).map_err(|error| failed(dir, &error))?);
             Ok(())
         }
         JournalCommand::Repair { dir } => repair(dir, &disk(dir)?),
@@ -51,7 +51,7 @@ pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
 
 fn dump(dir: &Path) -> Result<(), Failure> {
     let disk = disk(dir)?;
-    let mut names = Names::default();
+    let mut names = ObjectNames::default();
     // An error is ignored here, because the dump below reports the same damage.
     let logs = Logs::read(&disk).unwrap_or_default();
     menzil_journal::dump(&disk, &mut |dumped| print(&line(dumped, &mut names, &logs)))
@@ -62,9 +62,9 @@ fn dump(dir: &Path) -> Result<(), Failure> {
 pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
     let disk = disk(dir)?;
     let (report, needed) = verify(dir, &disk)?;
-    let missing = needed.missing(&report);
-    let lost = needed.names().lost(&disk, &report);
-    if needed.is_member {
+    let missing = needed.missing_records(&report);
+    let lost = needed.names().describe_lost_records(&disk, &report);
+    if needed.is_cluster_member {
         print(&member::describe(&report, &missing, &needed));
     } else {
         print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
@@ -73,18 +73,18 @@ pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
     if report.is_sound() && missing.is_empty() {
         documents?;
         print("no damage was found\n");
-    } else if needed.is_member && !member::is_repairable(&report, &missing) {
-        return Err(member::damaged(dir));
+    } else if needed.is_cluster_member && !member::is_repairable(&report, &missing) {
+        return Err(member::unrepairable_error(dir));
     }
     require_intact(dir, &report, missing.len())
 }
 
 /// Reads the whole journal. Returns its report, and the replayed state, which tells which records
 /// the queues still need.
-fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, Needed), Failure> {
-    let verified = Needed::read(|needed| menzil_journal::verify_with(disk, needed));
+fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, RecoveredState), Failure> {
+    let verified = RecoveredState::read(|needed| menzil_journal::verify_with(disk, needed));
     let (mut report, needed) = verified.map_err(|error| failed(dir, &error))?;
-    needed.classify(&mut report.quarantined);
+    needed.reclassify_damaged_records(&mut report.quarantined);
     Ok((report, needed))
 }
 
@@ -92,7 +92,7 @@ fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, Needed), Failure> {
 fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     // Damaged records are described first, because the repair makes them unreadable. A directory
     // that cannot be verified may still be repaired.
-    let mut lost = Lost::new();
+    let mut lost = LostRecordDescriptions::new();
     let mut refusals = Vec::new();
     let verified = verify(dir, disk);
     let is_member = menzil_server::refounding::is_member(dir);
@@ -100,10 +100,10 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
         return Err(failure);
     }
     if let Ok((before, needed)) = verified {
-        let missing = needed.missing(&before);
-        if (is_member || needed.is_member) && !member::is_repairable(&before, &missing) {
+        let missing = needed.missing_records(&before);
+        if (is_member || needed.is_cluster_member) && !member::is_repairable(&before, &missing) {
             print(&member::describe(&before, &missing, &needed));
-            return Err(member::damaged(dir));
+            return Err(member::unrepairable_error(dir));
         }
         if before.is_sound() {
             print(&describe(&before, &missing, &needed.virtual_hosts(), &lost));
@@ -112,12 +112,12 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
             }
             return require_intact(dir, &before, missing.len());
         }
-        lost = needed.names().lost(disk, &before);
+        lost = needed.names().describe_lost_records(disk, &before);
         refusals = before.refusals;
     }
 
     // A repair changes the journal's history, so the directory must start a new continuous backup.
-    menzil_backup::forget_identity(dir)
+    menzil_backup::reset_identity(dir)
         .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
     let mut summaries = Vec::new();
     // The callback salvages a virtual host that has lost its checkpoint.
@@ -133,7 +133,7 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     }
 
     let (after, needed) = verify(dir, disk)?;
-    let missing = needed.missing(&after);
+    let missing = needed.missing_records(&after);
     print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
     for summary in &summaries {
         print(&format!("effect: {summary}\n"));
@@ -207,7 +207,7 @@ fn require_intact(dir: &Path, report: &Report, missing: usize) -> Result<(), Fai
         format!(
             "{dir}: {} {} missing (see above); the server can start without them. \
              To recover them, put the missing files back or restore a backup",
-            counted(missing as u64, "message record"),
+            format_count(missing as u64, "message record"),
             if missing == 1 { "is" } else { "are" }
         )
     } else {
@@ -220,8 +220,8 @@ fn require_intact(dir: &Path, report: &Report, missing: usize) -> Result<(), Fai
 
 /// Formats one item of a dump. `names` collects the names of objects as the dump proceeds, so that
 /// a deletion can be shown with the name of what it deleted.
-fn line(dumped: &Dumped<'_>, names: &mut Names, logs: &Logs) -> String {
-    let deleted = names.follow(dumped).concat();
+fn line(dumped: &Dumped<'_>, names: &mut ObjectNames, logs: &Logs) -> String {
+    let deleted = names.record_dump_item(dumped).concat();
     match dumped {
         Dumped::Checkpoint {
             shard,
@@ -231,7 +231,7 @@ fn line(dumped: &Dumped<'_>, names: &mut Names, logs: &Logs) -> String {
             let mut lines = vec![format!("checkpoint of shard {shard} at {index}\n")];
             let mut reader = Reader::new(payload);
             while let Ok(bytes) = reader.long_string() {
-                lines.push(format!("  {}\n", fact_line(None, bytes)));
+                lines.push(format!("  {}\n", format_fact(None, bytes)));
             }
             lines.concat()
         }
@@ -243,7 +243,7 @@ fn line(dumped: &Dumped<'_>, names: &mut Names, logs: &Logs) -> String {
             length,
             records,
         } => {
-            let records = counted(*records, "record");
+            let records = format_count(*records, "record");
             format!("batch {number} at {offset}: {records}, {length} bytes\n")
         }
         Dumped::Record {
@@ -255,14 +255,17 @@ fn line(dumped: &Dumped<'_>, names: &mut Names, logs: &Logs) -> String {
         } => match dropped {
             0 if logs.is_replicated() && !is_replica_record(payload) => {
                 let place = logs
-                    .fact_of(*position)
+                    .fact_index(*position)
                     .map_or_else(|| "void".to_owned(), |fact| format!("fact {fact}"));
                 format!(
                     "{position} {}{deleted} [{place}]\n",
-                    fact_line(None, payload)
+                    format_fact(None, payload)
                 )
             }
-            0 => format!("{position} {}{deleted}\n", fact_line(Some(*class), payload)),
+            0 => format!(
+                "{position} {}{deleted}\n",
+                format_fact(Some(*class), payload)
+            ),
             count => format!(
                 "{position} to {}: removed by a repair\n",
                 Position {

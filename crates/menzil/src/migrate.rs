@@ -92,7 +92,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     if arguments.messages {
         let target = target_client(&arguments.target, "--messages")?;
         let source = Source::read(&from).map_err(Failure::new)?;
-        let address = address::Address::of(&url, arguments, &source)?;
+        let address = address::Address::resolve(&url, arguments, &source)?;
         return messages::move_all(&from, source, &address, &target, arguments.allow_discard);
     }
 
@@ -117,9 +117,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         report.import = Some(Imported::new(result, &screened));
     }
     if arguments.json {
-        print(&output::json(&report));
+        print(&output::format_json(&report));
     } else {
-        print(&output::text(&report));
+        print(&output::format_text(&report));
     }
     // A failed import is returned only after the report has been printed.
     imported?;

@@ -11,7 +11,7 @@ use crate::{Failure, print};
 
 pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<(), Failure> {
     menzil_server::exit_on_early_signal().map_err(Failure::new)?;
-    let sources = launcher.with_defaults(sources(arguments)?);
+    let sources = launcher.with_defaults(setting_sources(arguments)?);
     let (settings, notices) = config::load_with_notices(&sources).map_err(Failure::usage)?;
     if arguments.print_config {
         // Validate the settings that are otherwise checked only when the server starts.
@@ -60,7 +60,7 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
 
     let _pid_file = launcher.write_pid_file();
     let on_ready = |ready: &Ready| {
-        launcher.announce();
+        launcher.print_ready_line();
         print_ready_line(ready);
     };
     server.run(&sources, on_ready).map_err(Failure::new)
@@ -89,7 +89,7 @@ fn print_ready_line(ready: &Ready) {
 }
 
 /// Collects the sources of settings: the configuration file, the environment and the flags.
-pub(crate) fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
+pub(crate) fn setting_sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
     let named = [
         ("data_dir", &arguments.data_dir),
         ("amqp", &arguments.amqp),

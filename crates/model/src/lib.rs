@@ -3,6 +3,7 @@
 //! This crate uses no I/O, clock, threads or randomness.
 
 mod collection;
+mod deprecated;
 pub mod fact;
 mod id;
 mod index;

@@ -3,7 +3,7 @@
 mod channel;
 mod translation;
 
-pub use channel::{channel_of_topic, topic_of_channel};
+pub use channel::{channel_to_topic, topic_to_channel};
 pub use translation::Translation;
 
 /// Which connected member of a shared subscription gets a message.

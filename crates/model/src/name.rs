@@ -22,7 +22,7 @@ impl Name {
     }
 
     /// Creates a name from the first 255 bytes. Intended for text that is known to fit.
-    pub fn cut(bytes: &[u8]) -> Self {
+    pub fn truncated_from(bytes: &[u8]) -> Self {
         Self(Arc::from(bytes.get(..Self::BYTES_MAX).unwrap_or(bytes)))
     }
 
@@ -50,7 +50,7 @@ impl Name {
 impl From<&'static str> for Name {
     /// For string literals. Longer ones are truncated to 255 bytes.
     fn from(text: &'static str) -> Self {
-        Self::cut(text.as_bytes())
+        Self::truncated_from(text.as_bytes())
     }
 }
 

@@ -44,7 +44,7 @@ impl TopicLevels {
     }
 
     /// Whether the pattern can extract a named level from some topic that matches the MQTT filter.
-    pub fn can_name(&self, filter: &str) -> bool {
+    pub fn can_extract_from(&self, filter: &str) -> bool {
         let mut has_name = false;
         for (value, level) in filter.split('/').zip(&self.0) {
             match level {
@@ -60,7 +60,7 @@ impl TopicLevels {
 
     /// Returns the name and value of each named level in a topic. The result is empty if the topic
     /// differs from the pattern in a literal level.
-    pub fn of<'a>(&'a self, topic: &'a str, separator: char) -> Vec<(&'a str, &'a str)> {
+    pub fn extract<'a>(&'a self, topic: &'a str, separator: char) -> Vec<(&'a str, &'a str)> {
         let mut named = Vec::new();
         for (level, value) in self.0.iter().zip(topic.split(separator)) {
             match level {
@@ -134,12 +134,12 @@ mod tests {
     fn levels_are_named_by_position() {
         let levels: TopicLevels = "site/{site}/+/{device}".parse().unwrap();
         let both = [("site", "s1"), ("device", "d")];
-        assert_eq!(levels.of("site/s1/x/d/more", '/'), both);
-        assert_eq!(levels.of("site.s1.x.d", '.'), both);
-        assert_eq!(levels.of("site/s1", '/'), [("site", "s1")]);
-        assert_eq!(levels.of("other/s1/x/d", '/'), []);
+        assert_eq!(levels.extract("site/s1/x/d/more", '/'), both);
+        assert_eq!(levels.extract("site.s1.x.d", '.'), both);
+        assert_eq!(levels.extract("site/s1", '/'), [("site", "s1")]);
+        assert_eq!(levels.extract("other/s1/x/d", '/'), []);
         for (filter, expected) in [("#", true), ("+/a", true), ("site", false), ("z/#", false)] {
-            assert_eq!(levels.can_name(filter), expected, "{filter}");
+            assert_eq!(levels.can_extract_from(filter), expected, "{filter}");
         }
         for text in [
             "a/b", "{a}/{a}", "a/x{b}", "{time}", "{_id}", "a/{}", "{a-b}",

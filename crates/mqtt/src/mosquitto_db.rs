@@ -17,7 +17,7 @@ mod chunk;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use menzil_core::mqtt_import::Stage;
+use menzil_core::mqtt_import::DeliveryStage;
 use menzil_core::{Options, matches};
 use menzil_model::wire::Reader;
 use sha2::{Digest as _, Sha256};
@@ -35,7 +35,7 @@ pub struct Database<'a> {
     /// The format version, from 3 to 6. Only format 6 has the users and listeners of sessions.
     pub format: u32,
     /// Whether mosquitto wrote the file as it stopped.
-    pub is_final: bool,
+    pub is_clean_shutdown: bool,
     /// All stored messages.
     pub messages: Vec<Message<'a>>,
     /// The position in `messages` of each topic's retained message.
@@ -43,7 +43,7 @@ pub struct Database<'a> {
     /// The persistent sessions, by client identifier.
     pub sessions: BTreeMap<&'a [u8], Session<'a>>,
     /// The number of messages and subscriptions that belong to no stored session or topic.
-    pub unattached: usize,
+    pub orphan_count: usize,
 }
 
 /// The owner of a session, or the publisher of a message.
@@ -88,7 +88,7 @@ pub struct Session<'a> {
     /// The session's messages, in order. Those that were already sent come first.
     pub queue: Vec<Entry>,
     /// The packet identifiers of the client's QoS 2 messages that await PUBREL.
-    pub received: Vec<u16>,
+    pub awaiting_pubrel: Vec<u16>,
 }
 
 /// A subscription.
@@ -114,7 +114,7 @@ pub struct Entry {
     /// The packet identifier, which matters once the message has been sent.
     pub packet_id: u16,
     /// How far the delivery has come.
-    pub stage: Stage,
+    pub stage: DeliveryStage,
 }
 
 /// Why a file cannot be read.
@@ -147,11 +147,11 @@ impl<'a> Database<'a> {
         // The settings chunk is required, so a file that ends before it is reported as truncated.
         while !reader.is_empty() || !builder.has_settings {
             let offset = file.len() - reader.rest().len();
-            let (kind, content) = chunk::split(&mut reader, builder.database.format)
+            let (kind, content) = chunk::read_next(&mut reader, builder.database.format)
                 .map_err(|_| Error::Truncated(offset))?;
             Chunk::parse(kind, content, builder.database.format)
                 .and_then(|chunk| builder.add(chunk))
-                .map_err(|chunk::Invalid(reason)| Error::Damaged(offset, reason))?;
+                .map_err(|chunk::ChunkError(reason)| Error::Damaged(offset, reason))?;
         }
         builder.finish()
     }
@@ -192,7 +192,7 @@ impl<'a> Database<'a> {
                     qos: options.qos(),
                     retain: retain && options.retain_as_published(),
                     packet_id: 0,
-                    stage: Stage::Queued,
+                    stage: DeliveryStage::Queued,
                 });
             }
         }
@@ -239,14 +239,14 @@ struct IncomingPublish {
 }
 
 impl<'a> Builder<'a> {
-    fn add(&mut self, chunk: Chunk<'a>) -> Result<(), chunk::Invalid> {
+    fn add(&mut self, chunk: Chunk<'a>) -> Result<(), chunk::ChunkError> {
         // The settings must be the first chunk, and must occur only once.
         let is_settings = matches!(chunk, Chunk::Settings { .. });
         chunk::require(is_settings != self.has_settings, "is out of order")?;
         match chunk {
             Chunk::Settings { is_final } => {
                 self.has_settings = true;
-                self.database.is_final = is_final;
+                self.database.is_clean_shutdown = is_final;
             }
             Chunk::Message(id, message) => {
                 let position = MessagePosition {
@@ -264,7 +264,7 @@ impl<'a> Builder<'a> {
             Chunk::Subscription(client_id, subscription) => {
                 match self.database.sessions.get_mut(client_id) {
                     Some(session) => session.subscriptions.push(subscription),
-                    None => self.database.unattached += 1,
+                    None => self.database.orphan_count += 1,
                 }
             }
             Chunk::Retained(id) => {
@@ -287,9 +287,9 @@ impl<'a> Builder<'a> {
                     .database
                     .sessions
                     .get_mut(client_id)
-                    .ok_or(chunk::Invalid("refers to a missing client"))?;
+                    .ok_or(chunk::ChunkError("refers to a missing client"))?;
                 if is_incoming {
-                    session.received.push(entry.packet_id);
+                    session.awaiting_pubrel.push(entry.packet_id);
                     self.incoming.push(IncomingPublish {
                         message,
                         retain: entry.retain,
@@ -306,9 +306,9 @@ impl<'a> Builder<'a> {
     ///
     /// Returns `None` for a missing message before format 6, because older versions of mosquitto
     /// wrote references to `$SYS` messages without the messages.
-    fn refer_to(&mut self, id: MessageId) -> Result<Option<usize>, chunk::Invalid> {
+    fn refer_to(&mut self, id: MessageId) -> Result<Option<usize>, chunk::ChunkError> {
         let Some(message) = self.positions.get_mut(&id) else {
-            self.database.unattached += 1;
+            self.database.orphan_count += 1;
             chunk::require(self.database.format < 6, "refers to a missing message")?;
             return Ok(None);
         };
@@ -318,7 +318,7 @@ impl<'a> Builder<'a> {
 
     fn finish(self) -> Result<Database<'a>, Error> {
         let mut database = self.database;
-        database.unattached += self
+        database.orphan_count += self
             .positions
             .values()
             .filter(|message| !message.is_used)
@@ -339,12 +339,15 @@ impl<'a> Builder<'a> {
 
 /// Marks each queued entry that precedes a sent one as sent, so that the sent entries come first.
 fn mark_earlier_entries_sent(queue: &mut [Entry]) {
-    let Some(last_sent) = queue.iter().rposition(|entry| entry.stage != Stage::Queued) else {
+    let Some(last_sent) = queue
+        .iter()
+        .rposition(|entry| entry.stage != DeliveryStage::Queued)
+    else {
         return;
     };
     for entry in queue.iter_mut().take(last_sent) {
-        if entry.stage == Stage::Queued {
-            entry.stage = Stage::Sent;
+        if entry.stage == DeliveryStage::Queued {
+            entry.stage = DeliveryStage::Sent;
         }
     }
 }

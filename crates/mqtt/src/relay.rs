@@ -19,7 +19,7 @@ use menzil_core::ClientInFlight;
 use menzil_core::resume::{Progress, Relay, RelayOutput};
 
 use self::deliveries::Deliveries;
-use self::input::KeptInput;
+use self::input::InputBuffer;
 use self::packet::RawPacket;
 use crate::codec::{
     Decoded, Packet, PacketType, Peer, PropertyId, Rules, TextPolicy, Version, decode,
@@ -50,7 +50,7 @@ pub struct MqttRelay {
     searched_bytes: Option<usize>,
     /// The leader's incomplete packet.
     partial_output: Vec<u8>,
-    input: KeptInput,
+    input: InputBuffer,
     deliveries: Deliveries,
     /// The PINGREQ packets that the leader has yet to answer.
     pings_at_leader: u64,
@@ -86,7 +86,7 @@ impl MqttRelay {
             forwarded_bytes: 0,
             searched_bytes: None,
             partial_output: Vec::new(),
-            input: KeptInput::default(),
+            input: InputBuffer::default(),
             deliveries: Deliveries::default(),
             pings_at_leader: 0,
             pings_answered: 0,
@@ -118,8 +118,8 @@ impl MqttRelay {
             keep_alive_s: parameters.keep_alive_s,
             receive_max: in_flight.receive_max,
             repeats_refused: in_flight.repeats_refused,
-            deliveries: Deliveries::of(&in_flight),
-            input: KeptInput::after_move(&state.aliases, &in_flight),
+            deliveries: Deliveries::from_in_flight(&in_flight),
+            input: InputBuffer::after_move(&state.aliases, &in_flight),
             ..Self::new(config)
         }
     }
@@ -160,12 +160,12 @@ impl MqttRelay {
             // An earlier packet of this input made the connection unresumable. That reason is kept.
             return self.mark_unresumable(INVALID_PACKET);
         }
-        let Some(kind) = PacketType::of(packet.first) else {
+        let Some(kind) = PacketType::of(packet.first_byte) else {
             return self.mark_unresumable(INVALID_PACKET);
         };
         match kind {
             PacketType::Publish => match packet.publish_head() {
-                Some(head) => self.input.keep_publish(packet.bytes, &head, self.version),
+                Some(head) => self.input.push_publish(packet.bytes, &head, self.version),
                 None => self.mark_unresumable(INVALID_PACKET),
             },
             PacketType::PubAck => self.deliveries.on_puback(packet.packet_id()),
@@ -177,7 +177,7 @@ impl MqttRelay {
             PacketType::PubRel
             | PacketType::Subscribe
             | PacketType::Unsubscribe
-            | PacketType::Disconnect => self.input.keep_request(kind, packet),
+            | PacketType::Disconnect => self.input.push_request(kind, packet),
             PacketType::PingReq => self.pings_at_leader += 1,
             PacketType::Auth => self.is_authenticating = true,
             PacketType::Connect if self.phase == Phase::Connecting => self.on_connect(packet),
@@ -207,7 +207,7 @@ impl MqttRelay {
     fn on_leader_packet(&mut self, packet: &RawPacket<'_>) -> bool {
         let input = &mut self.input;
         let packet_id = packet.packet_id();
-        let Some(kind) = PacketType::of(packet.first) else {
+        let Some(kind) = PacketType::of(packet.first_byte) else {
             return true;
         };
         match kind {
@@ -254,7 +254,7 @@ impl MqttRelay {
         let is_new_session = packet.body.first() == Some(&0);
         // MQTT 3.1 has no Session Present flag.
         if is_new_session && self.version != Version::V3_1 {
-            self.deliveries.has_earlier_releases = true;
+            self.deliveries.has_resent_pubrels = true;
         }
         if let Ok(Decoded::Packet(Packet::ConnAck(ack), _)) =
             decode(packet.bytes, self.version, &rules(Peer::Server))
@@ -275,9 +275,13 @@ impl MqttRelay {
             return;
         };
         let mut count = self.pings_at_leader.saturating_sub(self.pings_answered);
-        while let Some(packet) = self.unread.get(*searched..).and_then(RawPacket::first_of) {
+        while let Some(packet) = self
+            .unread
+            .get(*searched..)
+            .and_then(RawPacket::parse_first)
+        {
             *searched += packet.bytes.len();
-            if PacketType::of(packet.first) == Some(PacketType::PingReq) {
+            if PacketType::of(packet.first_byte) == Some(PacketType::PingReq) {
                 count += 1;
             }
         }
@@ -292,7 +296,7 @@ impl MqttRelay {
     #[cold]
     fn mark_unresumable(&mut self, reason: &'static str) {
         self.unresumable_reason.get_or_insert(reason);
-        self.input = KeptInput::default();
+        self.input = InputBuffer::default();
         self.deliveries = Deliveries::default();
     }
 }
@@ -384,11 +388,11 @@ impl Relay for MqttRelay {
         Ok(state.encode())
     }
 
-    fn stop_keeping(&mut self) {
+    fn switch_to_passthrough(&mut self) {
         self.mark_unresumable("the leader does not resume this connection");
     }
 
-    fn silence_ms_max(&self) -> Option<u64> {
+    fn idle_timeout_ms(&self) -> Option<u64> {
         (self.keep_alive_s > 0).then(|| keep_alive_timeout_ms(self.keep_alive_s))
     }
 
@@ -444,7 +448,7 @@ fn for_each_packet(partial: &mut Vec<u8>, bytes: &[u8], mut each: impl FnMut(Raw
         bytes
     };
     let mut used = 0;
-    while let Some(packet) = input.get(used..).and_then(RawPacket::first_of) {
+    while let Some(packet) = input.get(used..).and_then(RawPacket::parse_first) {
         used += packet.bytes.len();
         each(packet);
     }

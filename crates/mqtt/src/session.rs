@@ -8,7 +8,7 @@
 //!    and call [`Inbound::receive`] again, with an empty slice if necessary.
 //! 3. Execute the requests from [`Outbound::take_requests`], call [`Outbound::flush`], and write
 //!    the bytes from [`Outbound::hand_over`].
-//! 4. When the journal has committed [`Outbound::waits_for`], call [`Outbound::committed`] and
+//! 4. When the journal has committed [`Outbound::waits_for`], call [`Outbound::release_committed`] and
 //!    repeat step 3.
 //! 5. Call [`Inbound::timeout`] at [`Inbound::deadline`].
 //! 6. On [`menzil_core::SessionOutput::Ended`], call [`Inbound::session_ended`] before the next

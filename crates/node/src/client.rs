@@ -1,7 +1,7 @@
 //! An asynchronous in-process client: one connection with one channel. The shard cannot tell it
 //! from an AMQP client, so the same permissions, limits and ordering apply.
 //!
-//! Invariants: [`Client::next`] returns no output before the journal has committed what it
+//! Invariants: [`Client::next_output`] returns no output before the journal has committed what it
 //! reveals. Unread outputs are bounded, deliveries by the connection's credit and confirms by
 //! [`UNCONFIRMED_MAX`]. A dropped client holds no message.
 //!
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::storage::commit_log::{NotLeader, Turn};
+use crate::storage::commit_log::{CommitQuota, NotLeader};
 use bytes::Bytes;
 use menzil_amqp::Violation;
 use menzil_core::{
@@ -42,9 +42,9 @@ use crate::inspection::reader::Reader;
 
 pub use audit::Attribution;
 pub use import::ImportError;
-pub use replay::{Missed, ReplayKind, ReplayWork, Replayed};
+pub use replay::{MissedTargets, ReplayKind, ReplayReport, ReplayTask};
 pub use session::Session;
-pub use transfer::{Action, Destination, Transfer, TransferStop, Transferred};
+pub use transfer::{Action, Destination, Transfer, TransferReport, TransferStop};
 
 /// Publishes whose confirm may be unread at one time.
 pub const UNCONFIRMED_MAX: u64 = 1024;
@@ -59,10 +59,10 @@ pub struct Client {
     outputs: mpsc::UnboundedReceiver<(u64, Output)>,
     /// The output that waits for its commit.
     waiting: Option<(u64, Output)>,
-    published: u64,
+    publish_count: u64,
     confirmed: u64,
     /// This publisher's state in the commit log's fair scheduling of publishers.
-    turn: Turn,
+    turn: CommitQuota,
     /// The unacknowledged deliveries from [`Client::get`].
     unsettled: Vec<DeliveryTag>,
     /// The memory budget against which transfers and replays count the messages they read.
@@ -71,14 +71,14 @@ pub struct Client {
 
 /// Why a request failed.
 #[derive(Debug)]
-pub enum Failure {
+pub enum ClientError {
     /// The error that an AMQP client would receive.
     Refused(Violation),
     /// A temporary failure; the request may be retried.
     Unavailable(&'static str),
 }
 
-impl From<NotLeader> for Failure {
+impl From<NotLeader> for ClientError {
     fn from(_: NotLeader) -> Self {
         Self::Unavailable(NotLeader::TEXT)
     }
@@ -95,7 +95,7 @@ pub struct FetchedMessage {
 
 /// What to do with the messages of [`Client::get`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Settle {
+pub enum SettleAction {
     Acknowledge,
     Reject,
     /// Requeue them. This does not count against a delivery limit.
@@ -108,7 +108,7 @@ impl Client {
         node: Arc<Node>,
         shard: Arc<ShardDriver>,
         identity: &Identity,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, ClientError> {
         let connection = next_connection();
         let key = ChannelKey {
             connection,
@@ -118,7 +118,7 @@ impl Client {
         let (mailbox, outputs) = mpsc::unbounded_channel();
         shard.clients.lock().insert(connection, mailbox);
         let mut client = Self {
-            permissions: PermissionCache::of(
+            permissions: PermissionCache::for_user(
                 &node.users,
                 identity,
                 &shard.name,
@@ -130,9 +130,9 @@ impl Client {
             key,
             outputs,
             waiting: None,
-            published: 0,
+            publish_count: 0,
             confirmed: 0,
-            turn: Turn::default(),
+            turn: CommitQuota::default(),
             unsettled: Vec::new(),
             reader: None,
         };
@@ -149,13 +149,13 @@ impl Client {
         });
         client.execute(Command::ChannelOpened(key));
         // Discard the reply to the opening of the channel.
-        client.next().await?;
+        client.next_output().await?;
         client.request(Request::ConfirmSelect { nowait: true });
         Ok(client)
     }
 
-    /// Sends a request if the user is permitted to. Its reply comes from [`Client::next`].
-    pub async fn send(&mut self, request: Request) -> Result<(), Failure> {
+    /// Sends a request if the user is permitted to. Its reply comes from [`Client::next_output`].
+    pub async fn send(&mut self, request: Request) -> Result<(), ClientError> {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
         }
@@ -167,18 +167,18 @@ impl Client {
     }
 
     /// Sends a request and returns the next output, which is its reply if nothing else is pending.
-    pub async fn ask(&mut self, request: Request) -> Result<Output, Failure> {
+    pub async fn call(&mut self, request: Request) -> Result<Output, ClientError> {
         self.send(request).await?;
-        self.next().await
+        self.next_output().await
     }
 
-    /// Sends a request like [`Client::ask`] if the condition holds, and otherwise returns `None`.
+    /// Sends a request like [`Client::call`] if the condition holds, and otherwise returns `None`.
     /// The shard stays locked from the test of the condition to the request.
-    pub async fn ask_if(
+    pub async fn call_if(
         &mut self,
         request: Request,
         condition: impl FnOnce(&menzil_core::Shard) -> bool,
-    ) -> Result<Option<Output>, Failure> {
+    ) -> Result<Option<Output>, ClientError> {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
         }
@@ -193,12 +193,12 @@ impl Client {
         if !sending.await? {
             return Ok(None);
         }
-        self.next().await.map(Some)
+        self.next_output().await.map(Some)
     }
 
-    /// As [`Client::ask`], for requests that no other client's command may come between. None is
+    /// As [`Client::call`], for requests that no other client's command may come between. None is
     /// sent unless all are permitted.
-    pub async fn ask_together(&mut self, requests: Vec<Request>) -> Result<(), Failure> {
+    pub async fn call_atomically(&mut self, requests: Vec<Request>) -> Result<(), ClientError> {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
         }
@@ -211,54 +211,59 @@ impl Client {
         })
         .await?;
         for _ in 0..count {
-            self.next().await?;
+            self.next_output().await?;
         }
         Ok(())
     }
 
     /// The next reply, delivery, return or confirm. Cancelling the future loses nothing.
-    pub async fn next(&mut self) -> Result<Output, Failure> {
+    pub async fn next_output(&mut self) -> Result<Output, ClientError> {
         let after = self.peek().await?;
-        self.node.log.committed(&self.shard.marks, after).await?;
+        self.node
+            .log
+            .wait_for_commit(&self.shard.commit_progress, after)
+            .await?;
         self.take().await
     }
 
     /// Whether [`Client::publish`] may be called before more confirms are read.
     pub fn has_credit(&self) -> bool {
-        self.published - self.confirmed < UNCONFIRMED_MAX
+        self.publish_count - self.confirmed < UNCONFIRMED_MAX
     }
 
     /// Publishes, once the journal can take more, and returns the number that the confirm will have.
-    pub async fn publish(&mut self, publish: Publish) -> Result<u64, Failure> {
+    pub async fn publish(&mut self, publish: Publish) -> Result<u64, ClientError> {
         if !self.has_credit() {
-            return Err(Failure::Unavailable("too many publishes are unconfirmed"));
+            return Err(ClientError::Unavailable(
+                "too many publishes are unconfirmed",
+            ));
         }
-        if self.node.refuses_in_process() {
-            return Err(Failure::Unavailable(MAINTENANCE));
+        if self.node.refuses_in_process_clients() {
+            return Err(ClientError::Unavailable(MAINTENANCE));
         }
         self.node
             .log
-            .wait_for_turn(&self.shard.marks, &self.turn)
+            .wait_for_quota(&self.shard.commit_progress, &self.turn)
             .await;
         // Wait while the journal is behind. `sleep` returns false if the node is stopping, which
         // `send` then reports.
         loop {
             if let Some(reason) = self.node.blocked_reason() {
-                return Err(Failure::Unavailable(reason));
+                return Err(ClientError::Unavailable(reason));
             }
             if !self.node.is_journal_behind() || !self.node.sleep(RETRY_AFTER).await {
                 break;
             }
         }
         self.send(Request::Publish(publish)).await?;
-        self.published += 1;
-        Ok(self.published)
+        self.publish_count += 1;
+        Ok(self.publish_count)
     }
 
     /// Fetches the first message of a queue, which stays unacknowledged until [`Client::settle`].
     /// It does not wait for a commit, so the caller must sync the log before it passes the message
     /// on.
-    pub async fn get(&mut self, queue: Name) -> Result<Option<FetchedMessage>, Failure> {
+    pub async fn get(&mut self, queue: Name) -> Result<Option<FetchedMessage>, ClientError> {
         self.send(Request::Get {
             queue,
             no_ack: false,
@@ -284,19 +289,19 @@ impl Client {
     }
 
     /// Settles all messages of [`Client::get`].
-    pub fn settle(&mut self, outcome: Settle) {
+    pub fn settle(&mut self, outcome: SettleAction) {
         let tags = std::mem::take(&mut self.unsettled);
         // With `multiple`, the last tag settles its whole chunk. Chunks keep each batch short.
         for &delivery_tag in tags.chunks(SETTLED_AT_ONCE).filter_map(<[_]>::last) {
             self.request(match outcome {
-                Settle::Acknowledge => Request::Ack {
+                SettleAction::Acknowledge => Request::Ack {
                     delivery_tag,
                     multiple: true,
                 },
-                Settle::Reject | Settle::Requeue => Request::Reject {
+                SettleAction::Reject | SettleAction::Requeue => Request::Reject {
                     delivery_tag,
                     multiple: true,
-                    requeue: outcome == Settle::Requeue,
+                    requeue: outcome == SettleAction::Requeue,
                     method: Rejection::Nack,
                 },
             });
@@ -308,7 +313,7 @@ impl Client {
         &mut self,
         request: Request,
         work: impl FnOnce(Request, &mut Batch<'_>, &mut FlushList) -> T,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, ClientError> {
         self.if_all_permitted([request], |[request], batch, touched| {
             work(request, batch, touched)
         })
@@ -321,7 +326,7 @@ impl Client {
         &mut self,
         requests: R,
         work: impl FnOnce(R, &mut Batch<'_>, &mut FlushList) -> T,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, ClientError> {
         let mut touched = FlushList::new();
         if let Some(permissions) = &mut self.permissions {
             permissions.trim(self.node.clock.now_ms());
@@ -339,17 +344,17 @@ impl Client {
                 match verdict {
                     Ok(()) => {
                         let result = work(requests, &mut batch, &mut touched);
-                        batch.count_turn(&self.turn, self.key.connection);
+                        batch.charge_flow_control(&self.turn, self.key.connection);
                         break result;
                     }
                     Err(refusal) => refusal,
                 }
             };
             match &mut self.permissions {
-                Some(permissions) if permissions.has_unknown() => permissions
+                Some(permissions) if permissions.needs_lookup() => permissions
                     .look_up()
                     .await
-                    .map_err(|reason| Failure::Unavailable(reason.retry_text()))?,
+                    .map_err(|reason| ClientError::Unavailable(reason.retry_text()))?,
                 _ => return Err(self.refused(&refusal)),
             }
         };
@@ -361,11 +366,11 @@ impl Client {
     pub fn reload_permissions(&mut self, identity: &Identity) {
         let now_ms = self.node.clock.now_ms();
         self.permissions =
-            PermissionCache::of(&self.node.users, identity, &self.shard.name, None, now_ms);
+            PermissionCache::for_user(&self.node.users, identity, &self.shard.name, None, now_ms);
     }
 
     /// Waits for an output, and returns the index that it depends on.
-    async fn peek(&mut self) -> Result<u64, Failure> {
+    async fn peek(&mut self) -> Result<u64, ClientError> {
         if self.waiting.is_none() && !self.shard.is_deleted() {
             self.waiting = tokio::select! {
                 biased;
@@ -380,7 +385,7 @@ impl Client {
     }
 
     /// Takes the next output, committed or not, and returns its credit to the shard.
-    async fn take(&mut self) -> Result<Output, Failure> {
+    async fn take(&mut self) -> Result<Output, ClientError> {
         self.peek().await?;
         let (_, output) = self.waiting.take().ok_or(DELETED)?;
         let bytes = self.count(&output)?;
@@ -389,7 +394,7 @@ impl Client {
     }
 
     /// Accounts for an output that is taken, and returns the credit that it used.
-    fn count(&mut self, output: &Output) -> Result<u64, Failure> {
+    fn count(&mut self, output: &Output) -> Result<u64, ClientError> {
         match output {
             Output::Refused { refusal, .. } => return Err(self.refused(refusal)),
             Output::Confirm { .. } => self.confirmed += 1,
@@ -424,15 +429,15 @@ impl Client {
         self.shard.with_batch(&self.node, work)
     }
 
-    fn refused(&self, refusal: &Refusal) -> Failure {
+    fn refused(&self, refusal: &Refusal) -> ClientError {
         let vhost = self.shard.name.as_bytes();
-        Failure::Refused(menzil_amqp::refusal::violation(refusal, vhost))
+        ClientError::Refused(menzil_amqp::refusal::violation(refusal, vhost))
     }
 }
 
 impl Drop for Client {
     fn drop(&mut self) {
-        self.settle(Settle::Requeue);
+        self.settle(SettleAction::Requeue);
         let connection = self.key.connection;
         self.shard.clients.lock().remove(&connection);
         self.execute(Command::ConnectionClosed { connection });
@@ -446,7 +451,7 @@ fn permit_all(
     requests: &[Request],
     cache: &mut PermissionCache,
 ) -> Result<(), Refusal> {
-    let mut may = |subject: Subject<'_>| cache.may(subject).unwrap_or(false);
+    let mut may = |subject: Subject<'_>| cache.check(subject).unwrap_or(false);
     for request in requests {
         shard.permit(channel, request, &mut may)?;
     }
@@ -459,8 +464,8 @@ fn next_connection() -> ConnectionId {
     ConnectionId(NEXT.fetch_sub(1, Ordering::Relaxed))
 }
 
-const STOPPING: Failure = Failure::Unavailable("the server is shutting down");
-const DELETED: Failure = Failure::Unavailable("the virtual host was deleted");
+const STOPPING: ClientError = ClientError::Unavailable("the server is shutting down");
+const DELETED: ClientError = ClientError::Unavailable("the virtual host was deleted");
 const MAINTENANCE: &str = "the node is in maintenance mode: end it with `menzil ctl revive`";
 const SETTLED_AT_ONCE: usize = 256;
 const RETRY_AFTER: Duration = Duration::from_millis(2);

@@ -33,7 +33,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::monitoring::meters::Metrics;
-use menzil_base::clock::{Clock, Round};
+use menzil_base::clock::{Clock, TimerWorkGuard};
 use menzil_base::config::Settings;
 use menzil_base::tls::Tls;
 use menzil_core::Command;
@@ -82,7 +82,7 @@ pub struct SourceQueues {
 
 /// Everything that the tasks and threads of a server share.
 pub struct Node {
-    pub(crate) this: std::sync::Weak<Self>,
+    pub(crate) weak_self: std::sync::Weak<Self>,
     pub settings: Settings,
     pub tls: Tls,
     /// The external authentication and authorization back-ends.
@@ -94,19 +94,19 @@ pub struct Node {
     /// Limits the log lines about AMQP clients that are refused a virtual host or an object.
     pub refusal_log_limiter: menzil_base::rate_limit::RateLimiter,
     pub users: Arc<Users>,
-    pub catalog: Arc<crate::metadata::catalog::Store>,
-    pub logins: crate::auth::access::Logins,
+    pub catalog: Arc<crate::metadata::catalog::CatalogStore>,
+    pub logins: crate::auth::access::LoginTracker,
     pub(crate) connection_counts: crate::connections::counts::ConnectionCounts,
     pub log: crate::storage::commit_log::CommitLog,
     /// The state of a cluster member, or `None` on a single node.
     pub cluster: Option<crate::cluster::state::Cluster>,
     /// The journal, for reads, disk space, checkpoints and statistics. Appends go through `log`.
     pub journal: Arc<Journal<OsDisk>>,
-    pub(crate) pause: pause::ReservePause,
+    pub(crate) reserve_pause: pause::ReservePause,
     /// The shards of the virtual hosts. A cluster member has only those that it leads.
     pub shards: shards::Shards,
-    pub moves: move_state::Moves,
-    pub(crate) fetches: FetchQueue,
+    pub moves: move_state::MoveState,
+    pub(crate) fetch_queue: FetchQueue,
     pub pager: Arc<crate::storage::pager::Pager>,
     pub connections: Mutex<HashMap<ConnectionId, Arc<ConnectionHandle>>>,
     /// Has a receiver for each HTTP connection that may still send a response. A stop waits for them.
@@ -127,7 +127,7 @@ pub struct Node {
     pub alarms: Alarms,
     pub events: Events,
     pub(crate) audit: crate::audit::state::AuditState,
-    pub discards: crate::monitoring::discards::Discards,
+    pub discards: crate::monitoring::discards::DiscardLog,
     /// The current MQTT topic rules, for readers that are not MQTT connections.
     pub topic_rules: Arc<Mutex<Option<Arc<crate::auth::topic_rules::TopicRules>>>>,
     /// Notified when ingest rules, leaderships or placements change, or a virtual host is deleted.
@@ -139,7 +139,7 @@ pub struct Node {
     pub(crate) subscriber_memory: crate::resources::subscriber_memory::SubscriberMemory,
     pub metrics: Metrics,
     /// The listeners that accept connections.
-    pub listening: Mutex<Vec<Endpoint>>,
+    pub endpoints: Mutex<Vec<Endpoint>>,
     /// True once the server stops.
     pub stopping: watch::Sender<bool>,
 }
@@ -150,17 +150,17 @@ impl Node {
         let mut connections = self.connections.lock();
         connections.insert(connection.id, Arc::clone(connection));
         if let Some(cluster) = &self.cluster
-            && self.is_own_tunnel(connection)
+            && self.is_loopback_tunnel(connection)
         {
-            cluster.own_tunnels.fetch_add(1, Ordering::Relaxed);
+            cluster.loopback_tunnels.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Whether this is the leader's end of a tunnel from this same node. Its client already counts
     /// against the limits of the node and the listener, with its socket.
-    pub fn is_own_tunnel(&self, connection: &ConnectionHandle) -> bool {
+    pub fn is_loopback_tunnel(&self, connection: &ConnectionHandle) -> bool {
         match (&connection.tunnel_origin, &self.cluster) {
-            (Some(origin), Some(cluster)) => origin.node == cluster.me(),
+            (Some(origin), Some(cluster)) => origin.node == cluster.local_id(),
             _ => false,
         }
     }
@@ -168,10 +168,9 @@ impl Node {
     /// The number of connections that count against `connections_max`.
     pub fn connection_count(&self) -> usize {
         let connections = self.connections.lock();
-        let own_tunnels = self
-            .cluster
-            .as_ref()
-            .map_or(0, |cluster| cluster.own_tunnels.load(Ordering::Relaxed));
+        let own_tunnels = self.cluster.as_ref().map_or(0, |cluster| {
+            cluster.loopback_tunnels.load(Ordering::Relaxed)
+        });
         connections.len().saturating_sub(own_tunnels)
     }
 
@@ -180,9 +179,9 @@ impl Node {
         let mut connections = self.connections.lock();
         connections.remove(&connection.id);
         if let Some(cluster) = &self.cluster
-            && self.is_own_tunnel(connection)
+            && self.is_loopback_tunnel(connection)
         {
-            let tunnels = cluster.own_tunnels.fetch_sub(1, Ordering::Relaxed);
+            let tunnels = cluster.loopback_tunnels.fetch_sub(1, Ordering::Relaxed);
             debug_assert!(tunnels > 0, "a tunnel has closed that was not counted");
         }
         self.bytes_in.fetch_add(
@@ -213,10 +212,10 @@ impl Node {
         let mut rounds = 0;
         while let Some(connection) = flush_list.pop() {
             connection.flush(self);
-            if connection.take_has_requests() {
+            if connection.take_requests_flag() {
                 self.execute_outbound_requests(&connection, flush_list);
             }
-            if !connection.has_drained(self.credit_return_threshold(&connection)) {
+            if !connection.has_credit_to_return(self.credit_return_threshold(&connection)) {
                 continue;
             }
             if rounds < CREDIT_ROUNDS_MAX {
@@ -269,7 +268,7 @@ impl Node {
     /// the credit, or less for MQTT once the credit of subscribers has been reduced.
     fn credit_return_threshold(&self, connection: &ConnectionHandle) -> u64 {
         let usual = self.settings.delivery_credit_bytes.0 / 2;
-        match self.subscriber_memory.credit_step() {
+        match self.subscriber_memory.credit_batch_bytes() {
             Some(step) if connection.protocol.is_mqtt() => step.min(usual),
             _ => usual,
         }
@@ -277,7 +276,7 @@ impl Node {
 
     /// Returns a connection's delivery credit to its shard once half of it is used.
     fn return_credit(&self, connection: &ConnectionHandle, flush_list: &mut FlushList) {
-        let bytes = connection.take_drained(self.credit_return_threshold(connection));
+        let bytes = connection.take_delivery_credit(self.credit_return_threshold(connection));
         if bytes == 0 {
             return;
         }
@@ -364,8 +363,8 @@ impl Node {
     }
 
     /// Writes paged messages until the server stops.
-    pub(crate) fn write_paged(&self) {
-        let is_disk_short = || self.alarms.is_disk_raised();
+    pub(crate) fn run_pager(&self) {
+        let is_disk_short = || self.alarms.has_disk_alarm();
         self.pager.run(is_disk_short, || self.resume_publishers());
     }
 
@@ -399,15 +398,15 @@ impl Node {
         let connections = self.connections.lock();
         let is_client = |connection: &&Arc<ConnectionHandle>| {
             (connection.shard().is_some() || connection.is_forwarded.load(Ordering::Relaxed))
-                && !(self.maintenance.is_draining() && self.survives_drain(connection))
+                && !(self.maintenance.is_draining() && self.ignores_maintenance(connection))
         };
         connections.values().filter(is_client).count()
     }
 
     /// Whether an AMQP 1.0 client has asked for `ignore-maintenance`. In a cluster that has no
     /// effect, because a drain moves its virtual host to another node.
-    pub fn survives_drain(&self, connection: &ConnectionHandle) -> bool {
-        let opened = connection.opened.lock();
+    pub fn ignores_maintenance(&self, connection: &ConnectionHandle) -> bool {
+        let opened = connection.info.lock();
         let client = opened.as_ref().map(|opened| &opened.handshake.client);
         let Some(connection_view::ClientInfo::Container(_, properties)) = client else {
             return false;
@@ -430,7 +429,7 @@ impl Node {
             // A transfer closes some connections, so it waits for the last stage.
             cluster.engine().set_draining(closes);
         }
-        self.maintenance.set(stage, defers);
+        self.maintenance.set_stage(stage, defers);
         for shard in self.shards.all() {
             // An empty batch suffices, because each batch tells its shard whether clients are
             // refused.
@@ -449,13 +448,14 @@ impl Node {
 
     /// Whether maintenance mode refuses the client. Until it closes connections, the node still
     /// serves the clients of other nodes, which can use no other leader.
-    pub fn refuses(&self, connection: &ConnectionHandle) -> bool {
-        self.maintenance.refuses(connection.tunnel_origin.is_some())
+    pub fn refuses_client(&self, connection: &ConnectionHandle) -> bool {
+        self.maintenance
+            .refuses_connection(connection.tunnel_origin.is_some())
     }
 
-    /// As [`Node::refuses`] for in-process clients. In a cluster their requests come from any node.
-    pub(crate) fn refuses_in_process(&self) -> bool {
-        self.maintenance.refuses(self.cluster.is_some())
+    /// As [`Node::refuses_client`] for in-process clients. In a cluster their requests come from any node.
+    pub(crate) fn refuses_in_process_clients(&self) -> bool {
+        self.maintenance.refuses_connection(self.cluster.is_some())
     }
 
     /// Makes every task and connection begin to stop.
@@ -484,16 +484,16 @@ impl Node {
 
     /// Waits on the node's clock for the next round of a periodic task. Returns `None` if the server
     /// begins to stop first.
-    pub async fn next_round(&self, pause: Duration) -> Option<Round> {
+    pub async fn wait_for_next_run(&self, pause: Duration) -> Option<TimerWorkGuard> {
         self.until_stopped(self.clock.sleep(pause)).await
     }
 
-    /// Begins a round of a periodic task; see [`Clock::due_round`]. This waits only while a test
+    /// Begins a round of a periodic task; see [`Clock::begin_due_work`]. This waits only while a test
     /// has suspended the timers, and returns `None` if the server stops meanwhile.
-    pub async fn due_round(&self) -> Option<Round> {
+    pub async fn begin_due_work(&self) -> Option<TimerWorkGuard> {
         tokio::select! {
             biased;
-            round = self.clock.due_round() => Some(round),
+            round = self.clock.begin_due_work() => Some(round),
             () = self.stopped() => None,
         }
     }

@@ -39,6 +39,7 @@ pub mod auth;
 pub mod client;
 pub mod cluster;
 pub mod connections;
+mod deprecated;
 pub mod driver;
 pub mod feature_level;
 pub mod inspection;

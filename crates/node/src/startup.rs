@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 pub use data_dir::{LockedDirectory, format_advice, lock_directory};
 pub use member::prepare_first_member;
-pub use refounding::Refounding;
+pub use refounding::ForcedRecovery;
 pub use reset::reset;
 pub use threads::Threads;
 
@@ -31,9 +31,9 @@ use crate::auth::backends::Backends;
 use crate::auth::sessions::{TopicRules, anonymous, review};
 use crate::auth::users::Users;
 use crate::connections::counts::ConnectionCounts;
-use crate::driver::move_state::Moves;
+use crate::driver::move_state::MoveState;
 use crate::driver::pause::ReservePause;
-use crate::driver::recovery::{Recovered, Recovery};
+use crate::driver::recovery::{RecoveredShard, Recovery};
 use crate::driver::{Node, fetcher};
 use crate::metadata::catalog::Catalog;
 use crate::monitoring::events::Events;
@@ -67,10 +67,10 @@ impl Startup {
     pub fn new(settings: Settings) -> Result<Self, String> {
         let clock = Clock::start();
         let users = Arc::new(Users::new(&settings)?);
-        let first_catalog = default_user::first_catalog(&settings, &users)?;
+        let first_catalog = default_user::initial_catalog(&settings, &users)?;
         if let Some(catalog) = &first_catalog {
             // Imported definitions are validated before recovery, against this catalog.
-            users.catalog.recovered(catalog.clone());
+            users.catalog.install_recovered(catalog.clone());
         }
         Ok(Self {
             first_catalog,
@@ -88,7 +88,7 @@ impl Startup {
     /// virtual hosts before anything is written, and may refuse the start.
     pub fn open(
         self,
-        check: impl FnOnce(&Settings, &Users, &[Recovered]) -> Result<(), String>,
+        check: impl FnOnce(&Settings, &Users, &[RecoveredShard]) -> Result<(), String>,
     ) -> Result<(Arc<Node>, Threads), String> {
         let Self {
             settings,
@@ -100,7 +100,7 @@ impl Startup {
             backends,
             tls,
         } = self;
-        *users.topics.rules.lock() = topic_rules;
+        *users.topic_access.rules.lock() = topic_rules;
         let pager = Pager::new(settings.data_dir.clone(), settings.paging_bytes_max.0);
         let shard_settings = shards::shard_settings(&settings, &pager)?;
 
@@ -128,12 +128,12 @@ impl Startup {
                 default_user::install(&settings, first, &mut recovery, &log);
             }
             stored_clock::resume(&mut clock, &mut recovery, journal.report().last_seconds);
-            users.catalog.recovered(recovery.catalog.clone());
-            let check = |recovered: &[Recovered]| check(&settings, &users, recovered);
-            let rule_checker = crate::metadata::ingest_rules::Checker {
+            users.catalog.install_recovered(recovery.catalog.clone());
+            let check = |recovered: &[RecoveredShard]| check(&settings, &users, recovered);
+            let rule_checker = crate::metadata::ingest_rules::RuleChecker {
                 settings: &settings,
                 users: &users,
-                has_topic_rules: users.topics.has_rules(),
+                has_topic_rules: users.topic_access.has_rules(),
             };
             let shards =
                 shards::start_shards(&rule_checker, &clock, &journal, &log, recovery, check)?;
@@ -144,22 +144,22 @@ impl Startup {
         let (stopping, _) = watch::channel(false);
         let (checkpoint_sender, checkpoint_requests) = mpsc::channel();
         let node = Arc::new_cyclic(|this| Node {
-            this: this.clone(),
+            weak_self: this.clone(),
             cluster,
             clock,
             stop_requested: tokio::sync::Notify::new(),
             refusal_log_limiter: menzil_base::rate_limit::RateLimiter::default(),
             maintenance: crate::connections::maintenance::Maintenance::new(settings.mqtt_redirect),
             catalog: Arc::clone(&users.catalog),
-            topic_rules: Arc::clone(&users.topics.rules),
-            logins: access::Logins::default(),
+            topic_rules: Arc::clone(&users.topic_access.rules),
+            logins: access::LoginTracker::default(),
             connection_counts: ConnectionCounts::default(),
             users,
             journal,
-            pause: ReservePause::new(checkpoint_sender.clone()),
+            reserve_pause: ReservePause::new(checkpoint_sender.clone()),
             shards,
-            moves: Moves::new(settings.cluster_move_bytes_max.0),
-            fetches: fetcher::FetchQueue::default(),
+            moves: MoveState::new(settings.cluster_move_bytes_max.0),
+            fetch_queue: fetcher::FetchQueue::default(),
             pager,
             connections: parking_lot::Mutex::default(),
             connections_accepted: AtomicU64::new(0),
@@ -175,13 +175,13 @@ impl Startup {
             alarms: Alarms::new(&settings),
             events: Events::new(&settings),
             audit: crate::audit::state::AuditState::default(),
-            discards: crate::monitoring::discards::Discards::default(),
+            discards: crate::monitoring::discards::DiscardLog::default(),
             ingest_changed: tokio::sync::Notify::new(),
             catalog_changed: tokio::sync::Notify::new(),
             link_sources: parking_lot::Mutex::default(),
             subscriber_memory: SubscriberMemory::default(),
             metrics: Metrics::default(),
-            listening: parking_lot::Mutex::default(),
+            endpoints: parking_lot::Mutex::default(),
             backends,
             tls,
             stopping,
@@ -201,7 +201,7 @@ impl Startup {
         if node.cluster.is_none() {
             commit_start(&node);
             stored_clock::renew(&node);
-            anonymous::mark_stored_sessions(&node);
+            anonymous::upgrade_session_owners(&node);
         }
         Ok((node, threads))
     }
@@ -212,7 +212,7 @@ impl Startup {
 /// clients.
 pub fn finish(node: &Node, rules: Option<&TopicRules>) {
     menzil_heap::trim();
-    monitor::watermarks::adjust(node);
+    monitor::watermarks::adjust_limits(node);
     review::after_reload(node, rules);
 }
 

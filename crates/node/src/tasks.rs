@@ -29,7 +29,7 @@ pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
         tokio::spawn(monitor::journal::watch(Arc::clone(node))),
         tokio::spawn(monitor::watermarks::watch(Arc::clone(node))),
         tokio::spawn(stored_clock::renew_loop(Arc::clone(node))),
-        tokio::spawn(events::announce_loop(Arc::clone(node))),
+        tokio::spawn(events::publish_loop(Arc::clone(node))),
         tokio::spawn(events::log::publish_loop(Arc::clone(node))),
         tokio::spawn(crate::audit::collector::collect_loop(Arc::clone(node))),
         tokio::spawn(object_counts::watch(Arc::clone(node))),
@@ -76,7 +76,7 @@ async fn supervise_vhost_tasks(node: Arc<Node>) {
 fn spawn_vhost_tasks(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn(timer::timer_loop(Arc::clone(node), Arc::clone(&shard)));
-    tasks.spawn(sys_topics::system_loop(Arc::clone(node), shard));
+    tasks.spawn(sys_topics::publish_loop(Arc::clone(node), shard));
     tasks
 }
 
@@ -88,7 +88,7 @@ async fn watch_tls(node: Arc<Node>) {
         return;
     }
     let mut last_failure = None;
-    while let Some(_round) = node.next_round(interval).await {
+    while let Some(_round) = node.wait_for_next_run(interval).await {
         let node = Arc::clone(&node);
         let refreshed = tokio::task::spawn_blocking(move || node.tls.refresh()).await;
         let failure = refreshed.ok().and_then(Result::err);

@@ -7,9 +7,9 @@ use jiff::Timestamp;
 use rusty_s3::{S3Action as _, UrlStyle};
 use ureq::http::Method;
 
-use crate::credentials::{Identity, Provider};
+use crate::credentials::{CredentialsProvider, ResolvedCredentials};
 use crate::environment::{Environment, regional_endpoint};
-use crate::http::{Answer, Client};
+use crate::http::{Client, TextResponse};
 use crate::{Error, ErrorKind, xml};
 
 const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
@@ -21,7 +21,7 @@ pub(crate) struct Bucket {
     prefix: String,
     client: Client,
     /// The source of the credentials with which requests are signed.
-    provider: Provider,
+    provider: CredentialsProvider,
 }
 
 /// One page of a listing.
@@ -30,7 +30,7 @@ pub(crate) struct Page {
     pub(crate) entries: Vec<(String, u64)>,
     directories: Vec<String>,
     /// The continuation token, unless this is the last page.
-    pub(crate) next: Option<String>,
+    pub(crate) continuation_token: Option<String>,
 }
 
 impl Bucket {
@@ -53,27 +53,27 @@ impl Bucket {
             })?;
         // Error messages name the variable that sets the endpoint.
         let variable = environment
-            .first(&["AWS_ENDPOINT_URL_S3"])
+            .first_defined(&["AWS_ENDPOINT_URL_S3"])
             .map_or("AWS_ENDPOINT_URL", |(name, _)| name);
         Ok(Self {
             client: Client::new(signer.base_url(), variable, &environment)?,
-            provider: Provider::new(environment, &config, &region)?,
+            provider: CredentialsProvider::new(environment, &config, &region)?,
             signer,
             prefix,
         })
     }
 
     pub(crate) fn put(&self, key: &str, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
-        let identity = self.provider.find(Timestamp::now(), timeout)?;
+        let identity = self.provider.resolve(Timestamp::now(), timeout)?;
         let key = self.full_key(key);
         let url = self
             .signer
             .put_object(Some(&identity.credentials), &key)
             .sign(SIGNATURE_LIFETIME);
         let content = Some(("application/octet-stream", bytes));
-        let answer = self
-            .client
-            .read(self.client.send(&Method::PUT, &url, content, timeout)?)?;
+        let answer =
+            self.client
+                .read_text(self.client.send(&Method::PUT, &url, content, timeout)?)?;
         if answer.status() == 200
             && answer.header("etag").is_some()
             && answer.text.trim().is_empty()
@@ -90,7 +90,7 @@ impl Bucket {
         into: &mut Vec<u8>,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let identity = self.provider.find(Timestamp::now(), timeout)?;
+        let identity = self.provider.resolve(Timestamp::now(), timeout)?;
         let key = self.full_key(key);
         let url = self
             .signer
@@ -102,10 +102,10 @@ impl Bucket {
             return self.client.read_body(response.into_body(), bytes_max, into);
         }
 
-        let answer = self.client.read(response)?;
+        let answer = self.client.read_text(response)?;
         if is_missing(&answer) {
             return Err(Error::new(
-                ErrorKind::Missing,
+                ErrorKind::NotFound,
                 "the object does not exist (NoSuchKey)",
             ));
         }
@@ -114,15 +114,15 @@ impl Bucket {
     }
 
     pub(crate) fn delete(&self, key: &str, timeout: Duration) -> Result<(), Error> {
-        let identity = self.provider.find(Timestamp::now(), timeout)?;
+        let identity = self.provider.resolve(Timestamp::now(), timeout)?;
         let key = self.full_key(key);
         let url = self
             .signer
             .delete_object(Some(&identity.credentials), &key)
             .sign(SIGNATURE_LIFETIME);
-        let answer = self
-            .client
-            .read(self.client.send(&Method::DELETE, &url, None, timeout)?)?;
+        let answer =
+            self.client
+                .read_text(self.client.send(&Method::DELETE, &url, None, timeout)?)?;
         if (matches!(answer.status(), 200 | 204) && answer.text.trim().is_empty())
             || is_missing(&answer)
         {
@@ -132,7 +132,7 @@ impl Bucket {
     }
 
     /// Lists one page of the objects below `prefix` whose keys sort after `after`.
-    pub(crate) fn objects(
+    pub(crate) fn list_objects(
         &self,
         prefix: &str,
         after: &str,
@@ -154,13 +154,13 @@ impl Bucket {
     }
 
     /// Lists the names of the directories directly below the store's prefix.
-    pub(crate) fn directories(&self, timeout: Duration) -> Result<Vec<String>, Error> {
+    pub(crate) fn list_directories(&self, timeout: Duration) -> Result<Vec<String>, Error> {
         let mut names = Vec::new();
         let mut token = None;
         loop {
             let page = self.page("", Some(("delimiter", "/")), token.as_deref(), timeout)?;
             names.extend(page.directories);
-            token = page.next;
+            token = page.continuation_token;
             if token.is_none() {
                 return Ok(names);
             }
@@ -175,7 +175,7 @@ impl Bucket {
         token: Option<&str>,
         timeout: Duration,
     ) -> Result<Page, Error> {
-        let identity = self.provider.find(Timestamp::now(), timeout)?;
+        let identity = self.provider.resolve(Timestamp::now(), timeout)?;
         let prefix = self.full_key(prefix);
         // ListObjectsV2 is a GET of the bucket; the library's own action needs an XML parser.
         let mut action = self.signer.get_object(Some(&identity.credentials), "");
@@ -190,13 +190,13 @@ impl Bucket {
         }
 
         let url = action.sign(SIGNATURE_LIFETIME);
-        let answer = self
-            .client
-            .read(self.client.send(&Method::GET, &url, None, timeout)?)?;
+        let answer =
+            self.client
+                .read_text(self.client.send(&Method::GET, &url, None, timeout)?)?;
         // A page that repeats its continuation token would make the listing endless.
         if let Some(page) = self.parse_page(&answer.text)
             && answer.status() == 200
-            && (page.next.is_none() || page.next.as_deref() != token)
+            && (page.continuation_token.is_none() || page.continuation_token.as_deref() != token)
         {
             return Ok(page);
         }
@@ -226,7 +226,7 @@ impl Bucket {
         Some(Page {
             entries,
             directories,
-            next,
+            continuation_token: next,
         })
     }
 
@@ -242,20 +242,25 @@ impl Bucket {
 
     /// Builds the error for an unexpected answer, with advice on its likely cause. `permission` is
     /// the IAM action that the request needs.
-    fn refusal(&self, answer: &Answer<'_>, identity: &Identity, permission: &str) -> Error {
+    fn refusal(
+        &self,
+        answer: &TextResponse<'_>,
+        identity: &ResolvedCredentials,
+        permission: &str,
+    ) -> Error {
         let bucket = self.signer.name();
         let source = &identity.source;
-        let code = answer.code();
+        let code = answer.error_code();
         let region = answer
             .region()
             .filter(|region| region != self.signer.region());
-        answer.error(&match (answer.status(), code.as_str(), region) {
+        answer.to_error(&match (answer.status(), code.as_str(), region) {
             (_, "NoSuchBucket", _) => {
                 format!("the bucket {bucket} does not exist; create it, or correct the URL")
             }
             (_, "ExpiredToken" | "TokenRefreshRequired", _) => {
                 // Discarding the cached credentials makes the next request load them again.
-                self.provider.discard();
+                self.provider.discard_expired();
                 format!("the session token has expired; renew the credentials from {source}")
             }
             (
@@ -288,13 +293,13 @@ impl Bucket {
     }
 }
 
-fn is_missing(answer: &Answer<'_>) -> bool {
-    answer.status() == 404 && answer.code() == "NoSuchKey"
+fn is_missing(answer: &TextResponse<'_>) -> bool {
+    answer.status() == 404 && answer.error_code() == "NoSuchKey"
 }
 
 /// Whether the store's clock differs too much from this machine's. S3 reports a URL that was signed
 /// with a wrong clock only as `AccessDenied`.
-fn is_skewed(answer: &Answer<'_>) -> bool {
+fn is_skewed(answer: &TextResponse<'_>) -> bool {
     let date = answer
         .header("date")
         .and_then(|date| jiff::fmt::rfc2822::parse(date).ok());

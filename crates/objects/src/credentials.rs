@@ -10,7 +10,7 @@ use rusty_s3::Credentials;
 use ureq::http::Method;
 use url::{Url, form_urlencoded};
 
-use crate::environment::{Environment, Profile, regional_endpoint, unreadable};
+use crate::environment::{Environment, Profile, read_error, regional_endpoint};
 use crate::http::Client;
 use crate::{Error, xml};
 
@@ -19,13 +19,13 @@ const RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
 const NO_CREDENTIALS: &str =
     "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
 
-pub(crate) struct Provider {
+pub(crate) struct CredentialsProvider {
     environment: Environment,
     web_identity: Option<WebIdentity>,
 }
 
 /// Credentials, and where they came from.
-pub(crate) struct Identity {
+pub(crate) struct ResolvedCredentials {
     pub(crate) credentials: Credentials,
     pub(crate) source: String,
 }
@@ -46,7 +46,7 @@ struct Session {
     expires_at: Timestamp,
 }
 
-impl Provider {
+impl CredentialsProvider {
     pub(crate) fn new(
         environment: Environment,
         config: &Profile,
@@ -72,12 +72,16 @@ impl Provider {
     }
 
     /// Returns the credentials of the first source that has any.
-    pub(crate) fn find(&self, now: Timestamp, timeout: Duration) -> Result<Identity, Error> {
+    pub(crate) fn resolve(
+        &self,
+        now: Timestamp,
+        timeout: Duration,
+    ) -> Result<ResolvedCredentials, Error> {
         let environment = &self.environment;
         if let Some(credentials) = static_keys("the environment", |name| environment.get(name))? {
             let source =
                 "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN".to_owned();
-            return Ok(Identity {
+            return Ok(ResolvedCredentials {
                 credentials,
                 source,
             });
@@ -85,7 +89,7 @@ impl Provider {
         if let Some(web_identity) = &self.web_identity {
             let credentials = web_identity.credentials(environment, now, timeout)?;
             let source = "the role in AWS_ROLE_ARN".to_owned();
-            return Ok(Identity {
+            return Ok(ResolvedCredentials {
                 credentials,
                 source,
             });
@@ -94,7 +98,7 @@ impl Provider {
         // The files are small, so they are read for each request. Rotated keys then apply at once.
         let file = environment.credentials_file();
         let profile = environment.profile(&file).map_err(|error| {
-            unreadable(&file, "AWS_SHARED_CREDENTIALS_FILE", &error).within(NO_CREDENTIALS)
+            read_error(&file, "AWS_SHARED_CREDENTIALS_FILE", &error).with_context(NO_CREDENTIALS)
         })?;
         if let Some(found) = self.in_profile(&profile, &file)? {
             return Ok(found);
@@ -112,21 +116,27 @@ impl Provider {
     }
 
     /// Discards temporary credentials that the store has reported as expired.
-    pub(crate) fn discard(&self) {
+    pub(crate) fn discard_expired(&self) {
         if let Some(web_identity) = &self.web_identity {
             *web_identity.session.lock() = None;
         }
     }
 
     /// Returns the access keys in `profile`, which was read from `file`, or `None` if it has none.
-    fn in_profile(&self, profile: &Profile, file: &Path) -> Result<Option<Identity>, Error> {
+    fn in_profile(
+        &self,
+        profile: &Profile,
+        file: &Path,
+    ) -> Result<Option<ResolvedCredentials>, Error> {
         let name = self.environment.profile_name();
         let source = format!("the profile [{name}] in {}", file.display());
         let setting = |name: &str| profile.get(&name.to_ascii_lowercase()).map(String::as_str);
-        Ok(static_keys(&source, setting)?.map(|credentials| Identity {
-            credentials,
-            source,
-        }))
+        Ok(
+            static_keys(&source, setting)?.map(|credentials| ResolvedCredentials {
+                credentials,
+                source,
+            }),
+        )
     }
 }
 
@@ -163,7 +173,7 @@ impl WebIdentity {
             Error::refused("AWS_WEB_IDENTITY_TOKEN_FILE is set without AWS_ROLE_ARN; set both")
         })?;
         let token = std::fs::read_to_string(&self.token_file)
-            .map_err(|error| unreadable(&self.token_file, "AWS_WEB_IDENTITY_TOKEN_FILE", &error))?;
+            .map_err(|error| read_error(&self.token_file, "AWS_WEB_IDENTITY_TOKEN_FILE", &error))?;
         let name = environment.get("AWS_ROLE_SESSION_NAME").unwrap_or("menzil");
         let form = form_urlencoded::Serializer::new(String::new())
             .append_pair("Action", "AssumeRoleWithWebIdentity")
@@ -180,9 +190,9 @@ impl WebIdentity {
         let response = self
             .client
             .send(&Method::POST, &self.endpoint, Some(content), timeout)?;
-        let answer = self.client.read(response)?;
+        let answer = self.client.read_text(response)?;
         parse_session(&answer.text).ok_or_else(|| {
-            answer.error(&format!(
+            answer.to_error(&format!(
                 "no credentials were issued for the web identity; check the token in {}, \
                  AWS_ROLE_ARN, the role's trust policy and AWS_ENDPOINT_URL_STS",
                 self.token_file.display()

@@ -74,7 +74,7 @@ impl Directory {
                 Err(Error::too_large(bytes_max))
             }
             Err(error) if self.is_absent(&error) => {
-                Err(Error::new(ErrorKind::Missing, "the file does not exist"))
+                Err(Error::new(ErrorKind::NotFound, "the file does not exist"))
             }
             result => result.map_err(|error| self.failure(&error)),
         }
@@ -128,7 +128,7 @@ impl Directory {
         Ok(())
     }
 
-    pub(crate) fn directories(&self) -> Result<Vec<String>, Error> {
+    pub(crate) fn list_directories(&self) -> Result<Vec<String>, Error> {
         let keys = self.children("")?;
         Ok(keys
             .iter()

@@ -15,7 +15,7 @@ pub(crate) type Profile = HashMap<String, String>;
 pub(crate) struct Environment(pub(crate) HashMap<String, String>);
 
 impl Environment {
-    pub(crate) fn of_process() -> Self {
+    pub(crate) fn from_process() -> Self {
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
@@ -28,7 +28,7 @@ impl Environment {
     }
 
     /// The name and the value of the first of these variables that is set.
-    pub(crate) fn first(&self, names: &[&'static str]) -> Option<(&'static str, &str)> {
+    pub(crate) fn first_defined(&self, names: &[&'static str]) -> Option<(&'static str, &str)> {
         names.iter().find_map(|name| Some((*name, self.get(name)?)))
     }
 
@@ -72,7 +72,7 @@ impl Environment {
             if self.get("AWS_CONFIG_FILE").is_none() && !file.exists() {
                 return Ok(Profile::new());
             }
-            Err(unreadable(&file, "AWS_CONFIG_FILE", &error))
+            Err(read_error(&file, "AWS_CONFIG_FILE", &error))
         })
     }
 
@@ -80,7 +80,7 @@ impl Environment {
         // `source` names the setting in the error below. The default is always valid and needs
         // none.
         let (source, region) = self
-            .first(&["AWS_REGION", "AWS_DEFAULT_REGION"])
+            .first_defined(&["AWS_REGION", "AWS_DEFAULT_REGION"])
             .or_else(|| Some(("region in the AWS profile", config.get("region")?.as_str())))
             .unwrap_or(("", "us-east-1"));
         if !region
@@ -106,7 +106,7 @@ impl Environment {
             ))
         };
         let Some((source, text)) = self
-            .first(&[variable, "AWS_ENDPOINT_URL"])
+            .first_defined(&[variable, "AWS_ENDPOINT_URL"])
             .or_else(in_profile)
         else {
             return Ok(None);
@@ -134,7 +134,7 @@ pub(crate) fn regional_endpoint(service: &str, region: &str) -> Result<Url, Erro
     .map_err(|_| Error::refused("the region is malformed; check AWS_REGION"))
 }
 
-pub(crate) fn unreadable(file: &Path, variable: &str, error: &io::Error) -> Error {
+pub(crate) fn read_error(file: &Path, variable: &str, error: &io::Error) -> Error {
     let file = file.display();
     Error::refused(format!(
         "cannot read {file}: {error}; check the file and {variable}"

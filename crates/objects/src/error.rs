@@ -14,7 +14,7 @@ pub struct Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
     /// The store exists, and the key does not.
-    Missing,
+    NotFound,
     /// The object is larger than the caller's limit.
     TooLarge,
     /// The network or the store failed, and a later attempt may succeed.
@@ -39,7 +39,7 @@ impl Error {
     }
 
     /// Puts `context` in front of the text.
-    pub(crate) fn within(self, context: &str) -> Self {
+    pub(crate) fn with_context(self, context: &str) -> Self {
         Self::new(self.kind, format!("{context}: {self}"))
     }
 }

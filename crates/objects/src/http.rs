@@ -18,7 +18,7 @@ use ureq::http::{Method, Request, Response};
 use ureq::{Agent, AsSendBody, Body, Proxy};
 use url::Url;
 
-use crate::environment::{Environment, unreadable};
+use crate::environment::{Environment, read_error};
 use crate::{Error, ErrorKind, read_limited, xml};
 
 /// How long an endpoint may take to connect, or to send or accept the next bytes.
@@ -40,7 +40,7 @@ pub(crate) struct Client {
 }
 
 /// A response that has been read as text, such as a listing or an error document.
-pub(crate) struct Answer<'a> {
+pub(crate) struct TextResponse<'a> {
     origin: &'a str,
     head: Parts,
     pub(crate) text: String,
@@ -141,7 +141,7 @@ impl Client {
     }
 
     /// Reads a response as text. The text is left empty if the body exceeds the size limit.
-    pub(crate) fn read(&self, response: Response<Body>) -> Result<Answer<'_>, Error> {
+    pub(crate) fn read_text(&self, response: Response<Body>) -> Result<TextResponse<'_>, Error> {
         let (head, body) = response.into_parts();
         let mut bytes = Vec::new();
         match self.read_body(body, DOCUMENT_BYTES_MAX, &mut bytes) {
@@ -150,7 +150,7 @@ impl Client {
         }
         let origin = self.origin.as_str();
         let text = String::from_utf8_lossy(&bytes).into_owned();
-        Ok(Answer { origin, head, text })
+        Ok(TextResponse { origin, head, text })
     }
 
     /// Converts a transport error to the store's error, without revealing the signed URL.
@@ -166,7 +166,7 @@ impl Client {
             None
         };
         if let Some(rustls::Error::InvalidCertificate(reason)) = tls {
-            if let Some(invalid_ca) = CaValidityError::of(reason) {
+            if let Some(invalid_ca) = CaValidityError::from_certificate_error(reason) {
                 return Error::refused(format!(
                     "the certificate of {origin} is refused: {invalid_ca}"
                 ));
@@ -201,7 +201,7 @@ impl Client {
     }
 }
 
-impl Answer<'_> {
+impl TextResponse<'_> {
     pub(crate) fn status(&self) -> u16 {
         self.head.status.as_u16()
     }
@@ -211,7 +211,7 @@ impl Answer<'_> {
     }
 
     /// The error code of S3 or STS, or an empty string.
-    pub(crate) fn code(&self) -> String {
+    pub(crate) fn error_code(&self) -> String {
         xml::text(&self.text, "Code")
             .filter(|code| is_identifier(code))
             .unwrap_or_default()
@@ -226,9 +226,9 @@ impl Answer<'_> {
     }
 
     /// The error for this answer. `advice` applies unless the failure is temporary.
-    pub(crate) fn error(&self, advice: &str) -> Error {
+    pub(crate) fn to_error(&self, advice: &str) -> Error {
         let status = self.status();
-        let code = self.code();
+        let code = self.error_code();
         let (kind, advice) = match (status, code.as_str()) {
             // Unlike other server errors, 507 Insufficient Storage is not solved by a retry.
             (507, _) => (ErrorKind::Refused, advice),
@@ -294,7 +294,7 @@ fn proxy(url: &Url, environment: &Environment) -> Result<Option<Proxy>, Error> {
 
 fn tls(environment: &Environment) -> Result<ClientConfig, Error> {
     let authorities = match environment.get("AWS_CA_BUNDLE").map(Path::new) {
-        Some(file) => bundle(file).map_err(|error| unreadable(file, "AWS_CA_BUNDLE", &error))?,
+        Some(file) => bundle(file).map_err(|error| read_error(file, "AWS_CA_BUNDLE", &error))?,
         None => Authorities::system(),
     };
     ServerVerifier::new(Trust::Authorities(authorities), "AWS_CA_BUNDLE")
@@ -304,7 +304,8 @@ fn tls(environment: &Environment) -> Result<ClientConfig, Error> {
 
 fn bundle(file: &Path) -> io::Result<Authorities> {
     let pem = std::fs::read(file)?;
-    let roots = Authorities::listed(CertificateDer::pem_slice_iter(&pem).map_while(Result::ok));
+    let roots =
+        Authorities::from_certificates(CertificateDer::pem_slice_iter(&pem).map_while(Result::ok));
     if roots.is_empty() {
         return Err(io::Error::other("it contains no PEM certificate"));
     }

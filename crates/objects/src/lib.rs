@@ -1,6 +1,6 @@
 //! Stores objects in an S3-compatible bucket or in a directory. This crate is internal.
 //!
-//! Invariants: an empty list and [`ErrorKind::Missing`] mean that the store answered and has no
+//! Invariants: an empty list and [`ErrorKind::NotFound`] mean that the store answered and has no
 //! such object, and no error contains a secret. All calls block.
 
 mod bucket;
@@ -54,7 +54,7 @@ impl Store {
     /// Opens `s3://BUCKET[/PREFIX]`, `file:///PATH` or a path, without using the network or
     /// creating anything. Missing credentials are an error of each request.
     pub fn open(location: &str) -> Result<Self, Error> {
-        Self::open_in(location, Environment::of_process())
+        Self::open_in(location, Environment::from_process())
     }
 
     fn open_in(location: &str, environment: Environment) -> Result<Self, Error> {
@@ -64,7 +64,7 @@ impl Store {
             Location::Directory(root) => Backend::Directory(Arc::new(Directory::new(root))),
             Location::Bucket { bucket, prefix } => {
                 let bucket = Bucket::new(&bucket, prefix, environment);
-                Backend::Bucket(Arc::new(bucket.map_err(|error| error.within(&name))?))
+                Backend::Bucket(Arc::new(bucket.map_err(|error| error.with_context(&name))?))
             }
         };
         Ok(Self {
@@ -147,26 +147,26 @@ impl Store {
         let mut token = None;
         loop {
             let page = self.run_with_retries("list", &prefix, || {
-                bucket.objects(&prefix, after, token.as_deref(), self.timeout)
+                bucket.list_objects(&prefix, after, token.as_deref(), self.timeout)
             })?;
             for (key, size) in &page.entries {
                 if is_key(key) && !each(key, *size) {
                     return Ok(());
                 }
             }
-            if page.next.is_none() {
+            if page.continuation_token.is_none() {
                 return Ok(());
             }
-            token = page.next;
+            token = page.continuation_token;
         }
     }
 
     /// The names of the directories directly below the prefix, sorted and without a slash.
     /// Some stores also report a directory whose last object was deleted.
-    pub fn directories(&self) -> Result<Vec<String>, Error> {
+    pub fn list_directories(&self) -> Result<Vec<String>, Error> {
         let mut names = self.run_with_retries("list", "", || match &self.backend {
-            Backend::Bucket(bucket) => bucket.directories(self.timeout),
-            Backend::Directory(directory) => directory.directories(),
+            Backend::Bucket(bucket) => bucket.list_directories(self.timeout),
+            Backend::Directory(directory) => directory.list_directories(),
         })?;
         names.retain(|name| is_key(name));
         names.sort_unstable();
@@ -206,7 +206,7 @@ impl Store {
                 Err(error) if error.kind == ErrorKind::Unavailable && retries > 0 => {}
                 Err(error) => {
                     let root = self.name.trim_end_matches('/');
-                    return Err(error.within(&format!("cannot {verb} {root}/{key}")));
+                    return Err(error.with_context(&format!("cannot {verb} {root}/{key}")));
                 }
             }
             std::thread::sleep(backoff);

@@ -12,17 +12,21 @@ use crate::hello::{Boot, Hello, Purpose, Verdict};
 use crate::lane::{self, Input, Lane};
 use crate::link::Link;
 use crate::peers::Peers;
-use crate::pending::{HANDSHAKE_TIMEOUT, Slot};
+use crate::pending::{HANDSHAKE_TIMEOUT, PendingSlot};
 use crate::screening::Direction;
-use crate::socket::{self, within};
+use crate::socket::{self, with_timeout};
 use crate::{PeerStream, tls};
 
 impl Peers {
     /// Authenticates an incoming connection, and passes it to its lane or service. A node without a
     /// certificate can only ask to join.
-    pub(crate) async fn accept(self: Arc<Self>, socket: TcpStream, slot: Slot) -> io::Result<()> {
-        socket::tune(&socket)?;
-        let mut stream: PeerStream = within(HANDSHAKE_TIMEOUT, self.acceptor.accept(socket))
+    pub(crate) async fn accept(
+        self: Arc<Self>,
+        socket: TcpStream,
+        slot: PendingSlot,
+    ) -> io::Result<()> {
+        socket::set_options(&socket)?;
+        let mut stream: PeerStream = with_timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(socket))
             .await?
             .into();
         let (_, session) = stream.get_ref();
@@ -34,8 +38,8 @@ impl Peers {
         drop(slot);
 
         let (hello, purpose): (Hello, Purpose) =
-            within(HANDSHAKE_TIMEOUT, read_json(&mut stream)).await?;
-        if !tls::is_named(
+            with_timeout(HANDSHAKE_TIMEOUT, read_json(&mut stream)).await?;
+        if !tls::peer_has_name(
             &stream,
             &tls::server_name(&self.credentials, hello.peer.id)?,
         ) {
@@ -46,7 +50,7 @@ impl Peers {
             Purpose::Probe => write_json(&mut stream, &Verdict::Accepted(self.hello())).await,
             Purpose::Lane(lane) => {
                 if let Some(link) = self.give_verdict(&mut stream, &hello).await? {
-                    socket::move_to(&self.lanes, &mut stream)?;
+                    socket::move_to_runtime(&self.lane_runtime, &mut stream)?;
                     self.receive(&link, hello.boot, lane, Box::new(stream));
                 }
                 Ok(())
@@ -57,7 +61,7 @@ impl Peers {
                     return write_json(&mut stream, &Verdict::UnknownService).await;
                 };
                 if let Some(link) = self.give_verdict(&mut stream, &hello).await? {
-                    socket::move_to(&started.runtime, &mut stream)?;
+                    socket::move_to_runtime(&started.runtime, &mut stream)?;
                     started
                         .runtime
                         .spawn(async move { service(link, stream).await });
@@ -74,7 +78,7 @@ impl Peers {
         stream: &mut PeerStream,
         hello: &Hello,
     ) -> io::Result<Option<Arc<Link>>> {
-        let (verdict, link) = match Box::pin(self.screen(hello, Direction::Incoming)).await {
+        let (verdict, link) = match Box::pin(self.verify_peer(hello, Direction::Incoming)).await {
             Ok(link) => (Verdict::Accepted(self.hello()), Some(link)),
             Err(refusal) => {
                 let uptime_ms = self.uptime_ms();
@@ -95,15 +99,15 @@ impl Peers {
     ) {
         let mut state = link.state.lock();
         // A newer process of the peer may have been accepted meanwhile.
-        if !state.runs(boot) {
+        if !state.is_current_process(boot) {
             return;
         }
         state.close(lane);
 
         let peers = Arc::clone(self);
         let link = Arc::clone(link);
-        let task = self.lanes.spawn(async move {
-            link.until_removed(Box::pin(peers.read_lane(&link, lane, stream)))
+        let task = self.lane_runtime.spawn(async move {
+            link.run_until_removed(Box::pin(peers.read_lane(&link, lane, stream)))
                 .await;
         });
         *state.receivers.get_mut(lane) = Some(task);
@@ -115,11 +119,11 @@ impl Peers {
         let from = link.id;
         let deliver = |frames: Vec<_>| {
             let inputs = frames.into_iter().map(|bytes| Input::Frame { from, bytes });
-            self.input(inputs.collect());
+            self.dispatch_input(inputs.collect());
         };
-        let result = lane::receive(*stream, link.reads.get(lane), deliver).await;
+        let result = lane::receive(*stream, link.read_counts.get(lane), deliver).await;
         if result.is_err() && lane == Lane::Control {
-            self.input(vec![Input::Lost(from)]);
+            self.dispatch_input(vec![Input::Lost(from)]);
         }
     }
 }

@@ -10,10 +10,10 @@ use crate::credentials::{Authority, Peer};
 use crate::frame::{read_json, write_json};
 use crate::hello::Version;
 use crate::peers::Peers;
-use crate::pending::{HANDSHAKE_TIMEOUT, Slot};
+use crate::pending::{HANDSHAKE_TIMEOUT, PendingSlot};
 use crate::proof::{self, Digest, Message};
 use crate::refusal::Refusal;
-use crate::socket::within;
+use crate::socket::with_timeout;
 use crate::{PeerStream, token};
 
 pub(crate) const ADMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -67,14 +67,14 @@ impl Peers {
     pub(crate) async fn accept_joiner(
         &self,
         stream: &mut PeerStream,
-        slot: Slot,
+        slot: PendingSlot,
     ) -> io::Result<()> {
-        let proof = within(HANDSHAKE_TIMEOUT, self.check_proof(stream)).await?;
+        let proof = with_timeout(HANDSHAKE_TIMEOUT, self.check_proof(stream)).await?;
         // The node is authenticated, so it no longer counts against the limit on pending
         // connections.
         drop(slot);
-        let application: Application = within(HANDSHAKE_TIMEOUT, read_json(stream)).await?;
-        let admission = within(ADMIT_TIMEOUT, self.decide(&application, proof)).await?;
+        let application: Application = with_timeout(HANDSHAKE_TIMEOUT, read_json(stream)).await?;
+        let admission = with_timeout(ADMIT_TIMEOUT, self.decide(&application, proof)).await?;
 
         let reason = match &admission {
             Admission::Admitted(..) => None,
@@ -100,7 +100,7 @@ impl Peers {
     }
 
     async fn check_token(&self, stream: &mut PeerStream, secret: &Digest) -> io::Result<Proof> {
-        let check = self.hooks.lock().token.clone().ok_or_else(not_ready)?;
+        let check = self.hooks.lock().on_token.clone().ok_or_else(not_ready)?;
         let digest = token::digest_of(secret);
         let result = check(&digest);
         write_json(stream, &result).await?;
@@ -111,17 +111,17 @@ impl Peers {
     async fn check_secret(&self, stream: &mut PeerStream, message: &Message) -> io::Result<Proof> {
         let secret = self.hooks.lock().secret.clone();
         let (kind, reason) = match secret {
-            Some(secret) if secret.verifies(message, stream) => {
-                secret.prove(proof::MEMBER, stream).await?;
+            Some(secret) if secret.is_valid_proof(message, stream) => {
+                secret.send_proof(proof::MEMBER, stream).await?;
                 return Ok(Proof::Secret);
             }
-            Some(_) => (proof::WRONG_FOR_MEMBER, WRONG_SECRET),
+            Some(_) => (proof::REJECTED_BY_MEMBER, WRONG_SECRET),
             None => (
                 proof::NO_SECRET,
                 "it presented a cluster secret, but this node has none",
             ),
         };
-        Message::bare(kind).write(stream).await?;
+        Message::without_proof(kind).write(stream).await?;
         Err(io::Error::other(reason))
     }
 
@@ -140,7 +140,7 @@ impl Peers {
             return Ok(Admission::Refused(Refusal::Removed));
         }
 
-        let admit = self.hooks.lock().admit.clone().ok_or_else(not_ready)?;
+        let admit = self.hooks.lock().on_join.clone().ok_or_else(not_ready)?;
         let runtime = &self.started.get().ok_or_else(not_ready)?.runtime;
         let decision = runtime.spawn(async move { admit(JoinRequest { peer, proof }).await });
         Ok(match decision.await? {

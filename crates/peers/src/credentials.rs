@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{self, Files};
+use crate::files::{self, ClusterFiles};
 use crate::proof::{Digest, hex, random, sha256};
 use crate::socket;
 use crate::token::Token;
@@ -36,7 +36,7 @@ impl Peer {
                 "a node name must have 1 to {NAME_BYTES_MAX} bytes and no control characters"
             ));
         }
-        socket::split(address)?;
+        socket::split_address(address)?;
         // The public ID is a hash of the private seed. Somebody who has only a used token therefore
         // cannot repeat the join under the ID of the node that used it.
         let hash = sha256(seed).first_chunk().copied().unwrap_or_default();
@@ -68,7 +68,7 @@ pub(crate) struct Authority {
 impl Credentials {
     /// Reads the credentials from `DATA_DIR/cluster`. Returns `None` if the node is not a member.
     pub fn load(data_dir: &Path) -> Result<Option<Self>, String> {
-        Files::of(data_dir).read(files::CREDENTIALS)
+        ClusterFiles::in_data_dir(data_dir).read(files::CREDENTIALS)
     }
 
     /// Creates a cluster ID, a CA and the first member. Nothing is stored.
@@ -84,7 +84,7 @@ impl Credentials {
 
     /// Validates and replaces the node's address. Nothing is stored.
     pub fn with_address(mut self, address: &str) -> Result<Self, String> {
-        socket::split(address)?;
+        socket::split_address(address)?;
         address.clone_into(&mut self.peer.address);
         Ok(self)
     }
@@ -98,7 +98,7 @@ impl Credentials {
 
     /// Writes the credentials to `DATA_DIR/cluster` atomically.
     pub fn store(&self, data_dir: &Path) -> Result<(), String> {
-        Files::of(data_dir).write(files::CREDENTIALS, self)
+        ClusterFiles::in_data_dir(data_dir).write(files::CREDENTIALS, self)
     }
 
     /// The cluster's random ID, in hexadecimal.
@@ -128,19 +128,20 @@ impl Credentials {
     }
 
     pub(crate) fn authority_certificate(&self) -> Result<CertificateDer<'static>, String> {
-        CertificateDer::from_pem_slice(self.authority.certificate.as_bytes()).map_err(damaged)
+        CertificateDer::from_pem_slice(self.authority.certificate.as_bytes())
+            .map_err(corruption_error)
     }
 
     /// Returns the node's certificate chain. It includes the CA's certificate, because a joining
     /// node knows only the fingerprint.
     pub(crate) fn chain(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let certificate =
-            CertificateDer::from_pem_slice(self.certificate.as_bytes()).map_err(damaged)?;
+        let certificate = CertificateDer::from_pem_slice(self.certificate.as_bytes())
+            .map_err(corruption_error)?;
         Ok(vec![certificate, self.authority_certificate()?])
     }
 
     pub(crate) fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
-        PrivateKeyDer::from_pem_slice(self.key.as_bytes()).map_err(damaged)
+        PrivateKeyDer::from_pem_slice(self.key.as_bytes()).map_err(corruption_error)
     }
 }
 
@@ -196,7 +197,7 @@ fn not_issued(error: impl std::fmt::Display) -> String {
     format!("cannot create a cluster certificate: {error}")
 }
 
-pub(crate) fn damaged(error: impl std::fmt::Display) -> String {
+pub(crate) fn corruption_error(error: impl std::fmt::Display) -> String {
     format!(
         "cluster/{} in the data directory is damaged: {error}; join the cluster again with an \
          empty data directory",

@@ -17,7 +17,7 @@ use crate::link::Link;
 use crate::peers::Peers;
 use crate::refusal::Refusal;
 use crate::screening::Direction;
-use crate::socket::{self, within};
+use crate::socket::{self, with_timeout};
 use crate::{PeerStream, files, tls};
 
 /// The time limit for connecting, including the other side's screening of this process.
@@ -57,7 +57,7 @@ impl Peers {
         {
             return RETRY_AFTER_REFUSAL;
         }
-        let (reason, pause) = match tls::explain(error) {
+        let (reason, pause) = match tls::describe_error(error) {
             Some(reason) => (reason, RETRY_AFTER_REFUSAL),
             None => (error.to_string(), RETRY_AFTER),
         };
@@ -70,11 +70,11 @@ impl Peers {
 
     /// Connects to the peer. This succeeds only if each side accepts the other's process.
     pub(crate) async fn dial(&self, link: &Link, purpose: Purpose) -> io::Result<PeerStream> {
-        let (stream, verdict) = within(DIAL_TIMEOUT, self.greet(link, purpose)).await?;
+        let (stream, verdict) = with_timeout(DIAL_TIMEOUT, self.greet(link, purpose)).await?;
         match verdict {
             Verdict::Accepted(hello) => {
-                self.accepted.store(true, Ordering::Relaxed);
-                Box::pin(self.screen(&hello, Direction::Outgoing))
+                self.is_accepted.store(true, Ordering::Relaxed);
+                Box::pin(self.verify_peer(&hello, Direction::Outgoing))
                     .await
                     .map_err(denied)?;
                 Ok(stream)
@@ -92,7 +92,7 @@ impl Peers {
 
     /// Returns the process that answers at the peer's known address, if one does.
     pub(crate) async fn probe(&self, link: &Link) -> Option<Boot> {
-        let (_, verdict) = within(PROBE_TIMEOUT, self.greet(link, Purpose::Probe))
+        let (_, verdict) = with_timeout(PROBE_TIMEOUT, self.greet(link, Purpose::Probe))
             .await
             .ok()?;
         match verdict {
@@ -131,12 +131,12 @@ impl Peers {
             // Incompatible nodes refuse each other, but only one must stop. This node continues if
             // a member has accepted it, or if it has run for longer.
             Refusal::Incompatible { .. } => {
-                if self.accepted.load(Ordering::Relaxed) || self.uptime_ms() > member_uptime_ms {
+                if self.is_accepted.load(Ordering::Relaxed) || self.uptime_ms() > member_uptime_ms {
                     return;
                 }
             }
         }
-        let hook = self.hooks.lock().refused.take();
+        let hook = self.hooks.lock().on_refused.take();
         if let Some(hook) = hook {
             hook(refusal.clone());
         }
@@ -144,8 +144,8 @@ impl Peers {
 
     fn mark_as_copy(&self, refusal: &Refusal) {
         let stored = &self.roster.files;
-        if !stored.path(files::COPY).exists()
-            && let Err(error) = stored.write(files::COPY, refusal)
+        if !stored.path(files::COPY_MARKER).exists()
+            && let Err(error) = stored.write(files::COPY_MARKER, refusal)
         {
             log::error(
                 "cannot mark the data directory as a copy",

@@ -13,16 +13,16 @@ pub(crate) const MEMBERS: &str = "members.json";
 /// The random value from which a joining node's ID is derived.
 pub(crate) const SEED: &str = "join-seed";
 /// The marker file that exists if a member has refused this directory as a copy.
-pub(crate) const COPY: &str = "refused-as-copy";
+pub(crate) const COPY_MARKER: &str = "refused-as-copy";
 const STARTS: &str = "starts";
 
 #[derive(Clone)]
-pub(crate) struct Files {
+pub(crate) struct ClusterFiles {
     directory: PathBuf,
 }
 
-impl Files {
-    pub(crate) fn of(data_dir: &Path) -> Self {
+impl ClusterFiles {
+    pub(crate) fn in_data_dir(data_dir: &Path) -> Self {
         Self {
             directory: data_dir.join("cluster"),
         }
@@ -56,7 +56,7 @@ impl Files {
 
     /// Increments and returns the start counter. Its file has a fixed size and is overwritten in
     /// place, which also works on a full disk.
-    pub(crate) fn count_start(&self) -> Result<u64, String> {
+    pub(crate) fn increment_start_count(&self) -> Result<u64, String> {
         let before = self.read::<u64>(STARTS)?;
         let starts = before.unwrap_or(0).saturating_add(1);
         let text = format!("{starts:20}\n");

@@ -15,14 +15,14 @@ use tokio_rustls::TlsAcceptor;
 use crate::admission::{Admission, WRONG_SECRET};
 use crate::credentials::Credentials;
 use crate::join::{Joiner, RETRY_AFTER};
-use crate::pending::{self, HANDSHAKE_TIMEOUT, Slot};
+use crate::pending::{self, HANDSHAKE_TIMEOUT, PendingSlot};
 use crate::proof::{self, Message, SharedSecret};
 use crate::report::Reporter;
-use crate::socket::{self, within};
+use crate::socket::{self, with_timeout};
 use crate::worker::Worker;
 use crate::{PeerStream, tls};
 
-/// The result of [`form`].
+/// The result of [`form_cluster`].
 pub enum Formed {
     /// The node has joined, and its credentials are stored.
     Joined(Credentials),
@@ -39,7 +39,7 @@ enum Answer {
 
 /// Waits until this node has joined a listed peer's cluster, or may found one. `me` is the node's
 /// name and address. The cluster port is in use until this returns.
-pub async fn form(
+pub async fn form_cluster(
     secret: &str,
     peers: &[String],
     me: (&str, &str),
@@ -91,7 +91,7 @@ impl Forming {
         let listener = socket::listen(address)?;
         let secret = self.secret.clone();
         let handle = move |socket, slot| {
-            within(
+            with_timeout(
                 HANDSHAKE_TIMEOUT,
                 answer_query(acceptor.clone(), secret.clone(), socket, slot),
             )
@@ -109,7 +109,7 @@ impl Forming {
         for peer in self.others.clone() {
             let secret = self.secret.clone();
             queries.spawn(async move {
-                let answer = within(HANDSHAKE_TIMEOUT, query_peer(&peer, &secret)).await;
+                let answer = with_timeout(HANDSHAKE_TIMEOUT, query_peer(&peer, &secret)).await;
                 (answer, peer)
             });
         }
@@ -136,7 +136,7 @@ impl Forming {
                 Ok(Answer::WrongSecret { .. }) => self.report_wait(&peer, WRONG_SECRET),
                 Err(error) => self.report_wait(
                     &peer,
-                    &tls::explain(&error).unwrap_or_else(|| error.to_string()),
+                    &tls::describe_error(&error).unwrap_or_else(|| error.to_string()),
                 ),
             }
         }
@@ -160,7 +160,7 @@ impl Forming {
         peer: &str,
         stream: &mut PeerStream,
     ) -> Result<Option<Credentials>, String> {
-        match self.joiner.apply(stream).await {
+        match self.joiner.request_admission(stream).await {
             Ok(Admission::Admitted(authority, members)) => {
                 return self.joiner.store(authority, members).map(Some);
             }
@@ -183,13 +183,13 @@ impl Forming {
 async fn query_peer(peer: &str, secret: &SharedSecret) -> io::Result<Answer> {
     // No certificate fingerprint is known yet, so only the secret authenticates the peer.
     let mut stream = tls::connect_as_joiner(peer, None).await?;
-    secret.prove(proof::SECRET, &mut stream).await?;
+    secret.send_proof(proof::SECRET, &mut stream).await?;
     let message = Message::read(&mut stream).await?;
-    match (message.kind, secret.verifies(&message, &stream)) {
+    match (message.kind, secret.is_valid_proof(&message, &stream)) {
         (proof::MEMBER, true) => Ok(Answer::Member(Box::new(stream))),
-        (proof::EMPTY, true) => Ok(Answer::Empty),
-        (proof::WRONG_FOR_MEMBER, _) => Ok(Answer::WrongSecret { is_member: true }),
-        (proof::WRONG_FOR_EMPTY, _) => Ok(Answer::WrongSecret { is_member: false }),
+        (proof::NON_MEMBER, true) => Ok(Answer::Empty),
+        (proof::REJECTED_BY_MEMBER, _) => Ok(Answer::WrongSecret { is_member: true }),
+        (proof::REJECTED_BY_NON_MEMBER, _) => Ok(Answer::WrongSecret { is_member: false }),
         (proof::NO_SECRET, _) => Err(io::Error::other("it is a member without a cluster secret")),
         _ => Err(io::Error::other("it did not prove the cluster secret")),
     }
@@ -201,9 +201,9 @@ async fn answer_query(
     acceptor: TlsAcceptor,
     secret: SharedSecret,
     socket: TcpStream,
-    _slot: Slot,
+    _slot: PendingSlot,
 ) -> io::Result<()> {
-    socket::tune(&socket)?;
+    socket::set_options(&socket)?;
     let mut stream = match acceptor.accept(socket).await {
         // Members connect as soon as they have admitted this node. That is no error, and they retry
         // until it has reopened the port as a member.
@@ -211,10 +211,10 @@ async fn answer_query(
         accepted => accepted?.into(),
     };
     let message = Message::read(&mut stream).await?;
-    if message.kind == proof::SECRET && secret.verifies(&message, &stream) {
-        return secret.prove(proof::EMPTY, &mut stream).await;
+    if message.kind == proof::SECRET && secret.is_valid_proof(&message, &stream) {
+        return secret.send_proof(proof::NON_MEMBER, &mut stream).await;
     }
-    Message::bare(proof::WRONG_FOR_EMPTY)
+    Message::without_proof(proof::REJECTED_BY_NON_MEMBER)
         .write(&mut stream)
         .await?;
     Err(io::Error::other(WRONG_SECRET))
@@ -223,7 +223,7 @@ async fn answer_query(
 /// Finds `address` in `peers`, first by its text and then by the IP addresses that both resolve to.
 async fn position_among_peers(address: &str, peers: &[String]) -> Result<usize, String> {
     for peer in peers {
-        socket::split(peer)?;
+        socket::split_address(peer)?;
     }
     if let Some(position) = peers.iter().position(|peer| peer == address) {
         return Ok(position);

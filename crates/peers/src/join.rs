@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use crate::admission::{ADMIT_TIMEOUT, Admission, Application};
 use crate::credentials::{Authority, Credentials, Peer};
-use crate::files::{self, Files};
+use crate::files::{self, ClusterFiles};
 use crate::frame::{read_json, write_json};
 use crate::hello::Version;
 use crate::pending::HANDSHAKE_TIMEOUT;
 use crate::proof::{self, Message};
 use crate::roster::Roster;
-use crate::socket::{self, within};
+use crate::socket::{self, with_timeout};
 use crate::token::Token;
 use crate::{PeerStream, tls};
 
@@ -37,7 +37,7 @@ pub async fn join(
             Ok(Admission::Admitted(authority, members)) => return joiner.store(authority, members),
             Ok(Admission::Declined(reason)) => break reason,
             Ok(Admission::Refused(refusal)) => break refusal.to_string(),
-            Err(error) => match tls::explain(&error) {
+            Err(error) => match tls::describe_error(&error) {
                 Some(reason) => {
                     break format!("{reason}; get a new token with `menzil cluster token`");
                 }
@@ -55,21 +55,21 @@ pub async fn join(
 /// Presents the token to its member and, if it is accepted, asks for admission.
 async fn present(token: &Token, joiner: &Joiner) -> io::Result<Admission> {
     let connecting = tls::connect_as_joiner(&token.address, Some(token.fingerprint));
-    let mut stream = within(HANDSHAKE_TIMEOUT, connecting).await?;
+    let mut stream = with_timeout(HANDSHAKE_TIMEOUT, connecting).await?;
     let message = Message {
         kind: proof::TOKEN,
         value: token.secret,
     };
     message.write(&mut stream).await?;
-    match within(HANDSHAKE_TIMEOUT, read_json(&mut stream)).await? {
-        Ok(()) => joiner.apply(&mut stream).await,
+    match with_timeout(HANDSHAKE_TIMEOUT, read_json(&mut stream)).await? {
+        Ok(()) => joiner.request_admission(&mut stream).await,
         Err(reason) => Ok(Admission::Declined(reason)),
     }
 }
 
 /// A node that is about to join, with its request for admission.
 pub(crate) struct Joiner {
-    files: Files,
+    files: ClusterFiles,
     peer: Peer,
     application: Application,
 }
@@ -83,7 +83,7 @@ impl Joiner {
                 data_dir.display()
             ));
         }
-        let files = Files::of(data_dir);
+        let files = ClusterFiles::in_data_dir(data_dir);
         let seed = files.read(files::SEED)?.unwrap_or_else(proof::random);
         let peer = Peer::new(&seed, name, address)?;
         files.write(files::SEED, &seed)?;
@@ -101,9 +101,9 @@ impl Joiner {
     }
 
     /// Sends the application and waits for the member's decision.
-    pub(crate) async fn apply(&self, stream: &mut PeerStream) -> io::Result<Admission> {
+    pub(crate) async fn request_admission(&self, stream: &mut PeerStream) -> io::Result<Admission> {
         write_json(stream, &self.application).await?;
-        within(ADMIT_TIMEOUT + HANDSHAKE_TIMEOUT, read_json(stream)).await
+        with_timeout(ADMIT_TIMEOUT + HANDSHAKE_TIMEOUT, read_json(stream)).await
     }
 
     /// Issues this node's credentials, and stores them and the members. The credentials are written

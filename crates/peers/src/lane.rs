@@ -23,7 +23,7 @@ pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 pub(crate) const COPY_BYTES_MAX: usize = 16 << 10;
 pub(crate) const KEEPALIVE: [u8; 4] = [0xFF; 4];
 /// A connection ends after this long without a byte received or acknowledged.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(3);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The two connections to each peer. Large frames on one do not delay the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ pub(crate) async fn receive(
         // The frames before an error are delivered first.
         decoded?;
         encrypted.clear();
-        let Ok(count) = timeout(SILENCE_MAX, socket.read_buf(&mut encrypted)).await else {
+        let Ok(count) = timeout(IDLE_TIMEOUT, socket.read_buf(&mut encrypted)).await else {
             return Ok(());
         };
         if count? == 0 {

@@ -19,12 +19,12 @@ const OPENING_MAX: usize = 48;
 pub(crate) struct Link {
     pub(crate) id: u64,
     pub(crate) state: Mutex<State>,
-    pub(crate) outboxes: ByLane<Outbox>,
+    pub(crate) outboxes: PerLane<Outbox>,
     /// How many reads each incoming lane has made.
-    pub(crate) reads: ByLane<AtomicU64>,
-    pub(crate) opening: Semaphore,
+    pub(crate) read_counts: PerLane<AtomicU64>,
+    pub(crate) open_permits: Semaphore,
     /// Held while checking whether a new process of the peer is a restart or a copy.
-    pub(crate) screening: tokio::sync::Mutex<()>,
+    pub(crate) process_check_lock: tokio::sync::Mutex<()>,
     removed: watch::Sender<bool>,
 }
 
@@ -33,11 +33,11 @@ pub(crate) struct State {
     /// The process that is accepted as this peer.
     pub(crate) process: Option<(Boot, Version)>,
     /// The tasks that read the incoming lanes.
-    pub(crate) receivers: ByLane<Option<JoinHandle<()>>>,
+    pub(crate) receivers: PerLane<Option<JoinHandle<()>>>,
 }
 
 #[derive(Default)]
-pub(crate) struct ByLane<T> {
+pub(crate) struct PerLane<T> {
     pub(crate) control: T,
     pub(crate) entries: T,
 }
@@ -49,12 +49,12 @@ impl Link {
             state: Mutex::new(State {
                 peer,
                 process: None,
-                receivers: ByLane::default(),
+                receivers: PerLane::default(),
             }),
-            outboxes: ByLane::default(),
-            reads: ByLane::default(),
-            opening: Semaphore::new(OPENING_MAX),
-            screening: tokio::sync::Mutex::new(()),
+            outboxes: PerLane::default(),
+            read_counts: PerLane::default(),
+            open_permits: Semaphore::new(OPENING_MAX),
+            process_check_lock: tokio::sync::Mutex::new(()),
             removed: watch::Sender::new(false),
         }
     }
@@ -68,7 +68,7 @@ impl Link {
     }
 
     /// Runs `work`, and drops it if the peer is removed from the cluster.
-    pub(crate) async fn until_removed(&self, work: impl Future<Output = ()>) {
+    pub(crate) async fn run_until_removed(&self, work: impl Future<Output = ()>) {
         let mut removed = self.removed.subscribe();
         tokio::select! {
             biased;
@@ -80,7 +80,7 @@ impl Link {
 
 impl State {
     /// Whether `boot` is the process that is accepted as this peer.
-    pub(crate) fn runs(&self, boot: Boot) -> bool {
+    pub(crate) fn is_current_process(&self, boot: Boot) -> bool {
         matches!(self.process, Some((accepted, _)) if accepted == boot)
     }
 
@@ -96,7 +96,7 @@ impl State {
     }
 }
 
-impl<T> ByLane<T> {
+impl<T> PerLane<T> {
     pub(crate) fn get(&self, lane: Lane) -> &T {
         match lane {
             Lane::Control => &self.control,

@@ -143,7 +143,7 @@ impl Connection {
         #[cfg(target_os = "linux")]
         rustix::net::sockopt::set_tcp_user_timeout(
             &socket,
-            u32::try_from(crate::lane::SILENCE_MAX.as_millis()).unwrap_or(u32::MAX),
+            u32::try_from(crate::lane::IDLE_TIMEOUT.as_millis()).unwrap_or(u32::MAX),
         )?;
         // rustls needs no buffer limit, because `write` and `Outbox::push` already limit what is
         // encrypted and not yet sent.

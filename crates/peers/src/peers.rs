@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::credentials::{Credentials, Peer};
-use crate::files::{self, Files};
+use crate::files::{self, ClusterFiles};
 use crate::hello::{Boot, Hello, Version};
 use crate::lane::{Input, Lane};
 use crate::link::Link;
@@ -39,10 +39,10 @@ pub struct Peers {
     pub(crate) hooks: Mutex<Hooks>,
     pub(crate) reporter: Arc<Reporter>,
     /// Whether any member has accepted this process.
-    pub(crate) accepted: AtomicBool,
+    pub(crate) is_accepted: AtomicBool,
     /// The runtime of the thread that reads and writes the lanes.
-    pub(crate) lanes: Handle,
-    pub(crate) started: OnceLock<Started>,
+    pub(crate) lane_runtime: Handle,
+    pub(crate) started: OnceLock<RunningState>,
     /// The identity of this process, by which peers tell a restart from a copied data directory.
     boot: Boot,
     bound_at: Instant,
@@ -54,14 +54,14 @@ pub struct Peers {
 
 struct Workers {
     port: Worker,
-    /// This keeps the thread of [`Peers::lanes`] running.
+    /// This keeps the thread of [`Peers::lane_runtime`] running.
     _lanes: Worker,
 }
 
 /// The state that exists only after [`Peers::start`].
-pub(crate) struct Started {
+pub(crate) struct RunningState {
     pub(crate) runtime: Handle,
-    pub(crate) input: Box<dyn Fn(Vec<Input>) + Send + Sync>,
+    pub(crate) on_input: Box<dyn Fn(Vec<Input>) + Send + Sync>,
     peers: Weak<Peers>,
 }
 
@@ -77,12 +77,12 @@ impl Peers {
         credentials: Credentials,
         data_dir: &Path,
     ) -> Result<Arc<Self>, String> {
-        let files = Files::of(data_dir);
-        if let Some(refusal) = files.read::<Refusal>(files::COPY)? {
+        let files = ClusterFiles::in_data_dir(data_dir);
+        if let Some(refusal) = files.read::<Refusal>(files::COPY_MARKER)? {
             return Err(format!(
                 "the cluster has refused this node: {refusal}. If this directory is the original, \
                  stop the copy and delete {}",
-                files.path(files::COPY).display()
+                files.path(files::COPY_MARKER).display()
             ));
         }
         let listener = socket::listen(&credentials.peer.address)?;
@@ -94,14 +94,14 @@ impl Peers {
             connector: tls::connector(&credentials)?,
             boot: Boot {
                 id: u64::from_ne_bytes(proof::random()),
-                starts: files.count_start()?,
+                starts: files.increment_start_count()?,
             },
             roster: Arc::new(StoredRoster::load(files, &credentials)?),
             credentials,
             hooks: Mutex::default(),
             reporter: Arc::default(),
-            accepted: AtomicBool::new(false),
-            lanes: lanes.handle.clone(),
+            is_accepted: AtomicBool::new(false),
+            lane_runtime: lanes.handle.clone(),
             started: OnceLock::new(),
             bound_at: Instant::now(),
             links: RwLock::default(),
@@ -112,7 +112,7 @@ impl Peers {
             })),
         };
         for member in peers.members() {
-            peers.link_to(&member);
+            peers.get_or_create_link(&member);
         }
         Ok(Arc::new(peers))
     }
@@ -125,18 +125,18 @@ impl Peers {
         runtime: &Handle,
         input: impl Fn(Vec<Input>) + Send + Sync + 'static,
     ) {
-        self.start_with(Started {
+        self.start_with(RunningState {
             runtime: runtime.clone(),
-            input: Box::new(input),
+            on_input: Box::new(input),
             peers: Arc::downgrade(self),
         });
     }
 
-    fn start_with(self: &Arc<Self>, started: Started) {
+    fn start_with(self: &Arc<Self>, started: RunningState) {
         let Some(listener) = self.listener.lock().take() else {
             return;
         };
-        // The write lock ensures that each link is connected once, either here or by `link_to`.
+        // The write lock ensures that each link is connected once, either here or by `get_or_create_link`.
         let links = self.links.write();
         let _ = self.started.set(started);
         for link in links.values() {
@@ -195,7 +195,7 @@ impl Peers {
             }
         }
         for member in members.iter().filter(|member| !before.contains(member)) {
-            if let Some(link) = self.link_to(member) {
+            if let Some(link) = self.get_or_create_link(member) {
                 link.state.lock().peer.clone_from(member);
             }
         }
@@ -257,9 +257,9 @@ impl Peers {
     }
 
     /// Passes received frames and events to the callback given to [`Peers::start`].
-    pub(crate) fn input(&self, inputs: Vec<Input>) {
+    pub(crate) fn dispatch_input(&self, inputs: Vec<Input>) {
         if let Some(started) = self.started.get() {
-            (started.input)(inputs);
+            (started.on_input)(inputs);
         }
     }
 
@@ -269,7 +269,7 @@ impl Peers {
 
     /// Returns the link to the peer, creating it if needed. Returns `None` for this node and for a
     /// removed one.
-    pub(crate) fn link_to(&self, peer: &Peer) -> Option<Arc<Link>> {
+    pub(crate) fn get_or_create_link(&self, peer: &Peer) -> Option<Arc<Link>> {
         if let Some(link) = self.link(peer.id) {
             return Some(link);
         }
@@ -293,8 +293,8 @@ impl Peers {
             for lane in [Lane::Control, Lane::Entries] {
                 let peers = peers.clone();
                 let link = link.clone();
-                self.lanes.spawn(async move {
-                    link.until_removed(Box::pin(peers.keep_connected(&link, lane)))
+                self.lane_runtime.spawn(async move {
+                    link.run_until_removed(Box::pin(peers.keep_connected(&link, lane)))
                         .await;
                 });
             }

@@ -30,12 +30,12 @@ struct PendingConnection {
 }
 
 /// Counts a connection as pending until it is dropped.
-pub(crate) struct Slot {
+pub(crate) struct PendingSlot {
     pending: Arc<Mutex<Pending>>,
     number: u64,
 }
 
-impl Drop for Slot {
+impl Drop for PendingSlot {
     fn drop(&mut self) {
         self.pending.lock().remove(&self.number);
     }
@@ -46,7 +46,7 @@ impl Drop for Slot {
 pub(crate) async fn accept_all<F>(
     listener: std::net::TcpListener,
     reporter: Arc<Reporter>,
-    handle: impl Fn(TcpStream, Slot) -> F,
+    handle: impl Fn(TcpStream, PendingSlot) -> F,
 ) -> io::Result<()>
 where
     F: Future<Output = io::Result<()>> + Send + 'static,
@@ -60,10 +60,10 @@ where
             task.abort();
             let reason = format!("{PENDING_MAX} connections are waiting to authenticate");
             // Only the host is logged, so the port is a placeholder.
-            reporter.failed(SocketAddr::new(host, 0), &io::Error::other(reason));
+            reporter.report_failure(SocketAddr::new(host, 0), &io::Error::other(reason));
         }
 
-        let slot = Slot {
+        let slot = PendingSlot {
             pending: Arc::clone(&pending),
             number,
         };
@@ -71,7 +71,7 @@ where
         let reporter = reporter.clone();
         let task = tokio::spawn(async move {
             if let Err(error) = connection.await {
-                reporter.failed(from, &error);
+                reporter.report_failure(from, &error);
             }
         });
         pending.lock().insert(

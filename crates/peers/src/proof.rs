@@ -24,9 +24,9 @@ pub(crate) const SECRET: u8 = 2;
 // The answers to `SECRET`, from a member or from an empty node, which belongs to no cluster yet.
 // Only the first two carry an HMAC.
 pub(crate) const MEMBER: u8 = 3;
-pub(crate) const EMPTY: u8 = 4;
-pub(crate) const WRONG_FOR_MEMBER: u8 = 5;
-pub(crate) const WRONG_FOR_EMPTY: u8 = 6;
+pub(crate) const NON_MEMBER: u8 = 4;
+pub(crate) const REJECTED_BY_MEMBER: u8 = 5;
+pub(crate) const REJECTED_BY_NON_MEMBER: u8 = 6;
 pub(crate) const NO_SECRET: u8 = 7;
 
 const SECRET_CHARACTERS_MIN: usize = 16;
@@ -38,7 +38,7 @@ pub(crate) struct Message {
 
 impl Message {
     /// Returns a message that carries no secret or HMAC.
-    pub(crate) fn bare(kind: u8) -> Self {
+    pub(crate) fn without_proof(kind: u8) -> Self {
         Self {
             kind,
             value: [0; 32],
@@ -76,13 +76,13 @@ impl SharedSecret {
     }
 
     /// Sends a message of this kind with the HMAC that proves knowledge of the secret.
-    pub(crate) async fn prove(&self, kind: u8, stream: &mut PeerStream) -> io::Result<()> {
+    pub(crate) async fn send_proof(&self, kind: u8, stream: &mut PeerStream) -> io::Result<()> {
         let tag = hmac::sign(&self.0, &signed_bytes(kind, stream)?);
         let value = tag.as_ref().try_into().map_err(io::Error::other)?;
         Message { kind, value }.write(stream).await
     }
 
-    pub(crate) fn verifies(&self, message: &Message, stream: &PeerStream) -> bool {
+    pub(crate) fn is_valid_proof(&self, message: &Message, stream: &PeerStream) -> bool {
         signed_bytes(message.kind, stream)
             .is_ok_and(|bytes| hmac::verify(&self.0, &bytes, &message.value).is_ok())
     }

@@ -29,10 +29,10 @@ impl Reporter {
     }
 
     /// Reports a failed incoming connection, unless it was only closed, as by a port check.
-    pub(crate) fn failed(&self, from: SocketAddr, error: &io::Error) {
+    pub(crate) fn report_failure(&self, from: SocketAddr, error: &io::Error) {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         if !matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) {
-            let reason = tls::explain(error).unwrap_or_else(|| error.to_string());
+            let reason = tls::describe_error(error).unwrap_or_else(|| error.to_string());
             let host = from.ip().to_canonical().to_string();
             self.warn("refused a connection to the cluster port", &host, &reason);
         }

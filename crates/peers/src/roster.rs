@@ -7,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::credentials::{Credentials, Peer};
-use crate::files::{self, Files};
+use crate::files::{self, ClusterFiles};
 use crate::hello::Boot;
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ impl Roster {
 }
 
 pub(crate) struct StoredRoster {
-    pub(crate) files: Files,
+    pub(crate) files: ClusterFiles,
     roster: Mutex<Roster>,
     /// Orders the writes, so that readers of `roster` never wait for the disk.
     writing: Mutex<()>,
@@ -41,7 +41,7 @@ pub(crate) struct StoredRoster {
 impl StoredRoster {
     /// Loads the stored list. The list of another cluster, which forced recovery leaves, is
     /// ignored.
-    pub(crate) fn load(files: Files, credentials: &Credentials) -> Result<Self, String> {
+    pub(crate) fn load(files: ClusterFiles, credentials: &Credentials) -> Result<Self, String> {
         let roster = files
             .read::<Roster>(files::MEMBERS)?
             .filter(|roster| roster.cluster_id == credentials.cluster_id())

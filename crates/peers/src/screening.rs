@@ -32,7 +32,7 @@ pub(crate) enum Direction {
 
 impl Peers {
     /// Returns the peer's link if its process is accepted, and otherwise logs the refusal.
-    pub(crate) async fn screen(
+    pub(crate) async fn verify_peer(
         &self,
         hello: &Hello,
         direction: Direction,
@@ -52,17 +52,19 @@ impl Peers {
         if hello.peer.id == self.me().id {
             return Err(Refusal::Copy);
         }
-        let link = self.link_to(&hello.peer).ok_or(Refusal::Removed)?;
+        let link = self
+            .get_or_create_link(&hello.peer)
+            .ok_or(Refusal::Removed)?;
         if !self.version().is_compatible(&hello.version) {
             return Err(Refusal::Incompatible {
                 node: hello.version.clone(),
                 member: self.version(),
             });
         }
-        if !link.state.lock().runs(hello.boot) {
-            let _screening = link.screening.lock().await;
+        if !link.state.lock().is_current_process(hello.boot) {
+            let _screening = link.process_check_lock.lock().await;
             // Another connection may have accepted the process during the wait for the lock.
-            if !link.state.lock().runs(hello.boot) {
+            if !link.state.lock().is_current_process(hello.boot) {
                 self.check_new_process(&link, hello, direction).await?;
                 self.adopt(&link, hello).await;
             }
@@ -115,7 +117,7 @@ impl Peers {
         if was_receiving {
             // Report the end of the previous process, because closing its connections above does
             // not.
-            self.input(vec![Input::Lost(link.id)]);
+            self.dispatch_input(vec![Input::Lost(link.id)]);
         }
         let before = self.roster.lock().boots.insert(link.id, hello.boot);
         if before != Some(hello.boot) {
@@ -128,7 +130,7 @@ impl Peers {
 /// Whether the peer's previous process still sends on its control lane. An open connection is not
 /// enough, because after a power cut it stays open but silent.
 async fn is_still_sending(link: &Link) -> bool {
-    let reads = || link.reads.control.load(Ordering::Relaxed);
+    let reads = || link.read_counts.control.load(Ordering::Relaxed);
     let mut active = 0;
     let mut silent = 0;
     while silent < SILENT_CHECKS && link.state.lock().is_receiving() {

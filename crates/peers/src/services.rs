@@ -21,7 +21,7 @@ use crate::link::Link;
 use crate::peers::Peers;
 use crate::proof::SharedSecret;
 use crate::refusal::Refusal;
-use crate::socket::within;
+use crate::socket::with_timeout;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for opening a stream, including the wait behind other streams.
@@ -38,10 +38,10 @@ type CheckToken = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 #[derive(Default)]
 pub(crate) struct Hooks {
     pub(crate) services: HashMap<&'static str, Service>,
-    pub(crate) admit: Option<Admit>,
-    pub(crate) token: Option<CheckToken>,
+    pub(crate) on_join: Option<Admit>,
+    pub(crate) on_token: Option<CheckToken>,
     pub(crate) secret: Option<SharedSecret>,
-    pub(crate) refused: Option<Box<dyn Fn(Refusal) + Send + Sync>>,
+    pub(crate) on_refused: Option<Box<dyn Fn(Refusal) + Send + Sync>>,
 }
 
 impl Peers {
@@ -51,8 +51,12 @@ impl Peers {
             let reason = format!("node {to} is not another member of this cluster");
             io::Error::new(io::ErrorKind::NotFound, reason)
         })?;
-        within(OPEN_TIMEOUT, async {
-            let _permit = link.opening.acquire().await.map_err(io::Error::other)?;
+        with_timeout(OPEN_TIMEOUT, async {
+            let _permit = link
+                .open_permits
+                .acquire()
+                .await
+                .map_err(io::Error::other)?;
             self.dial(&link, Purpose::Service(service.to_owned())).await
         })
         .await
@@ -67,7 +71,7 @@ impl Peers {
     ) {
         let handler: Service = Arc::new(move |link, stream| {
             let work: Task<()> = Box::pin(handler(link.id, stream));
-            Box::pin(async move { link.until_removed(work).await })
+            Box::pin(async move { link.run_until_removed(work).await })
         });
         self.hooks.lock().services.insert(service, handler);
     }
@@ -85,7 +89,7 @@ impl Peers {
     }
 
     async fn exchange(&self, to: u64, service: &'static str, request: &[u8]) -> io::Result<Bytes> {
-        within(CALL_TIMEOUT, async {
+        with_timeout(CALL_TIMEOUT, async {
             let mut stream = self.open(to, service).await?;
             write_frame(&mut stream, request).await?;
             read_frame(&mut stream, FRAME_BYTES_MAX).await
@@ -131,13 +135,13 @@ impl Peers {
         &self,
         admit: impl Fn(JoinRequest) -> F + Send + Sync + 'static,
     ) {
-        self.hooks.lock().admit = Some(Arc::new(move |request| Box::pin(admit(request))));
+        self.hooks.lock().on_join = Some(Arc::new(move |request| Box::pin(admit(request))));
     }
 
     /// Checks a token's digest before anything else is read from its sender. `check` must be
     /// quick. To allow retries it must accept a used token, and leave that decision to `admit`.
     pub fn on_token(&self, check: impl Fn(&str) -> Result<(), String> + Send + Sync + 'static) {
-        self.hooks.lock().token = Some(Arc::new(check));
+        self.hooks.lock().on_token = Some(Arc::new(check));
     }
 
     /// Lets nodes join that prove this secret, which must have at least 16 characters.
@@ -148,7 +152,7 @@ impl Peers {
 
     /// Calls `hook` once, when a member refuses this node. It must not block.
     pub fn on_refused(&self, hook: impl Fn(Refusal) + Send + Sync + 'static) {
-        self.hooks.lock().refused = Some(Box::new(hook));
+        self.hooks.lock().on_refused = Some(Box::new(hook));
     }
 }
 
@@ -157,7 +161,7 @@ async fn answer_call(
     from: u64,
     stream: &mut PeerStream,
 ) -> io::Result<()> {
-    let request = within(CALL_TIMEOUT, read_frame(stream, FRAME_BYTES_MAX)).await?;
+    let request = with_timeout(CALL_TIMEOUT, read_frame(stream, FRAME_BYTES_MAX)).await?;
     let answer = call_handler(from, &request)?.await?;
-    within(CALL_TIMEOUT, write_frame(stream, &answer)).await
+    with_timeout(CALL_TIMEOUT, write_frame(stream, &answer)).await
 }

@@ -17,7 +17,7 @@ const BACKLOG: i32 = 4096;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Validates a cluster address, and returns its host and port.
-pub(crate) fn split(address: &str) -> Result<(&str, u16), String> {
+pub(crate) fn split_address(address: &str) -> Result<(&str, u16), String> {
     let literal = address.parse::<SocketAddr>().ok();
     if literal.is_some_and(|literal| literal.ip().is_unspecified()) {
         return Err(format!(
@@ -51,7 +51,7 @@ pub fn check_address(address: &str) -> Result<(), String> {
 
 /// Binds the cluster port. The standard library sets `SO_REUSEADDR`.
 pub(crate) fn listen(address: &str) -> Result<TcpListener, String> {
-    let (host, port) = split(address)?;
+    let (host, port) = split_address(address)?;
     bind(address, host, port).map_err(|error| {
         let fix = if error.kind() == io::ErrorKind::AddrInUse {
             "stop the process that uses the port. A new node needs a port of its own, and cannot \
@@ -96,7 +96,7 @@ fn bind_name(host: &str, port: u16) -> io::Result<TcpListener> {
 pub(crate) async fn connect(address: &str) -> io::Result<TcpStream> {
     let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
     for target in lookup_host(address).await? {
-        result = within(CONNECT_TIMEOUT, connect_to(target)).await;
+        result = with_timeout(CONNECT_TIMEOUT, connect_to(target)).await;
         if result.is_ok() {
             break;
         }
@@ -117,12 +117,12 @@ async fn connect_to(target: SocketAddr) -> io::Result<TcpStream> {
         // The kernel chose the target's port as the local one, so the socket reached itself.
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
-    tune(&socket)?;
+    set_options(&socket)?;
     Ok(socket)
 }
 
 /// Disables Nagle's algorithm, and makes TCP keep-alive detect a vanished host after 11 seconds.
-pub(crate) fn tune(socket: &TcpStream) -> io::Result<()> {
+pub(crate) fn set_options(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     sockopt::set_socket_keepalive(socket, true)?;
     sockopt::set_tcp_keepidle(socket, Duration::from_secs(5))?;
@@ -131,7 +131,7 @@ pub(crate) fn tune(socket: &TcpStream) -> io::Result<()> {
 }
 
 /// Moves the socket to the reactor of `runtime`.
-pub(crate) fn move_to(runtime: &Handle, stream: &mut PeerStream) -> io::Result<()> {
+pub(crate) fn move_to_runtime(runtime: &Handle, stream: &mut PeerStream) -> io::Result<()> {
     let (socket, _) = stream.get_mut();
     // A Tokio socket stays with its runtime, so it is replaced by a duplicate of its descriptor.
     let duplicate = socket.as_fd().try_clone_to_owned()?;
@@ -142,7 +142,7 @@ pub(crate) fn move_to(runtime: &Handle, stream: &mut PeerStream) -> io::Result<(
 
 /// Runs `work` with a time limit. It is boxed at once, because a future that holds a TLS
 /// connection is large.
-pub(crate) fn within<T>(
+pub(crate) fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = io::Result<T>>,
 ) -> impl Future<Output = io::Result<T>> {

@@ -18,7 +18,7 @@ use rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::credentials::{Credentials, certificate_name, damaged};
+use crate::credentials::{Credentials, certificate_name, corruption_error};
 use crate::proof::Digest;
 use crate::{PeerStream, socket};
 
@@ -64,21 +64,21 @@ fn server_config(credentials: &Credentials) -> Result<ServerConfig, String> {
         is_optional: true,
         ..ClientPolicy::default()
     };
-    let verifier = Arc::new(ClientVerifier::new(policy).map_err(damaged)?);
+    let verifier = Arc::new(ClientVerifier::new(policy).map_err(corruption_error)?);
     ServerConfig::builder_with_details(provider(), Arc::new(FixedDate))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(damaged)?
+        .map_err(corruption_error)?
         .with_client_cert_verifier(verifier)
         .with_single_cert(credentials.chain()?, credentials.key()?)
-        .map_err(damaged)
+        .map_err(corruption_error)
 }
 
 pub(crate) fn connector(credentials: &Credentials) -> Result<TlsConnector, String> {
     let trust = Trust::Authorities(authorities(credentials)?);
     let config = client_builder(ServerVerifier::new(trust, CA_SOURCE))
-        .map_err(damaged)?
+        .map_err(corruption_error)?
         .with_client_auth_cert(credentials.chain()?, credentials.key()?)
-        .map_err(damaged)?;
+        .map_err(corruption_error)?;
     Ok(Arc::new(config).into())
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn server_name(credentials: &Credentials, id: u64) -> io::Result<Serv
 }
 
 /// Whether the other side's verified certificate has this name.
-pub(crate) fn is_named(stream: &PeerStream, name: &ServerName<'_>) -> bool {
+pub(crate) fn peer_has_name(stream: &PeerStream, name: &ServerName<'_>) -> bool {
     let (_, session) = stream.get_ref();
     let Some(leaf) = session.peer_certificates().unwrap_or_default().first() else {
         return false;
@@ -119,7 +119,7 @@ pub(crate) fn is_named(stream: &PeerStream, name: &ServerName<'_>) -> bool {
 
 /// Describes a TLS error for the operator, with "it" standing for the other node. Returns `None`
 /// for other errors.
-pub(crate) fn explain(error: &io::Error) -> Option<String> {
+pub(crate) fn describe_error(error: &io::Error) -> Option<String> {
     if has_not_joined(error) {
         return Some("it is waiting to join a cluster".to_owned());
     }
@@ -165,7 +165,7 @@ fn authorities(credentials: &Credentials) -> Result<Authorities, String> {
     let mut authorities = Authorities::default();
     authorities
         .add(credentials.authority_certificate()?)
-        .map_err(damaged)?;
+        .map_err(corruption_error)?;
     Ok(authorities)
 }
 

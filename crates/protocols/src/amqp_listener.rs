@@ -7,7 +7,7 @@ use menzil_base::config::{Protocol, Settings};
 use menzil_node::driver::outbound::Outbound;
 
 use crate::amqp::{Connection, Listener};
-use crate::connection::{Arrival, spawn};
+use crate::connection::{ResumingClient, spawn};
 use crate::sasl;
 use crate::service::{self, Incoming};
 
@@ -42,7 +42,7 @@ impl service::Service for Service {
         });
     }
 
-    fn restore(self: Arc<Self>, arrival: Arrival) -> Result<(), String> {
+    fn restore(self: Arc<Self>, arrival: ResumingClient) -> Result<(), String> {
         Connection::restore(Arc::clone(&self.listener), arrival)
     }
 }
@@ -53,7 +53,7 @@ impl Service {
             product: settings.product.clone(),
             version: menzil_base::host::RABBITMQ_VERSION.to_owned(),
             // These are the mechanisms for a client without a TLS certificate.
-            mechanisms: sasl::offered(settings, false),
+            mechanisms: sasl::offered_mechanisms(settings, false),
             channel_max: settings.channel_max,
             frame_bytes_max: settings.frame_max.as_u32(),
             frame_bytes_max_before_tune: settings.initial_frame_max.as_u32(),

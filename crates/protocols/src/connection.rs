@@ -45,31 +45,31 @@ use menzil_base::websocket::WebSocket;
 use menzil_core::resume::Relay;
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::auth::sessions::cleared_passwords;
-use menzil_node::cluster::moves::Exported;
+use menzil_node::cluster::moves::ExportedConnection;
 use menzil_node::cluster::state::DeferredStep;
-use menzil_node::driver::connection::Refused;
+use menzil_node::driver::connection::ShardClosure;
 use tokio::time::{Instant, Sleep};
 
-use self::closing::Closing;
+use self::closing::OrderlyClose;
 use self::events::{Event, Events};
 
-pub(crate) use batch::{LazyBatch, Verdict};
+pub(crate) use batch::{LazyBatch, PermissionResult};
 pub(crate) use blocked::{CloseCause, enable_keepalive};
-pub(crate) use boundary::{Boundary, big_endian};
-pub(crate) use closing::take_entry_message;
+pub(crate) use boundary::{FrameTracker, read_big_endian};
+pub(crate) use closing::take_control_message;
 pub(crate) use entry::accept_offer;
-pub(crate) use framed::{FrameHandler, Framed, Wait};
+pub(crate) use framed::{FrameHandler, FramedState, WaitReason};
 pub(crate) use permissions::{Permissions, Revocation, begin_review, end_review};
-pub use restoration::Arrival;
-pub(crate) use restoration::{Offered, Start, StartBarrier};
-pub(crate) use resumable::{Negotiation, Origin, Restored, Suspended};
+pub use restoration::ResumingClient;
+pub(crate) use restoration::{OfferedClient, PendingStart, StartBarrier};
+pub(crate) use resumable::{Negotiation, RestoredConnection, ResumeSource, SuspendedConnection};
 pub(crate) use route::{Route, await_catalog};
 pub(crate) use state::{ConnectionState, discard_uncommitted};
-pub(crate) use virtual_host::{NotOpened, describe_open_error, log_denial};
+pub(crate) use virtual_host::{OpenFailure, describe_open_error, log_denial};
 
 const WRITE_FAILED: &str = "writing to the socket failed";
 
-/// The protocol's part of a connection. Any method may end it by setting [`ConnectionState::end`].
+/// The protocol's part of a connection. Any method may end it by setting [`ConnectionState::end_reason`].
 pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// Why the protocol session closed the connection.
     type CloseReason: Send;
@@ -116,14 +116,14 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     fn expires_at_ms(&self) -> Option<u64>;
 
     /// Applies the answers that the backend has given so far.
-    fn on_permissions_known(&mut self);
+    fn on_permission_results(&mut self);
 
     /// Acts on [`ConnectionState::check_alarms`]. Returns whether the loop must start its round
     /// again.
     fn handle_alarms(&mut self) -> bool;
 
     /// Handles the shard's notice that it has closed a channel, the session or the connection.
-    fn on_refusal(&mut self, _refused: Refused) {}
+    fn on_refusal(&mut self, _refused: ShardClosure) {}
 
     /// Closes the connection if its outbound has met something that it cannot send.
     fn check_outbound(&mut self) {}
@@ -136,7 +136,7 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
 
     /// Turns off rate limits when an orderly close begins, so that the input that has already
     /// arrived is executed in time.
-    fn lift_rate_limits(&mut self) {}
+    fn disable_rate_limits(&mut self) {}
 
     /// Starts the protocol's closing handshake. Its frame must follow the pending confirms.
     fn close(&mut self, cause: ServerClose<'_>);
@@ -147,14 +147,14 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     }
 
     /// Releases what the connection holds in its shard. May be called more than once.
-    fn leave(&mut self);
+    fn leave_shard(&mut self);
 
     /// Queues the transport's final output, after the last output of the protocol session.
     fn before_linger(&mut self) {}
 
     /// In a tunnel, this is called for each byte of the head of a frame from the leader. Once
-    /// [`Boundary::head`] is complete, it returns how many bytes of the frame follow.
-    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize>;
+    /// [`FrameTracker::head`] is complete, it returns how many bytes of the frame follow.
+    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize>;
 
     /// Observes the client's input in a tunnel that cannot resume. The first call has no bytes.
     fn on_forwarded(&mut self, _bytes: &[u8]) {}
@@ -192,27 +192,27 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     }
 
     /// Stops the session after its shard's export, when all of its output is encoded. After that,
-    /// [`Handler::leave`] executes no command. Returns `None`, and changes nothing, if the session
+    /// [`Handler::leave_shard`] executes no command. Returns `None`, and changes nothing, if the session
     /// cannot be suspended.
-    fn suspend(&mut self, _exported: &Exported) -> Option<Suspended> {
+    fn suspend(&mut self, _exported: &ExportedConnection) -> Option<SuspendedConnection> {
         None
     }
 
-    fn log_end(&self, end: &End<Self::CloseReason>);
+    fn log_end(&self, end: &ConnectionEnd<Self::CloseReason>);
 
     /// Ends the connection once pending output is sent, and logs the reason at that level.
     fn end(&mut self, level: Logger, reason: &str) {
-        self.state().end = Some(End::Described(level, reason.to_owned()));
+        self.state().end_reason = Some(ConnectionEnd::ClosedWithReason(level, reason.to_owned()));
     }
 }
 
 /// How a connection ends.
 #[derive(Debug)]
-pub(crate) enum End<R> {
+pub(crate) enum ConnectionEnd<R> {
     /// The protocol session closed it. Pending output is still sent.
     Closed(R),
     /// Like `Closed`, but with the log level and the text of the reason.
-    Described(Logger, String),
+    ClosedWithReason(Logger, String),
     /// The transport (WebSocket) closed it. Pending output is still sent.
     Transport(String),
     /// The peer is gone or is dropped. It gets no closing frame, and no time to read.
@@ -250,7 +250,7 @@ impl<'a> ServerClose<'a> {
 
 /// Starts the connection's task. `first` is input that was read before.
 pub(crate) fn spawn<H: Handler>(mut handler: H, first: &mut [u8]) {
-    if let Some(recording) = &mut handler.state().recording {
+    if let Some(recording) = &mut handler.state().recorded_handshake {
         recording.is_resumable = H::IS_RESUMABLE;
     }
     Task { handler }.spawn(first);
@@ -272,7 +272,7 @@ pub(crate) async fn await_login<T>(
     is_renewal: bool,
     mut login: Pin<&mut impl Future<Output = T>>,
 ) -> Option<T> {
-    while handler.state().end.is_none() {
+    while handler.state().end_reason.is_none() {
         tokio::select! {
             verdict = login.as_mut() => return Some(verdict),
             () = tokio::time::sleep_until(deadline(handler)) => {}
@@ -301,14 +301,14 @@ pub(crate) fn apply_pending_changes(handler: &mut impl Handler) {
 fn awaits_backend(handler: &mut impl Handler) -> bool {
     handler
         .permission_cache()
-        .is_some_and(|cache| cache.has_unknown())
+        .is_some_and(|cache| cache.needs_lookup())
         && (!handler.awaits_close_reply() || handler.has_waiting_input())
 }
 
 fn review_if_expired(handler: &mut impl Handler) {
     if let Some(at_ms) = handler.expires_at_ms()
         && at_ms <= handler.state().now_ms()
-        && handler.state().end.is_none()
+        && handler.state().end_reason.is_none()
     {
         handler.state().connection.request_permission_check();
         handler.review_permissions();
@@ -316,7 +316,7 @@ fn review_if_expired(handler: &mut impl Handler) {
 }
 
 fn apply_refusals(handler: &mut impl Handler) {
-    for refused in handler.state().connection.take_refusals() {
+    for refused in handler.state().connection.take_closures() {
         handler.on_refusal(refused);
     }
 }
@@ -324,8 +324,8 @@ fn apply_refusals(handler: &mut impl Handler) {
 /// Passes input to the protocol, under the current permissions.
 pub(crate) fn receive(handler: &mut impl Handler, bytes: &mut [u8]) {
     apply_pending_changes(handler);
-    handler.state().record(bytes);
-    if handler.state().end.is_some() {
+    handler.state().record_handshake_input(bytes);
+    if handler.state().end_reason.is_some() {
         return;
     }
     let clock = handler.state().node.clock;
@@ -345,7 +345,7 @@ fn deadline(handler: &mut impl Handler) -> Instant {
     let state = handler.state();
     let alarm_ms = state.deadline_ms().unwrap_or(u64::MAX);
     let at_ms = protocol_ms.min(expiry_ms).min(alarm_ms);
-    state.node.clock.instant(at_ms).into()
+    state.node.clock.instant_at(at_ms).into()
 }
 
 /// Sets the timer to `due`, unless it is already set to fire earlier. An early firing costs less
@@ -390,23 +390,23 @@ impl<H: Handler> Task<H> {
         reason = "the future of an `async fn` would store the task twice"
     )]
     fn into_future(mut self) -> impl Future<Output = ()> + Send {
-        async move { isolation::contain(pin!(self.serve())).await }
+        async move { isolation::run_isolated(pin!(self.serve())).await }
     }
 
     /// Leaves the shard, runs the tunnel if there is one, sends the last output and logs the end.
-    async fn finish(&mut self, mut end: End<H::CloseReason>) {
+    async fn finish(&mut self, mut end: ConnectionEnd<H::CloseReason>) {
         let is_closed_by_entry = closing::is_closed_by_entry(self.handler.state());
         if is_closed_by_entry {
             self.handler.state().interrupt();
         }
-        self.handler.leave();
+        self.handler.leave_shard();
         let state = self.handler.state();
         suspension::await_last_commit(&state.node, &state.connection).await;
 
         if let Some(tunnel) = self.handler.state().tunnel.take() {
-            end = End::Transport(Box::pin(tunnel.run(&mut self.handler)).await);
+            end = ConnectionEnd::Transport(Box::pin(tunnel.run(&mut self.handler)).await);
             self.handler.state().linger().await;
-        } else if is_closed_by_entry || !matches!(end, End::Aborted(_)) {
+        } else if is_closed_by_entry || !matches!(end, ConnectionEnd::Aborted(_)) {
             closing::send_confirms(&mut self.handler).await;
             if !is_closed_by_entry {
                 self.handler.before_linger();
@@ -426,10 +426,13 @@ impl<H: Handler> Task<H> {
 
     /// Runs the connection until it ends. Each round finishes pending work, then awaits one event.
     async fn serve(&mut self) {
-        log::debug("connected", &self.handler.state().connection.fields(&[]));
+        log::debug(
+            "connected",
+            &self.handler.state().connection.log_fields(&[]),
+        );
         let connection = Arc::clone(&self.handler.state().connection);
         // Gathering briefly delays reads, so that many small writes of a client are read together.
-        let mut gathering = gathering::Gathering::new(std::time::Instant::now());
+        let mut gathering = gathering::ReadCoalescer::new(std::time::Instant::now());
         let woken = pin!(connection.wake.notified());
         let timer = pin!(tokio::time::sleep_until(deadline(&mut self.handler)));
         let mut events = Events::new(&connection, woken, timer);
@@ -443,10 +446,10 @@ impl<H: Handler> Task<H> {
             connection.wake.notify_one();
         }
 
-        while self.handler.state().end.is_none() {
+        while self.handler.state().end_reason.is_none() {
             if should_gather {
                 should_gather = false;
-                Box::pin(gathering::wait(connection.writer())).await;
+                Box::pin(gathering::wait_for_more_input(connection.writer())).await;
             }
             if should_yield {
                 should_yield = false;
@@ -457,7 +460,7 @@ impl<H: Handler> Task<H> {
             // Rare waits are boxed, so that their state does not enlarge an idle task.
             if self.handler.wants_authentication() {
                 Box::pin(self.handler.authenticate()).await;
-                self.handler.state().end_admission();
+                self.handler.state().release_admission();
                 continue;
             }
             if closing.is_some() && self.close_if_due(&mut closing) {
@@ -474,7 +477,10 @@ impl<H: Handler> Task<H> {
                 should_yield = true;
                 continue;
             }
-            if has_move_request && closing.is_none() && suspension::can_answer(&mut self.handler) {
+            if has_move_request
+                && closing.is_none()
+                && suspension::can_answer_move_request(&mut self.handler)
+            {
                 has_move_request = false;
                 events.unregister();
                 Box::pin(suspension::answer_move_request(&mut self.handler)).await;
@@ -485,22 +491,22 @@ impl<H: Handler> Task<H> {
             self.update_paused(&mut events);
             self.arm_timer(&mut events, closing.is_some());
             // A publisher may have to wait for its turn at the journal before it is read again.
-            events.awaits_turn = events
-                .turn
+            events.awaits_quota = events
+                .quota_wait
                 .start_if_needed(&self.handler.state().node, &connection);
             match poll_fn(|cx| self.poll_event(cx, &mut events)).await {
-                Event::Turn => {}
-                Event::Review => self.continue_review(),
-                Event::Lookup(outcome) => self.after_lookup(outcome),
+                Event::QuotaAvailable => {}
+                Event::PermissionReview => self.continue_review(),
+                Event::PermissionLookup(outcome) => self.after_lookup(outcome),
                 Event::Read(bytes) => {
                     should_gather = self.handler.state().node.settings.gather_small_writes
                         && gathering.after_read(bytes, std::time::Instant::now);
                 }
                 Event::Writable => {
-                    connection.blocked.store(false, Ordering::Release);
+                    connection.is_write_blocked.store(false, Ordering::Release);
                     self.handler.state().flush();
                 }
-                Event::Woken => {
+                Event::Notified => {
                     self.on_notification(&mut closing);
                     should_yield = true;
                     has_move_request = connection.has_move_request();
@@ -511,7 +517,7 @@ impl<H: Handler> Task<H> {
 
         // A registered waiter would take a notification that the closing steps wait for.
         events.unregister();
-        let end = self.handler.state().end.take();
+        let end = self.handler.state().end_reason.take();
         let Some(finish) = end.map(|end| Box::pin(self.finish(end))) else {
             return;
         };
@@ -539,18 +545,18 @@ impl<H: Handler> Task<H> {
     }
 
     /// Begins or completes a close that another task has requested, then applies other changes.
-    fn on_notification(&mut self, closing: &mut Option<Box<Closing>>) {
+    fn on_notification(&mut self, closing: &mut Option<Box<OrderlyClose>>) {
         if closing.is_none() && !self.handler.awaits_close_reply() {
-            *closing = Closing::begin(self.handler.state());
+            *closing = OrderlyClose::begin(self.handler.state());
             if closing.is_some() {
-                self.handler.lift_rate_limits();
+                self.handler.disable_rate_limits();
             }
         }
         // The close comes first, so that the client is told its cause and not a consequence of it.
-        if self.handler.state().end.is_none() {
+        if self.handler.state().end_reason.is_none() {
             self.close_if_due(closing);
         }
-        if self.handler.state().end.is_none() {
+        if self.handler.state().end_reason.is_none() {
             self.on_wake(closing.is_some());
         }
     }
@@ -560,13 +566,13 @@ impl<H: Handler> Task<H> {
         if let Some(cache) = self.handler.permission_cache()
             && cache.poll_review(cx).is_ready()
         {
-            return Poll::Ready(Event::Review);
+            return Poll::Ready(Event::PermissionReview);
         }
         if awaits_backend(&mut self.handler)
             && let Some(cache) = self.handler.permission_cache()
-            && let Poll::Ready(outcome) = cache.poll_unknown(cx)
+            && let Poll::Ready(outcome) = cache.poll_missing_answers(cx)
         {
-            return Poll::Ready(Event::Lookup(outcome));
+            return Poll::Ready(Event::PermissionLookup(outcome));
         }
         events.poll(cx, |cx| self.poll_read(cx))
     }
@@ -574,8 +580,8 @@ impl<H: Handler> Task<H> {
     /// Applies the backend's answers to a check of changed permissions.
     fn continue_review(&mut self) {
         apply_pending_changes(&mut self.handler);
-        if self.handler.state().end.is_none() {
-            self.handler.on_permissions_known();
+        if self.handler.state().end_reason.is_none() {
+            self.handler.on_permission_results();
         }
     }
 
@@ -583,12 +589,12 @@ impl<H: Handler> Task<H> {
     /// input can be neither executed nor denied.
     fn after_lookup(&mut self, outcome: Result<(), LoginRefused>) {
         let connection = &self.handler.state().connection;
-        if connection.broken.load(Ordering::Acquire) {
+        if connection.has_write_failed.load(Ordering::Acquire) {
             // `on_wake` ignores a failed write while a lookup is pending, so it must run again now.
             connection.wake.notify_one();
         }
         match outcome {
-            Ok(()) => self.handler.on_permissions_known(),
+            Ok(()) => self.handler.on_permission_results(),
             Err(reason) => {
                 self.handler.state().interrupt();
                 apply_refusals(&mut self.handler);
@@ -599,13 +605,13 @@ impl<H: Handler> Task<H> {
     }
 
     /// Completes a close that no longer waits for input. Returns whether it did.
-    fn close_if_due(&mut self, closing: &mut Option<Box<Closing>>) -> bool {
-        let Some(due) = closing.take_if(|closing| closing.is_due(&mut self.handler)) else {
+    fn close_if_due(&mut self, closing: &mut Option<Box<OrderlyClose>>) -> bool {
+        let Some(due) = closing.take_if(|closing| closing.can_complete(&mut self.handler)) else {
             return false;
         };
         due.complete(&mut self.handler);
         let state = self.handler.state();
-        if state.connection.broken.load(Ordering::Acquire) && state.end.is_none() {
+        if state.connection.has_write_failed.load(Ordering::Acquire) && state.end_reason.is_none() {
             state.abort(WRITE_FAILED);
         }
         true
@@ -613,7 +619,7 @@ impl<H: Handler> Task<H> {
 
     /// Reads and processes input. Returns how many bytes.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
-        state::with_buffer(|buffer| {
+        state::with_read_buffer(|buffer| {
             Poll::Ready(match ready!(self.handler.state().poll_read(cx, buffer)) {
                 Ok(bytes) => {
                     receive(&mut self.handler, bytes);
@@ -630,11 +636,17 @@ impl<H: Handler> Task<H> {
     /// Applies the changes that other tasks have made to the connection, and flushes its output.
     fn on_wake(&mut self, is_closing: bool) {
         let handler = &mut self.handler;
-        if handler.state().is_entry_lost() {
+        if handler.state().is_entry_node_lost() {
             return lose_socket(handler.state(), "the client's node is unreachable");
         }
         let keeps_reading = H::READS_AFTER_WRITE_ERROR || is_closing || awaits_backend(handler);
-        if !keeps_reading && handler.state().connection.broken.load(Ordering::Acquire) {
+        if !keeps_reading
+            && handler
+                .state()
+                .connection
+                .has_write_failed
+                .load(Ordering::Acquire)
+        {
             return lose_socket(handler.state(), WRITE_FAILED);
         }
         apply_refusals(handler);
@@ -647,7 +659,7 @@ impl<H: Handler> Task<H> {
 impl<H: Handler> Drop for Task<H> {
     /// Also runs after a panic and when the runtime shuts down.
     fn drop(&mut self) {
-        self.handler.leave();
+        self.handler.leave_shard();
         let ConnectionState {
             node, connection, ..
         } = self.handler.state();

@@ -13,7 +13,7 @@ mod ticket;
 
 use std::net::SocketAddr;
 
-use menzil_base::tls::{Certificate, Details};
+use menzil_base::tls::{Certificate, TlsDetails};
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_node::driver::connection::TunnelOrigin;
@@ -35,7 +35,7 @@ pub(crate) struct Handover {
     pub(crate) listener: String,
     pub(crate) peer: SocketAddr,
     /// The entry node, with the local address and the TLS details of the client's socket.
-    pub(crate) entry: TunnelOrigin,
+    pub(crate) entry_node: TunnelOrigin,
     /// Everything that the client has sent after its PROXY header and TLS handshake.
     pub(crate) input: Vec<u8>,
 }
@@ -51,11 +51,11 @@ impl Handover {
         let mut out = Vec::new();
         out.put_short_string(self.vhost.as_bytes());
         let peer = self.peer.to_string();
-        let local = self.entry.local.to_string();
+        let local = self.entry_node.local_address.to_string();
         put_texts([&self.listener, &peer, &local], &mut out);
         out.put_long_string(&self.input);
-        out.put_u8(self.entry.tls.is_some().into());
-        if let Some(tls) = &self.entry.tls {
+        out.put_u8(self.entry_node.tls.is_some().into());
+        if let Some(tls) = &self.entry_node.tls {
             put_tls(tls, &mut out);
         }
         out
@@ -79,17 +79,17 @@ impl Handover {
             vhost,
             listener,
             peer,
-            entry,
+            entry_node: entry,
             input,
         })
     }
 }
 
-fn put_tls(tls: &Details, out: &mut Vec<u8>) {
+fn put_tls(tls: &TlsDetails, out: &mut Vec<u8>) {
     put_texts([&tls.key_exchange, &tls.cipher, &tls.hash], out);
     out.put_short_string(tls.protocol.as_bytes());
-    out.put_u8(tls.peer.is_some().into());
-    if let Some(certificate) = &tls.peer {
+    out.put_u8(tls.peer_certificate.is_some().into());
+    if let Some(certificate) = &tls.peer_certificate {
         put_texts([&certificate.subject, &certificate.issuer], out);
         out.put_u64(certificate.not_before);
         out.put_u64(certificate.not_after);
@@ -104,8 +104,8 @@ fn put_tls(tls: &Details, out: &mut Vec<u8>) {
     }
 }
 
-fn read_tls(reader: &mut Reader<'_>) -> Option<Details> {
-    Some(Details {
+fn read_tls(reader: &mut Reader<'_>) -> Option<TlsDetails> {
+    Some(TlsDetails {
         key_exchange: read_text(reader)?,
         cipher: read_text(reader)?,
         hash: read_text(reader)?,
@@ -113,7 +113,7 @@ fn read_tls(reader: &mut Reader<'_>) -> Option<Details> {
             b"tlsv1.2" => "tlsv1.2",
             _ => "tlsv1.3",
         },
-        peer: match reader.u8().ok()? {
+        peer_certificate: match reader.u8().ok()? {
             0 => None,
             _ => Some(read_certificate(reader)?),
         },

@@ -32,7 +32,7 @@ use menzil_base::config::{Listener, Protocol};
 use menzil_node::auth::sessions::TopicRules;
 use menzil_node::driver::Node;
 
-pub use connection::Arrival;
+pub use connection::ResumingClient;
 pub use service::{Incoming, Service};
 pub use tunnels::serve_tunnels;
 

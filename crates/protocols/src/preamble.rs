@@ -28,7 +28,7 @@ pub struct Preamble {
 impl Preamble {
     /// Creates the preamble of a listener. Returns `None` if the listener uses neither PROXY nor
     /// TLS.
-    pub fn of(settings: &Settings, listener: &Listener) -> Option<Self> {
+    pub fn for_listener(settings: &Settings, listener: &Listener) -> Option<Self> {
         let has_proxy = settings.proxy_listeners.contains(&listener.name);
         let has_tls = listener.is_tls;
         if !has_proxy && !has_tls {
@@ -46,7 +46,7 @@ impl Preamble {
     /// Reads the PROXY header and performs the TLS handshake, within a time limit. Returns the
     /// stream and the client's address, or `None` if the peer has left or is rejected. A rejection
     /// is logged.
-    pub async fn pass(
+    pub async fn accept(
         &self,
         node: &Node,
         socket: TcpStream,
@@ -63,7 +63,7 @@ impl Preamble {
             Ok(Err(reason)) => reason,
             Err(_) => "handshake timed out".to_owned(),
         };
-        if self.log_limiter.take(node.clock.uptime_ms()) {
+        if self.log_limiter.try_acquire(node.clock.uptime_ms()) {
             log::info(
                 "connection rejected",
                 &[

@@ -26,15 +26,15 @@ use menzil_core::resume::{ClientId, Progress};
 use menzil_model::ConnectionId;
 use menzil_node::auth::sessions::cleared_passwords;
 use menzil_node::auth::voucher;
-use menzil_node::cluster::moves::{MovedClient, Promotion, on_promotion};
-use menzil_node::cluster::state::{Cluster, Unavailable};
+use menzil_node::cluster::moves::{MovedClient, Promotion, set_promotion_hook};
+use menzil_node::cluster::state::{Cluster, UnavailableReason};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::time::timeout;
 
 use self::former_leaders::FormerLeaders;
-use crate::connection::{Arrival, Offered, Origin, Start, StartBarrier};
+use crate::connection::{OfferedClient, PendingStart, ResumeSource, ResumingClient, StartBarrier};
 use crate::handover::{MovedConnection, Ticket};
 use crate::service::Services;
 
@@ -59,15 +59,15 @@ struct Takeover {
 /// Takes over the clients of each virtual host that this node leads, now or later.
 pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, services: Arc<Services>) {
     let former_leaders = FormerLeaders::watch(cluster);
-    on_promotion(node, move |node, promotion| {
+    set_promotion_hook(node, move |node, promotion| {
         let Promotion {
             shard,
             term,
-            moved,
-            pending,
+            moved_clients: moved,
+            pending_clients: pending,
         } = promotion;
         let Some(cluster) = &node.cluster else { return };
-        let lost_leader = former_leaders.take_lost(cluster, &shard);
+        let lost_leader = former_leaders.take_unreachable(cluster, &shard);
         let takeover = Arc::new(Takeover {
             node: Arc::clone(node),
             services: Arc::clone(&services),
@@ -116,10 +116,10 @@ impl Takeover {
     ) -> Option<()> {
         let cluster = self.node.cluster.as_ref()?;
         let check_alive = || {
-            if cluster.view().alive.contains(&client.node) {
+            if cluster.view().live_nodes.contains(&client.node) {
                 Ok(())
             } else {
-                Err(Unavailable::CatchingUp)
+                Err(UnavailableReason::CatchingUp)
             }
         };
         if check_alive().is_err() {
@@ -130,26 +130,27 @@ impl Takeover {
 
         let substream = cluster.trunks.open(client.node).await.ok()?;
         let offered = self.offer(client, Some(progress), substream);
-        let Ok(Some(answer)) = timeout(ANSWER_TIMEOUT, offered.substream.control()).await else {
+        let Ok(Some(answer)) = timeout(ANSWER_TIMEOUT, offered.substream.recv_control()).await
+        else {
             return None;
         };
         let TunnelMessage::Resume { ticket, state } = TunnelMessage::decode(&answer)? else {
             return None;
         };
 
-        let start = Start {
+        let start = PendingStart {
             offered: offered.clone(),
             barrier,
             ticket: Some(ticket.clone()),
             input: Vec::new(),
-            closing: None,
+            close_reason: None,
         };
         let accepted_before = self
             .node
             .connections_accepted
             .fetch_add(1, Ordering::Relaxed);
         let id = ConnectionId(accepted_before + 1);
-        if let Err(reason) = self.restore(id, &ticket, Origin::Crash(state), start) {
+        if let Err(reason) = self.restore(id, &ticket, ResumeSource::Crash(state), start) {
             offered.refuse(&self.node, &reason);
         }
         Some(())
@@ -186,30 +187,35 @@ impl Takeover {
     fn restore_moved(
         &self,
         client: &MovedClient,
-        offered: Offered,
+        offered: OfferedClient,
         barrier: StartBarrier,
     ) -> Result<(), String> {
         let moved = MovedConnection::decode(&client.state).ok_or(UNREADABLE)?;
-        let start = Start {
+        let start = PendingStart {
             offered,
             barrier,
             ticket: None,
             input: moved.input,
-            closing: moved.closing,
+            close_reason: moved.close_reason,
         };
-        let origin = Origin::Move(moved.state);
+        let origin = ResumeSource::Move(moved.state);
         self.restore(client.connection, &moved.ticket, origin, start)
     }
 
     /// Sends the entry node the offer to take over a client.
-    fn offer(&self, client: ClientId, progress: Option<Progress>, substream: Substream) -> Offered {
+    fn offer(
+        &self,
+        client: ClientId,
+        progress: Option<Progress>,
+        substream: Substream,
+    ) -> OfferedClient {
         let offer = TunnelMessage::Offer {
             client,
             term: self.term,
             progress,
         };
         substream.send_control(&offer.encode());
-        Offered {
+        OfferedClient {
             shard: Arc::clone(&self.shard),
             client,
             substream,
@@ -222,8 +228,8 @@ impl Takeover {
         &self,
         id: ConnectionId,
         ticket: &[u8],
-        origin: Origin,
-        start: Start,
+        origin: ResumeSource,
+        start: PendingStart,
     ) -> Result<(), String> {
         let ticket = Ticket::decode(ticket).ok_or(UNREADABLE)?;
         if ticket.client != start.offered.client || ticket.handover.vhost != self.shard.name {
@@ -244,7 +250,7 @@ impl Takeover {
         let identity = voucher::redeem(&self.node, &ticket.voucher, ticket.address, protocol)
             .map_err(|error| error.to_string())?;
         cleared_passwords::before_resume(&self.node, &self.shard, id, &identity);
-        Arc::clone(service).restore(Arrival {
+        Arc::clone(service).restore(ResumingClient {
             node: Arc::clone(&self.node),
             id,
             identity,
@@ -260,7 +266,7 @@ impl Takeover {
 
 /// Waits for a trunk to the node. This blocks the thread if the node is reachable and has none yet.
 fn await_trunk(cluster: &Cluster, node: u64) {
-    if cluster.view().alive.contains(&node) && cluster.trunks.try_open(node).is_none() {
+    if cluster.view().live_nodes.contains(&node) && cluster.trunks.try_open(node).is_none() {
         let trunks = Arc::clone(&cluster.trunks);
         cluster.block_on(async move { timeout(TRUNK_TIMEOUT, trunks.open(node)).await.is_ok() });
     }

@@ -9,7 +9,7 @@ use menzil_base::config::Settings;
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Escaped, Name};
 use menzil_node::auth::access::{Identity, PermissionCheck};
-use menzil_node::auth::login::{login, login_certified, login_proved};
+use menzil_node::auth::login::{login, login_preauthenticated, login_with_certificate};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
 
@@ -61,7 +61,7 @@ impl Response {
             Err(refused) => {
                 let escaped_user = Escaped(&user);
                 let reason = refused.advice();
-                let fields = connection.fields(&[("user", &escaped_user), ("why", &reason)]);
+                let fields = connection.log_fields(&[("user", &escaped_user), ("why", &reason)]);
                 node.logins.log_refusal(node.clock.uptime_ms(), &fields);
                 Some(Err(refused))
             }
@@ -95,12 +95,13 @@ impl Response {
             }
             Mechanism::Anonymous => {
                 // The configured anonymous user needs no password.
-                return login_proved(node, user, from, protocol).await;
+                return login_preauthenticated(node, user, from, protocol).await;
             }
             Mechanism::External => {
                 let certificate = connection.certificate().ok_or(LoginRefused::Credentials)?;
                 // There is no MQTT session, and the certificate must name a known user.
-                return login_certified(node, certificate, from, protocol, None, false).await;
+                return login_with_certificate(node, certificate, from, protocol, None, false)
+                    .await;
             }
         };
         let attempt = Attempt {
@@ -115,13 +116,13 @@ impl Response {
         if let Some(previous) = connection.identity()
             && previous.name != identity.name
         {
-            return Err(OTHER_USER);
+            return Err(USER_MISMATCH);
         }
         if let Some(shard) = connection.shard() {
             let check = PermissionCheck::virtual_host(shard.name.as_bytes());
             // The answer is `None` if the authorization backend is unavailable.
             let has_access = identity
-                .may(&node.users, check)
+                .is_permitted(&node.users, check)
                 .await
                 .ok_or(LoginRefused::Unreachable)?;
             if !has_access {
@@ -135,7 +136,7 @@ impl Response {
 }
 
 /// The mechanisms in `amqp_mechanisms` that the client can use.
-pub(crate) fn offered(settings: &Settings, has_certificate: bool) -> Vec<Mechanism> {
+pub(crate) fn offered_mechanisms(settings: &Settings, has_certificate: bool) -> Vec<Mechanism> {
     settings
         .amqp_mechanisms
         .iter()
@@ -157,12 +158,12 @@ pub(crate) fn session_config(
 ) -> Arc<SessionConfig> {
     let mut config = Arc::clone(common);
     if connection.certificate().is_some() {
-        Arc::make_mut(&mut config).mechanisms = offered(&node.settings, true);
+        Arc::make_mut(&mut config).mechanisms = offered_mechanisms(&node.settings, true);
     }
     config
 }
 
-pub(crate) const OTHER_USER: LoginRefused =
+pub(crate) const USER_MISMATCH: LoginRefused =
     LoginRefused::Unproved("the new secret belongs to a different user");
 
 const GUEST: &str = "guest";

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_base::config::{Protocol, Settings, pairs};
+use menzil_base::config::{Protocol, Settings, name_value_pairs};
 use menzil_base::log;
 use menzil_base::transport::Stream;
 use menzil_model::ConnectionId;
@@ -13,7 +13,7 @@ use menzil_node::driver::Node;
 use menzil_node::driver::connection::{ConnectionHandle, TunnelOrigin};
 use menzil_node::driver::outbound::Outbound;
 
-use crate::connection::{Arrival, ConnectionState};
+use crate::connection::{ConnectionState, ResumingClient};
 
 /// Each listener's name and service.
 pub(crate) type Services = Vec<(String, Arc<dyn Service>)>;
@@ -25,7 +25,7 @@ pub trait Service: Send + Sync {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]);
 
     /// Continues a connection of the previous leader. An error is the reason for the client.
-    fn restore(self: Arc<Self>, _arrival: Arrival) -> Result<(), String> {
+    fn restore(self: Arc<Self>, _arrival: ResumingClient) -> Result<(), String> {
         Err("the new leader's listener has another protocol".to_owned())
     }
 
@@ -41,7 +41,7 @@ pub struct Incoming<'a> {
     /// The listener's name.
     pub listener: &'a str,
     /// The node that the client is connected to, if that node forwards the client to this one.
-    pub entry: Option<Box<TunnelOrigin>>,
+    pub entry_node: Option<Box<TunnelOrigin>>,
 }
 
 impl Incoming<'_> {
@@ -59,7 +59,7 @@ impl Incoming<'_> {
             stream,
             peer,
             listener,
-            entry,
+            entry_node: entry,
         } = self;
         let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
         if let Some(limit) = limit_reached.or_else(|| reached_limit_of(node, protocol)) {
@@ -97,7 +97,7 @@ fn reached_limit_of(node: &Node, protocol: Protocol) -> Option<usize> {
     }
 
     // The setting names protocols as the statistics do.
-    let mut limits = pairs(&node.settings.protocol_connections_max);
+    let mut limits = name_value_pairs(&node.settings.protocol_connections_max);
     let (_, limit_text) = limits.find(|(name, _)| Some(*name) == protocol.names().stats)?;
     let limit = limit_text.parse().ok()?;
     let connections = node.connections.lock();
@@ -108,7 +108,9 @@ fn reached_limit_of(node: &Node, protocol: Protocol) -> Option<usize> {
     // A tunnel from this same node is skipped, because its client's socket already counts.
     let count = connections
         .values()
-        .filter(|connection| connection.protocol == protocol && !node.is_own_tunnel(connection))
+        .filter(|connection| {
+            connection.protocol == protocol && !node.is_loopback_tunnel(connection)
+        })
         .count();
     (count >= limit).then_some(limit)
 }

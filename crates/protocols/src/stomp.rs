@@ -30,7 +30,7 @@ impl Service {
         let settings = &listener.settings;
         let is_websocket = listener.protocol == Protocol::StompWs;
         let config = Config {
-            topic_exchange: Name::cut(settings.stomp_exchange.as_bytes()),
+            topic_exchange: Name::truncated_from(settings.stomp_exchange.as_bytes()),
             connects_implicitly: settings.stomp_implicit_connect && !is_websocket,
             nack_requeues: settings.stomp_nack_requeue,
             initial_frame_bytes_max: settings.stomp_initial_frame_max.as_usize(),

@@ -11,7 +11,7 @@ use menzil_base::transport::Stream;
 use menzil_node::startup::Startup;
 use tokio::net::TcpListener;
 
-use crate::connection::isolation::planted::{IN_READ, IN_SESSION, Planted};
+use crate::connection::isolation::planted::{IN_READ, IN_SESSION, PlantedPanics};
 use crate::{Incoming, service_for};
 
 // AMQP 0-9-1 methods, each as its class ID and method ID.
@@ -85,7 +85,7 @@ impl Client {
     }
 
     /// Sends the bytes into a planted panic, and waits until the server closes the socket.
-    fn panics(mut self, planted: &Planted, request: &[u8]) {
+    fn panics(mut self, planted: &PlantedPanics, request: &[u8]) {
         planted.lock().push(self.stream.local_addr().unwrap());
         self.stream.write_all(request).unwrap();
         if let Err(error) = self.stream.read_to_end(&mut Vec::new()) {
@@ -133,7 +133,7 @@ fn a_panic_on_one_connection_ends_only_that_connection() {
                 stream: Stream::Plain(socket),
                 peer,
                 listener: "",
-                entry: None,
+                entry_node: None,
             };
             Arc::clone(service).accept(incoming, &mut []);
         }

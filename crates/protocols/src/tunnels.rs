@@ -14,7 +14,7 @@ use menzil_base::config::LoginField;
 use menzil_base::transport::Stream;
 use menzil_base::trunk::Substream;
 use menzil_core::resume::ClientId;
-use menzil_node::cluster::state::{Cluster, Offer, Unavailable};
+use menzil_node::cluster::state::{Cluster, Offer, UnavailableReason};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::Resumption;
@@ -76,7 +76,7 @@ async fn dispatch(
     from: u64,
     substream: Substream,
 ) -> Option<()> {
-    let first = TunnelMessage::decode(&substream.control().await?)?;
+    let first = TunnelMessage::decode(&substream.recv_control().await?)?;
     if let TunnelMessage::Offer {
         client,
         term,
@@ -98,7 +98,8 @@ async fn dispatch(
     };
     let mut client = Handover::decode(from, &handover)?;
     // Only a client that can continue on a later leader has a number.
-    client.entry.resumption = number.map(|number| Resumption::new(ClientId { node: from, number }));
+    client.entry_node.resumption =
+        number.map(|number| Resumption::new(ClientId { node: from, number }));
     match choose_service(node, node.cluster.as_ref()?, services, &client).await {
         Ok(service) => {
             substream.send_control(&TunnelMessage::Accepted.encode());
@@ -145,7 +146,7 @@ fn start(node: &Arc<Node>, service: Arc<dyn Service>, mut client: Handover, stre
         stream,
         peer: client.peer,
         listener: &client.listener,
-        entry: Some(Box::new(client.entry)),
+        entry_node: Some(Box::new(client.entry_node)),
     };
     service.accept(incoming, &mut client.input);
 }
@@ -165,16 +166,16 @@ async fn choose_service(
         .ok_or_else(|| format!("it has no listener named {listener}"))?;
     // Also wait until the entry node counts as reachable, or the connection would end at once.
     let find = || {
-        let is_entry_alive = cluster.view().alive.contains(&client.entry.node);
+        let is_entry_alive = cluster.view().live_nodes.contains(&client.entry_node.node);
         let leader = cluster.leader_of(client.vhost.as_bytes())?;
         if is_entry_alive {
             Ok(leader)
         } else {
-            Err(Unavailable::CatchingUp)
+            Err(UnavailableReason::CatchingUp)
         }
     };
     let leader = cluster.wait_for(PROMOTION_TIMEOUT, find).await;
-    if leader != Ok(cluster.me()) {
+    if leader != Ok(cluster.local_id()) {
         Err("it is not ready".to_owned())
     } else if node.maintenance.closes_connections() || *node.stopping.borrow() {
         Err("it is stopping or in maintenance mode".to_owned())

@@ -109,7 +109,7 @@ impl<'a> Command<'a> {
                 | b"reset" | b"echo" | b"select" | b"multi" | b"exec" | b"discard",
                 _,
             ) => {
-                let name = shown(&lowercase);
+                let name = escape_for_display(&lowercase);
                 return Err(format!(
                     "ERR wrong number of arguments for '{name}' command"
                 ));
@@ -118,13 +118,13 @@ impl<'a> Command<'a> {
                 return Err(format!(
                     "ERR unsupported command '{}': the supported pub/sub commands are PUBLISH, \
                      (P)SUBSCRIBE, (P)UNSUBSCRIBE and PUBSUB NUMSUB",
-                    shown(name)
+                    escape_for_display(name)
                 ));
             }
             _ => {
                 return Err(format!(
                     "ERR unknown command '{}': {PUB_SUB_ONLY}",
-                    shown(name)
+                    escape_for_display(name)
                 ));
             }
         })
@@ -174,7 +174,7 @@ impl<'a> Command<'a> {
         Some(format!(
             "ERR Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET \
              are allowed in this context",
-            shown(&lowercase(name))
+            escape_for_display(&lowercase(name))
         ))
     }
 
@@ -199,7 +199,7 @@ impl<'a> Command<'a> {
                     rest
                 }
                 _ => {
-                    let option = shown(option);
+                    let option = escape_for_display(option);
                     return Err(format!("ERR Syntax error in HELLO option '{option}'"));
                 }
             };
@@ -219,14 +219,14 @@ impl<'a> Command<'a> {
             (b"setinfo", [_, _]) => Ok(Self::Constant(Reply::OK)),
             _ => Err(format!(
                 "ERR unknown subcommand or wrong number of arguments for '{}': {PUB_SUB_ONLY}",
-                shown(subcommand)
+                escape_for_display(subcommand)
             )),
         }
     }
 }
 
 /// Formats a client's text for an error or a log line: shortened, and without line breaks.
-pub fn shown(text: &[u8]) -> Escaped<'_> {
+pub fn escape_for_display(text: &[u8]) -> Escaped<'_> {
     Escaped(shortened(text))
 }
 

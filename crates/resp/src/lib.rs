@@ -11,9 +11,13 @@ mod request;
 mod subscriptions;
 mod transaction;
 
-pub use command::{Command, Credentials, shown};
+pub use command::{Command, Credentials, escape_for_display};
 pub use outbound::Outbound;
 pub use reply::{Reply, Version};
 pub use request::{Argument, FrameError, Framer, Request};
 pub use subscriptions::{Kind, Subscription, Subscriptions};
 pub use transaction::{Queued, Transaction};
+
+// The former name of a released item.
+#[doc(hidden)]
+pub use escape_for_display as shown;

@@ -16,11 +16,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::{
-    Body, Copy, CopyContent, Effect, Glob, Outbox, OwnedCopy, SendBuffer, SessionOutput,
-    TopicRights, Verdict,
+    Body, CopyContent, Effect, Glob, Outbox, OwnedTopicDelivery, SendBuffer, SessionOutput,
+    TopicDelivery, TopicRights, Verdict,
 };
 use menzil_model::ConnectionId;
-use menzil_model::mqtt::channel_of_topic;
+use menzil_model::mqtt::topic_to_channel;
 
 use crate::reply::{Reply, Version, begin_message};
 use crate::request::Argument;
@@ -53,7 +53,7 @@ pub struct Outbound {
 #[derive(Debug)]
 enum Waiting {
     Reply(Vec<u8>),
-    Message(OwnedCopy, Recipient),
+    Message(OwnedTopicDelivery, Recipient),
 }
 
 /// The protocol version and the subscriptions at the time that a message arrived. They may change
@@ -94,7 +94,7 @@ impl Outbound {
         self.subscriptions.insert(subscription);
         match subscription {
             Subscription::Channel(topic) => {
-                self.confirm(b"subscribe", Reply::Bulk(&channel_of_topic(topic)));
+                self.confirm(b"subscribe", Reply::Bulk(&topic_to_channel(topic)));
             }
             Subscription::Pattern(glob) => self.confirm(b"psubscribe", Reply::Bulk(glob.text())),
         }
@@ -158,7 +158,7 @@ impl Outbound {
     }
 
     /// Sends or buffers a message of the session. Such messages have QoS 0.
-    pub fn deliver_copy(&mut self, copy: &Copy<'_>) {
+    pub fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
         let topic = copy.notes().topic;
         if self.is_closed
             || self
@@ -276,8 +276,8 @@ impl Outbound {
     }
 
     /// Writes one `message` for the channel, and one `pmessage` for each matching pattern.
-    fn write_message(&mut self, copy: &Copy<'_>, recipient: &Recipient) {
-        let channel = channel_of_topic(copy.notes().topic);
+    fn write_message(&mut self, copy: &TopicDelivery<'_>, recipient: &Recipient) {
+        let channel = topic_to_channel(copy.notes().topic);
         let start = self.outbox.end();
         // The payload is copied only if a subscription matches, and at most once.
         let mut payload = None;
@@ -317,7 +317,7 @@ impl Outbound {
     }
 }
 
-fn payload_of(copy: &Copy<'_>) -> Vec<Bytes> {
+fn payload_of(copy: &TopicDelivery<'_>) -> Vec<Bytes> {
     match copy.content {
         CopyContent::Stored(message) => message.body_parts().collect(),
         CopyContent::Passing { publish, .. } => match publish.payload {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::Glob;
-use menzil_model::mqtt::{channel_of_topic, topic_of_channel};
+use menzil_model::mqtt::{channel_to_topic, topic_to_channel};
 
 /// What a subscription names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl Subscriptions {
     /// Whether the connection is subscribed to the channel or pattern.
     pub fn contains(&self, kind: Kind, name: &[u8]) -> bool {
         match kind {
-            Kind::Channel => self.channels.contains(&*topic_of_channel(name)),
+            Kind::Channel => self.channels.contains(&*channel_to_topic(name)),
             Kind::Pattern => self.patterns.iter().any(|glob| glob.text() == name),
         }
     }
@@ -75,7 +75,7 @@ impl Subscriptions {
             Kind::Channel => self
                 .channels
                 .iter()
-                .map(|topic| channel_of_topic(topic).into_owned().into())
+                .map(|topic| topic_to_channel(topic).into_owned().into())
                 .collect(),
             Kind::Pattern => self
                 .patterns
@@ -100,7 +100,7 @@ impl Subscriptions {
     /// Removes a subscription. Returns its topic filter if no other subscription needs the filter.
     pub(crate) fn remove(&mut self, kind: Kind, name: &[u8]) -> Option<Bytes> {
         let filter = match kind {
-            Kind::Channel => self.channels.take(&*topic_of_channel(name))?,
+            Kind::Channel => self.channels.take(&*channel_to_topic(name))?,
             Kind::Pattern => {
                 let glob = self.patterns.iter().find(|glob| glob.text() == name)?;
                 let filter = glob.filter().clone();

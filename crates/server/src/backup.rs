@@ -8,7 +8,9 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use menzil_backup::{Archive, Note, Progress, Restore, Until, needs_restore, time_text};
+use menzil_backup::{
+    Archive, Progress, Restore, RestoreMessage, Until, format_time, needs_restore,
+};
 use menzil_base::config::Settings;
 use menzil_base::log;
 
@@ -82,11 +84,13 @@ pub(crate) fn restore_if_empty(
     let restore = Restore {
         archive: &archive.with_retries(),
         until: Until::End,
-        is_partial: false,
+        allows_partial: false,
         progress: &Progress::default(),
-        note: &|note| match note {
-            Note::Warning(warning) => log::warn("restore_if_empty", &[("warning", &warning)]),
-            Note::Progress(text) => log::info("restore_if_empty", &[("progress", &text)]),
+        on_message: &|note| match note {
+            RestoreMessage::Warning(warning) => {
+                log::warn("restore_if_empty", &[("warning", &warning)])
+            }
+            RestoreMessage::Progress(text) => log::info("restore_if_empty", &[("progress", &text)]),
         },
     };
     let failed = |reason: &dyn Display| restore_error(settings, archive, reason);
@@ -98,7 +102,7 @@ pub(crate) fn restore_if_empty(
         );
         return Ok(true);
     };
-    if selection.is_member() {
+    if selection.is_cluster() {
         return Err(failed(&"the newest backup is of a cluster"));
     }
 
@@ -111,7 +115,7 @@ pub(crate) fn restore_if_empty(
     }
     log::info(
         "data directory restored",
-        &[("until", &time_text(restored.time_ms))],
+        &[("until", &format_time(restored.time_ms))],
     );
     Ok(false)
 }

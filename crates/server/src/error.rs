@@ -4,7 +4,7 @@ use std::fmt;
 
 /// The content of a `StartError`.
 #[derive(Debug)]
-pub(crate) enum NotStarted {
+pub(crate) enum StartErrorKind {
     /// A signal has stopped a standby.
     StoppedAsStandby,
     /// A signal has stopped a node that was joining or forming a cluster.
@@ -13,7 +13,7 @@ pub(crate) enum NotStarted {
     Failed(String),
 }
 
-impl fmt::Display for NotStarted {
+impl fmt::Display for StartErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::StoppedAsStandby => f.write_str("the standby has stopped"),
@@ -25,7 +25,7 @@ impl fmt::Display for NotStarted {
     }
 }
 
-impl From<String> for NotStarted {
+impl From<String> for StartErrorKind {
     fn from(error: String) -> Self {
         Self::Failed(error)
     }

@@ -67,7 +67,7 @@ impl Acceptor {
         let acceptor = Arc::clone(self);
         tokio::spawn(async move {
             if let Some(preamble) = &acceptor.preamble
-                && let Some((stream, client)) = preamble.pass(&acceptor.node, stream, peer).await
+                && let Some((stream, client)) = preamble.accept(&acceptor.node, stream, peer).await
             {
                 acceptor.dispatch(stream, client);
             }
@@ -82,7 +82,7 @@ impl Acceptor {
         };
         // There is no slot if the limit on HTTP connections is reached. A refused connection also
         // counts as accepted.
-        let Some(slot) = http.slot(peer.ip()) else {
+        let Some(slot) = http.reserve_slot(peer.ip()) else {
             self.node
                 .connections_accepted
                 .fetch_add(1, Ordering::Relaxed);
@@ -93,7 +93,7 @@ impl Acceptor {
         };
         let acceptor = Arc::clone(self);
         tokio::spawn(async move {
-            slot.hold(acceptor.serve_http(http, stream, peer, &slot))
+            slot.run_until_evicted(acceptor.serve_http(http, stream, peer, &slot))
                 .await;
         });
     }
@@ -134,7 +134,7 @@ impl Acceptor {
                 stream,
                 peer,
                 listener: &self.name,
-                entry: None,
+                entry_node: None,
             };
             service.accept(incoming, first);
         }

@@ -20,7 +20,7 @@ use crate::listener::Acceptor;
 pub(crate) struct Listeners {
     bound: Vec<BoundListener>,
     /// The rules that restrict MQTT clients' access to topics, if any are configured.
-    rules: Option<Arc<TopicRules>>,
+    topic_rules: Option<Arc<TopicRules>>,
 }
 
 struct BoundListener {
@@ -56,12 +56,15 @@ impl Listeners {
                 Err(reason) => return Err(reason),
             }
         }
-        Ok(Self { bound, rules })
+        Ok(Self {
+            bound,
+            topic_rules: rules,
+        })
     }
 
     /// Returns each listener with its bound addresses, in the order in which the server prints them
     /// when it is ready: `amqp`, then those that accept MQTT, then the rest.
-    pub(crate) fn each(&self) -> impl Iterator<Item = (&Listener, Vec<SocketAddr>)> {
+    pub(crate) fn bound_addresses(&self) -> impl Iterator<Item = (&Listener, Vec<SocketAddr>)> {
         let mut listeners: Vec<_> = self
             .bound
             .iter()
@@ -74,12 +77,12 @@ impl Listeners {
     }
 
     /// The topic rules that were read at startup.
-    pub(crate) fn rules(&self) -> Option<&TopicRules> {
-        self.rules.as_deref()
+    pub(crate) fn topic_rules(&self) -> Option<&TopicRules> {
+        self.topic_rules.as_deref()
     }
 
-    pub(crate) fn shared_rules(&self) -> Option<Arc<TopicRules>> {
-        self.rules.clone()
+    pub(crate) fn shared_topic_rules(&self) -> Option<Arc<TopicRules>> {
+        self.topic_rules.clone()
     }
 
     /// Starts accepting connections, and adds the accepting tasks to `tasks`. Returns the services
@@ -103,17 +106,17 @@ impl Listeners {
             let router = if protocol == Protocol::Metrics {
                 Some(http::Service::new(http::metrics_router(admin)))
             } else if protocol == Protocol::Http {
-                Some(http::Service::of_api(api.clone(), &node.settings))
+                Some(http::Service::for_api(api.clone(), &node.settings))
             } else {
                 None
             };
-            let messaging = service_for(node, &listener, self.rules.clone());
+            let messaging = service_for(node, &listener, self.topic_rules.clone());
             if router.is_none() && messaging.is_none() {
                 continue;
             }
 
             for address in addresses(&sockets) {
-                node.listening.lock().push(Endpoint {
+                node.endpoints.lock().push(Endpoint {
                     protocol,
                     is_tls,
                     address,
@@ -128,7 +131,7 @@ impl Listeners {
             let acceptor = Arc::new(Acceptor {
                 node: Arc::clone(node),
                 name: listener.name.clone(),
-                preamble: Preamble::of(&node.settings, &listener),
+                preamble: Preamble::for_listener(&node.settings, &listener),
                 http: router,
                 messaging: messaging.clone(),
             });

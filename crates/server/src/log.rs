@@ -13,7 +13,7 @@ use menzil_base::otlp;
 pub fn init(settings: &Settings) -> Result<(), String> {
     if !settings.trace_otlp_url.is_empty() {
         #[cfg(feature = "otlp")]
-        otlp::start_spans(settings)?;
+        otlp::start_span_exporter(settings)?;
         #[cfg(not(feature = "otlp"))]
         return Err(lacks_otlp("trace_otlp_url"));
     }
@@ -23,8 +23,8 @@ pub fn init(settings: &Settings) -> Result<(), String> {
     }
     #[cfg(feature = "otlp")]
     {
-        install(settings, Some(otlp::post));
-        otlp::start(settings)
+        install(settings, Some(otlp::export_log_line));
+        otlp::start_log_exporter(settings)
     }
     #[cfg(not(feature = "otlp"))]
     Err(lacks_otlp("log_otlp_url"))

@@ -21,7 +21,7 @@ use menzil_node::startup::{Startup, lock_directory, prepare_first_member};
 use menzil_peers::{Credentials, Peers, Refusal};
 use tokio::runtime::Runtime;
 
-use crate::error::NotStarted;
+use crate::error::StartErrorKind;
 use crate::signals::Signals;
 
 pub(crate) use joining::wait_for_second_voter;
@@ -32,7 +32,7 @@ const USUAL_PORT: &str = "25672";
 /// Turns an empty directory, or a stopped node's, into the first member of a new cluster.
 pub fn init(data_dir: &Path, address: &str) -> Result<(), String> {
     let credentials = Credentials::found(&name_for(address), address)?;
-    check_owner(data_dir)?;
+    check_directory_owner(data_dir)?;
     if !data_dir.exists() {
         // Check the address before the lock creates the directory, so that a refusal leaves nothing
         // behind. For an existing directory, the check follows that of its membership.
@@ -53,7 +53,7 @@ pub fn init(data_dir: &Path, address: &str) -> Result<(), String> {
 }
 
 /// Fails if root runs in another user's directory, because the server could not read the new files.
-pub(crate) fn check_owner(data_dir: &Path) -> Result<(), String> {
+pub(crate) fn check_directory_owner(data_dir: &Path) -> Result<(), String> {
     let owner = data_dir.metadata().map_or(0, |metadata| metadata.uid());
     if owner == 0 || !rustix::process::geteuid().is_root() {
         return Ok(());
@@ -85,14 +85,14 @@ pub(crate) fn connect(
     settings: &Settings,
     runtime: &Runtime,
     signals: &mut Option<Signals>,
-) -> Result<Option<Arc<Peers>>, NotStarted> {
+) -> Result<Option<Arc<Peers>>, StartErrorKind> {
     let data_dir = &settings.data_dir;
     let stored = match Credentials::load(data_dir) {
         Ok(stored) => stored,
         Err(reason) => {
             // If the whole directory is inaccessible, the lock's error gives better advice.
             lock_directory(data_dir)?;
-            return Err(NotStarted::Failed(reason));
+            return Err(StartErrorKind::Failed(reason));
         }
     };
     let credentials = match stored {
@@ -195,7 +195,7 @@ fn found(settings: &Settings, credentials: &Credentials) -> Result<(), String> {
         None => Ok(()),
     })?;
     let prepared = menzil_ingest::backup::finish_restore(&node)
-        .and_then(|()| at_start::import_setting(&node, definitions))
+        .and_then(|()| at_start::import_configured_files(&node, definitions))
         .and_then(|()| {
             prepare_first_member(&node, &credentials.peer()).map_err(|reason| reason.to_string())
         });

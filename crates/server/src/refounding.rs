@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use menzil_base::config::Settings;
 use menzil_base::log;
 use menzil_model::Name;
-use menzil_node::startup::Refounding;
+use menzil_node::startup::ForcedRecovery;
 use menzil_peers::Credentials;
 
 /// The marker file of a forced recovery that is in progress.
@@ -26,7 +26,7 @@ const OBSOLETE: [&str; 2] = ["founding", "refused-as-copy"];
 pub struct Recovery {
     data_dir: PathBuf,
     credentials: Credentials,
-    journal: Refounding,
+    journal: ForcedRecovery,
 }
 
 impl Recovery {
@@ -39,13 +39,13 @@ impl Recovery {
                 data_dir.display()
             )
         })?;
-        crate::member::check_owner(data_dir)?;
+        crate::member::check_directory_owner(data_dir)?;
         let settings = Settings {
             data_dir: data_dir.to_owned(),
             ..Settings::default()
         };
         Ok(Self {
-            journal: Refounding::open(&settings)?,
+            journal: ForcedRecovery::open(&settings)?,
             data_dir: settings.data_dir,
             credentials,
         })
@@ -99,7 +99,7 @@ pub(crate) fn complete(settings: &Settings) -> Result<(), String> {
              cluster with `menzil cluster init --data-dir {dir} --cluster ADDR`"
         )
     })?;
-    let journal = Refounding::open(settings)?;
+    let journal = ForcedRecovery::open(settings)?;
     for name in journal.lost_vhosts() {
         log::warn(
             "the backup has no replica of a virtual host, which starts empty",

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use menzil_admin::definitions::{self, Parsed, at_start};
+use menzil_admin::definitions::{self, ParsedDefinitions, at_start};
 use menzil_admin::http::{self, Admin};
 use menzil_base::clock::{Clock, ManualTime};
 use menzil_base::config::{Anonymous, Protocol, Settings, Sources};
@@ -25,7 +25,7 @@ use menzil_node::tasks::spawn_tasks;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-use crate::error::NotStarted;
+use crate::error::StartErrorKind;
 use crate::listeners::Listeners;
 use crate::reload::reload;
 use crate::signals::Signals;
@@ -33,11 +33,11 @@ use crate::{backup, member, standby};
 
 /// Why a server did not start.
 #[derive(Debug)]
-pub struct StartError(NotStarted);
+pub struct StartError(StartErrorKind);
 
 impl StartError {
     fn failed(message: String) -> Self {
-        Self(NotStarted::Failed(message))
+        Self(StartErrorKind::Failed(message))
     }
 
     /// Whether a signal stopped the server while it was a standby, or waited for the other nodes of
@@ -45,7 +45,7 @@ impl StartError {
     pub fn is_stop(&self) -> bool {
         matches!(
             self.0,
-            NotStarted::StoppedAsStandby | NotStarted::StoppedWhileJoining
+            StartErrorKind::StoppedAsStandby | StartErrorKind::StoppedWhileJoining
         )
     }
 }
@@ -81,7 +81,7 @@ pub struct Server {
     /// The signal handlers, if the start has waited for other nodes or for a promotion.
     signals: Option<Signals>,
     /// The definitions that a member imports once its cluster is available.
-    definitions: Option<Parsed>,
+    definitions: Option<ParsedDefinitions>,
     /// The store of the continuous backup, if `backup_url` is set.
     archive: Option<menzil_backup::Archive>,
     /// Whether `restore_if_empty` found no backup.
@@ -127,7 +127,7 @@ impl Server {
         settings: Settings,
         standing_by: &dyn Fn(Option<SocketAddr>),
         time: Option<&'static ManualTime>,
-    ) -> Result<Self, NotStarted> {
+    ) -> Result<Self, StartErrorKind> {
         let mut startup = Startup::new(settings)?;
         let archive = backup::open(&startup.settings)?;
         let settings = &startup.settings;
@@ -180,7 +180,7 @@ impl Server {
             None
         };
         startup.member = peers.map(|peers| (peers, runtime.handle().clone()));
-        startup.topic_rules = listeners.shared_rules();
+        startup.topic_rules = listeners.shared_topic_rules();
         if let Some(time) = time {
             startup.clock = Clock::manual(time);
         }
@@ -195,7 +195,7 @@ impl Server {
             let store = menzil_ingest::files::open_store(&node)?;
             if node.cluster.is_none() {
                 menzil_ingest::backup::finish_restore(&node)?;
-                at_start::import_setting(&node, definitions)?;
+                at_start::import_configured_files(&node, definitions)?;
             }
             Ok(store)
         };
@@ -203,11 +203,11 @@ impl Server {
             Ok(store) => store,
             Err(error) => {
                 threads.stop(&node);
-                return Err(NotStarted::Failed(error));
+                return Err(StartErrorKind::Failed(error));
             }
         };
 
-        startup::finish(&node, listeners.rules());
+        startup::finish(&node, listeners.topic_rules());
         warn_about_users(&node);
         if let Some(record) = promotion
             && node.is_auditing()
@@ -269,11 +269,11 @@ impl Server {
             if let Some(archive) = archive {
                 admin.backups.monitor.update(|status| {
                     status.started_empty = started_empty;
-                    status.is_new = is_new;
+                    status.is_new_data_dir = is_new;
                 });
                 admin
                     .backups
-                    .upload(&node, &ingest, archive)
+                    .start_continuous(&node, &ingest, archive)
                     .map_err(|error| {
                         StartError::failed(format!("cannot start threads: {error}"))
                     })?;
@@ -283,7 +283,7 @@ impl Server {
             let api = http::router(&admin);
             let path = control_socket.as_ref().map(http::Socket::path);
             if let Some(control_socket) = control_socket {
-                control_socket.link_at(&node.settings.socket_link);
+                control_socket.create_symlink(&node.settings.socket_link);
                 tasks.push(tokio::spawn(
                     control_socket.serve(Arc::clone(&node), api.clone()),
                 ));
@@ -330,7 +330,7 @@ impl Server {
 /// Returns the entries of [`Ready::listeners`].
 fn ready_listeners(listeners: &Listeners) -> Vec<(String, Option<SocketAddr>)> {
     let mut entries = Vec::new();
-    for (listener, addresses) in listeners.each() {
+    for (listener, addresses) in listeners.bound_addresses() {
         let address = addresses.first().copied();
         let is_listed_when_off = !listener.is_tls && listener.protocol.names().is_listed_when_off;
         if address.is_some() || is_listed_when_off {
@@ -356,7 +356,9 @@ fn warn_about_users(node: &Node) {
     let needs_no_users = allows_anonymous || settings.has_certificate_any_user();
     if settings.auth_backends == ["internal"]
         && !needs_no_users
-        && node.users.look(|users| users.accounts().next().is_none())
+        && node
+            .users
+            .with_directory(|users| users.accounts().next().is_none())
     {
         log::warn(
             "nobody can log in: guest is false and there are no users; `menzil hash-password` \
@@ -368,7 +370,7 @@ fn warn_about_users(node: &Node) {
 
 /// Warns about listeners that remote hosts can use without TLS or without a login of their own.
 fn warn_about_listeners(settings: &Settings, listeners: &Listeners) {
-    for (listener, addresses) in listeners.each() {
+    for (listener, addresses) in listeners.bound_addresses() {
         let Some(address) = addresses
             .into_iter()
             .find(|address| !is_loopback(address.ip()))
@@ -460,13 +462,13 @@ async fn shut_down(admin: &Admin, tasks: Vec<JoinHandle<()>>, signals: &mut Sign
 /// causes the close, so that no delivery counts as failed.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
-    menzil_node::monitoring::traces::review_before_stop(node).await;
+    menzil_node::monitoring::traces::persist_end_times(node).await;
     if node.keeps_connections() {
         // Connections can follow their virtual host to the next leader, so the handover comes
         // before the remaining clients are closed.
         moves::interrupt_in_process_clients(node);
         admin.links.stop().await;
-        moves::hand_over(node).await;
+        moves::transfer_leaderships(node).await;
         node.interrupt_clients();
         node.begin_stop();
     } else {
@@ -474,7 +476,7 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
         admin.links.stop().await;
         node.begin_stop();
         // Hand over before the wait below, so that reconnecting clients find a leader.
-        moves::hand_over(node).await;
+        moves::transfer_leaderships(node).await;
     }
     for task in tasks {
         let _ = task.await;

@@ -8,7 +8,7 @@ use std::thread;
 
 use menzil_admin::http::Socket;
 use menzil_admin::standby::{serve_metrics, serve_socket};
-use menzil_backup::{Archive, Restored, Standby, delete_downloads, is_promoted, time_text};
+use menzil_backup::{Archive, RestoreOutcome, Standby, delete_downloads, format_time, is_promoted};
 use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::log;
 use menzil_base::systemd::notify;
@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::bind::bind;
-use crate::error::NotStarted;
+use crate::error::StartErrorKind;
 use crate::listeners::is_optional;
 use crate::signals::Signals;
 
@@ -28,7 +28,7 @@ pub(crate) async fn run(
     settings: &Settings,
     signals: &mut Option<Signals>,
     ready: &dyn Fn(Option<SocketAddr>),
-) -> Result<Option<Record>, NotStarted> {
+) -> Result<Option<Record>, StartErrorKind> {
     let data_dir = settings.data_dir.clone();
     if is_promoted(&data_dir) {
         delete_downloads(&data_dir);
@@ -71,7 +71,7 @@ pub(crate) async fn run(
 
     let socket =
         Socket::bind(&data_dir).ok_or_else(|| "a standby needs its control socket".to_owned())?;
-    socket.link_at(&settings.socket_link);
+    socket.create_symlink(&settings.socket_link);
     let socket_path = socket.path();
     tasks.spawn(serve_socket(socket, Arc::clone(&standby), sender));
     for port in metrics_sockets {
@@ -92,7 +92,7 @@ pub(crate) async fn run(
     let outcome = loop {
         let promotion = tokio::select! {
             Some(promotion) = promotions.recv() => promotion,
-            _ = stop.next(|| ()) => break Err(NotStarted::StoppedAsStandby),
+            _ = stop.next(|| ()) => break Err(StartErrorKind::StoppedAsStandby),
         };
         let promoted = check_ports(&server_listeners)
             .await
@@ -105,7 +105,9 @@ pub(crate) async fn run(
             // The downloaded files are deleted in the background, so that the start is not delayed.
             let _ = thread::Builder::new().spawn(move || delete_downloads(&data_dir));
             // The audit record names the requester, and has no virtual host or object.
-            break Ok(promotion.by.record("standby.promoted", None, b""));
+            break Ok(promotion
+                .requested_by
+                .new_record("standby.promoted", None, b""));
         }
     };
 
@@ -129,7 +131,7 @@ async fn check_ports(listeners: &[Listener]) -> Result<(), String> {
 
 /// Promotes the standby, blocking the thread. If the backup is of a cluster, this node founds a new
 /// one at `address`.
-fn promote(standby: &Standby, address: &str) -> Result<Restored, String> {
+fn promote(standby: &Standby, address: &str) -> Result<RestoreOutcome, String> {
     let found_cluster = |directory: &Path| {
         crate::refounding::mark_restored(directory).map_err(|error| error.to_string())?;
         crate::member::init(directory, address)
@@ -142,7 +144,7 @@ fn promote(standby: &Standby, address: &str) -> Result<Restored, String> {
     }
     log::info(
         "standby promoted",
-        &[("until", &time_text(restored.time_ms))],
+        &[("until", &format_time(restored.time_ms))],
     );
     Ok(restored)
 }

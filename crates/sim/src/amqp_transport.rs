@@ -104,7 +104,7 @@ impl AmqpTransport {
     }
 
     /// Sends the output whose records are committed. Returns the credit bytes of its deliveries.
-    pub(crate) fn release(&mut self, now: u64, committed: u64) -> u64 {
+    pub(crate) fn send_committed(&mut self, now: u64, committed: u64) -> u64 {
         self.session.committed(committed);
         let (bytes, credit) = self.session.poll_transmit(now);
         self.session.outbound.check_invariants();
@@ -128,7 +128,7 @@ impl AmqpTransport {
     }
 
     /// Handles the closed socket. Returns the command that informs the shard.
-    pub(crate) fn disconnected(&mut self) -> Option<Command> {
+    pub(crate) fn on_disconnect(&mut self) -> Option<Command> {
         self.session.inbound.disconnected()
     }
 }

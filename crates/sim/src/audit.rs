@@ -14,22 +14,26 @@ use menzil_model::{ChannelId, ConnectionId, Name, Table};
 
 use crate::body;
 use crate::node::{Node, NodeSettings};
-use crate::oracle::{Recovered, Resource};
+use crate::oracle::{RecoveredState, Resource};
 use crate::policy;
 use crate::topology::{FeatureLevel, QUEUES, queue_number, queues, routes};
 use crate::workload::{DYNAMIC_EXCHANGES, DYNAMIC_QUEUES};
 
 /// Returns the state that a node recovers from `disk`. Draining changes the disk, so pass a copy.
-pub(crate) fn audit(disk: &MemoryDisk, settings: &NodeSettings, now: u64) -> Recovered {
+pub(crate) fn recover_state(
+    disk: &MemoryDisk,
+    settings: &NodeSettings,
+    now: u64,
+) -> RecoveredState {
     disk.set_capacity(None);
     let mut settings = settings.clone();
     settings.journal.prepared_segments = 1;
-    settings.room_bytes = None;
+    settings.free_bytes_min = None;
     match Node::start(disk, &settings, now) {
-        Ok(node) => Auditor::new(node, now, settings.level).run(),
-        Err(error) => Recovered {
+        Ok(node) => Auditor::new(node, now, settings.feature_level).run(),
+        Err(error) => RecoveredState {
             error: Some(format!("the node does not start: {error}")),
-            ..Recovered::default()
+            ..RecoveredState::default()
         },
     }
 }
@@ -41,7 +45,7 @@ struct Auditor {
     level: FeatureLevel,
     /// The number of channels opened so far.
     channels: u16,
-    found: Recovered,
+    found: RecoveredState,
 }
 
 impl Auditor {
@@ -51,11 +55,11 @@ impl Auditor {
             now,
             level,
             channels: 0,
-            found: Recovered::default(),
+            found: RecoveredState::default(),
         }
     }
 
-    fn run(mut self) -> Recovered {
+    fn run(mut self) -> RecoveredState {
         self.node.shard.check_invariants();
         self.execute(Command::ConnectionOpened {
             connection: CONNECTION,
@@ -89,7 +93,7 @@ impl Auditor {
             // Without dead-lettering no message moves between queues, so one pass is enough.
             self.drain_all(&mut key);
         }
-        self.found.policy = policy::limit_of(&self.node.shard);
+        self.found.policy = policy::length_limit(&self.node.shard);
         self.await_delays(&mut key);
         if self.node.shard.counters().damaged > 0 {
             self.fail("a message was damaged".to_owned());
@@ -158,7 +162,7 @@ impl Auditor {
                 return;
             }
             self.commit();
-            self.node.expire(self.now);
+            self.node.run_timers(self.now);
             let fetched = self.fetch();
             for command in fetched {
                 self.execute(command);
@@ -169,7 +173,7 @@ impl Auditor {
 
     /// Commits pending records and prepares a segment, so that the journal has room for more.
     fn commit(&mut self) {
-        let done = self.node.step().map(|_| ());
+        let done = self.node.run_commit().map(|_| ());
         if let Err(error) = done.and_then(|()| self.node.journal.prepare().map(|_| ())) {
             self.fail(format!("the journal fails: {error}"));
         }
@@ -214,15 +218,16 @@ impl Auditor {
         let mut outputs = Vec::new();
         let mut commands = vec![command];
         while !commands.is_empty() {
-            self.node.batch(self.now, commands, &mut |_, _, effects| {
-                outputs.extend(effects.into_iter().filter_map(|effect| match effect {
-                    Effect::Channel { output, .. } => Some(output),
-                    Effect::Connection { .. }
-                    | Effect::Session { .. }
-                    | Effect::Stream { .. }
-                    | Effect::Fetch { .. } => None,
-                }));
-            });
+            self.node
+                .run_batch(self.now, commands, &mut |_, _, effects| {
+                    outputs.extend(effects.into_iter().filter_map(|effect| match effect {
+                        Effect::Channel { output, .. } => Some(output),
+                        Effect::Connection { .. }
+                        | Effect::Session { .. }
+                        | Effect::Stream { .. }
+                        | Effect::Fetch { .. } => None,
+                    }));
+                });
             commands = self.fetch();
         }
         outputs
@@ -280,7 +285,7 @@ impl Auditor {
                 bytes: credit_bytes(&message),
             });
             let parts: Vec<Bytes> = message.body_parts().collect();
-            match body::number(&parts) {
+            match body::verify_body(&parts) {
                 Ok((number, _)) => messages.push((number, redelivered)),
                 Err(error) => self.fail(format!("in queue {queue}: {error}")),
             }

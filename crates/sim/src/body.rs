@@ -21,7 +21,7 @@ fn filler(number: MessageNumber, at: usize) -> u8 {
 }
 
 /// Checks a body, and returns its message number and length.
-pub(crate) fn number(parts: &[Bytes]) -> Result<(MessageNumber, usize), String> {
+pub(crate) fn verify_body(parts: &[Bytes]) -> Result<(MessageNumber, usize), String> {
     let bytes = parts.concat();
     let number = bytes
         .first_chunk::<8>()
@@ -44,9 +44,9 @@ mod tests {
     #[test]
     fn a_body_encodes_its_number_and_corruption_is_detected() {
         let mut bytes = body(77, 5000);
-        assert_eq!(number(&[Bytes::from(bytes.clone())]), Ok((77, 5000)));
+        assert_eq!(verify_body(&[Bytes::from(bytes.clone())]), Ok((77, 5000)));
         bytes.copy_within(100..200, 4196);
-        assert!(number(&[Bytes::from(bytes)]).is_err());
-        assert!(number(&[Bytes::from_static(b"short")]).is_err());
+        assert!(verify_body(&[Bytes::from(bytes)]).is_err());
+        assert!(verify_body(&[Bytes::from_static(b"short")]).is_err());
     }
 }

@@ -107,7 +107,7 @@ impl Channel {
     }
 
     /// Whether a `basic.get` is waiting for its reply.
-    pub(crate) fn is_getting(&self) -> bool {
+    pub(crate) fn has_pending_get(&self) -> bool {
         self.pending.contains(&RequestKind::Get)
     }
 

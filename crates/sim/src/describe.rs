@@ -109,7 +109,7 @@ fn of_message(message: &Message) -> String {
 }
 
 fn of_body(parts: &[Bytes]) -> String {
-    match body::number(parts) {
+    match body::verify_body(parts) {
         Ok((number, length)) => format!("{number} ({length} bytes)"),
         Err(error) => error,
     }

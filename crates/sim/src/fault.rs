@@ -33,7 +33,7 @@ impl Fault {
     /// Picks a random fault. The weights are in the order of the match arms.
     pub(crate) fn any(prng: &mut Prng, is_short_of_space: bool) -> Self {
         let full = if is_short_of_space { 60 } else { 3 };
-        match prng.weighted(&[6, 6, 3, 3, 2, 2, full, 4]) {
+        match prng.weighted_index(&[6, 6, 3, 3, 2, 2, full, 4]) {
             0 => Self::PowerLoss,
             1 => Self::PowerLossAfter(prng.below(8)),
             2 => Self::Kill,
@@ -66,7 +66,7 @@ impl World {
             }
             Fault::DiskFull { left, steps } => {
                 self.disk.set_capacity(Some(self.disk.used() + left));
-                self.full_until = Some(self.step_number() + steps);
+                self.disk_full_until = Some(self.step_number() + steps);
             }
             Fault::LeadershipLost if self.has_pending_io_fault => self.crash_and_restart(true),
             Fault::LeadershipLost => {
@@ -83,7 +83,7 @@ impl World {
         self.crashes += 1;
         self.has_pending_io_fault = false;
         self.trace
-            .note(format_args!("stop, with the power: {cuts_power}"));
+            .record(format_args!("stop, with the power: {cuts_power}"));
         self.node = None;
         self.drop_connections();
         if cuts_power {
@@ -98,7 +98,7 @@ impl World {
 
     fn lift_disk_limit(&mut self) {
         self.disk.set_capacity(None);
-        self.full_until = None;
+        self.disk_full_until = None;
     }
 
     /// Cuts the power after `changes` more disk operations, during a commit or a checkpoint, and
@@ -107,11 +107,11 @@ impl World {
         self.disk.power_off_after(changes);
         if let Some(node) = &mut self.node {
             if self.prng.one_in(2) {
-                node.freeze();
+                node.begin_checkpoint();
             }
             // Errors are expected here, because the disk may lose power at any point.
-            let _ = node.step();
-            let _ = node.install();
+            let _ = node.run_commit();
+            let _ = node.install_checkpoint();
         }
         self.crash_and_restart(true);
     }
@@ -137,7 +137,7 @@ impl World {
             }
             Err(error) => {
                 self.trace
-                    .note(format_args!("the clean stop fails: {error}"));
+                    .record(format_args!("the clean stop fails: {error}"));
                 self.crash_and_restart(true);
             }
         }

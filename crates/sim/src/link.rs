@@ -19,7 +19,7 @@ pub(crate) struct Link {
     transport: Transport,
     /// The bytes of deliveries sent since the last `Command::Drained`, which returns them to the
     /// shard as flow-control credit.
-    pub(crate) drained: u64,
+    pub(crate) drained_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Link {
         Self {
             id,
             transport: Transport::Direct(direct),
-            drained: 0,
+            drained_bytes: 0,
         }
     }
 
@@ -64,7 +64,7 @@ impl Link {
         Self {
             id,
             transport: Transport::Amqp(Box::new(amqp)),
-            drained: 0,
+            drained_bytes: 0,
         }
     }
 
@@ -122,10 +122,12 @@ impl Link {
     }
 
     /// Sends the output whose records are committed.
-    pub(crate) fn release(&mut self, now: u64, committed: u64) {
-        self.drained += match &mut self.transport {
-            Transport::Direct(direct) => direct.outbox.release(committed, &mut direct.to_client),
-            Transport::Amqp(amqp) => amqp.release(now, committed),
+    pub(crate) fn send_committed(&mut self, now: u64, committed: u64) {
+        self.drained_bytes += match &mut self.transport {
+            Transport::Direct(direct) => direct
+                .outbox
+                .release_committed(committed, &mut direct.to_client),
+            Transport::Amqp(amqp) => amqp.send_committed(now, committed),
         };
     }
 
@@ -153,12 +155,12 @@ impl Link {
     }
 
     /// Handles the loss of the connection. Returns the command that informs the shard.
-    pub(crate) fn disconnected(&mut self) -> Option<Command> {
+    pub(crate) fn on_disconnect(&mut self) -> Option<Command> {
         match &mut self.transport {
             Transport::Direct(direct) => direct.is_open.then_some(Command::ConnectionClosed {
                 connection: self.id,
             }),
-            Transport::Amqp(amqp) => amqp.disconnected(),
+            Transport::Amqp(amqp) => amqp.on_disconnect(),
         }
     }
 }

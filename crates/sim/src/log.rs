@@ -5,7 +5,7 @@
 
 use menzil_core::Log;
 use menzil_journal::Journal;
-use menzil_model::fact::{Ranges, Why};
+use menzil_model::fact::{Ranges, RemovalReason};
 use menzil_model::{Fact, QueueId, ShardId};
 
 use crate::disk::SimDisk;
@@ -21,7 +21,7 @@ pub(crate) struct NodeLog<'a> {
     sabotage: Option<Sabotage>,
     /// Decides when the journal commits, which can happen between any two appends.
     prng: &'a mut Prng,
-    /// See [`crate::node::NodeSettings::room_bytes`].
+    /// See [`crate::node::NodeSettings::free_bytes_min`].
     room_bytes: Option<u64>,
     /// Whether the journal committed during this batch.
     pub(crate) has_committed: bool,
@@ -71,7 +71,7 @@ impl<'a> NodeLog<'a> {
         let filler = Fact::Settled {
             queue: QueueId(0),
             ranges: Ranges::new(),
-            why: Why::Acknowledged,
+            why: RemovalReason::Acknowledged,
         };
         let index = self.write(settle.unwrap_or(&filler), 0);
         self.write(&held, 1);
@@ -87,10 +87,12 @@ impl<'a> NodeLog<'a> {
         match (self.sabotage, fact) {
             (Some(Sabotage::DeliveringLost), Fact::Delivering { .. })
             | (Some(Sabotage::PolicyLost), Fact::PolicySet(_)) => true,
-            (Some(Sabotage::OverflowLost), Fact::Settled { why, .. }) => *why == Why::Overflow,
-            (Some(Sabotage::PurgeLost), Fact::Settled { why, .. }) => *why == Why::Purged,
+            (Some(Sabotage::OverflowLost), Fact::Settled { why, .. }) => {
+                *why == RemovalReason::Overflow
+            }
+            (Some(Sabotage::PurgeLost), Fact::Settled { why, .. }) => *why == RemovalReason::Purged,
             (Some(Sabotage::SettleLost), Fact::Settled { why, .. }) => {
-                *why == Why::Acknowledged && self.last().is_multiple_of(4)
+                *why == RemovalReason::Acknowledged && self.last().is_multiple_of(4)
             }
             _ => false,
         }
@@ -225,10 +227,10 @@ fn sabotage_dead_letter(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> {
         return None;
     };
     let dead_letter_reasons = [
-        Why::Expired,
-        Why::Rejected,
-        Why::Overflow,
-        Why::DeliveryLimit,
+        RemovalReason::Expired,
+        RemovalReason::Rejected,
+        RemovalReason::Overflow,
+        RemovalReason::DeliveryLimit,
     ];
     if !dead_letter_reasons.contains(why) {
         return None;

@@ -27,12 +27,12 @@ use crate::topology::FeatureLevel;
 pub(crate) struct NodeSettings {
     pub(crate) shard: ShardSettings,
     pub(crate) journal: Options,
-    pub(crate) sabotage: Option<Sabotage>,
+    pub(crate) bug: Option<Sabotage>,
     pub(crate) seed: u64,
     /// The features that the run uses.
-    pub(crate) level: FeatureLevel,
+    pub(crate) feature_level: FeatureLevel,
     /// The free journal space that a publish requires. `None` disables the check.
-    pub(crate) room_bytes: Option<u64>,
+    pub(crate) free_bytes_min: Option<u64>,
 }
 
 /// Messages to read for a queue.
@@ -43,7 +43,7 @@ pub(crate) struct Fetch {
 }
 
 /// A callback that receives each command before it is executed, and its effects afterwards.
-pub(crate) type Listener<'a> = dyn FnMut(&Shard, Option<&Command>, Vec<Effect>) + 'a;
+pub(crate) type CommandObserver<'a> = dyn FnMut(&Shard, Option<&Command>, Vec<Effect>) + 'a;
 
 /// A checkpoint that cannot be installed until its last record is committed.
 #[derive(Debug)]
@@ -73,12 +73,8 @@ impl Node {
         settings: &NodeSettings,
         now: u64,
     ) -> Result<Self, String> {
-        let mut recovery = Recovery::new(
-            settings.shard.clone(),
-            settings.sabotage,
-            settings.seed ^ now,
-        );
-        let disk = SimDisk::new(disk.clone(), settings.sabotage);
+        let mut recovery = Recovery::new(settings.shard.clone(), settings.bug, settings.seed ^ now);
+        let disk = SimDisk::new(disk.clone(), settings.bug);
         let journal = Journal::open(disk, settings.journal.clone(), &mut recovery)
             .map_err(|error| error.to_string())?;
         if !recovery.quarantined.is_empty() {
@@ -87,12 +83,12 @@ impl Node {
         // Tell the journal which records the recovered queues refer to, so that it can free the
         // others.
         let mut shard = recovery.shard;
-        shard.needs(&mut |first, count, references| {
-            journal.need(SHARD, first, count, references);
+        shard.for_each_reference(&mut |first, count, references| {
+            journal.restore_references(SHARD, first, count, references);
         });
-        journal.needs_known();
+        journal.finish_restoring_references();
         let mut prng = Prng::new(settings.seed ^ now);
-        let mut log = NodeLog::new(&journal, settings.sabotage, settings.room_bytes, &mut prng);
+        let mut log = NodeLog::new(&journal, settings.bug, settings.free_bytes_min, &mut prng);
         shard.start(now, &Name::from("/"), &mut log);
         drop(log);
         Ok(Self {
@@ -118,16 +114,16 @@ impl Node {
     /// Executes the commands from one socket read, and passes their effects to `listener`.
     /// Consecutive acknowledgements are executed together. Returns whether the journal committed
     /// during the batch.
-    pub(crate) fn batch(
+    pub(crate) fn run_batch(
         &mut self,
         now: u64,
         commands: Vec<Command>,
-        listener: &mut Listener<'_>,
+        listener: &mut CommandObserver<'_>,
     ) -> bool {
         let mut log = NodeLog::new(
             &self.journal,
-            self.settings.sabotage,
-            self.settings.room_bytes,
+            self.settings.bug,
+            self.settings.free_bytes_min,
             &mut self.prng,
         );
         let mut commands = commands.into_iter().peekable();
@@ -144,11 +140,11 @@ impl Node {
                 }
                 self.shard
                     .acknowledge_each(now, channel, &tags, &mut log, &mut effects);
-            } else if self.settings.sabotage == Some(Sabotage::RequeueAtEnd) {
+            } else if self.settings.bug == Some(Sabotage::RequeueAtEnd) {
                 self.requeue_at_tail
                     .execute(&mut self.shard, now, command, &mut log, &mut effects);
             } else {
-                let command = sabotage_rejection(self.settings.sabotage, command);
+                let command = sabotage_rejection(self.settings.bug, command);
                 self.shard.execute(now, command, &mut log, &mut effects);
             }
             note_fetches(&mut self.fetches, &effects);
@@ -161,15 +157,15 @@ impl Node {
     /// Whether the shard released more references to a record than it held. This is ignored with a
     /// planted bug, which must be caught by its visible symptoms.
     pub(crate) fn has_excess_releases(&self) -> bool {
-        self.settings.sabotage.is_none() && self.journal.counters().released_unknown > 0
+        self.settings.bug.is_none() && self.journal.counters().released_unknown > 0
     }
 
     /// Runs the shard's due timers.
-    pub(crate) fn expire(&mut self, now: u64) -> Vec<Effect> {
+    pub(crate) fn run_timers(&mut self, now: u64) -> Vec<Effect> {
         let mut log = NodeLog::new(
             &self.journal,
-            self.settings.sabotage,
-            self.settings.room_bytes,
+            self.settings.bug,
+            self.settings.free_bytes_min,
             &mut self.prng,
         );
         let mut effects = Vec::new();
@@ -182,8 +178,8 @@ impl Node {
     pub(crate) fn set_policy(&mut self, now: u64, limit: Option<u64>) -> Option<u64> {
         let mut log = NodeLog::new(
             &self.journal,
-            self.settings.sabotage,
-            self.settings.room_bytes,
+            self.settings.bug,
+            self.settings.free_bytes_min,
             &mut self.prng,
         );
         let mut effects = Vec::new();
@@ -209,7 +205,7 @@ impl Node {
         number: u64,
     ) -> Result<Arc<Message>, String> {
         let mut origin = wanted.origin;
-        if self.settings.sabotage == Some(Sabotage::FetchSwapped) && number.is_multiple_of(5) {
+        if self.settings.bug == Some(Sabotage::FetchSwapped) && number.is_multiple_of(5) {
             let others = self
                 .fetches
                 .iter()
@@ -223,25 +219,25 @@ impl Node {
             }
         }
         let mut chunks: Vec<u64> = wanted.chunks.indexes().collect();
-        if self.settings.sabotage == Some(Sabotage::ChunkMissing) && number.is_multiple_of(3) {
+        if self.settings.bug == Some(Sabotage::ChunkMissing) && number.is_multiple_of(3) {
             chunks.pop();
         }
         let message = read_message(&self.journal, origin, &chunks)?;
-        if self.settings.sabotage == Some(Sabotage::GroupForgotten) {
+        if self.settings.bug == Some(Sabotage::GroupForgotten) {
             return Ok(Arc::new(without_headers(&message)));
         }
         Ok(message)
     }
 
     /// Freezes the state for a checkpoint, unless one is already pending.
-    pub(crate) fn freeze(&mut self) {
+    pub(crate) fn begin_checkpoint(&mut self) {
         if self.frozen.is_some() {
             return;
         }
         let mut log = NodeLog::new(
             &self.journal,
-            self.settings.sabotage,
-            self.settings.room_bytes,
+            self.settings.bug,
+            self.settings.free_bytes_min,
             &mut self.prng,
         );
         self.shard.finish(&mut log);
@@ -250,11 +246,11 @@ impl Node {
         self.shard
             .freeze()
             .write(&mut |fact| write_checkpoint_fact(fact, &mut payload));
-        if self.settings.sabotage == Some(Sabotage::LiveSegmentRecycled) {
+        if self.settings.bug == Some(Sabotage::LiveSegmentRecycled) {
             self.release_half();
         }
         let mut freeze = self.journal.freeze(SHARD);
-        if self.settings.sabotage == Some(Sabotage::CheckpointUncommitted) {
+        if self.settings.bug == Some(Sabotage::CheckpointUncommitted) {
             freeze = freeze_at(freeze, self.committed());
         }
         self.frozen = Some(Frozen { freeze, payload });
@@ -263,9 +259,10 @@ impl Node {
     /// Releases half of the records that are still needed, for a planted bug.
     fn release_half(&self) {
         let mut needed = Vec::new();
-        self.shard.needs(&mut |first, count, references| {
-            needed.extend((first..first + count).map(|index| (index, references)));
-        });
+        self.shard
+            .for_each_reference(&mut |first, count, references| {
+                needed.extend((first..first + count).map(|index| (index, references)));
+            });
         needed.sort_unstable();
         let half = needed.len() / 2;
         for (index, references) in needed.into_iter().skip(half) {
@@ -281,7 +278,7 @@ impl Node {
     }
 
     /// Installs the pending checkpoint if its records are committed. Returns whether it did.
-    pub(crate) fn install(&mut self) -> Result<bool, String> {
+    pub(crate) fn install_checkpoint(&mut self) -> Result<bool, String> {
         let committed = self.committed();
         let Some(frozen) = self
             .frozen
@@ -300,7 +297,7 @@ impl Node {
     }
 
     /// Runs one step of space reclamation. Returns the number of records moved.
-    pub(crate) fn evacuate(&self) -> Result<u64, String> {
+    pub(crate) fn reclaim_space(&self) -> Result<u64, String> {
         let evacuated = self.journal.reclaim_step();
         evacuated
             .map(|evacuated| evacuated.map_or(0, |evacuated| evacuated.records))
@@ -308,7 +305,7 @@ impl Node {
     }
 
     /// Runs one group commit. Returns whether there was anything to commit.
-    pub(crate) fn step(&self) -> Result<bool, StorageError> {
+    pub(crate) fn run_commit(&self) -> Result<bool, StorageError> {
         self.journal.step().map(|commit| commit.is_some())
     }
 
@@ -316,8 +313,8 @@ impl Node {
     pub(crate) fn stop(mut self) -> Result<(), StorageError> {
         let mut log = NodeLog::new(
             &self.journal,
-            self.settings.sabotage,
-            self.settings.room_bytes,
+            self.settings.bug,
+            self.settings.free_bytes_min,
             &mut self.prng,
         );
         self.shard.stop(&mut log);
@@ -375,8 +372,8 @@ pub(crate) fn read_message(
         }
     }
     let whole = Message::new(
-        &Name::cut(message.exchange()),
-        &Name::cut(message.routing_key()),
+        &Name::truncated_from(message.exchange()),
+        &Name::truncated_from(message.routing_key()),
         message.properties(),
         parts,
         0,
@@ -409,8 +406,8 @@ fn without_headers(message: &Message) -> Message {
     }
     .write(&mut bytes);
     let plain = Message::new(
-        &Name::cut(message.exchange()),
-        &Name::cut(message.routing_key()),
+        &Name::truncated_from(message.exchange()),
+        &Name::truncated_from(message.routing_key()),
         &bytes,
         message.body_parts().collect(),
         0,

@@ -40,7 +40,11 @@ impl Outbox {
     }
 
     /// Moves committed output to `out`. Returns the credit bytes of the deliveries moved.
-    pub(crate) fn release(&mut self, committed: u64, out: &mut VecDeque<ServerMessage>) -> u64 {
+    pub(crate) fn release_committed(
+        &mut self,
+        committed: u64,
+        out: &mut VecDeque<ServerMessage>,
+    ) -> u64 {
         let mut drained = 0;
         for (channel, outputs) in &mut self.channels {
             let mut is_held = false;

@@ -22,7 +22,7 @@ pub(crate) fn policy(length_max: u64) -> PolicyDefinition {
 }
 
 /// Returns the length limit of the shard's policy, if it is set.
-pub(crate) fn limit_of(shard: &Shard) -> Option<u64> {
+pub(crate) fn length_limit(shard: &Shard) -> Option<u64> {
     let policy = shard
         .policies()
         .find(|policy| policy.name.as_bytes() == POLICY.as_bytes())?;
@@ -41,12 +41,12 @@ pub(crate) struct PolicyLog {
 
 impl PolicyLog {
     /// Records a change that the node has executed.
-    pub(crate) fn changed(&mut self, index: u64, limit: Option<u64>) {
+    pub(crate) fn record_change(&mut self, index: u64, limit: Option<u64>) {
         self.pending.push((index, limit));
     }
 
     /// Marks the changes up to index `committed` as acknowledged.
-    pub(crate) fn committed(&mut self, committed: u64) {
+    pub(crate) fn record_commit(&mut self, committed: u64) {
         while let Some((index, limit)) = self.pending.first().copied() {
             if index > committed {
                 return;

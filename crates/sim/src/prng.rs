@@ -44,7 +44,7 @@ impl Prng {
     }
 
     /// Returns an index into `weights`, with a probability proportional to its weight.
-    pub(crate) fn weighted(&mut self, weights: &[u64]) -> usize {
+    pub(crate) fn weighted_index(&mut self, weights: &[u64]) -> usize {
         let mut left = self.below(weights.iter().sum());
         for (index, weight) in weights.iter().enumerate() {
             if left < *weight {

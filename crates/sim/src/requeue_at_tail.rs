@@ -51,7 +51,7 @@ impl RequeueAtTail {
             {
                 // The consumer tags of simulated clients begin with the queue name.
                 let queue = consumer_tag.as_bytes().split(|byte| *byte == b'|').next();
-                let queue = Name::cut(queue.unwrap_or_default());
+                let queue = Name::truncated_from(queue.unwrap_or_default());
                 self.delivered
                     .insert((*to, delivery_tag.0), (queue, Arc::clone(message)));
             }

@@ -82,7 +82,7 @@ pub(crate) struct Scenario {
     /// The approximate maximum size of a large message body.
     pub(crate) large_bytes: usize,
     /// The maximum number of unconfirmed publishes on a channel.
-    pub(crate) window: u64,
+    pub(crate) unconfirmed_max: u64,
     pub(crate) transient_one_in: u64,
     pub(crate) purge_one_in: u64,
     /// The percentage of traffic that goes to the queues of feature levels 1 and 2.
@@ -103,7 +103,7 @@ pub(crate) struct Scenario {
     /// The relative probability that a step is a journal commit.
     pub(crate) commit_weight: u64,
     /// The relative probability that a step is a client action.
-    pub(crate) act_weight: u64,
+    pub(crate) client_action_weight: u64,
 }
 
 impl Scenario {
@@ -142,15 +142,15 @@ impl Scenario {
             node: NodeSettings {
                 shard,
                 journal,
-                sabotage: settings.sabotage,
+                bug: settings.sabotage,
                 seed: settings.seed,
-                room_bytes,
-                level: settings.later,
+                free_bytes_min: room_bytes,
+                feature_level: settings.later,
             },
             chunk_bytes,
             uses_amqp: !prng.one_in(3),
             large_bytes: 9000,
-            window: prng.pick(&[1, 8, 30]),
+            unconfirmed_max: prng.pick(&[1, 8, 30]),
             transient_one_in: prng.pick(&[2, 6, 20]),
             purge_one_in: prng.pick(&[8, 60]),
             feature_percent: if settings.later > 0 {
@@ -167,7 +167,7 @@ impl Scenario {
             policy_one_in: 150,
             check_one_in: 8,
             commit_weight: prng.pick(&[1, 5, 20]),
-            act_weight: prng.pick(&[5, 15, 30]),
+            client_action_weight: prng.pick(&[5, 15, 30]),
         }
     }
 }

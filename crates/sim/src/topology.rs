@@ -15,7 +15,7 @@ pub(crate) struct QueueSpec {
     pub(crate) length_max: Option<u64>,
     pub(crate) bytes_max: Option<u64>,
     /// Whether `x-overflow` is `reject-publish` instead of `drop-head`.
-    pub(crate) rejects: bool,
+    pub(crate) rejects_on_overflow: bool,
     /// The queues that receive this queue's dead letters. They receive no other messages.
     pub(crate) dead_letter_queues: &'static [QueueNumber],
     /// Whether a dead letter stays in this queue while a target queue refuses it.
@@ -30,7 +30,7 @@ pub(crate) struct QueueSpec {
     /// Whether the queue deduplicates by `message_id`.
     pub(crate) deduplicates: bool,
     /// The lowest length limit that the changing policy sets on the queue.
-    pub(crate) policy_max: Option<u64>,
+    pub(crate) policy_length_limit: Option<u64>,
 }
 
 impl QueueSpec {
@@ -40,7 +40,7 @@ impl QueueSpec {
         !self.receives_delayed && !self.deduplicates
     }
 
-    pub(crate) fn dead_letters(&self) -> bool {
+    pub(crate) fn has_dead_letter_queues(&self) -> bool {
         !self.dead_letter_queues.is_empty()
     }
 }
@@ -55,7 +55,7 @@ const PLAIN: QueueSpec = QueueSpec {
     ttl_ms: None,
     length_max: None,
     bytes_max: None,
-    rejects: false,
+    rejects_on_overflow: false,
     dead_letter_queues: &[],
     at_least_once: false,
     priority_max: 0,
@@ -63,7 +63,7 @@ const PLAIN: QueueSpec = QueueSpec {
     delivery_limit: None,
     is_grouped: false,
     deduplicates: false,
-    policy_max: None,
+    policy_length_limit: None,
 };
 
 /// All queues. The tables in this file refer to a queue by its index here, and each
@@ -104,7 +104,7 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "rej0",
         length_max: Some(12),
-        rejects: true,
+        rejects_on_overflow: true,
         ..PLAIN
     },
     QueueSpec {
@@ -169,7 +169,7 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "g4",
         length_max: Some(3),
-        rejects: true,
+        rejects_on_overflow: true,
         ..PLAIN
     },
     QueueSpec {
@@ -195,7 +195,7 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
         name: "l2",
         receives_delayed: true,
         length_max: Some(4),
-        rejects: true,
+        rejects_on_overflow: true,
         ..PLAIN
     },
     QueueSpec {
@@ -217,13 +217,13 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
         ..PLAIN
     },
     QueueSpec {
-        name: DEDUPLICATED,
+        name: DEDUPLICATING_QUEUE,
         deduplicates: true,
         ..PLAIN
     },
     QueueSpec {
         name: "q0",
-        policy_max: Some(2),
+        policy_length_limit: Some(2),
         dead_letter_queues: &[32],
         ..PLAIN
     },
@@ -242,7 +242,7 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
 ];
 
 /// The name of the deduplicating queue.
-pub(crate) const DEDUPLICATED: &str = "u0";
+pub(crate) const DEDUPLICATING_QUEUE: &str = "u0";
 
 /// The header whose value selects the message group.
 pub(crate) const GROUP_HEADER: &str = "group";
@@ -251,11 +251,11 @@ pub(crate) const GROUP_HEADER: &str = "group";
 pub(crate) const DELAYED_EXCHANGES: [&str; 2] = ["late", "slow"];
 
 /// The number of queues at feature level 0.
-pub(crate) const PLAIN_QUEUES: usize = 9;
+pub(crate) const BASE_QUEUE_COUNT: usize = 9;
 
 /// The number of queues, routes, exchanges and bindings at each feature level.
-const QUEUE_COUNTS: [usize; 3] = [PLAIN_QUEUES, 22, QUEUES.len()];
-const ROUTE_COUNTS: [usize; 3] = [PLAIN_ROUTES, 31, ROUTES.len()];
+const QUEUE_COUNTS: [usize; 3] = [BASE_QUEUE_COUNT, 22, QUEUES.len()];
+const ROUTE_COUNTS: [usize; 3] = [BASE_ROUTE_COUNT, 31, ROUTES.len()];
 const EXCHANGE_COUNTS: [usize; 3] = [5, 7, EXCHANGES.len()];
 const BINDING_COUNTS: [usize; 3] = [23, 34, BINDINGS.len()];
 
@@ -266,7 +266,7 @@ pub(crate) struct Route {
     pub(crate) key: &'static str,
     pub(crate) queues: &'static [QueueNumber],
     /// Whether routing is atomic: if one queue refuses the message, no queue gets it.
-    pub(crate) atomic: bool,
+    pub(crate) is_atomic: bool,
 }
 
 const fn route(exchange: &'static str, key: &'static str, queues: &'static [usize]) -> Route {
@@ -274,12 +274,12 @@ const fn route(exchange: &'static str, key: &'static str, queues: &'static [usiz
         exchange,
         key,
         queues,
-        atomic: false,
+        is_atomic: false,
     }
 }
 
 /// The number of routes at feature level 0.
-pub(crate) const PLAIN_ROUTES: usize = 20;
+pub(crate) const BASE_ROUTE_COUNT: usize = 20;
 
 /// The routes on which clients publish. A route that is listed twice is picked twice as often.
 pub(crate) static ROUTES: [Route; 45] = [
@@ -302,7 +302,7 @@ pub(crate) static ROUTES: [Route; 45] = [
     route("topic", "a.x", &[1]),
     route("topic", "x.b", &[2, 4]),
     Route {
-        atomic: true,
+        is_atomic: true,
         ..route("atom", "k", &[2, 7])
     },
     route("fan2", "x", &[0, 1, 2, 3, 4]),
@@ -326,8 +326,8 @@ pub(crate) static ROUTES: [Route; 45] = [
     route("", "k0", &[26]),
     route("", "k0", &[26]),
     route("", "k1", &[27]),
-    route("", DEDUPLICATED, &[28]),
-    route("", DEDUPLICATED, &[28]),
+    route("", DEDUPLICATING_QUEUE, &[28]),
+    route("", DEDUPLICATING_QUEUE, &[28]),
     route("", "q0", &[29]),
     route("", "q0", &[29]),
     route("mix", "w", &[1, 25, 26, 27, 29]),
@@ -481,7 +481,7 @@ fn bind(exchange: &'static str, key: &'static str, queue: QueueNumber) -> Reques
 }
 
 /// Returns the queue that dead-letters into `target`.
-pub(crate) fn source_of(target: QueueNumber) -> Option<QueueNumber> {
+pub(crate) fn dead_letter_source(target: QueueNumber) -> Option<QueueNumber> {
     QUEUES
         .iter()
         .position(|queue| queue.dead_letter_queues.contains(&target))
@@ -499,10 +499,10 @@ fn declare(queue: &QueueSpec) -> QueueDeclare {
     if let Some(bytes) = queue.bytes_max {
         arguments = arguments.field("x-max-length-bytes", number(bytes));
     }
-    if queue.rejects {
+    if queue.rejects_on_overflow {
         arguments = arguments.field("x-overflow", Value::LongString(b"reject-publish"));
     }
-    if queue.dead_letters() {
+    if queue.has_dead_letter_queues() {
         arguments = arguments
             .field(
                 "x-dead-letter-exchange",

@@ -24,7 +24,7 @@ impl Trace {
     }
 
     /// Records an event.
-    pub(crate) fn note(&mut self, what: fmt::Arguments<'_>) {
+    pub(crate) fn record(&mut self, what: fmt::Arguments<'_>) {
         self.line.clear();
         // Writing to a string does not fail.
         let _ = self.line.write_fmt(what);
@@ -39,7 +39,7 @@ impl Trace {
     }
 
     /// Adds to the hash without keeping a line.
-    pub(crate) fn note_bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn hash_bytes(&mut self, bytes: &[u8]) {
         self.hash = mix(self.hash, bytes);
     }
 

@@ -16,7 +16,7 @@ use crate::oracle::{Oracle, SentMessage};
 use crate::prng::Prng;
 use crate::scenario::Scenario;
 use crate::topology::{
-    DEDUPLICATED, DELAYED_EXCHANGES, FeatureLevel, GROUP_HEADER, QUEUES, QueueNumber, Route,
+    DEDUPLICATING_QUEUE, DELAYED_EXCHANGES, FeatureLevel, GROUP_HEADER, QUEUES, QueueNumber, Route,
     declarations, queues, routes,
 };
 
@@ -116,7 +116,7 @@ impl Workload<'_> {
 
     /// Declares the fixed topology. The first client does this before any other request.
     pub(crate) fn declare_topology(&mut self, channel: &mut Channel) {
-        for request in declarations(self.scenario.node.level) {
+        for request in declarations(self.scenario.node.feature_level) {
             let pending = match request {
                 Request::ExchangeDeclare(_) => RequestKind::ExchangeDeclare,
                 Request::QueueDeclare(_) => RequestKind::QueueDeclare,
@@ -128,7 +128,7 @@ impl Workload<'_> {
     }
 
     fn publish_some(&mut self, channel: &mut Channel) {
-        let window = self.scenario.window;
+        let window = self.scenario.unconfirmed_max;
         for _ in 0..=self.prng.below(4) {
             if channel.unconfirmed.len() as u64 >= window {
                 return;
@@ -142,7 +142,7 @@ impl Workload<'_> {
         if self.prng.one_in(25) {
             return self.publish_unroutable(channel);
         }
-        let deduplicates = route.key == DEDUPLICATED;
+        let deduplicates = route.key == DEDUPLICATING_QUEUE;
         if deduplicates && is_in_confirm_mode(channel) && self.prng.one_in(3) {
             return self.resend(channel, route);
         }
@@ -150,13 +150,13 @@ impl Workload<'_> {
         let length = self.length();
         let expires = self.prng.one_in(15) && !deduplicates;
         let ttl_ms = expires.then_some(EXPIRATION_MS);
-        let priority = if self.scenario.node.level > 0 {
+        let priority = if self.scenario.node.feature_level > 0 {
             self.prng.pick(&[0, 0, 1, 2, 5])
         } else {
             0
         };
         let delays = DELAYED_EXCHANGES.contains(&route.exchange) && !self.prng.one_in(6);
-        let group_key = if self.scenario.node.level > 1 {
+        let group_key = if self.scenario.node.feature_level > 1 {
             self.prng.pick(&[None, Some(1), Some(2), Some(3)])
         } else {
             None
@@ -164,15 +164,15 @@ impl Workload<'_> {
         let sent = SentMessage {
             delay_ms: delays.then(|| self.prng.pick(&DELAYS_MS)),
             group_key,
-            resends: None,
+            resend_of: None,
             publisher: (self.client, channel.number),
             targets: route.queues,
-            atomic: route.atomic,
+            is_atomic: route.is_atomic,
             persistent,
             length,
             ttl_ms,
             priority,
-            confirm: is_in_confirm_mode(channel),
+            wants_confirm: is_in_confirm_mode(channel),
         };
         let number = self.oracle.record_publish(&sent);
         let mandatory = self.prng.one_in(4);
@@ -181,7 +181,7 @@ impl Workload<'_> {
 
     /// Picks the feature level of the next request.
     fn level(&mut self) -> FeatureLevel {
-        let highest = self.scenario.node.level;
+        let highest = self.scenario.node.feature_level;
         let uses_features = highest > 0 && self.prng.below(100) < self.scenario.feature_percent;
         if !uses_features {
             0
@@ -211,20 +211,20 @@ impl Workload<'_> {
             exchange: "direct",
             key: "nowhere",
             queues: &[],
-            atomic: false,
+            is_atomic: false,
         };
         let sent = SentMessage {
             publisher: (self.client, channel.number),
             targets: &[],
-            atomic: false,
+            is_atomic: false,
             persistent: true,
             length: self.length(),
             ttl_ms: None,
             priority: 0,
-            confirm: is_in_confirm_mode(channel),
+            wants_confirm: is_in_confirm_mode(channel),
             delay_ms: None,
             group_key: None,
-            resends: None,
+            resend_of: None,
         };
         let number = self.oracle.record_publish(&sent);
         let mandatory = number.is_multiple_of(2);
@@ -233,21 +233,21 @@ impl Workload<'_> {
 
     /// Resends an earlier message, as a publisher does after a lost confirm or by mistake.
     fn resend(&mut self, channel: &mut Channel, route: Route) {
-        let Some((number, length)) = self.oracle.resendable(self.prng) else {
+        let Some((number, length)) = self.oracle.pick_message_to_resend(self.prng) else {
             return;
         };
         let sent = SentMessage {
             publisher: (self.client, channel.number),
             targets: &[],
-            atomic: false,
+            is_atomic: false,
             persistent: true,
             length,
             ttl_ms: None,
             priority: 0,
-            confirm: true,
+            wants_confirm: true,
             delay_ms: None,
             group_key: None,
-            resends: Some(number),
+            resend_of: Some(number),
         };
         let resend = self.oracle.record_publish(&sent);
         self.send(channel, route, resend, &sent, false);
@@ -270,11 +270,11 @@ impl Workload<'_> {
         sent: &SentMessage,
         mandatory: bool,
     ) {
-        if sent.confirm {
+        if sent.wants_confirm {
             channel.sequence += 1;
             channel.unconfirmed.insert(channel.sequence, number);
         }
-        let body_number = sent.resends.unwrap_or(number);
+        let body_number = sent.resend_of.unwrap_or(number);
         let bytes = Bytes::from(body(body_number, sent.length));
         let chunk = self.scenario.chunk_bytes;
         let parts = (0..bytes.len())
@@ -293,7 +293,7 @@ impl Workload<'_> {
 
     /// Starts a consumer on every queue of the fixed topology.
     pub(crate) fn consume_all(&mut self, channel: &mut Channel) {
-        for queue in 0..queues(self.scenario.node.level).len() {
+        for queue in 0..queues(self.scenario.node.feature_level).len() {
             self.consume_from(channel, queue);
         }
     }
@@ -317,7 +317,7 @@ impl Workload<'_> {
         channel.consumers.insert(tag.clone().into_bytes(), no_ack);
         let consume = Consume {
             queue: Name::from(QUEUES[queue].name),
-            consumer_tag: Name::cut(tag.as_bytes()),
+            consumer_tag: Name::truncated_from(tag.as_bytes()),
             no_local: false,
             no_ack,
             exclusive: false,
@@ -339,7 +339,7 @@ impl Workload<'_> {
         {
             channel.consumers.remove(&tag);
             let cancel = Request::Cancel {
-                consumer_tag: Name::cut(&tag),
+                consumer_tag: Name::truncated_from(&tag),
                 nowait: false,
             };
             return self.call(channel, RequestKind::Cancel, cancel);
@@ -367,7 +367,7 @@ impl Workload<'_> {
         let at = self.prng.index(channel.deliveries.len());
         let tag = channel.deliveries[at];
         // Do not requeue behind a pending `basic.get`: the oracle cannot know when it takes effect.
-        let is_getting = channel.is_getting();
+        let is_getting = channel.has_pending_get();
         let multiple = self.prng.one_in(5);
         if multiple {
             channel.deliveries.retain(|other| *other > tag);
@@ -400,7 +400,7 @@ impl Workload<'_> {
 
     /// Picks `basic.reject` or `basic.nack`. Only `basic.reject` counts as a failed delivery.
     fn rejection(&mut self, multiple: bool) -> Rejection {
-        if self.scenario.node.level > 1 && !multiple && self.prng.one_in(2) {
+        if self.scenario.node.feature_level > 1 && !multiple && self.prng.one_in(2) {
             Rejection::Reject
         } else {
             Rejection::Nack
@@ -411,7 +411,7 @@ impl Workload<'_> {
         if !channel.deliveries.is_empty() && self.prng.one_in(2) {
             return self.settle(channel);
         }
-        if channel.is_getting() {
+        if channel.has_pending_get() {
             return;
         }
         let queue = Name::from(QUEUES[self.queue()].name);
@@ -428,7 +428,7 @@ impl Workload<'_> {
     }
 
     fn transact(&mut self, channel: &mut Channel) {
-        if channel.is_getting() || channel.pending.contains(&RequestKind::TxCommit) {
+        if channel.has_pending_get() || channel.pending.contains(&RequestKind::TxCommit) {
             return;
         }
         match self.prng.below(10) {
@@ -574,10 +574,10 @@ fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
     }
     let headers = headers.build();
     // A resend's body has the original's number, so `correlation_id` carries its own.
-    let resend = sent.resends.map(|_| number.to_string());
+    let resend = sent.resend_of.map(|_| number.to_string());
     let deduplicates = sent.targets.iter().any(|queue| QUEUES[*queue].deduplicates);
     let deduplication_id = deduplicates.then_some(number);
-    let id = sent.resends.or(deduplication_id).map(|id| id.to_string());
+    let id = sent.resend_of.or(deduplication_id).map(|id| id.to_string());
     let expiration = sent.ttl_ms.map(|ttl| ttl.to_string());
     let properties = Properties {
         delivery_mode: Some(if sent.persistent { 2 } else { 1 }),

@@ -12,7 +12,7 @@ use menzil_journal::{Space, StorageError};
 use menzil_model::ConnectionId;
 
 use crate::amqp_transport::{AmqpTransport, Task};
-use crate::audit::audit;
+use crate::audit::recover_state;
 use crate::channel::{Role, State};
 use crate::client::Client;
 use crate::describe;
@@ -90,7 +90,7 @@ pub(crate) struct World {
     /// Whether a write or sync is scheduled to fail.
     pub(crate) has_pending_io_fault: bool,
     /// The step at which a full disk has room again.
-    pub(crate) full_until: Option<u64>,
+    pub(crate) disk_full_until: Option<u64>,
 }
 
 impl World {
@@ -121,7 +121,7 @@ impl World {
             evacuated: 0,
             fetches: 0,
             has_pending_io_fault: false,
-            full_until: None,
+            disk_full_until: None,
             scenario,
             prng,
         }
@@ -204,15 +204,15 @@ impl World {
     }
 
     fn one_step(&mut self) {
-        if self.full_until.is_some_and(|until| until <= self.step) {
-            self.full_until = None;
+        if self.disk_full_until.is_some_and(|until| until <= self.step) {
+            self.disk_full_until = None;
             self.disk.set_capacity(None);
             self.trace
-                .note(format_args!("{} the disk has room again", self.step));
+                .record(format_args!("{} the disk has room again", self.step));
         }
         if self.prng.one_in(self.scenario.fault_one_in) {
             let fault = Fault::any(&mut self.prng, self.scenario.is_short_of_space);
-            self.trace.note(format_args!("{} {fault:?}", self.step));
+            self.trace.record(format_args!("{} {fault:?}", self.step));
             self.fault(fault);
             return;
         }
@@ -227,7 +227,7 @@ impl World {
         }
         // These are the relative probabilities of the match arms below, in the same order.
         let weights = [
-            self.scenario.act_weight,
+            self.scenario.client_action_weight,
             20,
             25,
             self.scenario.commit_weight,
@@ -237,7 +237,7 @@ impl World {
             2,
             4,
         ];
-        match self.prng.weighted(&weights) {
+        match self.prng.weighted_index(&weights) {
             0 => self.act(),
             1 => self.node_receive(),
             2 => self.client_receive(),
@@ -271,7 +271,7 @@ impl World {
         };
         self.links.insert(id, link);
         self.clients[client].connect(id);
-        self.trace.note(format_args!(
+        self.trace.record(format_args!(
             "{} client {client} connects as {id}",
             self.step
         ));
@@ -292,7 +292,7 @@ impl World {
             return;
         };
         for message in outgoing {
-            self.trace.note(format_args!(
+            self.trace.record(format_args!(
                 "{} client {at} {}",
                 self.step,
                 describe::client_message(&message)
@@ -323,7 +323,7 @@ impl World {
                 link.client_send(ClientMessage::CloseConnection);
             }
             self.trace
-                .note(format_args!("{} client {at} leaves", self.step));
+                .record(format_args!("{} client {at} leaves", self.step));
             return;
         }
         self.with_client(at, |client, workload| {
@@ -378,9 +378,9 @@ impl World {
         let now = self.now;
         let is_checked = self.prng.one_in(self.scenario.check_one_in);
         let has_committed_in_batch =
-            node.batch(now, commands, &mut |shard: &Shard, command, effects| {
+            node.run_batch(now, commands, &mut |shard: &Shard, command, effects| {
                 if let Some(command) = command {
-                    trace.note(format_args!("{step} > {}", describe::of_command(command)));
+                    trace.record(format_args!("{step} > {}", describe::of_command(command)));
                     oracle.record_command(now, command);
                 } else if is_checked {
                     shard.check_invariants();
@@ -406,9 +406,9 @@ impl World {
         let Some(node) = &mut self.node else { return };
         let index = node.set_policy(self.now, limit);
         self.trace
-            .note(format_args!("{} policy {limit:?} in {index:?}", self.step));
+            .record(format_args!("{} policy {limit:?} in {index:?}", self.step));
         if let Some(index) = index {
-            self.oracle.policies.changed(index, limit);
+            self.oracle.policies.record_change(index, limit);
         }
         self.expire();
     }
@@ -417,9 +417,9 @@ impl World {
     fn release(&mut self) {
         let Some(node) = &self.node else { return };
         let committed = node.committed();
-        self.oracle.policies.committed(committed);
+        self.oracle.policies.record_commit(committed);
         for link in self.links.values_mut() {
-            link.release(self.now, committed);
+            link.send_committed(self.now, committed);
         }
     }
 
@@ -447,7 +447,7 @@ impl World {
             let Some(message) = link.client_receive() else {
                 break;
             };
-            self.trace.note(format_args!(
+            self.trace.record(format_args!(
                 "{} client {} hears on {}: {}",
                 self.step,
                 client.number,
@@ -466,17 +466,17 @@ impl World {
     fn commit(&mut self) {
         let Some(node) = &mut self.node else { return };
         let before = node.committed();
-        match node.step() {
+        match node.run_commit() {
             Ok(_) => {
                 let committed = node.committed();
                 if committed != before {
                     self.trace
-                        .note(format_args!("{} committed {committed}", self.step));
+                        .record(format_args!("{} committed {committed}", self.step));
                 }
                 self.release();
                 self.checkpoint_if_full();
             }
-            Err(error) => self.storage_failed(&error),
+            Err(error) => self.on_storage_error(&error),
         }
     }
 
@@ -486,21 +486,21 @@ impl World {
         if !node.is_checkpoint_due() {
             return;
         }
-        node.freeze();
-        match node.step() {
+        node.begin_checkpoint();
+        match node.run_commit() {
             Ok(_) => {
                 self.release();
                 self.install();
             }
-            Err(error) => self.storage_failed(&error),
+            Err(error) => self.on_storage_error(&error),
         }
     }
 
     /// Stops and restarts the node after a storage error. Nothing more is acknowledged, but earlier
     /// acknowledgements must remain valid.
-    pub(crate) fn storage_failed(&mut self, error: &StorageError) {
+    pub(crate) fn on_storage_error(&mut self, error: &StorageError) {
         self.trace
-            .note(format_args!("{} the journal fails: {error}", self.step));
+            .record(format_args!("{} the journal fails: {error}", self.step));
         if matches!(error, StorageError::Full) {
             self.oracle.fail("a full disk stopped the node".to_owned());
         }
@@ -558,7 +558,7 @@ impl World {
         if node.shard.deadline().is_none_or(|at| at > self.now) {
             return;
         }
-        let effects = node.expire(self.now);
+        let effects = node.run_timers(self.now);
         dispatch_effects(
             self.step,
             effects,
@@ -572,23 +572,23 @@ impl World {
     /// Captures the node's state for a checkpoint.
     fn freeze(&mut self) {
         if let Some(node) = &mut self.node {
-            node.freeze();
+            node.begin_checkpoint();
         }
     }
 
     /// Reclaims space until no file qualifies. The next checkpoint frees the emptied files.
     fn evacuate(&mut self) {
         while let Some(node) = &self.node {
-            match node.evacuate() {
+            match node.reclaim_space() {
                 Ok(0) => return,
                 Ok(records) => {
                     self.evacuated += records;
                     self.trace
-                        .note(format_args!("{} evacuated {records}", self.step));
+                        .record(format_args!("{} evacuated {records}", self.step));
                 }
                 Err(error) => {
                     self.trace
-                        .note(format_args!("{} evacuation fails: {error}", self.step));
+                        .record(format_args!("{} evacuation fails: {error}", self.step));
                     self.crash_and_restart(false);
                 }
             }
@@ -598,16 +598,16 @@ impl World {
     /// Writes the captured checkpoint if its records are committed, and then reclaims space.
     fn install(&mut self) {
         let Some(node) = &mut self.node else { return };
-        match node.install() {
+        match node.install_checkpoint() {
             Ok(true) => {
                 self.checkpoints += 1;
-                self.trace.note(format_args!("{} checkpoint", self.step));
+                self.trace.record(format_args!("{} checkpoint", self.step));
                 self.evacuate();
             }
             Ok(false) => {}
             Err(error) => {
                 self.trace
-                    .note(format_args!("{} checkpoint fails: {error}", self.step));
+                    .record(format_args!("{} checkpoint fails: {error}", self.step));
                 self.crash_and_restart(false);
             }
         }
@@ -618,10 +618,10 @@ impl World {
         let drained: Vec<Command> = self
             .links
             .values_mut()
-            .filter(|link| link.drained > 0)
+            .filter(|link| link.drained_bytes > 0)
             .map(|link| Command::Drained {
                 connection: link.id,
-                bytes: std::mem::take(&mut link.drained),
+                bytes: std::mem::take(&mut link.drained_bytes),
             })
             .collect();
         if !drained.is_empty() {
@@ -635,7 +635,7 @@ impl World {
             return;
         };
         self.trace
-            .note(format_args!("{} connection {id} breaks", self.step));
+            .record(format_args!("{} connection {id} breaks", self.step));
         self.disconnect(id);
     }
 
@@ -650,7 +650,7 @@ impl World {
         let Some(mut link) = self.links.remove(&id) else {
             return;
         };
-        if let Some(command) = link.disconnected() {
+        if let Some(command) = link.on_disconnect() {
             self.execute(vec![command]);
         }
         self.oracle.record_disconnect(id);
@@ -677,16 +677,16 @@ impl World {
         let copy = self.disk.fork();
         let prng = &mut self.prng;
         copy.crash(&mut |bound| prng.below(bound));
-        let recovered = audit(&copy, &self.scenario.node, self.now);
-        self.trace.note(format_args!("{} audit", self.step));
+        let recovered = recover_state(&copy, &self.scenario.node, self.now);
+        self.trace.record(format_args!("{} audit", self.step));
         self.oracle.audit(&recovered, false);
     }
 
     /// Restarts the node, and compares the recovered state with the model.
     pub(crate) fn restart(&mut self, is_clean: bool) {
-        self.oracle.restarted(is_clean);
+        self.oracle.record_restart(is_clean);
         self.start();
-        let recovered = audit(&self.disk.fork(), &self.scenario.node, self.now);
+        let recovered = recover_state(&self.disk.fork(), &self.scenario.node, self.now);
         self.oracle.audit(&recovered, true);
         self.tick();
     }
@@ -715,14 +715,14 @@ impl World {
             && self
                 .links
                 .values()
-                .all(|link| link.is_idle() && link.drained == 0)
+                .all(|link| link.is_idle() && link.drained_bytes == 0)
     }
 
     /// Ends the run: stops the faults, checks that all requests are answered, and drains the
     /// queues.
     fn finish(&mut self) {
         self.disk.set_capacity(None);
-        self.full_until = None;
+        self.disk_full_until = None;
         if self.has_pending_io_fault {
             self.crash_and_restart(true);
         }
@@ -852,11 +852,11 @@ fn dispatch_effects(
             | Effect::Session { to, .. }
             | Effect::Stream { to, .. } => *to,
             Effect::Fetch { queue, wanted, .. } => {
-                trace.note(format_args!("{step}   fetch for {queue:?}: {wanted:?}"));
+                trace.record(format_args!("{step}   fetch for {queue:?}: {wanted:?}"));
                 continue;
             }
         };
-        trace.note(format_args!("{step}   {}", describe::of_effect(&effect)));
+        trace.record(format_args!("{step}   {}", describe::of_effect(&effect)));
         oracle.record_effect(&effect);
         if let Some(link) = links.get_mut(&to) {
             link.handle(effect);

@@ -11,14 +11,14 @@ use crate::{Fault, Outbound};
 /// One channel of a shard, and the connection's [`Outbound`]. A request's effects have reached the
 /// outbound when its method returns, and a refusal is returned as a fatal [`Fault`].
 pub trait Broker {
-    /// Fails with [`Stop::Blocked`] while the channel takes no further requests.
-    fn check_capacity(&mut self) -> Result<(), Stop>;
+    /// Fails with [`StopReason::Blocked`] while the channel takes no further requests.
+    fn check_capacity(&mut self) -> Result<(), StopReason>;
 
     /// Checks the user's permissions for a request, without executing it.
-    fn permit(&mut self, request: &Request) -> Result<(), Stop>;
+    fn authorize(&mut self, request: &Request) -> Result<(), StopReason>;
 
     /// Checks the user's permissions for a publish. It also fails during a resource alarm.
-    fn permit_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop>;
+    fn authorize_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), StopReason>;
 
     /// Whether the user is known to lack a permission for a request. The check causes no refusal.
     fn is_forbidden(&mut self, request: &Request) -> bool;
@@ -27,14 +27,14 @@ pub trait Broker {
     fn hold_queue(&mut self, _name: &[u8]) {}
 
     /// Executes a request without checking permissions. It never has to wait.
-    fn request(&mut self, request: Request) -> Result<(), Stop>;
+    fn request(&mut self, request: Request) -> Result<(), StopReason>;
 
     /// Publishes a message. Like [`Broker::request`], it checks no permissions and never waits.
     /// Returns false if a queue or a full disk refuses the message.
-    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop>;
+    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, StopReason>;
 
     /// Acknowledges deliveries. Like [`Broker::request`], it never waits.
-    fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop>;
+    fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), StopReason>;
 
     /// Requests a confirm with the sequence number `number + 1` for the next publish. `None` turns
     /// confirms and transactions off.
@@ -53,7 +53,7 @@ pub trait Broker {
     fn queue_arguments(&mut self, name: &[u8]) -> Option<Table>;
 
     /// Runs `work` on the connection's [`Outbound`], or returns `None` if that is not available.
-    fn outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T>;
+    fn with_outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T>;
 
     /// Returns unpredictable bits.
     fn entropy(&mut self) -> u128;
@@ -61,7 +61,7 @@ pub trait Broker {
 
 /// Why a session does not execute the rest of its input now.
 #[derive(Debug)]
-pub enum Stop {
+pub enum StopReason {
     /// An authorization backend has not decided on a permission yet. The frame stays in the input.
     Permissions,
     /// A resource alarm or a busy channel holds back the frame, which stays in the input.
@@ -72,7 +72,7 @@ pub enum Stop {
     Fault(Fault),
 }
 
-impl From<Fault> for Stop {
+impl From<Fault> for StopReason {
     fn from(fault: Fault) -> Self {
         Self::Fault(fault)
     }

@@ -1,7 +1,7 @@
 //! The CONNECT frame: the version, the credentials and the heart-beats.
 
 use crate::fault::Fault;
-use crate::frame::{Frame, number};
+use crate::frame::{Frame, parse_number};
 
 /// A version of STOMP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +47,7 @@ pub struct Connect {
 }
 
 impl Connect {
-    pub(crate) fn of(mut frame: Frame<'_>) -> Result<Self, Fault> {
+    pub(crate) fn from_frame(mut frame: Frame<'_>) -> Result<Self, Fault> {
         let offered = frame.header("accept-version").unwrap_or(b"1.0");
         let is_offered = |version: &Version| {
             offered
@@ -59,7 +59,7 @@ impl Connect {
         })?;
         if version == Version::V1_0 {
             // STOMP 1.0 clients may pad header values with spaces.
-            frame.trim();
+            frame.trim_header_values();
         }
 
         let heart_beat = frame.header("heart-beat").unwrap_or(b"0,0");
@@ -90,12 +90,12 @@ fn parse_heart_beat(header: &[u8]) -> Option<(u64, u64)> {
 }
 
 fn milliseconds(text: &[u8]) -> Option<u64> {
-    number::<i64>(text).map(|number| number.clamp(0, u32::MAX.into()).unsigned_abs())
+    parse_number::<i64>(text).map(|number| number.clamp(0, u32::MAX.into()).unsigned_abs())
 }
 
 /// Returns the interval that the server announces. It is rounded down to whole seconds, as in
 /// RabbitMQ, but a positive interval never becomes zero.
-pub(crate) fn announced_ms(requested_ms: u64) -> u64 {
+pub(crate) fn announced_heartbeat_ms(requested_ms: u64) -> u64 {
     match requested_ms {
         1..1000 => 1000,
         _ => requested_ms / 1000 * 1000,

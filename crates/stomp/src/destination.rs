@@ -32,7 +32,7 @@ pub(crate) enum Kind {
 
 impl<'a> Destination<'a> {
     /// The destination of a SEND or SUBSCRIBE.
-    pub(crate) fn of(frame: &'a Frame<'_>) -> Result<Self, Fault> {
+    pub(crate) fn from_frame(frame: &'a Frame<'_>) -> Result<Self, Fault> {
         let command = || excerpt(frame.command);
         let Some(text) = frame.header("destination") else {
             let detail = format!("\"{}\" must include a 'destination' header\n", command());
@@ -186,7 +186,7 @@ fn put_encoded(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 /// Whether a `reply-to` property is a destination, and not the name of a queue.
-pub(crate) fn has_prefix(reply_to: &[u8]) -> bool {
+pub(crate) fn has_destination_prefix(reply_to: &[u8]) -> bool {
     let prefixes = [
         "/exchange",
         "/topic",

@@ -5,7 +5,7 @@ use std::fmt;
 
 use menzil_model::{Escaped, text_of};
 
-use crate::frame::{put_header, put_length};
+use crate::frame::{put_content_length, put_header};
 
 /// The content of an ERROR frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub struct Fault {
     /// The name and value of an additional header, either `receipt-id` or `subscription`.
     pub(crate) header: Option<(&'static str, Box<[u8]>)>,
     pub(crate) is_fatal: bool,
-    is_limit: bool,
+    is_limit_exceeded: bool,
 }
 
 impl Fault {
@@ -26,21 +26,21 @@ impl Fault {
             detail: detail.into(),
             header: None,
             is_fatal: true,
-            is_limit: false,
+            is_limit_exceeded: false,
         }
     }
 
     /// A fatal error for input that is valid, but exceeds a limit of the broker.
-    pub(crate) fn limit(message: &'static str, detail: String) -> Self {
+    pub(crate) fn limit_exceeded(message: &'static str, detail: String) -> Self {
         Self {
-            is_limit: true,
+            is_limit_exceeded: true,
             ..Self::fatal(message, detail)
         }
     }
 
     /// Whether a limit of the broker has caused the error.
-    pub fn is_limit(&self) -> bool {
-        self.is_limit
+    pub fn is_limit_exceeded(&self) -> bool {
+        self.is_limit_exceeded
     }
 
     /// An error after which the connection stays open, as it does in RabbitMQ.
@@ -59,7 +59,7 @@ impl Fault {
 
     /// An error for a message that was not stored. `note` is appended to the reason.
     #[cold]
-    pub(crate) fn refused(note: &str) -> Self {
+    pub(crate) fn message_refused(note: &str) -> Self {
         let detail = format!("A queue has reached its length limit, or the disk is full.{note}\n");
         Self::new("Message refused", detail)
     }
@@ -79,7 +79,7 @@ impl Fault {
         if let Some((name, value)) = &self.header {
             put_header(out, name.as_bytes(), value);
         }
-        put_length(out, self.detail.len() as u64);
+        put_content_length(out, self.detail.len() as u64);
         out.extend_from_slice(self.detail.as_bytes());
     }
 }

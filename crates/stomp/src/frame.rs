@@ -48,18 +48,18 @@ impl Frame<'_> {
     }
 
     /// Returns a boolean header, or `None` if it is absent or has another value.
-    pub(crate) fn flag(&self, name: &str) -> Option<bool> {
-        flag(self.header(name)?)
+    pub(crate) fn bool_header(&self, name: &str) -> Option<bool> {
+        parse_bool(self.header(name)?)
     }
 
-    pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Fault> {
+    pub(crate) fn number_header<T: FromStr>(&self, name: &str) -> Result<Option<T>, Fault> {
         self.header(name)
-            .map(|value| number_of(name, value))
+            .map(|value| parse_number_header(name, value))
             .transpose()
     }
 
     /// Removes the spaces before values, which STOMP 1.0 allows.
-    pub(crate) fn trim(&mut self) {
+    pub(crate) fn trim_header_values(&mut self) {
         for (_, value) in &mut self.headers {
             let spaces = value.iter().take_while(|byte| **byte == b' ').count();
             match value {
@@ -72,7 +72,7 @@ impl Frame<'_> {
     }
 }
 
-pub(crate) fn flag(value: &[u8]) -> Option<bool> {
+pub(crate) fn parse_bool(value: &[u8]) -> Option<bool> {
     match value {
         b"true" | b"True" => Some(true),
         b"false" | b"False" => Some(false),
@@ -80,13 +80,14 @@ pub(crate) fn flag(value: &[u8]) -> Option<bool> {
     }
 }
 
-pub(crate) fn number<T: FromStr>(value: &[u8]) -> Option<T> {
+pub(crate) fn parse_number<T: FromStr>(value: &[u8]) -> Option<T> {
     str::from_utf8(value.trim_ascii()).ok()?.parse().ok()
 }
 
 /// Parses a number like [`number`], but fails with an error that names the header.
-pub(crate) fn number_of<T: FromStr>(name: &str, value: &[u8]) -> Result<T, Fault> {
-    number(value).ok_or_else(|| Fault::invalid_header(name, "a whole number in its valid range"))
+pub(crate) fn parse_number_header<T: FromStr>(name: &str, value: &[u8]) -> Result<T, Fault> {
+    parse_number(value)
+        .ok_or_else(|| Fault::invalid_header(name, "a whole number in its valid range"))
 }
 
 /// Finds the frames in a stream of bytes. It keeps no input, only its progress in the last frame.
@@ -163,7 +164,7 @@ impl Decoder {
 
         let mut frame = parse_head(head)?;
         let length = match frame.header("content-length") {
-            Some(value) if frame.command == b"SEND" => number(value)
+            Some(value) if frame.command == b"SEND" => parse_number(value)
                 .ok_or_else(|| malformed("'content-length' is not a number of bytes."))?,
             _ => match memchr(0, rest) {
                 Some(length) => length,
@@ -293,7 +294,7 @@ fn malformed(detail: impl Into<String>) -> Fault {
 
 #[cold]
 pub(crate) fn too_large(detail: String) -> Fault {
-    Fault::limit("Frame too large", detail)
+    Fault::limit_exceeded("Frame too large", detail)
 }
 
 pub(crate) fn put_header(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
@@ -334,7 +335,7 @@ pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Writes `content-length`, unless the body is empty, and the blank line that ends the headers.
-pub(crate) fn put_length(out: &mut Vec<u8>, body_bytes: u64) {
+pub(crate) fn put_content_length(out: &mut Vec<u8>, body_bytes: u64) {
     if body_bytes > 0 {
         out.extend_from_slice(b"content-length:");
         put_number(out, body_bytes);
@@ -422,7 +423,7 @@ mod tests {
             for (name, value) in &headers {
                 put_header(&mut bytes, name, value);
             }
-            put_length(&mut bytes, body.len() as u64);
+            put_content_length(&mut bytes, body.len() as u64);
             headers.push((b"content-length".to_vec(), body.len().to_string().into_bytes()));
             let bytes = [&bytes[..], &body, b"\0\n"].concat().repeat(2);
             let frame = (b"SEND".to_vec(), headers, body);

@@ -25,7 +25,7 @@ mod transaction;
 #[cfg(test)]
 extern crate self as menzil_stomp;
 
-pub use broker::{Broker, Stop};
+pub use broker::{Broker, StopReason};
 pub use config::Config;
 pub use connect::{Connect, Version};
 pub use fault::Fault;

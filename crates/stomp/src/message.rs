@@ -6,9 +6,9 @@ use menzil_model::table::write_value;
 use menzil_model::wire::Writer as _;
 use menzil_model::{Name, Properties, Value};
 
-use crate::destination::has_prefix;
+use crate::destination::has_destination_prefix;
 use crate::fault::{Fault, excerpt};
-use crate::frame::{Frame, number_of, put_escaped, put_header, put_number};
+use crate::frame::{Frame, parse_number_header, put_escaped, put_header, put_number};
 
 /// The delivery mode of a persistent message.
 const PERSISTENT: u8 = 2;
@@ -37,12 +37,14 @@ impl PropertyEncoder {
                 b"content-type" => properties.content_type = text()?,
                 b"content-encoding" => properties.content_encoding = text()?,
                 b"persistent" => properties.delivery_mode = delivery_mode(value)?,
-                b"priority" => properties.priority = Some(number_of("priority", value)?),
+                b"priority" => properties.priority = Some(parse_number_header("priority", value)?),
                 b"correlation-id" => properties.correlation_id = text()?,
                 b"reply-to" => properties.reply_to = text()?,
                 b"expiration" => properties.expiration = text()?,
                 b"amqp-message-id" => properties.message_id = text()?,
-                b"timestamp" => properties.timestamp = Some(number_of("timestamp", value)?),
+                b"timestamp" => {
+                    properties.timestamp = Some(parse_number_header("timestamp", value)?)
+                }
                 b"type" => properties.kind = text()?,
                 b"user-id" => properties.user_id = text()?,
                 b"app-id" => properties.app_id = text()?,
@@ -113,7 +115,7 @@ pub(crate) fn put_properties(out: &mut Vec<u8>, stored: &[u8]) {
     put_text(out, b"expiration", properties.expiration);
     match properties.reply_to {
         // A bare queue name, as AMQP clients send, becomes a destination that STOMP can reply to.
-        Some(queue) if !has_prefix(queue) => {
+        Some(queue) if !has_destination_prefix(queue) => {
             put_text(out, b"reply-to", Some(&[b"/reply-queue/", queue].concat()));
         }
         destination => put_text(out, b"reply-to", destination),

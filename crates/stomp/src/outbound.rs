@@ -9,14 +9,14 @@ use std::collections::VecDeque;
 
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use menzil_core::{
-    Body, Delivering, DeliveryContent, Effect, Output, QueueBind, Refusal, Reply, SendBuffer,
+    Body, DeliveryContent, DeliveryRef, Effect, Output, QueueBind, Refusal, Reply, SendBuffer,
 };
 use menzil_model::{DeliveryTag, Map, Name};
 
-use crate::connect::{Connect, Version, announced_ms};
+use crate::connect::{Connect, Version, announced_heartbeat_ms};
 use crate::destination::put_destination;
 use crate::fault::{Fault, excerpt};
-use crate::frame::{put_escaped, put_header, put_length, put_number};
+use crate::frame::{put_content_length, put_escaped, put_header, put_number};
 use crate::message::put_properties;
 use crate::sender::{Framing, Sender};
 
@@ -98,12 +98,12 @@ impl Outbound {
         let bits = Base64UrlUnpadded::encode_string(&entropy.to_be_bytes());
         self.session = format!("session-{bits}");
         self.version = connect.version;
-        self.heart_beat_ms = announced_ms(connect.send_ms);
+        self.heart_beat_ms = announced_heartbeat_ms(connect.send_ms);
         self.last_sent_ms = now_ms;
         if !connect.is_implicit {
-            let receive_ms = announced_ms(connect.receive_ms);
+            let receive_ms = announced_heartbeat_ms(connect.receive_ms);
             let heart_beat = format!("{},{receive_ms}", self.heart_beat_ms);
-            self.sender.frame(0, |out| {
+            self.sender.send_frame(0, |out| {
                 out.extend_from_slice(b"CONNECTED\n");
                 if let Some(server) = server {
                     put_header(out, b"server", server.as_bytes());
@@ -111,7 +111,7 @@ impl Outbound {
                 put_header(out, b"session", self.session.as_bytes());
                 put_header(out, b"heart-beat", heart_beat.as_bytes());
                 put_header(out, b"version", connect.version.name().as_bytes());
-                put_length(out, 0);
+                put_content_length(out, 0);
             });
         }
         &self.session
@@ -121,11 +121,11 @@ impl Outbound {
     pub fn handle(&mut self, effect: Effect) {
         let (to, after, output) = match effect {
             Effect::Channel { to, after, output } => (to, after, output),
-            Effect::Connection { after, .. } => return self.sender.wait_for(after),
+            Effect::Connection { after, .. } => return self.sender.hold_until_committed(after),
             Effect::Session { .. } | Effect::Stream { .. } | Effect::Fetch { .. } => return,
         };
 
-        self.sender.wait_for(after);
+        self.sender.hold_until_committed(after);
         match output {
             Output::Deliver {
                 consumer_tag,
@@ -133,7 +133,7 @@ impl Outbound {
                 redelivered,
                 properties,
                 message,
-            } => self.deliver(&Delivering {
+            } => self.deliver(&DeliveryRef {
                 to,
                 after,
                 consumer_tag: &consumer_tag,
@@ -153,7 +153,7 @@ impl Outbound {
                 | Reply::TxCommitOk,
             ) => {
                 for receipt in std::mem::take(&mut self.reply_receipts) {
-                    self.receipt(&receipt);
+                    self.send_receipt(&receipt);
                 }
             }
             Output::Reply(_) | Output::GetOk { .. } | Output::Return { .. } | Output::Link(_) => {}
@@ -161,7 +161,7 @@ impl Outbound {
     }
 
     /// Encodes a delivery as a MESSAGE.
-    pub fn deliver(&mut self, delivery: &Delivering<'_>) {
+    pub fn deliver(&mut self, delivery: &DeliveryRef<'_>) {
         let mut has_ack_header = false;
         if let Some(subscription) = self.subscriptions.get_mut(delivery.consumer_tag) {
             has_ack_header =
@@ -171,7 +171,7 @@ impl Outbound {
             }
         }
 
-        self.sender.wait_for(delivery.after);
+        self.sender.hold_until_committed(delivery.after);
         let credit = delivery.credit_bytes();
         let head =
             |out: &mut Vec<u8>| put_message_head(out, delivery, &self.session, has_ack_header);
@@ -179,14 +179,14 @@ impl Outbound {
             DeliveryContent::Stored(message)
                 if message.body_bytes() > COPIED_BYTES_MAX || !message.chunks().is_empty() =>
             {
-                self.sender.large_frame(credit, message, head);
+                self.sender.send_large_frame(credit, message, head);
             }
-            DeliveryContent::Stored(message) => self.sender.frame(credit, |out| {
+            DeliveryContent::Stored(message) => self.sender.send_frame(credit, |out| {
                 head(out);
                 out.extend_from_slice(message.inline_body());
             }),
             // A *passing* message is delivered straight from its publisher, without being stored.
-            DeliveryContent::Passing { publish, .. } => self.sender.frame(credit, |out| {
+            DeliveryContent::Passing { publish, .. } => self.sender.send_frame(credit, |out| {
                 head(out);
                 match publish.body {
                     Body::Whole(body) => out.extend_from_slice(body),
@@ -205,17 +205,17 @@ impl Outbound {
         let Some((_, receipt)) = index.and_then(|index| self.confirm_receipts.remove(index)) else {
             return;
         };
-        self.sender.wait_for(after);
+        self.sender.hold_until_committed(after);
         if accepted {
-            self.receipt(&receipt);
+            self.send_receipt(&receipt);
         } else {
-            self.error(&Fault::refused("").with_receipt(Some(&receipt)));
+            self.send_error(&Fault::message_refused("").with_receipt(Some(&receipt)));
         }
     }
 
     /// Sends a RECEIPT.
-    pub fn receipt(&mut self, id: &[u8]) {
-        self.sender.frame(0, |out| {
+    pub fn send_receipt(&mut self, id: &[u8]) {
+        self.sender.send_frame(0, |out| {
             out.extend_from_slice(b"RECEIPT\nreceipt-id:");
             put_escaped(out, id);
             out.extend_from_slice(b"\n\n");
@@ -223,13 +223,13 @@ impl Outbound {
     }
 
     /// Sends an ERROR.
-    pub fn error(&mut self, fault: &Fault) {
-        self.sender.frame(0, |out| fault.write(out));
+    pub fn send_error(&mut self, fault: &Fault) {
+        self.sender.send_frame(0, |out| fault.write(out));
     }
 
     /// Sends the response to a WebSocket upgrade, or a control frame.
     pub fn send_raw(&mut self, bytes: &[u8]) {
-        self.sender.raw(bytes);
+        self.sender.send_raw(bytes);
     }
 
     /// Encodes an ERROR frame that the caller writes to the socket directly.
@@ -299,7 +299,7 @@ impl Outbound {
         if self.heart_beat_due().is_some_and(|due| due <= now_ms) {
             self.last_sent_ms = now_ms;
             if self.sender.outbox.pending_bytes() == 0 {
-                self.sender.heart_beat();
+                self.sender.send_heart_beat();
             }
         }
     }
@@ -369,18 +369,18 @@ impl Outbound {
             format!(
                 "The server has canceled a subscription.\nNo more messages will be delivered for \
                  \"{}\".\n",
-                describe(tag)
+                describe_subscription(tag)
             ),
         );
         // Both prefixes of consumer tags have the same length.
         let id = tag.get(ID_PREFIX.len()..).unwrap_or_default();
         fault.header = Some(("subscription", id.into()));
-        self.error(&fault);
+        self.send_error(&fault);
     }
 
     /// Takes the deliveries that an ACK or NACK settles, if its subscription is cumulative. Returns
     /// `None` for any other subscription, or if `last` is not unacknowledged.
-    pub(crate) fn take_up_to(
+    pub(crate) fn take_deliveries_up_to(
         &mut self,
         consumer_tag: &Name,
         last: DeliveryTag,
@@ -396,7 +396,7 @@ impl Outbound {
 }
 
 /// Describes a subscription for an error text, by its `id` or its destination.
-pub(crate) fn describe(consumer_tag: &[u8]) -> String {
+pub(crate) fn describe_subscription(consumer_tag: &[u8]) -> String {
     let name = excerpt(consumer_tag.get(ID_PREFIX.len()..).unwrap_or_default());
     if consumer_tag.starts_with(ID_PREFIX) {
         format!("id='{name}'")
@@ -407,7 +407,7 @@ pub(crate) fn describe(consumer_tag: &[u8]) -> String {
 
 fn put_message_head(
     out: &mut Vec<u8>,
-    delivery: &Delivering<'_>,
+    delivery: &DeliveryRef<'_>,
     session: &str,
     has_ack_header: bool,
 ) {
@@ -455,7 +455,7 @@ fn put_message_head(
         out.extend_from_within(message_id);
     }
     put_properties(out, delivery.properties.unwrap_or(properties));
-    put_length(out, body_bytes);
+    put_content_length(out, body_bytes);
 }
 
 #[cfg(test)]
@@ -479,7 +479,10 @@ mod tests {
         outbound.cancel(&tag);
 
         for delivery in deliveries {
-            assert_eq!(outbound.take_up_to(&tag, delivery), Some(vec![delivery]));
+            assert_eq!(
+                outbound.take_deliveries_up_to(&tag, delivery),
+                Some(vec![delivery])
+            );
         }
         assert!(outbound.subscriptions.is_empty());
     }

@@ -8,7 +8,7 @@ use menzil_model::{Name, Table, TableBuilder, Value};
 use self::Type::{Flag, Integer, Text};
 use crate::destination::Kind;
 use crate::fault::Fault;
-use crate::frame::{Frame, flag, number_of};
+use crate::frame::{Frame, parse_bool, parse_number_header};
 
 #[derive(Clone, Copy)]
 enum Type {
@@ -76,10 +76,10 @@ pub(crate) fn declaration(
     }
 
     let durable = frame
-        .flag("durable")
-        .or_else(|| frame.flag("persistent"))
+        .bool_header("durable")
+        .or_else(|| frame.bool_header("persistent"))
         .unwrap_or(kind == Kind::Queue);
-    let exclusive = frame.flag("exclusive");
+    let exclusive = frame.bool_header("exclusive");
     let queue_type = frame.header("x-queue-type").map(<[u8]>::trim_ascii);
     // Quorum queues and streams are always durable, and never exclusive.
     let is_replicated = matches!(queue_type, Some(b"quorum" | b"stream"));
@@ -89,7 +89,7 @@ pub(crate) fn declaration(
         durable: durable || is_replicated,
         exclusive: exclusive.unwrap_or(!durable || kind == Kind::Exchange) && !is_replicated,
         auto_delete: frame
-            .flag("auto-delete")
+            .bool_header("auto-delete")
             .unwrap_or(!durable || kind != Kind::Queue),
         nowait: false,
         arguments: table.build(),
@@ -117,9 +117,9 @@ pub(crate) fn redeclaration(
         }
     }
 
-    let changes_flag = |name, new: bool, old: bool| frame.flag(name).is_some() && new != old;
+    let changes_flag = |name, new: bool, old: bool| frame.bool_header(name).is_some() && new != old;
     // `persistent:false` describes one message, and must not make a durable queue transient.
-    let uses_new_flags = frame.flag("persistent") == Some(true) && !first.durable
+    let uses_new_flags = frame.bool_header("persistent") == Some(true) && !first.durable
         || changes_flag("durable", requested.durable, first.durable)
         || changes_flag("exclusive", requested.exclusive, first.exclusive)
         || changes_flag("auto-delete", requested.auto_delete, first.auto_delete);
@@ -146,9 +146,9 @@ pub(crate) fn consumer_arguments(frame: &Frame<'_>) -> Result<Table, Fault> {
     let mut table = add_arguments(TableBuilder::new(), frame, CONSUMER_ARGUMENTS)?;
     if let Some(text) = frame.header(OFFSET) {
         let start = if let Some(offset) = text.strip_prefix(b"offset=") {
-            Value::I64(number_of(OFFSET, offset)?)
+            Value::I64(parse_number_header(OFFSET, offset)?)
         } else if let Some(seconds) = text.strip_prefix(b"timestamp=") {
-            Value::Timestamp(number_of(OFFSET, seconds)?)
+            Value::Timestamp(parse_number_header(OFFSET, seconds)?)
         } else {
             Value::LongString(text)
         };
@@ -172,10 +172,10 @@ fn add_arguments(
         };
         let value = match kind {
             Text => Value::LongString(text),
-            Integer => Value::I64(number_of(name, text)?),
-            Flag => {
-                Value::Bool(flag(text).ok_or_else(|| Fault::invalid_header(name, "true or false"))?)
-            }
+            Integer => Value::I64(parse_number_header(name, text)?),
+            Flag => Value::Bool(
+                parse_bool(text).ok_or_else(|| Fault::invalid_header(name, "true or false"))?,
+            ),
         };
         table = table.field(name, value);
     }
@@ -184,7 +184,7 @@ fn add_arguments(
 
 /// The `id` of a durable subscription, or `None` if the frame asks for none.
 pub(crate) fn durable_id<'a>(frame: &'a Frame<'_>) -> Result<Option<&'a [u8]>, Fault> {
-    if frame.flag("durable") != Some(true) && frame.flag("persistent") != Some(true) {
+    if frame.bool_header("durable") != Some(true) && frame.bool_header("persistent") != Some(true) {
         return Ok(None);
     }
     match frame.header("id") {
@@ -197,7 +197,7 @@ pub(crate) fn durable_id<'a>(frame: &'a Frame<'_>) -> Result<Option<&'a [u8]>, F
 }
 
 /// The name that the client has chosen for the queue of a subscription.
-pub(crate) fn chosen_name(frame: &Frame<'_>) -> Result<Option<Name>, Fault> {
+pub(crate) fn requested_name(frame: &Frame<'_>) -> Result<Option<Name>, Fault> {
     const HEADER: &str = "x-queue-name";
     let Some(text) = frame.header(HEADER).filter(|text| !text.is_empty()) else {
         return Ok(None);
@@ -231,5 +231,5 @@ pub(crate) fn durable_name(key: &[u8], id: &[u8]) -> Name {
 /// Builds the name of a subscription's queue from a hash or from random bytes.
 pub(crate) fn subscription_name(bits: &[u8]) -> Name {
     let suffix = Base64UrlUnpadded::encode_string(bits);
-    Name::cut(format!("stomp-subscription-{suffix}").as_bytes())
+    Name::truncated_from(format!("stomp-subscription-{suffix}").as_bytes())
 }

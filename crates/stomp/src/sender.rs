@@ -124,20 +124,20 @@ impl Sender {
 
     /// Makes all further output wait for that journal index.
     #[inline]
-    pub(crate) fn wait_for(&mut self, index: u64) {
+    pub(crate) fn hold_until_committed(&mut self, index: u64) {
         self.awaited = self.awaited.max(index);
     }
 
     /// Sends the frame that `write` produces, and adds its end. The shard gets `credit` back when
     /// the frame has been sent.
     #[inline]
-    pub(crate) fn frame(&mut self, credit: u64, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn send_frame(&mut self, credit: u64, write: impl FnOnce(&mut Vec<u8>)) {
         let framing = self.framing;
         self.push(credit, None, |out| framing.put_frame(out, write));
     }
 
-    /// As [`Sender::frame`], with a body that is shared instead of copied.
-    pub(crate) fn large_frame(
+    /// As [`Sender::send_frame`], with a body that is shared instead of copied.
+    pub(crate) fn send_large_frame(
         &mut self,
         credit: u64,
         body: &Arc<Message>,
@@ -150,11 +150,11 @@ impl Sender {
     }
 
     /// Sends bytes in order with the frames, but without any framing or credit.
-    pub(crate) fn raw(&mut self, bytes: &[u8]) {
+    pub(crate) fn send_raw(&mut self, bytes: &[u8]) {
         self.push(0, None, |out| out.extend_from_slice(bytes));
     }
 
-    pub(crate) fn heart_beat(&mut self) {
+    pub(crate) fn send_heart_beat(&mut self) {
         let framing = self.framing;
         self.outbox
             .write(|out| framing.wrap(out, None, |out| out.push(b'\n')));

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use menzil_model::Name;
 
-use crate::broker::{Broker, Stop};
+use crate::broker::{Broker, StopReason};
 use crate::config::Config;
 use crate::connect::{Connect, Version};
 use crate::declared::DeclaredQueues;
@@ -82,7 +82,9 @@ impl Session {
             .decode(input, bytes_max, "stomp_initial_frame_max")?
         {
             None => return Ok(None),
-            Some(frame) if matches!(frame.command, b"CONNECT" | b"STOMP") => Connect::of(frame)?,
+            Some(frame) if matches!(frame.command, b"CONNECT" | b"STOMP") => {
+                Connect::from_frame(frame)?
+            }
             Some(frame)
                 if self.config.connects_implicitly
                     && IMPLICIT_COMMANDS.contains(&frame.command) =>
@@ -104,7 +106,11 @@ impl Session {
 
     /// Executes the complete frames of a client that has logged in, and advances the input past
     /// them. A fault that it returns is fatal.
-    pub fn execute(&mut self, input: &mut &[u8], broker: &mut impl Broker) -> Result<(), Stop> {
+    pub fn execute(
+        &mut self,
+        input: &mut &[u8],
+        broker: &mut impl Broker,
+    ) -> Result<(), StopReason> {
         let bytes_max = self.config.frame_bytes_max;
         loop {
             broker.check_capacity()?;
@@ -114,13 +120,13 @@ impl Session {
             };
             if self.version == Version::V1_0 {
                 // STOMP 1.0 allows spaces before header values.
-                frame.trim();
+                frame.trim_header_values();
             }
             match self.execute_frame(&frame, broker) {
                 Ok(()) => {}
-                Err(Stop::Fault(fault)) => self.report(&frame, fault, broker)?,
-                Err(stop @ Stop::Disconnect(_)) => return Err(stop),
-                Err(stop @ (Stop::Permissions | Stop::Blocked)) => {
+                Err(StopReason::Fault(fault)) => self.report(&frame, fault, broker)?,
+                Err(stop @ StopReason::Disconnect(_)) => return Err(stop),
+                Err(stop @ (StopReason::Permissions | StopReason::Blocked)) => {
                     *input = before;
                     return Err(stop);
                 }
@@ -139,13 +145,19 @@ impl Session {
         self.encoder = PropertyEncoder::default();
     }
 
-    fn execute_frame(&mut self, frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), Stop> {
+    fn execute_frame(
+        &mut self,
+        frame: &Frame<'_>,
+        broker: &mut impl Broker,
+    ) -> Result<(), StopReason> {
         match frame.command {
             b"SEND" => self.send(frame, broker),
             // An ACK is a settlement without a `requeue` choice.
             b"ACK" => self.settle(frame, None, broker),
             b"NACK" => {
-                let requeue = frame.flag("requeue").unwrap_or(self.config.nack_requeues);
+                let requeue = frame
+                    .bool_header("requeue")
+                    .unwrap_or(self.config.nack_requeues);
                 self.settle(frame, Some(requeue), broker)
             }
             b"SUBSCRIBE" => self.subscribe(frame, broker),
@@ -162,7 +174,7 @@ impl Session {
                 Ok(())
             }
             b"COMMIT" => self.commit(frame, transaction_of(frame)?, broker),
-            b"DISCONNECT" => Err(Stop::Disconnect(receipt_of(frame))),
+            b"DISCONNECT" => Err(StopReason::Disconnect(receipt_of(frame))),
             b"CONNECT" | b"STOMP" => {
                 Err(Fault::fatal("Bad CONNECT", "The client is already connected").into())
             }
@@ -192,7 +204,7 @@ impl Session {
         {
             transaction.has_failed = true;
         }
-        broker.outbound(|outbound| outbound.error(&fault));
+        broker.with_outbound(|outbound| outbound.send_error(&fault));
         Ok(())
     }
 }
@@ -212,6 +224,6 @@ fn receipt_of(frame: &Frame<'_>) -> Option<Box<[u8]>> {
 /// Sends the requested receipt for a frame that changes nothing in the virtual host.
 fn send_receipt(frame: &Frame<'_>, broker: &mut impl Broker) {
     if let Some(id) = frame.header("receipt") {
-        broker.outbound(|outbound| outbound.receipt(id));
+        broker.with_outbound(|outbound| outbound.send_receipt(id));
     }
 }

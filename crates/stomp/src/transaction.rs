@@ -43,7 +43,7 @@ pub(crate) struct Settlement {
     /// Whether a NACK requeues the message; `None` for an ACK.
     pub(crate) requeue: Option<bool>,
     /// Whether the requeue counts as a failed delivery.
-    pub(crate) has_failed: bool,
+    pub(crate) counts_as_failure: bool,
 }
 
 impl Transaction {
@@ -53,7 +53,7 @@ impl Transaction {
                 "The transaction has more than {frames_max} frames: commit more often, or raise \
                  tx_messages_max."
             );
-            return Err(Fault::limit("Transaction too large", detail));
+            return Err(Fault::limit_exceeded("Transaction too large", detail));
         }
         self.operations.push(operation);
         Ok(())
@@ -71,7 +71,7 @@ impl Transactions {
             return Err(Fault::new("Bad transaction", detail));
         }
         self.open.insert(id.into(), Transaction::default());
-        self.grow(id, id.len() as u64, bytes_max)?;
+        self.reserve(id, id.len() as u64, bytes_max)?;
         Ok(())
     }
 
@@ -81,7 +81,7 @@ impl Transactions {
 
     /// Charges an operation of `bytes` bytes against the connection's limit, and returns the
     /// transaction to which the caller then adds the operation.
-    pub(crate) fn grow(
+    pub(crate) fn reserve(
         &mut self,
         id: &[u8],
         bytes: u64,
@@ -95,7 +95,7 @@ impl Transactions {
                 "The open transactions are larger than {bytes_max} bytes: commit more often, or \
                  raise tx_bytes_max."
             );
-            return Err(Fault::limit("Transaction too large", detail));
+            return Err(Fault::limit_exceeded("Transaction too large", detail));
         }
         Ok(transaction)
     }

@@ -41,10 +41,10 @@ impl FrameError {
 }
 
 /// A frame without its size, and the input after it.
-pub(crate) type Split<'a> = (&'a [u8], &'a [u8]);
+pub(crate) type SplitFrame<'a> = (&'a [u8], &'a [u8]);
 
 /// Splits off the first frame. `None` while the frame is incomplete.
-pub fn split_frame(input: &[u8], bytes_max: u32) -> Result<Option<Split<'_>>, FrameError> {
+pub fn split_frame(input: &[u8], bytes_max: u32) -> Result<Option<SplitFrame<'_>>, FrameError> {
     let Some((size, rest)) = input.split_first_chunk() else {
         return Ok(None);
     };

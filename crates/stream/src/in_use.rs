@@ -24,7 +24,7 @@ const REQUEST_BYTES_MAX: usize = 64 << 10;
 pub struct StreamsInUse {
     publishers: BTreeMap<u8, Name>,
     subscriptions: BTreeMap<u8, Name>,
-    /// The bytes received so far of the frame that [`StreamsInUse::follow`] is reading.
+    /// The bytes received so far of the frame that [`StreamsInUse::scan_forwarded_input`] is reading.
     frame: Vec<u8>,
     /// The bytes of that frame that are still to be skipped.
     bytes_to_skip: usize,
@@ -32,19 +32,21 @@ pub struct StreamsInUse {
 
 impl StreamsInUse {
     /// Records a request that adds or removes a publisher or a subscription, and ignores any other.
-    pub fn note(&mut self, action: &StreamAction<'_>) {
+    pub fn record_request(&mut self, action: &StreamAction<'_>) {
         if let StreamAction::DeclarePublisher {
             publisher, stream, ..
         } = action
         {
-            self.publishers.insert(*publisher, Name::cut(stream));
+            self.publishers
+                .insert(*publisher, Name::truncated_from(stream));
         } else if let StreamAction::Subscribe {
             subscription,
             stream,
             ..
         } = action
         {
-            self.subscriptions.insert(*subscription, Name::cut(stream));
+            self.subscriptions
+                .insert(*subscription, Name::truncated_from(stream));
         } else if let StreamAction::DeletePublisher { publisher } = action {
             self.publishers.remove(publisher);
         } else if let StreamAction::Unsubscribe { subscription } = action {
@@ -55,7 +57,7 @@ impl StreamsInUse {
     /// Scans client input that is forwarded to another node, and records its requests as if they
     /// all succeed. The first input must start at a frame boundary; later input may be split
     /// anywhere.
-    pub fn follow(&mut self, mut input: &[u8]) {
+    pub fn scan_forwarded_input(&mut self, mut input: &[u8]) {
         while !input.is_empty() {
             let skipped = take(&mut input, self.bytes_to_skip);
             self.bytes_to_skip -= skipped.len();
@@ -81,13 +83,13 @@ impl StreamsInUse {
             if let Some(content) = frame.get(SIZE_BYTES..)
                 && let Ok(Command::Request(_, action)) = Command::parse(content)
             {
-                self.note(&action);
+                self.record_request(&action);
             }
         }
     }
 
     /// Encodes one `MetadataUpdate` with "stream not available" for each stream.
-    pub fn updates(&self) -> Vec<u8> {
+    pub fn encode_metadata_updates(&self) -> Vec<u8> {
         let streams: BTreeSet<_> = self
             .publishers
             .values()
@@ -147,8 +149,13 @@ mod tests {
         let update = |name: u8| [0, 0, 0, 9, 0, 0x10, 0, 1, 0, 6, 0, 1, name];
         for size in 1..=input.len() {
             let mut streams = StreamsInUse::default();
-            input.chunks(size).for_each(|chunk| streams.follow(chunk));
-            assert_eq!(streams.updates(), [update(b'a'), update(b'c')].concat());
+            input
+                .chunks(size)
+                .for_each(|chunk| streams.scan_forwarded_input(chunk));
+            assert_eq!(
+                streams.encode_metadata_updates(),
+                [update(b'a'), update(b'c')].concat()
+            );
         }
     }
 }

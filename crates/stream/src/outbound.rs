@@ -55,10 +55,10 @@ impl Outbound {
         self.push(0, bytes);
     }
 
-    /// Sends [`StreamsInUse::updates`] after all earlier output.
+    /// Sends [`StreamsInUse::encode_metadata_updates`] after all earlier output.
     #[doc(hidden)]
-    pub fn send_updates(&mut self, streams: &StreamsInUse) {
-        let frames = streams.updates();
+    pub fn send_metadata_updates(&mut self, streams: &StreamsInUse) {
+        let frames = streams.encode_metadata_updates();
         if !frames.is_empty() {
             self.push(0, frames);
         }

@@ -16,9 +16,9 @@ use rustls::{CertificateError, Error, RootCertStore};
 use x509_cert::der::Decode as _;
 use x509_cert::{Certificate, TbsCertificate};
 
-use crate::certificate::{custom_error, may_issue, names_other_key};
+use crate::certificate::{can_issue, custom_error, has_key_id_mismatch};
 use crate::signature::check_issuer;
-use crate::summary::Summary;
+use crate::summary::CertificateSummary;
 
 /// The most intermediate CAs of a peer's chain whose issuers are looked up.
 pub(crate) const INTERMEDIATES_MAX: usize = 16;
@@ -33,7 +33,7 @@ pub struct Authorities(Vec<Authority>);
 #[derive(Debug)]
 pub(crate) struct Authority {
     pub(crate) der: CertificateDer<'static>,
-    pub(crate) summary: Summary,
+    pub(crate) summary: CertificateSummary,
     /// A root store with only this certificate. It is empty if the certificate may not issue
     /// others.
     pub(crate) roots: RootCertStore,
@@ -57,7 +57,7 @@ pub(crate) struct Candidate<'a> {
     pub(crate) chain: Vec<&'a Authority>,
     /// The certificate in `chain` that limits the candidate's validity: one that is not valid now,
     /// or else the one that expires first.
-    pub(crate) limit: &'a Summary,
+    pub(crate) limiting_certificate: &'a CertificateSummary,
     /// The number of intermediate CAs in `chain`, which are those that are not self-issued.
     pub(crate) depth: usize,
 }
@@ -72,7 +72,9 @@ impl Authorities {
 
     /// Creates a set of listed certificates. A malformed certificate is skipped, so that it cannot
     /// disable the others.
-    pub fn listed(certificates: impl IntoIterator<Item = CertificateDer<'static>>) -> Self {
+    pub fn from_certificates(
+        certificates: impl IntoIterator<Item = CertificateDer<'static>>,
+    ) -> Self {
         let usable = certificates
             .into_iter()
             .filter_map(|der| Authority::new(der, true).ok());
@@ -117,14 +119,14 @@ impl Authorities {
                 }
             }
         }
-        candidates.sort_by_key(|candidate| Reverse(rank(candidate.limit, now)));
+        candidates.sort_by_key(|candidate| Reverse(rank(candidate.limiting_certificate, now)));
         candidates
     }
 
     /// Replaces the error `UnknownIssuer` by a more helpful one if the peer's issuer is listed, but
     /// is not permitted to issue certificates. That issuer is also recorded for
     /// [`Self::refused_issuers`].
-    pub(crate) fn explain(
+    pub(crate) fn refine_error(
         &self,
         error: Error,
         der: &CertificateDer<'_>,
@@ -140,7 +142,7 @@ impl Authorities {
         }
         let has_unusable_issuer = read_chain(der, intermediates).any(|issued| {
             self.iter()
-                .any(|ca| !ca.may_issue() && ca.summary.subject == issued.issuer)
+                .any(|ca| !ca.can_issue() && ca.summary.subject == issued.issuer)
         });
         if !has_unusable_issuer {
             return error;
@@ -159,10 +161,10 @@ impl Authorities {
         let Ok(certificate) = Certificate::from_der(der) else {
             return;
         };
-        let Some(issued) = Summary::read(der) else {
+        let Some(issued) = CertificateSummary::parse(der) else {
             return;
         };
-        for ca in self.iter().filter(|ca| !ca.may_issue()) {
+        for ca in self.iter().filter(|ca| !ca.can_issue()) {
             if ca.summary.subject == issued.issuer
                 && *ca.der != *der
                 && ca
@@ -258,7 +260,7 @@ impl<'a> Candidate<'a> {
         Self {
             index,
             authority,
-            limit: summaries()
+            limiting_certificate: summaries()
                 .min_by_key(|ca| rank(ca, now))
                 .unwrap_or(&authority.summary),
             depth: summaries().filter(|ca| !ca.is_self_issued()).count(),
@@ -270,7 +272,7 @@ impl<'a> Candidate<'a> {
 impl Authority {
     fn new(der: CertificateDer<'static>, is_listed: bool) -> Result<Self, Error> {
         let mut authority = Self {
-            summary: Summary::read(&der).ok_or(CertificateError::BadEncoding)?,
+            summary: CertificateSummary::parse(&der).ok_or(CertificateError::BadEncoding)?,
             der,
             roots: RootCertStore::empty(),
             is_listed,
@@ -279,7 +281,7 @@ impl Authority {
         };
         // The system's CAs, and old ones that only rustls can parse, are assumed to be valid
         // issuers.
-        if !is_listed || authority.parse().as_ref().is_none_or(may_issue) {
+        if !is_listed || authority.parse().as_ref().is_none_or(can_issue) {
             authority.roots.add(authority.der.clone())?;
         }
         Ok(authority)
@@ -292,7 +294,7 @@ impl Authority {
     }
 
     /// Whether this certificate may issue others.
-    pub(crate) fn may_issue(&self) -> bool {
+    pub(crate) fn can_issue(&self) -> bool {
         !self.roots.is_empty()
     }
 
@@ -316,27 +318,32 @@ impl Authority {
     /// CA.
     fn has_key_named_by(&self, issued: &Self) -> bool {
         match (issued.parse(), self.parse()) {
-            (Some(issued), Some(issuer)) => !names_other_key(&issued, &issuer),
+            (Some(issued), Some(issuer)) => !has_key_id_mismatch(&issued, &issuer),
             _ => true,
         }
     }
 
-    fn may_have_issued(&self, issued: &Summary) -> bool {
-        self.may_issue() && self.summary.subject == issued.issuer
+    fn may_have_issued(&self, issued: &CertificateSummary) -> bool {
+        self.can_issue() && self.summary.subject == issued.issuer
     }
 }
 
 /// Reads a peer's certificate and its first intermediate CAs. Malformed ones are skipped.
-fn read_chain(der: &[u8], intermediates: &[CertificateDer<'_>]) -> impl Iterator<Item = Summary> {
+fn read_chain(
+    der: &[u8],
+    intermediates: &[CertificateDer<'_>],
+) -> impl Iterator<Item = CertificateSummary> {
     let intermediates = intermediates
         .iter()
         .take(INTERMEDIATES_MAX)
-        .filter_map(|der| Summary::read(der));
-    Summary::read(der).into_iter().chain(intermediates)
+        .filter_map(|der| CertificateSummary::parse(der));
+    CertificateSummary::parse(der)
+        .into_iter()
+        .chain(intermediates)
 }
 
 /// Returns the first candidate that passes `check`, or else the most specific error.
-pub(crate) fn select<T>(
+pub(crate) fn select_candidate<T>(
     candidates: Vec<T>,
     check: impl Fn(&T) -> Result<(), Error>,
 ) -> Result<T, Error> {
@@ -359,6 +366,6 @@ pub(crate) fn select<T>(
 }
 
 /// A sort key by which valid certificates rank highest, and then those that expire last.
-fn rank(certificate: &Summary, now: UnixTime) -> (bool, u64) {
+fn rank(certificate: &CertificateSummary, now: UnixTime) -> (bool, u64) {
     (certificate.is_valid_at(now), certificate.not_after)
 }

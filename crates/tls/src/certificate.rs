@@ -20,7 +20,7 @@ use x509_cert::{Certificate, TbsCertificate, Version};
 ///
 /// Old CAs lack `basicConstraints`. They are recognised by `keyCertSign`, or by being self-issued
 /// without any key usage extension.
-pub fn may_issue(certificate: &TbsCertificate) -> bool {
+pub fn can_issue(certificate: &TbsCertificate) -> bool {
     let constraints = certificate
         .get_extension::<BasicConstraints>()
         .ok()
@@ -42,11 +42,11 @@ pub fn is_unusable_ca(certificate: &TbsCertificate) -> bool {
         // A self-signed certificate may be listed only to trust the peer that presents it.
         Ok(None) | Err(_) => certificate.subject() != certificate.issuer(),
     };
-    is_meant_as_ca && !may_issue(certificate)
+    is_meant_as_ca && !can_issue(certificate)
 }
 
 /// Whether the certificate's authority key identifier differs from the key identifier of `ca`.
-pub(crate) fn names_other_key(certificate: &TbsCertificate, ca: &TbsCertificate) -> bool {
+pub(crate) fn has_key_id_mismatch(certificate: &TbsCertificate, ca: &TbsCertificate) -> bool {
     let Ok(Some((_, named))) = certificate.get_extension::<AuthorityKeyIdentifier>() else {
         return false;
     };

@@ -25,13 +25,13 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 use x509_cert::der::oid::db::rfc5280::ID_KP_CLIENT_AUTH;
 
-use crate::authorities::{Authorities, Candidate, INTERMEDIATES_MAX, select};
+use crate::authorities::{Authorities, Candidate, INTERMEDIATES_MAX, select_candidate};
 use crate::certificate::{check_purpose, check_validity, custom_error, parse_version_1};
 use crate::expiry::check_ca_validity;
-use crate::restrictions::{CLIENT, Peer, cas_without_clients};
+use crate::restrictions::{CLIENT, PeerChain, cas_unusable_for_clients};
 use crate::revocation::RevocationLists;
 use crate::signature::{ALGORITHMS, check_issuer, check_tls12_signature, check_tls13_signature};
-use crate::summary::Summary;
+use crate::summary::CertificateSummary;
 
 /// The maximum total size of the issuer hints, whose length field has 16 bits. Beyond it no hints
 /// are sent, and a client may present any certificate.
@@ -113,7 +113,7 @@ impl ClientPolicy {
         }
 
         let certificate: Certificate = Certificate::from_der(der).ok()?;
-        if self.revocations.revokes(certificate.tbs_certificate()) {
+        if self.revocations.is_revoked(certificate.tbs_certificate()) {
             return None;
         }
         Some(certificate)
@@ -148,18 +148,18 @@ impl ClientPolicy {
         now: UnixTime,
         verify: impl Fn(&Candidate<'_>, &[CertificateDer<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let peer = Peer {
+        let peer = PeerChain {
             der,
             intermediates,
             purpose: CLIENT,
         };
         let candidates = self.authorities.candidates(der, intermediates, now);
-        let ca = select(candidates, |ca| peer.check(ca, |path| verify(ca, path)))?;
+        let ca = select_candidate(candidates, |ca| peer.check(ca, |path| verify(ca, path)))?;
         if self.allows_expired_ca {
             return Ok(());
         }
         // `limit` is the certificate whose dates limit this CA: its own, or that of a CA above it.
-        check_ca_validity(ca.limit, now)
+        check_ca_validity(ca.limiting_certificate, now)
     }
 }
 
@@ -185,7 +185,7 @@ impl ClientVerifier {
     pub fn refused_issuers(&self) -> Vec<String> {
         let authorities = &self.policy.authorities;
         let mut subjects = authorities.refused_issuers();
-        subjects.extend(cas_without_clients(authorities));
+        subjects.extend(cas_unusable_for_clients(authorities));
         subjects
     }
 
@@ -232,7 +232,7 @@ impl ClientVerifier {
 
         let counted = path
             .iter()
-            .filter_map(|intermediate| Summary::read(intermediate))
+            .filter_map(|intermediate| CertificateSummary::parse(intermediate))
             .filter(|intermediate| !intermediate.is_self_issued());
         if ca.depth + counted.count() > self.policy.depth_max {
             return Err(too_deep());
@@ -257,7 +257,7 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let policy = &self.policy;
-        let explain = |error| policy.authorities.explain(error, der, intermediates);
+        let explain = |error| policy.authorities.refine_error(error, der, intermediates);
         if let Some(certificate) = policy.pinned(der) {
             check_validity(certificate.tbs_certificate(), now)?;
             check_purpose(certificate.tbs_certificate(), ID_KP_CLIENT_AUTH)?;

@@ -9,7 +9,7 @@ use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, Error, OtherError};
 use x509_cert::der::DateTime;
 
-use crate::summary::Summary;
+use crate::summary::CertificateSummary;
 
 /// The environment variable for `tls_allow_expired_ca`. Programs that load no server settings, such
 /// as clients, read it directly.
@@ -28,7 +28,7 @@ pub struct CaValidityError {
 
 impl CaValidityError {
     /// Extracts this error from a certificate error, if it is the cause.
-    pub fn of(error: &CertificateError) -> Option<&Self> {
+    pub fn from_certificate_error(error: &CertificateError) -> Option<&Self> {
         let CertificateError::Other(OtherError(cause)) = error else {
             return None;
         };
@@ -36,11 +36,11 @@ impl CaValidityError {
     }
 
     /// Extracts this error from an I/O error, if it is the cause.
-    pub fn of_io(error: &std::io::Error) -> Option<&Self> {
+    pub fn from_io_error(error: &std::io::Error) -> Option<&Self> {
         let Error::InvalidCertificate(cause) = error.get_ref()?.downcast_ref::<Error>()? else {
             return None;
         };
-        Self::of(cause)
+        Self::from_certificate_error(cause)
     }
 }
 
@@ -96,7 +96,7 @@ fn is_true(text: &str) -> bool {
     )
 }
 
-pub(crate) fn check_ca_validity(ca: &Summary, now: UnixTime) -> Result<(), Error> {
+pub(crate) fn check_ca_validity(ca: &CertificateSummary, now: UnixTime) -> Result<(), Error> {
     if ca.is_valid_at(now) {
         return Ok(());
     }

@@ -24,7 +24,7 @@ mod watch;
 use rustls::crypto::CryptoProvider;
 
 pub use authorities::Authorities;
-pub use certificate::{is_unusable_ca, may_issue};
+pub use certificate::{can_issue, is_unusable_ca};
 pub use client::{ClientPolicy, ClientVerifier};
 pub use expiry::{CaValidityError, allow_expired_ca, is_expired_ca_allowed};
 #[cfg(feature = "ureq")]
@@ -32,7 +32,7 @@ pub use https::https_agent;
 pub use name::attribute_text;
 pub use revocation::RevocationLists;
 pub use server::{Profile, ServerVerifier, Trust};
-pub use watch::{CaInUse, Watch, cas_in_use};
+pub use watch::{CaInUse, CaTracker, cas_in_use};
 
 /// The cryptography of every handshake, as a server or as a client.
 #[expect(

@@ -10,7 +10,7 @@ use x509_cert::der::oid::db::rfc3280::EMAIL_ADDRESS;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::db::rfc5280::ID_CE_SUBJECT_ALT_NAME;
 
-use crate::summary::{Element, Summary, elements, sequence};
+use crate::summary::{CertificateSummary, Element, parse_elements, parse_sequence};
 
 const PERMITTED_TAG: u8 = 0xa0;
 const BMP_STRING_TAG: u8 = 0x1e;
@@ -33,15 +33,19 @@ type Attribute<'a> = (&'a [u8], String);
 /// true for the peer's own certificate, and false for an intermediate CA.
 ///
 /// Returns `None` if a name is malformed or unsupported, or there are too many to compare.
-pub(crate) fn allow(constraints: &[u8], issued: &Summary, is_peer: bool) -> Option<bool> {
+pub(crate) fn permits_names(
+    constraints: &[u8],
+    issued: &CertificateSummary,
+    is_peer: bool,
+) -> Option<bool> {
     let subject = relative_names(&issued.subject)?.concat();
     let names = names(issued, &subject, is_peer)?;
 
     // The extension has a list of permitted subtrees, a list of excluded ones, or both.
-    for list in sequence(constraints)? {
-        let bases: Vec<_> = elements(list.content)?
+    for list in parse_sequence(constraints)? {
+        let bases: Vec<_> = parse_elements(list.content)?
             .iter()
-            .map(|subtree| elements(subtree.content)?.first().copied())
+            .map(|subtree| parse_elements(subtree.content)?.first().copied())
             .collect::<Option<_>>()?;
         if names.len().saturating_mul(bases.len()) > COMPARISONS_MAX {
             return None;
@@ -73,12 +77,12 @@ pub(crate) fn allow(constraints: &[u8], issued: &Summary, is_peer: bool) -> Opti
 /// The names to which constraints apply: the alternative names, the subject and its email
 /// addresses. A peer's common name counts as a DNS name if the certificate has no other.
 fn names<'a>(
-    issued: &'a Summary,
+    issued: &'a CertificateSummary,
     subject: &'a [Attribute<'a>],
     is_peer: bool,
 ) -> Option<Vec<Element<'a>>> {
     let mut names = match issued.extension(ID_CE_SUBJECT_ALT_NAME) {
-        Some(der) => sequence(der)?,
+        Some(der) => parse_sequence(der)?,
         None => Vec::new(),
     };
     let uses_common_name = is_peer && names.iter().all(|name| name.tag != DNS);
@@ -109,7 +113,7 @@ fn is_domain(text: &str) -> bool {
 
 /// Whether a name and a subtree have the same type. For `otherName`, that includes the OID.
 fn have_same_type<'a>(name: Element<'a>, base: Element<'a>) -> bool {
-    let id = |other: Element<'a>| Some(elements(other.content)?.first()?.content);
+    let id = |other: Element<'a>| Some(parse_elements(other.content)?.first()?.content);
     name.tag == base.tag && (name.tag != OTHER || id(name) == id(base))
 }
 
@@ -161,10 +165,10 @@ fn is_text_within(tag: u8, name: &str, base: &str) -> Option<bool> {
 /// Splits a distinguished name into its parts, each with its sorted attributes.
 fn relative_names(der: &[u8]) -> Option<Vec<Vec<Attribute<'_>>>> {
     let mut parts = Vec::new();
-    for set in sequence(der)? {
+    for set in parse_sequence(der)? {
         let mut attributes = Vec::new();
-        for attribute in elements(set.content)? {
-            let fields = elements(attribute.content)?;
+        for attribute in parse_elements(set.content)? {
+            let fields = parse_elements(attribute.content)?;
             attributes.push((fields.first()?.content, normalized(*fields.get(1)?)));
         }
         attributes.sort_unstable();

@@ -14,7 +14,7 @@ use x509_cert::spki::ObjectIdentifier;
 use x509_cert::{Certificate, TbsCertificate};
 
 use crate::authorities::Authority;
-use crate::certificate::{check_purpose, check_validity, has_extension, may_issue};
+use crate::certificate::{can_issue, check_purpose, check_validity, has_extension};
 use crate::signature::check_issuer;
 
 /// The most certificates of the server's chain that are searched for a path.
@@ -40,7 +40,7 @@ pub(crate) fn has_unconstrained_path(
     let Some(root) = authority.parse() else {
         return false;
     };
-    if authority.has_name_constraints() || !may_issue(&root) {
+    if authority.has_name_constraints() || !can_issue(&root) {
         return false;
     }
 

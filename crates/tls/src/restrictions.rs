@@ -13,10 +13,10 @@ use x509_cert::der::oid::db::rfc5280 as id;
 use x509_cert::ext::pkix::BasicConstraints;
 use x509_cert::spki::ObjectIdentifier;
 
-use crate::authorities::{Authorities, Authority, Candidate, INTERMEDIATES_MAX, select};
+use crate::authorities::{Authorities, Authority, Candidate, INTERMEDIATES_MAX, select_candidate};
 use crate::certificate::custom_error;
 use crate::name_constraints;
-use crate::summary::{Summary, elements, sequence};
+use crate::summary::{CertificateSummary, parse_elements, parse_sequence};
 
 /// The most partial paths that are built from a peer's certificates.
 const PARTIAL_PATHS_MAX: usize = 64;
@@ -77,20 +77,20 @@ pub(crate) const SERVER: Purpose = Purpose {
 };
 
 /// A peer's certificates, and what they are checked against.
-pub(crate) struct Peer<'a> {
+pub(crate) struct PeerChain<'a> {
     pub(crate) der: &'a [u8],
     pub(crate) intermediates: &'a [CertificateDer<'a>],
     pub(crate) purpose: Purpose,
 }
 
-impl Peer<'_> {
+impl PeerChain<'_> {
     /// Finds a path to `ca` that breaks no restriction, and whose intermediate CAs pass `verify`.
     pub(crate) fn check(
         &self,
         ca: &Candidate<'_>,
         verify: impl Fn(&[CertificateDer<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let leaf = Summary::read(self.der).ok_or(CertificateError::BadEncoding)?;
+        let leaf = CertificateSummary::parse(self.der).ok_or(CertificateError::BadEncoding)?;
         let sent: Vec<_> = self
             .intermediates
             .iter()
@@ -99,13 +99,13 @@ impl Peer<'_> {
             .filter_map(|der| {
                 Some(Intermediate {
                     der,
-                    summary: Summary::read(der)?,
+                    summary: CertificateSummary::parse(der)?,
                 })
             })
             .collect();
 
         // `select` succeeds with the first path that passes all checks.
-        select(paths(&leaf, &sent, &ca.authority.summary), |path| {
+        select_candidate(paths(&leaf, &sent, &ca.authority.summary), |path| {
             let encoded: Vec<_> = path
                 .iter()
                 .map(|intermediate| intermediate.der.into())
@@ -126,12 +126,12 @@ impl Peer<'_> {
     fn check_trusted<'c>(
         &self,
         chain: &[&'c Authority],
-        mut subordinates: Vec<&'c Summary>,
+        mut subordinates: Vec<&'c CertificateSummary>,
     ) -> Result<(), Error> {
         for ca in chain {
             self.check_ca(&ca.summary, &subordinates)?;
             require(
-                ca.may_issue(),
+                ca.can_issue(),
                 "a CA in its chain lacks CA:TRUE: issue that CA again",
             )?;
             subordinates.push(&ca.summary);
@@ -139,7 +139,7 @@ impl Peer<'_> {
         Ok(())
     }
 
-    fn check_leaf(&self, leaf: &Summary) -> Result<(), Error> {
+    fn check_leaf(&self, leaf: &CertificateSummary) -> Result<(), Error> {
         require(
             allows_any(leaf, id::ID_CE_KEY_USAGE, self.purpose.key_usages),
             "its keyUsage does not allow TLS: issue it again with digitalSignature",
@@ -152,14 +152,18 @@ impl Peer<'_> {
 
     /// Checks the restrictions of one CA. `subordinates` is the path under it, beginning with the peer's
     /// certificate.
-    fn check_ca(&self, ca: &Summary, subordinates: &[&Summary]) -> Result<(), Error> {
+    fn check_ca(
+        &self,
+        ca: &CertificateSummary,
+        subordinates: &[&CertificateSummary],
+    ) -> Result<(), Error> {
         require(
             allows_any(ca, id::ID_CE_KEY_USAGE, KEY_CERT_SIGN),
             "a CA in its chain lacks the key usage keyCertSign: issue that CA again",
         )?;
 
         let allows_purpose = match ca.extension(id::ID_CE_EXT_KEY_USAGE) {
-            Some(der) => sequence(der)
+            Some(der) => parse_sequence(der)
                 .unwrap_or_default()
                 .iter()
                 .any(|usage| contains(self.purpose.extended_usages, usage.content)),
@@ -181,18 +185,18 @@ impl Peer<'_> {
 }
 
 /// The subjects of the CAs whose restrictions, or those of the CAs above them, allow no client.
-pub(crate) fn cas_without_clients(authorities: &Authorities) -> Vec<String> {
+pub(crate) fn cas_unusable_for_clients(authorities: &Authorities) -> Vec<String> {
     // There is no real peer here. An empty certificate stands for any client, so that only the CAs'
     // own restrictions can fail.
-    let peer = Peer {
+    let peer = PeerChain {
         der: &[],
         intermediates: &[],
         purpose: CLIENT,
     };
-    let placeholder_client = Summary::default();
+    let placeholder_client = CertificateSummary::default();
     let (usable, unusable): (Vec<_>, Vec<_>) = authorities
         .iter()
-        .filter(|ca| ca.may_issue())
+        .filter(|ca| ca.can_issue())
         .partition(|ca| {
             authorities
                 .chains_from(ca)
@@ -214,14 +218,14 @@ pub(crate) fn cas_without_clients(authorities: &Authorities) -> Vec<String> {
 
 struct Intermediate<'a> {
     der: &'a [u8],
-    summary: Summary,
+    summary: CertificateSummary,
 }
 
 /// The sequences of intermediate CAs whose names lead from `leaf` to `ca`, shortest first.
 fn paths<'a>(
-    leaf: &Summary,
+    leaf: &CertificateSummary,
     sent: &'a [Intermediate<'a>],
-    ca: &Summary,
+    ca: &CertificateSummary,
 ) -> Vec<Vec<&'a Intermediate<'a>>> {
     // This is a breadth-first search, with `partial` as its queue.
     let mut partial: Vec<Vec<&Intermediate<'_>>> = vec![Vec::new()];
@@ -253,7 +257,10 @@ fn paths<'a>(
 
 /// Checks a CA's path length and name constraints. Self-issued intermediate CAs are exempt from
 /// both (RFC 5280 §6.1).
-fn check_constraints(ca: &Summary, subordinates: &[&Summary]) -> Result<(), Error> {
+fn check_constraints(
+    ca: &CertificateSummary,
+    subordinates: &[&CertificateSummary],
+) -> Result<(), Error> {
     let (leaf, intermediates) = subordinates
         .split_first()
         .ok_or(CertificateError::BadEncoding)?;
@@ -271,13 +278,13 @@ fn check_constraints(ca: &Summary, subordinates: &[&Summary]) -> Result<(), Erro
     let Some(constraints) = ca.extension(id::ID_CE_NAME_CONSTRAINTS) else {
         return Ok(());
     };
-    // The placeholder client of `cas_without_clients` has no subject, and so no names to check. The
+    // The placeholder client of `cas_unusable_for_clients` has no subject, and so no names to check. The
     // last argument of `allow` says whether the certificate is the leaf.
-    let allows_leaf =
-        leaf.subject.is_empty() || name_constraints::allow(constraints, leaf, true) == Some(true);
+    let allows_leaf = leaf.subject.is_empty()
+        || name_constraints::permits_names(constraints, leaf, true) == Some(true);
     let allows_path = allows_leaf
         && intermediates.all(|intermediate| {
-            name_constraints::allow(constraints, intermediate, false) == Some(true)
+            name_constraints::permits_names(constraints, intermediate, false) == Some(true)
         });
     require(
         allows_path,
@@ -286,10 +293,10 @@ fn check_constraints(ca: &Summary, subordinates: &[&Summary]) -> Result<(), Erro
 }
 
 /// Whether an extension that is a bit string is absent, or has one of `bits` in its first byte.
-fn allows_any(certificate: &Summary, extension: ObjectIdentifier, bits: u8) -> bool {
+fn allows_any(certificate: &CertificateSummary, extension: ObjectIdentifier, bits: u8) -> bool {
     certificate.extension(extension).is_none_or(|der| {
         // The content of a bit string begins with its number of unused bits.
-        let first = elements(der).and_then(|values| values.first()?.content.get(1).copied());
+        let first = parse_elements(der).and_then(|values| values.first()?.content.get(1).copied());
         first.is_some_and(|first| first & bits != 0)
     })
 }

@@ -29,7 +29,7 @@ impl RevocationLists {
     }
 
     /// Whether a list names the certificate. No signature is checked, since this only removes trust.
-    pub fn revokes(&self, certificate: &TbsCertificate) -> bool {
+    pub fn is_revoked(&self, certificate: &TbsCertificate) -> bool {
         self.0
             .iter()
             .map(|(list, _)| &list.tbs_cert_list)

@@ -1,7 +1,7 @@
 //! Verifies the server of an outgoing connection.
 //!
 //! A certificate is *listed* if the operator has configured it, as opposed to a CA of the system's
-//! store. The [`Watch`] records the CAs in use, so that `menzil doctor` can warn before one
+//! store. The [`CaTracker`] records the CAs in use, so that `menzil doctor` can warn before one
 //! expires.
 
 mod chain;
@@ -16,11 +16,11 @@ use rustls::{
     ClientConfig, DigitallySignedStruct, Error, SignatureScheme, SupportedProtocolVersion,
 };
 
-use crate::authorities::{Authorities, Authority, select};
+use crate::authorities::{Authorities, Authority, select_candidate};
 use crate::expiry::{check_ca_validity, is_expired_ca_allowed};
-use crate::restrictions::{Peer, SERVER};
+use crate::restrictions::{PeerChain, SERVER};
 use crate::signature::{ALGORITHMS, check_tls12_signature, check_tls13_signature};
-use crate::watch::Watch;
+use crate::watch::CaTracker;
 use chain::Chain;
 pub use chain::Profile;
 
@@ -39,7 +39,7 @@ pub struct ServerVerifier {
     pub profile: Profile,
     /// Records the CAs in use. A caller that builds a verifier for each connection keeps one watch
     /// for all of them.
-    pub watch: Watch,
+    pub ca_tracker: CaTracker,
 }
 
 /// Who must have issued a server's certificate.
@@ -62,17 +62,17 @@ impl ServerVerifier {
             checks_name: true,
             depth_max: usize::MAX,
             profile: Profile::Standard,
-            watch: Watch::default(),
+            ca_tracker: CaTracker::default(),
         }
     }
 
     /// A configuration for TLS 1.2 and 1.3, without a client certificate.
     pub fn into_config(self) -> Result<ClientConfig, Error> {
-        self.into_config_for(rustls::DEFAULT_VERSIONS)
+        self.into_config_with_versions(rustls::DEFAULT_VERSIONS)
     }
 
     /// As [`Self::into_config`], for the given versions.
-    pub fn into_config_for(
+    pub fn into_config_with_versions(
         self,
         versions: &[&'static SupportedProtocolVersion],
     ) -> Result<ClientConfig, Error> {
@@ -93,7 +93,8 @@ impl ServerVerifier {
         if let Trust::Authorities(authorities) = &self.trust
             && let Some(last) = authorities.iter().max_by_key(|ca| ca.summary.not_after)
         {
-            self.watch.record(None, &last.summary, self.source_of(last));
+            self.ca_tracker
+                .record(None, &last.summary, self.source_of(last));
         }
     }
 
@@ -113,8 +114,8 @@ impl ServerVerifier {
         host: &ServerName<'_>,
     ) -> Result<(), Error> {
         let host = Some(host.to_str().into_owned());
-        if let Some(listed) = authorities.iter().find(|ca| chain.begins_with(ca)) {
-            self.watch
+        if let Some(listed) = authorities.iter().find(|ca| chain.has_end_entity(ca)) {
+            self.ca_tracker
                 .record(host, &listed.summary, self.source_of(listed));
             // A self-signed certificate is its own CA, so the option that allows expired CAs covers
             // it.
@@ -125,14 +126,14 @@ impl ServerVerifier {
         }
 
         let candidates = authorities.candidates(chain.der, chain.intermediates, chain.now);
-        let peer = Peer {
+        let peer = PeerChain {
             der: chain.der,
             intermediates: chain.intermediates,
             purpose: SERVER,
         };
         // Find a CA and a path to it. `peer.check` builds the paths and checks their restrictions,
         // and the closure verifies the signatures of each.
-        let ca = select(candidates, |ca| {
+        let ca = select_candidate(candidates, |ca| {
             peer.check(ca, |intermediates| {
                 Chain {
                     der: chain.der,
@@ -145,12 +146,12 @@ impl ServerVerifier {
             })
         })?;
         // `limit` is the certificate whose dates limit this CA: its own, or that of a CA above it.
-        self.watch
-            .record(host, ca.limit, self.source_of(ca.authority));
+        self.ca_tracker
+            .record(host, ca.limiting_certificate, self.source_of(ca.authority));
         if is_expired_ca_allowed() {
             return Ok(());
         }
-        check_ca_validity(ca.limit, chain.now)
+        check_ca_validity(ca.limiting_certificate, chain.now)
     }
 }
 
@@ -178,7 +179,7 @@ impl ServerCertVerifier for ServerVerifier {
                     .iter()
                     .find(|ca| digest(&SHA256, ca).as_ref() == fingerprint.as_slice())
                     .map(|ca| ca.clone().into_owned());
-                self.check(&Authorities::listed(pinned), &chain, host)?;
+                self.check(&Authorities::from_certificates(pinned), &chain, host)?;
             }
         }
         Ok(ServerCertVerified::assertion())

@@ -14,7 +14,7 @@ const EXTENSIONS_TAG: u8 = 0xa3;
 /// The fields of a certificate that path building needs. The names are in DER, and the dates in
 /// seconds since 1970.
 #[derive(Debug, Default)]
-pub(crate) struct Summary {
+pub(crate) struct CertificateSummary {
     pub(crate) issuer: Vec<u8>,
     pub(crate) subject: Vec<u8>,
     pub(crate) not_before: u64,
@@ -36,8 +36,8 @@ pub(crate) struct Element<'a> {
     pub(crate) content: &'a [u8],
 }
 
-impl Summary {
-    pub(crate) fn read(der: &[u8]) -> Option<Self> {
+impl CertificateSummary {
+    pub(crate) fn parse(der: &[u8]) -> Option<Self> {
         let certificate: Vec<AnyRef<'_>> = Vec::from_der(der).ok()?;
         let signed: Vec<AnyRef<'_>> = certificate.first()?.decode_as().ok()?;
         // The sequences are the signature algorithm, issuer, validity and subject, in that order
@@ -83,16 +83,16 @@ fn seconds(time: AnyRef<'_>) -> u64 {
 
 /// Reads the extensions, which are the optional last field of a certificate's signed part.
 fn extensions(signed: &[u8]) -> Option<Vec<Extension>> {
-    let Some(list) = elements(signed)?
+    let Some(list) = parse_elements(signed)?
         .pop()
         .filter(|field| field.tag == EXTENSIONS_TAG)
     else {
         return Some(Vec::new());
     };
     let mut extensions = Vec::new();
-    for extension in sequence(list.content)? {
+    for extension in parse_sequence(list.content)? {
         // An extension is an OID, an optional `critical` flag, and a value.
-        let fields = elements(extension.content)?;
+        let fields = parse_elements(extension.content)?;
         extensions.push(Extension {
             id: fields.first()?.content.to_vec(),
             is_critical: matches!(fields.as_slice(), [_, flag, _] if flag.content != [0]),
@@ -103,12 +103,12 @@ fn extensions(signed: &[u8]) -> Option<Vec<Extension>> {
 }
 
 /// The elements of an encoded sequence.
-pub(crate) fn sequence(der: &[u8]) -> Option<Vec<Element<'_>>> {
-    elements(elements(der)?.first()?.content)
+pub(crate) fn parse_sequence(der: &[u8]) -> Option<Vec<Element<'_>>> {
+    parse_elements(parse_elements(der)?.first()?.content)
 }
 
 /// Splits consecutive DER values.
-pub(crate) fn elements(bytes: &[u8]) -> Option<Vec<Element<'_>>> {
+pub(crate) fn parse_elements(bytes: &[u8]) -> Option<Vec<Element<'_>>> {
     let mut reader = SliceReader::new(bytes).ok()?;
     let mut elements = Vec::new();
     while !reader.is_finished() {

@@ -1,12 +1,12 @@
 //! Records the CAs on which outgoing connections depend, so that `menzil doctor` can warn before
-//! they expire. Each source of connections, such as a bridge, has its own [`Watch`].
+//! they expire. Each source of connections, such as a bridge, has its own [`CaTracker`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use crate::summary::Summary;
+use crate::summary::CertificateSummary;
 
 /// The most hosts that one watch records.
 const HOSTS_MAX: usize = 16;
@@ -18,7 +18,7 @@ type Records = Mutex<BTreeMap<Option<String>, CaInUse>>;
 
 /// The CAs that one kind of connection uses. They are reported until the last clone is dropped.
 #[derive(Clone, Debug, Default)]
-pub struct Watch(Arc<Records>);
+pub struct CaTracker(Arc<Records>);
 
 /// A CA on which an outgoing connection depends.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,10 +31,10 @@ pub struct CaInUse {
     pub source: String,
 }
 
-impl Watch {
+impl CaTracker {
     /// Records the CA that `host` depends on. A record without a host is provisional, and is kept
     /// only until a host has one.
-    pub(crate) fn record(&self, host: Option<String>, ca: &Summary, source: &str) {
+    pub(crate) fn record(&self, host: Option<String>, ca: &CertificateSummary, source: &str) {
         let mut records = self.0.lock();
         let is_new = records.is_empty();
         records.remove(&None);
@@ -63,13 +63,13 @@ impl Watch {
 
 /// All watches are equal, so that their records do not affect the comparison of the definitions
 /// that hold them.
-impl PartialEq for Watch {
+impl PartialEq for CaTracker {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Watch {}
+impl Eq for CaTracker {}
 
 /// The CAs of all outgoing connections of this process, in the order in which they expire.
 pub fn cas_in_use() -> Vec<CaInUse> {

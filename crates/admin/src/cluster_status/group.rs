@@ -68,7 +68,7 @@ impl GroupStatus {
     }
 
     /// Returns whether the group would have no majority of online voters without `node`.
-    pub(crate) fn depends_on(&self, node: &String) -> bool {
+    pub(crate) fn loses_quorum_without(&self, node: &String) -> bool {
         let others = self.online.iter().filter(|member| *member != node).count();
         self.members.contains(node) && 2 * others <= self.members.len()
     }
@@ -95,13 +95,13 @@ impl GroupStatus {
 }
 
 /// Describes groups from one view and one version of the catalog.
-pub(super) struct Groups<'a> {
+pub(super) struct GroupStatusBuilder<'a> {
     pub(super) catalog: Arc<Catalog>,
     pub(super) view: Arc<View>,
     reports: &'a Reports,
 }
 
-impl<'a> Groups<'a> {
+impl<'a> GroupStatusBuilder<'a> {
     pub(super) fn new(node: &Node, cluster: &Cluster, reports: &'a Reports) -> Self {
         Self {
             catalog: node.catalog.read(),
@@ -110,15 +110,18 @@ impl<'a> Groups<'a> {
         }
     }
 
-    pub(super) fn of_catalog(&self) -> GroupStatus {
+    pub(super) fn catalog_status(&self) -> GroupStatus {
         let placement = self.catalog.placements().remove(&GroupId::CATALOG);
         self.status(GroupId::CATALOG, &placement.unwrap_or_default().members)
     }
 
-    pub(super) fn vhost(&self, name: String, group: &Group) -> GroupStatus {
+    pub(super) fn vhost_status(&self, name: String, group: &Group) -> GroupStatus {
         GroupStatus {
             name: Some(name),
-            ..self.status(GroupId(group.id), &Members::voting(group.voters.clone()))
+            ..self.status(
+                GroupId(group.id),
+                &Members::from_voters(group.voters.clone()),
+            )
         }
     }
 
@@ -129,8 +132,8 @@ impl<'a> Groups<'a> {
         let claim = self.view.claims.get(&id);
         let members = claim.map_or(intended, |claim| &claim.members);
         let online = members.voters.iter().filter(|node| match claim {
-            Some(claim) => !claim.behind.contains(node),
-            None => self.view.alive.contains(node),
+            Some(claim) => !claim.lagging_members.contains(node),
+            None => self.view.live_nodes.contains(node),
         });
         let report = claim.and_then(|claim| self.reports.get(&claim.leader));
         let lags = report
@@ -146,7 +149,7 @@ impl<'a> Groups<'a> {
             members: members.voters.iter().filter_map(name).collect(),
             online: online.filter_map(name).collect(),
             learners: members.learners.iter().filter_map(name).collect(),
-            settled: claim.is_some() && members.is_same(intended),
+            settled: claim.is_some() && members.has_same_nodes(intended),
             receiving_snapshot: receiving.filter_map(|lag| name(&lag.node)).collect(),
             is_stalled: report.is_some_and(|report| report.stalled.contains(&id.0)),
             lag_entries: lags

@@ -17,16 +17,16 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 type Key = [String; 3];
 
 /// A link of this node's settings that other replicas of its virtual host lack.
-pub(crate) struct PartialLink {
+pub(crate) struct PartlyConfiguredLink {
     pub(crate) key: Key,
     /// The names of the running voters whose settings lack the link.
-    pub(crate) lacking: Vec<String>,
+    pub(crate) voters_without_link: Vec<String>,
     /// The name of the leader, if its settings lack the link.
-    pub(crate) lacking_leader: Option<String>,
+    pub(crate) leader_without_link: Option<String>,
 }
 
 /// Registers the service through which other nodes ask for this node's links.
-pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+pub(super) fn register_service(node: &Arc<Node>, cluster: &Cluster) {
     let local_keys = keys(node);
     cluster.peers.answer(SERVICE, move |_, (): ()| {
         std::future::ready(local_keys.clone())
@@ -34,14 +34,14 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 }
 
 /// Returns the configured links that other replicas lack. Blocks the thread while it asks them.
-pub(crate) fn partial_links(node: &Node, cluster: &Cluster) -> Vec<PartialLink> {
+pub(crate) fn partly_configured_links(node: &Node, cluster: &Cluster) -> Vec<PartlyConfiguredLink> {
     let local_keys = keys(node);
     if local_keys.is_empty() || !node.has_feature_level(feature_level::RELEASE_0_3) {
         return Vec::new();
     }
     let catalog = node.catalog.read();
     let view = cluster.view();
-    let request = cluster.ask::<Vec<Key>>(&view.alive, SERVICE, &(), ANSWER_TIMEOUT);
+    let request = cluster.query_nodes::<Vec<Key>>(&view.live_nodes, SERVICE, &(), ANSWER_TIMEOUT);
     let answers = cluster
         .runtime
         .block_on(node.until_stopped(request))
@@ -60,10 +60,10 @@ pub(crate) fn partial_links(node: &Node, cluster: &Cluster) -> Vec<PartialLink> 
         let claim = view.claims.get(&GroupId(group.id));
         let lacking: Vec<_> = group.voters.iter().filter_map(name_if_lacking).collect();
         let lacking_leader = claim.and_then(|claim| name_if_lacking(&claim.leader));
-        (!lacking.is_empty()).then_some(PartialLink {
+        (!lacking.is_empty()).then_some(PartlyConfiguredLink {
             key,
-            lacking,
-            lacking_leader,
+            voters_without_link: lacking,
+            leader_without_link: lacking_leader,
         })
     });
     partial.collect()

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use menzil_cluster::GroupId;
-use menzil_node::cluster::operations::catch_up::check_start;
+use menzil_node::cluster::operations::catch_up::check_initial_catch_up;
 use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
 
@@ -15,15 +15,15 @@ use super::{Report, Reports};
 /// Fails if this node is still catching up after its start, if it serves no virtual host, or if
 /// another node serves the same ones and more. The reason names no virtual host, because the
 /// check needs no login.
-pub(crate) fn check_served(
+pub(crate) fn check_vhosts_served(
     node: &Node,
     cluster: &Cluster,
     others: &Reports,
 ) -> Result<(), &'static str> {
-    check_start(cluster)?;
+    check_initial_catch_up(cluster)?;
     let catalog = node.catalog.read();
     let view = cluster.view();
-    let local_report = Report::of(node);
+    let local_report = Report::from_node(node);
 
     // Each virtual host is a Raft group, and its claim names the current leader.
     let is_down_at_leader = |group: &u64| {

@@ -16,13 +16,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::availability;
+use super::check_availability;
 
 const SERVICE: &str = "status-report";
 const DEADLINE: Duration = Duration::from_secs(3);
-/// The age up to which [`Survey::recent`] reuses stored reports.
+/// The age up to which [`PeerReports::recent`] reuses stored reports.
 const AGE_MAX: Duration = Duration::from_secs(1);
-/// How long [`Survey::recent`] waits for new reports.
+/// How long [`PeerReports::recent`] waits for new reports.
 const TIMEOUT: Duration = Duration::from_millis(250);
 
 /// What a node says about itself.
@@ -76,7 +76,7 @@ pub(crate) type Reports = BTreeMap<NodeId, Arc<Report>>;
 
 impl Report {
     /// Builds this node's report, without the lags and the usage.
-    pub(crate) fn of(node: &Node) -> Self {
+    pub(crate) fn from_node(node: &Node) -> Self {
         let name = host::node_name();
         let alarms = node.alarms.raised();
         let mut report = Self {
@@ -88,7 +88,7 @@ impl Report {
         report.alarms.dedup();
         if let Some(cluster) = &node.cluster {
             report.space_needed = cluster.engine().space_needed();
-            report.is_available = !report.is_drained && availability(node, cluster).is_ok();
+            report.is_available = !report.is_drained && check_availability(node, cluster).is_ok();
             let outages = cluster.outages.lock();
             let stalled = outages
                 .iter()
@@ -96,7 +96,7 @@ impl Report {
             report.stalled = stalled.map(|(group, _)| group.0).collect();
             report.unserved = outages.keys().map(|group| group.0).collect();
         }
-        for endpoint in node.listening.lock().iter() {
+        for endpoint in node.endpoints.lock().iter() {
             let ip = endpoint.address.ip();
             let port = endpoint.address.port();
             let protocol = endpoint.protocol.api_name(endpoint.is_tls);
@@ -117,9 +117,9 @@ impl Report {
     /// Builds this node's report with the lags and the usage. Locks the engine once for each group
     /// that this node leads.
     pub(crate) fn with_lags(node: &Node, cluster: &Cluster) -> Self {
-        let mut report = Self::of(node);
+        let mut report = Self::from_node(node);
         let view = cluster.view();
-        let reading = node.alarms.reading();
+        let reading = node.alarms.usage();
         report.usage = Some(Usage {
             mem_used: reading.memory_used,
             mem_limit: reading.memory_limit,
@@ -127,7 +127,7 @@ impl Report {
             disk_free_limit: reading.disk_free_limit,
         });
         let led = view.claims.values();
-        for claim in led.filter(|claim| claim.leader == cluster.me()) {
+        for claim in led.filter(|claim| claim.leader == cluster.local_id()) {
             let status = cluster.engine().status(claim.group);
             let followers = status.into_iter().flat_map(|status| status.followers);
             for follower in followers.filter(|follower| follower.lag_entries > 0) {
@@ -144,17 +144,17 @@ impl Report {
 
 /// The latest reports of the other nodes.
 #[derive(Default)]
-pub(crate) struct Survey {
+pub(crate) struct PeerReports {
     reports: Mutex<Reports>,
     /// When the other nodes were last asked for their reports. The lock is held until they have
     /// answered, so that only one round of requests runs at a time.
     began: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
-impl Survey {
+impl PeerReports {
     /// Answers the other nodes' surveys.
-    pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, monitor: &Arc<Monitor>) {
-        super::links::serve(node, cluster);
+    pub(crate) fn register_service(node: &Arc<Node>, cluster: &Cluster, monitor: &Arc<Monitor>) {
+        super::links::register_service(node, cluster);
         let node = Arc::clone(node);
         let monitor = Arc::clone(monitor);
         cluster.peers.answer(SERVICE, move |_, _: Value| {
@@ -179,7 +179,7 @@ impl Survey {
         self.refreshed(node, Duration::ZERO, 2 * DEADLINE).await
     }
 
-    /// Returns reports like [`Survey::current`], but accepts older ones to avoid a long wait.
+    /// Returns reports like [`PeerReports::current`], but accepts older ones to avoid a long wait.
     pub(crate) async fn recent(self: &Arc<Self>, node: &Arc<Node>) -> Reports {
         self.refreshed(node, AGE_MAX, TIMEOUT).await
     }
@@ -209,8 +209,9 @@ impl Survey {
                 let nodes = node
                     .cluster
                     .as_ref()
-                    .map(|cluster| cluster.view().alive.clone());
-                let answers = ask(&node, &nodes.unwrap_or_default(), SERVICE, &Value::Null).await;
+                    .map(|cluster| cluster.view().live_nodes.clone());
+                let answers =
+                    query_nodes(&node, &nodes.unwrap_or_default(), SERVICE, &Value::Null).await;
                 survey.store(answers);
                 drop(began);
             })
@@ -219,7 +220,7 @@ impl Survey {
         let _ = tokio::time::timeout(timeout, round).await;
         let view = cluster.view();
         let mut reports = self.reports.lock();
-        reports.retain(|id, _| view.alive.contains(id));
+        reports.retain(|id, _| view.live_nodes.contains(id));
         reports.clone()
     }
 
@@ -234,7 +235,7 @@ impl Survey {
 
 /// Asks those of the nodes that are reachable, at the same time, and returns the answers that came.
 /// This node is not asked.
-pub(crate) async fn ask(
+pub(crate) async fn query_nodes(
     node: &Arc<Node>,
     nodes: &[NodeId],
     service: &'static str,
@@ -244,7 +245,7 @@ pub(crate) async fn ask(
         return BTreeMap::new();
     };
     let mut answers = cluster
-        .ask::<Value>(nodes, service, question, DEADLINE)
+        .query_nodes::<Value>(nodes, service, question, DEADLINE)
         .await;
     answers.retain(|_, answer| !answer.is_null());
     answers

@@ -15,10 +15,10 @@ use serde_json::Value;
 
 use super::file::{Parameter, Rule, object};
 use super::ignored::{Ignored, add};
-use super::{ImportError, Place};
+use super::{EntryLocation, ImportError};
 
 #[derive(Default)]
-pub(super) struct Access {
+pub(super) struct CatalogSections {
     pub(super) vhosts: Vec<VirtualHost>,
     pub(super) users: Vec<User>,
     pub(super) permissions: Vec<Granted<catalog::Permission>>,
@@ -76,11 +76,11 @@ pub(super) struct GlobalParameter {
 
 /// The result of adding a file's entries to a draft.
 #[derive(Default)]
-pub(super) struct Entered {
+pub(super) struct DraftChanges {
     /// The number of entries that changed the draft.
     pub(super) new: u64,
     /// The number of entries that the draft already had.
-    pub(super) kept: u64,
+    pub(super) existing_count: u64,
     pub(super) ignored_entries: Vec<Ignored>,
     pub(super) entries: Vec<CatalogEntry>,
 }
@@ -89,10 +89,10 @@ pub(super) struct Entered {
 #[derive(Clone, Debug)]
 pub(super) struct CatalogEntry {
     /// The name of the file's section, such as `users`.
-    pub(super) list: &'static str,
+    pub(super) section: &'static str,
     /// The index of the entry in that section.
     number: usize,
-    pub(super) differs: bool,
+    pub(super) is_changed: bool,
 }
 
 /// The identity of an entry, and whether the catalog already has one with its key.
@@ -102,7 +102,7 @@ pub(super) struct EntryLookup<'a> {
     pub(super) exists: bool,
 }
 
-impl Entered {
+impl DraftChanges {
     /// Applies one entry to the draft with `enter`, and records whether that changed anything.
     fn apply(
         &mut self,
@@ -113,30 +113,31 @@ impl Entered {
         enter: impl FnOnce(&mut CatalogDraft<'_>) -> Result<(), ChangeError>,
     ) -> Result<(), ImportError> {
         let before = draft.change_count();
-        enter(draft)
-            .map_err(|error| ImportError::in_entry(Place(list, number), name, error.to_string()))?;
+        enter(draft).map_err(|error| {
+            ImportError::in_entry(EntryLocation(list, number), name, error.to_string())
+        })?;
         let differs = draft.change_count() > before;
         self.entries.push(CatalogEntry {
-            list,
+            section: list,
             number,
-            differs,
+            is_changed: differs,
         });
         if differs {
             self.new += 1;
         } else if list != "vhosts" {
             // An existing virtual host is not counted, because it only locates other entries.
-            self.kept += 1;
+            self.existing_count += 1;
         }
         Ok(())
     }
 }
 
-impl Access {
+impl CatalogSections {
     /// Whether the file itself says how many queues that virtual host may have.
-    pub(super) fn limits_queues_of(&self, vhost: &str) -> bool {
+    pub(super) fn has_queue_limit(&self, vhost: &str) -> bool {
         self.vhosts
             .iter()
-            .any(|entry| entry.name == vhost && entry.limits.of(Limits::QUEUES).is_some())
+            .any(|entry| entry.name == vhost && entry.limits.get(Limits::QUEUES).is_some())
             || self.parameters.iter().any(|(_, entry)| {
                 entry.component == VHOST_LIMITS && entry.vhost.as_deref() == Some(vhost)
             })
@@ -148,10 +149,10 @@ impl Access {
         entry: &CatalogEntry,
         draft: &CatalogDraft<'_>,
     ) -> Option<EntryLookup<'_>> {
-        let directory = draft.directory();
+        let directory = draft.user_directory();
         let catalog = &draft.catalog;
         let number = entry.number;
-        let (vhost, name, exists): (Option<&str>, &str, bool) = match entry.list {
+        let (vhost, name, exists): (Option<&str>, &str, bool) = match entry.section {
             "vhosts" => {
                 let name = &self.vhosts.get(number)?.name;
                 (None, name, draft.vhosts.contains(name.as_bytes()))
@@ -196,7 +197,7 @@ impl Access {
                 let rule = &self.ingest_rules.get(number)?.rule;
                 let vhost = rule.vhost.as_deref()?;
                 let name = rule.name();
-                let exists = !entry.differs || catalog.ingest_rules.get([vhost, name]).is_some();
+                let exists = !entry.is_changed || catalog.ingest_rules.get([vhost, name]).is_some();
                 (Some(vhost), name, exists)
             }
             // The only remaining section is `global_parameters`.
@@ -213,8 +214,11 @@ impl Access {
     }
 
     /// Adds the entries to the draft. An entry replaces one of the same name; nothing is removed.
-    pub(super) fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<Entered, ImportError> {
-        let mut entered = Entered::default();
+    pub(super) fn add_to_draft(
+        &self,
+        draft: &mut CatalogDraft<'_>,
+    ) -> Result<DraftChanges, ImportError> {
+        let mut entered = DraftChanges::default();
         for (number, vhost) in self.vhosts.iter().enumerate() {
             entered.apply(draft, "vhosts", number, &vhost.name, |draft| {
                 vhost.enter(draft)
@@ -229,11 +233,11 @@ impl Access {
     fn enter_users_and_permissions(
         &self,
         draft: &mut CatalogDraft<'_>,
-        entered: &mut Entered,
+        entered: &mut DraftChanges,
     ) -> Result<(), ImportError> {
         for (number, user) in self.users.iter().enumerate() {
             // A user who is defined in the settings keeps the password and tags given there.
-            if draft.check_changeable(&user.name).is_err() {
+            if draft.check_user_modifiable(&user.name).is_err() {
                 add(&mut entered.ignored_entries, Ignored::user());
             }
             if !is_disabled_user(draft, &user.name) {
@@ -279,7 +283,7 @@ impl Access {
     fn enter_parameters(
         &self,
         draft: &mut CatalogDraft<'_>,
-        entered: &mut Entered,
+        entered: &mut DraftChanges,
     ) -> Result<(), ImportError> {
         for (number, parameter) in &self.parameters {
             let key = [
@@ -291,7 +295,7 @@ impl Access {
             // is reported as having no effect, but is still stored.
             let is_link = link::is_link(&parameter.component);
             if is_link {
-                let error = menzil_links::check(key, &parameter.value).err();
+                let error = menzil_links::validate_definition(key, &parameter.value).err();
                 entered
                     .ignored_entries
                     .extend(error.map(|error| Ignored::link(key, &error)));
@@ -335,7 +339,7 @@ impl Access {
     fn enter_ingest_rules(
         &self,
         draft: &mut CatalogDraft<'_>,
-        entered: &mut Entered,
+        entered: &mut DraftChanges,
     ) -> Result<(), ImportError> {
         for (number, Rule { rule, created_by }) in self.ingest_rules.iter().enumerate() {
             entered.apply(draft, "ingest_rules", number, rule.name(), |draft| {
@@ -366,14 +370,15 @@ impl Access {
 
 /// Whether the settings disable the user. An import skips such a user and its permissions.
 fn is_disabled_user(draft: &CatalogDraft<'_>, user: &str) -> bool {
-    draft.check_changeable(user).is_err() && draft.directory().account(user.as_bytes()).is_none()
+    draft.check_user_modifiable(user).is_err()
+        && draft.user_directory().account(user.as_bytes()).is_none()
 }
 
 impl VirtualHost {
     fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
         draft.add_vhost(&self.name)?;
-        draft.describe_vhost(&self.name, &self.top_level)?;
-        draft.describe_vhost(&self.name, &self.metadata)?;
+        draft.update_vhost_metadata(&self.name, &self.top_level)?;
+        draft.update_vhost_metadata(&self.name, &self.metadata)?;
         draft.change_vhost(&self.name, |vhost| {
             vhost.limits.0.extend(self.limits.0.clone());
         })
@@ -383,7 +388,7 @@ impl VirtualHost {
 impl User {
     fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
         // For a user who is defined in the settings, only the limits are imported.
-        if draft.check_changeable(&self.name).is_ok() {
+        if draft.check_user_modifiable(&self.name).is_ok() {
             if let Some(password) = &self.password {
                 draft.check_password(password)?;
             }

@@ -7,21 +7,23 @@
 use std::path::{Path, PathBuf};
 
 use base64ct::{Base64, Encoding as _};
-use menzil_base::config::{Settings, pairs};
+use menzil_base::config::{Settings, name_value_pairs};
 use menzil_base::{http_client, log};
 use menzil_model::Name;
 use menzil_node::auth::users::Users;
 use menzil_node::driver::Node;
-use menzil_node::driver::recovery::Recovered;
+use menzil_node::driver::recovery::RecoveredShard;
 use menzil_node::metadata::catalog::audit::Actor;
 use menzil_node::metadata::catalog::{CLUSTER_NAME, Catalog};
-use menzil_node::metadata::changes::{CatalogDraft, CatalogLock, ChangeError, change};
+use menzil_node::metadata::changes::{CatalogDraft, CatalogLock, ChangeError, change_catalog};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::file::File;
+use super::file::DefinitionsFile;
 use super::import::{finish_interrupted, prepare};
-use super::{CONTENT_BYTES_MAX, ImportError, Parsed, Place, import, plan, syntax};
+use super::{
+    CONTENT_BYTES_MAX, EntryLocation, ImportError, ParsedDefinitions, import, plan, syntax,
+};
 
 /// The global parameter with the cluster's tags.
 pub(crate) const CLUSTER_TAGS: &str = "cluster_tags";
@@ -30,12 +32,12 @@ const IMPORTED_HASH: &str = "imported_definition_hash_value";
 
 /// Reads the files of the `definitions` setting, or returns `None` if it is empty. If the data
 /// directory is new, they are also checked here, against virtual hosts with only built-in exchanges.
-pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String> {
+pub fn read(settings: &Settings, users: &Users) -> Result<Option<ParsedDefinitions>, String> {
     let path = &settings.definitions;
     if path.as_os_str().is_empty() {
         return Ok(None);
     }
-    let mut combined = File::default();
+    let mut combined = DefinitionsFile::default();
     let mut hash = Sha256::new();
     for file in files(path).map_err(|error| in_file(path, &error))? {
         let bytes = if is_url(&file) {
@@ -57,7 +59,8 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String
         combined.append(entry.map_err(|error| in_file(path, &error))?);
     }
 
-    let mut parsed = plan::plans(combined).map_err(|error| describe_error(settings, &error))?;
+    let mut parsed =
+        plan::build_plans(combined).map_err(|error| describe_error(settings, &error))?;
     parsed.digest = digest;
     if is_new(&settings.data_dir) {
         // A new data directory has no recovered virtual hosts.
@@ -70,13 +73,13 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String
 pub fn check(
     settings: &Settings,
     users: &Users,
-    parsed: &mut Parsed,
-    recovered: &[Recovered],
+    parsed: &mut ParsedDefinitions,
+    recovered: &[RecoveredShard],
 ) -> Result<(), String> {
     if is_unchanged(parsed, &users.catalog.read()) {
         return Ok(());
     }
-    let mut draft = draft(settings, users, recovered);
+    let mut draft = catalog_draft(settings, users, recovered);
     let result = prepare(&mut draft, parsed, |vhost, plan| {
         let host = recovered
             .iter()
@@ -89,52 +92,52 @@ pub fn check(
 }
 
 /// Whether `definitions_skip_unchanged` is set, and the same files were imported before.
-pub(super) fn is_unchanged(parsed: &Parsed, catalog: &Catalog) -> bool {
+pub(super) fn is_unchanged(parsed: &ParsedDefinitions, catalog: &Catalog) -> bool {
     let stored = catalog.global_parameters.get([IMPORTED_HASH]);
     parsed.digest.is_some() && stored.and_then(Value::as_str) == parsed.digest.as_deref()
 }
 
 /// Whether the settings have a name or tags for the cluster.
-pub(super) fn names_cluster(settings: &Settings) -> bool {
+pub(super) fn has_cluster_name_or_tags(settings: &Settings) -> bool {
     !settings.cluster_name.is_empty() || !settings.cluster_tags.is_empty()
 }
 
 /// Sets the cluster's name and tags that the settings have.
-pub(super) fn name_cluster(node: &Node, actor: &Actor) -> Result<(), ChangeError> {
+pub(super) fn set_cluster_name_and_tags(node: &Node, actor: &Actor) -> Result<(), ChangeError> {
     let settings = &node.settings;
-    if !names_cluster(settings) {
+    if !has_cluster_name_or_tags(settings) {
         return Ok(());
     }
-    change(node, actor, |draft| {
+    change_catalog(node, actor, |draft| {
         if !settings.cluster_name.is_empty() {
             draft.set_global_parameter(CLUSTER_NAME, settings.cluster_name.as_str().into())?;
         }
         if !settings.cluster_tags.is_empty() {
-            draft.set_global_parameter(CLUSTER_TAGS, tags_of(&settings.cluster_tags))?;
+            draft.set_global_parameter(CLUSTER_TAGS, parse_tags(&settings.cluster_tags))?;
         }
         Ok(())
     })
 }
 
 /// A list of `NAME=VALUE` as a JSON object.
-pub(crate) fn tags_of(list: &[String]) -> Value {
-    pairs(list).collect()
+pub(crate) fn parse_tags(list: &[String]) -> Value {
+    name_value_pairs(list).collect()
 }
 
 /// Returns an uncommitted copy of the catalog, for checks on a node that has not started yet.
-pub(super) fn draft<'a>(
+pub(super) fn catalog_draft<'a>(
     settings: &'a Settings,
     users: &Users,
-    recovered: &[Recovered],
+    recovered: &[RecoveredShard],
 ) -> CatalogDraft<'a> {
     let named = settings
         .virtual_hosts
         .iter()
-        .map(|name| Name::cut(name.as_bytes()));
+        .map(|name| Name::truncated_from(name.as_bytes()));
     CatalogDraft {
         catalog: Catalog::clone(&users.catalog.read()),
         settings,
-        table: users.table(),
+        configured_users: users.table(),
         vhosts: recovered
             .iter()
             .map(|host| host.name.clone())
@@ -145,9 +148,12 @@ pub(super) fn draft<'a>(
 }
 
 /// Finishes an import that was cut short, then imports the setting's file.
-pub fn import_setting(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
-    let actor = Actor::definitions();
-    if let Err(error) = finish_interrupted(node, &CatalogLock::take(node, &actor)) {
+pub fn import_configured_files(
+    node: &Node,
+    parsed: Option<ParsedDefinitions>,
+) -> Result<(), String> {
+    let actor = Actor::definitions_import();
+    if let Err(error) = finish_interrupted(node, &CatalogLock::acquire(node, &actor)) {
         // The start continues, because the cause may be a full disk, which consumers can relieve
         // only while the server runs.
         log::error(
@@ -156,7 +162,7 @@ pub fn import_setting(node: &Node, parsed: Option<Parsed>) -> Result<(), String>
         );
         return Ok(());
     }
-    if let Err(error) = name_cluster(node, &actor) {
+    if let Err(error) = set_cluster_name_and_tags(node, &actor) {
         log::error(
             "cannot set cluster_name and cluster_tags",
             &[("why", &error.to_string())],
@@ -205,14 +211,14 @@ pub(super) fn describe_error(settings: &Settings, error: &ImportError) -> String
 
 /// Reads the files again to find the entry that the error refers to.
 fn describe_with_line(settings: &Settings, error: &ImportError) -> Option<String> {
-    let Place(list, mut number) = error.entry?;
+    let EntryLocation(list, mut number) = error.entry?;
     for file in files(&settings.definitions).ok()? {
         // A pipe cannot be read twice.
         if !file.is_file() {
             return None;
         }
         let bytes = std::fs::read(&file).ok()?;
-        let place = Place(list, number);
+        let place = EntryLocation(list, number);
         match place.line_in(&bytes) {
             Ok(line) => {
                 let mut error = ImportError::in_entry(place, &error.place, &error.what);

@@ -12,13 +12,13 @@ use menzil_model::{Table, Value, text_of};
 use serde_json::Value as Json;
 
 use super::file::Arguments;
-use super::json::{json_of_value, table_of, table_of_fields};
+use super::json::{table_from_json, table_from_json_fields, value_to_json};
 
 type Field<'a> = (&'a [u8], Value<'a>);
 
 /// Encodes the arguments of a queue or exchange that a round trip through JSON would change, if
 /// there are any. The width of an integer does not matter to these objects.
-pub(super) fn write(arguments: &Table) -> Option<String> {
+pub(super) fn encode_arguments(arguments: &Table) -> Option<String> {
     write_fields(arguments.fields().map(|(key, value)| {
         let integer = value
             .as_integer()
@@ -28,7 +28,7 @@ pub(super) fn write(arguments: &Table) -> Option<String> {
 }
 
 /// As [`write()`], but keeps the width of integers, which is part of a binding's identity.
-pub(super) fn write_of_binding(arguments: &Table) -> Option<String> {
+pub(super) fn encode_binding_arguments(arguments: &Table) -> Option<String> {
     write_fields(arguments.fields())
 }
 
@@ -41,9 +41,12 @@ fn write_fields<'a>(fields: impl Iterator<Item = Field<'a>>) -> Option<String> {
 }
 
 /// Combines the JSON arguments with `exact`, the result of [`write()`].
-pub(super) fn read(arguments: &Arguments, exact: Option<&str>) -> Result<Table, String> {
+pub(super) fn decode_arguments(
+    arguments: &Arguments,
+    exact: Option<&str>,
+) -> Result<Table, String> {
     let Some(exact) = exact else {
-        return table_of(arguments);
+        return table_from_json(arguments);
     };
     let content = Base64::decode_vec(exact).map_err(|_| UNREADABLE)?;
     let exact = Table::copy_from(&content).map_err(|_| UNREADABLE)?;
@@ -56,7 +59,7 @@ pub(super) fn read(arguments: &Arguments, exact: Option<&str>) -> Result<Table, 
             fields.extend(group);
         }
     }
-    let others = table_of(&others)?;
+    let others = table_from_json(&others)?;
     let content = encode_sorted(fields.into_iter().chain(others.fields()));
     Ok(Table::copy_from(&content).map_err(|_| UNREADABLE)?)
 }
@@ -72,13 +75,13 @@ fn by_name<'a>(fields: impl Iterator<Item = Field<'a>>) -> BTreeMap<String, Vec<
 
 /// Returns whether a field has the same encoding after a conversion to JSON and back.
 fn survives_json(key: &[u8], value: Value<'_>) -> bool {
-    let table = table_of_fields([(text_of(key).as_str(), &reread(value))].into_iter());
+    let table = table_from_json_fields([(text_of(key).as_str(), &reread(value))].into_iter());
     table.is_ok_and(|table| table.as_bytes() == encoded(key, value))
 }
 
 /// Writes a value as JSON and parses it again, which may change the last digit of a fraction.
 fn reread(value: Value<'_>) -> Json {
-    serde_json::from_str(&json_of_value(value).to_string()).unwrap_or_default()
+    serde_json::from_str(&value_to_json(value).to_string()).unwrap_or_default()
 }
 
 /// Encodes the fields sorted by key, which is their order in JSON.

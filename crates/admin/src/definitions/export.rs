@@ -8,7 +8,7 @@ use menzil_model::fact::{Destination, PolicyDefinition};
 use menzil_model::{Name, Table, text_of};
 use menzil_node::auth::access::Owner;
 use menzil_node::auth::owners;
-use menzil_node::auth::users::{Account, Directory};
+use menzil_node::auth::users::{Account, UserDirectory};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::feature_level;
@@ -25,7 +25,7 @@ use super::file::{
     Arguments, Binding, Exchange, Objects, Parameter, Policy, PolicyParts, Queue, Rule,
 };
 use super::import::finish_interrupted;
-use super::json::json_of;
+use super::json::table_to_json;
 use super::plan::{OPERATOR_POLICY, QUEUE_TYPE, is_reserved};
 use super::{ImportError, exact, leaders, link_objects};
 
@@ -46,8 +46,8 @@ pub(crate) struct Export {
 
 impl Export {
     /// Exports the whole node or cluster. Blocks the thread until a running import has finished.
-    pub(crate) fn of_node(node: &Node, user_name: &Name) -> Result<Self, ImportError> {
-        let lock = CatalogLock::take(node, user_name);
+    pub(crate) fn from_node(node: &Node, user_name: &Name) -> Result<Self, ImportError> {
+        let lock = CatalogLock::acquire(node, user_name);
         lock.check_granted()?;
         // A cluster finishes an interrupted import in the background, and the export must not
         // contain only a part of it.
@@ -55,7 +55,7 @@ impl Export {
             finish_interrupted(node, &lock)?;
         }
         let draft = lock.draft();
-        let directory = draft.directory();
+        let directory = draft.user_directory();
         let catalog = &draft.catalog;
         // MQTT-only users are omitted, because another broker would not restrict them to MQTT.
         let accounts: Vec<_> = directory
@@ -87,15 +87,15 @@ impl Export {
     }
 
     /// Returns the objects of one virtual host, which its leader contributes to a cluster's export.
-    pub(super) fn objects_of(node: &Node, shard: &ShardDriver) -> Objects {
+    pub(super) fn vhost_objects(node: &Node, shard: &ShardDriver) -> Objects {
         let mut export = Self::new(Value::Null);
         export.add(node, &node.catalog.read(), shard, Some(&text(&shard.name)));
         export.objects
     }
 
     /// Exports one virtual host, in a form that any virtual host can import. Blocks the thread.
-    pub(crate) fn of_vhost(node: &Node, user_name: &Name, shard: &ShardDriver) -> Self {
-        let _lock = CatalogLock::take(node, user_name);
+    pub(crate) fn from_vhost(node: &Node, user_name: &Name, shard: &ShardDriver) -> Self {
+        let _lock = CatalogLock::acquire(node, user_name);
         let catalog = node.catalog.read();
         let vhost = catalog.vhost(shard.name.as_bytes());
         let mut export = Self::new(json!({
@@ -163,13 +163,13 @@ impl Export {
         vhost: Option<&str>,
     ) {
         let rules = ingest_rules::all(&node.settings, catalog, &shard.name).into_iter();
-        let suspended = owners::rule_checker(node).suspended(&shard.name);
+        let suspended = owners::rule_checker(node).suspended_rules(&shard.name);
         self.objects.ingest_rules.extend(rules.map(|rule| {
             let name = rule.name().as_bytes();
             let creator = catalog.creator([shard.name.as_bytes(), INGEST_RULE.as_bytes(), name]);
             // A rule runs with its creator's permissions. The creator is exported only if that
             // restricts the rule; other rules belong to the administrators of the importing broker.
-            let is_restricted = !Owner::stored(&node.users, creator).is_administrator()
+            let is_restricted = !Owner::from_creator(&node.users, creator).is_administrator()
                 || suspended.iter().any(|(other, _)| other.as_bytes() == name);
             let created_by = match creator {
                 Some(creator)
@@ -194,7 +194,7 @@ impl Export {
         let vhost = || vhost.map(str::to_owned);
         // The outline is a copy of the exchanges, queues and bindings. Those that shovels and
         // federation links have declared for themselves are not exported.
-        let mut outline = shard.outline();
+        let mut outline = shard.collect_definitions();
         link_objects::omit(&mut outline, catalog);
         outline
             .exchanges
@@ -211,7 +211,7 @@ impl Export {
             auto_delete: exchange.auto_delete,
             internal: exchange.internal,
             arguments: object_of(&exchange.arguments),
-            exact: exact::write(&exchange.arguments),
+            exact: exact::encode_arguments(&exchange.arguments),
         });
         objects
             .exchanges
@@ -230,7 +230,7 @@ impl Export {
                 durable: queue.durable,
                 auto_delete: queue.auto_delete,
                 arguments,
-                exact: exact::write(&queue.arguments),
+                exact: exact::encode_arguments(&queue.arguments),
             }
         }));
 
@@ -246,14 +246,14 @@ impl Export {
                 destination_type: kind.to_owned(),
                 routing_key: text(&binding.key),
                 arguments: object_of(&binding.arguments),
-                exact: exact::write_of_binding(&binding.arguments),
+                exact: exact::encode_binding_arguments(&binding.arguments),
             });
         });
     }
 }
 
 /// Returns a user's entry in the `users` section.
-pub(crate) fn user(directory: Directory<'_>, name: &[u8], account: Account<'_>) -> Value {
+pub(crate) fn user(directory: UserDirectory<'_>, name: &[u8], account: Account<'_>) -> Value {
     let password = account.password();
     json!({
         "name": text_of(name),
@@ -265,15 +265,15 @@ pub(crate) fn user(directory: Directory<'_>, name: &[u8], account: Account<'_>) 
 }
 
 /// Lists a user's permissions, ordered by virtual host.
-pub(crate) fn permissions(node: &Node, directory: Directory<'_>, user: &[u8]) -> Vec<Value> {
+pub(crate) fn permissions(node: &Node, directory: UserDirectory<'_>, user: &[u8]) -> Vec<Value> {
     // A user who is defined in the settings can have permissions that the catalog does not list.
-    let vhosts: Vec<Name> = if directory.is_of_settings(user) {
+    let vhosts: Vec<Name> = if directory.has_implicit_permissions(user) {
         node.vhost_names()
     } else {
         directory
             .catalog
             .permissions
-            .under(user)
+            .iter_prefix(user)
             .map(|([_, vhost], _)| vhost.clone())
             .collect()
     };
@@ -290,8 +290,8 @@ pub(crate) fn permissions(node: &Node, directory: Directory<'_>, user: &[u8]) ->
 }
 
 /// Lists a user's topic permissions, ordered by virtual host and exchange.
-pub(crate) fn topic_permissions(directory: Directory<'_>, user: &[u8]) -> Vec<Value> {
-    let entries = directory.catalog.topic_permissions.under(user);
+pub(crate) fn topic_permissions(directory: UserDirectory<'_>, user: &[u8]) -> Vec<Value> {
+    let entries = directory.catalog.topic_permissions.iter_prefix(user);
     entries
         .map(|([_, vhost, exchange], permission)| {
             permission_json(
@@ -335,7 +335,7 @@ pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Paramete
         paused: None,
         created_by: None,
     };
-    let stored = catalog.parameters.under(shard.name.as_bytes());
+    let stored = catalog.parameters.iter_prefix(shard.name.as_bytes());
     let mut parameters: Vec<_> = stored
         .map(|(key @ [_, component, name], value)| {
             let component = text(component);
@@ -392,7 +392,7 @@ fn parts(policy: &PolicyDefinition) -> PolicyParts {
         pattern: Some(text_of(&policy.pattern).into()),
         apply_to: Some(policy.apply_to.name().into()),
         priority: Some(policy.priority.into()),
-        definition: Some(json_of(&policy.definition)),
+        definition: Some(table_to_json(&policy.definition)),
     }
 }
 
@@ -401,7 +401,7 @@ fn text(name: &Name) -> String {
 }
 
 fn object_of(table: &Table) -> Arguments {
-    json_of(table)
+    table_to_json(table)
         .as_object_mut()
         .map(std::mem::take)
         .unwrap_or_default()

@@ -7,14 +7,14 @@ use menzil_base::config::IngestRule;
 use menzil_node::metadata::changes::Description;
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use super::access::{Access, VirtualHost};
+use super::access::{CatalogSections, VirtualHost};
 use super::ignored::{self, Ignored};
 
 /// The supported sections of a file, and a list of the ignored ones.
 #[derive(Default)]
-pub(super) struct File {
+pub(super) struct DefinitionsFile {
     /// The sections that the catalog stores, such as users and permissions.
-    pub(super) access: Access,
+    pub(super) catalog: CatalogSections,
     pub(super) objects: Objects,
     /// The description in an export of a single virtual host.
     metadata: Option<Description>,
@@ -45,7 +45,7 @@ impl Objects {
     }
 
     /// Groups the objects by virtual host, and keeps their order.
-    pub(super) fn split(self) -> BTreeMap<Option<String>, Self> {
+    pub(super) fn split_by_vhost(self) -> BTreeMap<Option<String>, Self> {
         let mut by_vhost = BTreeMap::<_, Self>::new();
         for entry in self.parameters {
             by_vhost
@@ -93,9 +93,9 @@ impl Objects {
     }
 }
 
-impl File {
+impl DefinitionsFile {
     /// Assigns the virtual host `name` to the objects that have none or, with `moves_all`, to all.
-    pub(super) fn place_in(&mut self, name: &str, moves_all: bool) {
+    pub(super) fn assign_vhost(&mut self, name: &str, moves_all: bool) {
         let objects = &mut self.objects;
         let vhosts = objects
             .parameters
@@ -118,7 +118,7 @@ impl File {
             }
         }
         if let Some(metadata) = self.metadata.take() {
-            self.access.vhosts.push(VirtualHost {
+            self.catalog.vhosts.push(VirtualHost {
                 name: name.to_owned(),
                 metadata,
                 ..VirtualHost::default()
@@ -128,23 +128,23 @@ impl File {
 
     /// Adds the entries of a later file to each section.
     pub(super) fn append(&mut self, later: Self) {
-        let access = &mut self.access;
-        access.vhosts.extend(later.access.vhosts);
-        access.users.extend(later.access.users);
-        access.permissions.extend(later.access.permissions);
+        let access = &mut self.catalog;
+        access.vhosts.extend(later.catalog.vhosts);
+        access.users.extend(later.catalog.users);
+        access.permissions.extend(later.catalog.permissions);
         access
             .topic_permissions
-            .extend(later.access.topic_permissions);
+            .extend(later.catalog.topic_permissions);
         access
             .global_parameters
-            .extend(later.access.global_parameters);
+            .extend(later.catalog.global_parameters);
         self.objects.append(later.objects);
         self.ignored_entries.extend(later.ignored_entries);
     }
 
     /// Removes the sections that apply to the whole broker, and reports them as ignored.
     pub(super) fn ignore_global_sections(&mut self) {
-        let access = std::mem::take(&mut self.access);
+        let access = std::mem::take(&mut self.catalog);
         let counts = [
             ("vhosts", access.vhosts.len()),
             ("users", access.users.len()),
@@ -294,7 +294,7 @@ const METADATA: [&str; 10] = [
     "description",
 ];
 
-impl<'de> Deserialize<'de> for File {
+impl<'de> Deserialize<'de> for DefinitionsFile {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(FileVisitor)
     }
@@ -303,21 +303,27 @@ impl<'de> Deserialize<'de> for File {
 struct FileVisitor;
 
 impl<'de> Visitor<'de> for FileVisitor {
-    type Value = File;
+    type Value = DefinitionsFile;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a JSON object, as exported by RabbitMQ")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<File, A::Error> {
-        let mut file = File::default();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<DefinitionsFile, A::Error> {
+        let mut file = DefinitionsFile::default();
         while let Some(section) = map.next_key::<String>()? {
             match section.as_str() {
-                "vhosts" => file.access.vhosts.append(&mut map.next_value()?),
-                "users" => file.access.users.append(&mut map.next_value()?),
-                "permissions" => file.access.permissions.append(&mut map.next_value()?),
-                "topic_permissions" => file.access.topic_permissions.append(&mut map.next_value()?),
-                "global_parameters" => file.access.global_parameters.append(&mut map.next_value()?),
+                "vhosts" => file.catalog.vhosts.append(&mut map.next_value()?),
+                "users" => file.catalog.users.append(&mut map.next_value()?),
+                "permissions" => file.catalog.permissions.append(&mut map.next_value()?),
+                "topic_permissions" => file
+                    .catalog
+                    .topic_permissions
+                    .append(&mut map.next_value()?),
+                "global_parameters" => file
+                    .catalog
+                    .global_parameters
+                    .append(&mut map.next_value()?),
                 "metadata" => file.metadata = map.next_value()?,
                 "parameters" => file.objects.parameters.append(&mut map.next_value()?),
                 "ingest_rules" => file.objects.ingest_rules.append(&mut map.next_value()?),

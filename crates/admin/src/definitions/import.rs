@@ -14,14 +14,16 @@ use menzil_model::Name;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
 use menzil_node::metadata::catalog::audit::{Actor, Record};
-use menzil_node::metadata::changes::{CatalogDraft, CatalogLock, unknown_vhost};
+use menzil_node::metadata::changes::{CatalogDraft, CatalogLock, unknown_vhost_text};
 use menzil_node::storage::null_log::{NullLog, new_shard};
 use serde::Serialize;
 
 use super::access::CatalogEntry;
 use super::ignored::Ignored;
-use super::space::ImportSpace;
-use super::{ImportError, Parsed, Plan, finish, leaders, parse, text_of};
+use super::space::DiskReservation;
+use super::{
+    ImportError, ParsedDefinitions, Plan, leaders, parse, refusal_text, wait_until_applied,
+};
 
 /// What an import did.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -38,16 +40,16 @@ pub(crate) struct Imported {
 }
 
 /// A callback that receives the number of finished objects and the total.
-pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
+pub(crate) type ProgressCallback<'a> = &'a mut dyn FnMut(u64, u64);
 
 /// Imports definitions. Blocks the thread until they are on disk and policies apply to every object.
 pub(crate) fn import(
     node: &Node,
     actor: &Actor,
-    mut parsed: Parsed,
-    progress: Progress<'_>,
+    mut parsed: ParsedDefinitions,
+    progress: ProgressCallback<'_>,
 ) -> Result<Imported, ImportError> {
-    let lock = CatalogLock::take(node, actor);
+    let lock = CatalogLock::acquire(node, actor);
     lock.check_granted()?;
     // The catalog stores only one unfinished import, which this one would overwrite.
     finish_interrupted(node, &lock).map_err(|error| {
@@ -55,14 +57,14 @@ pub(crate) fn import(
     })?;
 
     let mut draft = lock.draft();
-    let mut imported = prepare_on(node, &mut draft, &mut parsed)?;
+    let mut imported = prepare_on_node(node, &mut draft, &mut parsed)?;
     let _space = reserve(node, &parsed)?;
     if let Some(objects) = parsed.objects.take() {
         // This table has at most one row, so its key is empty.
-        draft.catalog.import.set([], objects);
+        draft.catalog.pending_import.set([], objects);
     }
     if let Some(record) = audit_record(actor, &parsed, &imported) {
-        lock.record(&mut draft, record);
+        lock.add_audit_record(&mut draft, record);
     }
     lock.commit(draft)?;
 
@@ -78,13 +80,13 @@ pub(crate) fn import(
 
 /// Builds the audit record of the import as a whole. Each change to the catalog gets its own record
 /// when it is committed.
-fn audit_record(actor: &Actor, parsed: &Parsed, imported: &Imported) -> Option<Record> {
+fn audit_record(actor: &Actor, parsed: &ParsedDefinitions, imported: &Imported) -> Option<Record> {
     let vhosts: Vec<&str> = parsed.plans.keys().map(String::as_str).collect();
     let only_vhost = match vhosts.as_slice() {
         [vhost] => Some(vhost.as_bytes()),
         _ => None,
     };
-    let mut record = actor.record("definitions.imported", only_vhost, b"")?;
+    let mut record = actor.new_record("definitions.imported", only_vhost, b"")?;
     record.add_detail(
         "objects",
         object_count(parsed) + imported.new + imported.kept,
@@ -95,7 +97,7 @@ fn audit_record(actor: &Actor, parsed: &Parsed, imported: &Imported) -> Option<R
     Some(record)
 }
 
-fn object_count(parsed: &Parsed) -> u64 {
+fn object_count(parsed: &ParsedDefinitions) -> u64 {
     parsed
         .plans
         .values()
@@ -103,12 +105,12 @@ fn object_count(parsed: &Parsed) -> u64 {
         .sum()
 }
 
-pub(super) type Checked = Result<(), ImportError>;
+pub(super) type CheckResult = Result<(), ImportError>;
 
 /// Declares what is left of an import that a crash or a shutdown interrupted.
-pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> Checked {
+pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> CheckResult {
     let catalog = node.catalog.read();
-    let Some((_, objects)) = catalog.import.iter().next() else {
+    let Some((_, objects)) = catalog.pending_import.iter().next() else {
         return Ok(());
     };
     log::info("finishing an interrupted definitions import", &[]);
@@ -116,7 +118,7 @@ pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> Checked
     for (vhost, plan) in &mut parsed.plans {
         plan.apply_options(catalog.vhost(vhost.as_bytes()).options());
     }
-    leaders::split(node, &mut parsed)?;
+    leaders::split_by_vhost(node, &mut parsed)?;
     // The catalog already stores the objects, so no space must be reserved for that copy.
     parsed.objects = None;
     let _space = reserve(node, &parsed)?;
@@ -131,20 +133,23 @@ pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> Checked
 }
 
 /// Reserves disk space on a single node. In a cluster, each leader reserves its own.
-fn reserve<'a>(node: &'a Node, parsed: &Parsed) -> Result<Option<ImportSpace<'a>>, ImportError> {
+fn reserve<'a>(
+    node: &'a Node,
+    parsed: &ParsedDefinitions,
+) -> Result<Option<DiskReservation<'a>>, ImportError> {
     if node.cluster.is_some() {
         return Ok(None);
     }
-    ImportSpace::reserve(node, parsed)
+    DiskReservation::reserve(node, parsed)
 }
 
 /// Runs [`prepare`] against the virtual hosts of a running node.
-pub(super) fn prepare_on(
+pub(super) fn prepare_on_node(
     node: &Node,
     draft: &mut CatalogDraft<'_>,
-    parsed: &mut Parsed,
+    parsed: &mut ParsedDefinitions,
 ) -> Result<Imported, ImportError> {
-    leaders::split(node, parsed)?;
+    leaders::split_by_vhost(node, parsed)?;
     let imported = prepare(draft, parsed, |vhost, plan| {
         if node.cluster.is_some() {
             return leaders::check(node, vhost, plan);
@@ -162,23 +167,23 @@ pub(super) fn prepare_on(
 /// existing virtual host. If it returns `None`, the plan is checked against an empty shard.
 pub(super) fn prepare(
     draft: &mut CatalogDraft<'_>,
-    parsed: &mut Parsed,
-    check_in_shard: impl Fn(&str, &Plan) -> Option<Checked>,
+    parsed: &mut ParsedDefinitions,
+    check_in_shard: impl Fn(&str, &Plan) -> Option<CheckResult>,
 ) -> Result<Imported, ImportError> {
-    let entered = parsed.access.enter(draft)?;
+    let entered = parsed.access.add_to_draft(draft)?;
     let mut settings = ShardSettings::default();
     settings
         .rules
-        .disabled
+        .disabled_features
         .clone_from(&draft.settings.disabled_features);
     let fresh = new_shard(settings, &Name::from("new"), &mut NullLog::default());
     for (vhost, plan) in &mut parsed.plans {
         if !draft.vhosts.contains(vhost.as_bytes()) {
             // The error is attributed to the first object that names the virtual host.
-            return Err(plan.error(0, unknown_vhost(vhost)));
+            return Err(plan.error_at(0, unknown_vhost_text(vhost)));
         }
         let mut vhost_options = draft.catalog.vhost(vhost.as_bytes()).options();
-        if parsed.access.limits_queues_of(vhost) {
+        if parsed.access.has_queue_limit(vhost) {
             // On the exporting broker, the queues may have been declared before the limit was set.
             vhost_options.queues_max = None;
         }
@@ -187,29 +192,29 @@ pub(super) fn prepare(
     }
     Ok(Imported {
         new: entered.new,
-        kept: entered.kept,
+        kept: entered.existing_count,
         passed_over: [entered.ignored_entries, parsed.ignored_entries.clone()].concat(),
         entries: entered.entries,
     })
 }
 
-pub(super) fn check(shard: &Shard, vhost: &str, plan: &Plan) -> Checked {
-    match refusal(shard, vhost, plan) {
-        Some((number, text)) => Err(plan.error(number, text)),
+pub(super) fn check(shard: &Shard, vhost: &str, plan: &Plan) -> CheckResult {
+    match first_refusal(shard, vhost, plan) {
+        Some((number, text)) => Err(plan.error_at(number, text)),
         None => Ok(()),
     }
 }
 
 /// The number of the first definition that the shard would refuse, and the reason.
-pub(super) fn refusal(shard: &Shard, vhost: &str, plan: &Plan) -> Option<(usize, String)> {
+pub(super) fn first_refusal(shard: &Shard, vhost: &str, plan: &Plan) -> Option<(usize, String)> {
     let checked = shard
         .check_definitions(&plan.definitions)
         .and_then(|()| shard.check_queue_count(&plan.definitions, plan.vhost_options));
     let Err(refused) = checked else {
-        return plan.refused_rule(shard);
+        return plan.find_conflicting_rule(shard);
     };
     let (number, refusal) = *refused;
-    let mut text = text_of(&refusal, vhost);
+    let mut text = refusal_text(&refusal, vhost);
     if matches!(refusal, Refusal::Inequivalent { .. }) {
         text.push_str("; delete it first, or change the file to match it");
     }
@@ -220,10 +225,10 @@ pub(super) fn refusal(shard: &Shard, vhost: &str, plan: &Plan) -> Option<(usize,
 fn declare_all(
     node: &Node,
     lock: &CatalogLock<'_>,
-    parsed: &Parsed,
+    parsed: &ParsedDefinitions,
     imported: &mut Imported,
-    progress: Progress<'_>,
-) -> Checked {
+    progress: ProgressCallback<'_>,
+) -> CheckResult {
     let total = imported.new + imported.kept + object_count(parsed);
     let mut last_reported = 0;
     let mut report_progress = |done: u64| {
@@ -246,7 +251,7 @@ fn declare_all(
     }
 
     let mut draft = lock.draft();
-    draft.catalog.import.remove_where(|_| true);
+    draft.catalog.pending_import.remove_where(|_| true);
     if let Err(reason) = lock.commit(draft) {
         // Everything is declared, so the import has succeeded.
         log::warn(
@@ -264,10 +269,10 @@ fn declare_all(
 /// Declares the objects on a server that is not in a cluster, and waits until they are on disk.
 fn declare_here(
     node: &Node,
-    parsed: &Parsed,
+    parsed: &ParsedDefinitions,
     imported: &mut Imported,
     report_progress: &mut dyn FnMut(u64),
-) -> Checked {
+) -> CheckResult {
     let plans = parsed
         .plans
         .iter()
@@ -276,7 +281,7 @@ fn declare_here(
         declare(node, &shard, plan, imported, report_progress)?;
     }
     for (shard, _) in plans {
-        finish(node, &shard)?;
+        wait_until_applied(node, &shard)?;
     }
     Ok(())
 }
@@ -287,7 +292,7 @@ pub(super) fn declare(
     plan: &Plan,
     imported: &mut Imported,
     report_progress: &mut dyn FnMut(u64),
-) -> Checked {
+) -> CheckResult {
     let definitions: Vec<Definition<'_>> = plan.definitions.iter().collect();
     for chunk in definitions.chunks(OBJECTS_PER_BATCH) {
         if *node.stopping.borrow() {
@@ -298,7 +303,7 @@ pub(super) fn declare(
         let mut batch = shard.batch(node);
         let results: Vec<_> = chunk
             .iter()
-            .map(|definition| batch.define(*definition, &mut flush_list))
+            .map(|definition| batch.apply_definition(*definition, &mut flush_list))
             .collect();
         batch.yield_lock();
         node.flush(&mut flush_list);
@@ -314,7 +319,7 @@ pub(super) fn declare(
         report_progress(imported.new + imported.kept);
         // Waiting for the disk limits the memory that unwritten records use.
         if node.journal.pending_bytes() >= node.settings.journal_pending_bytes_max.0 {
-            node.log.sync_blocking(&shard.marks)?;
+            node.log.sync_blocking(&shard.commit_progress)?;
         }
     }
     Ok(())

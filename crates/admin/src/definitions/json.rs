@@ -1,12 +1,14 @@
 //! JSON values as field values, and back.
 
-pub(crate) use menzil_base::json_table::{field_of, json_of_value, table_of, table_of_fields};
+pub(crate) use menzil_base::json_table::{
+    field_from_json, table_from_json, table_from_json_fields, value_to_json,
+};
 use menzil_model::{Table, Value};
 use serde_json::Value as Json;
 
 /// Converts a field table to a JSON object. Bytes that are not UTF-8 are escaped.
-pub(crate) fn json_of(table: &Table) -> Json {
-    json_of_value(Value::Table(table.fields()))
+pub(crate) fn table_to_json(table: &Table) -> Json {
+    value_to_json(Value::Table(table.fields()))
 }
 
 #[cfg(test)]
@@ -14,7 +16,7 @@ mod tests {
     use super::*;
 
     fn table(text: &str) -> Result<Table, String> {
-        table_of(
+        table_from_json(
             serde_json::from_str::<Json>(text)
                 .unwrap()
                 .as_object()

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use menzil_cluster::NodeId;
 use menzil_core::VirtualHostOptions;
-use menzil_node::cluster::state::{Cluster, Unavailable};
+use menzil_node::cluster::state::{Cluster, UnavailableReason};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::storage::commit_log::NotLeader;
@@ -22,10 +22,10 @@ use serde_json::value::{RawValue, to_raw_value};
 use super::export::Export;
 use super::file::Objects;
 use super::ignored::{self, Ignored};
-use super::import::{self, Checked, Imported};
+use super::import::{self, CheckResult, Imported};
 use super::preview::{self, Status};
-use super::space::ImportSpace;
-use super::{ImportError, Parsed, Plan, finish, parse};
+use super::space::DiskReservation;
+use super::{ImportError, ParsedDefinitions, Plan, parse, wait_until_applied};
 
 const SERVICE: &str = "definitions";
 /// How long a task waits for a leader. Other changes of the catalog are blocked during this wait.
@@ -57,7 +57,7 @@ type Answer = Option<Result<Box<RawValue>, String>>;
 
 /// In a cluster, splits the objects by virtual host, and stores each part in [`Plan::file`] to be
 /// sent to its leader.
-pub(super) fn split(node: &Node, parsed: &mut Parsed) -> Checked {
+pub(super) fn split_by_vhost(node: &Node, parsed: &mut ParsedDefinitions) -> CheckResult {
     if node.cluster.is_none() {
         return Ok(());
     }
@@ -65,7 +65,7 @@ pub(super) fn split(node: &Node, parsed: &mut Parsed) -> Checked {
         return Ok(());
     };
     let objects: Objects = serde_json::from_str(objects).map_err(failed)?;
-    for (vhost, objects) in objects.split() {
+    for (vhost, objects) in objects.split_by_vhost() {
         if let Some(plan) = vhost.and_then(|vhost| parsed.plans.get_mut(&vhost)) {
             plan.file = Some(serde_json::to_vec(&objects).map_err(failed)?.into());
         }
@@ -78,14 +78,14 @@ pub(super) fn export(node: &Node, vhost: &str) -> Result<Objects, ImportError> {
 }
 
 /// Has the leader check the plan. Returns `None` if the virtual host is new or the plan is empty.
-pub(super) fn check(node: &Node, vhost: &str, plan: &Plan) -> Option<Checked> {
+pub(super) fn check(node: &Node, vhost: &str, plan: &Plan) -> Option<CheckResult> {
     // A plan without a file has no objects to check.
     plan.file.as_ref()?;
     // The leader returns the index of the first refused object, and the reason.
     let refused = ask::<Option<(usize, String)>>(node, vhost, plan, Task::Check).transpose()?;
     Some(match refused {
         Ok(None) => Ok(()),
-        Ok(Some((number, text))) => Err(plan.error(number, text)),
+        Ok(Some((number, text))) => Err(plan.error_at(number, text)),
         Err(error) => Err(error),
     })
 }
@@ -103,7 +103,12 @@ pub(super) fn statuses(
     ask(node, vhost, plan, Task::Compare)
 }
 
-pub(super) fn declare(node: &Node, vhost: &str, plan: &Plan, imported: &mut Imported) -> Checked {
+pub(super) fn declare(
+    node: &Node,
+    vhost: &str,
+    plan: &Plan,
+    imported: &mut Imported,
+) -> CheckResult {
     if plan.file.is_none() {
         return Ok(());
     }
@@ -159,9 +164,9 @@ fn ask_with_retries(
     let mut deadline = None;
     loop {
         let answer = match cluster.leader_of(vhost.as_bytes()) {
-            Err(Unavailable::NoVirtualHost) => return Ok(None),
+            Err(UnavailableReason::NoVirtualHost) => return Ok(None),
             Err(reason) => Err(reason.to_string()),
-            Ok(leader) if leader == cluster.me() => Ok(answer(node, request, file)),
+            Ok(leader) if leader == cluster.local_id() => Ok(answer(node, request, file)),
             Ok(leader) => Ok(send(cluster, leader, request, file.clone())),
         };
         let reason = match answer {
@@ -193,7 +198,7 @@ fn send(cluster: &Cluster, leader: NodeId, request: &TaskRequest, file: Bytes) -
 }
 
 /// Answers other nodes.
-pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+pub(super) fn register_service(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     cluster.peers.serve(SERVICE, move |from, stream| {
         let node = Arc::clone(&node);
@@ -220,7 +225,7 @@ async fn answer_peer(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
 fn answer(node: &Node, request: &TaskRequest, file: &[u8]) -> Answer {
     let shard = node.shards.get(request.vhost.as_bytes())?;
     let result = run_task(node, &shard, request, file);
-    match finish(node, &shard) {
+    match wait_until_applied(node, &shard) {
         Ok(()) => Some(result.map_err(|error| error.what)),
         Err(NotLeader) => None,
     }
@@ -237,11 +242,13 @@ fn run_task(
     let empty = Plan::default();
     let plan = parsed.plans.get(vhost).unwrap_or(&empty);
     let result = match request.task {
-        Task::Export => to_raw_value(&Export::objects_of(node, shard)),
-        Task::Check => to_raw_value(&shard.inspect(|shard| import::refusal(shard, vhost, plan))),
+        Task::Export => to_raw_value(&Export::vhost_objects(node, shard)),
+        Task::Check => {
+            to_raw_value(&shard.inspect(|shard| import::first_refusal(shard, vhost, plan)))
+        }
         Task::Compare => to_raw_value(&preview::statuses(shard, plan)),
         Task::Declare => {
-            let _space = ImportSpace::reserve(node, &parsed)?;
+            let _space = DiskReservation::reserve(node, &parsed)?;
             let mut imported = Imported::default();
             import::declare(node, shard, plan, &mut imported, &mut |_| ())?;
             let skipped: usize = imported
@@ -256,7 +263,7 @@ fn run_task(
 }
 
 /// Parses the file of a request, and applies the virtual host's options to its plan.
-fn parsed(request: &TaskRequest, file: &[u8]) -> Result<Parsed, ImportError> {
+fn parsed(request: &TaskRequest, file: &[u8]) -> Result<ParsedDefinitions, ImportError> {
     let mut parsed = parse(if file.is_empty() { b"{}" } else { file }, None)?;
     // The catalog already stores the objects, so no space must be reserved for that copy.
     parsed.objects = None;

@@ -11,36 +11,39 @@ use menzil_node::metadata::catalog::audit::Actor;
 use menzil_node::metadata::changes::CatalogLock;
 
 use super::import::finish_interrupted;
-use super::{ImportError, Parsed, at_start, import, leaders};
+use super::{ImportError, ParsedDefinitions, at_start, import, leaders};
 
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 /// An attempt delays other changes of the catalog, so failures are repeated less and less often.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Runs until the server stops. `setting` is the result of [`at_start::read`].
-pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
+pub async fn run(node: Arc<Node>, mut setting: Option<ParsedDefinitions>) {
     let Some(cluster) = &node.cluster else {
         return;
     };
-    leaders::serve(&node, cluster);
-    let mut is_setting_pending = setting.is_some() || at_start::names_cluster(&node.settings);
+    leaders::register_service(&node, cluster);
+    let mut is_setting_pending =
+        setting.is_some() || at_start::has_cluster_name_or_tags(&node.settings);
     let mut pause = PAUSE_MIN;
-    while let Some(_round) = node.next_round(pause).await {
-        let is_interrupted = node.catalog.read().import.iter().next().is_some()
-            && cluster.catalog_leader() == Ok(cluster.me());
+    while let Some(_round) = node.wait_for_next_run(pause).await {
+        let is_interrupted = node.catalog.read().pending_import.iter().next().is_some()
+            && cluster.catalog_leader() == Ok(cluster.local_id());
         if !(is_setting_pending || is_interrupted)
-            || cluster.check_catalog(node.clock.uptime_ms()).is_err()
+            || cluster
+                .check_catalog_current(node.clock.uptime_ms())
+                .is_err()
         {
             continue;
         }
         let task_node = Arc::clone(&node);
         let parsed = setting.take();
         let attempt = tokio::task::spawn_blocking(move || {
-            let actor = Actor::definitions();
+            let actor = Actor::definitions_import();
             if is_setting_pending {
                 return import_setting(&task_node, &actor, parsed);
             }
-            let lock = CatalogLock::take(&task_node, &actor);
+            let lock = CatalogLock::acquire(&task_node, &actor);
             lock.check_granted()?;
             finish_interrupted(&task_node, &lock)
         });
@@ -64,8 +67,12 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
 
 /// Imports the `definitions` setting. Fails only if a later attempt, which reads the files again,
 /// may succeed. Permanent errors are only logged.
-fn import_setting(node: &Node, actor: &Actor, parsed: Option<Parsed>) -> Result<(), ImportError> {
-    at_start::name_cluster(node, actor)?;
+fn import_setting(
+    node: &Node,
+    actor: &Actor,
+    parsed: Option<ParsedDefinitions>,
+) -> Result<(), ImportError> {
+    at_start::set_cluster_name_and_tags(node, actor)?;
     let parsed = match parsed {
         Some(parsed) => Ok(Some(parsed)),
         None => at_start::read(&node.settings, &node.users),

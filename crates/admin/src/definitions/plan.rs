@@ -17,11 +17,13 @@ use menzil_model::{Name, Table, Value};
 use menzil_node::metadata::ingest_rules;
 use serde_json::Value as Json;
 
-use super::access::Access;
-use super::file::{Arguments, Binding, Exchange, File, Parameter, Policy, PolicyParts, Queue};
+use super::access::CatalogSections;
+use super::file::{
+    Arguments, Binding, DefinitionsFile, Exchange, Parameter, Policy, PolicyParts, Queue,
+};
 use super::ignored::{Ignored, add};
-use super::json::field_of;
-use super::{ImportError, Parsed, Place, exact};
+use super::json::field_from_json;
+use super::{EntryLocation, ImportError, ParsedDefinitions, exact};
 
 /// The component of a parameter that is an operator policy.
 pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
@@ -35,37 +37,37 @@ pub(crate) struct Plan {
     /// In a cluster, the same objects as a file for the leader; `None` if there are none.
     pub(super) file: Option<Bytes>,
     // Each of these lists has the places of the list with the same name in `definitions`.
-    policies: Vec<Place>,
-    exchanges: Vec<Place>,
-    queues: Vec<Place>,
-    exchange_bindings: Vec<Place>,
-    queue_bindings: Vec<Place>,
+    policies: Vec<EntryLocation>,
+    exchanges: Vec<EntryLocation>,
+    queues: Vec<EntryLocation>,
+    exchange_bindings: Vec<EntryLocation>,
+    queue_bindings: Vec<EntryLocation>,
     /// The ingest rules, which are numbered after the definitions.
-    rules: Vec<(Place, IngestRule)>,
+    rules: Vec<(EntryLocation, IngestRule)>,
 }
 
-impl Parsed {
+impl ParsedDefinitions {
     /// The ingest rules of a virtual host, as its shard needs them.
     pub(crate) fn collection_rules(&self, vhost: &str) -> Vec<menzil_core::CollectionRules> {
         let rules = self.access.ingest_rules.iter().map(|entry| &entry.rule);
         let selected: Vec<_> = rules
             .filter(|rule| rule.vhost.as_deref() == Some(vhost))
             .collect();
-        ingest_rules::by_collection(&selected)
+        ingest_rules::group_by_collection(&selected)
     }
 }
 
 impl Plan {
     /// Describes the place in the file of the definition with that number.
-    pub(crate) fn place(&self, number: usize) -> String {
+    pub(crate) fn describe_location(&self, number: usize) -> String {
         match self.entry(number) {
-            Some((Place(list, number), name)) => format!("{list}[{number}] {name:?}"),
+            Some((EntryLocation(list, number), name)) => format!("{list}[{number}] {name:?}"),
             None => "definitions".to_owned(),
         }
     }
 
     /// An error in the definition of that number.
-    pub(super) fn error(&self, number: usize, reason: String) -> ImportError {
+    pub(super) fn error_at(&self, number: usize, reason: String) -> ImportError {
         match self.entry(number) {
             Some((place, name)) => error(place, &name, reason),
             None => ImportError::new("definitions", reason),
@@ -73,7 +75,7 @@ impl Plan {
     }
 
     /// Returns the place and the name of the definition with that number.
-    fn entry(&self, number: usize) -> Option<(Place, String)> {
+    fn entry(&self, number: usize) -> Option<(EntryLocation, String)> {
         let name = |name: &Name| name.to_string();
         let definitions = &self.definitions;
         let names = definitions
@@ -111,7 +113,7 @@ impl Plan {
         }
     }
 
-    fn places(&self) -> impl Iterator<Item = Place> + '_ {
+    fn places(&self) -> impl Iterator<Item = EntryLocation> + '_ {
         let places = self
             .policies
             .iter()
@@ -124,9 +126,9 @@ impl Plan {
 
     /// Finds the first ingest rule whose collection name differs only in case from another one.
     /// Returns the rule's number and the error message.
-    pub(super) fn refused_rule(&self, shard: &Shard) -> Option<(usize, String)> {
+    pub(super) fn find_conflicting_rule(&self, shard: &Shard) -> Option<(usize, String)> {
         let collections = self.rules.iter().map(|(_, rule)| rule.collection.as_str());
-        let (number, reason) = ingest_rules::case_conflict(shard, collections)?;
+        let (number, reason) = ingest_rules::find_case_conflict(shard, collections)?;
         Some((self.places().count() - self.rules.len() + number, reason))
     }
 }
@@ -136,7 +138,7 @@ fn binding_name(source: &Name, target: &Name) -> String {
 }
 
 /// Sorts a file's objects by virtual host.
-pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
+pub(super) fn build_plans(mut file: DefinitionsFile) -> Result<ParsedDefinitions, ImportError> {
     // The serialized objects are sent to other nodes. The rules' creators are left out, because
     // those nodes do not need them, and Menzil 0.2.0 would refuse the field.
     let rules = file.objects.ingest_rules.clone();
@@ -145,13 +147,13 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
     }
     let objects = serde_json::to_string(&file.objects).ok();
     let named = file
-        .access
+        .catalog
         .vhosts
         .iter()
         .map(|entry| (entry.name.clone(), Plan::default()));
     let mut plans = Plans {
         plans: named.collect(),
-        access: file.access,
+        access: file.catalog,
         ignored_entries: file.ignored_entries,
     };
 
@@ -162,7 +164,7 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
         plans.parameter(number, entry)?;
     }
     for (number, entry) in rules.into_iter().enumerate() {
-        let place = Place("ingest_rules", number);
+        let place = EntryLocation("ingest_rules", number);
         let rule = &entry.rule;
         let plan = plans.plan_for(rule.vhost.clone(), place, rule.name())?;
         plan.rules.push((place, rule.clone()));
@@ -184,7 +186,7 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
         ignored_entries,
     } = plans;
     let has_objects = plans.values().any(|plan| plan.places().next().is_some());
-    Ok(Parsed {
+    Ok(ParsedDefinitions {
         plans,
         objects: if has_objects { objects } else { None },
         access,
@@ -196,7 +198,7 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
 
 struct Plans {
     plans: BTreeMap<String, Plan>,
-    access: Access,
+    access: CatalogSections,
     ignored_entries: Vec<Ignored>,
 }
 
@@ -206,7 +208,7 @@ impl Plans {
     fn plan_for(
         &mut self,
         vhost: Option<String>,
-        place: Place,
+        place: EntryLocation,
         name: &str,
     ) -> Result<&mut Plan, ImportError> {
         let vhost = vhost.ok_or_else(|| {
@@ -221,7 +223,7 @@ impl Plans {
     }
 
     fn policy(&mut self, number: usize, entry: Policy) -> Result<(), ImportError> {
-        let place = Place("policies", number);
+        let place = EntryLocation("policies", number);
         let policy = imported_policy(&entry.name, false, &entry.parts)
             .map_err(|reason| error(place, &entry.name, reason))?;
         let plan = self.plan_for(entry.vhost, place, &entry.name)?;
@@ -231,7 +233,7 @@ impl Plans {
     }
 
     fn parameter(&mut self, number: usize, entry: Parameter) -> Result<(), ImportError> {
-        let place = Place("parameters", number);
+        let place = EntryLocation("parameters", number);
         if entry.component != OPERATOR_POLICY {
             // The catalog stores this parameter. The call ensures that it names a virtual host.
             self.plan_for(entry.vhost.clone(), place, &entry.name)?;
@@ -249,7 +251,7 @@ impl Plans {
     }
 
     fn exchange(&mut self, number: usize, entry: Exchange) -> Result<(), ImportError> {
-        let place = Place("exchanges", number);
+        let place = EntryLocation("exchanges", number);
         let name = name_of(place, &entry.name)?;
         let declare = ExchangeDeclare {
             exchange: name,
@@ -272,7 +274,7 @@ impl Plans {
     }
 
     fn queue(&mut self, number: usize, mut entry: Queue) -> Result<(), ImportError> {
-        let place = Place("queues", number);
+        let place = EntryLocation("queues", number);
         // A queue that got its type from the virtual host's default has no argument for it.
         if let Some(kind @ (CLASSIC | QUORUM | STREAM)) = entry.r#type.as_deref()
             && !entry.arguments.contains_key(QUEUE_TYPE)
@@ -303,7 +305,7 @@ impl Plans {
     }
 
     fn binding(&mut self, number: usize, entry: Binding) -> Result<(), ImportError> {
-        let place = Place("bindings", number);
+        let place = EntryLocation("bindings", number);
         let between = format!("{} -> {}", entry.source, entry.destination);
         let source = name_of(place, &entry.source)?;
         let target = name_of(place, &entry.destination)?;
@@ -354,23 +356,23 @@ pub(super) fn is_reserved(name: &str) -> bool {
     name.is_empty() || name.starts_with("amq.")
 }
 
-fn error(place: Place, name: &str, reason: impl Into<String>) -> ImportError {
+fn error(place: EntryLocation, name: &str, reason: impl Into<String>) -> ImportError {
     ImportError::in_entry(place, name, reason)
 }
 
-fn name_of(place: Place, name: &str) -> Result<Name, ImportError> {
+fn name_of(place: EntryLocation, name: &str) -> Result<Name, ImportError> {
     let shown: String = name.chars().take(32).collect();
     Name::new(name.as_bytes())
         .ok_or_else(|| error(place, &shown, "the name is longer than 255 bytes"))
 }
 
 fn arguments_of(
-    place: Place,
+    place: EntryLocation,
     name: &str,
     arguments: &Arguments,
     exact: Option<&str>,
 ) -> Result<Table, ImportError> {
-    exact::read(arguments, exact).map_err(|reason| error(place, name, reason))
+    exact::decode_arguments(arguments, exact).map_err(|reason| error(place, name, reason))
 }
 
 /// Validates a policy of a file. The error has RabbitMQ's wording.
@@ -379,7 +381,7 @@ fn imported_policy(
     is_operator: bool,
     parts: &PolicyParts,
 ) -> Result<PolicyDefinition, String> {
-    policy_of(name, is_operator, parts).map_err(|errors| {
+    parse_policy(name, is_operator, parts).map_err(|errors| {
         let texts: Vec<String> = errors.into_iter().map(|error| error.text).collect();
         let fields = parts.definition.as_ref().and_then(Json::as_object);
         let has = |prefix| fields.is_some_and(|fields| fields.keys().any(|key| key.starts_with(prefix)));
@@ -393,7 +395,7 @@ fn imported_policy(
 }
 
 /// Validates the parts of a policy, and returns the policy or its errors.
-pub(crate) fn policy_of(
+pub(crate) fn parse_policy(
     name: &str,
     is_operator: bool,
     parts: &PolicyParts,
@@ -408,7 +410,7 @@ pub(crate) fn policy_of(
     let part = |key: &str, value: &Option<Json>| {
         value
             .as_ref()
-            .map(field_of)
+            .map(field_from_json)
             .transpose()
             .map_err(|reason| unreadable(format!("{key}: {reason}")))
     };
@@ -427,7 +429,7 @@ pub(crate) fn policy_of(
     request.check()
 }
 
-/// Extracts a value from the result of `field_of`, a table with one field whose key is empty.
+/// Extracts a value from the result of `field_from_json`, a table with one field whose key is empty.
 fn value_of(field: Option<&Table>) -> Option<Value<'_>> {
     field?.find(b"")
 }

@@ -8,8 +8,8 @@ use menzil_node::metadata::changes::CatalogLock;
 use serde::{Deserialize, Serialize};
 
 use super::ignored::Ignored;
-use super::import::{OBJECTS_PER_BATCH, prepare_on};
-use super::{ImportError, Parsed, Plan, leaders};
+use super::import::{OBJECTS_PER_BATCH, prepare_on_node};
+use super::{ImportError, ParsedDefinitions, Plan, leaders};
 
 /// What an import would do. It never deletes anything.
 #[derive(Serialize)]
@@ -59,13 +59,13 @@ pub(super) struct Status {
 pub(crate) fn preview(
     node: &Node,
     user_name: &Name,
-    mut parsed: Parsed,
+    mut parsed: ParsedDefinitions,
 ) -> Result<ImportPreview, ImportError> {
-    let lock = CatalogLock::take(node, user_name);
+    let lock = CatalogLock::acquire(node, user_name);
     lock.check_granted()?;
     // The import is applied to a draft of the catalog that is then discarded. A second, unchanged
     // draft shows which entries exist now.
-    let imported = prepare_on(node, &mut lock.draft(), &mut parsed)?;
+    let imported = prepare_on_node(node, &mut lock.draft(), &mut parsed)?;
     let current = lock.draft();
     let mut preview = ImportPreview {
         kinds: Vec::new(),
@@ -75,9 +75,9 @@ pub(crate) fn preview(
         if let Some(found) = parsed.access.look_up(entry, &current) {
             let status = Status {
                 exists: found.exists,
-                differs: entry.differs,
+                differs: entry.is_changed,
             };
-            preview.add(entry.list, status, found.vhost, || found.name.to_owned());
+            preview.add(entry.section, status, found.vhost, || found.name.to_owned());
         }
     }
     drop(lock);
@@ -90,7 +90,7 @@ pub(crate) fn preview(
 /// Refuses definitions that would create or change an operator policy.
 pub(super) fn check_operator_policies_kept(
     node: &Node,
-    parsed: &Parsed,
+    parsed: &ParsedDefinitions,
 ) -> Result<(), ImportError> {
     for (vhost, plan) in &parsed.plans {
         let policies = &plan.definitions.policies;
@@ -102,7 +102,7 @@ pub(super) fn check_operator_policies_kept(
             if policy.is_operator && statuses.get(number).unwrap_or(&ABSENT).differs {
                 let what = "the server's setting disabled_features lists operator_policy_changes: \
                             remove the entry, or import the file through the control socket";
-                return Err(plan.error(number, what.to_owned()));
+                return Err(plan.error_at(number, what.to_owned()));
             }
         }
     }

@@ -10,14 +10,14 @@ use menzil_base::config::Settings;
 use menzil_core::{Effective, Object, Shard, ShardSettings};
 use menzil_model::Name;
 use menzil_node::auth::users::Users;
-use menzil_node::metadata::changes::{CatalogDraft, unknown_vhost};
+use menzil_node::metadata::changes::{CatalogDraft, unknown_vhost_text};
 use menzil_node::storage::null_log::{NullLog, new_shard};
 use serde_json::{Map, Value, json};
 
-use super::at_start::draft;
+use super::at_start::catalog_draft;
 use super::ignored::Ignored;
 use super::import::check;
-use super::{Plan, plan, text_of};
+use super::{Plan, plan, refusal_text};
 
 /// The result of [`screen`].
 #[derive(Default)]
@@ -44,7 +44,7 @@ pub fn screen(definitions: &mut Map<String, Value>) -> Result<Screened, String> 
     let settings = Settings::default();
     let users = Users::new(&settings)?;
     let mut trial = Trial {
-        draft: draft(&settings, &users, &[]),
+        draft: catalog_draft(&settings, &users, &[]),
         users: &users,
         log: NullLog::default(),
         result: Screened::default(),
@@ -96,20 +96,20 @@ impl Trial<'_> {
 
     fn enter(&mut self, section: &str, entry: &Value) -> Result<Vec<Ignored>, String> {
         let file = serde_json::from_value(json!({ section: [entry] }))
-            .map_err(|error| menzil_base::masked(&error.to_string()))?;
-        let mut parsed = plan::plans(file).map_err(|error| error.what)?;
+            .map_err(|error| menzil_base::mask_uri_passwords(&error.to_string()))?;
+        let mut parsed = plan::build_plans(file).map_err(|error| error.what)?;
         if matches!(section, "vhosts" | "users") {
             // These entries are applied in several steps. They are first tried on an empty catalog,
             // so that a refused entry leaves no partial change in the real draft.
-            let mut empty = draft(self.draft.settings, self.users, &[]);
+            let mut empty = catalog_draft(self.draft.settings, self.users, &[]);
             parsed
                 .access
-                .enter(&mut empty)
+                .add_to_draft(&mut empty)
                 .map_err(|error| error.what)?;
         }
         let entered = parsed
             .access
-            .enter(&mut self.draft)
+            .add_to_draft(&mut self.draft)
             .map_err(|error| error.what)?;
         for (vhost, plan) in &mut parsed.plans {
             self.declare(vhost, plan)?;
@@ -119,13 +119,13 @@ impl Trial<'_> {
 
     fn declare(&mut self, vhost: &str, plan: &mut Plan) -> Result<(), String> {
         if !self.draft.vhosts.contains(vhost.as_bytes()) {
-            return Err(unknown_vhost(vhost));
+            return Err(unknown_vhost_text(vhost));
         }
         let mut vhost_options = self.draft.catalog.vhost(vhost.as_bytes()).options();
         // The limit is the file's own, so it does not apply to the file's queues.
         vhost_options.queues_max = None;
         plan.apply_options(vhost_options);
-        let name = Name::cut(vhost.as_bytes());
+        let name = Name::truncated_from(vhost.as_bytes());
         let log = &mut self.log;
         let shard = self.result.shards.entry(vhost.to_owned());
         let shard = shard.or_insert_with(|| new_shard(ShardSettings::default(), &name, log));
@@ -133,7 +133,7 @@ impl Trial<'_> {
         for definition in plan.definitions.iter() {
             // The time (0) and the effects of the declaration do not matter for a trial.
             let defined = shard.define(0, definition, log, &mut Vec::new());
-            defined.map_err(|refusal| text_of(&refusal, vhost))?;
+            defined.map_err(|refusal| refusal_text(&refusal, vhost))?;
         }
         Ok(())
     }

@@ -10,18 +10,21 @@ use menzil_journal::Reservation;
 use menzil_node::driver::Node;
 
 use super::import::OBJECTS_PER_BATCH;
-use super::{ImportError, Parsed};
+use super::{ImportError, ParsedDefinitions};
 
 /// A reservation of disk space for one import, which is released when this value is dropped.
-pub(super) struct ImportSpace<'a> {
+pub(super) struct DiskReservation<'a> {
     node: &'a Node,
     _records: Reservation<'a>,
 }
 
-impl<'a> ImportSpace<'a> {
+impl<'a> DiskReservation<'a> {
     /// Reserves space for the objects that do not exist yet, or returns `None` if there are none.
     /// The caller holds the catalog lock, so there is one reservation at a time.
-    pub(super) fn reserve(node: &'a Node, parsed: &Parsed) -> Result<Option<Self>, ImportError> {
+    pub(super) fn reserve(
+        node: &'a Node,
+        parsed: &ParsedDefinitions,
+    ) -> Result<Option<Self>, ImportError> {
         let mut record_bytes = 0;
         let mut checkpoint_bytes = 0;
         let empty = Shard::new(ShardSettings::default());
@@ -69,7 +72,7 @@ impl<'a> ImportSpace<'a> {
     }
 }
 
-impl Drop for ImportSpace<'_> {
+impl Drop for DiskReservation<'_> {
     fn drop(&mut self) {
         self.node.catalog.import_bytes.store(0, Ordering::Relaxed);
     }

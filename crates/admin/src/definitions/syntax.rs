@@ -8,11 +8,11 @@ use serde::de::{MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::ImportError;
-use super::file::File;
+use super::file::DefinitionsFile;
 
-pub(super) fn read(bytes: &[u8]) -> Result<File, ImportError> {
+pub(super) fn read(bytes: &[u8]) -> Result<DefinitionsFile, ImportError> {
     let text = Text::decode(bytes)
-        .strict()
+        .into_valid_text()
         .map_err(|error| ImportError::new(format!("line {}", error.line), error.to_string()))?;
     if text.trim_ascii_start().starts_with('[') {
         let reason = "expected a JSON object, as exported by RabbitMQ";
@@ -24,7 +24,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<File, ImportError> {
         let reason = message.split(" at line ").next().unwrap_or_default();
         // Parse again to find the path of the error. Tracking it would slow down the first pass.
         let mut again = serde_json::Deserializer::from_str(&text);
-        let reason = match serde_path_to_error::deserialize::<_, File>(&mut again) {
+        let reason = match serde_path_to_error::deserialize::<_, DefinitionsFile>(&mut again) {
             Err(found) if error.is_data() => format!("{reason} (in {})", found.path()),
             Ok(_) | Err(_) => format!("{reason}; {}", syntax_advice(&text, &error, reason)),
         };
@@ -51,20 +51,20 @@ fn syntax_advice(text: &str, error: &serde_json::Error, reason: &str) -> &'stati
 
 /// A section of a file, and an index into it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place(pub(super) &'static str, pub(super) usize);
+pub(super) struct EntryLocation(pub(super) &'static str, pub(super) usize);
 
-impl Place {
+impl EntryLocation {
     /// Returns the line on which the entry starts. If the section has too few entries, the error is
     /// their number, so that the caller can continue in the next file.
     pub(super) fn line_in(self, file: &[u8]) -> Result<usize, usize> {
         let Self(section, number) = self;
         let text = Text::decode(file);
-        let mut json = serde_json::Deserializer::from_str(text.lossy());
+        let mut json = serde_json::Deserializer::from_str(text.as_str_lossy());
         let entries = json.deserialize_map(Section(section)).unwrap_or_default();
         let entry = entries.get(number).ok_or(entries.len())?;
         // The raw entry is a slice of the text, so the difference of the addresses is its offset.
-        let offset = entry.get().as_ptr().addr() - text.lossy().as_ptr().addr();
-        let before = text.lossy().get(..offset).unwrap_or_default();
+        let offset = entry.get().as_ptr().addr() - text.as_str_lossy().as_ptr().addr();
+        let before = text.as_str_lossy().get(..offset).unwrap_or_default();
         Ok(before.matches('\n').count() + 1)
     }
 }

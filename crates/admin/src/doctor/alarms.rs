@@ -9,11 +9,11 @@ use menzil_core::QueueView;
 use menzil_model::{Map, Name};
 use menzil_node::driver::Node;
 use menzil_node::monitoring::views;
-use menzil_node::resources::alarms::{Alarm, Reading};
+use menzil_node::resources::alarms::{Alarm, ResourceUsage};
 
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
-use super::words::{count, duration, quoted, size};
+use super::words::{format_count, format_duration, format_size, quoted};
 
 /// The maximum number of holders that a finding names.
 const HOLDERS_MAX: usize = 3;
@@ -21,20 +21,20 @@ const CONNECTION_BYTES_MIN: u64 = 1 << 20;
 
 /// When each active alarm was first seen, by its name.
 #[derive(Default)]
-pub(super) struct Alarms(Map<&'static str, u64>);
+pub(super) struct AlarmCheck(Map<&'static str, u64>);
 
 /// The largest queues, each as its size in bytes and its description.
-pub(super) struct Holders {
+pub(super) struct LargestQueues {
     /// Whether the queues are collected, which is needed only near or beyond a resource limit.
     is_wanted: bool,
     by_memory: Vec<(u64, String)>,
     by_disk: Vec<(u64, String)>,
 }
 
-impl Holders {
+impl LargestQueues {
     pub(super) fn new(node: &Node) -> Self {
         Self {
-            is_wanted: node.alarms.is_near_limit() || node.alarms.needs_consumers(),
+            is_wanted: node.alarms.is_near_limit() || node.alarms.has_capacity_alarm(),
             by_memory: Vec::new(),
             by_disk: Vec::new(),
         }
@@ -71,7 +71,7 @@ impl Holders {
         }
         let holders: Vec<_> = largest
             .iter()
-            .map(|(bytes, name)| format!("{name} ({})", size(*bytes)))
+            .map(|(bytes, name)| format!("{name} ({})", format_size(*bytes)))
             .collect();
         format!(" The largest: {}.", holders.join(", "))
     }
@@ -110,16 +110,16 @@ fn rank(largest: &mut Vec<(u64, String)>, bytes: u64, name: impl FnOnce() -> Str
     }
 }
 
-impl Alarms {
+impl AlarmCheck {
     pub(super) fn examine(
         &mut self,
         node: &Node,
         now: u64,
-        holders: &Holders,
+        holders: &LargestQueues,
         report: &mut Report,
     ) {
         let before = std::mem::take(&mut self.0);
-        let reading = node.alarms.reading();
+        let reading = node.alarms.usage();
         for alarm in node.alarms.raised() {
             let since = before.get(alarm.name()).copied().unwrap_or(now);
             self.0.insert(alarm.name(), since);
@@ -136,15 +136,15 @@ impl Alarms {
             let connections = views::connections(node);
             let blocked = connections
                 .filter(|connection| connection.handle.flow.is_blocked.load(Ordering::Relaxed));
-            let time = duration(now - since);
+            let time = format_duration(now - since);
             let blocked = blocked.count() as u64;
             let text = format!(
                 "Publishers have been blocked for {time} ({} waiting), because {cause}.{}",
-                count(blocked, "connection"),
+                format_count(blocked, "connection"),
                 holders.describe(node, alarm == Alarm::Memory),
             );
             let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
-            report.add(Audience::Monitors, finding.serious_if(true));
+            report.add(Audience::MonitoringUsers, finding.serious_if(true));
 
             // Users without the `monitoring` tag get a version without figures or other users'
             // queues.
@@ -154,11 +154,14 @@ impl Alarms {
             );
             let fix = "Consume the queues that have a backlog, and tell an administrator.";
             let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
-            report.add(Audience::Others, finding.serious_if(true));
+            report.add(Audience::OtherUsers, finding.serious_if(true));
         }
         // Throttling is reported only while no memory or disk alarm blocks the publishers.
-        if node.alarms.is_near_limit() && !node.alarms.needs_consumers() {
-            report.add(Audience::Monitors, near_watermark(node, &reading, holders));
+        if node.alarms.is_near_limit() && !node.alarms.has_capacity_alarm() {
+            report.add(
+                Audience::MonitoringUsers,
+                near_watermark(node, &reading, holders),
+            );
         }
     }
 }
@@ -179,7 +182,7 @@ struct Shortage {
     fix: &'static str,
 }
 
-fn describe(alarm: Alarm, reading: &Reading) -> Shortage {
+fn describe(alarm: Alarm, reading: &ResourceUsage) -> Shortage {
     match alarm {
         Alarm::Memory => memory_shortage(reading, "above"),
         Alarm::DiskLow => disk_shortage(reading, "below"),
@@ -198,7 +201,7 @@ fn describe(alarm: Alarm, reading: &Reading) -> Shortage {
     }
 }
 
-fn near_watermark(node: &Node, reading: &Reading, holders: &Holders) -> Finding {
+fn near_watermark(node: &Node, reading: &ResourceUsage, holders: &LargestQueues) -> Finding {
     let is_memory = reading.memory_used >= reading.memory_limit / 4 * 3;
     let Shortage {
         setting,
@@ -214,9 +217,9 @@ fn near_watermark(node: &Node, reading: &Reading, holders: &Holders) -> Finding 
     Finding::new(Kind::LowLimit, setting, text, fix.to_owned())
 }
 
-fn memory_shortage(reading: &Reading, relation: &str) -> Shortage {
-    let used = size(reading.memory_used);
-    let limit = size(reading.memory_limit);
+fn memory_shortage(reading: &ResourceUsage, relation: &str) -> Shortage {
+    let used = format_size(reading.memory_used);
+    let limit = format_size(reading.memory_limit);
     Shortage {
         setting: "memory_high_watermark",
         cause: format!("memory use ({used}) is {relation} the high watermark ({limit})"),
@@ -224,9 +227,9 @@ fn memory_shortage(reading: &Reading, relation: &str) -> Shortage {
     }
 }
 
-fn disk_shortage(reading: &Reading, relation: &str) -> Shortage {
-    let free = size(reading.disk_free);
-    let limit = size(reading.disk_free_limit);
+fn disk_shortage(reading: &ResourceUsage, relation: &str) -> Shortage {
+    let free = format_size(reading.disk_free);
+    let limit = format_size(reading.disk_free_limit);
     Shortage {
         setting: "disk_free_limit",
         cause: format!("free disk space ({free}) is {relation} the limit ({limit})"),

@@ -9,9 +9,9 @@ use menzil_node::driver::Node;
 
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
-use super::words::{argument, duration, quoted};
+use super::words::{format_duration, quoted, shell_quote};
 use crate::backup_status::{BackupState, BackupStatus};
-use crate::cluster_status::{Reports, Survey};
+use crate::cluster_status::{PeerReports, Reports};
 
 /// How long the doctor reports that the server has started without data.
 const STARTED_EMPTY_SECONDS: u64 = 86_400;
@@ -27,13 +27,19 @@ pub(crate) struct BackupSample {
 }
 
 impl BackupSample {
-    pub(crate) async fn take(node: &Arc<Node>, monitor: &Monitor, survey: &Arc<Survey>) -> Self {
-        let status = BackupStatus::of(monitor);
+    pub(crate) async fn take(
+        node: &Arc<Node>,
+        monitor: &Monitor,
+        survey: &Arc<PeerReports>,
+    ) -> Self {
+        let status = BackupStatus::from_monitor(monitor);
         let others = match status.url {
             Some(_) => survey.recent(node).await,
             None => Reports::new(),
         };
-        let hides_others = monitor.status().is_some_and(|status| status.hides_others);
+        let hides_others = monitor
+            .status()
+            .is_some_and(|status| status.supersedes_other_backups);
         Self {
             status,
             hides_others,
@@ -63,7 +69,7 @@ impl BackupSample {
             mismatch(url, &self.others),
         ];
         for finding in findings.into_iter().flatten() {
-            report.add(Audience::Monitors, finding);
+            report.add(Audience::MonitoringUsers, finding);
         }
     }
 }
@@ -73,7 +79,10 @@ fn behind(status: &BackupStatus, backup: &str) -> Option<Finding> {
     let seconds = status.whole_lag_seconds();
     let missing = match seconds {
         0 => String::new(),
-        _ => format!(" It lacks the changes of the last {}.", duration(seconds)),
+        _ => format!(
+            " It lacks the changes of the last {}.",
+            format_duration(seconds)
+        ),
     };
     let (text, fix) = match &status.error {
         Some(error) => (
@@ -119,11 +128,11 @@ fn retention(error: &str, backup: &str) -> Finding {
 fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Finding {
     let key = if status.encrypted {
         let file = node.settings.backup_key_file.as_os_str();
-        format!(" --key-file {}", argument(file.as_encoded_bytes()))
+        format!(" --key-file {}", shell_quote(file.as_encoded_bytes()))
     } else {
         String::new()
     };
-    let list = format!("`menzil restore {} --list{key}`", argument(url));
+    let list = format!("`menzil restore {} --list{key}`", shell_quote(url));
     let (setting, cause, fix) = if status.started_empty {
         (
             "restore_if_empty",
@@ -151,7 +160,7 @@ fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Fin
     };
     let text = format!(
         "The server started without data {} ago, {cause}.",
-        duration(now)
+        format_duration(now)
     );
     let fix = format!(
         "For a new server this is expected, and the finding ends after a day or a restart. \

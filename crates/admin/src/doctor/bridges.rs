@@ -6,15 +6,15 @@ use menzil_node::auth::sessions::bridges::Bridges;
 use super::Host;
 use super::finding::{Finding, Kind};
 use super::report::Report;
-use super::words::{count, quoted};
+use super::words::{format_count, quoted};
 
 pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
-    let unused = Bridges::of(host.node, host.shard).unused();
+    let unused = Bridges::from_settings(host.node, host.shard).unused_sessions();
     for session in unused.iter().filter(|session| session.ready > 0) {
         let text = format!(
             "MQTT session {} holds {} for a bridge, but no bridge of the settings uses it.",
             quoted(&session.client_id),
-            count(session.ready, "message")
+            format_count(session.ready, "message")
         );
         let fix = "To forward them, give a bridge this `local_clientid` and restart the node. To \
                    discard them, run `menzil ctl delete_mqtt_session`.";

@@ -6,7 +6,7 @@ use menzil_node::driver::Node;
 
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
-use super::words::{duration, quoted};
+use super::words::{format_duration, quoted};
 
 const WARNING_SECONDS: u64 = 30 * 86_400;
 const SERIOUS_SECONDS: u64 = 7 * 86_400;
@@ -32,10 +32,10 @@ pub(super) fn examine(node: &Node, report: &mut Report) {
     expiries.sort_by(|a, b| (a.not_after, &a.name).cmp(&(b.not_after, &b.name)));
     expiries.dedup_by(|a, b| (a.not_after, &a.name) == (b.not_after, &b.name));
     for expiry in expiries {
-        report.add(Audience::Monitors, expiry.finding(now));
+        report.add(Audience::MonitoringUsers, expiry.finding(now));
     }
     for subject in node.tls.unusable_cas() {
-        report.add(Audience::Monitors, unusable_ca(&subject));
+        report.add(Audience::MonitoringUsers, unusable_ca(&subject));
     }
 }
 
@@ -84,8 +84,8 @@ impl Expiry {
     fn finding(&self, now: u64) -> Finding {
         let left = self.not_after.saturating_sub(now);
         let when = match left {
-            0 => format!("expired {} ago", duration(now - self.not_after)),
-            _ => format!("expires in {}", duration(left)),
+            0 => format!("expired {} ago", format_duration(now - self.not_after)),
+            _ => format!("expires in {}", format_duration(left)),
         };
         let effect = match left {
             _ if self.is_allowed => "It stays trusted only because of tls_allow_expired_ca",

@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering;
 use menzil_node::driver::Node;
 
 use super::Host;
-use super::episode::{Episode, increase};
+use super::episode::{EventBurst, update_counter};
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
-use super::words::{number, quoted};
+use super::words::{format_number, quoted};
 
 /// The number of objects that must be both created and removed in one sample to count as churn.
 const OBJECTS_PER_SAMPLE: u64 = 25;
@@ -61,9 +61,9 @@ impl TopologyChurn {
         let text = format!(
             "Clients created and deleted {} {noun} in virtual host {} {}. They probably declare \
              them for each request, or reconnect in a loop.",
-            number(episode.count),
+            format_number(episode.count),
             quoted(&host.shard.name),
-            episode.period(host.now),
+            episode.describe_period(host.now),
         );
         let finding = Finding::new(Kind::TopologyChurn, object, text, fix.to_owned());
         report.add(host.audience(), finding);
@@ -79,7 +79,7 @@ pub(super) struct Churn {
     /// together may lose their queues in one sample and declare them in the next.
     unmatched_created: u64,
     unmatched_removed: u64,
-    episode: Episode,
+    episode: EventBurst,
 }
 
 impl Churn {
@@ -92,8 +92,8 @@ impl Churn {
         threshold: u64,
         now: u64,
     ) -> bool {
-        let created = increase(&mut self.created, created_total);
-        let removed = increase(&mut self.removed, removed_total);
+        let created = update_counter(&mut self.created, created_total);
+        let removed = update_counter(&mut self.removed, removed_total);
         let recently_created = created + self.unmatched_created;
         let recently_removed = removed + self.unmatched_removed;
         let replaced = recently_created.min(recently_removed);
@@ -107,21 +107,21 @@ impl Churn {
     }
 
     pub(super) fn examine_connections(&mut self, node: &Node, now: u64, report: &mut Report) {
-        let opened = node.metrics.opened.load(Ordering::Relaxed);
-        let closed = node.metrics.closed.load(Ordering::Relaxed);
+        let opened = node.metrics.connections_opened.load(Ordering::Relaxed);
+        let closed = node.metrics.connections_closed.load(Ordering::Relaxed);
         if !self.observe(opened, closed, CONNECTIONS_PER_SAMPLE, now) {
             return;
         }
         let text = format!(
             "Clients opened and closed {} connections {}. They probably connect for each message, \
              or reconnect in a loop.",
-            number(self.episode.count),
-            self.episode.period(now),
+            format_number(self.episode.count),
+            self.episode.describe_period(now),
         );
         let fix = "Keep connections open, and reconnect with exponential backoff and jitter. The \
                    server's log shows the clients' addresses.";
         let finding = Finding::new(Kind::ConnectionChurn, "connections", text, fix.to_owned());
-        report.add(Audience::Monitors, finding);
+        report.add(Audience::MonitoringUsers, finding);
     }
 }
 

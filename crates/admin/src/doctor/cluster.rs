@@ -12,9 +12,9 @@ use menzil_node::driver::Node;
 
 use super::finding::{Finding, Kind, ObjectType};
 use super::report::{Audience, Report};
-use super::words::{argument, count, duration, quoted};
+use super::words::{format_count, format_duration, quoted, shell_quote};
 use crate::cluster_status::{
-    self, ClusterStatus, GroupState, GroupStatus, NodeStatus, PartialLink, Reports,
+    self, ClusterStatus, GroupState, GroupStatus, NodeStatus, PartlyConfiguredLink, Reports,
 };
 
 const CLOCK_OFFSET_MS_MAX: u64 = 2000;
@@ -25,15 +25,15 @@ const NAMES_MAX: usize = 3;
 /// The kind and object of each problem in the last examination. A problem is reported only when two
 /// consecutive examinations find it, which excludes brief elections and restarts.
 #[derive(Default)]
-pub(super) struct Seen(BTreeSet<(Kind, String)>);
+pub(super) struct ClusterCheck(BTreeSet<(Kind, String)>);
 
-impl Seen {
+impl ClusterCheck {
     pub(super) fn examine(&mut self, node: &Node, report: &mut Report) {
         let Some(cluster) = &node.cluster else { return };
-        let local_report = cluster_status::Report::of(node);
-        let reports = Reports::from([(cluster.me(), local_report.into())]);
+        let local_report = cluster_status::Report::from_node(node);
+        let reports = Reports::from([(cluster.local_id(), local_report.into())]);
         let before = std::mem::take(&mut self.0);
-        for finding in findings(&ClusterStatus::of(node, cluster, &reports)) {
+        for finding in findings(&ClusterStatus::build(node, cluster, &reports)) {
             let key = (finding.kind, finding.object.clone());
             // The `alarms` module reports this node's own alarms in more detail.
             let is_own_alarm =
@@ -42,14 +42,14 @@ impl Seen {
                 if finding.kind == Kind::NoQuorum {
                     // A lost quorum affects every client, so users without the `monitoring` tag see
                     // it too.
-                    report.add(Audience::Others, finding.clone());
+                    report.add(Audience::OtherUsers, finding.clone());
                 }
-                report.add(Audience::Monitors, finding);
+                report.add(Audience::MonitoringUsers, finding);
             }
             self.0.insert(key);
         }
-        for link in cluster_status::partial_links(node, cluster) {
-            report.add(Audience::Monitors, partial_link(&link));
+        for link in cluster_status::partly_configured_links(node, cluster) {
+            report.add(Audience::MonitoringUsers, partial_link(&link));
         }
     }
 }
@@ -138,7 +138,7 @@ fn node_down(node: &NodeStatus) -> Option<Finding> {
         "Start it, or check the network path to {}. If it is lost for good, add a new node and \
          run `menzil ctl forget_cluster_node {}`.",
         node.address,
-        argument(name)
+        shell_quote(name)
     );
     Some(finding(Kind::NodeDown, name, text, &fix))
 }
@@ -153,7 +153,7 @@ fn node_alarm(node: &NodeStatus) -> Option<Finding> {
         0 => "so it leads no virtual host".to_owned(),
         led => format!(
             "and blocks the publishers of {} that it still leads",
-            count(led as u64, "virtual host")
+            format_count(led as u64, "virtual host")
         ),
     };
     let text = format!("Node {name} has a {resources} alarm, {effect}.");
@@ -217,7 +217,7 @@ fn clock_skew(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let text = format!(
         "The clock of {} is {} {} that of {}, so expiry times and delays can shift at a failover.",
         node.name,
-        duration(offset_ms.unsigned_abs() / 1000),
+        format_duration(offset_ms.unsigned_abs() / 1000),
         if offset_ms > 0 { "ahead of" } else { "behind" },
         status.node
     );
@@ -272,7 +272,7 @@ fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     if !leads_all || !status.nodes.iter().any(could_lead) {
         return None;
     }
-    let vhosts = count(node.leaders as u64, "virtual host");
+    let vhosts = format_count(node.leaders as u64, "virtual host");
     let text = format!("Node {} leads all {vhosts}.", node.name);
     let fix = "Run `menzil ctl rebalance` at a quiet time. When a leader moves, its AMQP 1.0, \
                STOMP, stream and Redis clients have to reconnect. If cluster_keep_connections \
@@ -282,10 +282,10 @@ fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
 }
 
 /// Describes a shovel or other link that is in the settings of only some nodes.
-fn partial_link(link: &PartialLink) -> Finding {
+fn partial_link(link: &PartlyConfiguredLink) -> Finding {
     let [vhost, _, name] = &link.key;
-    let lacking = link.lacking.join(" and ");
-    let effect = match &link.lacking_leader {
+    let lacking = link.voters_without_link.join(" and ");
+    let effect = match &link.leader_without_link {
         Some(leader) => format!("does not run, because {leader} leads"),
         None => "stops when one of those nodes leads".to_owned(),
     };
@@ -318,7 +318,7 @@ pub(crate) fn group_names(groups: &[&GroupStatus]) -> String {
     let mut names: Vec<_> = groups.iter().take(NAMES_MAX).map(name).collect();
     let more = groups.len() - names.len();
     if more > 0 {
-        names.push(count(more as u64, "more virtual host"));
+        names.push(format_count(more as u64, "more virtual host"));
     }
     match names.pop() {
         None => "some virtual hosts".to_owned(),

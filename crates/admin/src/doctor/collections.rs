@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use menzil_documents::sink::is_foreign;
+use menzil_documents::sink::is_schema_not_owned;
 use menzil_ingest::{Backlog, Ingest};
 use menzil_model::{Name, text_of};
 use menzil_node::driver::Node;
@@ -12,7 +12,7 @@ use menzil_node::driver::Node;
 use super::Host;
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
-use super::words::{count, number, quoted, vhost_option};
+use super::words::{format_count, format_number, quoted, vhost_option};
 
 pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     let mut backlogs = ingest.backlogs(host.shard);
@@ -89,15 +89,15 @@ const MESSAGES_MIN: u64 = 1000;
 fn describe(backlog: &Backlog, vhost: &Name) -> Finding {
     let limit = backlog
         .messages_max
-        .map(|max| format!(" of at most {}", number(max)));
+        .map(|max| format!(" of at most {}", format_number(max)));
     let state = format!(
         "Collection {} has a backlog of {}{}",
         quoted(backlog.collection.as_str()),
-        count(backlog.messages, "message"),
+        format_count(backlog.messages, "message"),
         limit.unwrap_or_default()
     );
     let (text, fix) = match &backlog.error {
-        Some(error) if is_foreign(error) => (
+        Some(error) if is_schema_not_owned(error) => (
             format!("{state}, and its PostgreSQL schema belongs to another broker."),
             format!(
                 "If that broker is still in use, give this one its own database in `ingest_url`. \

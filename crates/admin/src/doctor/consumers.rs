@@ -8,16 +8,16 @@ use menzil_node::monitoring::views;
 
 use super::Host;
 use super::finding::{Finding, Kind};
-use super::progress::Track;
+use super::progress::ProgressTracker;
 use super::report::Report;
-use super::words::{argument, count, duration, quoted};
+use super::words::{format_count, format_duration, quoted, shell_quote};
 
 /// How long a consumer may hold a single message, with no others waiting, before it is reported. It
 /// may be working on a long job.
 const SINGLE_MESSAGE_SECONDS: u64 = 300;
 
 /// The recorded progress of each consumer of a virtual host, by [`ConsumerProgress::id`].
-pub(super) type Tracks = Map<u64, Track>;
+pub(super) type ProgressTrackers = Map<u64, ProgressTracker>;
 
 struct Stuck {
     consumer: ConsumerView,
@@ -29,15 +29,15 @@ struct Stuck {
 /// examination. Returns the updated progress, and the names of those queues.
 pub(super) fn examine(
     host: &Host<'_>,
-    before: Option<&Tracks>,
+    before: Option<&ProgressTrackers>,
     report: &mut Report,
-) -> (Tracks, Set<Name>) {
-    let mut tracks = Tracks::default();
-    tracks.reserve(before.map_or(0, Tracks::len));
+) -> (ProgressTrackers, Set<Name>) {
+    let mut tracks = ProgressTrackers::default();
+    tracks.reserve(before.map_or(0, ProgressTrackers::len));
     let mut by_queue: Map<Name, Vec<Stuck>> = Map::default();
     for (consumer, progress) in views::consumers_with_progress(host.shard) {
         let known = before.and_then(|tracks| tracks.get(&progress.id));
-        let track = Track::after(known, &progress, host.now);
+        let track = ProgressTracker::with_sample(known, &progress, host.now);
         tracks.insert(progress.id, track);
         let holds_up_others = progress.queue_ready > 0 || progress.unsettled > 1;
         if let Some(seconds) = track.stuck_seconds(host.now)
@@ -77,20 +77,23 @@ fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
     let client = connection.client_name();
     let client = quoted(client.unwrap_or_else(|| connection.handle.peer.to_string()));
     let queue = quoted(&consumer.queue);
-    let time = duration(stuck.seconds);
+    let time = format_duration(stuck.seconds);
     let problem = if consumer.no_ack {
         format!("has not read from its socket for {time}")
     } else {
-        let held = count(progress.unsettled, "message");
+        let held = format_count(progress.unsettled, "message");
         format!("holds {held} and has acknowledged none for {time}")
     };
     let waiting = match progress.queue_ready {
         0 => String::new(),
-        ready => format!(", with {} waiting", count(ready, "message")),
+        ready => format!(", with {} waiting", format_count(ready, "message")),
     };
     let others = match others {
         0 => String::new(),
-        _ => format!(" The same is true of {}.", count(others, "other consumer")),
+        _ => format!(
+            " The same is true of {}.",
+            format_count(others, "other consumer")
+        ),
     };
     let text =
         format!("A consumer of queue {queue} on connection {client} {problem}{waiting}.{others}");
@@ -103,7 +106,7 @@ fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
     );
     Some(Finding {
         connection: Some(connection.name()),
-        ..Finding::of_queue(Kind::StuckConsumer, &consumer.queue, text, fix)
+        ..Finding::for_queue(Kind::StuckConsumer, &consumer.queue, text, fix)
     })
 }
 
@@ -118,7 +121,7 @@ fn closing_advice(consumer: &ConsumerView, queue: &QueueView, connection: &str) 
         return format!(
             "The queue is {kind}, so it is deleted with its {} when {event}, as in a restart of \
              the application.",
-            count(queue.ready + queue.unsettled, "message")
+            format_count(queue.ready + queue.unsettled, "message")
         );
     }
     let held = if queue.stream.is_some() {
@@ -134,6 +137,6 @@ fn closing_advice(consumer: &ConsumerView, queue: &QueueView, connection: &str) 
         "To release the queue, close the connection: `menzil ctl close_connection {} stuck`. \
          {held}. Exclusive and auto-delete queues that only this connection uses are deleted with \
          their messages.",
-        argument(connection)
+        shell_quote(connection)
     )
 }

@@ -6,29 +6,29 @@ use std::collections::HashMap;
 use menzil_core::{DiscardReason as Reason, DiscardSource as Source};
 use menzil_model::text_of;
 use menzil_node::driver::Node;
-use menzil_node::monitoring::discards::{self, Key};
+use menzil_node::monitoring::discards::{self, DiscardKey};
 
-use super::episode::Episode;
+use super::episode::EventBurst;
 use super::finding::{Finding, Kind, ObjectType};
-use super::remedies::{self, RESTART};
+use super::remedies::{self, RESTART_WARNING};
 use super::report::{Audience, Report};
-use super::words::{count, quoted};
+use super::words::{format_count, quoted};
 
 /// Discards are reported for this long after the last one.
 const REPORTED_SECONDS: u64 = 300;
 const NAME_BYTES_MAX: usize = 256;
 
-/// The recent discards for each virtual host, source and reason. An [`Episode`] sums the discards
+/// The recent discards for each virtual host, source and reason. An [`EventBurst`] sums the discards
 /// that follow each other without a long pause.
 #[derive(Default)]
-pub(super) struct Discards(HashMap<Key, Episode>);
+pub(super) struct DiscardCheck(HashMap<DiscardKey, EventBurst>);
 
-impl Discards {
+impl DiscardCheck {
     pub(super) fn examine(&mut self, node: &Node, now: u64, report: &mut Report) {
         for (key, count) in node.discards.take_counts() {
             // The `unroutable` module reports these messages, together with their routing keys.
             if key.reason != Reason::DelayedUnroutable {
-                discards::entry(&mut self.0, key).observe(count, now, REPORTED_SECONDS);
+                discards::entry_or_overflow(&mut self.0, key).observe(count, now, REPORTED_SECONDS);
             }
         }
         self.0.retain(|key, episode| {
@@ -71,7 +71,7 @@ fn is_serious(reason: Reason) -> bool {
     )
 }
 
-fn describe(node: &Node, key: &Key, episode: &Episode, now: u64) -> Finding {
+fn describe(node: &Node, key: &DiscardKey, episode: &EventBurst, now: u64) -> Finding {
     let (cause, setting) = key.reason.describe();
     let (noun, object_type, name): (_, _, &[u8]) = match &key.source {
         Source::Session(client_id) => ("MQTT session", ObjectType::MqttSession, client_id),
@@ -88,13 +88,13 @@ fn describe(node: &Node, key: &Key, episode: &Episode, now: u64) -> Finding {
     let text = format!(
         "{noun} {} dropped {} {}: {cause}.",
         quoted(name.get(..NAME_BYTES_MAX).unwrap_or(name)),
-        count(episode.count, "message"),
-        episode.period(now),
+        format_count(episode.count, "message"),
+        episode.describe_period(now),
     );
     let fix = match (&key.source, node.shards.get(key.virtual_host.as_bytes())) {
         (Source::Queue(queue), Some(shard)) if key.reason == Reason::DeliveryLimit => format!(
             "Keep such messages in a dead-letter queue: {}.",
-            remedies::dead_letter_queue(&shard, queue)
+            remedies::dead_letter_queue_commands(&shard, queue)
         ),
         _ => fix(key.reason, setting.unwrap_or_default()),
     };
@@ -113,11 +113,11 @@ fn fix(reason: Reason, setting: &str) -> String {
             return format!(
                 "Reconnect the client without a clean start, or make it read faster. If it will \
                  not return, delete the session, with the messages that it holds. Otherwise raise \
-                 `{setting}`. {RESTART}"
+                 `{setting}`. {RESTART_WARNING}"
             );
         }
         Reason::SessionExpiry | Reason::RetainedTopics | Reason::RetainedBytes => {
-            return format!("Raise `{setting}` if these messages are needed. {RESTART}");
+            return format!("Raise `{setting}` if these messages are needed. {RESTART_WARNING}");
         }
         Reason::Qos0Memory => "Make the subscriber read faster, or narrow its subscriptions.",
         Reason::SessionReplaced => "Give each client its own client identifier.",

@@ -1,11 +1,11 @@
 //! Summaries of a counter's recent samples, in constant space. Times are in seconds.
 
 use super::SAMPLE_SECONDS;
-use super::words::duration;
+use super::words::format_duration;
 
 /// Events that follow each other without a long pause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Episode {
+pub(super) struct EventBurst {
     pub(super) count: u64,
     /// Samples that had events.
     pub(super) samples: u64,
@@ -15,7 +15,7 @@ pub(super) struct Episode {
     last: u64,
 }
 
-impl Episode {
+impl EventBurst {
     /// Adds the events of one sample. The episode ends after `pause` seconds without any.
     pub(super) fn observe(&mut self, events: u64, now: u64, pause: u64) {
         if events > 0 {
@@ -36,34 +36,40 @@ impl Episode {
 
     /// Describes the episode's time span, as in `in the last 40 s`. The time of the last event is
     /// added unless it is recent.
-    pub(super) fn period(&self, now: u64) -> String {
+    pub(super) fn describe_period(&self, now: u64) -> String {
         let age = |at: u64| now.saturating_sub(at);
-        let period = format!("in the last {}", duration(age(self.first) + SAMPLE_SECONDS));
+        let period = format!(
+            "in the last {}",
+            format_duration(age(self.first) + SAMPLE_SECONDS)
+        );
         if age(self.last) < 3 * SAMPLE_SECONDS {
             return period;
         }
-        format!("{period}, most recently {} ago", duration(age(self.last)))
+        format!(
+            "{period}, most recently {} ago",
+            format_duration(age(self.last))
+        )
     }
 }
 
 /// An exponentially decaying sum of a counter's increases. Each sample reduces the sum by an
 /// eighth, so at a steady rate it equals the increase of eight samples, or 40 seconds.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Recent {
+pub(super) struct DecayingSum {
     total: u64,
     pub(super) sum: u64,
 }
 
-impl Recent {
+impl DecayingSum {
     /// Takes the counter's value once per sample, and returns its increase.
     pub(super) fn observe(&mut self, total: u64) -> u64 {
-        let increase = increase(&mut self.total, total);
+        let increase = update_counter(&mut self.total, total);
         self.sum = self.sum * 7 / 8 + increase;
         increase
     }
 }
 
 /// Stores a counter's value, and returns its increase.
-pub(super) fn increase(stored: &mut u64, value: u64) -> u64 {
+pub(super) fn update_counter(stored: &mut u64, value: u64) -> u64 {
     value.saturating_sub(std::mem::replace(stored, value))
 }

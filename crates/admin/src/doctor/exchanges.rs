@@ -9,11 +9,11 @@ use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Value};
 use menzil_node::monitoring::views;
 
-use super::episode::{Episode, Recent, increase};
+use super::episode::{DecayingSum, EventBurst, update_counter};
 use super::finding::{Finding, Kind};
-use super::queues::Queues;
+use super::queues::QueueCheck;
 use super::report::Report;
-use super::words::{argument, count, number, quoted, vhost_option};
+use super::words::{format_count, format_number, quoted, shell_quote, vhost_option};
 use super::{Host, paths};
 
 /// Routing is expensive from this many steps per message. Indexed routing takes about 5.
@@ -26,17 +26,17 @@ const FAN_OUT_SECONDS: u64 = 130;
 
 /// The exchanges of one virtual host that have had messages.
 #[derive(Default)]
-pub(super) struct Exchanges(Map<ExchangeId, Track>);
+pub(super) struct ExchangeCheck(Map<ExchangeId, Track>);
 
 /// The recent traffic of one exchange, and the problems that the last examination reported.
 #[derive(Default)]
 struct Track {
-    published: Recent,
-    copies: Recent,
-    steps: Recent,
+    published: DecayingSum,
+    copies: DecayingSum,
+    steps: DecayingSum,
     /// The total number of copies routed to queues, not counting the first copy of each message.
     extra_copies: u64,
-    fan_out: Episode,
+    fan_out: EventBurst,
     is_expensive: bool,
     is_skewed: bool,
 }
@@ -57,17 +57,17 @@ struct Share {
     weight: u64,
 }
 
-impl Exchanges {
+impl ExchangeCheck {
     /// Adds the findings about exchanges, and returns the queues that hold captured messages.
     pub(super) fn examine(
         &mut self,
         host: &Host<'_>,
-        queues: &Queues,
+        queues: &QueueCheck,
         report: &mut Report,
     ) -> Set<QueueId> {
         let mut before = std::mem::take(&mut self.0);
         let mut ids = Vec::new();
-        for (exchange, cost) in views::costed_exchanges(host.shard) {
+        for (exchange, cost) in views::exchanges_with_routing_cost(host.shard) {
             let definition = &exchange.definition;
             ids.push(definition.id);
             let is_hash = exchange.bindings > 1
@@ -114,7 +114,7 @@ impl Track {
         let routed = counts
             .published
             .saturating_sub(counts.dropped + counts.returned);
-        let extra = increase(&mut self.extra_copies, counts.copies.saturating_sub(routed));
+        let extra = update_counter(&mut self.extra_copies, counts.copies.saturating_sub(routed));
         self.fan_out.observe(extra, now, FAN_OUT_SECONDS);
         self.published.observe(counts.published);
         self.copies.observe(counts.copies);
@@ -146,18 +146,18 @@ fn expensive(exchange: &ExchangeView, track: &Track) -> Finding {
         "Exchange {} takes {} matching steps per message, where about 5 are usual, which slows \
          down its virtual host. It has {}; {cause}.",
         quoted(&definition.name),
-        number(track.steps.sum / track.published.sum.max(1)),
-        count(exchange.bindings, "binding"),
+        format_number(track.steps.sum / track.published.sum.max(1)),
+        format_count(exchange.bindings, "binding"),
     );
     let fix = format!(
         "{fix} Add the new bindings before you remove the old ones, because a message that matches \
          none is dropped."
     );
-    Finding::of_exchange(Kind::RoutingCost, &definition.name, text, fix)
+    Finding::for_exchange(Kind::RoutingCost, &definition.name, text, fix)
 }
 
 /// The queues whose messages can be attributed to the exchange, because they have no other binding.
-fn shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &Queues) -> Vec<Share> {
+fn shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &QueueCheck) -> Vec<Share> {
     let topology = shard.topology();
     let bound = paths::bound_queues(topology, &exchange.name).into_iter();
     let shares = bound.filter_map(|(queue, key)| {
@@ -171,7 +171,7 @@ fn shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &Queues) -> Vec<
         };
         (weight > 0 && bindings.nth(1).is_none()).then(|| Share {
             queue,
-            messages: queues.recent(id),
+            messages: queues.recent_arrivals(id),
             weight,
         })
     });
@@ -199,12 +199,12 @@ fn skewed(exchange: &ExchangeDefinition, hot: &Share, shares: &[Share]) -> Findi
         quoted(&hot.queue),
         percent(|share| share.messages),
         quoted(&exchange.name),
-        count(shares.len() as u64, "queue"),
+        format_count(shares.len() as u64, "queue"),
         percent(|share| share.weight).max(1),
     );
     let fix = "Hash on a key with more distinct values, such as the order instead of the tenant, \
                or add a suffix to the busiest key if its messages need no common order.";
-    Finding::of_queue(Kind::HotQueue, &hot.queue, text, fix.to_owned())
+    Finding::for_queue(Kind::HotQueue, &hot.queue, text, fix.to_owned())
 }
 
 /// Reports the capture queues that hold messages, and returns them.
@@ -260,15 +260,15 @@ fn captured(host: &Host<'_>, capture: &Capture) -> Finding {
     let text = format!(
         "Queue {} holds {} {origin}, waiting for replay.{limits}",
         quoted(name),
-        count(capture.ready, "unroutable message"),
+        format_count(capture.ready, "unroutable message"),
     );
     let fix = format!(
         "Bind every queue that needs these messages, then replay them: `menzil ctl replay_queue{} \
          {}`. Each is replayed once, so a queue that you bind later does not get it.",
         vhost_option(&host.shard.name),
-        argument(name),
+        shell_quote(name),
     );
-    Finding::of_queue(Kind::CapturedMessages, name, text, fix)
+    Finding::for_queue(Kind::CapturedMessages, name, text, fix)
 }
 
 #[cfg(test)]

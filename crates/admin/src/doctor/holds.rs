@@ -8,10 +8,10 @@ use menzil_model::{Name, QueueId, text_of};
 use super::Host;
 use super::finding::{Finding, Kind, ObjectType};
 use super::report::Report;
-use super::words::{argument, count, quoted, vhost_option};
+use super::words::{format_count, quoted, shell_quote, vhost_option};
 
 pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
-    for id in host.shard.inspect(Shard::holds) {
+    for id in host.shard.inspect(Shard::protected_queues) {
         // An ID belongs either to a queue or to an MQTT session.
         report.add_with(Kind::OnHold, host.audience(), || {
             of_queue(host, id).or_else(|| of_session(host, id))
@@ -33,16 +33,16 @@ fn of_queue(host: &Host<'_>, id: QueueId) -> Option<Finding> {
          disk was full or a link may return to it. It is neither expired nor auto-deleted, so it \
          can grow.",
         quoted(name),
-        count(queue.ready + queue.unsettled, "message"),
+        format_count(queue.ready + queue.unsettled, "message"),
     );
     let fix = format!(
         "Restore the permission or the link, or raise the limit, and start a consumer, which ends \
          the hold. If no consumer will return, run `menzil ctl delete_queue{} {}`, which \
          deletes its messages.",
         vhost_option(&host.shard.name),
-        argument(name),
+        shell_quote(name),
     );
-    Some(Finding::of_queue(Kind::OnHold, name, text, fix))
+    Some(Finding::for_queue(Kind::OnHold, name, text, fix))
 }
 
 /// Describes a queue that is not on hold, but whose expiry is restarted by refused clients.
@@ -56,9 +56,9 @@ fn of_overdue_queue(host: &Host<'_>, name: &Name) -> Finding {
         "Find the refused client in the log, and permit or stop it. If no consumer will return, \
          run `menzil ctl delete_queue{} {}`, which deletes its messages.",
         vhost_option(&host.shard.name),
-        argument(name),
+        shell_quote(name),
     );
-    Finding::of_queue(Kind::OnHold, name, text, fix)
+    Finding::for_queue(Kind::OnHold, name, text, fix)
 }
 
 fn of_session(host: &Host<'_>, id: QueueId) -> Option<Finding> {
@@ -75,20 +75,20 @@ fn of_session(host: &Host<'_>, id: QueueId) -> Option<Finding> {
         0 => String::new(),
         messages => format!(
             " and {} in shared subscriptions that have no other member",
-            count(messages, "message")
+            format_count(messages, "message")
         ),
     };
     let text = format!(
         "The MQTT session of client {} is on hold with {}{shared}, because its user lost a \
          permission or its login. It does not expire.",
         quoted(&session.client_id),
-        count(session.ready, "message"),
+        format_count(session.ready, "message"),
     );
     let fix = format!(
         "Restore the user's access and let the client connect, which ends the hold. If it will not \
          return, run `menzil ctl delete_mqtt_session{} {}`, which deletes its messages.",
         vhost_option(&host.shard.name),
-        argument(&session.client_id),
+        shell_quote(&session.client_id),
     );
     Some(Finding {
         object_type: ObjectType::MqttSession,

@@ -10,16 +10,16 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
 use super::finding::{Finding, Kind};
-use super::remedies::RESTART;
+use super::remedies::RESTART_WARNING;
 use super::report::{Audience, Report};
-use super::words::{argument, number, quoted, vhost_option};
+use super::words::{format_number, quoted, shell_quote, vhost_option};
 
 /// An upper bound for the number of files that a node opens besides its client connections.
 const OTHER_FILES_MAX: u64 = 8192;
 
 /// The limits that were reported last time, by owner and name.
 #[derive(Default)]
-pub(super) struct Limits(Set<(String, &'static str)>);
+pub(super) struct LimitCheck(Set<(String, &'static str)>);
 
 /// A limit and how much of it is used.
 struct Usage {
@@ -34,7 +34,7 @@ struct Usage {
     fix: String,
 }
 
-impl Limits {
+impl LimitCheck {
     pub(super) fn examine(&mut self, node: &Node, report: &mut Report) {
         let before = std::mem::take(&mut self.0);
         let mut usages = node_usages(node);
@@ -42,7 +42,7 @@ impl Limits {
         let mut by_user: Map<Name, u64> = Map::default();
         for connection in views::connections(node) {
             *by_vhost.entry(connection.shard.name.clone()).or_default() += 1;
-            *by_user.entry(connection.opened.user.clone()).or_default() += 1;
+            *by_user.entry(connection.info.user.clone()).or_default() += 1;
         }
         for shard in node.shards.all() {
             let connections = by_vhost.get(&shard.name).copied().unwrap_or(0);
@@ -78,8 +78,8 @@ impl Usage {
         } else {
             "At the limit, new ones will be refused"
         };
-        let used = number(self.used);
-        let limit = number(self.limit);
+        let used = format_number(self.used);
+        let limit = format_number(self.limit);
         let text = format!(
             "{} uses {used} of {limit} {}. {outcome}.",
             self.owner, self.unit
@@ -94,13 +94,13 @@ const NODE: &str = "The node";
 fn node_usages(node: &Node) -> Vec<Usage> {
     let connections = node.connections.lock().len() as u64;
     let usage = |name, unit, used, limit, fix: &str| Usage {
-        audience: Audience::Monitors,
+        audience: Audience::MonitoringUsers,
         owner: NODE.to_owned(),
         name,
         unit,
         used,
         limit,
-        fix: format!("Look for clients that leak connections, or raise {fix}. {RESTART}"),
+        fix: format!("Look for clients that leak connections, or raise {fix}. {RESTART_WARNING}"),
     };
     let mut usages = vec![usage(
         "connections_max",
@@ -157,11 +157,11 @@ fn vhost_usages(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Usage
         )
     };
     let mut usages = Vec::new();
-    if let Some(limit) = limits.of(CatalogLimits::CONNECTIONS) {
+    if let Some(limit) = limits.get(CatalogLimits::CONNECTIONS) {
         let name = CatalogLimits::CONNECTIONS;
         usages.push(usage(name, "connections", connections, limit, fix(name)));
     }
-    if let Some(limit) = limits.of(CatalogLimits::QUEUES) {
+    if let Some(limit) = limits.get(CatalogLimits::QUEUES) {
         let used = shard.inspect(|shard| shard.topology().queue_count()) as u64;
         usages.push(usage(
             CatalogLimits::QUEUES,
@@ -175,7 +175,7 @@ fn vhost_usages(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Usage
     if let limit @ 1.. = node.settings.mqtt_sessions_max {
         let fix = format!(
             "Delete abandoned sessions, with the messages that they hold, or raise \
-             `mqtt_sessions_max`. {RESTART}"
+             `mqtt_sessions_max`. {RESTART_WARNING}"
         );
         let used = shard.inspect(Shard::session_count);
         usages.push(usage(
@@ -195,9 +195,9 @@ fn user_usage(node: &Node, user: &Name, used: u64) -> Option<Usage> {
         .read()
         .user_limits
         .get([user])?
-        .of(CatalogLimits::CONNECTIONS)?;
+        .get(CatalogLimits::CONNECTIONS)?;
     Some(Usage {
-        audience: Audience::Monitors,
+        audience: Audience::MonitoringUsers,
         owner: format!("User {}", quoted(user)),
         name: CatalogLimits::CONNECTIONS,
         unit: "connections",
@@ -206,7 +206,7 @@ fn user_usage(node: &Node, user: &Name, used: u64) -> Option<Usage> {
         fix: format!(
             "Look for clients that leak them, or raise `max-connections` of {} on the console's \
              Limits page or with `menzil ctl set_user_limits`.",
-            argument(user)
+            shell_quote(user)
         ),
     })
 }

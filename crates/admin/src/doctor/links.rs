@@ -1,7 +1,7 @@
 //! Finds *links* (shovels, federation links and MQTT bridges) that are paused or failing, or that
 //! forward only some of their messages.
 
-use menzil_links::{Cause, Family, Links, State};
+use menzil_links::{ErrorCause, Family, Links, State};
 use menzil_model::{Name, Value, text_of};
 use menzil_node::metadata::catalog::link::{UPSTREAM, UPSTREAM_SET};
 
@@ -13,7 +13,7 @@ use super::words::quoted;
 const SET: &str = "Upstream set";
 
 pub(super) fn examine(links: &Links, report: &mut Report) {
-    for (vhost, name) in links.without_vhost() {
+    for (vhost, name) in links.links_with_missing_vhost() {
         let text = format!(
             "Link {} of the settings does not run, because there is no virtual host {}.",
             quoted(name),
@@ -26,7 +26,7 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             text,
             fix.to_owned(),
         );
-        report.add(Audience::Monitors, finding);
+        report.add(Audience::MonitoringUsers, finding);
     }
     for link in links.list() {
         let key = &link.key;
@@ -48,7 +48,7 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             )
         };
         let cause = status.last_error_cause;
-        let (kind, text, fix) = match (status.state, status.last_error, status.blocked) {
+        let (kind, text, fix) = match (status.state, status.last_error, status.blocked_reason) {
             (State::Paused, ..) => (
                 Kind::LinkPaused,
                 format!("{subject} is paused."),
@@ -57,12 +57,12 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
                      deletes the messages in its own queue, if it has one."
                 ),
             ),
-            (State::Failed, Some((reason, _)), _) if cause == Cause::Suspended => (
+            (State::Failed, Some((reason, _)), _) if cause == ErrorCause::Suspended => (
                 Kind::Suspended,
                 format!("{subject} moves no messages, because {reason}."),
                 "Restore the creator's rights, or adopt the definition: as an administrator, set it again with `menzil ctl set_parameter`. Its messages wait at the source.".to_owned(),
             ),
-            (State::Failed, Some((reason, _)), _) if cause == Cause::AccessDenied => (
+            (State::Failed, Some((reason, _)), _) if cause == ErrorCause::AccessDenied => (
                 Kind::LinkFailing,
                 format!("{subject} moves no messages: {}.", reason.trim_end_matches('.')),
                 "Grant that user the permission with `menzil ctl set_permissions` or `set_topic_permissions`, on the broker that refuses it. Its messages wait at the source.".to_owned(),
@@ -85,13 +85,13 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             (State::Starting | State::Running | State::Failed, ..) => continue,
         };
         let mut finding = Finding::new(kind, &name, text, fix).serious_if(kind == Kind::Suspended);
-        finding.link = Some(key.address());
+        finding.link = Some(key.api_address());
         report.add(Audience::VirtualHost(key.vhost.clone()), finding);
     }
 }
 
 /// Policies and sets that name an upstream or a set that does not exist.
-pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
+pub(super) fn examine_upstream_references(host: &Host<'_>, report: &mut Report) {
     let vhost = &host.shard.name;
     let policies: Vec<_> = host
         .shard
@@ -124,7 +124,7 @@ pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
             }
         }
     }
-    for ([_, component, name], value) in catalog.parameters.under(vhost.as_bytes()) {
+    for ([_, component, name], value) in catalog.parameters.iter_prefix(vhost.as_bytes()) {
         if component.as_bytes() != UPSTREAM_SET.as_bytes() {
             continue;
         }

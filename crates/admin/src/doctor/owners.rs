@@ -11,7 +11,7 @@ use super::words::quoted;
 
 pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     let vhost = &host.shard.name;
-    for (rule, reason) in rule_checker(host.node).suspended(vhost) {
+    for (rule, reason) in rule_checker(host.node).suspended_rules(vhost) {
         let name = text_of(rule.as_bytes());
         let text = format!(
             "Ingest rule {} is suspended and stores no messages: {reason}.",
@@ -38,7 +38,7 @@ pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
              Queue {} still has the earlier ones.",
             quoted(&queue)
         );
-        let finding = Finding::of_exchange(Kind::Suspended, &exchange, text, fix);
+        let finding = Finding::for_exchange(Kind::Suspended, &exchange, text, fix);
         report.add(host.audience(), finding.serious_if(true));
     }
 }

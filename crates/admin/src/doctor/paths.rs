@@ -13,7 +13,7 @@ const CYCLE_QUEUES_MAX: usize = 32;
 const CYCLE_KEYS_MAX: usize = 4;
 
 /// Routes a hypothetical message with this routing key and no headers, and returns its targets.
-pub(super) fn targets(topology: &Topology, exchange: &Name, key: &Name) -> Targets {
+pub(super) fn routing_targets(topology: &Topology, exchange: &Name, key: &Name) -> Targets {
     let mut targets = Targets::new();
     if let Some(exchange) = topology.exchange(exchange.as_bytes()) {
         let keys = RoutingKeys::one(key.as_bytes());
@@ -43,7 +43,7 @@ pub(super) fn bound_queues(topology: &Topology, exchange: &Name) -> Vec<(Name, N
 
 /// The queues that a message without headers would reach, by name.
 pub(super) fn reached_queues(shard: &Shard, exchange: &Name, key: &Name) -> Vec<Name> {
-    let targets = targets(shard.topology(), exchange, key);
+    let targets = routing_targets(shard.topology(), exchange, key);
     let ids = targets.queues().iter().take(VIEW_PAGE_SLOTS);
     let mut names: Vec<_> = ids
         .filter_map(|id| shard.view_queue_by_id(*id))
@@ -54,7 +54,7 @@ pub(super) fn reached_queues(shard: &Shard, exchange: &Name, key: &Name) -> Vec<
 }
 
 /// A binding of the queue to a fanout exchange, or to a topic exchange with `#`.
-pub(super) fn wide_binding(topology: &Topology, queue: &Name) -> Option<BindingView> {
+pub(super) fn catch_all_binding(topology: &Topology, queue: &Name) -> Option<BindingView> {
     bindings_to(topology, queue).into_iter().find(|binding| {
         let source = topology.exchange(binding.source.as_bytes());
         let kind = source.map(menzil_model::fact::ExchangeDefinition::routes_as);
@@ -92,7 +92,7 @@ pub(super) fn dead_letter_cycle(shard: &Shard, queue: &Name) -> Option<Name> {
             continue;
         }
         let key = new_key.unwrap_or(&key);
-        let targets = targets(topology, exchange, key);
+        let targets = routing_targets(topology, exchange, key);
         if targets.queues().contains(&start) {
             return Some(from.definition.name);
         }

@@ -32,7 +32,7 @@ pub(crate) enum ConsumerState {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Activity {
+pub(crate) struct ConsumerActivity {
     pub(crate) state: ConsumerState,
     /// The time since the consumer last settled a message or, with automatic acknowledgement,
     /// received one. It is `None` if the consumer never has.
@@ -41,7 +41,7 @@ pub(crate) struct Activity {
 
 /// The state that is kept for a consumer between samples. All times are in seconds.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Track {
+pub(super) struct ProgressTracker {
     last: ConsumerProgress,
     progress_at: Option<u64>,
     /// Since when it has had work without making progress.
@@ -52,9 +52,9 @@ pub(super) struct Track {
     rejections: u64,
 }
 
-impl Track {
+impl ProgressTracker {
     /// Returns the track after a new sample. `track` is `None` for a consumer's first sample.
-    pub(super) fn after(track: Option<&Self>, sample: &ConsumerProgress, now: u64) -> Self {
+    pub(super) fn with_sample(track: Option<&Self>, sample: &ConsumerProgress, now: u64) -> Self {
         let mut track = track.copied().unwrap_or_else(|| Self::new(sample));
         let last = std::mem::replace(&mut track.last, *sample);
         let settled = sample.channel_settled.saturating_sub(last.channel_settled);
@@ -115,7 +115,7 @@ impl Track {
         Some(now.saturating_sub(self.waiting_since?)).filter(|waited| *waited >= limit)
     }
 
-    pub(super) fn activity(&self, now: u64) -> Activity {
+    pub(super) fn activity(&self, now: u64) -> ConsumerActivity {
         let seconds_since_ack = self.progress_at.map(|at| now.saturating_sub(at));
         let is_busy = self.waiting_since.is_some()
             || seconds_since_ack.is_some_and(|age| age <= ACTIVE_SECONDS);
@@ -130,7 +130,7 @@ impl Track {
         } else {
             ConsumerState::Active
         };
-        Activity {
+        ConsumerActivity {
             state,
             seconds_since_ack,
         }
@@ -149,7 +149,7 @@ mod tests {
         let mut states = Vec::new();
         for now in (0..300).step_by(5) {
             update(now, &mut sample);
-            let next = Track::after(track.as_ref(), &sample, now);
+            let next = ProgressTracker::with_sample(track.as_ref(), &sample, now);
             states.push((now, next.activity(now).state));
             track = Some(next);
         }

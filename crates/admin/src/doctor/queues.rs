@@ -1,8 +1,8 @@
 //! Follows every queue that has had messages, and finds growth, refusals, retry loops and old
 //! messages.
 //!
-//! Each examination first calls [`Queues::observe`] for every queue, and then [`Queues::examine`]
-//! to report the *suspects*, which are the queues whose counters show a problem. An [`Episode`]
+//! Each examination first calls [`QueueCheck::observe`] for every queue, and then [`QueueCheck::examine`]
+//! to report the *suspects*, which are the queues whose counters show a problem. An [`EventBurst`]
 //! counts events that follow each other without a long pause.
 
 mod dead_letters;
@@ -14,11 +14,11 @@ use std::cmp::Reverse;
 use menzil_core::{QueueCounters, QueueView};
 use menzil_model::{Map, Name, QueueId, Set};
 
-use super::episode::{Episode, Recent, increase};
-use super::exchanges::Exchanges;
+use super::episode::{DecayingSum, EventBurst, update_counter};
+use super::exchanges::ExchangeCheck;
 use super::finding::Kind;
 use super::report::Report;
-use super::trend::{Level, Trend};
+use super::trend::{QueueSample, Trend};
 use super::{Host, SAMPLE_SECONDS};
 
 /// Refusals and drops are reported for this long after the last one.
@@ -30,31 +30,31 @@ const INSPECTED_MAX: usize = 200;
 
 /// The queues of one virtual host.
 #[derive(Default)]
-pub(super) struct Queues {
+pub(super) struct QueueCheck {
     tracks: Map<QueueId, Track>,
     /// The queues that matched a rule in this examination.
     suspects: Vec<(QueueView, Symptoms)>,
     /// The queues of this examination that have dead-lettered messages.
     sources: Vec<QueueView>,
-    old: old_messages::OldMessages,
+    old: old_messages::OldMessageCheck,
 }
 
 /// What the other rules have found that explains a queue's symptoms.
-pub(super) struct Causes<'a> {
-    pub(super) exchanges: &'a Exchanges,
+pub(super) struct KnownCauses<'a> {
+    pub(super) exchanges: &'a ExchangeCheck,
     /// Queues that hold captured messages, which are reported as such.
-    pub(super) captures: &'a Set<QueueId>,
+    pub(super) capture_queues: &'a Set<QueueId>,
     /// Queues that have a stuck consumer.
-    pub(super) stuck: &'a Set<Name>,
+    pub(super) stuck_queues: &'a Set<Name>,
     /// The messages per minute by which a queue grows, if the node keeps a history.
-    pub(super) growth: &'a dyn Fn(QueueId) -> Option<u64>,
+    pub(super) growth_per_minute: &'a dyn Fn(QueueId) -> Option<u64>,
 }
 
 /// A queue's length and counters at the previous sample, from which the increases are computed.
 #[derive(Default)]
 struct Track {
-    level: Level,
-    entered: Recent,
+    level: QueueSample,
+    entered: DecayingSum,
     acknowledged: u64,
     requeued: u64,
     rejected: u64,
@@ -68,21 +68,21 @@ struct Track {
 #[derive(Clone, Copy, Default)]
 struct Symptoms {
     trend: Option<Trend>,
-    refused: Episode,
+    refused: EventBurst,
     /// The refused messages that clients published, as opposed to shovels and other links. Other
     /// queues may have accepted the same messages.
-    refused_of_clients: Episode,
-    overflowed: Episode,
+    refused_of_clients: EventBurst,
+    overflowed: EventBurst,
     /// The requeued messages. Like `rejected`, they are counted only in samples in which most
     /// deliveries failed.
-    requeued: Episode,
-    rejected: Episode,
+    requeued: EventBurst,
+    rejected: EventBurst,
 }
 
-impl Queues {
+impl QueueCheck {
     /// Starts an examination. `now_ms` is the time of the virtual host.
     pub(super) fn begin(&mut self, now_ms: u64) {
-        self.old = old_messages::OldMessages::at(now_ms);
+        self.old = old_messages::OldMessageCheck::new(now_ms);
         self.suspects = Vec::new();
         self.sources = Vec::new();
     }
@@ -99,7 +99,7 @@ impl Queues {
         }
         let track = self.tracks.entry(queue.definition.id).or_insert_with(|| {
             let mut track = Track::default();
-            track.level.second = now.saturating_sub(SAMPLE_SECONDS);
+            track.level.uptime_seconds = now.saturating_sub(SAMPLE_SECONDS);
             // Messages that were recovered at startup do not count as growth.
             track.level.length = length.saturating_sub(counters.entered);
             track
@@ -113,19 +113,24 @@ impl Queues {
         }
     }
 
-    /// The messages that entered a queue recently; see [`Recent`].
-    pub(super) fn recent(&self, id: QueueId) -> u64 {
+    /// The messages that entered a queue recently; see [`DecayingSum`].
+    pub(super) fn recent_arrivals(&self, id: QueueId) -> u64 {
         self.tracks.get(&id).map_or(0, |track| track.entered.sum)
     }
 
-    pub(super) fn examine(&mut self, host: &Host<'_>, causes: &Causes<'_>, report: &mut Report) {
+    pub(super) fn examine(
+        &mut self,
+        host: &Host<'_>,
+        causes: &KnownCauses<'_>,
+        report: &mut Report,
+    ) {
         // A queue that this examination has not observed no longer needs its state.
         self.tracks
-            .retain(|_, track| track.level.second == host.now);
+            .retain(|_, track| track.level.uptime_seconds == host.now);
         self.tracks.shrink_to(2 * self.tracks.len());
         std::mem::take(&mut self.old).examine(host, causes, report);
         let mut suspects = std::mem::take(&mut self.suspects);
-        suspects.retain(|(queue, _)| !causes.captures.contains(&queue.definition.id));
+        suspects.retain(|(queue, _)| !causes.capture_queues.contains(&queue.definition.id));
         suspects.sort_by_key(|(queue, _)| Reverse(queue.ready + queue.unsettled));
         let sources = std::mem::take(&mut self.sources);
         if suspects.is_empty() {
@@ -133,19 +138,23 @@ impl Queues {
         }
         let sources = dead_letters::sources_by_target(host, &sources);
         for (index, (queue, symptoms)) in suspects.iter().enumerate() {
-            let suspect = findings::Suspect {
+            let suspect = findings::ProblemQueue {
                 host,
                 causes,
                 queue,
                 symptoms,
-                sources: sources.get(&queue.definition.id).map_or(&[], Vec::as_slice),
-                is_inspected: index < INSPECTED_MAX,
+                dead_letter_sources: sources.get(&queue.definition.id).map_or(&[], Vec::as_slice),
+                inspects_topology: index < INSPECTED_MAX,
             };
             if symptoms.trend.is_some_and(|trend| trend.is_growing()) {
-                report.add_with(Kind::GrowingBacklog, host.audience(), || suspect.backlog());
+                report.add_with(Kind::GrowingBacklog, host.audience(), || {
+                    suspect.backlog_finding()
+                });
             }
-            let limit = suspect.partial_routing().or_else(|| suspect.full());
-            for finding in [limit, suspect.retry_loop()].into_iter().flatten() {
+            let limit = suspect
+                .partial_routing_finding()
+                .or_else(|| suspect.length_limit_finding());
+            for finding in [limit, suspect.retry_loop_finding()].into_iter().flatten() {
                 report.add(host.audience(), finding);
             }
         }
@@ -154,31 +163,31 @@ impl Queues {
 
 impl Track {
     fn observe(&mut self, length: u64, counters: &QueueCounters, now: u64) -> Symptoms {
-        let level = Level {
-            second: now,
+        let level = QueueSample {
+            uptime_seconds: now,
             length,
-            entered: counters.entered,
+            arrivals: counters.entered,
         };
         self.entered.observe(counters.entered);
         let mut symptoms = self.symptoms.as_deref().copied().unwrap_or_default();
         let previous = std::mem::replace(&mut self.level, level);
-        symptoms.trend = Trend::after(symptoms.trend, previous, level);
+        symptoms.trend = Trend::with_sample(symptoms.trend, previous, level);
 
         // Refusals for lack of disk space do not mean that the queue has reached its length limit.
         let refused = counters.refused.saturating_sub(counters.refused_for_disk);
         let of_clients = refused.saturating_sub(counters.refused_of_links);
-        let of_clients = increase(&mut self.refused_of_clients, of_clients);
+        let of_clients = update_counter(&mut self.refused_of_clients, of_clients);
         symptoms
             .refused_of_clients
             .observe(of_clients, now, FULL_SECONDS);
-        let refused = increase(&mut self.refused, refused);
-        let overflowed = increase(&mut self.overflowed, counters.overflowed);
+        let refused = update_counter(&mut self.refused, refused);
+        let overflowed = update_counter(&mut self.overflowed, counters.overflowed);
         symptoms.refused.observe(refused, now, FULL_SECONDS);
         symptoms.overflowed.observe(overflowed, now, FULL_SECONDS);
 
-        let acknowledged = increase(&mut self.acknowledged, counters.acknowledged);
-        let requeued = increase(&mut self.requeued, counters.requeued);
-        let rejected = increase(&mut self.rejected, counters.rejected);
+        let acknowledged = update_counter(&mut self.acknowledged, counters.acknowledged);
+        let requeued = update_counter(&mut self.requeued, counters.requeued);
+        let rejected = update_counter(&mut self.rejected, counters.rejected);
         for (episode, failed) in [
             (&mut symptoms.requeued, requeued),
             (&mut symptoms.rejected, rejected),
@@ -199,7 +208,7 @@ impl Track {
 impl Symptoms {
     fn is_empty(&self) -> bool {
         let episodes = [self.refused, self.overflowed, self.requeued, self.rejected];
-        self.trend.is_none() && episodes.iter().all(Episode::is_over)
+        self.trend.is_none() && episodes.iter().all(EventBurst::is_over)
     }
 
     fn is_suspect(&self) -> bool {
@@ -212,6 +221,6 @@ impl Symptoms {
 }
 
 /// Whether an episode outlasts a consumer's restart or a burst, which affect at most two samples.
-fn is_sustained(episode: &Episode) -> bool {
+fn is_sustained(episode: &EventBurst) -> bool {
     episode.samples >= 3 && episode.count >= 10
 }

@@ -3,13 +3,13 @@
 //! topic.
 
 use menzil_ingest::Ingest;
-use menzil_ingest::flaws::{Flaws, Tally};
+use menzil_ingest::flaws::{FlawCounter, Flaws};
 use menzil_ingest::rules::Rules;
 
 use super::Host;
 use super::finding::{Finding, Kind};
 use super::report::Report;
-use super::words::{count, number, quoted};
+use super::words::{format_count, format_number, quoted};
 
 pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     for (name, flaws) in ingest.flaws(host.shard) {
@@ -26,11 +26,11 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
 fn payloads(name: &str, flaws: &Flaws) -> Option<Finding> {
     let mut texts = Vec::new();
     let mut fixes = Vec::new();
-    let mut add = |tally: &Tally, noun: &str, problem: &str, fix: &'static str| {
+    let mut add = |tally: &FlawCounter, noun: &str, problem: &str, fix: &'static str| {
         if tally.recent() > 0 {
             texts.push(format!(
                 "{} {problem}, {}",
-                count(tally.recent(), noun),
+                format_count(tally.recent(), noun),
                 examples(tally)
             ));
             fixes.push(fix);
@@ -46,14 +46,14 @@ fn payloads(name: &str, flaws: &Flaws) -> Option<Finding> {
         );
     }
     add(
-        &flaws.times,
+        &flaws.invalid_times,
         "reading",
         "with a missing, unreadable or implausible time",
         "Correct the devices' clocks or the rule's `time_field`. These documents have their \
              arrival time, and the reason in `_time_error`.",
     );
     add(
-        &flaws.not_split,
+        &flaws.unsplit_arrays,
         "array",
         "too long to be split",
         "Send at most 10,000 elements in one message.",
@@ -76,7 +76,7 @@ fn payloads(name: &str, flaws: &Flaws) -> Option<Finding> {
 }
 
 fn series_limit(name: &str, flaws: &Flaws) -> Option<Finding> {
-    let skipped = &flaws.skipped;
+    let skipped = &flaws.skipped_readings;
     if skipped.recent() == 0 {
         return None;
     }
@@ -87,16 +87,16 @@ fn series_limit(name: &str, flaws: &Flaws) -> Option<Finding> {
          255 bytes and topics of 1,024.",
         quoted(name),
         rules.join(", "),
-        count(skipped.recent(), "reading"),
+        format_count(skipped.recent(), "reading"),
         examples(skipped),
-        number(Rules::new(&flaws.rules, name).series_max()),
+        format_number(Rules::new(&flaws.rules, name).series_max()),
     );
     let fix = "Raise the rule's `series_max`. If these topics or their field names keep changing, \
                narrow the rule instead.";
     Some(Finding::new(Kind::SeriesLimit, name, text, fix.to_owned()))
 }
 
-fn examples(tally: &Tally) -> String {
+fn examples(tally: &FlawCounter) -> String {
     let topics: Vec<_> = tally.topics.iter().map(quoted).collect();
     format!("for example from {}", topics.join(", "))
 }

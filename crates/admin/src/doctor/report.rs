@@ -7,7 +7,7 @@ use menzil_model::{Name, text_of};
 use serde::Serialize;
 
 use super::finding::{Finding, Kind};
-use super::words::count;
+use super::words::format_count;
 
 /// The maximum number of findings of one kind, both for each audience and in a response.
 pub(super) const PER_KIND_MAX: usize = 10;
@@ -32,9 +32,9 @@ pub(crate) struct Report {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Audience {
     /// Users with the `monitoring` tag.
-    Monitors,
+    MonitoringUsers,
     /// All other users.
-    Others,
+    OtherUsers,
     /// Users who can see this virtual host.
     VirtualHost(Name),
 }
@@ -86,8 +86,8 @@ impl Report {
         let mut kinds: BTreeMap<Kind, (Vec<&Finding>, u64)> = BTreeMap::new();
         for ((kind, audience), group) in &self.groups {
             let is_visible = match audience {
-                Audience::Monitors => is_monitor,
-                Audience::Others => !is_monitor,
+                Audience::MonitoringUsers => is_monitor,
+                Audience::OtherUsers => !is_monitor,
                 Audience::VirtualHost(name) => can_see_vhost(name),
             };
             if is_visible {
@@ -106,7 +106,7 @@ impl Report {
             if omitted > 0
                 && let Some(last) = findings.last_mut()
             {
-                let more = count(omitted, "more finding");
+                let more = format_count(omitted, "more finding");
                 let _ = write!(last.text, " Not listed: {more} of this kind.");
             }
             total += omitted;

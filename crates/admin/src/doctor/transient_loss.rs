@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use menzil_model::{Name, text_of};
 use menzil_node::driver::Node;
 
-use super::episode::{Episode, increase};
+use super::episode::{EventBurst, update_counter};
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
-use super::words::{count, quoted};
+use super::words::{format_count, quoted};
 
 /// A possible loss is reported for this long.
 const LOSS_SECONDS: u64 = 300;
@@ -16,16 +16,16 @@ const LOSS_SECONDS: u64 = 300;
 /// For each virtual host, the total number of leader changes that may have lost transient messages,
 /// and a summary of the recent ones.
 #[derive(Default)]
-pub(super) struct TransientLosses(BTreeMap<Name, (u64, Episode)>);
+pub(super) struct TransientLossCheck(BTreeMap<Name, (u64, EventBurst)>);
 
-impl TransientLosses {
+impl TransientLossCheck {
     pub(super) fn examine(&mut self, node: &Node, now: u64, report: &mut Report) {
         let mut totals = node.moves.transient_losses.lock().clone();
         totals.retain(|name, _| node.has_vhost(name.as_bytes()));
         self.0.retain(|name, _| totals.contains_key(name));
         for (name, total) in totals {
             let (seen, episode) = self.0.entry(name.clone()).or_default();
-            episode.observe(increase(seen, total), now, LOSS_SECONDS);
+            episode.observe(update_counter(seen, total), now, LOSS_SECONDS);
             if !episode.is_over() {
                 let finding = finding(&name, episode, now);
                 report.add(Audience::VirtualHost(name), finding);
@@ -34,13 +34,13 @@ impl TransientLosses {
     }
 }
 
-fn finding(vhost: &Name, episode: &Episode, now: u64) -> Finding {
+fn finding(vhost: &Name, episode: &EventBurst, now: u64) -> Finding {
     let text = format!(
         "Virtual host {} changed its leader without a complete handoff {} {}. Transient messages \
          that only the previous leader had may be lost.",
         quoted(vhost),
-        count(episode.count, "time"),
-        episode.period(now),
+        format_count(episode.count, "time"),
+        episode.describe_period(now),
     );
     let fix = "Have the publishers send again what is missing. To keep messages when a node fails, \
                publish them as persistent to durable queues, or use quorum queues; with MQTT, use \

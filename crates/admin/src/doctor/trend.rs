@@ -17,21 +17,21 @@ const PAUSE_SECONDS: u64 = 30;
 
 /// A queue at one moment.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Level {
+pub(super) struct QueueSample {
     /// The time of the sample, in seconds since the node started.
-    pub(super) second: u64,
+    pub(super) uptime_seconds: u64,
     /// Ready and unacknowledged messages.
     pub(super) length: u64,
     /// Messages that have entered since the node started.
-    pub(super) entered: u64,
+    pub(super) arrivals: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trend {
-    pub(super) start: Level,
+    pub(super) start: QueueSample,
     /// The levels before and after the last rise.
-    before: Level,
-    high: Level,
+    before: QueueSample,
+    high: QueueSample,
     /// The number of rises. Each amounts to at least 1 % of the messages that entered during it.
     rises: u64,
     /// The number of rises that amount to at least 10 % of those messages.
@@ -42,7 +42,11 @@ pub(super) struct Trend {
 impl Trend {
     /// Updates `trend` with the sample `level`, or starts a trend if the queue has grown since
     /// `previous`. Returns `None` if there is no trend or it has ended.
-    pub(super) fn after(trend: Option<Self>, previous: Level, level: Level) -> Option<Self> {
+    pub(super) fn with_sample(
+        trend: Option<Self>,
+        previous: QueueSample,
+        level: QueueSample,
+    ) -> Option<Self> {
         let mut trend = match trend {
             Some(trend) => trend,
             None if level.length > previous.length => Self::new(previous),
@@ -51,11 +55,14 @@ impl Trend {
         trend.observe(level);
         let has_ended = level.length <= trend.start.length
             || level.length < trend.high.length / 2
-            || level.second.saturating_sub(trend.high.second) > PAUSE_SECONDS;
+            || level
+                .uptime_seconds
+                .saturating_sub(trend.high.uptime_seconds)
+                > PAUSE_SECONDS;
         (!has_ended).then_some(trend)
     }
 
-    fn new(start: Level) -> Self {
+    fn new(start: QueueSample) -> Self {
         Self {
             start,
             before: start,
@@ -66,10 +73,12 @@ impl Trend {
         }
     }
 
-    fn observe(&mut self, level: Level) {
+    fn observe(&mut self, level: QueueSample) {
         let rise = level.length.saturating_sub(self.high.length);
-        let entered = level.entered.saturating_sub(self.high.entered);
-        if level.second < self.high.second + RISE_SECONDS || rise < RISE_MIN.max(entered / 100) {
+        let entered = level.arrivals.saturating_sub(self.high.arrivals);
+        if level.uptime_seconds < self.high.uptime_seconds + RISE_SECONDS
+            || rise < RISE_MIN.max(entered / 100)
+        {
             return;
         }
         self.before = std::mem::replace(&mut self.high, level);
@@ -90,8 +99,11 @@ impl Trend {
     }
 
     /// The growth per minute during the last rise.
-    pub(super) fn per_minute(&self) -> u64 {
-        let seconds = self.high.second.saturating_sub(self.before.second);
+    pub(super) fn growth_per_minute(&self) -> u64 {
+        let seconds = self
+            .high
+            .uptime_seconds
+            .saturating_sub(self.before.uptime_seconds);
         self.high.length.saturating_sub(self.before.length) * 60 / seconds.max(1)
     }
 }
@@ -104,15 +116,15 @@ mod tests {
     /// second.
     fn reported(rate: u64, length_at: impl Fn(u64) -> u64) -> Vec<u64> {
         let mut trend = None;
-        let mut previous = Level::default();
+        let mut previous = QueueSample::default();
         let mut seconds = Vec::new();
         for second in (5..=600).step_by(5) {
-            let level = Level {
-                second,
+            let level = QueueSample {
+                uptime_seconds: second,
                 length: length_at(second),
-                entered: rate * second,
+                arrivals: rate * second,
             };
-            trend = Trend::after(trend, previous, level);
+            trend = Trend::with_sample(trend, previous, level);
             previous = level;
             seconds.extend(trend.filter(Trend::is_growing).map(|_| second));
         }

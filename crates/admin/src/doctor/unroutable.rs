@@ -4,15 +4,15 @@ use std::cmp::Reverse;
 
 use crate::explain::corrected_key;
 use crate::finding::exchange_name;
-use menzil_core::explain::explain_in_slices;
+use menzil_core::explain::explain_incrementally;
 use menzil_core::{DIRECT_REPLY_TO, RoutingKeys, UnroutableExchange};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Map, Name, Properties};
 
-use super::episode::{Episode, increase};
+use super::episode::{EventBurst, update_counter};
 use super::finding::{Finding, Kind};
 use super::report::Report;
-use super::words::{argument, count, quoted, vhost_option};
+use super::words::{format_count, quoted, shell_quote, vhost_option};
 use super::{Host, paths};
 
 /// How long a loss is reported after the last dropped message. The report ends earlier if the
@@ -25,7 +25,7 @@ const QUEUES_MAX: usize = 10;
 
 /// The routing keys that the shard tracks, by exchange.
 #[derive(Default)]
-pub(super) struct Unroutable(Map<Name, Map<Name, KeyLosses>>);
+pub(super) struct UnroutableCheck(Map<Name, Map<Name, KeyLosses>>);
 
 #[derive(Default)]
 struct KeyLosses {
@@ -34,7 +34,7 @@ struct KeyLosses {
     first_at: u64,
     /// The shard's count of dropped messages at the previous sample.
     dropped: u64,
-    lost: Episode,
+    lost: EventBurst,
     /// The number of bindings at the last search for the nearest one, and its result. The search
     /// is expensive, so it is repeated only when that number changes.
     nearest: Option<(usize, Option<Nearest>)>,
@@ -48,7 +48,7 @@ struct Nearest {
     routing_key: Option<Name>,
 }
 
-impl Unroutable {
+impl UnroutableCheck {
     pub(super) fn examine(&mut self, host: &Host<'_>, report: &mut Report) {
         let now_ms = host.shard.now_ms(host.node);
         let mut exchanges = host.shard.inspect(|shard| shard.unroutable(now_ms));
@@ -91,18 +91,18 @@ fn observe(
             key.first_at = seen.first_at;
             key.dropped = 0;
         }
-        let dropped = increase(&mut key.dropped, seen.counts.dropped);
+        let dropped = update_counter(&mut key.dropped, seen.counts.dropped);
         key.lost.observe(dropped, host.now, REPORTED_SECONDS);
         keys.insert(seen.key.clone(), key);
     }
     if keys.values().any(|key| !key.lost.is_over()) {
         host.shard.inspect(|shard| {
             for (name, key) in keys.iter_mut().filter(|(_, key)| !key.lost.is_over()) {
-                let targets = paths::targets(shard.topology(), &exchange.exchange, name);
+                let targets = paths::routing_targets(shard.topology(), &exchange.exchange, name);
                 // `stores` are exchanges that retain messages for replay, so those messages are not
                 // lost.
                 if !(targets.queues().is_empty() && targets.stores().is_empty()) {
-                    key.lost = Episode::default();
+                    key.lost = EventBurst::default();
                 }
             }
         });
@@ -155,18 +155,21 @@ fn describe(
     });
     let others = match others {
         0 => String::new(),
-        _ => format!(" It also drops at least {}.", count(others, "other key")),
+        _ => format!(
+            " It also drops at least {}.",
+            format_count(others, "other key")
+        ),
     };
     let text = format!(
         "Exchange {} dropped {} with routing key {} {}. {cause}.{alternate}{others}",
         quoted(exchange_name(exchange)),
-        count(key.lost.count, "message"),
+        format_count(key.lost.count, "message"),
         quoted(name),
-        key.lost.period(host.now),
+        key.lost.describe_period(host.now),
     );
     let finding = Finding {
         routing_key: Some(menzil_model::text_of(name.as_bytes())),
-        ..Finding::of_exchange(
+        ..Finding::for_exchange(
             Kind::SilentLoss,
             exchange,
             text,
@@ -179,7 +182,7 @@ fn describe(
 
 fn nearest_key(host: &Host<'_>, exchange: &Name, key: &Name) -> Option<Nearest> {
     let keys = RoutingKeys::one(key.as_bytes());
-    let explanation = explain_in_slices(host.shard, exchange, &keys, &Properties::default());
+    let explanation = explain_incrementally(host.shard, exchange, &keys, &Properties::default());
     let mut near = explanation.visits.into_iter().flat_map(|visit| visit.near);
     near.next().map(|near| Nearest {
         routing_key: corrected_key(key.as_bytes(), &near.misses),
@@ -195,7 +198,7 @@ fn fix(
     intended: Option<&Name>,
 ) -> String {
     let vhost = vhost_option(&host.shard.name);
-    let key = argument(key);
+    let key = shell_quote(key);
     if exchange.is_empty() {
         return format!(
             "Correct the publisher's routing key, or declare the queue: `menzil ctl declare \
@@ -208,7 +211,7 @@ fn fix(
             "Correct the publisher's routing key, or bind it to {}: `menzil ctl declare \
              binding{vhost} source={} destination=QUEUE routing_key={key}`",
             destinations(host, exchange, intended),
-            argument(exchange)
+            shell_quote(exchange)
         )
     } else {
         "Bind every queue that needs these messages".to_owned()

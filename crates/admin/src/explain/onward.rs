@@ -12,12 +12,12 @@ use serde::Serialize;
 use crate::links::LinkSummary;
 
 /// What the caller may see of a running server, besides its topology.
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct ServerContext<'a> {
     pub(crate) settings: &'a Settings,
     /// The links of the virtual hosts that the caller sees.
     pub(crate) links: Vec<Arc<Link>>,
     /// Whether the caller may read a collection.
-    pub(crate) may_read: &'a dyn Fn(&str) -> bool,
+    pub(crate) may_read_collection: &'a dyn Fn(&str) -> bool,
 }
 
 /// A link that takes the message from a queue or stream that it reaches, or by its MQTT topic.
@@ -29,9 +29,9 @@ pub(crate) struct Forwarding {
     pub(super) topic: Option<String>,
 }
 
-impl Surroundings<'_> {
+impl ServerContext<'_> {
     /// Returns the links that would forward a message with the routing keys `keys`.
-    pub(super) fn forwardings(
+    pub(super) fn forwarding_links(
         &self,
         vhost: &Name,
         explanation: &Explanation,
@@ -52,7 +52,7 @@ impl Surroundings<'_> {
             let topic = topics.iter().find_map(|topic| ends.remote_topic(topic));
             let forwards = topic.is_some() || ends.source.queue.as_ref().is_some_and(is_reached);
             forwards.then(|| Forwarding {
-                link: LinkSummary::of(link, &link.status()),
+                link: LinkSummary::new(link, &link.status()),
                 topic: topic.map(|topic| text_of(&topic)),
             })
         });

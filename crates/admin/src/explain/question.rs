@@ -1,13 +1,13 @@
 //! The input of an explanation: a message's exchange, routing keys, headers and properties.
 
-use menzil_core::explain::{Explanation, TopologyReader, explain_in_slices};
+use menzil_core::explain::{Explanation, TopologyReader, explain_incrementally};
 use menzil_core::{RoutingKeys, Shard};
 use menzil_model::{Name, Properties, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use super::route::{Route, streams};
-use crate::definitions::table_of_fields;
+use super::route::{Route, reached_streams};
+use crate::definitions::table_from_json_fields;
 
 /// A message to explain, or several that differ only in their routing keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ impl Question {
         if !self.cc.is_empty() {
             fields.push(("CC", &cc));
         }
-        let headers = table_of_fields(fields.iter().copied())
+        let headers = table_from_json_fields(fields.iter().copied())
             .map_err(|error| format!("--header: {error}"))?;
         Ok(Message {
             headers: (!fields.is_empty()).then_some(headers),
@@ -111,23 +111,28 @@ impl Message {
         let properties = self.properties();
         let keys = RoutingKeys::new(key.as_bytes(), &properties)
             .map_err(|_| "--header: CC and BCC must be lists; use --cc".to_owned())?;
-        Ok(explain_in_slices(topology, &exchange, &keys, &properties))
+        Ok(explain_incrementally(
+            topology,
+            &exchange,
+            &keys,
+            &properties,
+        ))
     }
 
     /// Returns the collections that would store the message. Invalid names and headers are
     /// reported by [`Message::explain`].
     pub(super) fn collections(&self, shard: &Shard, exchange: &str, key: &str) -> Vec<String> {
-        let exchange = Name::cut(exchange.as_bytes());
+        let exchange = Name::truncated_from(exchange.as_bytes());
         let properties = self.properties();
         RoutingKeys::new(key.as_bytes(), &properties)
-            .map(|keys| shard.collections_reached(&exchange, &keys, &properties))
+            .map(|keys| shard.matching_collections(&exchange, &keys, &properties))
             .unwrap_or_default()
     }
 
     pub(super) fn route(&self, shard: &Shard, exchange: &str, key: &str) -> Result<Route, String> {
         let explanation = self.explain(shard.topology(), exchange, key)?;
         let mut route = Route::new(explanation, self.collections(shard, exchange, key));
-        route.streams = streams(shard, &route.explanation.queues);
+        route.streams = reached_streams(shard, &route.explanation.queues);
         Ok(route)
     }
 }

@@ -15,7 +15,7 @@ pub(super) struct Route {
     /// The reached queues that are streams, sorted by name.
     pub(super) streams: Vec<Name>,
     /// The shovels, federation links and bridges that would forward the message.
-    pub(super) forwardings: Vec<Forwarding>,
+    pub(super) forwarding_links: Vec<Forwarding>,
 }
 
 impl Route {
@@ -29,7 +29,7 @@ impl Route {
             collections,
             hidden_collections: 0,
             streams: Vec::new(),
-            forwardings: Vec::new(),
+            forwarding_links: Vec::new(),
         }
     }
 
@@ -40,14 +40,14 @@ impl Route {
     }
 
     /// Returns whether no queue, collection or link would receive the message.
-    pub(super) fn is_lost(&self) -> bool {
+    pub(super) fn is_unroutable(&self) -> bool {
         self.explanation.is_unroutable()
             && self.collections.len() + self.hidden_collections == 0
-            && self.forwardings.is_empty()
+            && self.forwarding_links.is_empty()
     }
 }
 
-pub(super) fn streams(shard: &Shard, queues: &[Reach]) -> Vec<Name> {
+pub(super) fn reached_streams(shard: &Shard, queues: &[Reach]) -> Vec<Name> {
     let names = queues.iter().map(|reach| &reach.queue);
     names
         .filter(|name| shard.stream_id(name.as_bytes()).is_some())

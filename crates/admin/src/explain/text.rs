@@ -1,11 +1,11 @@
 //! Formats the explanation of a message's route as text. A [`Visit`] is the message's passage
-//! through one exchange, and [`Taken`] describes one of its bindings. A [`Near`] is a binding that
+//! through one exchange, and [`MatchedBinding`] describes one of its bindings. A [`Near`] is a binding that
 //! nearly matches, and each [`Miss`] is one of its differences from the message.
 
 use std::fmt::Write as _;
 
 use menzil_core::explain::{
-    Arrival, Choice, ChosenBy, Explanation, Miss, Near, Taken, Visit, Wait,
+    Arrival, Choice, ChosenBy, Explanation, MatchedBinding, Miss, Near, Visit, Wait,
 };
 use menzil_core::{Object, Refusal};
 use menzil_model::fact::ExchangeKind;
@@ -15,7 +15,7 @@ use super::onward::Forwarding;
 use super::route::Route;
 
 /// Describes every exchange that a message passes, and then its destinations.
-pub(super) fn full_route(route: &Route) -> String {
+pub(super) fn describe_route(route: &Route) -> String {
     let explanation = &route.explanation;
     let mut out = String::new();
     for visit in &explanation.visits {
@@ -25,7 +25,7 @@ pub(super) fn full_route(route: &Route) -> String {
     // The caller reports a failure separately.
     if explanation.refusal.is_none() && !explanation.is_unroutable() {
         let _ = writeln!(out, "{}", outcome(explanation));
-    } else if route.is_lost() && !explanation.is_cut {
+    } else if route.is_unroutable() && !explanation.is_cut {
         // Remove the blank line after the last exchange, since nothing follows it.
         out.pop();
     }
@@ -35,7 +35,7 @@ pub(super) fn full_route(route: &Route) -> String {
     for collection in collections(route) {
         let _ = writeln!(out, "The message is stored in {collection}");
     }
-    for forwarded in &route.forwardings {
+    for forwarded in &route.forwarding_links {
         let _ = writeln!(out, "{}", forwarding(forwarded));
     }
     // The explanation was truncated at its size limit.
@@ -69,14 +69,14 @@ fn forwarding(Forwarding { link, topic }: &Forwarding) -> String {
 }
 
 /// Describes one key of a list in one line: its destinations, or else a binding that nearly matches.
-pub(super) fn line(route: &Route, key: &str, vhost: &str) -> String {
+pub(super) fn summarize_route(route: &Route, key: &str, vhost: &str) -> String {
     let explanation = &route.explanation;
     let key = Escaped(key.as_bytes());
     if let Some(reason) = &explanation.refusal {
-        let reason = refusal(reason, &explanation.similar, vhost);
+        let reason = describe_refusal(reason, &explanation.similar, vhost);
         return format!("LOST  {key}: {reason}\n");
     }
-    if route.is_lost() {
+    if route.is_unroutable() {
         let near = explanation
             .visits
             .iter()
@@ -94,7 +94,7 @@ pub(super) fn line(route: &Route, key: &str, vhost: &str) -> String {
         });
     let queues = Some(queues(explanation, QUEUES_PER_LINE_MAX)).filter(|names| !names.is_empty());
     let links = route
-        .forwardings
+        .forwarding_links
         .iter()
         .map(|forwarded| forwarded.link.to_string());
     let others = collections(route).chain(links);
@@ -108,7 +108,7 @@ pub(super) fn line(route: &Route, key: &str, vhost: &str) -> String {
 
 /// Describes why the message would be refused. `similar` are the names to suggest for an exchange
 /// that does not exist.
-pub(super) fn refusal(refusal: &Refusal, similar: &[Name], vhost: &str) -> String {
+pub(super) fn describe_refusal(refusal: &Refusal, similar: &[Name], vhost: &str) -> String {
     if let Refusal::NotFound(Object::Exchange(name)) = refusal {
         let similar: Vec<String> = similar.iter().map(|name| format!("'{name}'")).collect();
         let similar = match similar.as_slice() {
@@ -196,7 +196,7 @@ fn write_notes(out: &mut String, visit: &Visit) {
         let _ = writeln!(out, "  {}", wait_text(wait));
     }
     if let Some(chosen) = &visit.choice {
-        let _ = writeln!(out, "  {}", choice(chosen));
+        let _ = writeln!(out, "  {}", describe_selection(chosen));
     }
     if visit.matched.is_empty() && visit.exchange.is_empty() {
         out.push_str("  there is no queue of that name\n");
@@ -215,7 +215,7 @@ fn write_notes(out: &mut String, visit: &Visit) {
 
 /// Writes the bindings that match, and those that nearly match.
 fn write_bindings(out: &mut String, visit: &Visit) {
-    let condition_of = |taken: &Taken| condition(visit.routes_as, taken);
+    let condition_of = |taken: &MatchedBinding| describe_condition(visit.routes_as, taken);
     let rows = visit.matched.iter().map(condition_of);
     let near_rows = visit.near.iter().map(|near| condition_of(&near.binding));
     let width = rows
@@ -245,7 +245,7 @@ fn write_bindings(out: &mut String, visit: &Visit) {
         let to = object(&near.binding.to);
         let _ = writeln!(out, "  ✗ {:width$}  → {to}", condition_of(&near.binding));
         for miss in &near.misses {
-            let _ = writeln!(out, "      {}", miss_text(miss));
+            let _ = writeln!(out, "      {}", describe_mismatch(miss));
         }
     }
 }
@@ -276,7 +276,7 @@ fn wait_text(wait: Wait) -> String {
 }
 
 /// Describes how a hash or random exchange selects one of its destinations.
-pub(super) fn choice(choice: &Choice) -> String {
+pub(super) fn describe_selection(choice: &Choice) -> String {
     format!("chooses one of {} {}", choice.of, chosen_by(&choice.by))
 }
 
@@ -303,7 +303,7 @@ fn chosen_by(by: &ChosenBy) -> String {
 }
 
 /// Describes what a binding requires: its headers for a headers exchange, and otherwise its key.
-pub(super) fn condition(kind: ExchangeKind, taken: &Taken) -> String {
+pub(super) fn describe_condition(kind: ExchangeKind, taken: &MatchedBinding) -> String {
     if kind != ExchangeKind::Headers {
         return if taken.key.is_empty() {
             "(no key)".to_owned()
@@ -334,7 +334,7 @@ pub(super) fn condition(kind: ExchangeKind, taken: &Taken) -> String {
 }
 
 fn near_text(near: &Near) -> String {
-    let misses: Vec<String> = near.misses.iter().map(miss_text).collect();
+    let misses: Vec<String> = near.misses.iter().map(describe_mismatch).collect();
     let key = &near.binding.key;
     let key = if key.is_empty() {
         String::new()
@@ -344,7 +344,7 @@ fn near_text(near: &Near) -> String {
     format!("{key}{}: {}", object(&near.binding.to), misses.join("; "))
 }
 
-pub(super) fn miss_text(miss: &Miss) -> String {
+pub(super) fn describe_mismatch(miss: &Miss) -> String {
     match miss {
         Miss::Word {
             place,

@@ -1,6 +1,6 @@
 //! An explanation as structured data: the verdict, and the path as a tree.
 
-use menzil_core::explain::{Arrival, Miss, Taken, Visit, Wait};
+use menzil_core::explain::{Arrival, MatchedBinding, Miss, Visit, Wait};
 use menzil_core::{CAPTURE_PREFIX, Object};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Map, Name, text_of};
@@ -11,7 +11,7 @@ use super::align::{AlignedWord, align};
 use super::onward::Forwarding;
 use super::route::{Route, corrected_key};
 use super::text;
-use crate::definitions::json_of;
+use crate::definitions::table_to_json;
 
 /// How one message would be routed. MQTT subscribers other than bridges are not counted.
 #[derive(Debug, Serialize)]
@@ -127,7 +127,7 @@ impl ExplainedBinding {
     pub(crate) fn new(
         source: &Name,
         kind: ExchangeKind,
-        binding: &Taken,
+        binding: &MatchedBinding,
         key: &str,
         misses: &[Miss],
     ) -> Self {
@@ -149,10 +149,10 @@ impl ExplainedBinding {
             destination: name_text(destination),
             destination_type,
             routing_key,
-            arguments: json_of(&binding.arguments),
-            condition: text::condition(kind, binding),
+            arguments: table_to_json(&binding.arguments),
+            condition: text::describe_condition(kind, binding),
             words,
-            differences: misses.iter().map(text::miss_text).collect(),
+            differences: misses.iter().map(text::describe_mismatch).collect(),
             corrected_key: corrected_key(key.as_bytes(), misses)
                 .as_ref()
                 .map(name_text),
@@ -174,7 +174,7 @@ impl RouteExplanation {
             .collect();
         let verdict = if explanation.refusal.is_some() {
             RouteVerdict::Refused
-        } else if route.is_lost() {
+        } else if route.is_unroutable() {
             RouteVerdict::Unroutable
         } else if !queues.is_empty()
             && queues
@@ -198,7 +198,7 @@ impl RouteExplanation {
             queues,
             collections: route.collections.clone(),
             hidden_collections: route.hidden_collections,
-            links: route.forwardings.clone(),
+            links: route.forwarding_links.clone(),
             similar_exchanges: explanation.similar.iter().map(name_text).collect(),
             path: explanation.visits.first().map(|first| tree.step(first, 1)),
             truncated: explanation.is_cut || !tree.remaining.is_empty(),
@@ -249,7 +249,7 @@ impl Tree<'_> {
                 Some(Wait::For(delay_ms)) => Some(delay_ms),
                 Some(Wait::NotAsked | Wait::Before) | None => None,
             },
-            choice: visit.choice.as_ref().map(text::choice),
+            choice: visit.choice.as_ref().map(text::describe_selection),
             alternate: visit.alternate.as_ref().map(|alternate| RouteAlternate {
                 exchange: name_text(&alternate.exchange),
                 exists: !alternate.is_missing,

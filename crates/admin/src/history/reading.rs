@@ -12,7 +12,7 @@ use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use crate::ages::OldestEntry;
-use Group::{Churn, Data, Length, Messages, Resources};
+use MetricGroup::{Churn, Data, Length, Messages, Resources};
 
 /// Identifies an object. An object that is deleted and declared again gets a new key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -23,7 +23,7 @@ pub(crate) enum Key {
     Exchange(ShardId, ExchangeId),
     Connection(ConnectionId),
     Channel(ChannelKey),
-    /// A shovel, federation link or bridge, identified by [`menzil_links::Key::number`].
+    /// A shovel, federation link or bridge, identified by [`menzil_links::Key::stable_hash`].
     Link(u64),
 }
 
@@ -36,7 +36,7 @@ impl Key {
 
 /// Figures that are shown together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Group {
+pub(crate) enum MetricGroup {
     Length,
     Messages,
     Data,
@@ -45,17 +45,17 @@ pub(crate) enum Group {
 }
 
 /// The current figures of an object. All objects of one kind have them in the same order.
-pub(crate) struct Reading {
+pub(crate) struct ObjectMetrics {
     pub(crate) key: Key,
-    pub(crate) figures: Vec<Figure>,
+    pub(crate) values: Vec<Figure>,
 }
 
 /// A figure's group, its name in the API, and its value.
-type Figure = (Group, &'static str, u64);
+type Figure = (MetricGroup, &'static str, u64);
 
 /// The total lengths of several queues.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Lengths {
+pub(crate) struct QueueLengthTotals {
     pub(crate) queues: u64,
     ready: u64,
     unsettled: u64,
@@ -64,8 +64,8 @@ pub(crate) struct Lengths {
     pub(crate) oldest: Option<OldestEntry>,
 }
 
-impl Lengths {
-    pub(crate) fn of(queues: impl Iterator<Item = impl Borrow<QueueView>>) -> Self {
+impl QueueLengthTotals {
+    pub(crate) fn from_queues(queues: impl Iterator<Item = impl Borrow<QueueView>>) -> Self {
         let mut sum = Self::default();
         for queue in queues {
             let queue: &QueueView = queue.borrow();
@@ -75,7 +75,7 @@ impl Lengths {
             if queue.stream.is_some() {
                 sum.in_streams += queue.ready;
             }
-            if let Some(entry) = OldestEntry::of(queue)
+            if let Some(entry) = OldestEntry::from_queue(queue)
                 && sum.oldest.is_none_or(|oldest| entry < oldest)
             {
                 sum.oldest = Some(entry);
@@ -85,7 +85,7 @@ impl Lengths {
     }
 }
 
-impl Reading {
+impl ObjectMetrics {
     /// The index of a queue's `publish`, an exchange's `publish_in` and a link's `forwarded`.
     pub(crate) const MESSAGES_IN: usize = 0;
     /// The index of a queue's `messages`.
@@ -101,11 +101,11 @@ impl Reading {
     fn new(key: Key, parts: &[&[Figure]]) -> Self {
         Self {
             key,
-            figures: parts.concat(),
+            values: parts.concat(),
         }
     }
 
-    pub(crate) fn of_queue(shard: ShardId, queue: &QueueView) -> Self {
+    pub(crate) fn from_queue(shard: ShardId, queue: &QueueView) -> Self {
         let figures = [(Messages, "publish", queue.counters.entered)];
         let backlog = backlog(queue.ready, queue.unsettled);
         let deliveries = deliveries(&queue.consumed);
@@ -115,7 +115,7 @@ impl Reading {
         )
     }
 
-    pub(crate) fn of_exchange(shard: ShardId, exchange: &ExchangeView) -> Self {
+    pub(crate) fn from_exchange(shard: ShardId, exchange: &ExchangeView) -> Self {
         let publishes = exchange.publishes;
         let figures = [
             (Messages, "publish_in", publishes.published),
@@ -128,7 +128,7 @@ impl Reading {
         )
     }
 
-    pub(crate) fn of_link(link: &menzil_links::Link) -> Self {
+    pub(crate) fn from_link(link: &menzil_links::Link) -> Self {
         let status = link.status();
         let lag = crate::links::lag(link, &status);
         let figures = [
@@ -136,10 +136,10 @@ impl Reading {
             (Length, "lag", lag.unwrap_or(0)),
             (Length, "lag_known", lag.is_some().into()),
         ];
-        Self::new(Key::Link(link.key.number()), &[&figures])
+        Self::new(Key::Link(link.key.stable_hash()), &[&figures])
     }
 
-    pub(crate) fn of_channel(channel: &ChannelView) -> Self {
+    pub(crate) fn from_channel(channel: &ChannelView) -> Self {
         let publishes = channel.publishes;
         let figures = [
             (Messages, "publish", publishes.published),
@@ -152,7 +152,7 @@ impl Reading {
         )
     }
 
-    pub(crate) fn of_connection(ConnectionView { handle, .. }: &ConnectionView) -> Self {
+    pub(crate) fn from_connection(ConnectionView { handle, .. }: &ConnectionView) -> Self {
         let figures = [
             (Data, "recv_oct", handle.bytes_in.load(Ordering::Relaxed)),
             (Data, "send_oct", handle.bytes_out.load(Ordering::Relaxed)),
@@ -160,7 +160,7 @@ impl Reading {
         Self::new(Key::Connection(handle.id), &[&figures])
     }
 
-    pub(crate) fn of_virtual_host(shard: &ShardDriver, lengths: Lengths) -> Self {
+    pub(crate) fn from_vhost(shard: &ShardDriver, lengths: QueueLengthTotals) -> Self {
         let counters = shard.inspect(Shard::counters);
         let figures = [
             (Messages, "publish", counters.published),
@@ -182,7 +182,7 @@ impl Reading {
         )
     }
 
-    pub(crate) fn of_node(node: &Node) -> Self {
+    pub(crate) fn from_node(node: &Node) -> Self {
         let open = node.connections.lock().len() as u64;
         let refused = node.connections_refused.load(Ordering::Relaxed);
         let created = node
@@ -190,7 +190,7 @@ impl Reading {
             .load(Ordering::Relaxed)
             .saturating_sub(refused);
         let journal = node.journal.counters();
-        let resources = node.alarms.reading();
+        let resources = node.alarms.usage();
         let figures = [
             (Churn, "connection_created", created),
             (Churn, "connection_closed", created.saturating_sub(open)),

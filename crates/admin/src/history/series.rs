@@ -6,9 +6,9 @@ pub(super) struct Series {
     /// Whether all values were 0 before the first sample. Otherwise they are unknown.
     began_at_zero: bool,
     /// The last second at which the object was sampled.
-    pub(super) recorded: u64,
+    pub(super) sampled_at: u64,
     /// The time of the last stored sample, which is when the values last changed.
-    pub(super) changed: u64,
+    pub(super) changed_at: u64,
     /// The memory that one sample uses.
     sample_bytes: usize,
 }
@@ -23,28 +23,28 @@ impl Series {
         Self {
             samples: Vec::new(),
             began_at_zero,
-            recorded: 0,
-            changed: 0,
+            sampled_at: 0,
+            changed_at: 0,
             sample_bytes: 0,
         }
     }
 
     pub(super) fn record(&mut self, second: u64, values: Box<[u64]>) {
         if self.samples.last().is_none_or(|last| last.values != values) {
-            self.changed = second;
+            self.changed_at = second;
             self.sample_bytes = size_of::<Sample>() + size_of_val(&*values);
             // There is a series for every active object, so spare capacity would add up.
             self.samples.reserve_exact(1);
             self.samples.push(Sample { second, values });
         }
-        if self.recorded / MINUTE != second / MINUTE && self.len() > 1 {
+        if self.sampled_at / MINUTE != second / MINUTE && self.len() > 1 {
             self.thin_out(second);
         }
-        self.recorded = second;
+        self.sampled_at = second;
     }
 
     /// Returns the value with the index `figure` at the time `second`, if it is known.
-    pub(super) fn at(&self, second: u64, figure: usize) -> Option<u64> {
+    pub(super) fn value_at(&self, second: u64, figure: usize) -> Option<u64> {
         match self.last_until(second) {
             Some(index) => self.samples.get(index)?.values.get(figure).copied(),
             None => self.began_at_zero.then_some(0),

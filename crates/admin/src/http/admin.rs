@@ -8,7 +8,7 @@ use menzil_links::Links;
 use menzil_node::driver::Node;
 
 use crate::backup::Backups;
-use crate::cluster_status::Survey;
+use crate::cluster_status::PeerReports;
 use crate::doctor::Doctor;
 use crate::history::{self, History};
 use crate::http::access::sessions::Sessions;
@@ -27,16 +27,16 @@ pub struct Admin {
     /// The periodic self-diagnosis, whose results are called findings.
     pub(super) doctor: Arc<Doctor>,
     /// The status reports of the other nodes of the cluster.
-    pub(super) survey: Arc<Survey>,
+    pub(super) peer_reports: Arc<PeerReports>,
     pub(super) sessions: Arc<Sessions>,
     /// The identities of the callers whose requests are being forwarded to other nodes.
-    pub(super) loans: Arc<crate::http::cluster::delegate::Loans>,
+    pub(super) forwarded_identities: Arc<crate::http::cluster::delegate::ForwardedIdentities>,
     /// Limits the processor time of the event streams of `/api/live`.
-    pub(super) pace: Arc<crate::http::diagnostics::live::Pace>,
+    pub(super) live_throttle: Arc<crate::http::diagnostics::live::Throttle>,
     /// The copies of queue lists that those event streams share.
     pub(super) snapshots: Arc<crate::http::objects::queue_snapshot::SharedSnapshots>,
     /// The lock that serializes scrapes of the metrics.
-    pub(super) scrapes: Arc<tokio::sync::Mutex<()>>,
+    pub(super) scrape_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Admin {
@@ -48,12 +48,12 @@ impl Admin {
             backups: Arc::new(Backups::new()),
             history: Arc::default(),
             doctor: Arc::default(),
-            survey: Arc::default(),
+            peer_reports: Arc::default(),
             sessions: Arc::default(),
-            loans: Arc::default(),
-            pace: Arc::default(),
+            forwarded_identities: Arc::default(),
+            live_throttle: Arc::default(),
             snapshots: Arc::default(),
-            scrapes: Arc::default(),
+            scrape_lock: Arc::default(),
         }
     }
 
@@ -68,7 +68,7 @@ impl Admin {
             self.history,
             self.doctor,
             Arc::clone(&self.backups.monitor),
-            self.survey,
+            self.peer_reports,
         )
         .await;
     }
@@ -76,9 +76,9 @@ impl Admin {
     /// Answers other nodes' questions about this one.
     fn serve_status(&self) {
         if let Some(cluster) = &self.node.cluster {
-            Survey::serve(&self.node, cluster, &self.backups.monitor);
-            crate::http::node::nodes::serve(self, cluster);
-            crate::http::cluster::quorum_status::serve(self, cluster);
+            PeerReports::register_service(&self.node, cluster, &self.backups.monitor);
+            crate::http::node::nodes::register_services(self, cluster);
+            crate::http::cluster::quorum_status::register_service(self, cluster);
         }
     }
 }

@@ -14,14 +14,14 @@ use std::time::Duration;
 use axum::body::HttpBody as _;
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
-use menzil_node::inspection::reader::{Reader, Stopping};
+use menzil_node::inspection::reader::{Reader, ShutdownError};
 use tokio::time::timeout;
 
-use self::charged::Charged;
-use self::removal::Removal;
+use self::charged::BudgetedBody;
+use self::removal::PendingRemoval;
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
-use crate::http::response::answer::KeptBytes;
+use crate::http::response::answer::ResponseMemoryBytes;
 use crate::http::routes::effect::Effect;
 use crate::http::transport::quota::RequestPermit;
 
@@ -35,7 +35,7 @@ tokio::task_local! {
 /// Marks a response that has the only copy of its messages. Its connection is never closed to free
 /// memory for other requests.
 #[derive(Clone, Copy)]
-pub(crate) struct OnlyCopy;
+pub(crate) struct NonEvictable;
 
 /// Which limits apply to the work and the response of a route.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
@@ -65,7 +65,7 @@ impl Budget {
         let node = Arc::clone(&admin.node);
         let run = move |request| async move {
             if self == Self::Documents {
-                READER.with(|reader| reader.end_turn());
+                READER.with(|reader| reader.release_permit());
             }
             handler(request, admin).await
         };
@@ -86,26 +86,26 @@ async fn charge<F: Future<Output = Response>>(
     let body = read_body(node, unread, JSON_BYTES_MAX).await?;
     // Note the queue's state before the wait, so that a removal can be refused if it has changed.
     let removal = if matches!(effect, Effect::Destroys(_)) {
-        Removal::of(node, &parts, &body)
+        PendingRemoval::from_request(node, &parts, &body)
     } else {
         None
     };
 
     let caller = parts.extensions.get::<Caller>();
-    let reader = admit(node, caller.ok_or_else(ApiError::login_needed)?).await?;
+    let reader = admit(node, caller.ok_or_else(ApiError::login_required)?).await?;
     if let Some(removal) = removal {
-        removal.check(&reader)?;
+        removal.check_queue_unchanged(&reader)?;
     }
 
     let permit = parts.extensions.get::<RequestPermit>();
     let slot = permit.map(|permit| Arc::downgrade(&permit.slot));
     let request = Request::from_parts(parts, body.into());
     let response = READER.scope(Arc::clone(&reader), handler(request)).await;
-    reader.keep(kept_by(&response));
+    reader.finish_read(response_memory_bytes(&response));
 
     let (head, body) = response.into_parts();
-    let body = Charged::new(body, reader);
-    if head.extensions.get::<OnlyCopy>().is_none() {
+    let body = BudgetedBody::new(body, reader);
+    if head.extensions.get::<NonEvictable>().is_none() {
         // The budget may close this connection, through its slot, to free the memory.
         body.allow_eviction(slot.unwrap_or_default());
     }
@@ -114,25 +114,25 @@ async fn charge<F: Future<Output = Response>>(
 
 /// Returns the reader of the running handler. It fails if the route is declared without this
 /// budget.
-pub(crate) fn reader() -> Result<Arc<Reader>, ApiError> {
+pub(crate) fn current_reader() -> Result<Arc<Reader>, ApiError> {
     READER.try_with(Arc::clone).map_err(|_| {
         ApiError::internal("this route has no budget for messages; please report this as a bug")
     })
 }
 
 /// Waits until the budget has room, if the running handler has a reader.
-pub(crate) async fn wait_for_room() -> Result<(), Stopping> {
+pub(crate) async fn wait_for_capacity() -> Result<(), ShutdownError> {
     if let Ok(reader) = READER.try_with(Arc::clone) {
-        reader.take_turn().await?;
-        reader.end_turn();
+        reader.acquire_permit().await?;
+        reader.release_permit();
     }
     Ok(())
 }
 
 /// Returns the memory that a response keeps until it is sent.
-pub(crate) fn kept_by(response: &Response) -> u64 {
+pub(crate) fn response_memory_bytes(response: &Response) -> u64 {
     match response.extensions().get() {
-        Some(KeptBytes(bytes)) => *bytes,
+        Some(ResponseMemoryBytes(bytes)) => *bytes,
         None => response.body().size_hint().lower(),
     }
 }
@@ -140,18 +140,20 @@ pub(crate) fn kept_by(response: &Response) -> u64 {
 /// Creates the caller's reader and waits for its first turn.
 async fn admit(node: &Arc<Node>, caller: &Caller) -> Result<Arc<Reader>, ApiError> {
     let reader = Arc::new(Reader::new(node, &caller.identity));
-    timeout(WAIT_MAX, reader.take_turn()).await.map_err(|_| {
-        ApiError::unavailable(
-            "the memory limit for responses with messages is reached; read or close the \
+    timeout(WAIT_MAX, reader.acquire_permit())
+        .await
+        .map_err(|_| {
+            ApiError::unavailable(
+                "the memory limit for responses with messages is reached; read or close the \
              responses that are open, and try again",
-        )
-    })??;
+            )
+        })??;
     caller.revalidate(node)?;
     Ok(reader)
 }
 
-impl From<Stopping> for ApiError {
-    fn from(_: Stopping) -> Self {
+impl From<ShutdownError> for ApiError {
+    fn from(_: ShutdownError) -> Self {
         Self::unavailable("the server is shutting down")
     }
 }

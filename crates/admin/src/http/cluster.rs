@@ -15,14 +15,17 @@ use crate::cluster_status::{ClusterStatus, Report};
     responses((status = 200, body = ClusterStatus))))]
 pub(crate) async fn show(State(admin): State<Admin>) -> Reply {
     // The survey has the status reports of the other nodes. This node's report is added below.
-    let mut reports = admin.survey.recent(&admin.node).await;
-    blocking(move || {
+    let mut reports = admin.peer_reports.recent(&admin.node).await;
+    run_blocking(move || {
         let node = &admin.node;
         let Some(cluster) = &node.cluster else {
             return ok(&json!({"enabled": false}));
         };
-        reports.insert(cluster.me(), Arc::new(Report::with_lags(node, cluster)));
-        let mut status = ClusterStatus::of(node, cluster, &reports);
+        reports.insert(
+            cluster.local_id(),
+            Arc::new(Report::with_lags(node, cluster)),
+        );
+        let mut status = ClusterStatus::build(node, cluster, &reports);
         status.findings = crate::doctor::cluster_findings(&status);
         ok(&status)
     })

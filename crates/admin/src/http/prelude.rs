@@ -12,7 +12,7 @@ pub(super) use super::access::caller::Caller;
 pub(super) use super::request::body::{Body, read_body};
 pub(super) use super::request::query::{Path, Query};
 pub(super) use super::response::error::ApiError;
-pub(super) use super::response::reply::{Reply, blocking, created, no_content, ok};
+pub(super) use super::response::reply::{Reply, created, no_content, ok, run_blocking};
 #[cfg(test)]
 pub(super) use super::{schemas, schemas::Listing};
 pub(super) use menzil_node::driver::Node;

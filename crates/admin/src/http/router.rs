@@ -28,9 +28,9 @@ pub fn router(admin: &Admin) -> Router {
             Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         }
     });
-    let router = dispatch::around(admin, router);
+    let router = dispatch::wrap_router(admin, router);
     // `/api/live` repeats other requests, so it needs a handle to the router itself.
-    let watchable = live::Watchable(router.clone());
+    let watchable = live::WatchRouter(router.clone());
     router.layer(axum::Extension(watchable))
 }
 
@@ -40,7 +40,7 @@ fn handlers(admin: Admin) -> Router {
         let serve = move |State(admin), request| route.serve(admin, request);
         router = router.route(route.path, on(route.method, serve));
     }
-    unsupported::add_refusals(router)
+    unsupported::add_routes(router)
         .fallback(async || ApiError::not_found())
         .method_not_allowed_fallback(other_method)
         .with_state(admin)

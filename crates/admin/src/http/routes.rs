@@ -24,10 +24,10 @@ use percent_encoding::percent_decode_str;
 use crate::http::audit::pending::PendingRecord;
 use crate::http::audit::recorder;
 use crate::http::budget::Budget;
-use crate::http::cluster::dispatch::Rule;
+use crate::http::cluster::dispatch::DispatchRule;
 use crate::http::prelude::*;
-use effect::{Effect, Recording};
-use options::{Check, Options};
+use effect::{AuditMode, Effect};
+use options::{OptionCheck, Options};
 pub(crate) use table::ROUTES;
 
 /// The largest body that is checked on an async thread. A larger one uses a blocking thread.
@@ -42,7 +42,7 @@ pub(crate) struct Route {
     handler: Handler,
     access: Access,
     /// Which nodes of a cluster answer the request.
-    pub(crate) rule: Rule,
+    pub(crate) dispatch_rule: DispatchRule,
     /// Whether the route reads, exports, changes or destroys data, and how it is audited.
     pub(crate) effect: Effect,
     /// Which memory limits apply to the response.
@@ -101,13 +101,13 @@ impl Route {
             );
         Ok(match (&self.effect, record) {
             (Effect::Reads, _) | (_, None) => handler.await,
-            (Effect::Exports(_), Some(record)) => recorder::export(record, handler).await,
+            (Effect::Exports(_), Some(record)) => recorder::run_export(record, handler).await,
             (Effect::Changes(action) | Effect::Destroys(action), Some(record)) => {
                 let before = admin.node.catalog.read();
-                let response = recorder::change(record, action, handler).await;
+                let response = recorder::run_change(record, action, handler).await;
                 // If the request changed permissions, shovels and other links must obey them before
                 // the response is sent.
-                admin.links.apply_rights_since(&before).await;
+                admin.links.apply_permission_changes(&before).await;
                 response
             }
         })
@@ -125,14 +125,14 @@ impl Route {
         let Some(action) = self.effect.action() else {
             return Ok(body);
         };
-        let check = Check {
+        let check = OptionCheck {
             route: self.path,
             effect: &self.effect,
             action,
             options: self.options_in_uri(parts),
         };
         for field in action.fields {
-            if check.options.query.all(field.name).next().is_some() {
+            if check.options.query.values(field.name).next().is_some() {
                 check_feature_level(&admin.node, field.feature_level, "with", field.name)?;
             }
         }
@@ -149,7 +149,7 @@ impl Route {
             check.run(&body)?
         } else {
             let body = body.clone();
-            blocking(move || check.run(&body)).await?
+            run_blocking(move || check.run(&body)).await?
         };
         parts.extensions.insert(options);
         Ok(body.into())
@@ -157,7 +157,7 @@ impl Route {
 
     async fn check_access(&self, admin: &Admin, parts: &mut Parts) -> Result<(), ApiError> {
         let is_private_docs = ["/api/docs", "/api/openapi.json"].contains(&self.path)
-            && admin.node.settings.disables("public_api_docs");
+            && admin.node.settings.is_feature_disabled("public_api_docs");
         if self.access == Access::Public && !is_private_docs {
             return Ok(());
         }
@@ -192,13 +192,13 @@ impl Route {
     fn audit_record(&self, node: &Arc<Node>, parts: &Parts) -> Option<PendingRecord> {
         let action = self.effect.action()?;
         let options: &Options = parts.extensions.get()?;
-        if action.recording == Recording::Delegated
+        if action.audit_mode == AuditMode::Delegated
             || parts.method == Method::HEAD
             || options.is_dry_run(action)
         {
             return None;
         }
-        recorder::record_of(node, parts.extensions.get()?, action, options)
+        recorder::prepare_record(node, parts.extensions.get()?, action, options)
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 
 use menzil_client::{FieldValue, Message, ShortString};
 use menzil_core::Publish;
-use menzil_core::import::{EXCHANGE, HEADER, Import, LineId};
+use menzil_core::import::{EXCHANGE, HEADER, ImportedMessage, LineId};
 use menzil_model::{Name, Properties};
 
 use super::{Mark, ParsedLine};
@@ -44,14 +44,14 @@ impl ParsedLine {
         })
     }
 
-    /// Validates the line, and passes its [`Import`], which borrows local buffers, to `encode`.
+    /// Validates the line, and passes its [`ImportedMessage`], which borrows local buffers, to `encode`.
     fn with_import<T>(
         &self,
         id: Option<LineId>,
-        encode: impl FnOnce(Import<'_>) -> T,
+        encode: impl FnOnce(ImportedMessage<'_>) -> T,
     ) -> Result<T, EncodeError> {
         let unknown = Mark::UNKNOWN;
-        let mark = self.mark.as_ref().unwrap_or(&unknown);
+        let mark = self.metadata.as_ref().unwrap_or(&unknown);
         let exchange = match self.message.exchange.as_bytes() {
             b"amq.default" => &[],
             name => name,
@@ -71,7 +71,7 @@ impl ParsedLine {
             .properties
             .encode(&mut properties)
             .map_err(EncodeError::Properties)?;
-        Ok(encode(Import {
+        Ok(encode(ImportedMessage {
             earlier_bytes: 0,
             exchange,
             routing_key,

@@ -7,7 +7,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// How a line of an export begins.
-pub const MARKED_LINE_START: &[u8] = br#"{"menzil":"#;
+pub const EXPORT_LINE_PREFIX: &[u8] = br#"{"menzil":"#;
 
 /// The export metadata of one message. Unknown fields, which a later release may write, are refused
 /// so that an import does not silently lose them.
@@ -35,7 +35,7 @@ impl Mark {
         notes: Vec::new(),
     };
 
-    pub(crate) fn of(message: &Message, is_durable: bool) -> Self {
+    pub(crate) fn from_message(message: &Message, is_durable: bool) -> Self {
         let (extension, _) = Properties::split(message.properties());
         Self {
             durable: is_durable,

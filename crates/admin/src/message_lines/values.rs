@@ -18,12 +18,12 @@ const TAGS: &str = "$i8, $u8, $i16, $u16, $i32, $u32, $f32, $f64, $decimal, $tim
 pub(super) struct Object<'a>(Vec<(String, &'a RawValue)>);
 
 impl Object<'_> {
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(super) fn contains_key(&self, name: &str) -> bool {
         self.0.iter().any(|(member, _)| member == name)
     }
 
     /// Calls `read` for each member, and puts the member's name before an error.
-    pub(super) fn each(
+    pub(super) fn for_each_member(
         &self,
         mut read: impl FnMut(&str, &RawValue) -> Result<(), String>,
     ) -> Result<(), String> {
@@ -33,7 +33,7 @@ impl Object<'_> {
     }
 }
 
-pub(super) fn object(value: &RawValue) -> Result<Object<'_>, String> {
+pub(super) fn parse_object(value: &RawValue) -> Result<Object<'_>, String> {
     parse(value, "an object")
 }
 
@@ -42,34 +42,34 @@ pub(super) fn is_empty_array(value: &RawValue) -> bool {
     value.get().starts_with('[') && serde_json::from_str::<[u8; 0]>(value.get()).is_ok()
 }
 
-pub(super) fn string(value: &RawValue) -> Result<String, String> {
+pub(super) fn parse_string(value: &RawValue) -> Result<String, String> {
     parse(value, "a string of valid Unicode in double quotes")
 }
 
 /// Reads a string, or arbitrary bytes in the form `{"$base64": ...}`.
-pub(super) fn text(value: &RawValue) -> Result<Bytes, String> {
+pub(super) fn parse_bytes(value: &RawValue) -> Result<Bytes, String> {
     if value.get().starts_with('{')
-        && let [(tag, encoded)] = &*object(value)?.0
+        && let [(tag, encoded)] = &*parse_object(value)?.0
         && tag == "$base64"
     {
-        return base64(&string(encoded)?);
+        return parse_base64(&parse_string(encoded)?);
     }
-    string(value).map(Bytes::from)
+    parse_string(value).map(Bytes::from)
 }
 
-pub(super) fn base64(text: &str) -> Result<Bytes, String> {
+pub(super) fn parse_base64(text: &str) -> Result<Bytes, String> {
     Base64::decode_vec(text)
         .map(Bytes::from)
         .map_err(|_| "expected standard base64, with padding and without spaces".into())
 }
 
-pub(super) fn number<T: DeserializeOwned>(value: &RawValue) -> Result<T, String> {
+pub(super) fn parse_number<T: DeserializeOwned>(value: &RawValue) -> Result<T, String> {
     let name = std::any::type_name::<T>();
     serde_json::from_str(value.get())
         .map_err(|_| format!("expected a whole number without quotes, in the range of {name}"))
 }
 
-pub(super) fn table(value: &RawValue) -> Result<Table, String> {
+pub(super) fn parse_table(value: &RawValue) -> Result<Table, String> {
     if let FieldValue::Table(table) = field(value, 0)? {
         Ok(table)
     } else {
@@ -86,18 +86,18 @@ fn field(value: &RawValue, depth: usize) -> Result<FieldValue, String> {
         b"null" => FieldValue::Void,
         b"true" => FieldValue::Bool(true),
         b"false" => FieldValue::Bool(false),
-        [b'"', ..] => string(value)?.into(),
+        [b'"', ..] => parse_string(value)?.into(),
         [b'[', ..] => {
             let items = parse::<Vec<&RawValue>>(value, "an array")?
                 .into_iter()
                 .map(|item| field(item, depth + 1));
             FieldValue::Array(items.collect::<Result<_, _>>()?)
         }
-        [b'{', ..] => object_field(&object(value)?, depth)?,
+        [b'{', ..] => object_field(&parse_object(value)?, depth)?,
         _ if value.get().contains(['.', 'e', 'E']) => {
             FieldValue::F64(parse(value, "a number in the range of f64")?)
         }
-        _ => FieldValue::I64(number(value)?),
+        _ => FieldValue::I64(parse_number(value)?),
     })
 }
 
@@ -108,7 +108,7 @@ fn object_field(object: &Object<'_>, depth: usize) -> Result<FieldValue, String>
         return tagged(tag, value, depth).map_err(|reason| format!("{tag:.60}: {reason}"));
     }
     let mut table = Table::new();
-    object.each(|name, value| {
+    object.for_each_member(|name, value| {
         table.extend([(name.into(), field(value, depth + 1)?)]);
         Ok(())
     })?;
@@ -123,12 +123,12 @@ fn tagged(tag: &str, value: &RawValue, depth: usize) -> Result<FieldValue, Strin
         .strip_prefix("\"0x")
         .and_then(|rest| rest.strip_suffix('"'));
     Ok(match tag {
-        "$i8" => FieldValue::I8(number(value)?),
-        "$u8" => FieldValue::U8(number(value)?),
-        "$i16" => FieldValue::I16(number(value)?),
-        "$u16" => FieldValue::U16(number(value)?),
-        "$i32" => FieldValue::I32(number(value)?),
-        "$u32" => FieldValue::U32(number(value)?),
+        "$i8" => FieldValue::I8(parse_number(value)?),
+        "$u8" => FieldValue::U8(parse_number(value)?),
+        "$i16" => FieldValue::I16(parse_number(value)?),
+        "$u16" => FieldValue::U16(parse_number(value)?),
+        "$i32" => FieldValue::I32(parse_number(value)?),
+        "$u32" => FieldValue::U32(parse_number(value)?),
         "$f32" => FieldValue::F32(match bits.map(|bits| u32::from_str_radix(bits, 16)) {
             Some(Ok(bits)) => f32::from_bits(bits),
             _ => parse(value, FLOAT)?,
@@ -141,13 +141,16 @@ fn tagged(tag: &str, value: &RawValue, depth: usize) -> Result<FieldValue, Strin
             let (places, number) = parse(value, "[PLACES, VALUE], such as [2, 1999] for 19.99")?;
             FieldValue::Decimal(places, number)
         }
-        "$timestamp" => FieldValue::Timestamp(number(value)?),
-        "$binary" => FieldValue::Binary(base64(&string(value)?)?),
-        "$base64" => FieldValue::String(base64(&string(value)?)?),
+        "$timestamp" => FieldValue::Timestamp(parse_number(value)?),
+        "$binary" => FieldValue::Binary(parse_base64(&parse_string(value)?)?),
+        "$base64" => FieldValue::String(parse_base64(&parse_string(value)?)?),
         "$table" => {
             let mut table = Table::new();
             for (name, value) in parse::<Vec<_>>(value, "[[NAME, VALUE], ...]")? {
-                table.extend([(ShortString::from(text(name)?), field(value, depth + 1)?)]);
+                table.extend([(
+                    ShortString::from(parse_bytes(name)?),
+                    field(value, depth + 1)?,
+                )]);
             }
             table.into()
         }

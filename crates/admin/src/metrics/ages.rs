@@ -1,11 +1,15 @@
 //! Metrics of the ages of the oldest messages. An aggregated scrape reports the maximum over all
 //! queues.
 
-use menzil_core::{Arrival, Oldest, QueueView};
+use menzil_core::{Arrival, OldestArrivals, QueueView};
 
-use super::page::{Labels, Page, UNLABELLED};
+use super::page::{Labels, MetricsWriter, UNLABELLED};
 
-type AgeFamily = (&'static str, fn(&Oldest) -> Option<Arrival>, &'static str);
+type AgeFamily = (
+    &'static str,
+    fn(&OldestArrivals) -> Option<Arrival>,
+    &'static str,
+);
 
 #[rustfmt::skip]
 const AGES: [AgeFamily; 2] = [
@@ -16,28 +20,34 @@ const AGES: [AgeFamily; 2] = [
 ];
 
 /// Writes the ages. `times` has the current time of each queue's virtual host, in milliseconds.
-pub(super) fn write(page: &mut Page<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
-    page.group(&["menzil_queues"]);
+pub(super) fn write(page: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
+    page.begin_group(&["menzil_queues"]);
     let backlogs: Vec<_> = queues
         .iter()
         .zip(times)
         .filter(|((_, queue), _)| queue.stream.is_none())
-        .map(|((labels, queue), now_ms)| (labels, queue.oldest().resolve(), *now_ms))
+        .map(|((labels, queue), now_ms)| {
+            (
+                labels,
+                queue.oldest_entries().resolve_arrival_times(),
+                *now_ms,
+            )
+        })
         .collect();
     for (name, arrival, help) in AGES {
-        page.family(name, help);
+        page.begin_family(name, help);
         let ages = backlogs.iter().map(|(labels, oldest, now_ms)| {
             (
                 *labels,
-                arrival(oldest).map_or(0, |arrival| arrival.age(*now_ms)),
+                arrival(oldest).map_or(0, |arrival| arrival.age_seconds(*now_ms)),
             )
         });
-        if page.scope.has_objects() {
+        if page.scope.is_per_object() {
             for (labels, age) in ages {
-                page.sample(labels, age);
+                page.write_sample(labels, age);
             }
         } else {
-            page.sample(UNLABELLED, ages.map(|(_, age)| age).max().unwrap_or(0));
+            page.write_sample(UNLABELLED, ages.map(|(_, age)| age).max().unwrap_or(0));
         }
     }
 }

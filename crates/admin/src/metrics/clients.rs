@@ -12,7 +12,7 @@ use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 
-use super::page::{Family, Labels, Page};
+use super::page::{Family, Labels, MetricsWriter};
 use super::traffic::{DELIVERIES, PUBLISHES};
 
 struct Client {
@@ -23,13 +23,13 @@ struct Client {
 /// Writes the metrics. `total` has the counters for an aggregated scrape, which include closed
 /// channels. Each `group` call names the group by which a detailed scrape selects what follows.
 pub(super) fn write(
-    page: &mut Page<'_>,
+    page: &mut MetricsWriter<'_>,
     node: &Node,
     shards: &[Arc<ShardDriver>],
     total: &Traffic,
 ) {
     let mut clients: HashMap<_, _> = views::connections(node)
-        .filter(|view| page.scope.has_host(&view.shard.name))
+        .filter(|view| page.scope.includes_vhost(&view.shard.name))
         .map(|view| (view.handle.id, Client { view, channels: 0 }))
         .collect();
     let mut channels = Vec::new();
@@ -41,33 +41,36 @@ pub(super) fn write(
         client.channels += 1;
         let number = channel.key.channel;
         let labels = client.labels(&client.view.channel_name(number));
-        unconfirmed.push((labels.clone(), client.view.unconfirmed(number)));
+        unconfirmed.push((labels.clone(), client.view.unconfirmed_count(number)));
         channels.push((labels, channel));
     }
     let labelled = |client: Client| (client.labels(&client.view.name()), client);
     let clients: Vec<_> = clients.into_values().map(labelled).collect();
 
-    page.group(&["connection_churn_metrics"])
-        .singles(CHURN, node);
-    page.group(&["connection_coarse_metrics"]).counters(
-        "rabbitmq_connection_",
-        BYTES,
-        &clients,
-        Client::bytes,
-        &node.socket_bytes(),
-    );
-    page.group(&["connection_metrics"])
-        .table(CHANNELS, &clients);
-    page.group(&["channel_metrics"]).table(STATES, &channels);
-    page.table(UNCONFIRMED, &unconfirmed);
-    page.group(&["channel_exchange_metrics"]).counters(
-        CHANNEL,
-        PUBLISHES,
-        &channels,
-        |channel| channel.publishes,
-        &total.channel_publishes,
-    );
-    page.group(&["channel_queue_metrics"]).counters(
+    page.begin_group(&["connection_churn_metrics"])
+        .write_scalars(CHURN, node);
+    page.begin_group(&["connection_coarse_metrics"])
+        .write_counters(
+            "rabbitmq_connection_",
+            BYTES,
+            &clients,
+            Client::bytes,
+            &node.socket_bytes(),
+        );
+    page.begin_group(&["connection_metrics"])
+        .write_per_object(CHANNELS, &clients);
+    page.begin_group(&["channel_metrics"])
+        .write_per_object(STATES, &channels);
+    page.write_per_object(UNCONFIRMED, &unconfirmed);
+    page.begin_group(&["channel_exchange_metrics"])
+        .write_counters(
+            CHANNEL,
+            PUBLISHES,
+            &channels,
+            |channel| channel.publishes,
+            &total.channel_publishes,
+        );
+    page.begin_group(&["channel_queue_metrics"]).write_counters(
         CHANNEL,
         DELIVERIES,
         &channels,
@@ -79,7 +82,7 @@ pub(super) fn write(
 }
 
 fn write_totals(
-    page: &mut Page<'_>,
+    page: &mut MetricsWriter<'_>,
     node: &Node,
     clients: &[(Labels, Client)],
     channels: &[(Labels, ChannelView)],
@@ -87,38 +90,38 @@ fn write_totals(
     let connections = || clients.iter().map(|(_, client)| &client.view.handle);
     let in_state = |state| {
         connections()
-            .filter(|connection| node.alarms.state_of(&connection.flow) == state)
+            .filter(|connection| node.alarms.connection_state(&connection.flow) == state)
             .count()
     };
     // These metrics belong to no group, so a detailed scrape omits them.
-    page.group(&[]).single(
+    page.begin_group(&[]).write_scalar(
         "rabbitmq_connections",
         clients.len(),
         "Open connections of all protocols.",
     );
-    page.single(
+    page.write_scalar(
         "menzil_connections_blocked",
         in_state("blocked"),
         "Connections blocked by an alarm.",
     );
-    page.single(
+    page.write_scalar(
         "menzil_connections_slowed",
         in_state("flow"),
         "Connections throttled because their queues are growing or the journal is behind.",
     );
-    let [amqp, mqtt] = &super::vhosts::protocols();
+    let [amqp, mqtt] = &super::vhosts::protocol_labels();
     let amqp_publishers = channels
         .iter()
         .filter(|(_, channel)| channel.publishes.published > 0);
     let mqtt_publishers = connections().filter(|connection| {
-        connection.protocol.is_mqtt() && connection.flow.publisher.load(Ordering::Relaxed)
+        connection.protocol.is_mqtt() && connection.flow.is_publisher.load(Ordering::Relaxed)
     });
-    page.family(
+    page.begin_family(
         "rabbitmq_global_publishers",
         "AMQP channels and MQTT connections that have published.",
     )
-    .sample(amqp, amqp_publishers.count())
-    .sample(mqtt, mqtt_publishers.count());
+    .write_sample(amqp, amqp_publishers.count())
+    .write_sample(mqtt, mqtt_publishers.count());
 }
 
 impl Client {
@@ -132,7 +135,7 @@ impl Client {
     }
 
     fn labels(&self, name: &str) -> Labels {
-        Labels::of("channel", name).and("vhost", self.view.shard.name.as_bytes())
+        Labels::new("channel", name).with("vhost", self.view.shard.name.as_bytes())
     }
 }
 
@@ -140,11 +143,11 @@ const CHANNEL: &str = "rabbitmq_channel_";
 
 #[rustfmt::skip]
 const CHURN: &[Family<Node>] = &[
-    ("rabbitmq_connections_opened_total", |node| node.metrics.opened.load(Ordering::Relaxed),
+    ("rabbitmq_connections_opened_total", |node| node.metrics.connections_opened.load(Ordering::Relaxed),
         "Connections opened after successful authentication."),
-    ("rabbitmq_connections_closed_total", |node| node.metrics.closed.load(Ordering::Relaxed),
+    ("rabbitmq_connections_closed_total", |node| node.metrics.connections_closed.load(Ordering::Relaxed),
         "Authenticated connections closed."),
-    ("menzil_connections_ended_blocked_total", |node| node.metrics.ended_blocked.load(Ordering::Relaxed),
+    ("menzil_connections_ended_blocked_total", |node| node.metrics.closed_while_blocked.load(Ordering::Relaxed),
         "Connections closed while blocked by an alarm; any unread messages were discarded."),
 ];
 

@@ -8,93 +8,97 @@ use menzil_node::cluster::state::Relays;
 use menzil_node::driver::Node;
 use menzil_node::driver::move_state::MoveCounters;
 
-use super::page::{Family, Labels, Page, UNLABELLED, ratio};
+use super::page::{Family, Labels, MetricsWriter, UNLABELLED, ratio};
 use crate::cluster_status::{ClusterStatus, GroupState, GroupStatus, Report, Reports};
 
 const METRIC_GROUPS: &[&str] = &["menzil_cluster"];
 
-pub(super) fn write(page: &mut Page<'_>, node: &Node) {
-    if !page.scope.has_any(METRIC_GROUPS) {
+pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node) {
+    if !page.scope.includes_any_group(METRIC_GROUPS) {
         return;
     }
     let Some(cluster) = &node.cluster else {
         return;
     };
     // Only this node's report is used, so that a scrape does not wait for other nodes.
-    let reports = Reports::from([(cluster.me(), Arc::new(Report::with_lags(node, cluster)))]);
-    let status = ClusterStatus::of(node, cluster, &reports);
+    let reports = Reports::from([(
+        cluster.local_id(),
+        Arc::new(Report::with_lags(node, cluster)),
+    )]);
+    let status = ClusterStatus::build(node, cluster, &reports);
     let counters = cluster.engine().counters();
-    let uncommitted = cluster.engine().uncommitted();
-    page.group(METRIC_GROUPS).singles(GAUGES, &status);
-    page.singles(COUNTERS, &counters);
-    page.single(
+    let uncommitted = cluster.engine().uncommitted_gauge();
+    page.begin_group(METRIC_GROUPS)
+        .write_scalars(GAUGES, &status);
+    page.write_scalars(COUNTERS, &counters);
+    page.write_scalar(
         "menzil_cluster_uncommitted_bytes",
         uncommitted.bytes(),
         "Data of the groups that this node leads that a majority does not have on disk yet.",
     );
     let moves = *node.moves.counters.lock();
-    page.singles(MOVES, &moves);
-    page.singles(RELAYS, &*cluster.relays);
+    page.write_scalars(MOVES, &moves);
+    page.write_scalars(RELAYS, &*cluster.relays);
     write_losses(page, node, moves.transient_losses);
     write_peers(page, &status);
 }
 
-fn write_losses(page: &mut Page<'_>, node: &Node, total: u64) {
-    page.family(
+fn write_losses(page: &mut MetricsWriter<'_>, node: &Node, total: u64) {
+    page.begin_family(
         "menzil_cluster_transient_losses_total",
         "Times that this node took over a virtual host whose transient messages may have been lost.",
     );
-    if !page.scope.has_objects() {
-        page.sample(UNLABELLED, total);
+    if !page.scope.is_per_object() {
+        page.write_sample(UNLABELLED, total);
         return;
     }
     let losses = node.moves.transient_losses.lock().clone();
     for name in node.vhost_names() {
-        if page.scope.has_host(&name) {
+        if page.scope.includes_vhost(&name) {
             let count = losses.get(&name).copied().unwrap_or(0);
-            page.sample(&Labels::of("vhost", name.as_bytes()), count);
+            page.write_sample(&Labels::new("vhost", name.as_bytes()), count);
         }
     }
 }
 
-fn write_peers(page: &mut Page<'_>, status: &ClusterStatus) {
+fn write_peers(page: &mut MetricsWriter<'_>, status: &ClusterStatus) {
     let peers: Vec<_> = status
         .nodes
         .iter()
         .filter(|peer| peer.name != status.node)
-        .map(|peer| (Labels::of("peer", &peer.name), peer))
+        .map(|peer| (Labels::new("peer", &peer.name), peer))
         .collect();
-    page.family(
+    page.begin_family(
         "menzil_cluster_peer_reachable",
         "1 if this node has heard from the peer in the last second.",
     );
     for (labels, peer) in &peers {
-        page.sample(labels, u8::from(peer.running));
+        page.write_sample(labels, u8::from(peer.running));
     }
-    page.family(
+    page.begin_family(
         "menzil_cluster_peer_lag_entries",
         "The most committed entries that the peer lacks in a group that this node leads.",
     );
     for (labels, peer) in &peers {
-        page.sample(labels, peer.lag_entries);
+        page.write_sample(labels, peer.lag_entries);
     }
-    page.family(
+    page.begin_family(
         "menzil_cluster_peer_replicas_behind",
         "Groups that this node leads in which the peer votes, and is offline or catching up.",
     );
     for (labels, peer) in &peers {
         let is_behind =
             |group: &GroupStatus| group.is_led_by(&status.node) && group.is_behind_on(&peer.name);
-        page.sample(labels, count(status, &is_behind));
+        page.write_sample(labels, count(status, &is_behind));
     }
-    page.family(
+    page.begin_family(
         "menzil_cluster_peer_clock_offset_seconds",
         "A reachable peer's clock minus this node's.",
     );
     for (labels, peer) in &peers {
         if let Some(ms) = peer.clock_offset_ms {
             let seconds = ratio(ms.unsigned_abs(), 1000);
-            page.sample(labels, if ms < 0 { -seconds } else { seconds });
+            page.write_sample(labels, if ms < 0 { -seconds } else { seconds });
         }
     }
 }

@@ -7,16 +7,16 @@ use menzil_ingest::flaws::Flaws;
 use menzil_ingest::{Backlog, Ingest};
 use menzil_node::driver::shard_driver::ShardDriver;
 
-use super::page::{Family, Labels, Page};
+use super::page::{Family, Labels, MetricsWriter};
 
-pub(super) fn write(page: &mut Page<'_>, ingest: &Ingest, shards: &[Arc<ShardDriver>]) {
+pub(super) fn write(page: &mut MetricsWriter<'_>, ingest: &Ingest, shards: &[Arc<ShardDriver>]) {
     let mut backlogs = Vec::new();
     let mut flaws = Vec::new();
     for shard in shards {
         let mut shard_flaws = ingest.flaws(shard);
         for backlog in ingest.backlogs(shard) {
-            let labels = Labels::of("vhost", shard.name.as_bytes());
-            let labels = labels.and("collection", backlog.collection.as_str());
+            let labels = Labels::new("vhost", shard.name.as_bytes());
+            let labels = labels.with("collection", backlog.collection.as_str());
             flaws.push((
                 labels.clone(),
                 shard_flaws.remove(&backlog.collection).unwrap_or_default(),
@@ -24,12 +24,12 @@ pub(super) fn write(page: &mut Page<'_>, ingest: &Ingest, shards: &[Arc<ShardDri
             backlogs.push((labels, backlog));
         }
     }
-    page.group(&["menzil_collections"])
-        .table(BACKLOGS, &backlogs);
+    page.begin_group(&["menzil_collections"])
+        .write_per_object(BACKLOGS, &backlogs);
     // Counters have no aggregated form, because their sum would fall when a collection is deleted.
-    if page.scope.has_objects() {
-        page.table(COUNTERS, &backlogs);
-        page.table(FLAWS, &flaws);
+    if page.scope.is_per_object() {
+        page.write_per_object(COUNTERS, &backlogs);
+        page.write_per_object(FLAWS, &flaws);
     }
 }
 
@@ -55,8 +55,8 @@ const COUNTERS: &[Family<Backlog>] = &[
 const FLAWS: &[Family<Flaws>] = &[
     ("menzil_ingest_not_json_total", |flaws| flaws.not_json.total,
         "Payloads that were stored as text or binary, because they could not be read as JSON."),
-    ("menzil_ingest_bad_times_total", |flaws| flaws.times.total,
+    ("menzil_ingest_bad_times_total", |flaws| flaws.invalid_times.total,
         "Documents stored under their arrival time, because the device's time was not usable."),
-    ("menzil_ingest_series_skipped_total", |flaws| flaws.skipped.total,
+    ("menzil_ingest_series_skipped_total", |flaws| flaws.skipped_readings.total,
         "Readings that were stored in documents but in no series, because of a limit."),
 ];

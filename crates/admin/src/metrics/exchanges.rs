@@ -8,7 +8,7 @@ use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 
-use super::page::{Family, Labels, Page, ratio};
+use super::page::{Family, Labels, MetricsWriter, ratio};
 use super::traffic::PUBLISHES;
 
 struct Exchange {
@@ -21,70 +21,74 @@ struct Exchange {
 
 /// Writes the metrics of exchanges and the status of their virtual hosts. `total` has the counters
 /// for an aggregated scrape, which include deleted exchanges.
-pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], total: &Traffic) {
+pub(super) fn write(page: &mut MetricsWriter<'_>, shards: &[Arc<ShardDriver>], total: &Traffic) {
     let mut exchanges = Vec::new();
     for shard in shards {
-        exchanges.extend(views::costed_exchanges(shard).map(|(view, cost)| {
-            let name = view.definition.name.as_bytes();
-            let labels = Labels::of("vhost", shard.name.as_bytes()).and("exchange", name);
-            let exchange = Exchange {
-                shard: Arc::clone(shard),
-                definition: view.definition,
-                bindings: view.bindings,
-                publishes: view.publishes,
-                cost,
-            };
-            (labels, exchange)
-        }));
+        exchanges.extend(
+            views::exchanges_with_routing_cost(shard).map(|(view, cost)| {
+                let name = view.definition.name.as_bytes();
+                let labels = Labels::new("vhost", shard.name.as_bytes()).with("exchange", name);
+                let exchange = Exchange {
+                    shard: Arc::clone(shard),
+                    definition: view.definition,
+                    bindings: view.bindings,
+                    publishes: view.publishes,
+                    cost,
+                };
+                (labels, exchange)
+            }),
+        );
     }
-    page.group(&["exchange_metrics"]).counters(
+    page.begin_group(&["exchange_metrics"]).write_counters(
         "rabbitmq_exchange_",
         PUBLISHES,
         &exchanges,
         |exchange| exchange.publishes,
         &total.exchange_publishes,
     );
-    if page.scope.has_objects() {
-        write_routing(page.group(&["menzil_exchanges"]), &exchanges);
+    if page.scope.is_per_object() {
+        write_routing(page.begin_group(&["menzil_exchanges"]), &exchanges);
     }
-    page.group(&["vhost_status"]).family(
+    page.begin_group(&["vhost_status"]).begin_family(
         "menzil_vhost_lock_hold_max_seconds",
         "The longest time for which the virtual host was locked, in the last one to two minutes.",
     );
     for shard in shards {
-        let labels = Labels::of("vhost", shard.name.as_bytes());
-        page.sample(&labels, shard.longest_hold().as_secs_f64());
+        let labels = Labels::new("vhost", shard.name.as_bytes());
+        page.write_sample(&labels, shard.longest_lock_time().as_secs_f64());
     }
     if page.scope.detail().is_some() {
-        page.group(&["vhost_status"])
-            .family("rabbitmq_cluster_vhost_status", "1 for each virtual host.");
+        page.begin_group(&["vhost_status"])
+            .begin_family("rabbitmq_cluster_vhost_status", "1 for each virtual host.");
         for shard in shards {
-            page.sample(&Labels::of("vhost", shard.name.as_bytes()), 1);
+            page.write_sample(&Labels::new("vhost", shard.name.as_bytes()), 1);
         }
         let typed: Vec<_> = exchanges
             .into_iter()
             .map(|(labels, exchange)| {
                 (
-                    labels.and("type", exchange.definition.kind.name()),
+                    labels.with("type", exchange.definition.kind.name()),
                     exchange,
                 )
             })
             .collect();
-        page.group(&["exchange_bindings"]).table(BINDINGS, &typed);
-        page.group(&["exchange_names"]).table(NAMES, &typed);
+        page.begin_group(&["exchange_bindings"])
+            .write_per_object(BINDINGS, &typed);
+        page.begin_group(&["exchange_names"])
+            .write_per_object(NAMES, &typed);
     }
 }
 
-fn write_routing(page: &mut Page<'_>, exchanges: &[(Labels, Exchange)]) {
-    page.table(ROUTING, exchanges);
-    page.family(
+fn write_routing(page: &mut MetricsWriter<'_>, exchanges: &[(Labels, Exchange)]) {
+    page.write_per_object(ROUTING, exchanges);
+    page.begin_family(
         "menzil_exchange_routing_seconds_total",
         "Time spent computing routes from the exchange, estimated from a sample.",
     );
     for (labels, exchange) in exchanges {
-        page.sample(labels, ratio(exchange.cost.nanoseconds, 1_000_000_000));
+        page.write_sample(labels, ratio(exchange.cost.nanoseconds, 1_000_000_000));
     }
-    page.family(
+    page.begin_family(
         "menzil_hash_binding_info",
         "1 for each queue bound to a hash exchange.",
     );
@@ -104,7 +108,7 @@ fn write_routing(page: &mut Page<'_>, exchanges: &[(Labels, Exchange)]) {
             if let Object::Queue(queue) = binding.destination
                 && seen.insert(queue.clone())
             {
-                page.sample(&labels.clone().and("queue", queue.as_bytes()), 1);
+                page.write_sample(&labels.clone().with("queue", queue.as_bytes()), 1);
             }
         }
     }

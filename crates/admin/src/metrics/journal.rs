@@ -5,36 +5,36 @@ use menzil_node::driver::Node;
 use menzil_node::monitoring::meters::histogram::Scale;
 use menzil_node::storage::pager::Usage;
 
-use super::page::{Family, Labels, Page, UNLABELLED};
+use super::page::{Family, Labels, MetricsWriter, UNLABELLED};
 
-pub(super) fn write(page: &mut Page<'_>, node: &Node) {
+pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node) {
     let counters = node.journal.counters();
     // These metrics belong to no group, so a detailed scrape omits them.
-    page.group(&[]).singles(COUNTERS, &counters);
-    page.singles(GAUGES, node);
-    page.singles(PAGING, &node.pager.usage());
-    page.family(
+    page.begin_group(&[]).write_scalars(COUNTERS, &counters);
+    page.write_scalars(GAUGES, node);
+    page.write_scalars(PAGING, &node.pager.usage());
+    page.begin_family(
         "menzil_journal_written_bytes_total",
         "Bytes written to disk by the journal, by purpose.",
     );
-    for (purpose, bytes) in written(&counters) {
-        page.sample(&Labels::of("purpose", purpose), bytes);
+    for (purpose, bytes) in bytes_written(&counters) {
+        page.write_sample(&Labels::new("purpose", purpose), bytes);
     }
-    page.histograms(
+    page.begin_histogram_family(
         "menzil_journal_batch_records",
         "Journal records written per sync.",
     )
-    .buckets(
+    .write_histogram(
         UNLABELLED,
         &RECORDS,
         &counters.batch_records,
         counters.records,
     );
-    page.histograms(
+    page.begin_histogram_family(
         "menzil_journal_commit_seconds",
         "Time to write and sync one batch of journal records.",
     )
-    .buckets(
+    .write_histogram(
         UNLABELLED,
         &COMMIT,
         &counters.commit_time,
@@ -44,7 +44,7 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
 
 /// Returns the bytes that the journal has written, by purpose. *Evacuation* copies live records out
 /// of old segments, and *preparation* fills new segments with zeros.
-pub(super) fn written(counters: &Counters) -> [(&'static str, u64); 4] {
+pub(super) fn bytes_written(counters: &Counters) -> [(&'static str, u64); 4] {
     [
         ("log", counters.bytes),
         ("checkpoint", counters.checkpoint_bytes),

@@ -2,11 +2,11 @@
 
 use menzil_links::{Kind, Links, State, Status};
 
-use super::page::{Family, Labels, Page};
+use super::page::{Family, Labels, MetricsWriter};
 
-pub(super) fn write(page: &mut Page<'_>, links: &Links) {
+pub(super) fn write(page: &mut MetricsWriter<'_>, links: &Links) {
     let mut links = links.list();
-    links.retain(|link| page.scope.has_host(&link.key.vhost));
+    links.retain(|link| page.scope.includes_vhost(&link.key.vhost));
     if links.is_empty() {
         return;
     }
@@ -14,32 +14,32 @@ pub(super) fn write(page: &mut Page<'_>, links: &Links) {
         .iter()
         .map(|link| (&link.key, link.status()))
         .collect();
-    page.group(&["menzil_links"]);
+    page.begin_group(&["menzil_links"]);
     for (name, kinds, states, help) in COUNTS {
-        page.family(name, help);
+        page.begin_family(name, help);
         for (state, label) in STATES.iter().zip(states) {
             let count = statuses
                 .iter()
                 .filter(|(key, status)| kinds.contains(&key.kind) && status.state == *state)
                 .count();
-            page.sample(&Labels::of("status", label), count);
+            page.write_sample(&Labels::new("status", label), count);
         }
     }
     let labelled: Vec<_> = statuses
         .into_iter()
         .map(|(key, status)| {
-            let labels = Labels::of("vhost", &key.vhost)
-                .and("type", key.kind.name())
-                .and("name", &key.name);
+            let labels = Labels::new("vhost", &key.vhost)
+                .with("type", key.kind.name())
+                .with("name", &key.name);
             (
-                labels.and("upstream", &key.upstream).and("id", key.id()),
+                labels.with("upstream", &key.upstream).with("id", key.id()),
                 status,
             )
         })
         .collect();
-    page.table(PER_LINK, &labelled);
-    if page.scope.has_objects() {
-        page.table(LAST_ERROR, &labelled);
+    page.write_per_object(PER_LINK, &labelled);
+    if page.scope.is_per_object() {
+        page.write_per_object(LAST_ERROR, &labelled);
     }
 }
 

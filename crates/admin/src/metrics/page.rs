@@ -16,11 +16,11 @@ pub(crate) enum Scope {
     /// A series for each object.
     PerObject,
     /// A series for each of the selected objects, in the selected groups.
-    Detailed(Detail),
+    Detailed(DetailFilter),
 }
 
 /// The selection of a detailed scrape.
-pub(crate) struct Detail {
+pub(crate) struct DetailFilter {
     /// Groups of families, such as `queue_coarse_metrics`.
     pub(crate) groups: Vec<String>,
     /// The selected virtual hosts; empty for all.
@@ -38,22 +38,22 @@ impl Scope {
         }
     }
 
-    pub(super) fn has_host(&self, name: &Name) -> bool {
+    pub(super) fn includes_vhost(&self, name: &Name) -> bool {
         self.detail()
             .is_none_or(|detail| is_selected(name, &detail.virtual_hosts))
     }
 
-    pub(super) fn has_queue(&self, name: &Name) -> bool {
+    pub(super) fn includes_queue(&self, name: &Name) -> bool {
         self.detail()
             .is_none_or(|detail| is_selected(name, &detail.queues))
     }
 
     /// Returns whether the scrape has a series for each object, instead of totals.
-    pub(super) fn has_objects(&self) -> bool {
+    pub(super) fn is_per_object(&self) -> bool {
         !matches!(self, Self::Aggregated)
     }
 
-    pub(super) fn detail(&self) -> Option<&Detail> {
+    pub(super) fn detail(&self) -> Option<&DetailFilter> {
         match self {
             Self::Detailed(detail) => Some(detail),
             Self::Aggregated | Self::PerObject => None,
@@ -62,7 +62,7 @@ impl Scope {
 
     /// Returns whether the scrape includes one of these groups. Only a detailed scrape excludes
     /// any.
-    pub(super) fn has_any(&self, groups: &[&str]) -> bool {
+    pub(super) fn includes_any_group(&self, groups: &[&str]) -> bool {
         self.detail().is_none_or(|detail| {
             detail
                 .groups
@@ -90,11 +90,11 @@ pub(crate) struct Labels(String);
 pub(super) const UNLABELLED: &Labels = &Labels(String::new());
 
 impl Labels {
-    pub(crate) fn of(name: &str, value: impl AsRef<[u8]>) -> Self {
-        Self::default().and(name, value)
+    pub(crate) fn new(name: &str, value: impl AsRef<[u8]>) -> Self {
+        Self::default().with(name, value)
     }
 
-    pub(crate) fn and(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
+    pub(crate) fn with(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
         let comma = if self.0.is_empty() { "" } else { "," };
         self.0.extend([comma, name, "=\""]);
         for letter in text_of(value.as_ref()).chars() {
@@ -118,7 +118,7 @@ impl Display for Labels {
 }
 
 /// The text of one scrape.
-pub(super) struct Page<'a> {
+pub(super) struct MetricsWriter<'a> {
     pub(super) scope: &'a Scope,
     text: String,
     /// The name of the family that is being written.
@@ -129,7 +129,7 @@ pub(super) struct Page<'a> {
     is_requested: bool,
 }
 
-impl<'a> Page<'a> {
+impl<'a> MetricsWriter<'a> {
     pub(super) fn new(scope: &'a Scope) -> Self {
         Self {
             scope,
@@ -146,8 +146,8 @@ impl<'a> Page<'a> {
 
     /// Starts a section that is written only if the scrape requests one of `groups`. With an empty
     /// list, the section appears in all scrapes except detailed ones.
-    pub(super) fn group(&mut self, groups: &[&str]) -> &mut Self {
-        self.is_requested = self.scope.has_any(groups);
+    pub(super) fn begin_group(&mut self, groups: &[&str]) -> &mut Self {
+        self.is_requested = self.scope.includes_any_group(groups);
         if self.scope.detail().is_some() {
             self.prefix = "rabbitmq_detailed_";
         }
@@ -155,12 +155,12 @@ impl<'a> Page<'a> {
     }
 
     /// Begins a family of counters or gauges; see [`Family`].
-    pub(super) fn family(&mut self, name: &str, help: &str) -> &mut Self {
+    pub(super) fn begin_family(&mut self, name: &str, help: &str) -> &mut Self {
         let is_counter = name.ends_with("_total");
         self.begin(name, if is_counter { "counter" } else { "gauge" }, help)
     }
 
-    pub(super) fn histograms(&mut self, name: &str, help: &str) -> &mut Self {
+    pub(super) fn begin_histogram_family(&mut self, name: &str, help: &str) -> &mut Self {
         self.begin(name, "histogram", help)
     }
 
@@ -176,45 +176,46 @@ impl<'a> Page<'a> {
         self
     }
 
-    pub(super) fn sample(&mut self, labels: &Labels, value: impl Display) -> &mut Self {
+    pub(super) fn write_sample(&mut self, labels: &Labels, value: impl Display) -> &mut Self {
         self.line("", labels, value);
         self
     }
 
     /// Writes a family with one unlabelled series.
-    pub(super) fn single(&mut self, name: &str, value: impl Display, help: &str) {
-        self.family(name, help).sample(UNLABELLED, value);
+    pub(super) fn write_scalar(&mut self, name: &str, value: impl Display, help: &str) {
+        self.begin_family(name, help)
+            .write_sample(UNLABELLED, value);
     }
 
     /// Writes families with one unlabelled series each, whose values come from `source`.
-    pub(super) fn singles<T>(&mut self, families: &[Family<T>], source: &T) {
+    pub(super) fn write_scalars<T>(&mut self, families: &[Family<T>], source: &T) {
         for (name, value, help) in families {
-            self.single(name, value(source), help);
+            self.write_scalar(name, value(source), help);
         }
     }
 
     /// Writes families with a series for each object, or with their sum in an aggregated scrape. A
-    /// sum falls when an object is deleted, so aggregated counters need [`Page::counters`].
-    pub(super) fn table<T>(&mut self, families: &[Family<T>], objects: &[(Labels, T)]) {
+    /// sum falls when an object is deleted, so aggregated counters need [`MetricsWriter::write_counters`].
+    pub(super) fn write_per_object<T>(&mut self, families: &[Family<T>], objects: &[(Labels, T)]) {
         if !self.is_requested {
             return;
         }
         for (name, value, help) in families {
-            self.family(name, help);
-            if self.scope.has_objects() {
+            self.begin_family(name, help);
+            if self.scope.is_per_object() {
                 for (labels, object) in objects {
-                    self.sample(labels, value(object));
+                    self.write_sample(labels, value(object));
                 }
             } else {
                 let sum: u64 = objects.iter().map(|(_, object)| value(object)).sum();
-                self.sample(UNLABELLED, sum);
+                self.write_sample(UNLABELLED, sum);
             }
         }
     }
 
     /// Counter families with a series for each object, or with `total`, which includes deleted
     /// objects. Each name is `prefix` followed by the name in `families`.
-    pub(super) fn counters<T, C>(
+    pub(super) fn write_counters<T, C>(
         &mut self,
         prefix: &str,
         families: &[Family<C>],
@@ -223,19 +224,25 @@ impl<'a> Page<'a> {
         total: &C,
     ) {
         for (name, value, help) in families {
-            self.family(&format!("{prefix}{name}"), help);
-            if !self.scope.has_objects() {
-                self.sample(UNLABELLED, value(total));
+            self.begin_family(&format!("{prefix}{name}"), help);
+            if !self.scope.is_per_object() {
+                self.write_sample(UNLABELLED, value(total));
             } else if self.is_requested {
                 for (labels, object) in objects {
-                    self.sample(labels, value(&counters_of(object)));
+                    self.write_sample(labels, value(&counters_of(object)));
                 }
             }
         }
     }
 
     /// Writes one histogram of the current family. `counts` are not cumulative.
-    pub(super) fn buckets(&mut self, labels: &Labels, scale: &Scale, counts: &[u64], sum: u64) {
+    pub(super) fn write_histogram(
+        &mut self,
+        labels: &Labels,
+        scale: &Scale,
+        counts: &[u64],
+        sum: u64,
+    ) {
         let bounds = scale
             .bounds
             .iter()
@@ -243,7 +250,7 @@ impl<'a> Page<'a> {
         let mut cumulative = 0;
         for (bound, count) in bounds.chain(["+Inf".to_owned()]).zip(counts) {
             cumulative += count;
-            self.line("_bucket", &labels.clone().and("le", bound), cumulative);
+            self.line("_bucket", &labels.clone().with("le", bound), cumulative);
         }
         self.line("_sum", labels, ratio(sum, scale.per_unit));
         self.line("_count", labels, cumulative);

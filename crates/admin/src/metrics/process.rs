@@ -8,74 +8,76 @@ use menzil_node::driver::Node;
 use menzil_node::resources::alarms::Alarm;
 use rustix::process::{Resource, getrlimit};
 
-use super::page::{Family, Labels, Page, ratio};
+use super::page::{Family, Labels, MetricsWriter, ratio};
 
-pub(super) fn write(page: &mut Page<'_>, node: &Node) {
+pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node) {
     write_identity(page, node);
     write_resources(page, node);
     write_logins(page, node);
     write_problems(page, node);
 }
 
-fn write_identity(page: &mut Page<'_>, node: &Node) {
-    let identity = Labels::of("rabbitmq_node", host::node_name())
-        .and("rabbitmq_cluster", node.catalog.read().cluster_name())
-        .and("rabbitmq_endpoint", page.scope.name());
-    page.family(
+fn write_identity(page: &mut MetricsWriter<'_>, node: &Node) {
+    let identity = Labels::new("rabbitmq_node", host::node_name())
+        .with("rabbitmq_cluster", node.catalog.read().cluster_name())
+        .with("rabbitmq_endpoint", page.scope.name());
+    page.begin_family(
         "rabbitmq_identity_info",
         "Node and cluster names, and the endpoint that was scraped.",
     )
-    .sample(&identity, 1);
-    let build = Labels::of("menzil_version", env!("CARGO_PKG_VERSION"))
-        .and("rabbitmq_version", host::RABBITMQ_VERSION);
-    page.family(
+    .write_sample(&identity, 1);
+    let build = Labels::new("menzil_version", env!("CARGO_PKG_VERSION"))
+        .with("rabbitmq_version", host::RABBITMQ_VERSION);
+    page.begin_family(
         "rabbitmq_build_info",
         "Menzil version, and the RabbitMQ version that it reports.",
     )
-    .sample(&build, 1);
+    .write_sample(&build, 1);
 }
 
-fn write_resources(page: &mut Page<'_>, node: &Node) {
-    page.group(&["node_coarse_metrics"]).singles(USAGE, node);
+fn write_resources(page: &mut MetricsWriter<'_>, node: &Node) {
+    page.begin_group(&["node_coarse_metrics"])
+        .write_scalars(USAGE, node);
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
-        page.single(
+        page.write_scalar(
             "rabbitmq_process_open_fds",
             files.count(),
             "Open file descriptors.",
         );
     }
-    page.group(&["node_metrics"]).singles(LIMITS, node);
+    page.begin_group(&["node_metrics"])
+        .write_scalars(LIMITS, node);
     if let Some(limit) = getrlimit(Resource::Nofile).current {
-        page.single(
+        page.write_scalar(
             "rabbitmq_process_max_fds",
             limit,
             "Limit on open file descriptors.",
         );
     }
     let uptime = ratio(node.clock.uptime_ms(), 1000);
-    page.single(
+    page.write_scalar(
         "rabbitmq_erlang_uptime_seconds",
         uptime,
         "Node uptime; named for compatibility with RabbitMQ dashboards.",
     );
 }
 
-fn write_logins(page: &mut Page<'_>, node: &Node) {
-    page.group(&["auth_attempt_metrics"]);
+fn write_logins(page: &mut MetricsWriter<'_>, node: &Node) {
+    page.begin_group(&["auth_attempt_metrics"]);
     for (name, value, help) in LOGINS {
-        page.family(name, help);
+        page.begin_family(name, help);
         for (protocol, succeeded, failed) in node.logins.counts() {
-            page.sample(
-                &Labels::of("protocol", protocol),
+            page.write_sample(
+                &Labels::new("protocol", protocol),
                 value(&(succeeded, failed)),
             );
         }
     }
 }
 
-fn write_problems(page: &mut Page<'_>, node: &Node) {
+fn write_problems(page: &mut MetricsWriter<'_>, node: &Node) {
     // These metrics belong to no group, so a detailed scrape omits them.
-    page.group(&[]).singles(PROBLEMS, node);
+    page.begin_group(&[]).write_scalars(PROBLEMS, node);
     if let Some(earliest) = node
         .tls
         .certificates()
@@ -83,30 +85,30 @@ fn write_problems(page: &mut Page<'_>, node: &Node) {
         .map(|certificate| certificate.not_after)
         .min()
     {
-        page.single(
+        page.write_scalar(
             "menzil_certificate_expiry_timestamp_seconds",
             earliest,
             "Earliest expiry time in the server's certificate chain and the client CA certificates.",
         );
     }
-    page.family(
+    page.begin_family(
         "menzil_alarm",
         "1 if the alarm is active and blocks publishers.",
     );
     for alarm in Alarm::ALL {
-        page.sample(
-            &Labels::of("alarm", alarm.name()),
+        page.write_sample(
+            &Labels::new("alarm", alarm.name()),
             u8::from(node.alarms.is_raised(alarm)),
         );
     }
-    page.family(
+    page.begin_family(
         "menzil_mqtt_reason_codes_total",
         "Reason codes other than success sent to MQTT clients.",
     );
     let reasons = node.metrics.mqtt_reasons.lock().clone();
     for ((packet, code), count) in reasons.counts() {
-        let labels = Labels::of("packet", packet.name()).and("code", format!("{code:#04x}"));
-        page.sample(&labels.and("reason", reason_of(*packet, *code)), count);
+        let labels = Labels::new("packet", packet.name()).with("code", format!("{code:#04x}"));
+        page.write_sample(&labels.with("reason", reason_of(*packet, *code)), count);
     }
 }
 
@@ -125,17 +127,17 @@ fn reason_of(packet: PacketType, code: u8) -> &'static str {
 
 #[rustfmt::skip]
 const USAGE: &[Family<Node>] = &[
-    ("rabbitmq_process_resident_memory_bytes", |node| node.alarms.reading().memory_used,
+    ("rabbitmq_process_resident_memory_bytes", |node| node.alarms.usage().memory_used,
         "Resident memory."),
-    ("rabbitmq_disk_space_available_bytes", |node| node.alarms.reading().disk_free,
+    ("rabbitmq_disk_space_available_bytes", |node| node.alarms.usage().disk_free,
         "Free space on the data directory's disk."),
 ];
 
 #[rustfmt::skip]
 const LIMITS: &[Family<Node>] = &[
-    ("rabbitmq_resident_memory_limit_bytes", |node| node.alarms.reading().memory_limit,
+    ("rabbitmq_resident_memory_limit_bytes", |node| node.alarms.usage().memory_limit,
         "Resident memory at which publishers are blocked."),
-    ("rabbitmq_disk_space_available_limit_bytes", |node| node.alarms.reading().disk_free_limit,
+    ("rabbitmq_disk_space_available_limit_bytes", |node| node.alarms.usage().disk_free_limit,
         "Free disk space below which publishers are blocked."),
 ];
 
@@ -153,7 +155,7 @@ const LOGINS: &[Family<(u64, u64)>] = &[
 const PROBLEMS: &[Family<Node>] = &[
     ("rabbitmq_alarms_memory_used_watermark", |node| node.alarms.is_raised(Alarm::Memory).into(),
         "1 if memory use is above the high watermark."),
-    ("rabbitmq_alarms_free_disk_space_watermark", |node| node.alarms.is_disk_raised().into(),
+    ("rabbitmq_alarms_free_disk_space_watermark", |node| node.alarms.has_disk_alarm().into(),
         "1 if free disk space is below the limit or the disk is full."),
     ("menzil_drained", |node| node.maintenance.is_draining().into(),
         "1 if the node is drained and refuses new connections."),

@@ -6,11 +6,11 @@ use menzil_core::{QueueView, Traffic};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 
-use super::page::{Family, Labels, Page};
+use super::page::{Family, Labels, MetricsWriter};
 use super::traffic::DELIVERIES;
 
 pub(super) fn write(
-    page: &mut Page<'_>,
+    page: &mut MetricsWriter<'_>,
     shards: &[Arc<ShardDriver>],
     total: &Traffic,
     node: &menzil_node::driver::Node,
@@ -22,11 +22,11 @@ pub(super) fn write(
     let mut hosts = Vec::new();
     for shard in shards {
         let selected =
-            views::queues(shard).filter(|queue| page.scope.has_queue(&queue.definition.name));
+            views::queues(shard).filter(|queue| page.scope.includes_queue(&queue.definition.name));
         queues.extend(selected.map(|queue| {
             let name = queue.definition.name.as_bytes();
             (
-                Labels::of("vhost", shard.name.as_bytes()).and("queue", name),
+                Labels::new("vhost", shard.name.as_bytes()).with("queue", name),
                 queue,
             )
         }));
@@ -37,70 +37,74 @@ pub(super) fn write(
     super::streams::write(page, hosts.into_iter().zip(&queues));
     super::ages::write(page, &queues, &times);
     // This metric belongs to no group, so a detailed scrape omits it.
-    page.group(&[])
-        .single("rabbitmq_queues", queues.len(), "Queues.");
-    page.group(&["queue_coarse_metrics"])
-        .table(LENGTHS, &queues);
-    page.group(&["queue_consumer_count", "queue_metrics"])
-        .table(CONSUMERS, &queues);
-    page.group(&["queue_metrics"]).table(BYTES, &queues);
-    page.group(&["queue_delivery_metrics"]).counters(
-        PREFIX,
-        DELIVERIES,
-        &queues,
-        |queue| queue.consumed,
-        &total.queue_deliveries,
-    );
-    page.group(&["channel_queue_exchange_metrics"]).counters(
-        PREFIX,
-        ENQUEUED,
-        &queues,
-        |queue| queue.counters.entered,
-        &total.enqueued,
-    );
-    if page.scope.has_objects() {
+    page.begin_group(&[])
+        .write_scalar("rabbitmq_queues", queues.len(), "Queues.");
+    page.begin_group(&["queue_coarse_metrics"])
+        .write_per_object(LENGTHS, &queues);
+    page.begin_group(&["queue_consumer_count", "queue_metrics"])
+        .write_per_object(CONSUMERS, &queues);
+    page.begin_group(&["queue_metrics"])
+        .write_per_object(BYTES, &queues);
+    page.begin_group(&["queue_delivery_metrics"])
+        .write_counters(
+            PREFIX,
+            DELIVERIES,
+            &queues,
+            |queue| queue.consumed,
+            &total.queue_deliveries,
+        );
+    page.begin_group(&["channel_queue_exchange_metrics"])
+        .write_counters(
+            PREFIX,
+            ENQUEUED,
+            &queues,
+            |queue| queue.counters.entered,
+            &total.enqueued,
+        );
+    if page.scope.is_per_object() {
         write_per_queue(page, &queues, &times);
     }
 }
 
 /// Writes the families that have no total. `times` has the time of each queue's virtual host.
-fn write_per_queue(page: &mut Page<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
-    page.group(&["queue_metrics"]);
+fn write_per_queue(page: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
+    page.begin_group(&["queue_metrics"]);
     for name in [
         "rabbitmq_queue_consumer_capacity",
         "rabbitmq_queue_consumer_utilisation",
     ] {
-        page.family(
+        page.begin_family(
             name,
             "Fraction of recent time in which no message waited for a consumer.",
         );
         for ((labels, queue), now_ms) in queues.iter().zip(times) {
-            page.sample(labels, queue.consumer_capacity(*now_ms));
+            page.write_sample(labels, queue.consumer_capacity(*now_ms));
         }
     }
-    page.group(&[
+    page.begin_group(&[
         "queue_coarse_metrics",
         "queue_consumer_count",
         "queue_metrics",
     ]);
-    page.family("rabbitmq_queue_info", "The declared type of each queue.");
+    page.begin_family("rabbitmq_queue_info", "The declared type of each queue.");
     for (labels, queue) in queues {
         let labels = labels
             .clone()
-            .and("queue_type", format!("rabbit_{}_queue", queue.kind));
+            .with("queue_type", format!("rabbit_{}_queue", queue.kind));
         // RabbitMQ's label `membership` is constant here, because only a leader reports its queues.
-        page.sample(&labels.and("membership", "leader"), 1);
+        page.write_sample(&labels.with("membership", "leader"), 1);
     }
-    page.group(&["menzil_queues"]).table(GROWTH, queues);
-    page.family(
+    page.begin_group(&["menzil_queues"])
+        .write_per_object(GROWTH, queues);
+    page.begin_family(
         "menzil_queue_nacks_total",
         "Messages refused by the queue, by reason.",
     );
     for (labels, QueueView { counters, .. }) in queues {
         let for_length = counters.refused - counters.refused_for_disk;
-        page.sample(&labels.clone().and("reason", "max_length"), for_length);
-        page.sample(
-            &labels.clone().and("reason", "disk_full"),
+        page.write_sample(&labels.clone().with("reason", "max_length"), for_length);
+        page.write_sample(
+            &labels.clone().with("reason", "disk_full"),
             counters.refused_for_disk,
         );
     }

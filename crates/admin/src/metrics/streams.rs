@@ -5,7 +5,7 @@ use std::sync::Arc;
 use menzil_core::{QueueView, StreamSummary};
 use menzil_node::driver::shard_driver::ShardDriver;
 
-use super::page::{Family, Labels, Page};
+use super::page::{Family, Labels, MetricsWriter};
 use crate::stream_lag::{self, ConsumerLag};
 
 const GROUP: &str = "stream_consumer_metrics";
@@ -15,7 +15,7 @@ const LAG_HELP: &str = "Messages that the slowest connected reader has not been 
 
 /// Writes the metrics of the streams among `queues`, each of which comes with its virtual host.
 pub(super) fn write<'a>(
-    page: &mut Page<'_>,
+    page: &mut MetricsWriter<'_>,
     queues: impl Iterator<Item = (&'a Arc<ShardDriver>, &'a (Labels, QueueView))>,
 ) {
     let mut streams = Vec::new();
@@ -26,30 +26,30 @@ pub(super) fn write<'a>(
             names.push((shard, &queue.definition.name));
         }
     }
-    page.group(&[GROUP]);
-    if !page.scope.has_objects() {
+    page.begin_group(&[GROUP]);
+    if !page.scope.is_per_object() {
         let lags = streams.iter().map(|(_, stream)| stream.lag_max);
-        return page.single(LAG_NAME, lags.max().unwrap_or(0), LAG_HELP);
+        return page.write_scalar(LAG_NAME, lags.max().unwrap_or(0), LAG_HELP);
     }
-    page.table(FAMILIES, &streams);
+    page.write_per_object(FAMILIES, &streams);
     // The consumers' lags need reads of the stream's index, so they are computed only on request.
-    if !page.scope.has_any(&[GROUP]) {
+    if !page.scope.includes_any_group(&[GROUP]) {
         return;
     }
     let mut consumers = Vec::new();
     for ((labels, _), (shard, name)) in streams.iter().zip(names) {
-        for lag in stream_lag::of_stream(shard, name.as_bytes()) {
-            consumers.push((labels.clone().and("consumer", lag.name.as_bytes()), lag));
+        for lag in stream_lag::consumer_lags(shard, name.as_bytes()) {
+            consumers.push((labels.clone().with("consumer", lag.name.as_bytes()), lag));
         }
     }
-    page.table(CONSUMER_FAMILIES, &consumers);
-    page.family(
+    page.write_per_object(CONSUMER_FAMILIES, &consumers);
+    page.begin_family(
         "menzil_stream_consumer_lag_seconds",
         "Age of the oldest retained message that a named consumer has not processed.",
     );
     for (labels, lag) in &consumers {
         if let Some(seconds) = lag.seconds {
-            page.sample(labels, seconds);
+            page.write_sample(labels, seconds);
         }
     }
 }

@@ -6,22 +6,22 @@ use menzil_node::driver::Node;
 use menzil_node::monitoring::meters::histogram::{BYTES, MICROSECONDS, Scale};
 use menzil_node::monitoring::meters::{PublishCounters, Totals};
 
-use super::page::{Family, Labels, Page, UNLABELLED, ratio};
+use super::page::{Family, Labels, MetricsWriter, UNLABELLED, ratio};
 
-pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
-    page.group(&["connection_churn_metrics"])
-        .singles(CHURN, totals);
+pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node, totals: &Totals) {
+    page.begin_group(&["connection_churn_metrics"])
+        .write_scalars(CHURN, totals);
     // The remaining metrics belong to no group, so a detailed scrape omits them.
-    page.group(&[]).singles(COUNTERS, totals);
+    page.begin_group(&[]).write_scalars(COUNTERS, totals);
     let shards = node.shards.all();
     let hosts: Vec<_> = shards
         .map(|shard| shard.inspect(Shard::summary_of_objects))
         .collect();
     let gauge = |value: fn(&Summary) -> u64| hosts.iter().map(value).sum::<u64>();
     for (name, value, help) in GAUGES {
-        page.single(name, gauge(*value), help);
+        page.write_scalar(name, gauge(*value), help);
     }
-    page.single(
+    page.write_scalar(
         "menzil_routing_seconds_total",
         ratio(totals.routing.nanoseconds, 1_000_000_000),
         "Time spent computing routes, estimated from a sample.",
@@ -31,45 +31,45 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
     let times = &totals.latencies;
     let published =
         sizes.amqp_sizes.sum + sizes.amqp1_sizes.sum + sizes.mqtt_sizes.sum + sizes.stomp_sizes.sum;
-    page.single(
+    page.write_scalar(
         "menzil_published_bytes_total",
         published,
         "Bytes of message bodies published by clients.",
     );
-    let written = super::journal::written(&node.journal.counters()).map(|(_, bytes)| bytes);
+    let written = super::journal::bytes_written(&node.journal.counters()).map(|(_, bytes)| bytes);
     let amplification = if published == 0 {
         f64::NAN
     } else {
         ratio(written.iter().sum(), published)
     };
-    page.single(
+    page.write_scalar(
         "menzil_write_amplification_ratio",
         amplification,
         "Bytes written to disk per byte published, since the node started.",
     );
 
-    let [amqp, mqtt] = &protocols();
+    let [amqp, mqtt] = &protocol_labels();
     let [amqp1, stomp, stream] = &[Protocol::Amqp1, Protocol::Stomp, Protocol::Stream]
-        .map(|protocol| Labels::of("protocol", protocol.names().label));
+        .map(|protocol| Labels::new("protocol", protocol.names().label));
     for (name, value, help) in PUBLISHES {
-        page.family(name, help)
-            .sample(amqp, value(&totals.amqp()))
-            .sample(amqp1, value(&totals.meters.amqp1))
-            .sample(mqtt, value(&totals.mqtt()))
-            .sample(stomp, value(&totals.meters.stomp))
-            .sample(stream, value(&totals.meters.stream));
+        page.begin_family(name, help)
+            .write_sample(amqp, value(&totals.amqp()))
+            .write_sample(amqp1, value(&totals.meters.amqp1))
+            .write_sample(mqtt, value(&totals.mqtt()))
+            .write_sample(stomp, value(&totals.meters.stomp))
+            .write_sample(stream, value(&totals.meters.stream));
     }
-    page.family(
+    page.begin_family(
         "rabbitmq_global_messages_unroutable_returned_total",
         "Unroutable messages returned to the publisher.",
     )
-    .sample(amqp, totals.counters.unroutable_returned);
-    page.family(
+    .write_sample(amqp, totals.counters.unroutable_returned);
+    page.begin_family(
         "rabbitmq_global_consumers",
         "AMQP consumers and MQTT subscriptions.",
     )
-    .sample(amqp, gauge(|host| host.consumers))
-    .sample(mqtt, gauge(|host| host.subscriptions));
+    .write_sample(amqp, gauge(|host| host.consumers))
+    .write_sample(mqtt, gauge(|host| host.subscriptions));
 
     // The series of each histogram, in the order of `HISTOGRAMS`.
     let series: [&[_]; 4] = [
@@ -90,16 +90,16 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
         &[(UNLABELLED, &times.bind)],
     ];
     for ((name, scale, help), series) in HISTOGRAMS.iter().zip(series) {
-        page.histograms(name, help);
+        page.begin_histogram_family(name, help);
         for (labels, histogram) in series {
-            page.buckets(labels, scale, &histogram.counts, histogram.sum);
+            page.write_histogram(labels, scale, &histogram.counts, histogram.sum);
         }
     }
 }
 
 /// Returns the `protocol` labels of AMQP 0-9-1 and MQTT, in that order.
-pub(super) fn protocols() -> [Labels; 2] {
-    [Protocol::Amqp, Protocol::Mqtt].map(|protocol| Labels::of("protocol", protocol.names().label))
+pub(super) fn protocol_labels() -> [Labels; 2] {
+    [Protocol::Amqp, Protocol::Mqtt].map(|protocol| Labels::new("protocol", protocol.names().label))
 }
 
 #[rustfmt::skip]
@@ -118,7 +118,7 @@ const HISTOGRAMS: [(&str, Scale, &str); 4] = [
 const PUBLISHES: &[Family<PublishCounters>] = &[
     ("rabbitmq_global_messages_received_total", |counters| counters.published,
         "Messages received from publishers."),
-    ("rabbitmq_global_messages_received_confirm_total", |counters| counters.verdicts(),
+    ("rabbitmq_global_messages_received_confirm_total", |counters| counters.confirmed_or_nacked(),
         "Messages received from publishers that expect a confirm."),
     ("rabbitmq_global_messages_routed_total", |counters| counters.routed,
         "Messages routed to at least one queue or MQTT session."),

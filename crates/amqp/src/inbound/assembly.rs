@@ -33,7 +33,7 @@ impl PublishFields {
 
 /// A message whose body is not complete.
 #[derive(Debug)]
-pub(super) struct Assembly {
+pub(super) struct PartialMessage {
     head: PublishFields,
     properties: Bytes,
     /// Bytes of the body that are still to come.
@@ -47,7 +47,7 @@ pub(super) struct Assembly {
     received: u64,
 }
 
-impl Assembly {
+impl PartialMessage {
     /// Starts a message with a body of `body_bytes` bytes.
     pub(super) fn new(
         head: PublishFields,
@@ -158,7 +158,7 @@ impl Assembly {
     }
 }
 
-impl From<Publish> for Assembly {
+impl From<Publish> for PartialMessage {
     fn from(publish: Publish) -> Self {
         let head = PublishFields {
             exchange: publish.exchange,
@@ -190,7 +190,7 @@ mod tests {
             mandatory: false,
         };
         let size = body.len() as u64;
-        let mut assembly = Assembly::new(head, Bytes::new(), size, chunk_bytes);
+        let mut assembly = PartialMessage::new(head, Bytes::new(), size, chunk_bytes);
         for payload in body.chunks(frame) {
             assert!(!assembly.is_complete());
             assert!(assembly.append(payload));

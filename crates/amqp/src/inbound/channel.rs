@@ -19,8 +19,8 @@ use menzil_model::wire::Reader;
 use menzil_model::{ChannelId, Name, Properties, PropertiesError};
 
 use super::Inbound;
-use super::assembly::{Assembly, PublishFields};
-use super::request::request;
+use super::assembly::{PartialMessage, PublishFields};
+use super::request::to_shard_request;
 use crate::action::{Action, Outgoing, Sink};
 use crate::frame::{BODY, Frame, HEADER, HEARTBEAT, METHOD, write_frame};
 use crate::method::{MethodError, MethodId};
@@ -55,7 +55,7 @@ pub(super) struct Channel {
 enum ExpectedFrame {
     Method,
     Header(PublishFields),
-    Body(Assembly),
+    Body(PartialMessage),
 }
 
 /// The exchange and routing key of the last publish. Most publishers repeat them, which then needs
@@ -97,7 +97,7 @@ impl ChannelState {
 
 impl Inbound {
     /// Handles a channel frame on an open connection. An error closes the connection.
-    pub(super) fn channel_frame(
+    pub(super) fn handle_channel_frame(
         &mut self,
         channel: ChannelId,
         frame: Frame<'_>,
@@ -120,7 +120,7 @@ impl Inbound {
         entropy: &mut dyn FnMut() -> u128,
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
-        let (id, fields) = method_id(frame)?;
+        let (id, fields) = split_method_id(frame)?;
         match self.channels.get_mut(channel) {
             None => self.first_method(channel, id, fields, out),
             Some(ChannelState::ClosedByClient) if id == ChannelOpen::ID => {
@@ -156,7 +156,9 @@ impl Inbound {
             return Err(Violation::new(Code::ChannelError, "expected 'channel.open'").by(id));
         };
         self.channels.insert(channel, ChannelState::open());
-        out.action(Action::Command(Command::ChannelOpened(self.key(channel))));
+        out.action(Action::Command(Command::ChannelOpened(
+            self.channel_key(channel),
+        )));
         Ok(())
     }
 
@@ -209,7 +211,7 @@ impl Inbound {
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
         let refuse = |code, text: &str| Err(Violation::new(code, text).by(method.id()));
-        if let Some(request) = request(method, entropy) {
+        if let Some(request) = to_shard_request(method, entropy) {
             out.action(self.request(channel, request));
             return Ok(());
         }
@@ -217,7 +219,9 @@ impl Inbound {
         let answer = match method {
             Method::ChannelClose(_) => {
                 self.channels.insert(channel, ChannelState::ClosedByClient);
-                out.action(Action::Command(Command::ChannelClosed(self.key(channel))));
+                out.action(Action::Command(Command::ChannelClosed(
+                    self.channel_key(channel),
+                )));
                 return Ok(());
             }
             Method::ChannelOpen(_) => {
@@ -275,7 +279,8 @@ impl Inbound {
             return Ok(());
         }
 
-        let assembly = Assembly::new(head, properties, header.body_bytes, self.config.chunk_bytes);
+        let assembly =
+            PartialMessage::new(head, properties, header.body_bytes, self.config.chunk_bytes);
         let used_bytes = assembly.memory_bytes();
         open.expected = ExpectedFrame::Body(assembly);
         // A message with an empty body has no body frame, so it is already complete.
@@ -341,7 +346,9 @@ impl Inbound {
             channel,
             violation,
         }));
-        out.action(Action::Command(Command::ChannelClosed(self.key(channel))));
+        out.action(Action::Command(Command::ChannelClosed(
+            self.channel_key(channel),
+        )));
     }
 
     /// Ignores input on the channel until the client sends close-ok.
@@ -353,12 +360,12 @@ impl Inbound {
 
     fn request(&self, channel: ChannelId, request: Request) -> Action {
         Action::Command(Command::Request {
-            channel: self.key(channel),
+            channel: self.channel_key(channel),
             request,
         })
     }
 
-    pub(super) fn key(&self, channel: ChannelId) -> ChannelKey {
+    pub(super) fn channel_key(&self, channel: ChannelId) -> ChannelKey {
         ChannelKey {
             connection: self.connection,
             channel,
@@ -433,7 +440,7 @@ fn describe_error(error: PropertiesError) -> String {
 /// Returns `bytes` as a name. The allocation of `last` is reused if the name is unchanged.
 fn cached_name(last: &mut Name, bytes: &[u8]) -> Name {
     if last.as_bytes() != bytes {
-        *last = Name::cut(bytes);
+        *last = Name::truncated_from(bytes);
     }
     last.clone()
 }
@@ -459,7 +466,7 @@ impl<'a> ContentHeader<'a> {
 }
 
 /// Splits a method frame into its method identifier and its encoded fields.
-pub(super) fn method_id(frame: Frame<'_>) -> Result<(MethodId, &[u8]), Violation> {
+pub(super) fn split_method_id(frame: Frame<'_>) -> Result<(MethodId, &[u8]), Violation> {
     let mut reader = Reader::new(frame.payload);
     let (Ok(class), Ok(method)) = (reader.u16(), reader.u16()) else {
         return Err(unknown_frame(frame));
@@ -477,7 +484,7 @@ pub(super) fn decode(id: MethodId, fields: &[u8]) -> Result<Method<'_>, Violatio
         }
         MethodError::NotUtf8 => Violation::new(Code::FrameError, error.to_string()),
         MethodError::Truncated | MethodError::Trailing => {
-            let text = format!("cannot decode {}", term::binary(fields));
+            let text = format!("cannot decode {}", term::format_binary(fields));
             Violation::new(Code::FrameError, text).by(id)
         }
     })
@@ -486,7 +493,7 @@ pub(super) fn decode(id: MethodId, fields: &[u8]) -> Result<Method<'_>, Violatio
 /// Returns the error for an unknown or malformed frame.
 pub(super) fn unknown_frame(frame: Frame<'_>) -> Violation {
     let kind = frame.kind;
-    let snippet = term::snippet(frame.payload);
+    let snippet = term::format_snippet(frame.payload);
     Violation::new(
         Code::FrameError,
         format!("type {kind}, {snippet}: unknown_frame"),
@@ -496,7 +503,7 @@ pub(super) fn unknown_frame(frame: Frame<'_>) -> Violation {
 /// Returns the error for a valid frame that is not allowed in the current state.
 pub(super) fn unexpected_frame(frame: Frame<'_>) -> Violation {
     let kind = frame.kind;
-    let snippet = term::snippet(frame.payload);
+    let snippet = term::format_snippet(frame.payload);
     Violation::new(Code::UnexpectedFrame, format!("type {kind}, {snippet}"))
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use menzil_core::Command;
 use menzil_model::{Name, Table};
 
-use super::channel::{decode, method_frame, method_id, unexpected_frame, unknown_frame};
+use super::channel::{decode, method_frame, split_method_id, unexpected_frame, unknown_frame};
 use super::{Inbound, Phase};
 use crate::action::{Action, AuthError, CloseReason, OpenError, Outgoing, Sink};
 use crate::frame::{BODY, Frame, HEADER, HEARTBEAT, METHOD};
@@ -26,16 +26,19 @@ const CONTENT_HEADER_BYTES_MIN: usize = 12;
 
 impl Inbound {
     /// Starts the handshake after a valid protocol header.
-    pub(super) fn start(&mut self, out: &mut dyn Sink) {
+    pub(super) fn start_handshake(&mut self, out: &mut dyn Sink) {
         self.phase = Phase::Start;
         // In a replayed handshake, another node has already sent this frame to the client.
         if !self.is_replayed {
-            send(out, handshake::start(&self.config, self.offers_import));
+            send(
+                out,
+                handshake::start_frame(&self.config, self.offers_import),
+            );
         }
     }
 
     /// Handles a frame on channel 0.
-    pub(super) fn connection_frame(
+    pub(super) fn handle_connection_frame(
         &mut self,
         frame: Frame<'_>,
         out: &mut dyn Sink,
@@ -54,13 +57,13 @@ impl Inbound {
             _ => return Err(unknown_frame(frame)),
         }
         if is_ending {
-            if let Ok((id, _)) = method_id(frame) {
+            if let Ok((id, _)) = split_method_id(frame) {
                 self.method_while_ending(id, out);
             }
             return Ok(());
         }
 
-        let (id, fields) = method_id(frame)?;
+        let (id, fields) = split_method_id(frame)?;
         // An error that names no method is attributed to the method in this frame.
         decode(id, fields)
             .and_then(|method| self.connection_method(method, out))
@@ -105,7 +108,7 @@ impl Inbound {
         start: ConnectionStartOk<'_>,
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
-        self.capabilities = Capabilities::of(start.client_properties);
+        self.capabilities = Capabilities::from_client_properties(start.client_properties);
         self.client_properties = Table::copy_from(start.client_properties).unwrap_or_default();
         let Some(mechanism) = self
             .config
@@ -208,7 +211,7 @@ impl Inbound {
     }
 
     fn open(&mut self, open: ConnectionOpen<'_>, out: &mut dyn Sink) {
-        self.vhost = Name::cut(open.virtual_host);
+        self.vhost = Name::truncated_from(open.virtual_host);
         self.phase = Phase::Opening;
         out.action(Action::Open {
             vhost: self.vhost.clone(),
@@ -261,7 +264,7 @@ impl Inbound {
     fn method_while_ending(&mut self, id: MethodId, out: &mut dyn Sink) {
         if id == ConnectionCloseOk::ID {
             let phase = std::mem::replace(&mut self.phase, Phase::Ended);
-            self.close_socket(phase.reason().unwrap_or(CloseReason::Closed), out);
+            self.close_socket(phase.close_reason().unwrap_or(CloseReason::Closed), out);
         } else if id == crate::methods::ConnectionClose::ID
             && matches!(self.phase, Phase::Closing(_))
         {
@@ -325,7 +328,7 @@ impl Inbound {
         self.close_with_error(violation, out);
         // A close-ok can no longer be parsed, so discard the input instead of waiting for one.
         let phase = std::mem::replace(&mut self.phase, Phase::Ended);
-        self.discard_input(phase.reason().unwrap_or(default_reason));
+        self.discard_input(phase.close_reason().unwrap_or(default_reason));
     }
 
     /// Refuses the handshake with `connection.close`, and waits briefly for close-ok.
@@ -393,7 +396,7 @@ impl Inbound {
 
 impl Phase {
     /// Returns the close reason if the connection is closing.
-    pub(super) fn reason(self) -> Option<CloseReason> {
+    pub(super) fn close_reason(self) -> Option<CloseReason> {
         match self {
             Self::Closing(reason) | Self::Discarding(reason) => Some(reason),
             Self::Closed => Some(CloseReason::Closed),

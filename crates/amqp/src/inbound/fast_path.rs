@@ -20,7 +20,7 @@ impl Inbound {
     /// Handles a publish or ack at the start of the input. Returns the bytes consumed, 0 if an
     /// alarm blocks the publish, or `None` if the general path is needed.
     #[inline]
-    pub(super) fn fast_path(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
+    pub(super) fn try_fast_path(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         if !matches!(self.phase, Phase::Running) {
             return None;
         }
@@ -83,7 +83,7 @@ impl Inbound {
             properties,
             body: Body::Whole(body),
         };
-        let key = self.key(channel);
+        let key = self.channel_key(channel);
         out.publish(key, &publish(body));
         self.prefetch_periodically(reader, out);
         let length = input.len() - reader.rest().len();
@@ -143,7 +143,7 @@ impl Inbound {
             count += 1;
         }
         let tags = tags.get(..count).filter(|tags| !tags.is_empty())?;
-        out.acknowledge(self.key(channel), tags);
+        out.acknowledge(self.channel_key(channel), tags);
         Some(count * ACK_FRAME_BYTES)
     }
 }

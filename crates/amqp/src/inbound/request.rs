@@ -2,7 +2,7 @@
 //!
 //! The requests are executed by the *shard*, the state machine of one virtual host. It has no
 //! source of randomness, so a request that may generate a name carries random bits, called
-//! *entropy*. `Name::cut` truncates to 255 bytes, which never affects an AMQP short string.
+//! *entropy*. `Name::truncated_from` truncates to 255 bytes, which never affects an AMQP short string.
 
 use menzil_core::forwarding::Identify;
 use menzil_core::{
@@ -15,11 +15,11 @@ use crate::methods::Method;
 
 /// Returns the shard request for a method, or `None` for methods that the session answers itself or
 /// that clients may not send. `entropy` is called only if a name may need to be generated.
-pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<Request> {
+pub fn to_shard_request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<Request> {
     Some(match method {
         Method::ExchangeDeclare(m) => Request::ExchangeDeclare(ExchangeDeclare {
             exchange: strip_line_breaks(m.exchange),
-            kind: Name::cut(m.kind),
+            kind: Name::truncated_from(m.kind),
             passive: m.passive,
             durable: m.durable,
             auto_delete: m.auto_delete,
@@ -35,14 +35,14 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
         Method::ExchangeBind(m) => Request::ExchangeBind(ExchangeBind {
             destination: strip_line_breaks(m.destination),
             source: strip_line_breaks(m.source),
-            routing_key: Name::cut(m.routing_key),
+            routing_key: Name::truncated_from(m.routing_key),
             nowait: m.nowait,
             arguments: table(m.arguments),
         }),
         Method::ExchangeUnbind(m) => Request::ExchangeUnbind(ExchangeBind {
             destination: strip_line_breaks(m.destination),
             source: strip_line_breaks(m.source),
-            routing_key: Name::cut(m.routing_key),
+            routing_key: Name::truncated_from(m.routing_key),
             nowait: m.nowait,
             arguments: table(m.arguments),
         }),
@@ -59,19 +59,19 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
         Method::QueueBind(m) => Request::QueueBind(QueueBind {
             queue: strip_line_breaks(m.queue),
             exchange: strip_line_breaks(m.exchange),
-            routing_key: Name::cut(m.routing_key),
+            routing_key: Name::truncated_from(m.routing_key),
             nowait: m.nowait,
             arguments: table(m.arguments),
         }),
         Method::QueueUnbind(m) => Request::QueueUnbind(QueueBind {
             queue: strip_line_breaks(m.queue),
             exchange: strip_line_breaks(m.exchange),
-            routing_key: Name::cut(m.routing_key),
+            routing_key: Name::truncated_from(m.routing_key),
             nowait: false,
             arguments: table(m.arguments),
         }),
         Method::QueuePurge(m) => Request::QueuePurge {
-            queue: Name::cut(m.queue),
+            queue: Name::truncated_from(m.queue),
             nowait: m.nowait,
         },
         Method::QueueDelete(m) => Request::QueueDelete {
@@ -86,8 +86,8 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
             global: m.global,
         },
         Method::BasicConsume(m) => Request::Consume(Consume {
-            queue: Name::cut(m.queue),
-            consumer_tag: Name::cut(m.consumer_tag),
+            queue: Name::truncated_from(m.queue),
+            consumer_tag: Name::truncated_from(m.consumer_tag),
             no_local: m.no_local,
             no_ack: m.no_ack,
             exclusive: m.exclusive,
@@ -102,16 +102,16 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
             },
         }),
         Method::BasicCancel(m) => Request::Cancel {
-            consumer_tag: Name::cut(m.consumer_tag),
+            consumer_tag: Name::truncated_from(m.consumer_tag),
             nowait: m.nowait,
         },
         // RabbitMQ takes this answer to its own `basic.cancel` as a cancel without reply.
         Method::BasicCancelOk(m) => Request::Cancel {
-            consumer_tag: Name::cut(m.consumer_tag),
+            consumer_tag: Name::truncated_from(m.consumer_tag),
             nowait: true,
         },
         Method::BasicGet(m) => Request::Get {
-            queue: Name::cut(m.queue),
+            queue: Name::truncated_from(m.queue),
             no_ack: m.no_ack,
         },
         Method::BasicAck(m) => Request::Ack {
@@ -203,9 +203,9 @@ pub(crate) fn strip_line_breaks(bytes: &[u8]) -> Name {
             .copied()
             .filter(|b| !is_line_break(b))
             .collect();
-        return Name::cut(&stripped);
+        return Name::truncated_from(&stripped);
     }
-    Name::cut(bytes)
+    Name::truncated_from(bytes)
 }
 
 /// Decodes the 64-bit message identifiers of `confirm.identify`.

@@ -6,7 +6,7 @@
 use menzil_core::{Command, Request};
 use menzil_model::ChannelId;
 
-use super::assembly::Assembly;
+use super::assembly::PartialMessage;
 use super::channel::{ChannelState, method_frame};
 use super::{Inbound, Phase};
 use crate::action::Action;
@@ -45,7 +45,11 @@ impl Inbound {
             };
             let number = channel.channel.number();
             if let Request::Publish(publish) = request {
-                Assembly::from(publish.clone()).write_frames(number, payload_bytes_max, &mut out);
+                PartialMessage::from(publish.clone()).write_frames(
+                    number,
+                    payload_bytes_max,
+                    &mut out,
+                );
             } else if let Request::Ack {
                 delivery_tag,
                 multiple,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use menzil_core::{Output, Reply};
 
 use super::confirms::{Confirm, Confirms};
-use super::template::Template;
+use super::template::DeliveryTemplate;
 use crate::violation::Violation;
 
 /// The pending output of one channel.
@@ -22,29 +22,29 @@ use crate::violation::Violation;
 pub(super) struct ChannelBuffer {
     waiting: VecDeque<PendingItem>,
     /// The total number of outputs released so far.
-    released: u64,
+    released_count: u64,
     pub(super) confirms: Confirms,
     /// The cached frames of the last delivery.
-    pub(super) template: Option<Box<Template>>,
+    pub(super) template: Option<Box<DeliveryTemplate>>,
     /// Whether the channel is closing, so that only a close-ok may still be sent.
     is_closing: bool,
     /// Whether to drop the next `channel.close-ok`. The broker closed the channel for a protocol
     /// error, so the client expects no such reply.
     suppresses_close_ok: bool,
     /// Whether the channel is in the connection's list of channels with pending output.
-    pub(super) is_listed: bool,
+    pub(super) is_in_pending_list: bool,
 }
 
 #[derive(Debug)]
 struct PendingItem {
     /// The journal index that must be committed before the item is sent.
     after: u64,
-    item: Item,
+    item: PendingOutput,
 }
 
 /// An entry in a channel's output buffer.
 #[derive(Debug)]
-pub(super) enum Item {
+pub(super) enum PendingOutput {
     /// An output of the core.
     Output(Output),
     /// An encoded frame.
@@ -57,13 +57,13 @@ pub(super) enum Item {
 
 impl ChannelBuffer {
     /// Appends an item, or returns it if the channel must not send it.
-    pub(super) fn push(&mut self, after: u64, item: Item) -> Option<Item> {
+    pub(super) fn push(&mut self, after: u64, item: PendingOutput) -> Option<PendingOutput> {
         match &item {
-            Item::Output(Output::Reply(Reply::ChannelOpened)) => {
+            PendingOutput::Output(Output::Reply(Reply::ChannelOpened)) => {
                 self.is_closing = false;
                 self.suppresses_close_ok = false;
             }
-            Item::Output(Output::Reply(Reply::ChannelClosed)) => {
+            PendingOutput::Output(Output::Reply(Reply::ChannelClosed)) => {
                 if self.suppresses_close_ok {
                     self.suppresses_close_ok = false;
                     return Some(item);
@@ -71,10 +71,10 @@ impl ChannelBuffer {
                 // Nothing is sent on a channel between its close-ok and the next open-ok.
                 self.is_closing = true;
             }
-            Item::CloseOk => {}
+            PendingOutput::CloseOk => {}
             _ if self.is_closing => return Some(item),
-            Item::Close(_) => self.is_closing = true,
-            Item::Output(_) | Item::Frame(_) => {}
+            PendingOutput::Close(_) => self.is_closing = true,
+            PendingOutput::Output(_) | PendingOutput::Frame(_) => {}
         }
         self.waiting.push_back(PendingItem { after, item });
         None
@@ -92,46 +92,46 @@ impl ChannelBuffer {
 
     /// Counts outputs that were encoded without entering the buffer as released.
     pub(super) fn count_bypasses(&mut self, count: u64) {
-        self.released += count;
+        self.released_count += count;
     }
 
     /// Buffers a publisher confirm, unless the channel is closing.
-    pub(super) fn confirm(&mut self, sequence: u64, accepted: bool, after: u64) {
+    pub(super) fn push_confirm(&mut self, sequence: u64, accepted: bool, after: u64) {
         if !self.is_closing {
             self.confirms.push(Confirm {
                 sequence,
-                accepted,
-                after,
-                preceding_outputs: self.released + self.waiting.len() as u64,
+                is_ack: accepted,
+                commit_index: after,
+                preceding_outputs: self.released_count + self.waiting.len() as u64,
             });
         }
     }
 
     /// Returns the total number of outputs released so far.
-    pub(super) fn released(&self) -> u64 {
-        self.released
+    pub(super) fn released_count(&self) -> u64 {
+        self.released_count
     }
 
     /// Whether the pending confirms must be encoded now, because the first item is a close that is
     /// ready to send but must follow them.
-    pub(super) fn needs_coalesce(&self, committed: u64) -> bool {
+    pub(super) fn must_flush_confirms(&self, committed: u64) -> bool {
         self.waiting.front().is_some_and(|first| {
             first.after <= committed && ends_channel(&first.item) && self.confirms_precede()
         })
     }
 
     fn confirms_precede(&self) -> bool {
-        self.confirms.precede(self.released)
+        self.confirms.precedes_next_output(self.released_count)
     }
 
     /// Removes the first item if it is ready to send.
-    pub(super) fn pop(&mut self, committed: u64) -> Option<Item> {
+    pub(super) fn pop(&mut self, committed: u64) -> Option<PendingOutput> {
         let first = self.waiting.front()?;
         let ends = ends_channel(&first.item);
         if first.after > committed || ends && self.confirms_precede() {
             return None;
         }
-        self.released += 1;
+        self.released_count += 1;
         if ends {
             self.confirms.reset();
         }
@@ -139,7 +139,7 @@ impl ChannelBuffer {
     }
 
     /// Removes all pending items and confirms without sending them.
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = Item> + '_ {
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = PendingOutput> + '_ {
         self.confirms = Confirms::default();
         self.waiting.drain(..).map(|waiting| waiting.item)
     }
@@ -147,8 +147,11 @@ impl ChannelBuffer {
     /// Returns the connection error among the pending items, if there is one.
     pub(super) fn connection_error(&self) -> Option<&Violation> {
         self.waiting.iter().find_map(|pending| match &pending.item {
-            Item::Close(violation) if violation.code.is_hard() => Some(violation),
-            Item::Close(_) | Item::Output(_) | Item::Frame(_) | Item::CloseOk => None,
+            PendingOutput::Close(violation) if violation.code.is_hard() => Some(violation),
+            PendingOutput::Close(_)
+            | PendingOutput::Output(_)
+            | PendingOutput::Frame(_)
+            | PendingOutput::CloseOk => None,
         })
     }
 
@@ -168,9 +171,9 @@ impl ChannelBuffer {
     }
 }
 
-fn ends_channel(item: &Item) -> bool {
+fn ends_channel(item: &PendingOutput) -> bool {
     matches!(
         item,
-        Item::Close(_) | Item::Output(Output::Reply(Reply::ChannelClosed))
+        PendingOutput::Close(_) | PendingOutput::Output(Output::Reply(Reply::ChannelClosed))
     )
 }

@@ -24,9 +24,9 @@ impl Outbound {
     }
 
     /// Starts to close the connection with an error. `is_open` says whether the core has registered
-    /// the connection. If it has, the error waits for `core_closed`, so that the connection's
+    /// the connection. If it has, the error waits for `on_core_closed`, so that the connection's
     /// exclusive queues are deleted first.
-    pub(super) fn connection_exception(&mut self, violation: Violation, is_open: bool) {
+    pub(super) fn close_with_error(&mut self, violation: Violation, is_open: bool) {
         match &self.close_state {
             CloseState::Open | CloseState::Exception(_) if is_open => {
                 self.close_state = CloseState::Exception(violation);
@@ -42,7 +42,7 @@ impl Outbound {
 
     /// Handles the core's notice that it has closed the connection. The final frame then waits for
     /// journal index `after` to be committed.
-    pub(super) fn core_closed(&mut self, after: u64) {
+    pub(super) fn on_core_closed(&mut self, after: u64) {
         let violation = match std::mem::replace(&mut self.close_state, CloseState::Sent) {
             CloseState::Open => None,
             CloseState::Exception(violation) => Some(violation),
@@ -76,7 +76,7 @@ impl Outbound {
                 .write(|out| violation.write_connection_close(out));
         } else {
             let close_ok = Method::ConnectionCloseOk(ConnectionCloseOk {});
-            encode::method(&mut self.outbox, 0, &close_ok);
+            encode::write_method(&mut self.outbox, 0, &close_ok);
         }
         self.close_state = CloseState::Sent;
         self.pending_channels.clear();

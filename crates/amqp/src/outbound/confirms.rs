@@ -26,9 +26,9 @@ pub(super) struct Confirms {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Confirm {
     pub(super) sequence: u64,
-    pub(super) accepted: bool,
+    pub(super) is_ack: bool,
     /// The journal index that must be committed before the confirm is sent.
-    pub(super) after: u64,
+    pub(super) commit_index: u64,
     /// The number of earlier outputs that the channel must release before the confirm is sent.
     pub(super) preceding_outputs: u64,
 }
@@ -52,7 +52,7 @@ struct Run {
 /// One `basic.ack` or `basic.nack`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ConfirmFrame {
-    pub(super) accepted: bool,
+    pub(super) is_ack: bool,
     pub(super) sequence: u64,
     pub(super) multiple: bool,
 }
@@ -72,8 +72,8 @@ impl Run {
         Self {
             first: confirm.sequence,
             last: confirm.sequence,
-            accepted: confirm.accepted,
-            after: confirm.after,
+            accepted: confirm.is_ack,
+            after: confirm.commit_index,
             step: 0,
             preceding_outputs: confirm.preceding_outputs,
         }
@@ -86,14 +86,14 @@ impl Run {
     /// Appends the confirm if it continues the run, and returns whether it did.
     #[inline]
     fn extend(&mut self, next: &Confirm) -> bool {
-        if next.accepted != self.accepted
+        if next.is_ack != self.accepted
             || next.preceding_outputs != self.preceding_outputs
             || next.sequence != self.last.wrapping_add(1)
-            || next.after < self.after
+            || next.commit_index < self.after
         {
             return false;
         }
-        let index_gap = next.after - self.after;
+        let index_gap = next.commit_index - self.after;
         // The second confirm of a run determines the step, and later ones must keep to it.
         if self.first == self.last && index_gap <= 1 {
             self.step = index_gap;
@@ -128,18 +128,18 @@ impl Run {
 
 impl Confirms {
     /// Continues after the confirms that another node has sent.
-    pub(super) fn after(sent: &SentConfirms) -> Self {
+    pub(super) fn resume_after(sent: &SentConfirms) -> Self {
         Self {
             pending: VecDeque::new(),
-            next: sent.through.saturating_add(1),
-            sent_out_of_order: sent.ahead.iter().copied().collect(),
+            next: sent.contiguous_through.saturating_add(1),
+            sent_out_of_order: sent.out_of_order.iter().copied().collect(),
         }
     }
 
     pub(super) fn sent(&self) -> SentConfirms {
         SentConfirms {
-            through: self.next - 1,
-            ahead: self.sent_out_of_order.iter().copied().collect(),
+            contiguous_through: self.next - 1,
+            out_of_order: self.sent_out_of_order.iter().copied().collect(),
         }
     }
 
@@ -162,7 +162,7 @@ impl Confirms {
     }
 
     /// Whether a pending confirm was produced before the next output to be released.
-    pub(super) fn precede(&self, released: u64) -> bool {
+    pub(super) fn precedes_next_output(&self, released: u64) -> bool {
         self.pending
             .front()
             .is_some_and(|first| first.preceding_outputs <= released)
@@ -254,7 +254,7 @@ fn coalesce_one_kind(
         .last()
     {
         write(ConfirmFrame {
-            accepted,
+            is_ack: accepted,
             sequence: last.last.min(cumulative_end - 1),
             multiple: true,
         });
@@ -262,7 +262,7 @@ fn coalesce_one_kind(
     for run in of_kind() {
         for sequence in run.first.max(cumulative_end)..=run.last {
             write(ConfirmFrame {
-                accepted,
+                is_ack: accepted,
                 sequence,
                 multiple: false,
             });
@@ -279,13 +279,13 @@ mod tests {
         for (sequence, accepted) in results {
             confirms.push(Confirm {
                 sequence: *sequence,
-                accepted: *accepted,
-                after: 0,
+                is_ack: *accepted,
+                commit_index: 0,
                 preceding_outputs: 0,
             });
         }
         let mut out = Vec::new();
-        confirms.coalesce(0, 0, |f| out.push((f.sequence, f.accepted, f.multiple)));
+        confirms.coalesce(0, 0, |f| out.push((f.sequence, f.is_ack, f.multiple)));
         out
     }
 
@@ -315,8 +315,8 @@ mod tests {
         for sequence in 1..=1000 {
             confirms.push(Confirm {
                 sequence,
-                accepted: true,
-                after: 500 + sequence,
+                is_ack: true,
+                commit_index: 500 + sequence,
                 preceding_outputs: 0,
             });
         }
@@ -338,7 +338,7 @@ mod tests {
             *sequence == frame.sequence || frame.multiple && *sequence < frame.sequence
         };
         for sequence in outstanding.iter().filter(|sequence| covered(sequence)) {
-            results.push((*sequence, frame.accepted));
+            results.push((*sequence, frame.is_ack));
         }
         outstanding.retain(|sequence| !covered(sequence));
     }
@@ -353,7 +353,7 @@ mod tests {
             let mut results: Vec<Confirm> = publishes
                 .iter()
                 .zip(1..)
-                .map(|(&(accepted, after), sequence)| Confirm { sequence, accepted, after, preceding_outputs: 0 })
+                .map(|(&(accepted, after), sequence)| Confirm { sequence, is_ack: accepted, commit_index: after, preceding_outputs: 0 })
                 .collect();
             for (a, b) in swaps {
                 let length = results.len();

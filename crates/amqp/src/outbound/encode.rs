@@ -13,13 +13,13 @@ use crate::methods::{
 };
 
 /// Appends a method frame.
-pub(super) fn method(outbox: &mut Outbox, channel: u16, method: &Method<'_>) {
+pub(super) fn write_method(outbox: &mut Outbox, channel: u16, method: &Method<'_>) {
     outbox.write(|out| write_frame(out, METHOD, channel, |out| method.write(out)));
 }
 
 /// Appends the answer to a request.
-pub(super) fn reply(outbox: &mut Outbox, channel: u16, reply: &Reply) {
-    method(outbox, channel, &reply_method(reply));
+pub(super) fn write_reply(outbox: &mut Outbox, channel: u16, reply: &Reply) {
+    write_method(outbox, channel, &reply_method(reply));
 }
 
 fn reply_method(reply: &Reply) -> Method<'_> {
@@ -70,7 +70,7 @@ pub(super) fn header_frame_bytes(properties: &[u8]) -> usize {
 }
 
 /// Appends the content header and the body, in frames of the negotiated size.
-pub(super) fn content(
+pub(super) fn write_content(
     outbox: &mut Outbox,
     channel: u16,
     message: &Message,

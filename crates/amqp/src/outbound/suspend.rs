@@ -33,8 +33,8 @@ impl Outbound {
         self.is_blocked = session.is_blocked;
         self.vhost = session.vhost().clone();
         for channel in &session.channels {
-            if let Some(buffer) = self.buffers.or_default(channel.id) {
-                buffer.confirms = Confirms::after(&channel.confirms);
+            if let Some(buffer) = self.buffers.get_or_insert_default(channel.id) {
+                buffer.confirms = Confirms::resume_after(&channel.confirms);
             }
         }
     }

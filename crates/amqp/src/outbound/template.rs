@@ -12,7 +12,7 @@
 //! there is no number. The content header and the start of the body frame are cached once the same
 //! number has been seen twice in a row.
 
-use menzil_core::{Body, Delivering, DeliveryContent};
+use menzil_core::{Body, DeliveryContent, DeliveryRef};
 use menzil_model::wire::Writer;
 use menzil_model::{ChannelId, DeliveryTag, Message, Name, Properties};
 
@@ -22,7 +22,7 @@ use crate::methods::BasicDeliver;
 
 /// The encoded frames of a delivery, without the body bytes.
 #[derive(Debug)]
-pub(super) struct Template {
+pub(super) struct DeliveryTemplate {
     bytes: Vec<u8>,
     consumer_tag: Name,
     /// The envelope number whose content header follows the method frame in `bytes`, or 0.
@@ -59,12 +59,12 @@ impl<'a> Content<'a> {
     /// Borrows the parts of a delivery. Returns `None` if the body is chunked or the delivery
     /// overrides the message's properties.
     #[inline]
-    pub(super) fn of(delivery: &Delivering<'a>) -> Option<Self> {
+    pub(super) fn from_delivery(delivery: &DeliveryRef<'a>) -> Option<Self> {
         if delivery.properties.is_some() {
             return None;
         }
         match delivery.content {
-            DeliveryContent::Stored(message) => Self::of_message(message),
+            DeliveryContent::Stored(message) => Self::from_message(message),
             DeliveryContent::Passing { publish, envelope } => match publish.body {
                 Body::Whole(body) => Some(Self {
                     envelope_number: envelope,
@@ -80,7 +80,7 @@ impl<'a> Content<'a> {
 
     /// Borrows the parts of a stored message. Returns `None` if the body is chunked.
     #[inline]
-    pub(super) fn of_message(message: &'a Message) -> Option<Self> {
+    pub(super) fn from_message(message: &'a Message) -> Option<Self> {
         let [exchange_bytes, routing_key_bytes, _] = message.envelope_lengths();
         let (exchange, rest) = message.envelope().split_at_checked(exchange_bytes)?;
         let (routing_key, properties) = rest.split_at_checked(routing_key_bytes)?;
@@ -101,13 +101,13 @@ impl<'a> Content<'a> {
     }
 }
 
-impl Template {
+impl DeliveryTemplate {
     /// Appends a delivery. If its envelope and consumer match the cached frames, only the delivery
     /// tag, the `redelivered` flag and the sizes are updated before the frames are copied.
     #[inline]
     pub(super) fn write(
         &mut self,
-        delivery: &Delivering<'_>,
+        delivery: &DeliveryRef<'_>,
         content: Content<'_>,
         out: &mut Vec<u8>,
     ) {
@@ -145,8 +145,8 @@ impl Template {
 
     /// Appends a delivery from its parts, and caches its content header if it is repeated.
     #[inline(never)]
-    fn write_uncached(&mut self, delivery: &Delivering<'_>, out: &mut Vec<u8>) {
-        let Some(content) = Content::of(delivery) else {
+    fn write_uncached(&mut self, delivery: &DeliveryRef<'_>, out: &mut Vec<u8>) {
+        let Some(content) = Content::from_delivery(delivery) else {
             return;
         };
         let channel = delivery.to.channel;
@@ -233,7 +233,7 @@ impl Template {
     }
 }
 
-impl Default for Template {
+impl Default for DeliveryTemplate {
     /// Returns a template that matches no delivery.
     fn default() -> Self {
         Self {

@@ -11,7 +11,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use menzil_core::resume::{ChannelProgress, ChannelState, Outcome};
 
-use super::content::{first_method, write_method};
+use super::content::{decode_first_method, write_method};
 use super::publishes::Publishes;
 use crate::methods::{BasicAck, BasicNack, BasicReturn, Method};
 use crate::suspended::SentConfirms;
@@ -20,7 +20,7 @@ use crate::violation::Code;
 /// Tracks the confirms and returns of a channel, so that the relay can send the missing ones after
 /// the leader's crash.
 #[derive(Debug, Default)]
-pub(super) struct Answers {
+pub(super) struct PublishOutcomes {
     /// The number of publishes before the client's first `confirm.select`.
     pub(super) confirm_offset: Option<u64>,
     /// The client has the confirms up to this sequence number, and those in `confirmed_ahead`.
@@ -32,7 +32,7 @@ pub(super) struct Answers {
     /// The outcomes of the publishes up to this number may be unknown.
     unknown_through: u64,
     /// The number of returns that the shard has produced.
-    pub(super) returned: u64,
+    pub(super) return_count: u64,
     /// The number of returns that the client has received.
     returns_passed: u64,
     /// The frames of returned publishes that the client lacks, each with its return's number.
@@ -41,7 +41,7 @@ pub(super) struct Answers {
     pub(super) return_bytes: usize,
 }
 
-impl Answers {
+impl PublishOutcomes {
     /// Creates the state after a planned change of leader. `sent` lists the confirms that the
     /// previous leader has sent.
     pub(super) fn after_move(state: &ChannelState, sent: Option<&SentConfirms>) -> Self {
@@ -50,10 +50,14 @@ impl Answers {
             confirm_offset: state
                 .last_confirm
                 .map(|sequence| progress.publishes.saturating_sub(sequence)),
-            confirmed: sent.map_or(0, |sent| sent.through),
-            confirmed_ahead: sent.iter().flat_map(|sent| &sent.ahead).copied().collect(),
+            confirmed: sent.map_or(0, |sent| sent.contiguous_through),
+            confirmed_ahead: sent
+                .iter()
+                .flat_map(|sent| &sent.out_of_order)
+                .copied()
+                .collect(),
             unknown_through: progress.publishes,
-            returned: progress.returned,
+            return_count: progress.returned,
             returns_passed: progress.returned,
             ..Self::default()
         }
@@ -71,8 +75,8 @@ impl Answers {
         let executed = progress.publishes;
         // The leader no longer records the outcomes up to `forgotten`. Any of them that the relay
         // has not seen yet are lost.
-        if progress.forgotten > known {
-            self.unknown_through = self.unknown_through.max(progress.forgotten);
+        if progress.outcomes_dropped_through > known {
+            self.unknown_through = self.unknown_through.max(progress.outcomes_dropped_through);
         }
 
         for outcome in &progress.outcomes {
@@ -90,28 +94,28 @@ impl Answers {
                 });
             }
         }
-        self.returned = self.returned.max(progress.returned);
+        self.return_count = self.return_count.max(progress.returned);
         self.drop_passed_nacks();
     }
 
     /// Counts a return, and keeps its frames unless the client has already received it.
     fn keep_return(&mut self, frames: Option<&[u8]>) {
-        self.returned += 1;
+        self.return_count += 1;
         if let Some(frames) = frames
-            && self.returned > self.returns_passed
+            && self.return_count > self.returns_passed
         {
             self.return_bytes += frames.len();
-            self.returns.push_back((self.returned, frames.to_vec()));
+            self.returns.push_back((self.return_count, frames.to_vec()));
         }
     }
 
     /// Treats the publishes up to `number` as executed with an unknown outcome.
-    pub(super) fn forget_through(&mut self, number: u64) {
+    pub(super) fn mark_unknown_through(&mut self, number: u64) {
         self.unknown_through = self.unknown_through.max(number);
     }
 
     /// Records that the client gets a `basic.return`.
-    pub(super) fn pass_return(&mut self) {
+    pub(super) fn on_return_forwarded(&mut self) {
         self.returns_passed += 1;
         while let Some((number, frames)) = self.returns.front()
             && *number <= self.returns_passed
@@ -122,7 +126,7 @@ impl Answers {
     }
 
     /// Records that the client gets a `basic.ack` or `basic.nack`.
-    pub(super) fn pass_confirm(&mut self, sequence: u64, multiple: bool) {
+    pub(super) fn on_confirm_forwarded(&mut self, sequence: u64, multiple: bool) {
         if sequence <= self.confirmed {
             return;
         }
@@ -168,11 +172,12 @@ impl Answers {
     /// Writes the returns that the client has not received. Fails if the frames of a returned
     /// message are no longer available.
     pub(super) fn write_returns(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
-        if self.returned > self.returns_passed + self.returns.len() as u64 {
+        if self.return_count > self.returns_passed + self.returns.len() as u64 {
             return Err("a returned message was lost");
         }
         for (_, frames) in std::mem::take(&mut self.returns) {
-            let Some((channel, Method::BasicPublish(publish), content)) = first_method(&frames)
+            let Some((channel, Method::BasicPublish(publish), content)) =
+                decode_first_method(&frames)
             else {
                 return Err("a returned message was lost");
             };
@@ -185,8 +190,8 @@ impl Answers {
             write_method(channel, &method, out);
             out.extend_from_slice(content);
         }
-        self.returned = self.returned.max(self.returns_passed);
-        self.returns_passed = self.returned;
+        self.return_count = self.return_count.max(self.returns_passed);
+        self.returns_passed = self.return_count;
         self.return_bytes = 0;
         Ok(())
     }
@@ -254,6 +259,6 @@ impl Answers {
         };
         write_method(channel, &method, out);
         // The range starts at the first unconfirmed publish, so it is recorded as cumulative.
-        self.pass_confirm(delivery_tag, true);
+        self.on_confirm_forwarded(delivery_tag, true);
     }
 }

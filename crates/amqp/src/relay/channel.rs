@@ -13,13 +13,15 @@
 
 use menzil_core::resume::{ChannelProgress, ChannelState};
 
-use super::answers::Answers;
-use super::channels::Usage;
-use super::content::{Expected, PUBLISH, method_of, simple_message_length, write_method};
-use super::deliveries::{Deliveries, Settlement};
+use super::answers::PublishOutcomes;
+use super::channels::MemoryUsage;
+use super::content::{
+    ExpectedFrame, PUBLISH_PREFIX, decode_method, simple_message_length, write_method,
+};
+use super::deliveries::{Deliveries, SettlementTarget};
 use super::publishes::Publishes;
-use super::requests::{self, INVALID_INPUT, Pending, Requests};
-use super::settings::Settings;
+use super::requests::{self, INVALID_INPUT, PendingRequest, Requests};
+use super::settings::ChannelSettings;
 use crate::frame::{Frame, METHOD};
 use crate::methods::{ChannelCloseOk, Method};
 use crate::suspended::SentConfirms;
@@ -28,38 +30,38 @@ use crate::suspended::SentConfirms;
 pub(super) struct Channel {
     pub(super) number: u16,
     /// The serial number of this opening among all those of the connection.
-    pub(super) opening: u64,
+    pub(super) generation: u64,
     /// The position of the client's `channel.open` in its input, while that is unanswered.
-    pub(super) open_order: Option<u64>,
+    pub(super) open_position: Option<u64>,
     /// The position of the client's `channel.close`, while that is unanswered.
-    pub(super) close_order: Option<u64>,
+    pub(super) close_position: Option<u64>,
     /// Whether progress has shown that the shard opened the channel.
-    pub(super) is_recorded: bool,
+    pub(super) is_open_recorded: bool,
     /// Who has sent the client a `channel.close`.
-    pub(super) closed_by: Option<Closer>,
+    pub(super) closed_by: Option<CloseInitiator>,
     /// Whether the client has yet to answer that close.
     pub(super) awaits_close_ok: bool,
     /// Why the channel cannot be rebuilt. Its input is then not kept.
     pub(super) unresumable_reason: Option<&'static str>,
     pub(super) publishes: Publishes,
     /// The publisher confirms and returns that the client has yet to receive.
-    pub(super) answers: Answers,
+    pub(super) outcomes: PublishOutcomes,
     pub(super) requests: Requests,
-    pub(super) settings: Settings,
+    pub(super) settings: ChannelSettings,
     pub(super) deliveries: Deliveries,
     /// The transaction state, which exists from the client's `tx.select` on, even before that is
     /// executed.
     pub(super) transaction: Option<Transaction>,
     /// The unanswered `channel.flow` and `access.request` methods, which the shard never sees.
-    pub(super) flows: u64,
-    pub(super) access_requests: u64,
+    pub(super) pending_flows: u64,
+    pub(super) pending_access_requests: u64,
     /// The number of the last publish before a complete request.
     pub(super) publishes_before_reply: u64,
 }
 
 /// The party that sent the client a `channel.close`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Closer {
+pub(super) enum CloseInitiator {
     Leader,
     /// The current leader does not know the channel, so the relay completes the handshake.
     Relay,
@@ -79,8 +81,8 @@ impl Channel {
     pub(super) fn new(number: u16, opening: u64, order: u64) -> Self {
         Self {
             number,
-            opening,
-            open_order: Some(order),
+            generation: opening,
+            open_position: Some(order),
             ..Self::default()
         }
     }
@@ -92,7 +94,7 @@ impl Channel {
         // The relay lacks the publishes of a transaction that was open during the move. A start
         // before the last publish marks that transaction as one that cannot be sent again.
         let transaction = state.is_transactional.then(|| Transaction {
-            start: if state.has_open_work {
+            start: if state.has_pending_work {
                 progress.publishes.saturating_sub(1)
             } else {
                 progress.publishes
@@ -101,16 +103,16 @@ impl Channel {
         });
         Self {
             number: progress.channel,
-            opening: progress.opening,
-            is_recorded: true,
-            publishes: Publishes::after(progress.publishes),
-            answers: Answers::after_move(state, confirms),
+            generation: progress.open_ordinal,
+            is_open_recorded: true,
+            publishes: Publishes::resume_after(progress.publishes),
+            outcomes: PublishOutcomes::after_move(state, confirms),
             requests: Requests {
                 completed: progress.requests,
                 executed: progress.requests,
                 ..Requests::default()
             },
-            settings: Settings::after_move(state),
+            settings: ChannelSettings::after_move(state),
             deliveries: Deliveries::after_move(state),
             transaction,
             ..Self::default()
@@ -123,16 +125,16 @@ impl Channel {
             number,
             ..Self::default()
         };
-        channel.close(Closer::Leader);
+        channel.close(CloseInitiator::Leader);
         channel
     }
 
     /// Records that the client is sent a `channel.close`, and drops the channel's other state.
-    pub(super) fn close(&mut self, closer: Closer) {
+    pub(super) fn close(&mut self, closer: CloseInitiator) {
         *self = Self {
             number: self.number,
-            opening: self.opening,
-            close_order: self.close_order,
+            generation: self.generation,
+            close_position: self.close_position,
             closed_by: Some(closer),
             awaits_close_ok: true,
             ..Self::default()
@@ -142,30 +144,30 @@ impl Channel {
     /// Whether both sides have finished with this opening.
     #[inline]
     pub(super) fn has_ended(&self) -> bool {
-        self.closed_by.is_some() && !self.awaits_close_ok && self.close_order.is_none()
+        self.closed_by.is_some() && !self.awaits_close_ok && self.close_position.is_none()
     }
 
     /// Records why the channel cannot be rebuilt, and drops its kept input.
     pub(super) fn disable_resumption(&mut self, reason: &'static str) {
         self.unresumable_reason.get_or_insert(reason);
         self.publishes = Publishes::default();
-        self.answers = Answers::default();
+        self.outcomes = PublishOutcomes::default();
         self.requests = Requests::default();
     }
 
     /// Returns the memory of the kept input. An unanswered `channel.open` counts as the size of
     /// this struct, so that the limit on kept input also covers pending channels.
     #[inline]
-    pub(super) fn usage(&self) -> Usage {
+    pub(super) fn memory_usage(&self) -> MemoryUsage {
         let logs = self.publishes.log.complete_bytes() + self.requests.log.complete_bytes();
-        let unopened = if self.open_order.is_some() {
+        let unopened = if self.open_position.is_some() {
             size_of::<Self>()
         } else {
             0
         };
-        Usage {
-            complete: logs + self.answers.return_bytes + unopened,
-            incomplete: self.publishes.log.incomplete_bytes(),
+        MemoryUsage {
+            complete_bytes: logs + self.outcomes.return_bytes + unopened,
+            incomplete_bytes: self.publishes.log.incomplete_bytes(),
         }
     }
 
@@ -184,14 +186,14 @@ impl Channel {
         order: u64,
         to_client: &mut Vec<u8>,
     ) -> bool {
-        if self.closed_by.is_some() || self.close_order.is_some() {
+        if self.closed_by.is_some() || self.close_position.is_some() {
             return self.on_input_while_closing(frame, order, to_client);
         }
         let is_content = frame.kind != METHOD
-            || frame.payload.starts_with(&PUBLISH)
-            || self.publishes.expected != Expected::Method;
+            || frame.payload.starts_with(&PUBLISH_PREFIX)
+            || self.publishes.expected_frame != ExpectedFrame::Method;
         if !is_content {
-            return self.on_method(method_of(frame), bytes, order);
+            return self.on_method(decode_method(frame), bytes, order);
         }
         if self.unresumable_reason.is_none() && !self.publishes.add_frame(frame, bytes, order) {
             self.disable_resumption(INVALID_INPUT);
@@ -203,16 +205,16 @@ impl Channel {
     /// Advances `order` for each publish, and returns their total length in bytes.
     #[inline]
     pub(super) fn on_publishes(&mut self, bytes: &[u8], frame_max: u32, order: &mut u64) -> usize {
-        let is_open = self.closed_by.is_none() && self.close_order.is_none();
+        let is_open = self.closed_by.is_none() && self.close_position.is_none();
         if !is_open
             || self.unresumable_reason.is_some()
-            || self.publishes.expected != Expected::Method
+            || self.publishes.expected_frame != ExpectedFrame::Method
         {
             return 0;
         }
         let before = *order;
-        let length = self.publishes.log.append_run(bytes, |rest| {
-            let length = simple_message_length(rest, self.number, PUBLISH, frame_max)?;
+        let length = self.publishes.log.append_messages(bytes, |rest| {
+            let length = simple_message_length(rest, self.number, PUBLISH_PREFIX, frame_max)?;
             *order += 1;
             Some((length, *order))
         });
@@ -222,11 +224,11 @@ impl Channel {
 
     /// Tracks the closing handshake. Returns whether to forward the frame to the leader.
     fn on_input_while_closing(&mut self, frame: Frame<'_>, order: u64, out: &mut Vec<u8>) -> bool {
-        let is_local = self.closed_by == Some(Closer::Relay);
-        match method_of(frame) {
+        let is_local = self.closed_by == Some(CloseInitiator::Relay);
+        match decode_method(frame) {
             Some(Method::ChannelCloseOk(_)) => self.awaits_close_ok = false,
             Some(Method::ChannelClose(_)) if is_local => self.write_close_ok(out),
-            Some(Method::ChannelClose(_)) => self.close_order = Some(order),
+            Some(Method::ChannelClose(_)) => self.close_position = Some(order),
             _ => {}
         }
         !is_local
@@ -243,14 +245,14 @@ impl Channel {
             Some(Method::BasicAck(m)) => return self.settle(m.delivery_tag, m.multiple, order),
             Some(Method::BasicNack(m)) => {
                 if m.requeue && m.multiple && m.delivery_tag == 0 && self.is_ending_after_crash() {
-                    self.deliveries.forget_stale();
+                    self.deliveries.clear_stale();
                 }
                 return self.settle(m.delivery_tag, m.multiple, order);
             }
             Some(Method::BasicReject(m)) => return self.settle(m.delivery_tag, false, order),
-            Some(Method::ChannelClose(_)) => self.close_order = Some(order),
-            Some(Method::ChannelFlow(flow)) if flow.active => self.flows += 1,
-            Some(Method::AccessRequest(_)) => self.access_requests += 1,
+            Some(Method::ChannelClose(_)) => self.close_position = Some(order),
+            Some(Method::ChannelFlow(flow)) if flow.active => self.pending_flows += 1,
+            Some(Method::AccessRequest(_)) => self.pending_access_requests += 1,
             Some(request) => self.keep_request(&request, bytes, order),
             None => self.disable_resumption(INVALID_INPUT),
         }
@@ -277,14 +279,14 @@ impl Channel {
     fn settle(&mut self, tag: u64, multiple: bool, order: u64) -> bool {
         let settlement = self.deliveries.settle(tag, multiple);
         let Some(transaction) = &mut self.transaction else {
-            return matches!(settlement, Settlement::Current(_));
+            return matches!(settlement, SettlementTarget::Current(_));
         };
         match settlement {
-            Settlement::Current(count) => transaction.settled += count,
+            SettlementTarget::Current(count) => transaction.settled += count,
             // The transaction must not commit without this settlement, so the leader gets the
             // stale tag and refuses it.
-            Settlement::Stale => {}
-            Settlement::Ambiguous => return false,
+            SettlementTarget::Stale => {}
+            SettlementTarget::Ambiguous => return false,
         }
         transaction.last_settlement = Some(order);
         true
@@ -300,7 +302,7 @@ impl Channel {
         let publishes = self.publishes.received;
         match (request, &mut self.transaction) {
             (Method::ConfirmSelect(_), _) => {
-                self.answers.confirm_offset.get_or_insert(publishes);
+                self.outcomes.confirm_offset.get_or_insert(publishes);
             }
             (Method::TxSelect(_), None) => {
                 self.transaction = Some(Transaction {
@@ -316,9 +318,9 @@ impl Channel {
         }
 
         self.requests.log.append(bytes);
-        self.requests.log.complete(Pending {
-            order,
-            publishes,
+        self.requests.log.finish_message(PendingRequest {
+            input_position: order,
+            preceding_publishes: publishes,
             has_reply,
         });
     }
@@ -328,19 +330,23 @@ impl Channel {
     pub(super) fn on_output(&mut self, method: &Method<'_>) {
         match method {
             Method::BasicDeliver(m) => self.on_deliveries(m.consumer_tag, m.delivery_tag, 1),
-            Method::BasicAck(m) => self.answers.pass_confirm(m.delivery_tag, m.multiple),
-            Method::BasicNack(m) => self.answers.pass_confirm(m.delivery_tag, m.multiple),
-            Method::BasicReturn(_) => self.answers.pass_return(),
+            Method::BasicAck(m) => self
+                .outcomes
+                .on_confirm_forwarded(m.delivery_tag, m.multiple),
+            Method::BasicNack(m) => self
+                .outcomes
+                .on_confirm_forwarded(m.delivery_tag, m.multiple),
+            Method::BasicReturn(_) => self.outcomes.on_return_forwarded(),
             Method::BasicCancel(m) => self.on_cancelled(m.consumer_tag),
-            Method::ChannelOpenOk(_) => self.open_order = None,
-            Method::ChannelFlowOk(_) => self.flows = self.flows.saturating_sub(1),
+            Method::ChannelOpenOk(_) => self.open_position = None,
+            Method::ChannelFlowOk(_) => self.pending_flows = self.pending_flows.saturating_sub(1),
             Method::AccessRequestOk(_) => {
-                self.access_requests = self.access_requests.saturating_sub(1);
+                self.pending_access_requests = self.pending_access_requests.saturating_sub(1);
             }
-            Method::ChannelClose(_) => self.close(Closer::Leader),
+            Method::ChannelClose(_) => self.close(CloseInitiator::Leader),
             Method::ChannelCloseOk(_) => {
-                self.closed_by.get_or_insert(Closer::Leader);
-                self.close_order = None;
+                self.closed_by.get_or_insert(CloseInitiator::Leader);
+                self.close_position = None;
             }
             reply => self.on_reply(reply),
         }
@@ -399,14 +405,14 @@ impl Channel {
             return;
         };
         self.settings.apply(&request, name);
-        self.publishes_before_reply = pending.publishes;
+        self.publishes_before_reply = pending.preceding_publishes;
         if let (Method::TxCommit(_) | Method::TxRollback(_), Some(transaction)) =
             (request, &mut self.transaction)
         {
-            transaction.start = pending.publishes;
+            transaction.start = pending.preceding_publishes;
             transaction
                 .last_settlement
-                .take_if(|last| *last < pending.order);
+                .take_if(|last| *last < pending.input_position);
         }
         self.requests.complete_first();
     }
@@ -435,7 +441,7 @@ impl Channel {
 
     /// Applies the leader's record of how many publishes and requests it has executed.
     pub(super) fn record_progress(&mut self, progress: &ChannelProgress) {
-        self.is_recorded = true;
+        self.is_open_recorded = true;
         if self.closed_by.is_some() || self.unresumable_reason.is_some() {
             return;
         }
@@ -445,7 +451,7 @@ impl Channel {
             return self.disable_resumption("the leader counted more input than the client sent");
         }
         let droppable = self.droppable(progress.publishes);
-        self.answers
+        self.outcomes
             .record(progress, &mut self.publishes, droppable);
         self.publishes.executed = self.publishes.executed.max(progress.publishes);
         self.requests.executed = self.requests.executed.max(progress.requests);

@@ -11,43 +11,45 @@ use menzil_model::ChannelId;
 use super::channel::Channel;
 use crate::channel_map::ChannelMap;
 
-/// The openings of all channel numbers. `usage` is always their sum, and an opening is removed as
+/// The openings of all channel numbers. `memory_usage` is always their sum, and an opening is removed as
 /// soon as it has ended.
 #[derive(Debug, Default)]
 pub(super) struct Channels {
     openings: ChannelMap<VecDeque<Channel>>,
-    usage: Usage,
+    memory_usage: MemoryUsage,
 }
 
 /// Bytes of kept input.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct MemoryUsage {
     /// The memory of complete publishes and requests.
-    pub(super) complete: usize,
+    pub(super) complete_bytes: usize,
     /// The frames of incomplete publishes.
-    pub(super) incomplete: usize,
+    pub(super) incomplete_bytes: usize,
 }
 
-impl Usage {
+impl MemoryUsage {
     /// Updates the totals after one channel's usage has changed from `before` to `after`.
     #[inline]
     fn replace(&mut self, before: Self, after: Self) {
-        self.complete = self.complete + after.complete - before.complete;
-        self.incomplete = self.incomplete + after.incomplete - before.incomplete;
+        self.complete_bytes = self.complete_bytes + after.complete_bytes - before.complete_bytes;
+        self.incomplete_bytes =
+            self.incomplete_bytes + after.incomplete_bytes - before.incomplete_bytes;
     }
 }
 
 impl Channels {
-    pub(super) fn usage(&self) -> Usage {
-        self.usage
+    pub(super) fn memory_usage(&self) -> MemoryUsage {
+        self.memory_usage
     }
 
     /// Adds the newest opening of its number.
     pub(super) fn add(&mut self, channel: Channel) {
         if let Some(id) = ChannelId::new(channel.number)
-            && let Some(openings) = self.openings.or_default(id)
+            && let Some(openings) = self.openings.get_or_insert_default(id)
         {
-            self.usage.replace(Usage::default(), channel.usage());
+            self.memory_usage
+                .replace(MemoryUsage::default(), channel.memory_usage());
             if openings.is_empty() {
                 // Most numbers have only one opening, so avoid the larger default allocation.
                 openings.reserve_exact(1);
@@ -74,7 +76,7 @@ impl Channels {
         let find = |openings: &VecDeque<Channel>| {
             openings
                 .iter()
-                .position(|channel| channel.opening == opening)
+                .position(|channel| channel.generation == opening)
         };
         self.update_at(number, find, change);
     }
@@ -92,16 +94,16 @@ impl Channels {
         let openings = self.openings.get_mut(id)?;
         let index = find(openings)?;
         let channel = openings.get_mut(index)?;
-        let before = channel.usage();
+        let before = channel.memory_usage();
         let result = change(channel);
         if channel.has_ended() {
-            self.usage.replace(before, Usage::default());
+            self.memory_usage.replace(before, MemoryUsage::default());
             openings.remove(index);
             if openings.is_empty() {
                 self.openings.remove(id);
             }
         } else {
-            self.usage.replace(before, channel.usage());
+            self.memory_usage.replace(before, channel.memory_usage());
         }
         Some(result)
     }
@@ -109,9 +111,9 @@ impl Channels {
     /// Applies `change` to every opening. It must not end a channel.
     pub(super) fn update_all(&mut self, mut change: impl FnMut(&mut Channel)) {
         for channel in self.openings.values_mut().flatten() {
-            let before = channel.usage();
+            let before = channel.memory_usage();
             change(channel);
-            self.usage.replace(before, channel.usage());
+            self.memory_usage.replace(before, channel.memory_usage());
         }
     }
 

@@ -17,15 +17,15 @@ const DELIVER_ID: u8 = 60;
 const GET_OK_ID: u8 = 71;
 
 /// The first payload bytes of `basic.publish` and `basic.deliver`.
-pub(super) const PUBLISH: [u8; 4] = [0, BASIC, 0, PUBLISH_ID];
-pub(super) const DELIVER: [u8; 4] = [0, BASIC, 0, DELIVER_ID];
+pub(super) const PUBLISH_PREFIX: [u8; 4] = [0, BASIC, 0, PUBLISH_ID];
+pub(super) const DELIVER_PREFIX: [u8; 4] = [0, BASIC, 0, DELIVER_ID];
 
 /// The offset of the body size in a content header, after the class and the weight.
 const BODY_SIZE_OFFSET: usize = 4;
 
 /// The frame that must come next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Expected {
+pub(super) enum ExpectedFrame {
     /// No message is incomplete.
     #[default]
     Method,
@@ -34,10 +34,10 @@ pub(super) enum Expected {
     Body(u64),
 }
 
-impl Expected {
+impl ExpectedFrame {
     /// Returns what must follow `frame`, or `None` if that frame is out of place.
     #[inline]
-    pub(super) fn after(self, frame: Frame<'_>) -> Option<Self> {
+    pub(super) fn next_after(self, frame: Frame<'_>) -> Option<Self> {
         let missing = match (self, frame.kind, frame.payload) {
             (Self::Method, METHOD, method) if has_content(method) => return Some(Self::Header),
             (Self::Method, METHOD | HEARTBEAT, _) => 0,
@@ -56,7 +56,7 @@ impl Expected {
 
 /// The channel of the frame at the start of `bytes`, if it is the method with those `id` bytes.
 #[inline]
-pub(super) fn channel_of(bytes: &[u8], id: [u8; 4]) -> Option<u16> {
+pub(super) fn channel_if_method(bytes: &[u8], id: [u8; 4]) -> Option<u16> {
     // A method frame begins with its type, channel, size and method identifier.
     let &[kind, high, low, _, _, _, _, method @ ..] = bytes.first_chunk::<11>()?;
     (kind == METHOD && method == id).then_some(u16::from_be_bytes([high, low]))
@@ -124,7 +124,7 @@ fn body_size(header: &[u8]) -> Option<u64> {
 
 /// Decodes a method frame.
 #[inline]
-pub(super) fn method_of(frame: Frame<'_>) -> Option<Method<'_>> {
+pub(super) fn decode_method(frame: Frame<'_>) -> Option<Method<'_>> {
     if frame.kind != METHOD {
         return None;
     }
@@ -137,11 +137,11 @@ pub(super) fn method_of(frame: Frame<'_>) -> Option<Method<'_>> {
 /// Decodes the method frame at the start of `frames`. Returns its channel, its method and the
 /// remaining frames.
 #[inline]
-pub(super) fn first_method(frames: &[u8]) -> Option<(u16, Method<'_>, &[u8])> {
+pub(super) fn decode_first_method(frames: &[u8]) -> Option<(u16, Method<'_>, &[u8])> {
     let Split::Whole(frame, length) = frame::split(frames, u32::MAX) else {
         return None;
     };
-    Some((frame.channel, method_of(frame)?, frames.get(length..)?))
+    Some((frame.channel, decode_method(frame)?, frames.get(length..)?))
 }
 
 /// Appends a method frame.

@@ -21,7 +21,7 @@ pub(super) struct Deliveries {
 
 /// What an acknowledgement, nack or reject refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Settlement {
+pub(super) enum SettlementTarget {
     /// Deliveries of the current leader. The value is the decrease of `unsettled`.
     Current(u64),
     /// A stale tag.
@@ -36,7 +36,7 @@ impl Deliveries {
     pub(super) fn after_move(state: &ChannelState) -> Self {
         Self {
             last_tag: state.last_tag,
-            unsettled: if state.has_open_work {
+            unsettled: if state.has_pending_work {
                 state.last_tag
             } else {
                 0
@@ -54,40 +54,40 @@ impl Deliveries {
 
     /// Records an ack, nack or reject, and returns which deliveries it refers to.
     #[inline]
-    pub(super) fn settle(&mut self, tag: u64, multiple: bool) -> Settlement {
+    pub(super) fn settle(&mut self, tag: u64, multiple: bool) -> SettlementTarget {
         if multiple && tag == 0 {
             return self.settle_all();
         }
         if (1..=self.stale_through).contains(&tag) {
             let later = self.stale_through - tag;
             self.set_stale_unsettled(unsettled_after(self.stale_unsettled, later, multiple));
-            return Settlement::Stale;
+            return SettlementTarget::Stale;
         }
         if multiple {
             // A cumulative settlement of a current tag also covers all stale tags, which are lower.
-            self.forget_stale();
+            self.clear_stale();
         }
         let remaining =
             unsettled_after(self.unsettled, self.last_tag.saturating_sub(tag), multiple);
         let settled = self.unsettled - remaining;
         self.unsettled = remaining;
-        Settlement::Current(settled)
+        SettlementTarget::Current(settled)
     }
 
     /// Handles tag 0 with `multiple`, which settles everything that the client has received. The
     /// client may not have seen the deliveries that followed a crash. For each crash, one such
     /// frame is therefore taken to settle only stale deliveries.
-    fn settle_all(&mut self) -> Settlement {
+    fn settle_all(&mut self) -> SettlementTarget {
         if self.stale_batches > 0 {
             self.stale_batches -= 1;
             if self.stale_batches == 0 {
                 self.stale_unsettled = 0;
             }
-            Settlement::Ambiguous
+            SettlementTarget::Ambiguous
         } else if self.stale_through > 0 && self.unsettled == 0 {
-            Settlement::Ambiguous
+            SettlementTarget::Ambiguous
         } else {
-            Settlement::Current(std::mem::take(&mut self.unsettled))
+            SettlementTarget::Current(std::mem::take(&mut self.unsettled))
         }
     }
 
@@ -95,7 +95,7 @@ impl Deliveries {
         self.stale_batches > 0
     }
 
-    pub(super) fn forget_stale(&mut self) {
+    pub(super) fn clear_stale(&mut self) {
         self.set_stale_unsettled(0);
     }
 
@@ -105,7 +105,7 @@ impl Deliveries {
     }
 
     /// Marks all deliveries so far as stale, after the leader's crash.
-    pub(super) fn make_stale(&mut self) {
+    pub(super) fn mark_all_stale(&mut self) {
         self.stale_through = self.last_tag;
         if self.unsettled > 0 {
             self.stale_batches += 1;

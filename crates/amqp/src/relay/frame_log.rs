@@ -36,7 +36,7 @@ impl<T> FrameLog<T> {
 
     /// Completes the incomplete message.
     #[inline]
-    pub(super) fn complete(&mut self, item: T) {
+    pub(super) fn finish_message(&mut self, item: T) {
         let length = std::mem::take(&mut self.incomplete_bytes);
         self.items.push_back((length, item));
     }
@@ -45,7 +45,7 @@ impl<T> FrameLog<T> {
     /// length. `next` returns the length and the `T` of the first message in its argument, or
     /// `None` to stop. The log must not end with an incomplete message.
     #[inline]
-    pub(super) fn append_run(
+    pub(super) fn append_messages(
         &mut self,
         bytes: &[u8],
         mut next: impl FnMut(&[u8]) -> Option<(usize, T)>,
@@ -88,7 +88,7 @@ impl<T> FrameLog<T> {
         self.items.iter_mut().map(|(_, item)| item)
     }
 
-    pub(super) fn incomplete(&self) -> &[u8] {
+    pub(super) fn incomplete_frames(&self) -> &[u8] {
         let start = self.bytes.len() - self.incomplete_bytes;
         self.bytes.get(start..).unwrap_or_default()
     }

@@ -10,8 +10,8 @@
 use menzil_core::resume::RelayOutput;
 
 use super::AmqpRelay;
-use super::channel::{Channel, Closer};
-use super::content::{PUBLISH, channel_of, method_of};
+use super::channel::{Channel, CloseInitiator};
+use super::content::{PUBLISH_PREFIX, channel_if_method, decode_method};
 use super::requests::INVALID_INPUT;
 use crate::frame::{self, Frame, HEARTBEAT, METHOD, Split};
 use crate::handshake::{Capabilities, PROTOCOL_HEADER};
@@ -45,7 +45,7 @@ impl InputBuffer {
     }
 
     /// Records that the next leader has received none of the incomplete frame.
-    pub(super) fn forget_leader(&mut self) {
+    pub(super) fn reset_for_new_leader(&mut self) {
         self.passed = 0;
     }
 
@@ -77,7 +77,7 @@ impl InputBuffer {
 impl AmqpRelay {
     /// Tracks the frames in the client's bytes, forwards them, and buffers an incomplete last
     /// frame.
-    pub(super) fn follow_input(&mut self, bytes: &[u8], out: &mut RelayOutput) {
+    pub(super) fn forward_input(&mut self, bytes: &[u8], out: &mut RelayOutput) {
         if !self.is_open {
             out.to_leader.extend_from_slice(bytes);
         }
@@ -175,7 +175,7 @@ impl AmqpRelay {
     /// length in bytes.
     #[inline]
     fn follow_publishes(&mut self, bytes: &[u8]) -> usize {
-        let Some(number) = channel_of(bytes, PUBLISH) else {
+        let Some(number) = channel_if_method(bytes, PUBLISH_PREFIX) else {
             return 0;
         };
         if self.has_client_closed {
@@ -208,7 +208,8 @@ impl AmqpRelay {
             (number, kind, _) => {
                 // Only a publish has frames other than methods.
                 self.has_published |= kind != METHOD;
-                let is_full = self.channels.usage().incomplete > self.incomplete_bytes_max;
+                let is_full =
+                    self.channels.memory_usage().incomplete_bytes > self.incomplete_bytes_max;
                 let follow = |channel: &mut Channel| {
                     if is_full {
                         channel.publishes.discard_incomplete();
@@ -227,11 +228,11 @@ impl AmqpRelay {
     fn open_channel(&mut self, number: u16) {
         let can_reopen = self.channels.update_newest(number, |earlier| {
             // A client whose own close crossed with the relay's may not send a close-ok.
-            if earlier.closed_by == Some(Closer::Relay) {
+            if earlier.closed_by == Some(CloseInitiator::Relay) {
                 earlier.awaits_close_ok = false;
             }
             !earlier.awaits_close_ok
-                && (earlier.closed_by.is_some() || earlier.close_order.is_some())
+                && (earlier.closed_by.is_some() || earlier.close_position.is_some())
         });
         if can_reopen == Some(false) {
             return self.disable_resumption(INVALID_INPUT);
@@ -244,10 +245,10 @@ impl AmqpRelay {
     }
 
     fn on_connection_frame(&mut self, frame: Frame<'_>, bytes: &[u8]) {
-        match method_of(frame) {
+        match decode_method(frame) {
             None if frame.kind == HEARTBEAT => {}
             Some(Method::ConnectionStartOk(start)) if !self.is_open => {
-                let capabilities = Capabilities::of(start.client_properties);
+                let capabilities = Capabilities::from_client_properties(start.client_properties);
                 self.notices.blocked_notify = capabilities.blocked_notify;
             }
             Some(Method::ConnectionTuneOk(tune)) if !self.is_open => {

@@ -8,7 +8,7 @@ use crate::methods::{ConnectionBlocked, ConnectionUnblocked, Method};
 /// `connection.blocked` while the leader or the relay blocks it, and no notice repeats the one
 /// before.
 #[derive(Debug)]
-pub(super) struct Notices {
+pub(super) struct ClientNotifier {
     pub(super) heartbeat_ms: u64,
     pub(super) last_sent_ms: u64,
     /// Whether the client supports `connection.blocked`.
@@ -17,7 +17,7 @@ pub(super) struct Notices {
     is_relay_blocking: bool,
 }
 
-impl Notices {
+impl ClientNotifier {
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
             heartbeat_ms: 0,
@@ -36,14 +36,14 @@ impl Notices {
         (self.heartbeat_ms > 0).then_some(self.last_sent_ms + self.heartbeat_ms / 4 * quarters)
     }
 
-    pub(super) fn heartbeat(&mut self, now_ms: u64, out: &mut Vec<u8>) {
+    pub(super) fn write_heartbeat(&mut self, now_ms: u64, out: &mut Vec<u8>) {
         out.extend_from_slice(&HEARTBEAT_FRAME);
         self.last_sent_ms = now_ms;
     }
 
     /// Records that the leader blocks or unblocks the client. Returns whether to forward its
     /// notice.
-    pub(super) fn on_leader(&mut self, is_blocking: bool) -> bool {
+    pub(super) fn set_leader_blocking(&mut self, is_blocking: bool) -> bool {
         let was_blocked = self.is_blocked();
         self.is_leader_blocking = is_blocking;
         self.is_blocked() != was_blocked
@@ -75,7 +75,7 @@ impl Notices {
     }
 
     /// Unblocks the client after a crash, because the next leader assumes that it is not blocked.
-    pub(super) fn forget_leader(&mut self, out: &mut Vec<u8>) {
+    pub(super) fn reset_for_new_leader(&mut self, out: &mut Vec<u8>) {
         if self.is_leader_blocking {
             // Take over the leader's block, so that `unblock` sends the notice.
             self.is_leader_blocking = false;

@@ -7,7 +7,9 @@
 //! in the middle of one. To *follow* a message is to update the relay's state from it.
 
 use super::AmqpRelay;
-use super::content::{DELIVER, Expected, channel_of, first_method, simple_message_length};
+use super::content::{
+    DELIVER_PREFIX, ExpectedFrame, channel_if_method, decode_first_method, simple_message_length,
+};
 use crate::frame::{self, FRAME_HEADER_BYTES, Split};
 use crate::methods::Method;
 
@@ -17,7 +19,7 @@ pub(super) struct OutputBuffer {
     bytes: Vec<u8>,
     scanner: Scanner,
     /// Whether the output was malformed. It is then passed on as it comes.
-    pub(super) is_broken: bool,
+    pub(super) is_malformed: bool,
 }
 
 /// The position in a message.
@@ -25,7 +27,7 @@ pub(super) struct OutputBuffer {
 struct Scanner {
     /// The length of the complete frames that have been scanned.
     length: usize,
-    expected: Expected,
+    expected: ExpectedFrame,
 }
 
 enum Scanned {
@@ -47,12 +49,12 @@ impl Scanner {
                 Split::Incomplete(needed) => return Scanned::Incomplete(self.length + needed),
                 Split::TooLarge { .. } | Split::BadEnd(..) => return Scanned::Malformed,
             };
-            let Some(expected) = self.expected.after(frame) else {
+            let Some(expected) = self.expected.next_after(frame) else {
                 return Scanned::Malformed;
             };
             self.length += length;
             self.expected = expected;
-            if expected == Expected::Method {
+            if expected == ExpectedFrame::Method {
                 return Scanned::Whole(std::mem::take(&mut self.length));
             }
         }
@@ -81,16 +83,16 @@ impl OutputBuffer {
 
 impl AmqpRelay {
     /// Tracks and forwards the complete messages in the leader's bytes, and buffers the rest.
-    pub(super) fn follow_output(&mut self, mut rest: &[u8], out: &mut Vec<u8>) {
+    pub(super) fn forward_output(&mut self, mut rest: &[u8], out: &mut Vec<u8>) {
         let mut buffer = std::mem::take(&mut self.output);
         if !buffer.bytes.is_empty() {
             rest = self.complete_message(&mut buffer, rest, out);
         }
-        if buffer.bytes.is_empty() && !buffer.is_broken {
+        if buffer.bytes.is_empty() && !buffer.is_malformed {
             rest = self.follow_whole_messages(&mut buffer, rest, out);
         }
         buffer.bytes.extend_from_slice(rest);
-        if buffer.is_broken {
+        if buffer.is_malformed {
             self.disable_resumption("the leader sent an invalid frame");
             self.is_closed = true;
             buffer.move_to(out);
@@ -122,7 +124,7 @@ impl AmqpRelay {
                     continue;
                 }
                 Scanned::Incomplete(_) => {}
-                Scanned::Malformed => buffer.is_broken = true,
+                Scanned::Malformed => buffer.is_malformed = true,
             }
             return rest;
         }
@@ -153,7 +155,7 @@ impl AmqpRelay {
                     continue;
                 }
                 Scanned::Incomplete(_) => {}
-                Scanned::Malformed => buffer.is_broken = true,
+                Scanned::Malformed => buffer.is_malformed = true,
             }
             forward(start, end);
             return rest;
@@ -164,14 +166,15 @@ impl AmqpRelay {
     /// length in bytes.
     #[inline]
     fn follow_deliveries(&mut self, bytes: &[u8]) -> usize {
-        let Some(number) = channel_of(bytes, DELIVER) else {
+        let Some(number) = channel_if_method(bytes, DELIVER_PREFIX) else {
             return 0;
         };
         let mut end = 0;
         let mut count = 0;
         let mut last = None;
         while let Some(rest) = bytes.get(end..)
-            && let Some(length) = simple_message_length(rest, number, DELIVER, self.frame_bytes_max)
+            && let Some(length) =
+                simple_message_length(rest, number, DELIVER_PREFIX, self.frame_bytes_max)
             && let Some((consumer, tag)) = delivery_tags(rest)
             && last.is_none_or(|(earlier, _)| earlier == consumer)
         {
@@ -192,15 +195,19 @@ impl AmqpRelay {
     /// Follows the whole message at the start of `bytes`. Returns whether the client gets it.
     #[inline]
     fn on_message(&mut self, bytes: &[u8]) -> bool {
-        match first_method(bytes) {
+        match decode_first_method(bytes) {
             Some((0, Method::ConnectionOpenOk(_), _)) => self.is_open = true,
             Some((0, Method::ConnectionClose(_) | Method::ConnectionCloseOk(_), _)) => {
                 self.is_closed = true;
                 self.disable_resumption("the connection is closed");
             }
             // A notice is forwarded only if it changes whether the client is blocked.
-            Some((0, Method::ConnectionBlocked(_), _)) => return self.notices.on_leader(true),
-            Some((0, Method::ConnectionUnblocked(_), _)) => return self.notices.on_leader(false),
+            Some((0, Method::ConnectionBlocked(_), _)) => {
+                return self.notices.set_leader_blocking(true);
+            }
+            Some((0, Method::ConnectionUnblocked(_), _)) => {
+                return self.notices.set_leader_blocking(false);
+            }
             Some((0, Method::ConnectionUpdateSecretOk(_), _)) => {
                 let answered = self.secrets.pop_front();
                 self.secret_bytes -= answered.map_or(0, |(_, frame)| frame.as_bytes().len());
@@ -219,7 +226,7 @@ impl AmqpRelay {
 #[inline]
 fn delivery_tags(bytes: &[u8]) -> Option<(&[u8], u64)> {
     let (length, rest) = bytes
-        .get(FRAME_HEADER_BYTES + DELIVER.len()..)?
+        .get(FRAME_HEADER_BYTES + DELIVER_PREFIX.len()..)?
         .split_first()?;
     let (consumer, rest) = rest.split_at_checked(usize::from(*length))?;
     Some((consumer, u64::from_be_bytes(*rest.first_chunk()?)))

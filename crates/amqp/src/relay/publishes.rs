@@ -1,7 +1,7 @@
 //! The publishes of one channel that the relay keeps, in order to send them to the next leader
 //! after a crash. Publishes are numbered from 1 in the order of their arrival.
 
-use super::content::Expected;
+use super::content::ExpectedFrame;
 use super::frame_log::FrameLog;
 use crate::frame::Frame;
 
@@ -11,7 +11,7 @@ pub(super) struct Publishes {
     /// large to keep has no bytes.
     pub(super) log: FrameLog<u64>,
     /// The type of frame that must come next on the channel.
-    pub(super) expected: Expected,
+    pub(super) expected_frame: ExpectedFrame,
     /// Whether the incomplete message is too large to keep.
     is_discarding: bool,
     /// The number of the last complete publish.
@@ -22,7 +22,7 @@ pub(super) struct Publishes {
 
 impl Publishes {
     /// Continues after `count` publishes, which were all executed.
-    pub(super) fn after(count: u64) -> Self {
+    pub(super) fn resume_after(count: u64) -> Self {
         Self {
             received: count,
             executed: count,
@@ -33,15 +33,15 @@ impl Publishes {
     /// Keeps a frame of a publish. Returns false if the frame is out of place.
     #[inline]
     pub(super) fn add_frame(&mut self, frame: Frame<'_>, bytes: &[u8], order: u64) -> bool {
-        let Some(expected) = self.expected.after(frame) else {
+        let Some(expected) = self.expected_frame.next_after(frame) else {
             return false;
         };
-        self.expected = expected;
+        self.expected_frame = expected;
         if !self.is_discarding {
             self.log.append(bytes);
         }
-        if expected == Expected::Method {
-            self.log.complete(order);
+        if expected == ExpectedFrame::Method {
+            self.log.finish_message(order);
             self.received += 1;
             self.is_discarding = false;
         }
@@ -57,23 +57,24 @@ impl Publishes {
     }
 
     /// The number of the last publish that is no longer kept.
-    pub(super) fn dropped(&self) -> u64 {
+    pub(super) fn last_dropped(&self) -> u64 {
         self.received - self.log.count()
     }
 
     pub(super) fn drop_through(&mut self, number: u64) {
-        self.log.remove_first(number.saturating_sub(self.dropped()));
+        self.log
+            .remove_first(number.saturating_sub(self.last_dropped()));
     }
 
     /// Drops the publishes before `number`, and returns the frames of that one if they are kept.
     pub(super) fn skip_to(&mut self, number: u64) -> Option<&[u8]> {
         self.drop_through(number.saturating_sub(1));
         let (_, frames) = self.log.iter().next()?;
-        (self.dropped() + 1 == number && !frames.is_empty()).then_some(frames)
+        (self.last_dropped() + 1 == number && !frames.is_empty()).then_some(frames)
     }
 
     /// Whether a message that may have to be sent again was too large to keep.
-    pub(super) fn lacks_a_message(&self) -> bool {
+    pub(super) fn has_unbuffered_message(&self) -> bool {
         self.is_discarding || self.log.iter().any(|(_, frames)| frames.is_empty())
     }
 }

@@ -11,7 +11,7 @@
 use menzil_core::forwarding;
 use menzil_model::table::Fields;
 
-use super::content::first_method;
+use super::content::decode_first_method;
 use super::frame_log::FrameLog;
 use crate::inbound::request::strip_line_breaks;
 use crate::methods::{
@@ -22,7 +22,7 @@ use crate::methods::{
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    pub(super) log: FrameLog<Pending>,
+    pub(super) log: FrameLog<PendingRequest>,
     /// The number of the last complete request.
     pub(super) completed: u64,
     /// The number of the last request that is known to be executed.
@@ -30,18 +30,18 @@ pub(super) struct Requests {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingRequest {
     /// The position of the request in the client's input.
-    pub(super) order: u64,
+    pub(super) input_position: u64,
     /// The number of the last publish before the request.
-    pub(super) publishes: u64,
+    pub(super) preceding_publishes: u64,
     pub(super) has_reply: bool,
 }
 
 impl Requests {
-    pub(super) fn iter(&self) -> impl Iterator<Item = (Pending, Method<'_>)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (PendingRequest, Method<'_>)> {
         self.log.iter().map_while(|(pending, frame)| {
-            let (_, method, _) = first_method(frame)?;
+            let (_, method, _) = decode_first_method(frame)?;
             Some((*pending, method))
         })
     }
@@ -133,7 +133,7 @@ pub(super) fn is_reply_to(request: &Method<'_>, reply: &Method<'_>) -> bool {
 
 /// Builds the reply to a request that has succeeded. Returns `None` if the reply has content that
 /// only the shard knew.
-pub(super) fn known_reply<'a>(request: &Method<'a>) -> Option<Method<'a>> {
+pub(super) fn success_reply<'a>(request: &Method<'a>) -> Option<Method<'a>> {
     Some(match request {
         Method::ExchangeDeclare(_) => Method::ExchangeDeclareOk(ExchangeDeclareOk {}),
         Method::ExchangeDelete(_) => Method::ExchangeDeleteOk(ExchangeDeleteOk {}),
@@ -162,7 +162,7 @@ pub(super) fn known_reply<'a>(request: &Method<'a>) -> Option<Method<'a>> {
 /// Whether it is safe to execute a request a second time. `is_last` says that no later request was
 /// executed. Declaring a server-named queue again generates another name, which is safe only if no
 /// later request can have used the first name.
-pub(super) fn is_repeatable(request: &Method<'_>, is_last: bool) -> bool {
+pub(super) fn is_idempotent(request: &Method<'_>, is_last: bool) -> bool {
     match request {
         Method::QueueDeclare(m) => is_last || !is_server_named(m.queue),
         Method::BasicGet(m) => !m.no_ack,

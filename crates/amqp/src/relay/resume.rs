@@ -13,10 +13,10 @@ use menzil_core::DIRECT_REPLY_TO;
 use menzil_core::resume::{ChannelProgress, ChannelState, ClientState, ConsumerState, RelayOutput};
 
 use super::AmqpRelay;
-use super::channel::{Channel, Closer};
+use super::channel::{Channel, CloseInitiator};
 use super::content::write_method;
 use super::output::OutputBuffer;
-use super::requests::{is_repeatable, known_reply};
+use super::requests::{is_idempotent, success_reply};
 use crate::methods::{
     AccessRequestOk, ChannelClose, ChannelFlowOk, ChannelOpen, ChannelOpenOk, ConnectionClose,
     Method,
@@ -48,9 +48,9 @@ impl AmqpRelay {
 
         // The old leader's incomplete message never reached the client, and is dropped.
         self.output = OutputBuffer::default();
-        self.input.forget_leader();
+        self.input.reset_for_new_leader();
         let mut state = ClientState {
-            openings: self.openings,
+            channels_opened: self.openings,
             channels: Vec::new(),
         };
         let mut remaining = Vec::new();
@@ -81,12 +81,12 @@ impl AmqpRelay {
     fn assign_new_openings(&mut self, channels: &mut [Channel]) {
         let mut unopened: Vec<_> = channels
             .iter_mut()
-            .filter(|channel| channel.open_order.is_some())
+            .filter(|channel| channel.open_position.is_some())
             .collect();
-        unopened.sort_unstable_by_key(|channel| channel.open_order);
+        unopened.sort_unstable_by_key(|channel| channel.open_position);
         for channel in unopened {
             self.openings += 1;
-            channel.opening = self.openings;
+            channel.generation = self.openings;
         }
     }
 
@@ -133,13 +133,13 @@ fn resume_openings(
     while let Some(mut channel) = openings.pop_front() {
         if channel.closed_by.is_some() {
             channel.take_over_close(out);
-        } else if openings.iter().any(|later| later.is_recorded) {
+        } else if openings.iter().any(|later| later.is_open_recorded) {
             channel.finish_executed_close(out)?;
             continue;
         } else if let Err(reason) = channel.resume(out) {
             let text = format!("the leader of the virtual host changed, and {reason}");
             Violation::new(Code::PreconditionFailed, text).write_channel_close(channel.number, out);
-            channel.close(Closer::Relay);
+            channel.close(CloseInitiator::Relay);
             channel.take_over_close(out);
         }
         if channel.has_ended() {
@@ -147,7 +147,8 @@ fn resume_openings(
         }
         // The relay answers `channel.flow` and `access.request` only for the resumed opening, and
         // keeps no copy of them, so a later opening would never get those replies.
-        let has_own_replies = |later: &Channel| later.flows + later.access_requests > 0;
+        let has_own_replies =
+            |later: &Channel| later.pending_flows + later.pending_access_requests > 0;
         let is_open = channel.closed_by.is_none();
         if (!is_open && !openings.is_empty()) || openings.iter().any(has_own_replies) {
             return Err(REOPENED);
@@ -162,8 +163,8 @@ fn resume_openings(
 impl Channel {
     /// Completes a closing handshake that the next leader knows nothing of.
     fn take_over_close(&mut self, out: &mut Vec<u8>) {
-        self.closed_by = Some(Closer::Relay);
-        if self.close_order.take().is_some() {
+        self.closed_by = Some(CloseInitiator::Relay);
+        if self.close_position.take().is_some() {
             self.write_close_ok(out);
         }
     }
@@ -173,7 +174,7 @@ impl Channel {
     /// opening's progress.
     fn finish_executed_close(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
         self.answer_executed(out).map_err(|_| REOPENED)?;
-        let lacks_confirms = self.answers.confirm_offset.is_some()
+        let lacks_confirms = self.outcomes.confirm_offset.is_some()
             && self.publishes.executed < self.publishes.received;
         if lacks_confirms || self.requests.iter().any(|(pending, _)| pending.has_reply) {
             return Err(REOPENED);
@@ -187,13 +188,13 @@ impl Channel {
         self.answer_executed(out)?;
         if let Err(reason) = self.check_kept_input() {
             if self.settings.is_confirming {
-                self.answers
+                self.outcomes
                     .write_nacks(self.number, self.publishes.received, out);
             }
             return Err(reason);
         }
 
-        self.deliveries.make_stale();
+        self.deliveries.mark_all_stale();
         self.requests.completed = self.requests.executed;
         if let Some(open) = &mut self.transaction {
             // The executed publishes of the open transaction are sent again under new numbers.
@@ -201,7 +202,7 @@ impl Channel {
             open.start += repeated;
             self.publishes.received += repeated;
             for pending in self.requests.log.items_mut() {
-                pending.publishes += repeated;
+                pending.preceding_publishes += repeated;
             }
         }
         Ok(())
@@ -211,27 +212,27 @@ impl Channel {
     /// reply is unknown.
     fn answer_executed(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
         let number = self.number;
-        if self.open_order.take().is_some() {
+        if self.open_position.take().is_some() {
             let open_ok = ChannelOpenOk { channel_id: b"" };
             write_method(number, &Method::ChannelOpenOk(open_ok), out);
         }
 
         // The client's confirms and replies prove that the earlier publishes were executed.
         let proven = self
-            .answers
+            .outcomes
             .last_confirmed()
             .max(self.publishes_before_reply);
         if proven > self.publishes.executed {
             self.publishes.executed = proven.min(self.publishes.received);
-            self.answers.forget_through(proven);
+            self.outcomes.mark_unknown_through(proven);
         }
 
         // The returns of a transaction precede its commit-ok.
-        self.answers.write_returns(out)?;
+        self.outcomes.write_returns(out)?;
         self.complete_executed_requests();
         while self.requests.executed_count() > 0 {
             let first = self.requests.iter().next();
-            let Some(reply) = first.and_then(|(_, request)| known_reply(&request)) else {
+            let Some(reply) = first.and_then(|(_, request)| success_reply(&request)) else {
                 break;
             };
             write_method(number, &reply, out);
@@ -239,16 +240,16 @@ impl Channel {
             self.complete_executed_requests();
         }
 
-        for _ in 0..std::mem::take(&mut self.flows) {
+        for _ in 0..std::mem::take(&mut self.pending_flows) {
             let flow_ok = ChannelFlowOk { active: true };
             write_method(number, &Method::ChannelFlowOk(flow_ok), out);
         }
-        for _ in 0..std::mem::take(&mut self.access_requests) {
+        for _ in 0..std::mem::take(&mut self.pending_access_requests) {
             let request_ok = AccessRequestOk { ticket: 1 };
             write_method(number, &Method::AccessRequestOk(request_ok), out);
         }
         if self.settings.is_confirming {
-            self.answers
+            self.outcomes
                 .write_confirms(number, self.publishes.executed, out)?;
         }
         Ok(())
@@ -262,19 +263,20 @@ impl Channel {
             .iter()
             .take(count)
             .enumerate()
-            .all(|(index, (_, request))| is_repeatable(&request, index + 1 == count));
-        if !can_repeat || (self.close_order.is_some() && self.requests.may_have_skipped_a_get()) {
+            .all(|(index, (_, request))| is_idempotent(&request, index + 1 == count));
+        if !can_repeat || (self.close_position.is_some() && self.requests.may_have_skipped_a_get())
+        {
             return Err("the reply to an executed request was lost");
         }
         if let Some(open) = &self.transaction {
             if open.last_settlement.is_some() || self.deliveries.unsettled > 0 {
                 return Err("the deliveries of this transactional channel were requeued");
             }
-            if self.publishes.dropped() > open.start {
+            if self.publishes.last_dropped() > open.start {
                 return Err("the open transaction was rolled back");
             }
         }
-        if self.publishes.lacks_a_message() {
+        if self.publishes.has_unbuffered_message() {
             return Err("a message was too large to be sent again");
         }
         Ok(())
@@ -285,32 +287,32 @@ impl Channel {
         let settings = &self.settings;
         let publishes = self.publishes.executed;
         let offset = if settings.is_confirming {
-            self.answers.confirm_offset
+            self.outcomes.confirm_offset
         } else {
             None
         };
         let mut consumers = settings.consumers();
-        if self.close_order.is_some() {
+        if self.close_position.is_some() {
             consumers.retain(is_safe_without_client);
         }
 
         ChannelState {
             progress: ChannelProgress {
                 channel: self.number,
-                opening: self.opening,
+                open_ordinal: self.generation,
                 publishes,
                 requests: self.requests.executed,
-                returned: self.answers.returned,
+                returned: self.outcomes.return_count,
                 outcomes: Vec::new(),
-                forgotten: 0,
+                outcomes_dropped_through: 0,
             },
             last_tag: self.deliveries.last_tag,
             last_confirm: offset.map(|offset| publishes.saturating_sub(offset)),
             is_transactional: settings.is_transactional,
-            has_open_work: false,
-            resent: self.publishes.log.count(),
-            prefetch_next: settings.prefetch_next,
-            prefetch_channel: settings.prefetch_channel,
+            has_pending_work: false,
+            resent_publishes: self.publishes.log.count(),
+            prefetch_next: settings.consumer_prefetch,
+            prefetch_channel: settings.channel_prefetch,
             last_queue: settings.last_queue.clone(),
             consumers,
         }
@@ -328,19 +330,19 @@ impl Channel {
             .requests
             .log
             .iter()
-            .map(|(pending, frame)| (pending.order, frame));
+            .map(|(pending, frame)| (pending.input_position, frame));
         // An incomplete message is sorted last, because the client's next input continues it.
-        let incomplete = (u64::MAX, self.publishes.log.incomplete());
+        let incomplete = (u64::MAX, self.publishes.log.incomplete_frames());
         publishes
             .chain(requests)
             .chain([incomplete])
             .map(|(order, frames)| (order, Input::Frames(frames)))
             .chain(
-                self.open_order
+                self.open_position
                     .map(|order| (order, Input::Open(self.number))),
             )
             .chain(
-                self.close_order
+                self.close_position
                     .map(|order| (order, Input::Close(self.number))),
             )
     }

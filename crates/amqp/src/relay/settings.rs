@@ -11,13 +11,13 @@ use crate::inbound::request::strip_line_breaks;
 use crate::methods::{BasicConsume, BasicQos, Method};
 
 #[derive(Debug, Default)]
-pub(super) struct Settings {
+pub(super) struct ChannelSettings {
     pub(super) is_confirming: bool,
     pub(super) is_transactional: bool,
     /// The prefetch count for consumers that are created from now on; 0 means no limit.
-    pub(super) prefetch_next: u64,
+    pub(super) consumer_prefetch: u64,
     /// The prefetch count that all consumers of the channel share; 0 means no limit.
-    pub(super) prefetch_channel: u64,
+    pub(super) channel_prefetch: u64,
     /// The most recently declared queue, to which an empty queue name refers.
     pub(super) last_queue: Option<Name>,
     /// The consumers by tag, each with a serial number that gives the order of their creation.
@@ -25,14 +25,14 @@ pub(super) struct Settings {
     consumers_added: u64,
 }
 
-impl Settings {
+impl ChannelSettings {
     /// Restores the settings that were handed over in a planned change of leader.
     pub(super) fn after_move(state: &ChannelState) -> Self {
         let mut settings = Self {
             is_confirming: state.last_confirm.is_some(),
             is_transactional: state.is_transactional,
-            prefetch_next: state.prefetch_next,
-            prefetch_channel: state.prefetch_channel,
+            consumer_prefetch: state.prefetch_next,
+            channel_prefetch: state.prefetch_channel,
             last_queue: state.last_queue.clone(),
             ..Self::default()
         };
@@ -70,12 +70,12 @@ impl Settings {
         let prefetch = u64::from(qos.prefetch_count);
         let is_above = |other: u64| other != 0 && (prefetch == 0 || prefetch > other);
         if qos.global {
-            self.prefetch_channel = prefetch;
+            self.channel_prefetch = prefetch;
             return;
         }
 
-        let is_raised = is_above(self.prefetch_next);
-        self.prefetch_next = prefetch;
+        let is_raised = is_above(self.consumer_prefetch);
+        self.consumer_prefetch = prefetch;
         if is_raised {
             for (_, consumer) in self.consumers.values_mut() {
                 if is_above(consumer.prefetch) {
@@ -88,14 +88,14 @@ impl Settings {
     fn consume(&mut self, consume: &BasicConsume<'_>, tag: &[u8]) {
         let queue = match consume.queue {
             [] => self.last_queue.clone().unwrap_or_else(Name::empty),
-            name => Name::cut(name),
+            name => Name::truncated_from(name),
         };
         self.add(ConsumerState {
-            tag: Name::cut(tag),
+            tag: Name::truncated_from(tag),
             queue,
             no_ack: consume.no_ack,
             exclusive: consume.exclusive,
-            prefetch: self.prefetch_next,
+            prefetch: self.consumer_prefetch,
             arguments: Table::copy_from(consume.arguments).unwrap_or_default(),
         });
     }

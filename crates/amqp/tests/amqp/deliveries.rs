@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use menzil_amqp::{Outbound, Outgoing};
 use menzil_core::{
-    Body, ChannelKey, Delivering, DeliveryContent, DeliveryRun, Effect, Output, PublishRef, Reply,
+    Body, ChannelKey, DeliveryContent, DeliveryRef, DeliveryRun, Effect, Output, PublishRef, Reply,
 };
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name};
 use proptest::prelude::*;
@@ -119,7 +119,7 @@ proptest! {
                 body: Body::Whole(&body),
             };
             let message: Arc<Message> = Arc::new(publish.message(usize::MAX));
-            let delivery = Delivering {
+            let delivery = DeliveryRef {
                 to,
                 after: step.after,
                 consumer_tag: &consumers[step.consumer],
@@ -167,7 +167,7 @@ fn a_repeated_envelope_is_encoded_like_a_buffered_delivery() {
             properties: [&b"\0\0"[..], b"\x10\0\x01", b"\x10\0\x02"][envelope],
             body: Body::Whole(&body),
         };
-        let delivery = Delivering {
+        let delivery = DeliveryRef {
             to,
             after: 0,
             consumer_tag: &consumers[number / 23 % 2],

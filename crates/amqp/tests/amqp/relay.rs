@@ -31,7 +31,7 @@ proptest! {
         let mut entry = Entry::open();
         let reads = input.chunks(read_bytes);
         let mut passed: Vec<u8> = reads.flat_map(|read| entry.client(read).to_leader).collect();
-        entry.relay.stop_keeping();
+        entry.relay.switch_to_passthrough();
         passed.extend(entry.client(&[]).to_leader);
         prop_assert_eq!(passed, input);
     }
@@ -121,7 +121,7 @@ fn a_forgotten_outcome_closes_the_channel_and_the_relay_completes_the_handshake(
     entry.client(&messages(1..=3));
     let forgotten = 1;
     let resumed = entry.crash(ChannelProgress {
-        forgotten,
+        outcomes_dropped_through: forgotten,
         ..counts(2, 1)
     });
     assert_closed(&resumed, "outcome of a publish is unknown");
@@ -200,7 +200,7 @@ fn a_consumer_without_acknowledgements_is_not_resumed_for_a_client_that_is_leavi
     let ways: [fn(&mut Entry); 3] = [
         |entry| drop(entry.client(&channel_close(1))),
         |entry| drop(entry.client(&connection_close())),
-        |entry| entry.relay.on_client_gone(),
+        |entry| entry.relay.on_client_disconnected(),
     ];
     for leave in ways {
         assert_eq!(tags_after(leave), ["manual"]);
@@ -221,7 +221,7 @@ fn progress_belongs_to_one_opening() {
 
     let opening = 2;
     let resumed = pipeline().crash(ChannelProgress {
-        opening,
+        open_ordinal: opening,
         ..counts(0, 0)
     });
     assert_eq!(resumed.answers, ["channel.close-ok", "channel.open-ok"]);

@@ -13,8 +13,8 @@ use crate::peer::*;
 fn restore(broker: &mut Broker, session: &SuspendedSession) {
     let session = SuspendedSession::decode(&session.encode()).unwrap();
     broker.session = AmqpSession {
-        inbound: session.inbound(Arc::new(SessionConfig::default()), CONNECTION, 0),
-        outbound: session.outbound(0),
+        inbound: session.restore_inbound(Arc::new(SessionConfig::default()), CONNECTION, 0),
+        outbound: session.restore_outbound(0),
     };
 }
 
@@ -70,7 +70,7 @@ fn confirms_continue_after_a_move_and_after_a_crash() {
         ..ChannelState::default()
     };
     ticket.add_channels(&ClientState {
-        openings: 1,
+        channels_opened: 1,
         channels: vec![channel],
     });
     restore(&mut broker, &ticket);

@@ -44,16 +44,16 @@ pub(super) enum Expression {
     /// A field of the properties section, by its position in [`PROPERTY_NAMES`].
     Property(usize),
     /// The application property with this name.
-    Application(Box<[u8]>),
+    ApplicationProperty(Box<[u8]>),
     /// Whether there is such an application property, even if it is null.
-    Has(Box<[u8]>),
+    HasApplicationProperty(Box<[u8]>),
     Priority,
     Now,
     Not(Box<Self>),
     IsNull(Box<Self>),
     Binary(Operator, Box<Self>, Box<Self>),
     In(Box<Self>, Vec<Self>),
-    Like(Box<Self>, Vec<Wildcard>),
+    Like(Box<Self>, Vec<PatternElement>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub(super) enum Operator {
 
 /// An element of a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wildcard {
+pub(super) enum PatternElement {
     Byte(u8),
     /// One character.
     One,
@@ -91,7 +91,7 @@ pub(super) enum Literal {
 
 impl Literal {
     /// Converts a value. Returns `None` unless the value is of a simple type.
-    pub(super) fn of(value: Value<'_>) -> Option<Self> {
+    pub(super) fn from_value(value: Value<'_>) -> Option<Self> {
         // The variants are rebuilt because a literal must not borrow from `value`.
         Some(Self::Scalar(match Scalar::from(value) {
             Scalar::Unknown => return None,
@@ -157,28 +157,28 @@ impl Scalar<'_> {
 }
 
 /// The message that an expression is evaluated for.
-pub(super) struct Subject<'a> {
+pub(super) struct EvaluationContext<'a> {
     pub(super) sections: Sections<'a>,
     pub(super) priority: Option<u8>,
     pub(super) now_ms: u64,
     /// The number of steps taken so far.
-    pub(super) work: u64,
+    pub(super) steps: u64,
     /// The application properties, sorted by name.
-    pub(super) index: Option<Vec<(&'a [u8], Value<'a>)>>,
+    pub(super) sorted_properties: Option<Vec<(&'a [u8], Value<'a>)>>,
 }
 
-impl<'a> Subject<'a> {
+impl<'a> EvaluationContext<'a> {
     /// Looks up an application property. The search is linear until enough work has been spent to
     /// justify building a sorted index.
     fn application_property(&mut self, name: &[u8]) -> Option<Value<'a>> {
         let pairs = self.sections.application_properties.pairs();
-        if self.work > UNINDEXED_WORK_MAX {
-            let index = self.index.get_or_insert_with(|| {
+        if self.steps > UNINDEXED_WORK_MAX {
+            let index = self.sorted_properties.get_or_insert_with(|| {
                 let mut index: Vec<_> = pairs
                     .filter_map(|(key, value)| Some((key.text()?, value)))
                     .collect();
                 index.sort_by_key(|(key, _)| *key);
-                self.work += WORK_PER_VALUE * index.len() as u64;
+                self.steps += WORK_PER_VALUE * index.len() as u64;
                 index
             });
             let first = index.get(index.partition_point(|(key, _)| *key < name));
@@ -188,7 +188,7 @@ impl<'a> Subject<'a> {
         }
 
         for (key, value) in pairs {
-            self.work += WORK_PER_VALUE;
+            self.steps += WORK_PER_VALUE;
             if key.text() == Some(name) {
                 return Some(value);
             }
@@ -198,8 +198,8 @@ impl<'a> Subject<'a> {
 }
 
 impl Expression {
-    pub(super) fn evaluate<'a>(&'a self, subject: &mut Subject<'a>) -> Scalar<'a> {
-        subject.work += WORK_PER_VALUE;
+    pub(super) fn evaluate<'a>(&'a self, subject: &mut EvaluationContext<'a>) -> Scalar<'a> {
+        subject.steps += WORK_PER_VALUE;
         match self {
             Self::Literal(Literal::Scalar(scalar)) => *scalar,
             Self::Literal(Literal::Bytes(bytes)) => Scalar::Bytes(bytes),
@@ -207,11 +207,13 @@ impl Expression {
                 let mut fields = subject.sections.properties;
                 fields.nth(*position).unwrap_or_default().into()
             }
-            Self::Application(name) => subject
+            Self::ApplicationProperty(name) => subject
                 .application_property(name)
                 .unwrap_or_default()
                 .into(),
-            Self::Has(name) => Scalar::Bool(subject.application_property(name).is_some()),
+            Self::HasApplicationProperty(name) => {
+                Scalar::Bool(subject.application_property(name).is_some())
+            }
             Self::Priority => Scalar::Integer(subject.priority.unwrap_or(DEFAULT_PRIORITY).into()),
             Self::Now => Scalar::Integer(subject.now_ms.into()),
             Self::IsNull(operand) => Scalar::Bool(operand.evaluate(subject) == Scalar::Unknown),
@@ -232,7 +234,7 @@ impl Expression {
             },
             Self::Like(operand, pattern) => match operand.evaluate(subject) {
                 Scalar::Bytes(text) => {
-                    like(text, pattern, &mut subject.work).map_or(Scalar::Unknown, Scalar::Bool)
+                    like(text, pattern, &mut subject.steps).map_or(Scalar::Unknown, Scalar::Bool)
                 }
                 _ => Scalar::Unknown,
             },
@@ -296,23 +298,25 @@ impl Operator {
 }
 
 /// Matches a text against a `LIKE` pattern, or returns `None` if that exceeds [`WORK_MAX`]. After a
-/// mismatch, the last [`Wildcard::Any`] takes one more character.
-fn like(mut text: &[u8], mut pattern: &[Wildcard], work: &mut u64) -> Option<bool> {
+/// mismatch, the last [`PatternElement::Any`] takes one more character.
+fn like(mut text: &[u8], mut pattern: &[PatternElement], work: &mut u64) -> Option<bool> {
     // The text and the pattern after the last `Any`.
     let mut backtrack = None;
     while *work < WORK_MAX {
         *work += 1;
         match (text, pattern) {
-            ([], []) | (_, [Wildcard::Any]) => return Some(true),
-            (_, [Wildcard::Any, rest @ ..]) => {
+            ([], []) | (_, [PatternElement::Any]) => return Some(true),
+            (_, [PatternElement::Any, rest @ ..]) => {
                 pattern = rest;
                 backtrack = Some((text, pattern));
             }
-            ([_, ..], [Wildcard::One, rest @ ..]) => {
+            ([_, ..], [PatternElement::One, rest @ ..]) => {
                 text = skip_character(text);
                 pattern = rest;
             }
-            ([byte, tail @ ..], [Wildcard::Byte(expected), rest @ ..]) if byte == expected => {
+            ([byte, tail @ ..], [PatternElement::Byte(expected), rest @ ..])
+                if byte == expected =>
+            {
                 text = tail;
                 pattern = rest;
             }

@@ -10,8 +10,8 @@
 //! unary      := ["+" | "-"] (literal | identifier | "UTC" "(" ")" | "(" or ")")
 //! ```
 
-use super::expression::{Expression, Literal, Operator, Scalar, Wildcard};
-use super::token::{Token, error, tokenize};
+use super::expression::{Expression, Literal, Operator, PatternElement, Scalar};
+use super::token::{Token, error_at, tokenize};
 
 type Parsed = Result<Expression, String>;
 
@@ -50,7 +50,7 @@ struct Parser<'a> {
 impl<'a> Parser<'a> {
     /// Formats an error that says what was expected at the position of the next token.
     fn expected(&self, what: &str) -> String {
-        error(
+        error_at(
             self.rest.first().map_or(0, |(position, _)| *position),
             &format!("expected {what}"),
         )
@@ -168,7 +168,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the pattern after `LIKE`, with its optional `ESCAPE` clause.
-    fn pattern(&mut self) -> Result<Vec<Wildcard>, String> {
+    fn pattern(&mut self) -> Result<Vec<PatternElement>, String> {
         // The error is built first, so that it has the position of the pattern.
         let unfinished = self.expected("a character after the last escape character");
         let mut characters = self
@@ -182,17 +182,17 @@ impl<'a> Parser<'a> {
             if Some(character) == escape {
                 character = characters.next().ok_or_else(|| unfinished.clone())?;
             } else if character == '%' {
-                pattern.push(Wildcard::Any);
+                pattern.push(PatternElement::Any);
                 continue;
             } else if character == '_' {
-                pattern.push(Wildcard::One);
+                pattern.push(PatternElement::One);
                 continue;
             }
             pattern.extend(
                 character
                     .encode_utf8(&mut [0; 4])
                     .bytes()
-                    .map(Wildcard::Byte),
+                    .map(PatternElement::Byte),
             );
         }
         Ok(pattern)

@@ -44,14 +44,14 @@ pub(super) enum Token {
 }
 
 /// An error message with the position of a character, counted from 1.
-pub(super) fn error(position: usize, reason: &str) -> String {
+pub(super) fn error_at(position: usize, reason: &str) -> String {
     format!("at position {position}: {reason}")
 }
 
 /// Splits an expression into tokens, each with its position. The last is [`Token::End`].
 pub(super) fn tokenize(sql: &str) -> Result<Vec<(usize, Token)>, String> {
     if sql.chars().count() > CHARACTERS_MAX {
-        return Err(error(
+        return Err(error_at(
             CHARACTERS_MAX + 1,
             "the expression is longer than 4096 characters",
         ));
@@ -68,9 +68,12 @@ pub(super) fn tokenize(sql: &str) -> Result<Vec<(usize, Token)>, String> {
             return Ok(tokens);
         }
         if tokens.len() == TOKENS_MAX {
-            return Err(error(position, "the expression has more than 200 tokens"));
+            return Err(error_at(
+                position,
+                "the expression has more than 200 tokens",
+            ));
         }
-        let token = read(&mut rest).map_err(|reason| error(position, reason))?;
+        let token = read(&mut rest).map_err(|reason| error_at(position, reason))?;
         tokens.push((position, token));
     }
 }
@@ -93,7 +96,7 @@ fn read(rest: &mut &str) -> Result<Token, &'static str> {
             let name = quoted(rest, ']')
                 .ok_or("the name has no closing ]")?
                 .replace("[[", "[");
-            Ok(Token::Operand(Expression::Application(
+            Ok(Token::Operand(Expression::ApplicationProperty(
                 name.into_bytes().into(),
             )))
         }
@@ -180,7 +183,7 @@ fn word(text: &str) -> Result<Token, &'static str> {
         return Ok(Token::Word(keyword));
     }
 
-    let application = |name: &str| Expression::Application(name.as_bytes().into());
+    let application = |name: &str| Expression::ApplicationProperty(name.as_bytes().into());
     Ok(Token::Operand(match text.split_once('.') {
         // A word without a section prefix is `true`, `false` or an application property.
         None => match text.to_ascii_lowercase().parse() {

@@ -3,7 +3,7 @@
 use menzil_amqp1_codec::{Value, code, write_array, write_list, write_map};
 
 use super::{RequestedTerminus, VOLATILE};
-use crate::frame::encoded;
+use crate::frame::encode_to_vec;
 use crate::performative::Attach;
 use crate::wire::RELEASED;
 
@@ -121,8 +121,9 @@ pub(super) fn encode_terminus(
     } else {
         "temporary-queue"
     };
-    let capabilities = encoded(|out| write_array(out, /* is_symbol */ true, [capability]));
-    let outcomes = encoded(|out| write_array(out, /* is_symbol */ true, OUTCOMES));
+    let capabilities =
+        encode_to_vec(|out| write_array(out, /* is_symbol */ true, [capability]));
+    let outcomes = encode_to_vec(|out| write_array(out, /* is_symbol */ true, OUTCOMES));
 
     let mut fields = [Value::Null; field::COUNT];
     if requested.is_dynamic {
@@ -143,7 +144,7 @@ pub(super) fn encode_terminus(
         fields[..=field::DYNAMIC].copy_from_slice(&repeated);
     }
     if !attach.is_receiver {
-        return encoded(|out| write_list(out, code::TARGET, &fields));
+        return encode_to_vec(|out| write_list(out, code::TARGET, &fields));
     }
 
     // Consuming from a stream leaves the message in place, and consuming from a queue removes it.
@@ -153,12 +154,12 @@ pub(super) fn encode_terminus(
         fields[field::DEFAULT_OUTCOME] = Value::encoded(&RELEASED);
         fields[field::OUTCOMES] = Value::encoded(&outcomes);
     }
-    encoded(|out| write_list(out, code::SOURCE, &fields))
+    encode_to_vec(|out| write_list(out, code::SOURCE, &fields))
 }
 
 fn dynamic_node_properties() -> Vec<u8> {
-    let lifetime = encoded(|out| write_list(out, code::DELETE_ON_CLOSE, &[]));
-    let modes = encoded(|out| write_array(out, /* is_symbol */ true, ["move"]));
+    let lifetime = encode_to_vec(|out| write_list(out, code::DELETE_ON_CLOSE, &[]));
+    let modes = encode_to_vec(|out| write_array(out, /* is_symbol */ true, ["move"]));
     let entries = [
         (Value::symbol("lifetime-policy"), Value::encoded(&lifetime)),
         (
@@ -166,5 +167,5 @@ fn dynamic_node_properties() -> Vec<u8> {
             Value::encoded(&modes),
         ),
     ];
-    encoded(|out| write_map(out, entries))
+    encode_to_vec(|out| write_map(out, entries))
 }

@@ -108,8 +108,8 @@ pub(super) fn read(
         _ => {
             return Err(bad_request(format!(
                 "there is no management operation {} {}",
-                Name::cut(method.as_bytes()),
-                Name::cut(to.as_bytes())
+                Name::truncated_from(method.as_bytes()),
+                Name::truncated_from(to.as_bytes())
             )));
         }
     };
@@ -211,7 +211,7 @@ fn declare_exchange(exchange: Name, body: Value<'_>) -> Result<Request, InvalidR
     )?;
     Ok(Request::ExchangeDeclare(ExchangeDeclare {
         exchange,
-        kind: Name::cut(entries.text("type")?.unwrap_or(b"direct")),
+        kind: Name::truncated_from(entries.text("type")?.unwrap_or(b"direct")),
         passive: false,
         durable: entries.flag("durable", true)?,
         auto_delete: entries.flag("auto_delete", false)?,
@@ -238,18 +238,19 @@ impl Binding {
     ) -> Result<Self, InvalidRequest> {
         let destination = match (queue, exchange) {
             (Some(_), None) => Object::Queue(validate_name(queue)?),
-            (None, Some(name)) => Object::Exchange(Name::cut(name)),
+            (None, Some(name)) => Object::Exchange(Name::truncated_from(name)),
             _ => {
                 return Err(bad_request(
                     "a binding needs either a queue or an exchange as its destination",
                 ));
             }
         };
-        let source = Name::cut(source.ok_or_else(|| bad_request("a binding needs a source"))?);
+        let source =
+            Name::truncated_from(source.ok_or_else(|| bad_request("a binding needs a source"))?);
         Ok(Self {
             source,
             destination,
-            key: Name::cut(key.unwrap_or_default()),
+            key: Name::truncated_from(key.unwrap_or_default()),
             arguments,
         })
     }

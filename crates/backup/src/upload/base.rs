@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use menzil_base::clock::system_ms;
 use menzil_ingest::backup::Sender;
-use menzil_journal::backup::{Base, Extent};
+use menzil_journal::backup::{BaseBackup, Extent};
 use menzil_journal::{OsDisk, OsFile};
 
 use super::{Uploader, observe};
-use crate::builder::Builder;
+use crate::builder::BaseBuilder;
 use crate::error::Error;
 use crate::format::{Block, DATA_BYTES_MAX, Manifest, Piece, State};
 use crate::names::BaseName;
@@ -36,7 +36,10 @@ pub(super) struct BaseUpload<'a> {
 
 impl BaseUpload<'_> {
     /// Uploads the blocks and then the manifest. Returns the final name and the manifest.
-    pub(super) fn run(self, mut base: Base<'_, OsDisk>) -> Result<(BaseName, Manifest), Error> {
+    pub(super) fn run(
+        self,
+        mut base: BaseBackup<'_, OsDisk>,
+    ) -> Result<(BaseName, Manifest), Error> {
         let uploader = self.uploader;
         let archive = self.uploader.archive;
         let report = |bytes| {
@@ -45,13 +48,13 @@ impl BaseUpload<'_> {
                 .update(|status| status.uploaded_bytes += bytes);
             if self.is_cancelled.load(Ordering::Relaxed) {
                 // The uploader uses this error for a cancelled job.
-                return Err(Error::Overtaken);
+                return Err(Error::CannotResume);
             }
             Ok(())
         };
-        base.tail.limit(uploader.pin_bytes_max());
-        let mut builder = Builder::new(archive, &self.id, self.name.number, &report);
-        builder.reuse(&self.previous_blocks()?, self.check_blocks)?;
+        base.tail.set_retained_bytes_max(uploader.pin_bytes_max());
+        let mut builder = BaseBuilder::new(archive, &self.id, self.name.number, &report);
+        builder.reuse_blocks(&self.previous_blocks()?, self.check_blocks)?;
         while let Some((file, data)) = base.next_checkpoint()? {
             builder.add_file(file, &data)?;
         }
@@ -66,10 +69,10 @@ impl BaseUpload<'_> {
         };
         let collections = Sender::start(uploader.ingest, &add_frame)?;
         let mut builder = builder.into_inner();
-        if self.is_optional && !builder.damage.is_empty() {
+        if self.is_optional && !builder.damaged_files.is_empty() {
             return Err(Error::Other(format!(
                 "no new base is taken, because {}; the earlier base and the log have the documents",
-                builder.damage.join(", and ")
+                builder.damaged_files.join(", and ")
             )));
         }
 
@@ -78,13 +81,13 @@ impl BaseUpload<'_> {
         let extents = base.close()?;
         let state = State {
             time_ms,
-            mark: base.tail.mark().clone(),
+            mark: base.tail.position().clone(),
             has_collections: collections.has_collections(),
             ..self.state.clone()
         };
         for extent in extents {
             // The limit of the pin depends on the free disk space, which changes during the upload.
-            base.tail.limit(uploader.pin_bytes_max());
+            base.tail.set_retained_bytes_max(uploader.pin_bytes_max());
             add_extent(&mut builder, &mut base, &extent)?;
         }
 
@@ -92,7 +95,7 @@ impl BaseUpload<'_> {
             time_ms,
             ..self.name
         };
-        let manifest = builder.finish(&name, state, observe::vhosts(uploader.node))?;
+        let manifest = builder.finish(&name, state, observe::vhost_names(uploader.node))?;
         Ok((name, manifest))
     }
 
@@ -101,7 +104,7 @@ impl BaseUpload<'_> {
         let Some(previous) = &self.previous else {
             return Ok(Vec::new());
         };
-        match self.uploader.archive.manifest(&self.id, previous) {
+        match self.uploader.archive.get_manifest(&self.id, previous) {
             Ok(manifest) => Ok(manifest.blocks),
             Err(Error::Damaged { .. }) => Ok(Vec::new()),
             Err(error) => Err(error),
@@ -111,8 +114,8 @@ impl BaseUpload<'_> {
 
 /// Adds a file of the journal and its sidecar (index file) to a base.
 fn add_extent(
-    builder: &mut Builder<'_>,
-    base: &mut Base<'_, OsDisk>,
+    builder: &mut BaseBuilder<'_>,
+    base: &mut BaseBackup<'_, OsDisk>,
     extent: &Extent<OsFile>,
 ) -> Result<(), Error> {
     // The sidecar comes first, because the segment may be freed once it has been read.
@@ -121,13 +124,13 @@ fn add_extent(
     }
     for start in extent.range.clone().step_by(DATA_BYTES_MAX) {
         let range = start..extent.range.end.min(start + DATA_BYTES_MAX as u64);
-        let piece = piece_of(extent, &range);
+        let piece = piece_from_extent(extent, &range);
         builder.add_lazily(piece, |out| Ok(base.tail.read(extent, range, out)?))?;
     }
     Ok(())
 }
 
-pub(super) fn piece_of(extent: &Extent<OsFile>, range: &Range<u64>) -> Piece {
+pub(super) fn piece_from_extent(extent: &Extent<OsFile>, range: &Range<u64>) -> Piece {
     Piece {
         file: extent.name.clone(),
         salt: extent.salt,

@@ -14,7 +14,7 @@ use menzil_base::log;
 
 use super::Uploader;
 use super::base::BaseUpload;
-use super::log::Log;
+use super::log::LogUploader;
 use super::reporter::Reporter;
 use crate::error::Error;
 use crate::format::Manifest;
@@ -108,7 +108,7 @@ impl Jobs {
 
     /// Returns whether the uploader can stop without waiting for a base: either the generation has
     /// a base, or an attempt to upload one has failed.
-    pub(super) fn may_finish(&self) -> bool {
+    pub(super) fn can_stop(&self) -> bool {
         self.has_base() || self.failures > 0
     }
 
@@ -130,7 +130,7 @@ impl Jobs {
         &mut self,
         uploader: &'env Uploader<'env>,
         job_thread: &mut JobThread<'_, 'env>,
-        log: &Log<'_>,
+        log: &LogUploader<'_>,
         reporter: &mut Reporter<'_>,
     ) -> Result<(), Error> {
         if let Some(job) = job_thread.running.take_if(|job| job.is_finished()) {
@@ -145,8 +145,8 @@ impl Jobs {
         let thread = Builder::new().name("backup-base".to_owned());
         let id = log.id.clone();
         let is_cancelled = job_thread.is_cancelled;
-        let needs_base = !self.has_base() || (self.is_base_due && !uploader.is_finishing());
-        let expired = retention::expired(
+        let needs_base = !self.has_base() || (self.is_base_due && !uploader.is_stopping());
+        let expired = retention::count_expired_bases(
             &self.bases,
             system_ms().saturating_sub(retention_ms(uploader)),
         );
@@ -164,7 +164,7 @@ impl Jobs {
         } else if needs_base && Instant::now() >= self.retry_at {
             // The base's segments are reserved in the journal on this thread, between two uploads
             // of the log, so that no data falls between the base and the next log object.
-            let base = uploader.node.journal.base()?;
+            let base = uploader.node.journal.start_base_backup()?;
             let upload = self.begin_base(uploader, log, is_cancelled);
             job_thread.running = Some(thread.spawn_scoped(job_thread.scope, move || {
                 Outcome::Base(
@@ -180,7 +180,7 @@ impl Jobs {
     fn begin_base<'a>(
         &mut self,
         uploader: &'a Uploader<'a>,
-        log: &Log<'_>,
+        log: &LogUploader<'_>,
         is_cancelled: &'a AtomicBool,
     ) -> BaseUpload<'a> {
         debug_assert_eq!(
@@ -256,12 +256,12 @@ impl Jobs {
                 self.is_base_due = false;
                 self.is_retention_due = true;
                 self.record_block_check();
-                reporter.end_base(None);
+                reporter.record_base_result(None);
             }
             Outcome::Base(Err(error)) => {
                 self.retry_at = Instant::now() + self.retry_delay();
                 self.failures += 1;
-                reporter.end_base(Some(&error));
+                reporter.record_base_result(Some(&error));
             }
             Outcome::Retention(kept, deleted) => {
                 let error = deleted.err().map(|error| error.to_string());

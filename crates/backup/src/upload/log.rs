@@ -14,15 +14,15 @@ use std::time::{Duration, Instant};
 use menzil_base::clock::system_ms;
 use menzil_base::host;
 use menzil_ingest::backup::Sender;
-use menzil_ingest::backup::parts::Part;
+use menzil_ingest::backup::parts::FrameKind;
 use menzil_journal::OsFile;
 use menzil_journal::backup::Extent;
 
 use super::jobs::Jobs;
-use super::observe::Observed;
+use super::observe::ReplicaObservation;
 use super::reporter::Reporter;
 use super::{Tail, Uploader};
-use crate::builder::SPARE_BYTES;
+use crate::builder::TRAILER_RESERVE_BYTES;
 use crate::error::Error;
 use crate::format::{DATA_BYTES_MAX, LogEntry, Piece, State, VERSION};
 use crate::names::{BaseName, LogName, LogPosition};
@@ -36,7 +36,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(30);
 const OBSERVATIONS_MAX: usize = 16;
 
 /// The uploader of one generation's log. A *round* uploads the new batches of one segment.
-pub(super) struct Log<'a> {
+pub(super) struct LogUploader<'a> {
     uploader: &'a Uploader<'a>,
     pub(super) id: String,
     /// The random number that identifies this process in the keys of its objects.
@@ -65,10 +65,10 @@ pub(super) struct Log<'a> {
     base_seen_at: Instant,
     /// The replicas as the last rounds observed them, oldest first. On a slow disk, the journal
     /// reaches an observed state only in a later round.
-    observations: VecDeque<Observed>,
+    observations: VecDeque<ReplicaObservation>,
 }
 
-impl<'a> Log<'a> {
+impl<'a> LogUploader<'a> {
     pub(super) fn new(
         uploader: &'a Uploader<'a>,
         id: String,
@@ -84,7 +84,7 @@ impl<'a> Log<'a> {
             position,
             state,
             last,
-            collections: Sender::follow(uploader.ingest),
+            collections: Sender::changes_only(uploader.ingest),
             buffer: Vec::new(),
             uploaded_at: None,
             polled_at: None,
@@ -115,7 +115,7 @@ impl<'a> Log<'a> {
         is_urgent: bool,
     ) -> Result<bool, Error> {
         // How much the journal may retain for the backup depends on the current free disk space.
-        tail.limit(self.uploader.log_pin_bytes_max());
+        tail.set_retained_bytes_max(self.uploader.log_pin_bytes_max());
         let is_poll_due = is_interval_over(self.polled_at) && is_interval_over(self.uploaded_at);
         if is_urgent || is_poll_due || self.is_due(tail) {
             self.polled_at = Some(Instant::now());
@@ -130,10 +130,10 @@ impl<'a> Log<'a> {
 
         let time_ms = system_ms();
         if tail.bytes_behind() == 0 {
-            reporter.caught_up(tail.mark().batch, time_ms);
+            reporter.record_caught_up(tail.position().last_batch, time_ms);
             return Ok(true);
         }
-        if reporter.log_behind_ms.is_none() {
+        if reporter.log_behind_since_ms.is_none() {
             self.note_lag(tail, reporter)?;
         }
         // Other nodes may keep a follower's journal growing while it stops, so it is enough to have
@@ -144,17 +144,21 @@ impl<'a> Log<'a> {
     /// Uploads the new batches of one segment, with whatever else has changed. Returns their size.
     fn round(&mut self, tail: &mut Tail<'_>, reporter: &mut Reporter<'_>) -> Result<u64, Error> {
         let mut changes = self.collection_changes()?;
-        let observed = Observed::take(self.uploader.node);
+        let observed = ReplicaObservation::capture(self.uploader.node);
         let time_ms = system_ms();
         let last_batch = self.uploader.node.journal.last_batch();
         let step = tail.next_step()?;
         let mark = match &step {
-            Some(step) => step.mark.clone(),
-            None => tail.mark().clone(),
+            Some(step) => step.end_position.clone(),
+            None => tail.position().clone(),
         };
-        self.is_behind = mark.batch < last_batch;
+        self.is_behind = mark.last_batch < last_batch;
         self.observations.extend(observed);
-        let cluster = Observed::latest_at(&self.observations, &mark, self.state.cluster.as_ref());
+        let cluster = ReplicaObservation::cluster_state_at(
+            &self.observations,
+            &mark,
+            self.state.cluster.as_ref(),
+        );
         if self.observations.len() > OBSERVATIONS_MAX {
             self.observations.pop_front();
         }
@@ -183,7 +187,7 @@ impl<'a> Log<'a> {
                 tail.advance(next.mark.clone());
                 // The state is then complete only up to the time of the next batch.
                 if self.is_behind {
-                    let seconds = tail.next_seconds().ok().flatten().unwrap_or_default();
+                    let seconds = tail.next_batch_seconds().ok().flatten().unwrap_or_default();
                     next.time_ms = (u64::from(seconds) * 1000).max(self.state.time_ms);
                 }
                 self.state = next.clone();
@@ -202,8 +206,8 @@ impl<'a> Log<'a> {
             start = end;
         }
 
-        reporter.log_behind_ms = Some(self.state.time_ms);
-        reporter.publish();
+        reporter.log_behind_since_ms = Some(self.state.time_ms);
+        reporter.update_status();
         Ok(range.end - range.start)
     }
 
@@ -211,7 +215,7 @@ impl<'a> Log<'a> {
     fn collection_changes(&mut self) -> Result<Vec<String>, Error> {
         let changes = RefCell::new(Vec::new());
         self.collections.round(&|frame| {
-            if let Part::Change(change) = Part::of(&frame)? {
+            if let FrameKind::Change(change) = FrameKind::classify(&frame)? {
                 changes.borrow_mut().push(change);
             }
             Ok(())
@@ -223,10 +227,10 @@ impl<'a> Log<'a> {
     /// records only whole seconds, but it cannot be older than the last state.
     fn note_lag(&self, tail: &mut Tail<'_>, reporter: &mut Reporter<'_>) -> Result<(), Error> {
         let now_ms = system_ms();
-        let earliest_ms = self.state.time_ms.max(reporter.reached_ms);
+        let earliest_ms = self.state.time_ms.max(reporter.caught_up_at_ms);
         let written_ms = |seconds| earliest_ms.max(u64::from(seconds) * 1000);
-        reporter.log_behind_ms = Some(tail.next_seconds()?.map_or(now_ms, written_ms));
-        reporter.publish();
+        reporter.log_behind_since_ms = Some(tail.next_batch_seconds()?.map_or(now_ms, written_ms));
+        reporter.update_status();
         Ok(())
     }
 
@@ -241,13 +245,13 @@ impl<'a> Log<'a> {
         let Some(extent) = extent else {
             return Ok(Vec::new());
         };
-        let piece = super::base::piece_of(extent, &range);
+        let piece = super::base::piece_from_extent(extent, &range);
         debug_assert!(
             piece.bytes <= DATA_BYTES_MAX as u64,
             "a piece fits into one object"
         );
         self.buffer
-            .reserve_exact(usize::try_from(piece.bytes).unwrap_or(0) + SPARE_BYTES);
+            .reserve_exact(usize::try_from(piece.bytes).unwrap_or(0) + TRAILER_RESERVE_BYTES);
         tail.read(extent, range, &mut self.buffer)?;
         Ok(vec![piece])
     }
@@ -265,7 +269,7 @@ impl<'a> Log<'a> {
             "the ID changes only while connecting"
         );
         debug_assert!(
-            reporter.identity.has_run(self.run),
+            reporter.identity.contains_run(self.run),
             "a run is recorded before it writes an object"
         );
         debug_assert!(
@@ -287,18 +291,18 @@ impl<'a> Log<'a> {
         let archive = self.uploader.archive;
         archive.envelope.seal(&key, &mut self.buffer)?;
         for failures in 0.. {
-            let is_last_attempt = self.uploader.is_finishing();
+            let is_last_attempt = self.uploader.is_stopping();
             match self
                 .check_store(reporter)
                 .and_then(|()| archive.put_sealed(&key, &self.buffer))
             {
                 Ok(()) => break,
-                Err(error) if is_last_attempt || matches!(error, Error::Overtaken) => {
+                Err(error) if is_last_attempt || matches!(error, Error::CannotResume) => {
                     return Err(error);
                 }
-                Err(error) => reporter.fail(&error),
+                Err(error) => reporter.record_log_error(&error),
             }
-            tail.limit(self.uploader.log_pin_bytes_max());
+            tail.set_retained_bytes_max(self.uploader.log_pin_bytes_max());
             self.uploader.pause(failures);
         }
 
@@ -309,11 +313,11 @@ impl<'a> Log<'a> {
         self.last = Some(name);
         self.written_at = Instant::now();
         self.position.number += 1;
-        reporter.recover();
+        reporter.clear_log_error();
         Ok(())
     }
 
-    /// Fails with [`Error::Overtaken`] if the store has lost objects, or if a snapshot of this data
+    /// Fails with [`Error::CannotResume`] if the store has lost objects, or if a snapshot of this data
     /// directory runs elsewhere and has continued the log.
     fn check_store(&mut self, reporter: &Reporter<'_>) -> Result<(), Error> {
         if let Some(base) = self.base
@@ -324,10 +328,10 @@ impl<'a> Log<'a> {
             if !self
                 .uploader
                 .archive
-                .bases(&self.id, Some(&before))?
+                .list_bases(&self.id, Some(&before))?
                 .contains(&base)
             {
-                return Err(Error::Overtaken);
+                return Err(Error::CannotResume);
             }
             self.base_seen_at = Instant::now();
         }
@@ -343,13 +347,13 @@ impl<'a> Log<'a> {
             Some(last) => self.checked_position.min(last.position()),
             None => self.checked_position,
         };
-        archive.logs(&self.id, from, &mut |log, _| {
+        archive.for_each_log(&self.id, from, &mut |log, _| {
             has_last |= Some(log) == self.last;
-            has_other_writer |= !reporter.identity.has_run(log.run);
+            has_other_writer |= !reporter.identity.contains_run(log.run);
             true
         })?;
         if has_other_writer || !has_last {
-            return Err(Error::Overtaken);
+            return Err(Error::CannotResume);
         }
 
         self.checked_position = self.position;

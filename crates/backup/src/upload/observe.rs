@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use menzil_cluster::GroupId;
-use menzil_journal::backup::Mark;
+use menzil_journal::backup::TailPosition;
 use menzil_model::{Position, text_of};
 use menzil_node::driver::Node;
 
@@ -14,22 +14,22 @@ use crate::format::ClusterState;
 const SYNC_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A member's replicas as they were in memory at one moment.
-pub(super) struct Observed {
+pub(super) struct ReplicaObservation {
     state: ClusterState,
     /// The last journal record of each replica's shard, by group.
     last_records: BTreeMap<u64, Position>,
 }
 
-impl Observed {
+impl ReplicaObservation {
     /// Observes the replicas, and waits briefly for their entries to reach the disk. Returns `None`
     /// outside a cluster.
-    pub(super) fn take(node: &Node) -> Option<Self> {
+    pub(super) fn capture(node: &Node) -> Option<Self> {
         let cluster = node.cluster.as_ref()?;
         let catalog = node.catalog.read();
 
         let mut state = ClusterState {
             id: cluster.peers.credentials().cluster_id().to_owned(),
-            member: cluster.me(),
+            member: cluster.local_id(),
             members: catalog
                 .members
                 .iter()
@@ -50,7 +50,7 @@ impl Observed {
             let engine = cluster.engine();
             if let Some(end) = engine.log_end(group)
                 // Only the replica's shard is needed, so the entry index 0 is a placeholder.
-                && let Some(position) = engine.locate(group, 0)
+                && let Some(position) = engine.locate_fact(group, 0)
             {
                 let index = node.journal.appended(position.shard);
                 state.replicas.insert(group.0, (end.term, end.index));
@@ -74,9 +74,9 @@ impl Observed {
     /// oldest first. Each replica ends at the last entry that the backup is known to have. If no
     /// observation shows such an entry, the replica keeps its end from `before`, the previous
     /// state.
-    pub(super) fn latest_at(
+    pub(super) fn cluster_state_at(
         observations: &VecDeque<Self>,
-        mark: &Mark,
+        mark: &TailPosition,
         before: Option<&ClusterState>,
     ) -> Option<ClusterState> {
         let mut state = observations.back()?.state.clone();
@@ -94,9 +94,9 @@ impl Observed {
     }
 
     /// Returns the term and index of a replica's last entry, if a backup that ends at `mark` has it.
-    fn covered_end(&self, group: u64, mark: &Mark) -> Option<&(u64, u64)> {
+    fn covered_end(&self, group: u64, mark: &TailPosition) -> Option<&(u64, u64)> {
         let last = self.last_records.get(&group)?;
-        if *mark.ends.get(&last.shard.0)? < last.index {
+        if *mark.last_indexes.get(&last.shard.0)? < last.index {
             return None;
         }
         self.state.replicas.get(&group)
@@ -104,7 +104,7 @@ impl Observed {
 }
 
 /// The names of the virtual hosts, by shard.
-pub(super) fn vhosts(node: &Node) -> BTreeMap<u32, String> {
+pub(super) fn vhost_names(node: &Node) -> BTreeMap<u32, String> {
     let Some(cluster) = &node.cluster else {
         let shards = node.shards.all();
         return shards
@@ -114,7 +114,7 @@ pub(super) fn vhosts(node: &Node) -> BTreeMap<u32, String> {
     let catalog = node.catalog.read();
     let replicas = catalog.groups.iter().filter_map(|([name], group)| {
         // Only the replica's shard is needed, so the entry index 0 is a placeholder.
-        let position = cluster.engine().locate(GroupId(group.id), 0)?;
+        let position = cluster.engine().locate_fact(GroupId(group.id), 0)?;
         Some((position.shard.0, text_of(name.as_bytes())))
     });
     replicas.collect()

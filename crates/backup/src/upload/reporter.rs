@@ -15,7 +15,7 @@ use menzil_base::log;
 use super::Uploader;
 use crate::error::Error;
 use crate::identity::Identity;
-use crate::status::Uploaded;
+use crate::status::UploadPosition;
 
 /// A lag that exceeds this duration is stored on disk, so that it survives a restart.
 const STORED_LAG_MS: u64 = 10_000;
@@ -25,11 +25,11 @@ pub(super) struct Reporter<'a> {
     uploader: &'a Uploader<'a>,
     pub(super) identity: Identity,
     /// The time of the oldest record that the log lacks.
-    pub(super) log_behind_ms: Option<u64>,
+    pub(super) log_behind_since_ms: Option<u64>,
     /// The time from which records cannot be restored because the log has no base yet.
-    pub(super) base_behind_ms: Option<u64>,
+    pub(super) base_behind_since_ms: Option<u64>,
     /// The last time at which the log had everything; 0 if it has not since the start.
-    pub(super) reached_ms: u64,
+    pub(super) caught_up_at_ms: u64,
     log_error: Option<String>,
     base_error: Option<String>,
     warned_at: Option<Instant>,
@@ -43,47 +43,47 @@ impl<'a> Reporter<'a> {
             .and_then(|status| status.behind_since_ms);
         let mut reporter = Self {
             uploader,
-            log_behind_ms: identity.behind_since_ms.or(announced_ms),
-            base_behind_ms: None,
-            reached_ms: 0,
+            log_behind_since_ms: identity.behind_since_ms.or(announced_ms),
+            base_behind_since_ms: None,
+            caught_up_at_ms: 0,
             identity,
             log_error: None,
             base_error: None,
             warned_at: None,
         };
-        reporter.publish();
+        reporter.update_status();
         reporter
     }
 
     /// Records that the store has the log through `batch`, which was the journal's last at
     /// `time_ms`.
-    pub(super) fn caught_up(&mut self, batch: u64, time_ms: u64) {
-        self.log_behind_ms = None;
-        self.reached_ms = time_ms;
+    pub(super) fn record_caught_up(&mut self, batch: u64, time_ms: u64) {
+        self.log_behind_since_ms = None;
+        self.caught_up_at_ms = time_ms;
         let node = Arc::downgrade(self.uploader.node);
-        *self.uploader.monitor.uploaded.lock() = Some(Uploaded {
+        *self.uploader.monitor.uploaded.lock() = Some(UploadPosition {
             node,
             batch,
             time_ms,
         });
-        self.publish();
+        self.update_status();
     }
 
     /// Records that the log cannot be uploaded.
-    pub(super) fn fail(&mut self, error: &Error) {
-        self.log_behind_ms.get_or_insert(self.reached_ms);
+    pub(super) fn record_log_error(&mut self, error: &Error) {
+        self.log_behind_since_ms.get_or_insert(self.caught_up_at_ms);
         self.log_error = Some(self.warn(error));
-        self.publish();
+        self.update_status();
     }
 
     /// Clears the log's error after a successful request.
-    pub(super) fn recover(&mut self) {
+    pub(super) fn clear_log_error(&mut self) {
         self.log_error = None;
-        self.publish();
+        self.update_status();
     }
 
     /// Records that the upload of a base has succeeded, or has failed with `error`.
-    pub(super) fn end_base(&mut self, error: Option<&Error>) {
+    pub(super) fn record_base_result(&mut self, error: Option<&Error>) {
         if let Some(error) = error {
             self.base_error = Some(self.warn(error));
         } else {
@@ -92,18 +92,18 @@ impl<'a> Reporter<'a> {
                 // If this fails, the identity is stored when the uploader next connects.
                 let _ = self.identity.store();
             }
-            self.base_behind_ms = None;
+            self.base_behind_since_ms = None;
             self.base_error = None;
         }
-        self.publish();
+        self.update_status();
     }
 
     /// Copies the lag and the error to the status, and stores or clears a lasting lag.
-    pub(super) fn publish(&mut self) {
+    pub(super) fn update_status(&mut self) {
         let since = self
-            .log_behind_ms
+            .log_behind_since_ms
             .into_iter()
-            .chain(self.base_behind_ms)
+            .chain(self.base_behind_since_ms)
             .min();
         let error = self.log_error.as_ref().or(self.base_error.as_ref());
         if error.is_none() && self.warned_at.is_some() {

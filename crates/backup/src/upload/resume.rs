@@ -15,8 +15,8 @@ use menzil_base::{host, log};
 use menzil_journal::backup::BackupError;
 
 use super::jobs::Jobs;
-use super::log::Log;
-use super::observe::Observed;
+use super::log::LogUploader;
+use super::observe::ReplicaObservation;
 use super::reporter::Reporter;
 use super::{Tail, Uploader};
 use crate::error::Error;
@@ -33,12 +33,12 @@ struct NewestObjects {
 }
 
 /// Compares the store with the journal, and moves `tail` to where the upload continues.
-pub(super) fn connect<'a>(
+pub(super) fn resume_upload<'a>(
     uploader: &'a Uploader<'a>,
     tail: &mut Tail<'a>,
     reporter: &mut Reporter<'_>,
     run: u64,
-) -> Result<(Log<'a>, Jobs), Error> {
+) -> Result<(LogUploader<'a>, Jobs), Error> {
     let mut found = NewestObjects::read(uploader, &reporter.identity.id)?;
     // A lost backup is replaced under a new ID, which `renew` assigns. Under the old ID, the
     // objects' numbers would start again, and a standby would never see them.
@@ -48,7 +48,7 @@ pub(super) fn connect<'a>(
             "the store does not have this server's backup: starting a new one",
             fields,
         );
-        reporter.identity.renew();
+        reporter.identity.assign_new_id();
         found = NewestObjects::default();
     }
 
@@ -56,13 +56,13 @@ pub(super) fn connect<'a>(
     let last_state = found.last_state(uploader, &reporter.identity.id)?;
     // The journal may have reclaimed segments that the previous tail needed.
     *tail = uploader.node.journal.tail();
-    tail.limit(uploader.log_pin_bytes_max());
+    tail.set_retained_bytes_max(uploader.log_pin_bytes_max());
 
     // The backup is this directory's if its last runs are known and the journal has its end.
     let mut is_ours = found
         .newest_runs()
         .into_iter()
-        .all(|run| reporter.identity.has_run(run));
+        .all(|run| reporter.identity.contains_run(run));
     if is_ours && let Some(last_state) = &last_state {
         is_ours = tail.resume(last_state.mark.clone())?;
     }
@@ -72,7 +72,7 @@ pub(super) fn connect<'a>(
              has a copy that is running: starting a separate backup",
             &[("old_backup", &reporter.identity.id)],
         );
-        reporter.identity.renew();
+        reporter.identity.assign_new_id();
         found = NewestObjects::default();
     }
 
@@ -80,7 +80,7 @@ pub(super) fn connect<'a>(
     let continues =
         is_ours && last_state.is_some() && !matches!(tail.next_step(), Err(BackupError::Overtaken));
     let last_log = found.logs.last().map(|(log, _)| *log);
-    reporter.identity.begin(run, found.last_run())?;
+    reporter.identity.record_run(run, found.last_run())?;
 
     let next = found.next_position();
     let (position, state) = if continues && let Some(last_state) = last_state {
@@ -89,7 +89,7 @@ pub(super) fn connect<'a>(
         // A new generation does not start at the resumed position, so it needs a new tail.
         *tail = uploader.node.journal.tail();
         (
-            LogPosition::start_of(next.generation + 1),
+            LogPosition::generation_start(next.generation + 1),
             first_state(uploader, tail),
         )
     };
@@ -98,8 +98,10 @@ pub(super) fn connect<'a>(
     let since_base = found.logs.iter().map(|(_, bytes)| bytes).sum();
     let jobs = Jobs::new(found.bases, position.generation, since_base);
     // Nothing can be restored from this generation before its base exists, which counts as lag.
-    if !jobs.has_base() && reporter.base_behind_ms.is_none() {
-        reporter.base_behind_ms = reporter.log_behind_ms.or(Some(reporter.reached_ms));
+    if !jobs.has_base() && reporter.base_behind_since_ms.is_none() {
+        reporter.base_behind_since_ms = reporter
+            .log_behind_since_ms
+            .or(Some(reporter.caught_up_at_ms));
     }
 
     let fields: &[log::Field<'_>] = &[("url", &uploader.archive.to_string()), ("backup", &id)];
@@ -112,9 +114,12 @@ pub(super) fn connect<'a>(
         fields,
     );
     uploader.monitor.update(|status| status.id.clone_from(&id));
-    reporter.recover();
+    reporter.clear_log_error();
     let last_log = if continues { last_log } else { None };
-    Ok((Log::new(uploader, id, run, position, last_log, state), jobs))
+    Ok((
+        LogUploader::new(uploader, id, run, position, last_log, state),
+        jobs,
+    ))
 }
 
 /// Warns if a new, empty server finds other backups in the store. A server that was started before
@@ -123,12 +128,16 @@ fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
     if !uploader
         .monitor
         .status()
-        .is_some_and(|status| status.is_new)
+        .is_some_and(|status| status.is_new_data_dir)
     {
         return Ok(());
     }
 
-    let hides_others = uploader.archive.ids()?.iter().any(|other| other != id);
+    let hides_others = uploader
+        .archive
+        .list_writer_ids()?
+        .iter()
+        .any(|other| other != id);
     if hides_others {
         log::warn(
             "this server starts empty, but backup_url has other backups: to restore one of them, \
@@ -138,38 +147,44 @@ fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
     }
 
     uploader.monitor.update(|status| {
-        status.is_new = false;
-        status.hides_others = hides_others;
+        status.is_new_data_dir = false;
+        status.supersedes_other_backups = hides_others;
     });
     Ok(())
 }
 
 /// Returns the state with which a new generation begins.
 fn first_state(uploader: &Uploader<'_>, tail: &Tail<'_>) -> State {
-    let observed = Observed::take(uploader.node);
+    let observed = ReplicaObservation::capture(uploader.node);
     State {
         time_ms: system_ms(),
-        mark: tail.mark().clone(),
+        mark: tail.position().clone(),
         node: host::node_name().to_owned(),
         is_single: false,
         is_member: observed.is_some(),
         has_collections: false,
-        cluster: Observed::latest_at(&observed.into_iter().collect(), tail.mark(), None),
+        cluster: ReplicaObservation::cluster_state_at(
+            &observed.into_iter().collect(),
+            tail.position(),
+            None,
+        ),
     }
 }
 
 impl NewestObjects {
     fn read(uploader: &Uploader<'_>, id: &str) -> Result<Self, Error> {
-        let bases = uploader.archive.bases(id, None)?;
+        let bases = uploader.archive.list_bases(id, None)?;
         let mut logs = Logs::new();
         let start = match bases.last() {
             Some(base) => base.log_start().saturating_previous(),
             None => LogPosition::default(),
         };
-        uploader.archive.logs(id, start, &mut |log, bytes| {
-            logs.push((log, bytes));
-            true
-        })?;
+        uploader
+            .archive
+            .for_each_log(id, start, &mut |log, bytes| {
+                logs.push((log, bytes));
+                true
+            })?;
         Ok(Self { bases, logs })
     }
 
@@ -232,12 +247,12 @@ impl NewestObjects {
 
         let state = match (last.filter(|log| log.generation == generation), base) {
             (Some(log), _) => archive
-                .log(id, log, &mut Vec::new())
+                .get_log(id, log, &mut Vec::new())
                 .map(|entry| entry.state),
             // The generation has no log object yet, so it ends where its base does.
-            (None, Some(base)) if first == 0 => {
-                archive.manifest(id, base).map(|manifest| manifest.state)
-            }
+            (None, Some(base)) if first == 0 => archive
+                .get_manifest(id, base)
+                .map(|manifest| manifest.state),
             (None, _) => return Ok(None),
         };
         match state {

@@ -24,7 +24,7 @@ struct State {
 /// dropped. Keep the guard across the awaits of that work, and drop it before waiting for the next
 /// timer or event.
 #[derive(Debug)]
-pub struct Round(Option<&'static ManualTime>);
+pub struct TimerWorkGuard(Option<&'static ManualTime>);
 
 impl ManualTime {
     /// Creates a time that starts at `now_ms`. It is leaked, so that a [`super::Clock`] can refer
@@ -46,12 +46,12 @@ impl ManualTime {
     }
 
     /// Holds or releases the timers. A held timer does not fire, even if it is due.
-    pub fn set_held(&self, is_held: bool) {
+    pub fn set_timers_paused(&self, is_held: bool) {
         self.state.send_modify(|state| state.is_held = is_held);
     }
 
-    /// Whether a [`Round`] is in progress.
-    pub fn has_rounds(&self) -> bool {
+    /// Whether a [`TimerWorkGuard`] is in progress.
+    pub fn has_timer_work(&self) -> bool {
         self.rounds.load(Ordering::SeqCst) > 0
     }
 
@@ -61,7 +61,7 @@ impl ManualTime {
     }
 
     #[cold]
-    pub(super) fn fires(&self, due_ms: u64) -> bool {
+    pub(super) fn should_fire(&self, due_ms: u64) -> bool {
         self.state.borrow().fires(due_ms)
     }
 
@@ -78,7 +78,7 @@ impl State {
     }
 }
 
-impl Round {
+impl TimerWorkGuard {
     pub(super) fn begin(time: Option<&'static ManualTime>) -> Self {
         if let Some(time) = time {
             time.rounds.fetch_add(1, Ordering::SeqCst);
@@ -87,7 +87,7 @@ impl Round {
     }
 }
 
-impl Drop for Round {
+impl Drop for TimerWorkGuard {
     fn drop(&mut self) {
         if let Some(time) = self.0 {
             time.rounds.fetch_sub(1, Ordering::SeqCst);

@@ -85,7 +85,7 @@ impl OAuth2Settings {
     /// Returns the settings of each resource server. The top-level table counts as the first
     /// server, unless it has no `resource_server_id` and only contains `resource_servers`.
     #[doc(hidden)]
-    pub fn each(&self) -> impl Iterator<Item = Self> {
+    pub fn resource_server_settings(&self) -> impl Iterator<Item = Self> {
         let is_server = self.resource_server_id.is_some() || self.resource_servers.is_empty();
         let root = is_server.then(|| Self {
             resource_servers: BTreeMap::new(),

@@ -20,7 +20,10 @@ impl Settings {
     pub fn default_password(&self) -> Result<StoredPassword, String> {
         match PasswordHash::try_from(self.default_pass.clone()) {
             Ok(hash) => Ok(StoredPassword::Argon2id(hash)),
-            Err(_) => StoredPassword::of(&Secret::new(&*self.default_pass), self.password_hashing),
+            Err(_) => StoredPassword::from_password(
+                &Secret::new(&*self.default_pass),
+                self.password_hashing,
+            ),
         }
     }
 

@@ -5,9 +5,9 @@
 use toml::de::{DeTable, DeValue};
 use toml::{Table, Value};
 
-use super::file::{FileError, Key, keys_of, line_of, locate_key};
-use super::rules::{Rule, rule};
-use super::text::boolean;
+use super::file::{FileError, Key, keys_of, line_number_at, locate_key};
+use super::rules::{Rule, rule_for_setting};
+use super::text::parse_boolean;
 use super::{Settings, ingest, listeners, tls, topics};
 
 /// One table of a setting, such as `[users.ada]`, with its position in the file.
@@ -61,7 +61,7 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), FileError> {
             ));
         }
         entry.check(
-            listeners::rule_of,
+            listeners::rule_for_key,
             &["address"],
             "a minimal entry is address = \"HOST:PORT\"",
         )?;
@@ -73,10 +73,10 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), FileError> {
         let values = entry.values;
         entry.keys.retain(|Key { name, .. }| {
             let text = values.and_then(|table| table.get(name)?.as_str());
-            text != Some("") || tls::rule_of(name).is_err()
+            text != Some("") || tls::rule_for_key(name).is_err()
         });
         entry.check(
-            tls::rule_of,
+            tls::rule_for_key,
             &[],
             "write [tls_listeners.NAME] above its keys",
         )?;
@@ -84,7 +84,7 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), FileError> {
 
     for entry in entries("ingest_rules") {
         entry.check(
-            ingest::rule_of,
+            ingest::rule_for_key,
             &["collection"],
             "a minimal entry is topic = \"sensors/#\" and collection = \"readings\"",
         )?;
@@ -92,7 +92,7 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), FileError> {
 
     for entry in entries("mqtt_topics") {
         entry.check(
-            topics::rule_of,
+            topics::rule_for_key,
             &["filter", "access"],
             "a minimal entry is filter = \"a/#\" and access = \"read\"",
         )?;
@@ -101,7 +101,7 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), FileError> {
 }
 
 /// Replaces the other spellings of booleans, such as `"on"`, wherever a boolean is expected.
-pub(super) fn read_booleans(file: &mut Table) {
+pub(super) fn normalize_booleans(file: &mut Table) {
     for (setting, value) in file {
         read_booleans_at(&[setting.as_str()], value);
     }
@@ -122,8 +122,8 @@ fn read_booleans_at(path: &[&str], value: &mut Value) {
             }
             None
         }
-        Value::String(text) => boolean(text),
-        Value::Integer(number) => boolean(&number.to_string()),
+        Value::String(text) => parse_boolean(text),
+        Value::Integer(number) => parse_boolean(&number.to_string()),
         Value::Boolean(_) | Value::Float(_) | Value::Datetime(_) => None,
     };
     if let Some(parsed) = parsed
@@ -135,11 +135,11 @@ fn read_booleans_at(path: &[&str], value: &mut Value) {
 
 fn takes_boolean(path: &[&str]) -> bool {
     let found = match *path {
-        [setting] => rule(setting),
+        [setting] => rule_for_setting(setting),
         ["users", _, key] => rule_of_user(key).ok(),
-        ["mqtt_listeners", _, key] => listeners::rule_of(key).ok(),
-        ["tls_listeners", _, key] => tls::rule_of(key).ok(),
-        ["ingest_rules", key] => ingest::rule_of(key).ok(),
+        ["mqtt_listeners", _, key] => listeners::rule_for_key(key).ok(),
+        ["tls_listeners", _, key] => tls::rule_for_key(key).ok(),
+        ["ingest_rules", key] => ingest::rule_for_key(key).ok(),
         // The keys of other tables, such as `[ldap]`, have no rules, so try the value `true`.
         [_, _] => return try_value(path, true.into()).is_ok(),
         _ => None,
@@ -161,7 +161,7 @@ fn try_value(path: &[&str], mut value: Value) -> Result<(), String> {
 
 /// The innermost key whose value does not fit its type, and the error. The error does not show the
 /// value, which may be a password.
-pub(super) fn find_mistake<'a>(
+pub(super) fn find_invalid_key<'a>(
     path: &[&'a str],
     value: &'a Value,
 ) -> Option<(Vec<&'a str>, String)> {
@@ -172,7 +172,7 @@ pub(super) fn find_mistake<'a>(
     if expects_table && let Some(table) = value.as_table() {
         for (key, inner) in table {
             let inner_path = [path, &[key.as_str()]].concat();
-            if let Some(mistake) = find_mistake(&inner_path, inner) {
+            if let Some(mistake) = find_invalid_key(&inner_path, inner) {
                 return Some(mistake);
             }
         }
@@ -234,7 +234,7 @@ fn entries_of<'a>(
         ));
     }
     for (index, item) in spanned.as_array().into_iter().flatten().enumerate() {
-        let line = line_of(text, item.span().start);
+        let line = line_number_at(text, item.span().start);
         entries.push(entry(
             setting.to_owned(),
             line,
@@ -271,7 +271,7 @@ impl Entry<'_> {
         };
         for Key { line, name } in &self.keys {
             let key_rule = rule_of(name).map_err(|mut hint| {
-                if rule(name).is_some() {
+                if rule_for_setting(name).is_some() {
                     hint += "; if you mean the top-level setting, move it above the first table";
                 }
                 error_at(

@@ -1,6 +1,6 @@
 //! Sorts the `MENZIL_*` variables into settings and others.
 
-use super::rules::rule;
+use super::rules::rule_for_setting;
 
 const PREFIX: &str = "MENZIL_";
 const TEST_PREFIX: &str = "MENZIL_TEST_";
@@ -35,7 +35,7 @@ impl<'a> Environment<'a> {
             let key = name.strip_prefix(PREFIX)?.to_ascii_lowercase();
             let is_other = NOT_SETTINGS.contains(&name.as_str())
                 || name.starts_with(TEST_PREFIX)
-                || (rule(&key).is_none() && is_service_link(name, value));
+                || (rule_for_setting(&key).is_none() && is_service_link(name, value));
             if is_other {
                 return None;
             }

@@ -8,10 +8,10 @@ use toml::de::{DeString, DeTable};
 use toml::{Spanned, Table};
 
 use super::foreign::Translation;
-use super::layers::unknown;
-use super::rules::rule;
+use super::layers::unknown_key_error;
+use super::rules::rule_for_setting;
 use super::{ConfigError, Settings, entries};
-use crate::text_file::{NotText, Text};
+use crate::text_file::{EncodingError, Text};
 
 /// An error in the settings file, with its line number if that is known.
 #[derive(Debug)]
@@ -30,19 +30,19 @@ pub(super) struct Key {
 /// Reads a TOML file as a layer, which is the settings from one source together with the file and
 /// line of each. Undecodable bytes are allowed only in comments.
 pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, ConfigError> {
-    let text = decoded.lossy();
+    let text = decoded.as_str_lossy();
     let place_of = |line: usize| format!("{}:{line}", path.display());
     let mut layer = Translation::default();
     // A syntax error is ignored here, because `parse` reports it below with its line.
     layer.table = toml::from_str(text).unwrap_or_default();
-    entries::read_booleans(&mut layer.table);
+    entries::normalize_booleans(&mut layer.table);
 
     // The serialised table has no comments, so an undecodable byte in it comes from a key or value.
     if text.contains('\0') || !decoded.is_intact(&layer.table.to_string()) {
         let error = decoded
-            .entries()
+            .content_lines()
             .find_map(Result::err)
-            .unwrap_or(NotText { line: 1 });
+            .unwrap_or(EncodingError { line: 1 });
         return Err(ConfigError {
             place: place_of(error.line),
             what: error.to_string(),
@@ -67,16 +67,16 @@ pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, 
 /// Validates each setting as it is written, in file order, and then deserialises the file.
 pub(super) fn parse(text: &str) -> Result<Settings, FileError> {
     let mut table: Table = toml::from_str(text).map_err(|error| syntax_error(&error, text))?;
-    entries::read_booleans(&mut table);
+    entries::normalize_booleans(&mut table);
 
     for Key { line, name } in keys(text) {
         let error_here = |what| FileError {
             line: Some(line),
             what,
         };
-        let (Some(rule), Some(value)) = (rule(&name), table.get(&name)) else {
+        let (Some(rule), Some(value)) = (rule_for_setting(&name), table.get(&name)) else {
             let known = Table::try_from(Settings::default()).unwrap_or_default();
-            return Err(error_here(unknown(&name, &known)));
+            return Err(error_here(unknown_key_error(&name, &known)));
         };
         rule.check(&name, value).map_err(error_here)?;
     }
@@ -84,7 +84,7 @@ pub(super) fn parse(text: &str) -> Result<Settings, FileError> {
     entries::check(text, &table)?;
     // Deserialising the whole table would give no line, so look for type errors key by key first.
     for (setting, value) in &table {
-        if let Some((path, what)) = entries::find_mistake(&[setting.as_str()], value) {
+        if let Some((path, what)) = entries::find_invalid_key(&[setting.as_str()], value) {
             let line = line_of_path(text, &path);
             return Err(FileError { line, what });
         }
@@ -125,13 +125,13 @@ pub(super) fn keys_of(table: &DeTable<'_>, text: &str) -> Vec<Key> {
 
 pub(super) fn locate_key(key: &Spanned<DeString<'_>>, text: &str) -> Key {
     Key {
-        line: line_of(text, key.span().start),
+        line: line_number_at(text, key.span().start),
         name: key.get_ref().to_string(),
     }
 }
 
 /// Returns the number of the line that contains the byte at `offset`, counting from 1.
-pub(super) fn line_of(text: &str, offset: usize) -> usize {
+pub(super) fn line_number_at(text: &str, offset: usize) -> usize {
     let before = text.get(..offset).unwrap_or_default();
     before.matches('\n').count() + 1
 }
@@ -146,7 +146,7 @@ fn syntax_error(error: &toml::de::Error, text: &str) -> FileError {
         };
     }
 
-    let line = error.span().map(|span| line_of(text, span.start));
+    let line = error.span().map(|span| line_number_at(text, span.start));
     let line_text = line.and_then(|line| text.lines().nth(line - 1));
     let key = line_text
         .and_then(|line| line.split_once('='))
@@ -154,7 +154,7 @@ fn syntax_error(error: &toml::de::Error, text: &str) -> FileError {
     let what = if error.message() == "duplicate key" {
         let twice = "set twice; remove one of the two";
         key.map_or_else(|| twice.to_owned(), |key| format!("{key}: {twice}"))
-    } else if let Some((key, rule)) = key.and_then(|key| Some((key, rule(key)?))) {
+    } else if let Some((key, rule)) = key.and_then(|key| Some((key, rule_for_setting(key)?))) {
         format!("{key} has a malformed value: it must be {rule}")
     } else {
         format!(

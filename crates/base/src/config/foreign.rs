@@ -17,7 +17,7 @@ pub use translation::Notice;
 pub(super) use translation::Translation;
 
 use super::environment::Environment;
-use super::rules::rule;
+use super::rules::rule_for_setting;
 
 /// The format of a settings file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(super) enum Format {
 impl Format {
     /// Detects a file's format from its keys. The file name matters only if they fit several
     /// formats.
-    pub(super) fn of(path: &Path, text: &str) -> Self {
+    pub(super) fn detect(path: &Path, text: &str) -> Self {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_toml = text.parse::<Table>().is_ok();
         let is_named_toml = name.ends_with(".toml");
@@ -40,19 +40,19 @@ impl Format {
         let has_menzil_key = keys
             .assigned
             .iter()
-            .any(|key| rule(key).is_some() && !rabbitmq::is_key(key));
+            .any(|key| rule_for_setting(key).is_some() && !rabbitmq::is_known_key(key));
         if has_menzil_key || (is_toml && is_named_toml) {
             return Self::Toml;
         }
         let has_rabbitmq_key = keys
             .assigned
             .iter()
-            .any(|key| rabbitmq::is_key(key) && rule(key).is_none());
+            .any(|key| rabbitmq::is_known_key(key) && rule_for_setting(key).is_none());
         let has_erlang_terms = !is_toml && text.contains("{rabbit");
         if has_rabbitmq_key || has_erlang_terms {
             return Self::RabbitMq;
         }
-        if keys.bare.iter().any(|key| mosquitto::is_key(key)) {
+        if keys.bare.iter().any(|key| mosquitto::is_known_key(key)) {
             return Self::Mosquitto;
         }
 
@@ -64,7 +64,7 @@ impl Format {
         if name.contains("mosquitto") && !has_toml_settings {
             return Self::Mosquitto;
         }
-        if !is_toml && keys.assigned.iter().any(|key| rabbitmq::is_key(key)) {
+        if !is_toml && keys.assigned.iter().any(|key| rabbitmq::is_known_key(key)) {
             return Self::RabbitMq;
         }
         // Quotes and brackets suggest TOML, unless they may be part of a value such as

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 
 use super::rules::Rule;
-use super::text::boolean;
+use super::text::parse_boolean;
 use super::{Settings, Size};
 use crate::topic_pattern::Pattern;
 
@@ -108,13 +108,13 @@ fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::
 }
 
 fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
-    read(deserializer, super::size::FORMS, |text| {
+    read(deserializer, super::size::SYNTAX_HINT, |text| {
         text.parse().ok().map(|Size(bytes)| bytes)
     })
 }
 
 fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
-    read(deserializer, "true or false", boolean)
+    read(deserializer, "true or false", parse_boolean)
 }
 
 /// Reads an optional value, with or without quotes.
@@ -156,7 +156,7 @@ impl IngestRule {
 
     /// Whether the rule sets an option for sensor readings, such as `time_field` or `series`.
     /// Release 0.2.0 cannot read a rule with these options.
-    pub fn describes_readings(&self) -> bool {
+    pub fn has_sensor_options(&self) -> bool {
         let texts = [&self.time_field, &self.topic_levels];
         let flags = [self.keep_headers, self.split, self.series];
         texts.iter().any(|text| text.is_some())
@@ -176,7 +176,7 @@ impl IngestRule {
         self.collection.parse::<CollectionName>()?;
         match (&self.topic, &self.exchange, &self.binding_key) {
             (Some(topic), None, None) => {
-                Pattern::plain(topic)?;
+                Pattern::without_placeholders(topic)?;
             }
             (None, Some(exchange), _) => {
                 if exchange.len().max(self.binding_key().len()) > Name::BYTES_MAX {
@@ -222,7 +222,11 @@ impl IngestRule {
             let parsed: TopicLevels = levels
                 .parse()
                 .map_err(|error| format!("topic_levels: {error}"))?;
-            if let Some(topic) = self.topic.as_ref().filter(|topic| !parsed.can_name(topic)) {
+            if let Some(topic) = self
+                .topic
+                .as_ref()
+                .filter(|topic| !parsed.can_extract_from(topic))
+            {
                 return Err(format!(
                     "topic_levels {levels:?} names no level of the topic {topic:?}: write the same \
                      levels in both"
@@ -234,17 +238,20 @@ impl IngestRule {
 
     /// Checks the rules of one virtual host together. Limits apply to a whole collection, so its
     /// rules must not contradict each other.
-    pub fn check_together<'a>(rules: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
+    pub fn check_vhost_rules<'a>(rules: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
         let rules: Vec<_> = rules.into_iter().collect();
         for (index, rule) in rules.iter().enumerate() {
             let earlier = rules.iter().take(index).copied();
-            rule.check_beside(earlier)?;
+            rule.check_against_others(earlier)?;
         }
         Ok(())
     }
 
     /// Checks one rule against the others of its virtual host.
-    pub fn check_beside<'a>(&self, others: impl Iterator<Item = &'a Self>) -> Result<(), String> {
+    pub fn check_against_others<'a>(
+        &self,
+        others: impl Iterator<Item = &'a Self>,
+    ) -> Result<(), String> {
         // The count starts at 2, because it includes this rule and the first of the others.
         for (count, other) in (2..).zip(others) {
             if count > RULES_MAX {
@@ -353,7 +360,7 @@ impl Settings {
                 .map_err(|error| ("ingest", format!("ingest rule {text:?}: {error}")))?;
         }
         for rules in by_vhost.values() {
-            IngestRule::check_together(rules).map_err(|error| ("ingest_rules", error))?;
+            IngestRule::check_vhost_rules(rules).map_err(|error| ("ingest_rules", error))?;
         }
         Ok(by_vhost)
     }
@@ -400,7 +407,7 @@ fn parse_short(text: &str) -> Result<IngestRule, String> {
 }
 
 /// The type of a key of `[[ingest_rules]]`, or why there is no such key.
-pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
+pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
     match key {
         "vhost" | "name" | "collection" | "topic" | "exchange" | "binding_key" | "time_field"
         | "topic_levels" => Ok(Rule::Text),

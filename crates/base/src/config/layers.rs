@@ -14,8 +14,8 @@ use toml::{Table, Value};
 
 use super::environment::Environment;
 use super::foreign::{Format, Notice, Translation, mosquitto, rabbitmq, read};
-use super::rules::{Rule, rule};
-use super::text::boolean;
+use super::rules::{Rule, rule_for_setting};
+use super::text::parse_boolean;
 use super::{Address, Settings, file};
 use crate::text_file::Text;
 
@@ -52,7 +52,12 @@ pub struct ConfigError {
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, crate::masked(&self.what))
+        write!(
+            f,
+            "{}: {}",
+            self.place,
+            crate::mask_uri_passwords(&self.what)
+        )
     }
 }
 
@@ -74,7 +79,7 @@ pub fn load_with_notices(sources: &Sources) -> Result<(Settings, Vec<Notice>), C
         layers.places.clear();
     }
     if layers.add_file(sources, environment)? != Format::RabbitMq {
-        layers.add(rabbitmq::of_variables(environment)?)?;
+        layers.add(rabbitmq::translate_variables(environment)?)?;
     }
     for variable in environment.settings() {
         layers.set(&variable.key, variable.value, variable.name)?;
@@ -132,7 +137,7 @@ impl Layers {
         let format = if uses_rabbitmq_path {
             Format::RabbitMq
         } else {
-            Format::of(&path, text.lossy())
+            Format::detect(&path, text.as_str_lossy())
         };
         self.add(match format {
             Format::Toml => file::translate(&path, &text)?,
@@ -212,10 +217,10 @@ impl Layers {
         let mut table = Table::try_from(&self.settings).map_err(|e| error(e.to_string()))?;
         let old = match table.get(key) {
             Some(old) if !is_file_only(key) => old,
-            Some(_) | None => return Err(error(unknown(key, &table))),
+            Some(_) | None => return Err(error(unknown_key_error(key, &table))),
         };
         let value = parse_like(old, text).map_err(error)?;
-        if let Some(rule) = rule(key) {
+        if let Some(rule) = rule_for_setting(key) {
             rule.check(key, &value).map_err(error)?;
         }
         table.insert(key.to_owned(), value);
@@ -228,7 +233,7 @@ impl Layers {
 /// Whether the setting consists of tables, which a variable or a flag cannot express.
 fn is_file_only(key: &str) -> bool {
     matches!(
-        rule(key),
+        rule_for_setting(key),
         Some(Rule::Table | Rule::Rules(_) | Rule::Listeners | Rule::Users)
     )
 }
@@ -239,7 +244,7 @@ fn parse_like(old: &Value, text: &str) -> Result<Value, String> {
     let plain = || Value::String(text.to_owned());
     Ok(match old {
         Value::Integer(_) => text.parse().map_or_else(|_| plain(), Value::Integer),
-        Value::Boolean(_) => boolean(text).map_or_else(plain, Value::Boolean),
+        Value::Boolean(_) => parse_boolean(text).map_or_else(plain, Value::Boolean),
         Value::Array(_) => Value::Array(parse_list(text)?),
         Value::String(_) | Value::Float(_) | Value::Datetime(_) | Value::Table(_) => plain(),
     })
@@ -273,7 +278,7 @@ fn parse_list(text: &str) -> Result<Vec<Value>, String> {
 }
 
 /// The error for a key that cannot be set here. It suggests a similar setting if there is one.
-pub(super) fn unknown(key: &str, known: &Table) -> String {
+pub(super) fn unknown_key_error(key: &str, known: &Table) -> String {
     if key == "users" {
         return "users can be set only in the settings file: `menzil hash-password` prints an entry"
             .to_owned();
@@ -283,7 +288,7 @@ pub(super) fn unknown(key: &str, known: &Table) -> String {
     }
     let nearest = known
         .keys()
-        .map(|candidate| (distance(candidate, key), candidate))
+        .map(|candidate| (edit_distance(candidate, key), candidate))
         .min()
         .filter(|(distance, _)| *distance <= 1 + key.len() / 4)
         .map_or_else(String::new, |(_, name)| format!(" (did you mean {name}?)"));
@@ -292,7 +297,7 @@ pub(super) fn unknown(key: &str, known: &Table) -> String {
 
 /// The Levenshtein distance between two names. If `key` has at least three bytes and one name is a
 /// prefix of the other, the result is 1.
-pub fn distance(candidate: &str, key: &str) -> usize {
+pub fn edit_distance(candidate: &str, key: &str) -> usize {
     if key.len() > 2 && (candidate.starts_with(key) || key.starts_with(candidate)) {
         return 1;
     }
@@ -484,10 +489,10 @@ mod tests {
             ("heartbeat", "heartbeat_seconds"),
             ("virtual_host", "virtual_hosts"),
         ] {
-            let text = unknown(key, &known);
+            let text = unknown_key_error(key, &known);
             assert!(text.contains(&format!("did you mean {nearest}?")), "{text}");
         }
-        assert!(!unknown("colour", &known).contains("did you mean"));
+        assert!(!unknown_key_error("colour", &known).contains("did you mean"));
     }
 
     #[test]

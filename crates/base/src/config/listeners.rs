@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use toml::{Table, Value};
 
-use super::protocols::{LISTENERS, built_in};
-use super::rules::{Rule, rule};
+use super::protocols::{LISTENERS, built_in_listener};
+use super::rules::{Rule, rule_for_setting};
 use super::{Address, Protocol, Settings};
 
 /// One listener, with the settings that apply to it.
@@ -34,7 +34,7 @@ impl Listener {
     /// Returns the flag or setting that changes this listener's address, for error messages.
     pub fn address_option(&self) -> String {
         let name = &self.name;
-        match built_in(name) {
+        match built_in_listener(name) {
             Some(listener) if listener.has_flag => {
                 let flag = name.replace('_', "-");
                 let variable = name.to_ascii_uppercase();
@@ -168,14 +168,14 @@ fn setting_of(key: &str) -> Option<String> {
 }
 
 /// The rule for a key of a listener, or why there is no such key.
-pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
+pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
     match key {
         "address" => Ok(Rule::Listener),
         "tls" => Ok(Rule::Boolean),
         "mount_point" => Ok(Rule::PacketText),
         "transport" => Ok(Rule::OneOf(&["tcp", "websocket"])),
         _ => setting_of(key)
-            .and_then(|setting| rule(&setting))
+            .and_then(|setting| rule_for_setting(&setting))
             .ok_or_else(|| unknown(key)),
     }
 }
@@ -185,7 +185,7 @@ fn unknown(key: &str) -> String {
     let bare = key.strip_prefix("mqtt_").unwrap_or(key);
     if OVERRIDABLE.contains(&bare) || FILES.contains(&bare) {
         format!("in a listener table, this setting is named {bare}")
-    } else if rule(&format!("mqtt_{bare}")).is_some() {
+    } else if rule_for_setting(&format!("mqtt_{bare}")).is_some() {
         format!("mqtt_{bare} applies to all listeners: set it above the first table")
     } else {
         format!(
@@ -260,7 +260,7 @@ mod tests {
             .find(|section| section.starts_with("MQTT listener settings\n"))
             .unwrap();
         for key in OVERRIDABLE {
-            assert!(rule_of(key).is_ok(), "{key}");
+            assert!(rule_for_key(key).is_ok(), "{key}");
             assert!(section.contains(&format!("\n| `mqtt_{key}` |")), "{key}");
         }
         assert_eq!(section.matches("\n| `").count(), OVERRIDABLE.len());

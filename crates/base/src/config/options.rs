@@ -37,7 +37,7 @@ const STAMPS: &[&str] = &[
 const LIMITED_PROTOCOLS: &[&str] = &["mqtt", "mqtt_ws", "resp", "stomp", "stomp_ws", "stream"];
 
 /// The names and values of a list of `NAME=VALUE`.
-pub fn pairs(list: &[String]) -> impl Iterator<Item = (&str, &str)> {
+pub fn name_value_pairs(list: &[String]) -> impl Iterator<Item = (&str, &str)> {
     list.iter()
         .filter_map(|item| item.split_once('='))
         .map(|(name, value)| (name.trim(), value.trim()))
@@ -45,7 +45,7 @@ pub fn pairs(list: &[String]) -> impl Iterator<Item = (&str, &str)> {
 
 /// Normalises a URL path to one leading slash and no trailing slash. The root path becomes an empty
 /// string.
-pub fn url_path(text: &str) -> String {
+pub fn normalize_url_path(text: &str) -> String {
     match text.trim_matches('/') {
         "" => String::new(),
         inner => format!("/{inner}"),
@@ -55,7 +55,7 @@ pub fn url_path(text: &str) -> String {
 impl Settings {
     /// Whether `disabled_features` lists the feature.
     #[doc(hidden)]
-    pub fn disables(&self, feature: &str) -> bool {
+    pub fn is_feature_disabled(&self, feature: &str) -> bool {
         self.disabled_features.iter().any(|item| item == feature)
     }
 
@@ -86,7 +86,7 @@ impl Settings {
                 return Err(SettingError::new(key, message));
             }
         }
-        if url_path(&self.http_path_prefix) == "/api" {
+        if normalize_url_path(&self.http_path_prefix) == "/api" {
             let message = "http_path_prefix is /api, which would hide the API: choose another path";
             return Err(SettingError::new("http_path_prefix", message));
         }
@@ -141,7 +141,7 @@ fn check_pairs(
     is_valid: fn(&str, &str) -> bool,
 ) -> Result<(), SettingError> {
     for (number, item) in (1_usize..).zip(list) {
-        let pair = pairs(std::slice::from_ref(item)).next();
+        let pair = name_value_pairs(std::slice::from_ref(item)).next();
         if !pair.is_some_and(|(name, value)| !name.is_empty() && is_valid(name, value)) {
             return Err(SettingError::new(
                 key,

@@ -18,7 +18,7 @@ pub enum Support {
 }
 
 /// The start of the names of the plugins that `cluster_peers` replaces.
-pub(super) const PEER_DISCOVERY: &str = "rabbitmq_peer_discovery_";
+pub(super) const PEER_DISCOVERY_PREFIX: &str = "rabbitmq_peer_discovery_";
 
 const BUILT_IN: &[&str] = &[
     "rabbitmq_amqp1_0",
@@ -95,7 +95,7 @@ pub fn read(path: &Path) -> Result<Option<Vec<String>>, ConfigError> {
         })?,
     };
     let mut names = Vec::new();
-    for (line, number) in Text::decode(&bytes).lossy().lines().zip(1_u64..) {
+    for (line, number) in Text::decode(&bytes).as_str_lossy().lines().zip(1_u64..) {
         let code = line.split('%').next().unwrap_or_default();
         let words = code.split(['[', ']', ',', '.', '\'', ' ', '\t']);
         for name in words.filter(|word| !word.is_empty()) {

@@ -55,7 +55,7 @@ pub struct ProtocolNames {
 }
 
 /// A listener that has a setting of its own.
-pub(super) struct BuiltIn {
+pub(super) struct BuiltInListener {
     pub(super) setting: &'static str,
     pub(super) protocol: Protocol,
     pub(super) is_tls: bool,
@@ -66,25 +66,25 @@ pub(super) struct BuiltIn {
 
 /// The built-in listeners, in the order in which they start to accept connections.
 #[rustfmt::skip]
-pub(super) const LISTENERS: &[BuiltIn] = &[
-    BuiltIn { setting: "amqp", protocol: Amqp, is_tls: false, has_flag: true, address: |s| &s.amqp },
-    BuiltIn { setting: "amqp_tls", protocol: Amqp, is_tls: true, has_flag: false, address: |s| &s.amqp_tls },
-    BuiltIn { setting: "metrics", protocol: Metrics, is_tls: false, has_flag: true, address: |s| &s.metrics },
-    BuiltIn { setting: "metrics_tls", protocol: Metrics, is_tls: true, has_flag: false, address: |s| &s.metrics_tls },
-    BuiltIn { setting: "mqtt", protocol: Mqtt, is_tls: false, has_flag: true, address: |s| &s.mqtt },
-    BuiltIn { setting: "mqtt_ws", protocol: MqttWs, is_tls: false, has_flag: true, address: |s| &s.mqtt_ws },
-    BuiltIn { setting: "http", protocol: Http, is_tls: false, has_flag: true, address: |s| &s.http },
-    BuiltIn { setting: "mqtt_tls", protocol: Mqtt, is_tls: true, has_flag: false, address: |s| &s.mqtt_tls },
-    BuiltIn { setting: "mqtt_wss", protocol: MqttWs, is_tls: true, has_flag: false, address: |s| &s.mqtt_wss },
-    BuiltIn { setting: "http_tls", protocol: Http, is_tls: true, has_flag: false, address: |s| &s.http_tls },
-    BuiltIn { setting: "resp", protocol: Resp, is_tls: false, has_flag: true, address: |s| &s.resp },
-    BuiltIn { setting: "resp_tls", protocol: Resp, is_tls: true, has_flag: false, address: |s| &s.resp_tls },
-    BuiltIn { setting: "stream", protocol: Stream, is_tls: false, has_flag: true, address: |s| &s.stream },
-    BuiltIn { setting: "stream_tls", protocol: Stream, is_tls: true, has_flag: false, address: |s| &s.stream_tls },
-    BuiltIn { setting: "stomp", protocol: Stomp, is_tls: false, has_flag: true, address: |s| &s.stomp },
-    BuiltIn { setting: "stomp_ws", protocol: StompWs, is_tls: false, has_flag: true, address: |s| &s.stomp_ws },
-    BuiltIn { setting: "stomp_tls", protocol: Stomp, is_tls: true, has_flag: false, address: |s| &s.stomp_tls },
-    BuiltIn { setting: "stomp_wss", protocol: StompWs, is_tls: true, has_flag: false, address: |s| &s.stomp_wss },
+pub(super) const LISTENERS: &[BuiltInListener] = &[
+    BuiltInListener { setting: "amqp", protocol: Amqp, is_tls: false, has_flag: true, address: |s| &s.amqp },
+    BuiltInListener { setting: "amqp_tls", protocol: Amqp, is_tls: true, has_flag: false, address: |s| &s.amqp_tls },
+    BuiltInListener { setting: "metrics", protocol: Metrics, is_tls: false, has_flag: true, address: |s| &s.metrics },
+    BuiltInListener { setting: "metrics_tls", protocol: Metrics, is_tls: true, has_flag: false, address: |s| &s.metrics_tls },
+    BuiltInListener { setting: "mqtt", protocol: Mqtt, is_tls: false, has_flag: true, address: |s| &s.mqtt },
+    BuiltInListener { setting: "mqtt_ws", protocol: MqttWs, is_tls: false, has_flag: true, address: |s| &s.mqtt_ws },
+    BuiltInListener { setting: "http", protocol: Http, is_tls: false, has_flag: true, address: |s| &s.http },
+    BuiltInListener { setting: "mqtt_tls", protocol: Mqtt, is_tls: true, has_flag: false, address: |s| &s.mqtt_tls },
+    BuiltInListener { setting: "mqtt_wss", protocol: MqttWs, is_tls: true, has_flag: false, address: |s| &s.mqtt_wss },
+    BuiltInListener { setting: "http_tls", protocol: Http, is_tls: true, has_flag: false, address: |s| &s.http_tls },
+    BuiltInListener { setting: "resp", protocol: Resp, is_tls: false, has_flag: true, address: |s| &s.resp },
+    BuiltInListener { setting: "resp_tls", protocol: Resp, is_tls: true, has_flag: false, address: |s| &s.resp_tls },
+    BuiltInListener { setting: "stream", protocol: Stream, is_tls: false, has_flag: true, address: |s| &s.stream },
+    BuiltInListener { setting: "stream_tls", protocol: Stream, is_tls: true, has_flag: false, address: |s| &s.stream_tls },
+    BuiltInListener { setting: "stomp", protocol: Stomp, is_tls: false, has_flag: true, address: |s| &s.stomp },
+    BuiltInListener { setting: "stomp_ws", protocol: StompWs, is_tls: false, has_flag: true, address: |s| &s.stomp_ws },
+    BuiltInListener { setting: "stomp_tls", protocol: Stomp, is_tls: true, has_flag: false, address: |s| &s.stomp_tls },
+    BuiltInListener { setting: "stomp_wss", protocol: StompWs, is_tls: true, has_flag: false, address: |s| &s.stomp_wss },
 ];
 
 impl Protocol {
@@ -172,7 +172,7 @@ impl Protocol {
 
     /// The [`Self::api_name`] that an alias stands for.
     pub fn resolve_alias(alias: &str) -> Option<&'static str> {
-        let has_alias = |listener: &&BuiltIn| {
+        let has_alias = |listener: &&BuiltInListener| {
             pick(listener.protocol.names().aliases, listener.is_tls).contains(&alias)
         };
         let listener = LISTENERS.iter().find(has_alias)?;
@@ -184,7 +184,7 @@ fn pick<T>([plain, tls]: [T; 2], is_tls: bool) -> T {
     if is_tls { tls } else { plain }
 }
 
-pub(super) fn built_in(setting: &str) -> Option<&'static BuiltIn> {
+pub(super) fn built_in_listener(setting: &str) -> Option<&'static BuiltInListener> {
     LISTENERS
         .iter()
         .find(|listener| listener.setting == setting)

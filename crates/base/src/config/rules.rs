@@ -8,7 +8,7 @@ use std::fmt;
 use toml::Value;
 
 use super::declaration::Declaration;
-use super::watermark::{FORMS, Watermark};
+use super::watermark::{SYNTAX_HINT, Watermark};
 use super::{Address, Size};
 use crate::password::{PasswordHash, ScramKeys};
 use crate::topic_pattern::Pattern;
@@ -58,7 +58,7 @@ pub(super) enum Rule {
 }
 
 /// The rule of a setting; `None` where there is no such setting.
-pub(super) fn rule(key: &str) -> Option<Rule> {
+pub(super) fn rule_for_setting(key: &str) -> Option<Rule> {
     Declaration::find(key).map(|setting| setting.rule)
 }
 
@@ -103,7 +103,7 @@ impl Rule {
             (Self::Scram, Value::String(text)) => ScramKeys::try_from(text.clone())
                 .map(drop)
                 .map_err(|error| format!("{key}: {error}")),
-            (Self::Filter, Value::String(text)) => Pattern::of_settings(text)
+            (Self::Filter, Value::String(text)) => Pattern::from_settings(text)
                 .map(drop)
                 .map_err(|error| format!("{key}: {error}")),
             (Self::SomeOf(words), Value::Array(items)) if !items.is_empty() => items
@@ -156,7 +156,7 @@ impl fmt::Display for Rule {
                 Size(*min),
                 Size(*max)
             ),
-            Self::Watermark => f.write_str(FORMS),
+            Self::Watermark => f.write_str(SYNTAX_HINT),
             Self::Boolean => f.write_str("true or false, without quotes"),
             Self::Text | Self::Passphrase => f.write_str("text in quotes"),
             Self::Names => f.write_str("a list of names, such as [\"a\", \"b\"]"),
@@ -250,7 +250,10 @@ mod tests {
                 "virtual_hosts is [1]: it must be a list",
             ),
         ] {
-            let found = rule(key).unwrap().check(key, &value).unwrap_err();
+            let found = rule_for_setting(key)
+                .unwrap()
+                .check(key, &value)
+                .unwrap_err();
             assert!(found.starts_with(what), "{found}");
         }
     }

@@ -36,11 +36,12 @@ impl FromStr for Size {
     fn from_str(text: &str) -> Result<Self, String> {
         size::parse(text, Kilobyte::Decimal)
             .map(Self)
-            .map_err(|_| format!("{text:?} is not a size: write {FORMS}"))
+            .map_err(|_| format!("{text:?} is not a size: write {SYNTAX_HINT}"))
     }
 }
 
-pub(super) const FORMS: &str = "a whole number of bytes, or one with a unit such as MB or MiB";
+pub(super) const SYNTAX_HINT: &str =
+    "a whole number of bytes, or one with a unit such as MB or MiB";
 
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

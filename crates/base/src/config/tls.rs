@@ -9,7 +9,7 @@ use toml::Table;
 
 use super::constraints::SettingError;
 use super::protocols::LISTENERS;
-use super::rules::{Rule, rule};
+use super::rules::{Rule, rule_for_setting};
 use super::{LoginFrom, SanType, Settings, listeners};
 
 /// The settings that a listener may override, without the prefix `tls_`.
@@ -39,7 +39,7 @@ pub(crate) struct TlsOptions {
     pub(crate) client_crl: PathBuf,
     pub(crate) client_depth: u8,
     /// Whether a client may connect without a certificate.
-    pub(crate) is_client_optional: bool,
+    pub(crate) is_client_certificate_optional: bool,
     pub(crate) allows_expired_ca: bool,
     /// The enabled TLS versions. An empty list enables all.
     pub(crate) versions: Vec<String>,
@@ -84,7 +84,7 @@ fn name_field(text: &str) -> Option<NameField> {
 
 impl TlsOptions {
     /// The name of the setting that gives `key` its value, for error messages.
-    pub(crate) fn setting(&self, key: &str) -> String {
+    pub(crate) fn setting_name(&self, key: &str) -> String {
         match &self.overrides {
             Some((listener, table)) if table.contains_key(key) => {
                 format!("tls_listeners.{listener}.{key}")
@@ -128,7 +128,10 @@ impl Settings {
             // string give `None`.
             client_depth: resolve(table, "client_depth", &Some(self.tls_client_depth))?
                 .unwrap_or(u8::MAX),
-            is_client_optional: self.tls_client_optional.iter().any(|name| name == listener),
+            is_client_certificate_optional: self
+                .tls_client_optional
+                .iter()
+                .any(|name| name == listener),
             allows_expired_ca: resolve(table, "allow_expired_ca", &self.tls_allow_expired_ca)?,
             versions: resolve(table, "versions", &self.tls_versions)?,
             ciphers: resolve(table, "ciphers", &self.tls_ciphers)?,
@@ -201,9 +204,9 @@ where
 }
 
 /// The rule for a key of a table, or why there is no such key.
-pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
+pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
     if KEYS.contains(&key)
-        && let Some(rule) = rule(&format!("tls_{key}"))
+        && let Some(rule) = rule_for_setting(&format!("tls_{key}"))
     {
         return Ok(rule);
     }

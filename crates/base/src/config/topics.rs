@@ -33,7 +33,7 @@ pub enum Access {
 }
 
 /// The rule for a key of `[[mqtt_topics]]`. The error lists the valid keys.
-pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
+pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
     match key {
         "filter" => Ok(Rule::Filter),
         "access" => Ok(Rule::OneOf(&["read", "write", "readwrite", "deny"])),

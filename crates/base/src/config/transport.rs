@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::Settings;
 use super::constraints::SettingError;
 use super::listeners::has_tls;
-use super::protocols::built_in;
+use super::protocols::built_in_listener;
 
 /// The valid values of `tls_versions`, oldest first.
 pub(crate) const TLS_VERSIONS: [&str; 2] = ["1.2", "1.3"];
@@ -80,7 +80,7 @@ impl Settings {
     pub fn is_tls(&self, listener: &str) -> bool {
         match self.listener_table(listener) {
             Some(table) => has_tls(table),
-            None => built_in(listener).is_some_and(|listener| listener.is_tls),
+            None => built_in_listener(listener).is_some_and(|listener| listener.is_tls),
         }
     }
 
@@ -99,7 +99,7 @@ impl Settings {
     pub(super) fn check_transport(&self) -> Result<(), SettingError> {
         let invalid = |key, message: &str| Err(SettingError::new(key, format!("{key} {message}")));
         let is_listener =
-            |name: &str| built_in(name).is_some() || self.listener_table(name).is_some();
+            |name: &str| built_in_listener(name).is_some() || self.listener_table(name).is_some();
         if let Some(name) = self.proxy_listeners.iter().find(|name| !is_listener(name)) {
             let message =
                 format!("has {name:?}: use the name of a listener setting, such as \"amqp\"");

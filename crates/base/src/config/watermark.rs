@@ -57,7 +57,7 @@ impl FromStr for Watermark {
         } else {
             text.parse().ok().map(|Size(bytes)| Self::Absolute(bytes))
         };
-        parsed.ok_or_else(|| format!("{text:?} is not {FORMS}"))
+        parsed.ok_or_else(|| format!("{text:?} is not {SYNTAX_HINT}"))
     }
 }
 
@@ -98,7 +98,7 @@ impl From<Watermark> for String {
     }
 }
 
-pub(super) const FORMS: &str =
+pub(super) const SYNTAX_HINT: &str =
     "a size such as \"50 MB\" or \"2 GiB\", or a fraction of total memory such as 0.6";
 /// The largest fraction. It exceeds 1, because a disk limit can be a multiple of the memory.
 const FRACTION_MAX: f64 = 1000.0;

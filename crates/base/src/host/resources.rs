@@ -18,11 +18,11 @@ pub fn cpu_ticks() -> Option<u64> {
 }
 
 /// The least of the machine's memory and the limits of the control groups that the process is in.
-pub fn memory_bytes() -> Option<u64> {
+pub fn memory_limit_bytes() -> Option<u64> {
     memory_under(Path::new("/"))
 }
 
-/// Implements [`memory_bytes`] for the file system at `root`, which tests can replace.
+/// Implements [`memory_limit_bytes`] for the file system at `root`, which tests can replace.
 fn memory_under(root: &Path) -> Option<u64> {
     let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     groups

@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower_service::Service;
 
-use super::Failure;
+use super::RequestError;
 use super::limiter::TIMED_OUT;
 use super::proxy::{Proxy, read_connect_response};
 use super::urls::{host, is_https, port};
@@ -41,7 +41,7 @@ impl Connector {
         }
     }
 
-    async fn connect(self, url: Uri) -> Result<TokioIo<Box<dyn Stream>>, Failure> {
+    async fn connect(self, url: Uri) -> Result<TokioIo<Box<dyn Stream>>, RequestError> {
         let socket = match &self.proxy {
             Some(proxy) if proxy.applies_to(&url) => open_tunnel(proxy, &url)
                 .await
@@ -57,14 +57,14 @@ impl Connector {
     }
 }
 
-type Connecting<T> = Pin<Box<dyn Future<Output = Result<T, Failure>> + Send>>;
+type Connecting<T> = Pin<Box<dyn Future<Output = Result<T, RequestError>> + Send>>;
 
 impl Service<Uri> for Connector {
     type Response = TokioIo<Box<dyn Stream>>;
-    type Error = Failure;
+    type Error = RequestError;
     type Future = Connecting<Self::Response>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Failure>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), RequestError>> {
         Poll::Ready(Ok(()))
     }
 
@@ -86,14 +86,14 @@ impl Connection for Box<dyn Stream> {
     }
 }
 
-async fn open_socket(url: &Uri) -> Result<TcpStream, Failure> {
+async fn open_socket(url: &Uri) -> Result<TcpStream, RequestError> {
     let socket = TcpStream::connect((host(url), port(url))).await?;
     socket.set_nodelay(true)?;
     Ok(socket)
 }
 
 /// Returns a connection to the proxy that leads to the host of `url`.
-async fn open_tunnel(proxy: &Proxy, url: &Uri) -> Result<TcpStream, Failure> {
+async fn open_tunnel(proxy: &Proxy, url: &Uri) -> Result<TcpStream, RequestError> {
     let mut socket = open_socket(&proxy.url).await?;
     socket
         .write_all(proxy.connect_request(url).as_bytes())

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-use super::Failure;
+use super::RequestError;
 use crate::config::Settings;
 use crate::log;
 use crate::login::LoginRefused;
@@ -47,7 +47,7 @@ impl RequestLimiter {
     /// unreachable.
     pub async fn run<T>(
         &self,
-        request: impl Future<Output = Result<T, Failure>>,
+        request: impl Future<Output = Result<T, RequestError>>,
     ) -> Result<T, LoginRefused> {
         let outcome = Box::pin(self.run_with_permit(request)).await;
         outcome.map_err(|failure| {
@@ -58,8 +58,8 @@ impl RequestLimiter {
 
     async fn run_with_permit<T>(
         &self,
-        request: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+        request: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, RequestError> {
         let (_permit, time_left) = self.acquire_permit().await.ok_or(TIMED_OUT)?;
         let response = timeout(time_left, request).await.map_err(|_| TIMED_OUT)??;
         self.successes.fetch_add(1, Ordering::Relaxed);
@@ -92,9 +92,9 @@ impl RequestLimiter {
         None
     }
 
-    fn log_failure(&self, failure: &Failure) {
+    fn log_failure(&self, failure: &RequestError) {
         let uptime_ms = self.created_at.elapsed().as_secs() * 1000;
-        if self.warnings.take(uptime_ms) {
+        if self.warnings.try_acquire(uptime_ms) {
             log::warn(
                 "authentication backend unavailable",
                 &[("backend", &self.backend), ("why", &failure.to_string())],

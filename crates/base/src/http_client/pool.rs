@@ -51,7 +51,7 @@ impl Pool {
     pub(super) async fn send(
         &self,
         mut request: Request<String>,
-    ) -> Result<(Response<Incoming>, Release), Error> {
+    ) -> Result<(Response<Incoming>, ConnectionRelease), Error> {
         let state = RequestState {
             connection: capture_connection(&mut request),
             release_task: Cell::new(None),
@@ -59,19 +59,19 @@ impl Pool {
         let exchange = async {
             let response = self.client.request(request).await?;
             let task = CURRENT_REQUEST.with(|state| state.release_task.take());
-            Ok((response, Release { task }))
+            Ok((response, ConnectionRelease { task }))
         };
         CURRENT_REQUEST.scope(state, exchange).await
     }
 }
 
 /// The return of a connection to the pool.
-pub(super) struct Release {
+pub(super) struct ConnectionRelease {
     /// `None` if the connection has already been returned.
     task: Option<JoinHandle<()>>,
 }
 
-impl Release {
+impl ConnectionRelease {
     /// Waits until the connection is idle or closed.
     pub(super) async fn wait(self) {
         if let Some(task) = self.task {

@@ -9,7 +9,7 @@ use menzil_parse::proxy::ProxyRule;
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use super::Failure;
+use super::RequestError;
 use super::urls::{host, is_https, is_local, port};
 use crate::log;
 
@@ -70,7 +70,7 @@ impl Proxy {
 /// Reads a proxy's response, one byte at a time so that nothing of the tunnel is consumed.
 pub(super) async fn read_connect_response(
     socket: &mut (impl AsyncRead + Unpin),
-) -> Result<(), Failure> {
+) -> Result<(), RequestError> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() == RESPONSE_BYTES_MAX {

@@ -41,7 +41,7 @@ async fn a_connection_is_reused_until_the_server_closes_it() {
             tokio::spawn(serve(socket, number));
         }
     });
-    let trust = Trust::Authorities(Authorities::listed(std::iter::empty()));
+    let trust = Trust::Authorities(Authorities::from_certificates(std::iter::empty()));
     let tls = ServerVerifier::new(trust, "ca").into_config().unwrap();
     let client = HttpClient::with_pool(tls, &Settings::default());
 

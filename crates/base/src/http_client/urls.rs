@@ -5,7 +5,7 @@ use hyper::Uri;
 use crate::host::is_loopback;
 
 /// Parses the URL in a setting. The error does not quote it, because it may contain a password.
-pub fn url(setting: &str, text: &str) -> Result<Uri, String> {
+pub fn parse_url(setting: &str, text: &str) -> Result<Uri, String> {
     parse(text).ok_or_else(|| {
         format!("{setting} must be a URL such as https://HOST/PATH, without credentials")
     })
@@ -20,7 +20,7 @@ fn parse(text: &str) -> Option<Uri> {
 }
 
 /// The URL that a `Location` header refers to (RFC 3986 §5.2). Dot segments are left to the server.
-pub(super) fn resolve(base: &Uri, location: &str) -> Option<Uri> {
+pub(super) fn resolve_redirect(base: &Uri, location: &str) -> Option<Uri> {
     let has_scheme = location.split(['/', '?']).next()?.contains(':');
     if has_scheme {
         return parse(location);

@@ -10,9 +10,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
-use super::{Date, timestamp};
+use super::{Date, format_timestamp};
 use crate::config::Settings;
-use crate::config::options::logging::Schedule;
+use crate::config::options::logging::RotationSchedule;
 
 const HOUR_SECONDS: u64 = 3600;
 const DAY_SECONDS: u64 = 24 * HOUR_SECONDS;
@@ -21,7 +21,7 @@ pub(super) struct LogFile {
     path: PathBuf,
     /// The size at which the file is rotated, or 0 for no limit.
     bytes_max: u64,
-    schedule: Option<Schedule>,
+    schedule: Option<RotationSchedule>,
     files_kept: u16,
     /// When the last line was written, in seconds since 1970. Locked while a line is written.
     last_write: Mutex<u64>,
@@ -37,7 +37,7 @@ impl LogFile {
         let file = Self {
             path: path.to_owned(),
             bytes_max: settings.log_file_bytes_max.0,
-            schedule: Schedule::parse(&settings.log_rotation_date),
+            schedule: RotationSchedule::parse(&settings.log_rotation_date),
             files_kept: settings.log_files_kept,
             last_write: Mutex::new(modified.map_or(0, seconds)),
         };
@@ -105,7 +105,7 @@ fn seconds(time: SystemTime) -> u64 {
 
 /// Whether a scheduled rotation lies after `before`, up to and including `now`. Both are in seconds
 /// since 1970.
-fn falls_between(schedule: Schedule, before: u64, now: u64) -> bool {
+fn falls_between(schedule: RotationSchedule, before: u64, now: u64) -> bool {
     let period = match schedule.hour {
         Some(_) => DAY_SECONDS,
         None => HOUR_SECONDS,
@@ -128,7 +128,7 @@ fn is_on_day(time: u64, day: u64) -> bool {
 }
 
 fn day_of_month(time: u64) -> u64 {
-    Date::of(&timestamp(time * 1000)).day
+    Date::of(&format_timestamp(time * 1000)).day
 }
 
 /// The day of the week, where 0 is Sunday.
@@ -154,14 +154,14 @@ mod tests {
             ("$M5D6", "2026-03-05T06:00:00Z"),
             ("$ML", "2026-02-28T00:00:00Z"),
         ] {
-            let schedule = Schedule::parse(text).unwrap();
+            let schedule = RotationSchedule::parse(text).unwrap();
             let next = at(next);
             assert!(!falls_between(schedule, tuesday, next - 1), "{text}");
             assert!(falls_between(schedule, tuesday, next), "{text}");
             assert!(!falls_between(schedule, next, next + 60), "{text}");
         }
         for text in ["", "$", "D0", "$D", "$D24", "$W7", "$M0", "$W1M1", "$D0x"] {
-            assert!(Schedule::parse(text).is_none(), "{text}");
+            assert!(RotationSchedule::parse(text).is_none(), "{text}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use menzil_model::Escaped;
 
 use super::file::LogFile;
-use super::{Date, timestamp};
+use super::{Date, format_timestamp};
 use crate::config::Settings;
 
 /// The length to which text from a client is truncated.
@@ -45,7 +45,7 @@ impl Request {
     /// Logs the request with its authenticated user, and the status and size of the response.
     pub fn log(&self, user: Option<&str>, status: u16, bytes: u64) {
         let Some(file) = FILE.get() else { return };
-        let time = timestamp(crate::clock::system_ms());
+        let time = format_timestamp(crate::clock::system_ms());
         let Date {
             year,
             month,

@@ -23,7 +23,7 @@ pub(super) fn push(line: &str) {
     lines.push_back((number, truncated.unwrap_or_default().into()));
 }
 
-/// The result of [`after`].
+/// The result of [`lines_after`].
 pub struct RecentLines {
     pub lines: Vec<String>,
     /// The number of the last line in the log, or 0 if there is none.
@@ -31,7 +31,7 @@ pub struct RecentLines {
 }
 
 /// Returns the kept lines whose numbers are above `number`.
-pub fn after(number: u64) -> RecentLines {
+pub fn lines_after(number: u64) -> RecentLines {
     let lines = LINES.lock();
     let newer = lines
         .iter()

@@ -19,7 +19,7 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 use super::event::TARGET;
 use super::file::LogFile;
 use super::syslog::Syslog;
-use super::{Loggable, as_json, as_text, timestamp};
+use super::{Loggable, as_json, as_text, format_timestamp};
 use crate::config::{LogFormat, LogLevel, Settings};
 
 /// The categories of `log_levels`, each with the fields that identify its lines. The first match
@@ -95,7 +95,7 @@ pub fn level() -> LogLevel {
 }
 
 /// Returns a receiver of the lines for `amq.rabbitmq.log`, from now on. Logging never waits for it.
-pub fn follow() -> broadcast::Receiver<(LogLevel, String)> {
+pub fn subscribe() -> broadcast::Receiver<(LogLevel, String)> {
     let followers = FOLLOWERS.get_or_init(|| broadcast::Sender::new(FOLLOWED_LINES_MAX));
     followers.subscribe()
 }
@@ -118,14 +118,16 @@ impl LogSubscriber {
     ) -> Self {
         let levels = Levels {
             default: settings.log_level,
-            categories: CATEGORIES.map(|(name, _)| settings.log_level_of(name)),
+            categories: CATEGORIES.map(|(name, _)| settings.log_level_for(name)),
         };
         levels.install();
         Self {
             format: settings.log_format,
             file,
             syslog,
-            exchange_level: settings.log_level_of("exchange").unwrap_or(LogLevel::Debug),
+            exchange_level: settings
+                .log_level_for("exchange")
+                .unwrap_or(LogLevel::Debug),
             sink,
         }
     }
@@ -159,7 +161,7 @@ impl Subscriber for LogSubscriber {
         let since_epoch = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
-        let time = timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
+        let time = format_timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
         let fields: Vec<_> = content
             .fields
             .iter()

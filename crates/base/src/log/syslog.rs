@@ -44,7 +44,7 @@ impl Syslog {
             socket,
             server,
             options,
-            level: settings.log_level_of("syslog").unwrap_or(LogLevel::Debug),
+            level: settings.log_level_for("syslog").unwrap_or(LogLevel::Debug),
         }))
     }
 

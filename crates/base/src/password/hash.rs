@@ -35,12 +35,12 @@ impl PasswordHash {
     }
 
     /// Whether the password matches. Deliberately takes tens of milliseconds and 19 MiB.
-    pub fn matches(&self, password: &Secret, memory: &mut Memory) -> bool {
+    pub fn matches(&self, password: &Secret, memory: &mut HashMemory) -> bool {
         self.check(password, memory).unwrap_or(false)
     }
 
     /// Returns whether the password matches, or `None` if the stored hash cannot be evaluated.
-    fn check(&self, password: &Secret, memory: &mut Memory) -> Option<bool> {
+    fn check(&self, password: &Secret, memory: &mut HashMemory) -> Option<bool> {
         let stored = phc::PasswordHash::new(&self.0).ok()?;
         let salt = stored.salt?;
         let expected = stored.hash?;
@@ -69,9 +69,9 @@ impl PasswordHash {
 /// Working memory for argon2, which is reused between checks. If each check allocated its own, the
 /// allocator would keep a block for every thread that has run a check.
 #[derive(Default)]
-pub struct Memory(Vec<Block>);
+pub struct HashMemory(Vec<Block>);
 
-impl Memory {
+impl HashMemory {
     /// Returns at least `count` blocks.
     pub fn blocks(&mut self, count: usize) -> &mut [Block] {
         if self.0.len() < count {
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn a_hash_takes_its_own_password_and_no_other() {
         let hash = PasswordHash::of(&Secret::new("päss")).unwrap();
-        let mut memory = Memory::default();
+        let mut memory = HashMemory::default();
         for (password, is_right) in [("päss", true), ("pass", false), ("", false), ("päss", true)]
         {
             assert_eq!(hash.matches(&Secret::new(password), &mut memory), is_right);
@@ -155,7 +155,7 @@ mod tests {
             .unwrap();
         let small = PasswordHash::try_from(small.to_string()).unwrap();
         assert!(small.0.starts_with(SMALL), "{}", small.0);
-        let mut memory = Memory::default();
+        let mut memory = HashMemory::default();
         for hash in [&small, &large, &small] {
             assert!(hash.matches(&password, &mut memory));
             assert!(!hash.matches(&Secret::new("y"), &mut memory));

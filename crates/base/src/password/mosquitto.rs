@@ -14,7 +14,7 @@ use base64ct::{Base64Unpadded, Encoding as _};
 use ring::pbkdf2::{self, PBKDF2_HMAC_SHA512};
 use sha2::{Digest as _, Sha512};
 
-use super::hash::{MEMORY_KIB_MAX, Memory, PASSES_MAX};
+use super::hash::{HashMemory, MEMORY_KIB_MAX, PASSES_MAX};
 use crate::Secret;
 
 /// A parsed hash from a mosquitto password file.
@@ -32,7 +32,7 @@ enum Method {
 
 impl MosquittoHash {
     /// Parses a hash. Returns `None` if its format is unknown or its cost exceeds the limits.
-    pub fn read(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let fields: Vec<&str> = text.split('$').collect();
         let ["", method @ .., salt, expected] = fields.as_slice() else {
             return None;
@@ -62,7 +62,7 @@ impl MosquittoHash {
     }
 
     /// Whether the password matches.
-    pub fn matches(&self, password: &Secret, memory: &mut Memory) -> bool {
+    pub fn matches(&self, password: &Secret, memory: &mut HashMemory) -> bool {
         let Some(computed) = self.hash(password.reveal(), memory) else {
             return false;
         };
@@ -70,7 +70,7 @@ impl MosquittoHash {
         Output::new(&computed).is_ok_and(|output| output == self.expected)
     }
 
-    fn hash(&self, password: &[u8], memory: &mut Memory) -> Option<Vec<u8>> {
+    fn hash(&self, password: &[u8], memory: &mut HashMemory) -> Option<Vec<u8>> {
         match &self.method {
             Method::Sha512 => Some(
                 Sha512::new_with_prefix(password)

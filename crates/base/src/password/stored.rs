@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256, Sha512};
 
 use super::PasswordHash;
-use super::hash::Memory;
+use super::hash::HashMemory;
 use crate::Secret;
 use crate::entropy::entropy;
 
@@ -73,7 +73,7 @@ pub enum StoredPassword {
 impl StoredPassword {
     /// Hashes a password with a fresh salt. An empty password gives [`Self::None`]. Hashing may be
     /// slow, so do not call this from an async task.
-    pub fn of(password: &Secret, hashing: Hashing) -> Result<Self, String> {
+    pub fn from_password(password: &Secret, hashing: Hashing) -> Result<Self, String> {
         let [a, b, c, d, ..] = entropy().to_le_bytes();
         let salt = [a, b, c, d];
         Ok(match hashing {
@@ -94,14 +94,14 @@ impl StoredPassword {
     ) -> Result<Self, String> {
         match (password, hash) {
             (Some(_), Some(_)) => Err("both_password_and_password_hash_are_provided".to_owned()),
-            (Some(password), None) => Self::of(&password, hashing),
+            (Some(password), None) => Self::from_password(&password, hashing),
             (None, hash) => hash.unwrap_or_default().try_into(),
         }
     }
 
     /// Returns the hash of the default password, `guest`. That password is public, so a fixed salt
     /// is sufficient.
-    pub fn of_guest() -> Self {
+    pub fn guest_default() -> Self {
         Self::Sha256(salted::<Sha256>(*b"salt", &Secret::new("guest")))
     }
 
@@ -116,7 +116,7 @@ impl StoredPassword {
     }
 
     /// Whether `password` is correct. `memory` is the reusable working memory of Argon2.
-    pub fn matches(&self, password: &Secret, memory: &mut Memory) -> bool {
+    pub fn matches(&self, password: &Secret, memory: &mut HashMemory) -> bool {
         match self {
             Self::None => false,
             Self::Argon2id(hash) => hash.matches(password, memory),

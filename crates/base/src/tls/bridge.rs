@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use menzil_tls::{Authorities, Profile, ServerVerifier, Trust, Watch};
+use menzil_tls::{Authorities, CaTracker, Profile, ServerVerifier, Trust};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
@@ -28,7 +28,7 @@ pub struct BridgeTls {
     pub ca_directory: PathBuf,
     /// Whether the system's CAs are trusted (`bridge_tls_use_os_certs`). They always are if no CA
     /// is configured.
-    pub trusts_system: bool,
+    pub trusts_system_cas: bool,
     /// The file with the client certificate (`bridge_certfile`).
     pub certificate: PathBuf,
     /// The file with the private key (`bridge_keyfile`). It defaults to the certificate's file.
@@ -36,13 +36,13 @@ pub struct BridgeTls {
     /// The passphrase of the private key (`bridge_key_password`).
     pub key_password: String,
     /// Whether the broker's certificate must name its host. `bridge_insecure` turns this off.
-    pub checks_name: bool,
+    pub verifies_host_name: bool,
     /// Whether `bridge_tls_version` excludes TLS 1.2.
     pub requires_tls_1_3: bool,
     /// The protocol to request with ALPN (`bridge_alpn`).
     pub alpn: String,
     /// Records the CAs that the bridge uses, so that `menzil doctor` can warn before one expires.
-    pub watch: Watch,
+    pub ca_tracker: CaTracker,
 }
 
 impl BridgeTls {
@@ -74,17 +74,17 @@ impl BridgeTls {
             ("bridge_capath", &self.ca_directory),
         ] {
             if let Some(file) = PemFile::read_file_or_directory(key, path)? {
-                file.add_to(&mut authorities)?;
+                file.add_to_authorities(&mut authorities)?;
                 sources.push(file.place);
             }
         }
-        if self.trusts_system || sources.is_empty() {
+        if self.trusts_system_cas || sources.is_empty() {
             authorities.add_system();
         }
         Ok(ServerVerifier {
-            checks_name: self.checks_name,
+            checks_name: self.verifies_host_name,
             profile: Profile::Mosquitto,
-            watch: self.watch.clone(),
+            ca_tracker: self.ca_tracker.clone(),
             ..ServerVerifier::new(Trust::Authorities(authorities), sources.join(" or "))
         })
     }
@@ -97,7 +97,7 @@ impl BridgeTls {
         };
         let mut config = self
             .verifier()?
-            .into_config_for(&versions)
+            .into_config_with_versions(&versions)
             .map_err(|error| error.to_string())?;
         if !self.alpn.is_empty() {
             config.alpn_protocols = vec![self.alpn.clone().into_bytes()];

@@ -32,7 +32,7 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    pub(super) fn read(der: &[u8], login_field: LoginField) -> der::Result<Self> {
+    pub(super) fn parse(der: &[u8], login_field: LoginField) -> der::Result<Self> {
         let certificate = x509_cert::Certificate::from_der(der)?;
         let content = certificate.tbs_certificate();
         let mut user_names = names(content, login_field.user)?;

@@ -74,7 +74,7 @@ pub(crate) fn collector_config(settings: &Settings) -> Result<ClientConfig, Stri
 fn config(file: Option<&PemFile>, trusts_system: bool) -> Result<ClientConfig, String> {
     let mut authorities = Authorities::default();
     if let Some(file) = file {
-        file.add_to(&mut authorities)?;
+        file.add_to_authorities(&mut authorities)?;
     }
     if trusts_system {
         authorities.add_system();

@@ -18,7 +18,7 @@ const PBKDF2: &str = "1.2.840.113549.1.5.12";
 const ITERATIONS_MAX: u32 = 10_000_000;
 
 /// Why a key cannot be decrypted.
-pub(super) enum Failure {
+pub(super) enum DecryptError {
     Unsupported,
     WrongPassword,
 }
@@ -67,28 +67,28 @@ struct Encrypted<'a> {
 }
 
 /// Decrypts a PEM section that holds an encrypted private key, and returns the key in DER.
-pub(super) fn decrypt(section: &Section, password: &[u8]) -> Result<Secret, Failure> {
+pub(super) fn decrypt(section: &Section, password: &[u8]) -> Result<Secret, DecryptError> {
     let der = section.der.reveal();
     let encrypted = match &section.dek_info {
         Some(dek_info) => parse_dek_info(dek_info, der, password),
         None => parse_pbes2(der, password),
     };
-    let encrypted = encrypted.ok_or(Failure::Unsupported)?;
+    let encrypted = encrypted.ok_or(DecryptError::Unsupported)?;
     // One wrong password in 256 gives valid padding, so the result must also be DER.
     (encrypted.cipher.decrypt)(&encrypted)
-        .filter(|plain| fields(plain.reveal()).is_some())
-        .ok_or(Failure::WrongPassword)
+        .filter(|plain| sequence_fields(plain.reveal()).is_some())
+        .ok_or(DecryptError::WrongPassword)
 }
 
 /// The fields of a DER `SEQUENCE`.
-pub(super) fn fields(der: &[u8]) -> Option<Vec<AnyRef<'_>>> {
+pub(super) fn sequence_fields(der: &[u8]) -> Option<Vec<AnyRef<'_>>> {
     Vec::from_der(der).ok()
 }
 
 /// Parses a PKCS#8 `EncryptedPrivateKeyInfo`, and derives its key. Returns `None` if it is
 /// malformed or uses an unsupported algorithm.
 fn parse_pbes2<'a>(der: &'a [u8], password: &[u8]) -> Option<Encrypted<'a>> {
-    let [scheme, data] = <[AnyRef<'a>; 2]>::try_from(fields(der)?).ok()?;
+    let [scheme, data] = <[AnyRef<'a>; 2]>::try_from(sequence_fields(der)?).ok()?;
     let scheme = parse_algorithm(scheme)?;
     if scheme.oid != PBES2 {
         return None;

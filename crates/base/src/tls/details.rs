@@ -8,7 +8,7 @@ use crate::config::LoginField;
 
 /// The protocol version, cipher suite and peer certificate of a connection.
 #[derive(Clone, Debug)]
-pub struct Details {
+pub struct TlsDetails {
     /// `tlsv1.2` or `tlsv1.3`.
     pub protocol: &'static str,
     /// The key exchange, such as `ecdhe_rsa`. It is `any` in TLS 1.3, whose suites do not name one.
@@ -18,11 +18,11 @@ pub struct Details {
     /// The hash function, such as `sha384`.
     pub hash: String,
     /// The certificate that the peer has presented, if any.
-    pub peer: Option<Certificate>,
+    pub peer_certificate: Option<Certificate>,
 }
 
-impl Details {
-    pub(super) fn of(connection: &Connection, login_field: LoginField) -> Self {
+impl TlsDetails {
+    pub(super) fn from_connection(connection: &Connection, login_field: LoginField) -> Self {
         let suite = connection
             .negotiated_cipher_suite()
             .map(iana_name)
@@ -45,7 +45,7 @@ impl Details {
             key_exchange: key_exchange.to_owned(),
             cipher: cipher.to_owned(),
             hash: hash.to_owned(),
-            peer: peer.and_then(|der| Certificate::read(der, login_field).ok()),
+            peer_certificate: peer.and_then(|der| Certificate::parse(der, login_field).ok()),
         }
     }
 }

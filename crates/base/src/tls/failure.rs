@@ -7,7 +7,7 @@ use rustls::{CertificateError, Error, InvalidMessage, PeerMisbehaved};
 use x509_cert::der::asn1::ObjectIdentifier;
 use x509_cert::der::{Decode as _, SliceReader};
 
-use super::public_key::name_of;
+use super::public_key::algorithm_name;
 
 /// The cause of a failed handshake, and where possible the fix.
 pub fn describe_failure(error: &io::Error) -> String {
@@ -69,7 +69,9 @@ fn bridge_refusal(error: &CertificateError) -> String {
             "its extended key usage does not include serverAuth".to_owned()
         }
         CertificateError::UnknownIssuer => UNTRUSTED.to_owned(),
-        CertificateError::Other(other) if CaValidityError::of(error).is_none() => {
+        CertificateError::Other(other)
+            if CaValidityError::from_certificate_error(error).is_none() =>
+        {
             format!("{UNTRUSTED} ({other})")
         }
         other => refusal(other),
@@ -124,6 +126,6 @@ fn unsupported_signature(algorithm: &[u8]) -> String {
     let oid = oid.map_or_else(|_| "unknown".to_owned(), |oid| oid.to_string());
     format!(
         "its signature algorithm, {}, is not supported: issue it again with SHA-256 or SHA-384",
-        name_of(&oid)
+        algorithm_name(&oid)
     )
 }

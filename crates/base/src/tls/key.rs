@@ -11,7 +11,7 @@ use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::{Encode as _, Tag, TagNumber, Tagged as _};
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
-use super::decrypt::{Failure, decrypt, fields};
+use super::decrypt::{DecryptError, decrypt, sequence_fields};
 use super::{PemFile, public_key};
 use crate::Secret;
 
@@ -36,7 +36,7 @@ pub(super) fn certified_key(
     let unsupported_size = public_key::rsa_bits(public)
         .filter(|bits| ![2048, 3072, 4096].contains(bits))
         .map(|bits| format!("RSA with {bits} bits"));
-    if let Some(kind) = unsupported_size.or_else(|| public_key::unsupported(public)) {
+    if let Some(kind) = unsupported_size.or_else(|| public_key::describe_unsupported(public)) {
         return Err(chain.error(format!(
             "the certificate's key is {kind}, which is not supported: issue a certificate for a \
              new key; supported are {SUPPORTED}"
@@ -78,13 +78,13 @@ fn private_key(file: &PemFile, password: &str, setting: &str) -> Result<Secret, 
     }
     decrypt(&section, password.as_bytes()).map_err(|failure| {
         let message = match failure {
-            Failure::Unsupported => "the key's encryption is not supported: convert it with \
+            DecryptError::Unsupported => "the key's encryption is not supported: convert it with \
                                      `openssl pkey -aes256 -in OLD -out NEW`"
                 .to_owned(),
-            Failure::WrongPassword if password.is_empty() => {
+            DecryptError::WrongPassword if password.is_empty() => {
                 format!("the key is encrypted: set {setting} to its passphrase")
             }
-            Failure::WrongPassword => format!("{setting} is not the passphrase of this key"),
+            DecryptError::WrongPassword => format!("{setting} is not the passphrase of this key"),
         };
         file.error_at(section.line, message)
     })
@@ -99,10 +99,10 @@ fn load(der: &[u8], provider: &CryptoProvider) -> Option<Arc<dyn SigningKey>> {
 /// but ring requires it, and checks it against the private key.
 fn with_public_key(der: &[u8], public: &SubjectPublicKeyInfoOwned) -> Option<Secret> {
     // PKCS#8 has the algorithm as its second field, and the EC key as its third.
-    let mut key = fields(der)?;
+    let mut key = sequence_fields(der)?;
     let is_pkcs8 = key.get(1)?.tag() == Tag::Sequence;
     if is_pkcs8 {
-        key = fields(key.get(2)?.value())?;
+        key = sequence_fields(key.get(2)?.value())?;
     }
 
     // Keep the version and the private key, and append the field `[1] publicKey`.

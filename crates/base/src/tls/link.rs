@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use menzil_tls::{Authorities, ServerVerifier, Trust, Watch};
+use menzil_tls::{Authorities, CaTracker, ServerVerifier, Trust};
 use rustls::ClientConfig;
 use rustls::sign::SingleCertAndKey;
 use rustls::version::{TLS12, TLS13};
@@ -22,16 +22,16 @@ pub struct LinkTls {
     /// The passphrase of the private key (`password`).
     pub key_password: String,
     /// `verify=verify_none`: any certificate is accepted.
-    pub is_unverified: bool,
+    pub skips_verification: bool,
     /// `server_name_indication=disable`: the host's name is neither sent nor checked.
-    pub ignores_name: bool,
+    pub ignores_host_name: bool,
     /// `depth`: the most intermediate CAs.
     pub depth: Option<u32>,
     /// The only TLS version that `versions` allows: 2 for TLS 1.2, or 3 for TLS 1.3. `None` allows
     /// both.
     pub minor_version: Option<u8>,
     /// Records the CAs that the link uses, so that `menzil doctor` can warn before one expires.
-    pub watch: Watch,
+    pub ca_tracker: CaTracker,
 }
 
 impl LinkTls {
@@ -46,14 +46,14 @@ impl LinkTls {
         };
 
         let trust = match &self.ca {
-            _ if self.is_unverified => Trust::Any,
+            _ if self.skips_verification => Trust::Any,
             Some(path) => {
                 let certificates = read_pem("cacertfile", path)?.certificates().map_err(|_| {
                     format!(
                         "cannot read cacertfile {path}: it is not a valid PEM file of certificates"
                     )
                 })?;
-                Trust::Authorities(Authorities::listed(certificates))
+                Trust::Authorities(Authorities::from_certificates(certificates))
             }
             None => Trust::Authorities(Authorities::system()),
         };
@@ -65,18 +65,18 @@ impl LinkTls {
         };
         let source = format!("cacertfile {}", self.ca.as_deref().unwrap_or_default());
         let verifier = ServerVerifier {
-            checks_name: !self.ignores_name,
+            checks_name: !self.ignores_host_name,
             depth_max: self
                 .depth
                 .and_then(|depth| depth.try_into().ok())
                 .unwrap_or(usize::MAX),
-            watch: self.watch.clone(),
+            ca_tracker: self.ca_tracker.clone(),
             ..ServerVerifier::new(trust, source)
         };
         let mut config = verifier
-            .into_config_for(&versions)
+            .into_config_with_versions(&versions)
             .map_err(|error| error.to_string())?;
-        config.enable_sni = !self.ignores_name;
+        config.enable_sni = !self.ignores_host_name;
 
         match (&self.certificate, &self.key) {
             (None, None) => {}

@@ -1,12 +1,12 @@
 //! Builds the rustls configuration of each listener from its options and files.
 //!
 //! TLS *material* is the certificates, keys and revocation lists. A reload builds a new
-//! [`Material`], so an invalid file leaves the old one unchanged.
+//! [`ListenerConfigs`], so an invalid file leaves the old one unchanged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_tls::{Authorities, ClientPolicy, ClientVerifier, is_unusable_ca, may_issue};
+use menzil_tls::{Authorities, ClientPolicy, ClientVerifier, can_issue, is_unusable_ca};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -22,7 +22,7 @@ use crate::config::{LoginField, Settings, TLS_VERSIONS, TlsOptions};
 use crate::log;
 
 /// The configurations of the running TLS listeners, by name.
-pub struct Material(BTreeMap<String, Arc<Profile>>);
+pub struct ListenerConfigs(BTreeMap<String, Arc<Profile>>);
 
 /// One configuration, shared by the listeners that have the same options.
 struct Profile {
@@ -50,7 +50,7 @@ struct Files {
     clients: Option<Vec<CertificateDer<'static>>>,
 }
 
-impl Material {
+impl ListenerConfigs {
     /// Loads the files of every TLS listener. An error names the setting, its file and the problem.
     pub(super) fn load(settings: &Settings) -> Result<Self, String> {
         let mut material = Self(BTreeMap::new());
@@ -62,7 +62,7 @@ impl Material {
 
     /// Loads new settings for the running listeners. A listener that was removed from the settings
     /// stays open until a restart, so it keeps its old configuration.
-    pub(super) fn reloaded(&self, settings: &Settings) -> Result<Self, String> {
+    pub(super) fn reload(&self, settings: &Settings) -> Result<Self, String> {
         let mut material = Self(BTreeMap::new());
         let configured = settings.tls_listener_names();
         for (name, old) in &self.0 {
@@ -76,7 +76,7 @@ impl Material {
     }
 
     /// Reloads the listeners whose files have changed. Returns `None` if no file has changed.
-    pub(super) fn renewed(&self) -> Result<Option<Self>, String> {
+    pub(super) fn reload_changed(&self) -> Result<Option<Self>, String> {
         let mut material = Self(BTreeMap::new());
         let mut has_changed = false;
         for (name, old) in &self.0 {
@@ -162,7 +162,7 @@ impl Profile {
         let mut certificates = Vec::new();
         for file in std::iter::once(&files.chain).chain(&files.authorities) {
             for der in file.certificates()? {
-                let read = Certificate::read(&der, LoginField::default());
+                let read = Certificate::parse(&der, LoginField::default());
                 certificates.push(read.map_err(|error| file.error(error))?);
             }
         }
@@ -201,7 +201,7 @@ impl Profile {
 impl Files {
     fn read(options: &TlsOptions) -> Result<Self, String> {
         let read_required = |key, path| {
-            let setting = options.setting(key);
+            let setting = options.setting_name(key);
             PemFile::read(&setting, path)?.ok_or_else(|| {
                 format!(
                     "a listener uses TLS, but {setting} is not set: set it to a PEM file; `menzil \
@@ -209,14 +209,14 @@ impl Files {
                 )
             })
         };
-        let client_ca = options.setting("client_ca");
+        let client_ca = options.setting_name("client_ca");
         Ok(Self {
             chain: read_required("certificate", &options.certificate)?,
             key: read_required("key", &options.key)?,
             authorities: PemFile::read_file_or_directory(&client_ca, &options.client_ca)?,
-            revocations: PemFile::read(&options.setting("client_crl"), &options.client_crl)?,
-            clients: PemFile::read_each(
-                &options.setting("client_certificates"),
+            revocations: PemFile::read(&options.setting_name("client_crl"), &options.client_crl)?,
+            clients: PemFile::read_directory(
+                &options.setting_name("client_certificates"),
                 &options.client_certificates,
             )?,
         })
@@ -234,7 +234,7 @@ impl Files {
             .map(|(certificate, _)| certificate);
         let (mut unusable, others): (Vec<_>, Vec<_>) = listed.partition(is_unusable_ca);
         unusable.retain(|certificate| {
-            others.iter().filter(|other| may_issue(other)).all(|other| {
+            others.iter().filter(|other| can_issue(other)).all(|other| {
                 other.subject_public_key_info() != certificate.subject_public_key_info()
             })
         });
@@ -257,8 +257,8 @@ impl Files {
             Some(verifier) => verifier,
             None => WebPkiClientVerifier::no_client_auth(),
         };
-        let setting = options.setting("ciphers");
-        let provider = Arc::new(ciphers::provider_with(&setting, &options.ciphers)?);
+        let setting = options.setting_name("ciphers");
+        let provider = Arc::new(ciphers::provider_with_suites(&setting, &options.ciphers)?);
         let enabled = &options.versions;
         let versions: Vec<_> = TLS_VERSIONS
             .into_iter()
@@ -267,7 +267,7 @@ impl Files {
             .map(|(_, version)| version)
             .collect();
 
-        let name = |key: &str| options.setting(key);
+        let name = |key: &str| options.setting_name(key);
         let key = certified_key(
             &self.chain,
             &self.key,
@@ -282,7 +282,7 @@ impl Files {
                 format!(
                     "no cipher suite in {setting} works with a version in {}: change one of the \
                      settings",
-                    options.setting("versions")
+                    options.setting_name("versions")
                 )
             })?
             .with_client_cert_verifier(verifier)
@@ -302,9 +302,9 @@ impl Files {
         }
         let ca_file = self.authorities.as_ref();
         let crl_file = self.revocations.as_ref();
-        let lists = crl_file.map(revocation::lists).transpose()?;
+        let lists = crl_file.map(revocation::parse_lists).transpose()?;
         let authorities = match ca_file {
-            Some(file) => revocation::authorities(file, lists.as_ref())?,
+            Some(file) => revocation::unrevoked_authorities(file, lists.as_ref())?,
             None => Authorities::default(),
         };
         let verifier = ClientVerifier::new(ClientPolicy {
@@ -312,7 +312,7 @@ impl Files {
             clients: self.clients.clone(),
             revocations: lists.unwrap_or_default(),
             depth_max: options.client_depth.into(),
-            is_optional: options.is_client_optional,
+            is_optional: options.is_client_certificate_optional,
             allows_expired_ca: options.allows_expired_ca,
         });
         // The error does not name a file, so it is attributed to the most likely one.

@@ -80,7 +80,7 @@ impl PemFile {
                         file.parse(&section)?;
                     }
                 }
-                text.push_str(Text::decode(file.bytes.reveal()).lossy());
+                text.push_str(Text::decode(file.bytes.reveal()).as_str_lossy());
                 text.push('\n');
             }
         }
@@ -92,7 +92,7 @@ impl PemFile {
     ///
     /// A file without a readable certificate is skipped. An error would make a reload fail, so a
     /// certificate that was deleted from the directory would remain trusted.
-    pub(super) fn read_each(
+    pub(super) fn read_directory(
         setting: &str,
         directory: &Path,
     ) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
@@ -127,7 +127,7 @@ impl PemFile {
             .collect())
     }
 
-    pub(super) fn add_to(&self, authorities: &mut Authorities) -> Result<(), String> {
+    pub(super) fn add_to_authorities(&self, authorities: &mut Authorities) -> Result<(), String> {
         for der in self.certificates()? {
             authorities.add(der).map_err(|error| self.error(error))?;
         }
@@ -183,7 +183,7 @@ impl PemFile {
         // Concatenating files that lack a final newline puts END and BEGIN on one line, so split
         // such a line in two. Any other line gives an empty first part, which is ignored.
         let mut lines = (1_usize..)
-            .zip(text.lossy().lines())
+            .zip(text.as_str_lossy().lines())
             .flat_map(|(number, line)| {
                 let offset = line
                     .find("----------BEGIN ")

@@ -3,7 +3,7 @@
 use x509_cert::der::asn1::ObjectIdentifier;
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
-use super::decrypt::fields;
+use super::decrypt::sequence_fields;
 
 const RSA: &str = "1.2.840.113549.1.1.1";
 const EC: &str = "1.2.840.10045.2.1";
@@ -13,7 +13,7 @@ const P_384: &str = "1.3.132.0.34";
 
 /// Describes the key's type if its signatures cannot be verified. Returns `None` for a supported
 /// key.
-pub(super) fn unsupported(key: &SubjectPublicKeyInfoOwned) -> Option<String> {
+pub(super) fn describe_unsupported(key: &SubjectPublicKeyInfoOwned) -> Option<String> {
     match key.algorithm.oid.to_string().as_str() {
         RSA => rsa_bits(key)
             .filter(|bits| !(2048..=8192).contains(bits))
@@ -23,12 +23,12 @@ pub(super) fn unsupported(key: &SubjectPublicKeyInfoOwned) -> Option<String> {
             let curve = parameters.and_then(|value| value.decode_as::<ObjectIdentifier>().ok());
             match curve.map(|curve| curve.to_string()).as_deref() {
                 Some(P_256 | P_384) => None,
-                Some(curve) => Some(format!("ECDSA with the curve {}", name_of(curve))),
+                Some(curve) => Some(format!("ECDSA with the curve {}", algorithm_name(curve))),
                 None => Some("ECDSA with explicit curve parameters".to_owned()),
             }
         }
         ED25519 => None,
-        other => Some(name_of(other).to_owned()),
+        other => Some(algorithm_name(other).to_owned()),
     }
 }
 
@@ -37,12 +37,14 @@ pub(super) fn rsa_bits(key: &SubjectPublicKeyInfoOwned) -> Option<usize> {
     if key.algorithm.oid.to_string() != RSA {
         return None;
     }
-    let modulus = fields(key.subject_public_key.raw_bytes())?.first()?.value();
+    let modulus = sequence_fields(key.subject_public_key.raw_bytes())?
+        .first()?
+        .value();
     Some(modulus.iter().skip_while(|byte| **byte == 0).count() * 8)
 }
 
 /// The common name of an unsupported algorithm or curve, or else its dotted OID.
-pub(super) fn name_of(oid: &str) -> &str {
+pub(super) fn algorithm_name(oid: &str) -> &str {
     match oid {
         "1.3.132.0.35" => "P-521",
         "1.3.132.0.10" => "secp256k1",

@@ -15,14 +15,14 @@ use tokio::io::{AsyncRead as _, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
 
-use super::Details;
+use super::TlsDetails;
 use crate::config::LoginField;
 use crate::tls::READ_BYTES;
 
 /// Encrypts and decrypts the data of one connection.
-pub struct Records {
+pub struct RecordLayer {
     /// The results of the handshake, such as the peer's certificate.
-    pub details: Details,
+    pub details: TlsDetails,
     state: Mutex<State>,
 }
 
@@ -39,10 +39,10 @@ thread_local! {
     static CIPHERTEXT: RefCell<Box<[u8]>> = RefCell::new(vec![0; CIPHERTEXT_BYTES].into_boxed_slice());
 }
 
-impl Records {
+impl RecordLayer {
     pub(crate) fn new(connection: Connection, login_field: LoginField) -> Self {
         Self {
-            details: Details::of(&connection, login_field),
+            details: TlsDetails::from_connection(&connection, login_field),
             state: Mutex::new(State {
                 connection,
                 pending_bytes: 0,

@@ -3,7 +3,7 @@
 //! rustls does not check whether a trusted CA is itself revoked. Such a CA is left out rather than
 //! rejected, because a rejected reload would leave revoked certificates valid.
 
-use menzil_tls::{Authorities, RevocationLists, may_issue};
+use menzil_tls::{Authorities, RevocationLists, can_issue};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_cert::TbsCertificate;
 use x509_cert::crl::CertificateList;
@@ -13,7 +13,7 @@ use super::{PemFile, public_key};
 use crate::log;
 
 /// Parses the revocation lists in a file.
-pub(super) fn lists(file: &PemFile) -> Result<RevocationLists, String> {
+pub(super) fn parse_lists(file: &PemFile) -> Result<RevocationLists, String> {
     let mut lists = Vec::new();
     for section in file.required_sections("X509 CRL", "revocation list")? {
         let der = section.der.reveal();
@@ -30,7 +30,7 @@ pub(super) fn lists(file: &PemFile) -> Result<RevocationLists, String> {
 }
 
 /// The certificates of `tls_client_ca` that are not revoked.
-pub(super) fn authorities(
+pub(super) fn unrevoked_authorities(
     file: &PemFile,
     lists: Option<&RevocationLists>,
 ) -> Result<Authorities, String> {
@@ -39,9 +39,9 @@ pub(super) fn authorities(
         None => file.parsed_certificates()?,
     };
 
-    let issuers: Vec<_> = listed.iter().filter(|(ca, _)| may_issue(ca)).collect();
+    let issuers: Vec<_> = listed.iter().filter(|(ca, _)| can_issue(ca)).collect();
     for (ca, _) in &issuers {
-        if let Some(key) = public_key::unsupported(ca.subject_public_key_info()) {
+        if let Some(key) = public_key::describe_unsupported(ca.subject_public_key_info()) {
             log::warn(
                 "a CA has an unsupported key, so its clients are refused: issue a new CA",
                 &[("subject", &ca.subject().to_string()), ("key", &key)],
@@ -75,7 +75,7 @@ fn unrevoked(
 ) -> Result<Vec<(TbsCertificate, CertificateDer<'static>)>, String> {
     let mut trusted = file.parsed_certificates()?;
     let mut revoked: Vec<_> = trusted
-        .extract_if(.., |(ca, _)| lists.revokes(ca))
+        .extract_if(.., |(ca, _)| lists.is_revoked(ca))
         .collect();
     while let Some((revoked_ca, _)) = revoked.pop() {
         log::warn(

@@ -133,9 +133,9 @@ pub(super) fn malformed(what: &str) -> io::Error {
 pub(super) struct Output {
     queue: Vec<u8>,
     /// The position of the end of the queued output.
-    queued: u64,
+    end_position: u64,
     /// The position up to which the socket has taken the output.
-    pub(super) sent: u64,
+    pub(super) sent_position: u64,
 }
 
 impl Output {
@@ -145,21 +145,21 @@ impl Output {
         self.queue.put_u8(kind as u8);
         self.queue.put_u64(id);
         self.queue.put_u32(u32::try_from(value).unwrap_or(u32::MAX));
-        self.queued += HEADER_BYTES as u64;
+        self.end_position += HEADER_BYTES as u64;
     }
 
     pub(super) fn put_payload(&mut self, bytes: &[u8]) {
         self.queue.extend_from_slice(bytes);
-        self.queued += bytes.len() as u64;
+        self.end_position += bytes.len() as u64;
     }
 
     /// The position of the end of the output.
-    pub(super) fn queued(&self) -> u64 {
-        self.queued
+    pub(super) fn end_position(&self) -> u64 {
+        self.end_position
     }
 
     /// Returns the number of queued bytes that have not been taken for writing by [`Self::swap`].
-    pub(super) fn waiting_bytes(&self) -> usize {
+    pub(super) fn pending_bytes(&self) -> usize {
         self.queue.len()
     }
 

@@ -15,11 +15,11 @@ use std::task::{Poll, Waker};
 use menzil_model::Map;
 
 use super::frame::{Decoder, Frame, Kind, Output, malformed};
-use super::window::{self, CONTROL_BYTES_MAX, FRAME_BYTES_MAX, SUBSTREAMS_MAX, Wait, Window};
+use super::window::{self, CONTROL_BYTES_MAX, FRAME_BYTES_MAX, SUBSTREAMS_MAX, WaitReason, Window};
 
 /// How the other end has stopped writing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum InputEnd {
     /// The other end has closed the substream, and everything that it wrote has arrived.
     Closed,
     /// Either end has reset or dropped the substream, or the trunk has failed.
@@ -29,7 +29,7 @@ pub enum Ending {
 /// Multiplexes substreams onto one sequence of frames.
 #[derive(Default)]
 pub(super) struct Mux {
-    substreams: Map<u64, Entry>,
+    substreams: Map<u64, SubstreamState>,
     /// One end uses the odd identifiers, and the other the even ones.
     next_id: u64,
     decoder: Decoder,
@@ -49,7 +49,7 @@ pub(super) struct Mux {
 
 /// The state of one substream.
 #[derive(Default)]
-pub(super) struct Entry {
+pub(super) struct SubstreamState {
     window: Window,
     /// The output position under which the substream was last added to [`Mux::waiting`].
     awaited_position: u64,
@@ -59,7 +59,7 @@ pub(super) struct Entry {
     read_bytes: usize,
     controls: VecDeque<Vec<u8>>,
     control_bytes: usize,
-    pub(super) ending: Option<Ending>,
+    pub(super) input_end: Option<InputEnd>,
     /// This end has written everything.
     is_closed: bool,
     pub(super) is_reset: bool,
@@ -72,15 +72,15 @@ pub(super) struct Entry {
 
 /// The events in received frames that the trunk itself must handle.
 #[derive(Default)]
-pub(super) struct Received {
+pub(super) struct ReceivedEvents {
     pub(super) opened: Vec<u64>,
     pub(super) has_pong: bool,
 }
 
 /// One substream's state, with the parts of the trunk that it changes.
-pub(super) struct Access<'a> {
+pub(super) struct SubstreamMut<'a> {
     id: u64,
-    pub(super) entry: &'a mut Entry,
+    pub(super) state: &'a mut SubstreamState,
     output: &'a mut Output,
     shared_bytes: &'a mut usize,
     waiting: &'a mut BTreeSet<(u64, u64)>,
@@ -108,7 +108,7 @@ impl Mux {
         let id = self.next_id;
         let has_failed = self.has_failed;
         self.next_id += 2;
-        let mut substream = self.access(id);
+        let mut substream = self.substream_mut(id);
         if has_failed {
             substream.end();
         } else {
@@ -118,10 +118,10 @@ impl Mux {
     }
 
     /// Borrows a substream's state, which is created if it does not exist.
-    pub(super) fn access(&mut self, id: u64) -> Access<'_> {
-        Access {
+    pub(super) fn substream_mut(&mut self, id: u64) -> SubstreamMut<'_> {
+        SubstreamMut {
             id,
-            entry: self.substreams.entry(id).or_default(),
+            state: self.substreams.entry(id).or_default(),
             output: &mut self.output,
             shared_bytes: &mut self.shared_bytes,
             waiting: &mut self.waiting,
@@ -131,7 +131,7 @@ impl Mux {
 
     /// Resets and forgets a substream whose last handle was dropped.
     pub(super) fn remove(&mut self, id: u64) {
-        self.access(id).reset();
+        self.substream_mut(id).reset();
         self.substreams.remove(&id);
     }
 
@@ -146,16 +146,16 @@ impl Mux {
 
     /// Whether the wait for this ping is over, because its pong has arrived or the trunk has
     /// failed.
-    pub(super) fn is_answered(&self, ping: u64) -> bool {
+    pub(super) fn is_ping_finished(&self, ping: u64) -> bool {
         self.has_failed || self.last_ping_answered >= ping
     }
 
     /// Records that the socket has accepted `count` bytes, and wakes the writers that waited for
     /// that.
-    pub(super) fn advance(&mut self, count: usize) {
-        self.output.sent += count as u64;
+    pub(super) fn record_sent(&mut self, count: usize) {
+        self.output.sent_position += count as u64;
         while let Some(&(position, id)) = self.waiting.first()
-            && position <= self.output.sent
+            && position <= self.output.sent_position
         {
             self.waiting.pop_first();
             if let Some(entry) = self.substreams.get_mut(&id) {
@@ -169,12 +169,12 @@ impl Mux {
         self.has_failed = true;
         self.output.swap(&mut Vec::new());
         for id in self.substreams.keys().copied().collect::<Vec<_>>() {
-            self.access(id).end();
+            self.substream_mut(id).end();
         }
     }
 
-    pub(super) fn receive(&mut self, mut input: &[u8]) -> io::Result<Received> {
-        let mut received = Received::default();
+    pub(super) fn receive(&mut self, mut input: &[u8]) -> io::Result<ReceivedEvents> {
+        let mut received = ReceivedEvents::default();
         while !self.has_failed
             && let Some(frame) = self.decoder.next(&mut input)?
         {
@@ -199,7 +199,7 @@ impl Mux {
                 }
                 Kind::Data | Kind::Control | Kind::Credit | Kind::Close | Kind::Reset => {
                     if is_known {
-                        self.access(id).receive(frame);
+                        self.substream_mut(id).receive(frame);
                     }
                 }
             }
@@ -208,14 +208,14 @@ impl Mux {
     }
 }
 
-impl Access<'_> {
+impl SubstreamMut<'_> {
     /// Writes at most one frame.
     pub(super) fn try_write(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.check_writable()?;
         let room = self
-            .entry
+            .state
             .window
-            .room(*self.shared_bytes, self.output)
+            .sendable_bytes(*self.shared_bytes, self.output)
             .map_err(|_| ErrorKind::WouldBlock)?;
         let count = room.min(slices.iter().map(|slice| slice.len()).sum());
         self.put_data(slices, count);
@@ -223,7 +223,7 @@ impl Access<'_> {
     }
 
     /// Queues all of `bytes`, even if they exceed the window.
-    pub(super) fn write_past_window(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn write_ignoring_window(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.check_writable()?;
         for chunk in bytes.chunks(FRAME_BYTES_MAX) {
             self.put_data(&[IoSlice::new(chunk)], chunk.len());
@@ -232,24 +232,30 @@ impl Access<'_> {
     }
 
     /// Turns off flow control for this substream's output.
-    pub(super) fn lift_window(&mut self) {
-        self.entry.window.is_lifted = true;
-        self.wakers.extend(self.entry.writer.take());
+    pub(super) fn disable_flow_control(&mut self) {
+        self.state.window.is_disabled = true;
+        self.wakers.extend(self.state.writer.take());
     }
 
     pub(super) fn poll_write_ready(&mut self, waker: &Waker) -> Poll<io::Result<()>> {
         self.check_writable()?;
-        match self.entry.window.room(*self.shared_bytes, self.output) {
+        match self
+            .state
+            .window
+            .sendable_bytes(*self.shared_bytes, self.output)
+        {
             Ok(_) => return Poll::Ready(Ok(())),
             // The writer must wait for the socket. Add it to `waiting`, unless it is still there
             // for an earlier position.
-            Err(Wait::Sent(position)) if self.entry.awaited_position <= self.output.sent => {
-                self.entry.awaited_position = position;
+            Err(WaitReason::SocketWrite(position))
+                if self.state.awaited_position <= self.output.sent_position =>
+            {
+                self.state.awaited_position = position;
                 self.waiting.insert((position, self.id));
             }
-            Err(Wait::Credit | Wait::Sent(_)) => {}
+            Err(WaitReason::Credit | WaitReason::SocketWrite(_)) => {}
         }
-        register(&mut self.entry.writer, waker)
+        register(&mut self.state.writer, waker)
     }
 
     pub(super) fn send_control(&mut self, message: &[u8]) {
@@ -263,11 +269,11 @@ impl Access<'_> {
     }
 
     pub(super) fn poll_control(&mut self, waker: &Waker) -> Poll<Option<Vec<u8>>> {
-        let entry = &mut *self.entry;
+        let entry = &mut *self.state;
         let Some(message) = entry.controls.pop_front() else {
             // Free the empty queue's allocation.
             entry.controls = VecDeque::new();
-            if entry.ending.is_some() {
+            if entry.input_end.is_some() {
                 return Poll::Ready(None);
             }
             return register(&mut entry.control_reader, waker);
@@ -277,20 +283,20 @@ impl Access<'_> {
     }
 
     pub(super) fn poll_buffered(&mut self, waker: &Waker, bytes_min: usize) -> Poll<()> {
-        if self.entry.input.len() >= bytes_min || self.entry.ending.is_some() {
+        if self.state.input.len() >= bytes_min || self.state.input_end.is_some() {
             return Poll::Ready(());
         }
-        self.entry.wanted_bytes = bytes_min;
-        register(&mut self.entry.reader, waker)
+        self.state.wanted_bytes = bytes_min;
+        register(&mut self.state.reader, waker)
     }
 
-    /// Moves buffered bytes into `buffer`. Call this only when [`Access::poll_buffered`] is ready.
+    /// Moves buffered bytes into `buffer`. Call this only when [`SubstreamMut::poll_buffered`] is ready.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.entry.input.is_empty() && self.entry.ending == Some(Ending::Reset) {
+        if self.state.input.is_empty() && self.state.input_end == Some(InputEnd::Reset) {
             return Err(reset_error());
         }
-        let count = buffer.len().min(self.entry.input.len());
-        self.entry
+        let count = buffer.len().min(self.state.input.len());
+        self.state
             .input
             .read_exact(buffer.get_mut(..count).unwrap_or_default())?;
         self.count_read(count);
@@ -298,28 +304,28 @@ impl Access<'_> {
     }
 
     pub(super) fn take_buffered(&mut self) -> Vec<u8> {
-        let bytes = Vec::from(std::mem::take(&mut self.entry.input));
+        let bytes = Vec::from(std::mem::take(&mut self.state.input));
         self.count_read(bytes.len());
         bytes
     }
 
     pub(super) fn close(&mut self) {
         if self.check_writable().is_ok() {
-            self.entry.is_closed = true;
+            self.state.is_closed = true;
             self.output.put_header(Kind::Close, self.id, 0);
-            self.wakers.extend(self.entry.writer.take());
+            self.wakers.extend(self.state.writer.take());
         }
     }
 
     pub(super) fn reset(&mut self) {
-        if !self.entry.is_reset {
+        if !self.state.is_reset {
             self.output.put_header(Kind::Reset, self.id, 0);
             self.end();
         }
     }
 
     fn check_writable(&self) -> io::Result<()> {
-        if self.entry.is_reset || self.entry.is_closed {
+        if self.state.is_reset || self.state.is_closed {
             return Err(reset_error());
         }
         Ok(())
@@ -334,13 +340,13 @@ impl Access<'_> {
             self.output.put_payload(part);
             remaining -= part.len();
         }
-        self.entry.window.spend(count, self.shared_bytes);
-        self.entry.window.queued = self.output.queued();
+        self.state.window.consume(count, self.shared_bytes);
+        self.state.window.last_frame_end = self.output.end_position();
     }
 
     /// Records that `count` bytes were read, and sends credit if that is due.
     fn count_read(&mut self, count: usize) {
-        let entry = &mut *self.entry;
+        let entry = &mut *self.state;
         entry.read_bytes += count;
         if entry.input.is_empty() {
             entry.input = VecDeque::new();
@@ -352,14 +358,14 @@ impl Access<'_> {
     }
 
     fn receive(&mut self, frame: Frame<'_>) {
-        let entry = &mut *self.entry;
+        let entry = &mut *self.state;
         match frame.kind {
             Kind::Credit => {
-                entry.window.credit(frame.value, self.shared_bytes);
+                entry.window.add_credit(frame.value, self.shared_bytes);
                 self.wakers.extend(entry.writer.take());
             }
             Kind::Reset => self.end(),
-            Kind::Data | Kind::Control | Kind::Close if entry.ending.is_some() => {}
+            Kind::Data | Kind::Control | Kind::Close if entry.input_end.is_some() => {}
             Kind::Data => {
                 entry.input.extend(frame.data);
                 if entry.input.len() >= entry.wanted_bytes {
@@ -372,7 +378,7 @@ impl Access<'_> {
                 entry.controls.push_back(frame.control);
                 self.wakers.extend(entry.control_reader.take());
             }
-            Kind::Close => self.end_input(Ending::Closed),
+            Kind::Close => self.end_input(InputEnd::Closed),
             Kind::Open | Kind::Ping | Kind::Pong => {}
         }
     }
@@ -380,17 +386,17 @@ impl Access<'_> {
     /// Marks the substream as reset, without sending a frame. Input that has arrived can still be
     /// read.
     fn end(&mut self) {
-        self.entry.is_reset = true;
+        self.state.is_reset = true;
         // Give back all of the shared allowance that this substream holds.
-        self.entry.window.credit(usize::MAX, self.shared_bytes);
-        self.wakers.extend(self.entry.writer.take());
-        self.end_input(Ending::Reset);
+        self.state.window.add_credit(usize::MAX, self.shared_bytes);
+        self.wakers.extend(self.state.writer.take());
+        self.end_input(InputEnd::Reset);
     }
 
-    fn end_input(&mut self, ending: Ending) {
-        self.entry.ending.get_or_insert(ending);
-        self.wakers.extend(self.entry.reader.take());
-        self.wakers.extend(self.entry.control_reader.take());
+    fn end_input(&mut self, ending: InputEnd) {
+        self.state.input_end.get_or_insert(ending);
+        self.wakers.extend(self.state.reader.take());
+        self.wakers.extend(self.state.control_reader.take());
     }
 }
 

@@ -11,11 +11,11 @@ use tokio_rustls::TlsStream;
 
 use super::{BATCH_BYTES, Substream, Trunk, Wire};
 use crate::config::LoginField;
-use crate::tls::{READ_BYTES, Records};
+use crate::tls::{READ_BYTES, RecordLayer};
 
 struct Socket {
     writer: OwnedWriteHalf,
-    records: Records,
+    records: RecordLayer,
 }
 
 impl Trunk {
@@ -37,7 +37,7 @@ impl Trunk {
             }
         };
         let (reader, writer) = socket.into_split();
-        let records = Records::new(connection, LoginField::default());
+        let records = RecordLayer::new(connection, LoginField::default());
         let socket = Arc::new(Socket { writer, records });
         let trunk = Self::new(is_client, Box::new(accept));
         let task = trunk.attach(socket.clone());
@@ -53,7 +53,7 @@ impl Trunk {
 
 /// Passes the socket's input to the trunk until an error occurs. It never waits for a substream's
 /// reader.
-async fn read(trunk: &Trunk, mut reader: OwnedReadHalf, records: &Records) -> io::Result<()> {
+async fn read(trunk: &Trunk, mut reader: OwnedReadHalf, records: &RecordLayer) -> io::Result<()> {
     let mut buffer = vec![0; READ_BYTES];
     loop {
         let count =

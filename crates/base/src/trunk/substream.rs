@@ -14,12 +14,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::coop;
 
 use super::Trunk;
-use super::mux::Access;
-pub use super::mux::Ending;
+pub use super::mux::InputEnd;
+use super::mux::SubstreamMut;
 
 /// A handle to a substream, which any thread may use. Dropping the last clone resets the substream.
 ///
-/// Bytes, control messages and the [`Ending`] arrive in the order in which they were sent, and can
+/// Bytes, control messages and the [`InputEnd`] arrive in the order in which they were sent, and can
 /// be read even after a reset. Control messages may remain unread after the last byte, and the
 /// reverse. At most one task may wait for bytes, one for control messages, and one to write.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ pub(super) struct Handle {
 
 /// Holds back the small writes to a trunk until it is dropped, so that they leave together.
 #[must_use]
-pub struct Corked<'a> {
+pub struct CorkGuard<'a> {
     trunk: &'a Trunk,
     /// Makes the guard `!Send`, because it must not be held across an await.
     not_send: PhantomData<*const ()>,
@@ -58,14 +58,14 @@ impl Substream {
     }
 
     /// Queues all of `bytes`, regardless of the window. The caller must limit their size.
-    pub fn write_past_window(&self, bytes: &[u8]) -> io::Result<()> {
-        self.update(|access| access.write_past_window(bytes))
+    pub fn write_ignoring_window(&self, bytes: &[u8]) -> io::Result<()> {
+        self.update(|access| access.write_ignoring_window(bytes))
     }
 
     /// Disables flow control, so that [`Substream::try_write`] always has room. The caller must
     /// limit what it writes.
-    pub fn lift_window(&self) {
-        self.update(|access| access.lift_window());
+    pub fn disable_flow_control(&self) {
+        self.update(|access| access.disable_flow_control());
     }
 
     /// Sends a message of up to 16 MiB, whatever the window; a larger one resets the substream. It
@@ -81,12 +81,12 @@ impl Substream {
     }
 
     /// See [`Substream::poll_control`]. It is cancel safe.
-    pub async fn control(&self) -> Option<Vec<u8>> {
+    pub async fn recv_control(&self) -> Option<Vec<u8>> {
         poll_fn(|cx| self.poll_control(cx)).await
     }
 
     /// Reads into a buffer that is not empty. After the last byte, it returns 0 for
-    /// [`Ending::Closed`], and fails for [`Ending::Reset`].
+    /// [`InputEnd::Closed`], and fails for [`InputEnd::Reset`].
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         // Use Tokio's cooperative budget as a socket does, so that a busy reader cannot starve
         // other tasks.
@@ -100,14 +100,14 @@ impl Substream {
         Poll::Ready(read)
     }
 
-    /// Ready when that many bytes have arrived, or the substream has an [`Ending`].
+    /// Ready when that many bytes have arrived, or the substream has an [`InputEnd`].
     pub fn poll_buffered(&self, cx: &mut Context<'_>, bytes_min: usize) -> Poll<()> {
         self.update(|access| access.poll_buffered(cx.waker(), bytes_min))
     }
 
     /// The number of bytes that have arrived and are not yet read.
     pub fn buffered_bytes(&self) -> usize {
-        self.update(|access| access.entry.input.len())
+        self.update(|access| access.state.input.len())
     }
 
     /// Reads all bytes that have arrived.
@@ -121,35 +121,37 @@ impl Substream {
         self.update(|access| access.close());
     }
 
-    /// Ends both directions. If this end has closed before, the other still sees [`Ending::Closed`].
+    /// Ends both directions. If this end has closed before, the other still sees [`InputEnd::Closed`].
     pub fn reset(&self) {
         self.update(|access| access.reset());
     }
 
     /// Returns how the input ended, or `None` if more can arrive. Received input may still be
     /// unread.
-    pub fn ending(&self) -> Option<Ending> {
-        self.update(|access| access.entry.ending)
+    pub fn input_end(&self) -> Option<InputEnd> {
+        self.update(|access| access.state.input_end)
     }
 
     /// Whether either end has reset or dropped the substream, or the trunk has failed.
     pub fn is_reset(&self) -> bool {
-        self.update(|access| access.entry.is_reset)
+        self.update(|access| access.state.is_reset)
     }
 
     /// Holds back small writes until the guard is dropped. Use it around related writes, such as a
     /// reply and its control message.
-    pub fn cork(&self) -> Corked<'_> {
+    pub fn cork(&self) -> CorkGuard<'_> {
         let trunk = &self.0.trunk;
         trunk.0.state.lock().corks += 1;
-        Corked {
+        CorkGuard {
             trunk,
             not_send: PhantomData,
         }
     }
 
-    fn update<T>(&self, work: impl FnOnce(&mut Access<'_>) -> T) -> T {
-        self.0.trunk.update(|mux| work(&mut mux.access(self.0.id)))
+    fn update<T>(&self, work: impl FnOnce(&mut SubstreamMut<'_>) -> T) -> T {
+        self.0
+            .trunk
+            .update(|mux| work(&mut mux.substream_mut(self.0.id)))
     }
 }
 
@@ -159,7 +161,7 @@ impl Drop for Handle {
     }
 }
 
-impl Drop for Corked<'_> {
+impl Drop for CorkGuard<'_> {
     fn drop(&mut self) {
         let shared = &self.trunk.0;
         let mut state = shared.state.lock();
@@ -168,7 +170,7 @@ impl Drop for Corked<'_> {
         let other_corks = state.corks - 1;
         state.corks = 0;
         let should_write =
-            state.mux.output.waiting_bytes() > 0 && state.should_write_now(&shared.deferred);
+            state.mux.output.pending_bytes() > 0 && state.should_write_now(&shared.deferred);
         state.corks = other_corks;
         drop(state);
         if should_write {

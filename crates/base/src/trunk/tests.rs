@@ -6,7 +6,7 @@ use std::task::Wake;
 
 use proptest::prelude::*;
 
-use super::window::{BACKLOG_BYTES, FRAME_BYTES_MAX, RESERVED_BYTES, SHARED_BYTES, TURN_BYTES};
+use super::window::{BACKLOG_BYTES, FRAME_BYTES_MAX, QUANTUM_BYTES, RESERVED_BYTES, SHARED_BYTES};
 use super::*;
 
 /// A socket's buffer.
@@ -280,7 +280,7 @@ fn a_quiet_substream_waits_for_one_turn_of_each_busy_one() {
         }
     }
     let backlog = usize::try_from(BACKLOG_BYTES).unwrap();
-    assert!(carried <= BUFFER_BYTES + backlog + FRAME_BYTES_MAX + 9 * TURN_BYTES);
+    assert!(carried <= BUFFER_BYTES + backlog + FRAME_BYTES_MAX + 9 * QUANTUM_BYTES);
 }
 
 #[test]
@@ -288,7 +288,7 @@ fn what_has_arrived_is_read_before_a_close_a_reset_or_a_failure() {
     for (closes, fails) in [(true, false), (false, false), (true, true), (false, true)] {
         let pair = Pair::new();
         let [near, far] = pair.open(0);
-        near.write_past_window(b"last").unwrap();
+        near.write_ignoring_window(b"last").unwrap();
         near.send_control(b"control");
         if closes {
             near.close();
@@ -298,18 +298,18 @@ fn what_has_arrived_is_read_before_a_close_a_reset_or_a_failure() {
         pair.settle();
         let _pair = (!fails).then_some(pair);
         let ending = if closes {
-            Ending::Closed
+            InputEnd::Closed
         } else {
-            Ending::Reset
+            InputEnd::Reset
         };
-        assert_eq!((far.ending(), far.is_reset()), (Some(ending), true));
-        assert!(far.write_past_window(b"late").is_err());
+        assert_eq!((far.input_end(), far.is_reset()), (Some(ending), true));
+        assert!(far.write_ignoring_window(b"late").is_err());
         assert_eq!(read(&far).unwrap().unwrap(), b"last");
         assert_eq!(read(&far).unwrap().ok(), closes.then(Vec::new));
         assert_eq!(
             far.0
                 .trunk
-                .update(|mux| mux.access(far.0.id).entry.input.capacity()),
+                .update(|mux| mux.substream_mut(far.0.id).state.input.capacity()),
             0
         );
         let control = || Poller::default().poll(|cx| far.poll_control(cx));
@@ -352,10 +352,10 @@ async fn an_in_process_trunk_carries_both_directions_and_flushes() {
 
     let near = trunk.open();
     let far = arrivals.recv().await.unwrap();
-    (0..100).for_each(|_| near.write_past_window(b"x").unwrap());
+    (0..100).for_each(|_| near.write_ignoring_window(b"x").unwrap());
     trunk.flush().await;
     assert_eq!(far.buffered_bytes(), 100);
     task.abort();
-    assert_eq!(near.control().await, None);
+    assert_eq!(near.recv_control().await, None);
     assert!(trunk.open().is_reset());
 }

@@ -10,7 +10,7 @@
 //!
 //! A *trunk* is a connection between two nodes, and its *substreams* are the byte streams that
 //! share it. The *backlog* is the output that waits for the socket. A *turn* is one frame of at
-//! most [`TURN_BYTES`], which the socket must accept before that substream may queue another.
+//! most [`QUANTUM_BYTES`], which the socket must accept before that substream may queue another.
 
 use super::frame::Output;
 
@@ -22,9 +22,9 @@ pub(super) const SHARED_BYTES: usize = 32 << 20;
 const SHARES: usize = 32;
 /// The largest payload of a `Data` frame.
 pub(super) const FRAME_BYTES_MAX: usize = 64 << 10;
-/// With this much output waiting for the socket, substreams take turns of [`TURN_BYTES`].
+/// With this much output waiting for the socket, substreams take turns of [`QUANTUM_BYTES`].
 pub(super) const BACKLOG_BYTES: u64 = 256 << 10;
-pub(super) const TURN_BYTES: usize = 16 << 10;
+pub(super) const QUANTUM_BYTES: usize = 16 << 10;
 /// With this much output waiting for the socket, no substream may write.
 const BACKLOG_BYTES_MAX: u64 = 8 << 20;
 /// The maximum size of a substream's unread control messages. Exceeding it resets the substream.
@@ -33,11 +33,11 @@ pub(super) const CONTROL_BYTES_MAX: usize = 16 << 20;
 pub(super) const SUBSTREAMS_MAX: usize = 1 << 20;
 
 /// Why a substream cannot write.
-pub(super) enum Wait {
+pub(super) enum WaitReason {
     /// The substream waits for the receiver to report bytes as read.
     Credit,
     /// The substream waits until the socket has accepted the output up to this position.
-    Sent(u64),
+    SocketWrite(u64),
 }
 
 /// The flow control state of one substream's sender. In its methods, `shared` is how much of
@@ -46,39 +46,45 @@ pub(super) enum Wait {
 pub(super) struct Window {
     unread: usize,
     /// The position in the trunk's output at which this substream's last frame ends.
-    pub(super) queued: u64,
+    pub(super) last_frame_end: u64,
     /// Whether flow control is turned off for this substream.
-    pub(super) is_lifted: bool,
+    pub(super) is_disabled: bool,
 }
 
 impl Window {
     /// The maximum payload of the next frame, which is at least one byte, or the reason to wait.
-    pub(super) fn room(&self, shared: usize, output: &Output) -> Result<usize, Wait> {
+    pub(super) fn sendable_bytes(
+        &self,
+        shared: usize,
+        output: &Output,
+    ) -> Result<usize, WaitReason> {
         let size = RESERVED_BYTES + SHARED_BYTES.saturating_sub(shared) / SHARES;
         let credit = size.saturating_sub(self.unread);
-        let backlog = output.queued() - output.sent;
-        if self.is_lifted {
+        let backlog = output.end_position() - output.sent_position;
+        if self.is_disabled {
             Ok(FRAME_BYTES_MAX)
         } else if credit == 0 {
-            Err(Wait::Credit)
+            Err(WaitReason::Credit)
         } else if backlog < BACKLOG_BYTES {
             Ok(credit.min(FRAME_BYTES_MAX))
-        } else if self.queued > output.sent {
+        } else if self.last_frame_end > output.sent_position {
             // The frame of this substream's previous turn has not been sent yet.
-            Err(Wait::Sent(self.queued))
+            Err(WaitReason::SocketWrite(self.last_frame_end))
         } else if backlog < BACKLOG_BYTES_MAX {
-            Ok(credit.min(TURN_BYTES))
+            Ok(credit.min(QUANTUM_BYTES))
         } else {
             // Wait until the backlog has fallen to half of its limit.
-            Err(Wait::Sent(output.queued() - BACKLOG_BYTES_MAX / 2))
+            Err(WaitReason::SocketWrite(
+                output.end_position() - BACKLOG_BYTES_MAX / 2,
+            ))
         }
     }
 
-    pub(super) fn spend(&mut self, bytes: usize, shared: &mut usize) {
+    pub(super) fn consume(&mut self, bytes: usize, shared: &mut usize) {
         self.set_unread(self.unread + bytes, shared);
     }
 
-    pub(super) fn credit(&mut self, bytes: usize, shared: &mut usize) {
+    pub(super) fn add_credit(&mut self, bytes: usize, shared: &mut usize) {
         self.set_unread(self.unread.saturating_sub(bytes), shared);
     }
 

@@ -43,7 +43,7 @@ pub struct Credentials {
 
 /// The result of an accepted upgrade request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Accepted {
+pub(super) struct AcceptedUpgrade {
     pub(super) response: Vec<u8>,
     /// See [`super::WebSocket::non_local_reason`].
     pub(super) non_local_reason: Option<String>,
@@ -52,7 +52,7 @@ pub(super) struct Accepted {
 
 /// The result of a refused upgrade request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Refused {
+pub(super) struct RefusedUpgrade {
     pub(super) reason: &'static str,
     pub(super) response: Vec<u8>,
 }
@@ -71,7 +71,10 @@ impl Handshake {
 
     /// Consumes input up to the end of the request, and returns the response. Returns `None` if
     /// more input is needed.
-    pub(super) fn take(&mut self, input: &mut &mut [u8]) -> Option<Result<Accepted, Refused>> {
+    pub(super) fn read_request(
+        &mut self,
+        input: &mut &mut [u8],
+    ) -> Option<Result<AcceptedUpgrade, RefusedUpgrade>> {
         let buffered = self.request.len();
         let free_bytes = REQUEST_BYTES_MAX - buffered.min(REQUEST_BYTES_MAX);
         let count = input.len().min(free_bytes);
@@ -101,7 +104,7 @@ impl Handshake {
 }
 
 /// Validates a complete request, and builds its response.
-fn respond(request: &[u8], options: &Options) -> Result<Accepted, Refused> {
+fn respond(request: &[u8], options: &Options) -> Result<AcceptedUpgrade, RefusedUpgrade> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut headers);
     match parsed.parse(request) {
@@ -146,7 +149,7 @@ fn respond(request: &[u8], options: &Options) -> Result<Accepted, Refused> {
     } else {
         None
     };
-    Ok(Accepted {
+    Ok(AcceptedUpgrade {
         response: response.into_bytes(),
         non_local_reason: non_local_reason(parsed.headers),
         credentials,
@@ -158,7 +161,7 @@ fn respond(request: &[u8], options: &Options) -> Result<Accepted, Refused> {
 fn select_subprotocol(
     headers: &[httparse::Header<'_>],
     options: &Options,
-) -> Result<Option<&'static str>, Refused> {
+) -> Result<Option<&'static str>, RefusedUpgrade> {
     let offered = tokens(headers, "sec-websocket-protocol");
     if options.is_stomp {
         return Ok(STOMP_PROTOCOLS
@@ -183,7 +186,7 @@ fn select_subprotocol(
 fn check_path_and_origin(
     request: &httparse::Request<'_, '_>,
     options: &Options,
-) -> Result<(), Refused> {
+) -> Result<(), RefusedUpgrade> {
     let (wrong_path, wrong_origin) = if options.is_stomp {
         (
             "the path is not stomp_ws_path, which is /ws by default",
@@ -246,11 +249,11 @@ fn non_local_reason(headers: &[httparse::Header<'_>]) -> Option<String> {
         .map(|host| format!("the request's Host is {host}, not a name of this machine"))
 }
 
-fn bad_request(reason: &'static str) -> Refused {
+fn bad_request(reason: &'static str) -> RefusedUpgrade {
     refuse("400 Bad Request", reason)
 }
 
-fn refuse(status: &str, reason: &'static str) -> Refused {
+fn refuse(status: &str, reason: &'static str) -> RefusedUpgrade {
     // A 426 response tells the client which protocol and version to use.
     let version = if status.starts_with("426") {
         "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
@@ -263,7 +266,7 @@ fn refuse(status: &str, reason: &'static str) -> Refused {
         "HTTP/1.1 {status}\r\n{version}Connection: close\r\nContent-Type: text/plain\r\n\
          Content-Length: {length}\r\n\r\n{reason}\n"
     );
-    Refused {
+    RefusedUpgrade {
         reason,
         response: response.into_bytes(),
     }
@@ -360,13 +363,16 @@ mod tests {
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
         Sec-WebSocket-Protocol: chat, mqtt\r\nSec-WebSocket-Version: 13\r\n\r\n";
 
-    fn take(bytes: &[u8], piece: usize) -> (Option<Result<Accepted, Refused>>, usize) {
+    fn take(
+        bytes: &[u8],
+        piece: usize,
+    ) -> (Option<Result<AcceptedUpgrade, RefusedUpgrade>>, usize) {
         let mut handshake = Handshake::default();
         let mut left = bytes.len();
         for piece in bytes.chunks(piece) {
             let mut copy = piece.to_vec();
             let mut rest = copy.as_mut_slice();
-            let taken = handshake.take(&mut rest);
+            let taken = handshake.read_request(&mut rest);
             left -= piece.len() - rest.len();
             if taken.is_some() {
                 return (taken, left);

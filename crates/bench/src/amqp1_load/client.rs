@@ -33,13 +33,13 @@ pub(super) struct Client {
 /// The descriptor and the fields of a performative, and its payload.
 pub(super) type Frame<'a> = (u16, Items<'a>, &'a [u8]);
 
-pub(super) fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+pub(super) fn encode_to_vec(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = Vec::new();
     write(&mut out);
     out
 }
 
-pub(super) fn number(value: Value<'_>) -> Option<u32> {
+pub(super) fn value_as_u32(value: Value<'_>) -> Option<u32> {
     value.integer()?.try_into().ok()
 }
 
@@ -107,7 +107,7 @@ impl Client {
         fields: &[Value<'_>],
         payload: &[u8],
     ) -> Result<(), BenchError> {
-        let performative = encoded(|out| write_list(out, code, fields));
+        let performative = encode_to_vec(|out| write_list(out, code, fields));
         let kind = if code >= code::SASL_MECHANISMS {
             SASL_FRAME
         } else {
@@ -177,7 +177,7 @@ impl Client {
     /// Grants credit on the link with `handle`, which must be the session's only receiving link.
     /// The fields of the `flow` are the session's next transfer ID and window in each direction,
     /// and then the link's handle, delivery count and credit.
-    pub(super) fn grant(&mut self, handle: u32, credit: u32) -> Result<(), BenchError> {
+    pub(super) fn grant_credit(&mut self, handle: u32, credit: u32) -> Result<(), BenchError> {
         let fields = [
             self.received,
             WINDOW,
@@ -199,10 +199,11 @@ impl Client {
         is_settled: bool,
     ) -> Result<(), BenchError> {
         let [source, target] = [code::SOURCE, code::TARGET]
-            .map(|end| encoded(|out| write_list(out, end, &[Value::string(address)])));
+            .map(|end| encode_to_vec(|out| write_list(out, end, &[Value::string(address)])));
         // Management requests need this property, which pairs a request link with its response
         // link.
-        let paired = encoded(|out| write_map(out, [(Value::symbol("paired"), Value::Bool(true))]));
+        let paired =
+            encode_to_vec(|out| write_map(out, [(Value::symbol("paired"), Value::Bool(true))]));
         let fields = [
             Value::string(address),       // name
             Value::U32(handle),           // handle
@@ -224,7 +225,7 @@ impl Client {
     }
 
     /// Makes one management request, on a connection without links.
-    pub(super) fn manage(
+    pub(super) fn send_management_request(
         mut self,
         method: &str,
         path: &str,
@@ -234,8 +235,8 @@ impl Client {
         // pre-settled.
         self.attach(0, false, "/management", true)?;
         self.attach(1, true, "/management", true)?;
-        self.grant(1, 1)?;
-        let request = encoded(|out| {
+        self.grant_credit(1, 1)?;
+        let request = encode_to_vec(|out| {
             // The fields are `message-id`, `user-id`, `to`, `subject` and `reply-to`.
             let properties = [
                 Value::U64(1),
@@ -251,7 +252,7 @@ impl Client {
         self.transfer(true, &request)?;
 
         loop {
-            if let (code::TRANSFER, _, payload) = self.next("a management response")? {
+            if let (code::TRANSFER, _, payload) = self.read_frame("a management response")? {
                 let response = menzil_amqp1_codec::Sections::read(payload).unwrap_or_default();
                 let [_, _, _, status] = response.properties.fields().map(text);
                 let code = status.parse().unwrap_or_default();
@@ -269,7 +270,7 @@ impl Client {
     /// not borrow the input.
     fn expect<const N: usize>(&mut self, wanted: u16) -> Result<[Value<'static>; N], BenchError> {
         loop {
-            let (code, fields, _) = self.next("an answer")?;
+            let (code, fields, _) = self.read_frame("an answer")?;
             if code == wanted {
                 return Ok(fields.fields().map(|field| {
                     if let Value::U8(byte) = field {
@@ -285,7 +286,7 @@ impl Client {
     /// Reads the next frame, and updates the window and the credit. An empty frame has the
     /// descriptor 0.
     #[inline]
-    pub(super) fn next(&mut self, awaited: &str) -> Result<Frame<'_>, BenchError> {
+    pub(super) fn read_frame(&mut self, awaited: &str) -> Result<Frame<'_>, BenchError> {
         let size = self.socket.read_size(awaited)?;
         let frame = self.socket.read(size.saturating_sub(4), awaited)?;
         let (code, fields, payload) = match read_composite(frame.get(4..).unwrap_or_default()) {
@@ -297,10 +298,10 @@ impl Client {
             code::TRANSFER => self.received += 1,
             code::BEGIN => {
                 let [_, _, incoming_window] = fields.fields();
-                self.window_end = number(incoming_window).unwrap_or_default();
+                self.window_end = value_as_u32(incoming_window).unwrap_or_default();
             }
             code::FLOW => {
-                let [next, window, _, _, handle, count, credit] = fields.fields().map(number);
+                let [next, window, _, _, handle, count, credit] = fields.fields().map(value_as_u32);
                 self.window_end = next
                     .unwrap_or_default()
                     .saturating_add(window.unwrap_or_default());

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{now, wave};
 use crate::BenchError;
-use crate::engine::Tally;
+use crate::engine::RunStats;
 use crate::mqtt::link::Link;
 use crate::mqtt::wire::{Connect, Publish, Session, Version};
 
@@ -38,7 +38,7 @@ const VERSION: Version = Version::V5;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Publishes retained readings, and an occasional alert, until the connection fails.
-pub(super) fn measure(address: SocketAddr, room: &Room) -> Result<Infallible, BenchError> {
+pub(super) fn publish_readings(address: SocketAddr, room: &Room) -> Result<Infallible, BenchError> {
     let place = room.place;
     let client_id = format!("sensor-{}", place.replace('/', "-"));
     let link = connect(address, &client_id, Session::Clean)?;
@@ -72,14 +72,14 @@ pub(super) fn measure(address: SocketAddr, room: &Room) -> Result<Infallible, Be
 }
 
 /// Receives all readings until the connection fails.
-pub(super) fn watch(address: SocketAddr) -> Result<Infallible, BenchError> {
+pub(super) fn receive_readings(address: SocketAddr) -> Result<Infallible, BenchError> {
     let mut link = connect(address, "dashboard", Session::Clean)?;
     link.subscribe(&["sensors/#".to_owned()], 0)?;
     send_periodically(link, |_| ())
 }
 
 /// Leaves a persistent session in which alerts accumulate, up to the broker's session limit.
-pub(super) fn leave_session(address: SocketAddr) -> Result<(), BenchError> {
+pub(super) fn create_offline_session(address: SocketAddr) -> Result<(), BenchError> {
     let mut link = connect(address, "maintenance-tablet", Session::Durable)?;
     link.subscribe(&["sensors/+/+/alerts".to_owned()], 1)?;
     link.close();
@@ -105,7 +105,7 @@ fn send_periodically(
     link.set_nonblocking()?;
     let mut input = Vec::new();
     // Reading requires counters and a time, but the demo measures nothing.
-    let mut tally = Tally::new();
+    let mut tally = RunStats::new();
     loop {
         link.read(&mut input, 0, &mut tally)?;
         if !link.has_output() {
@@ -126,9 +126,9 @@ fn put_publish(out: &mut Vec<u8>, topic: &str, packet_id: u16, retain: bool, pay
         retain,
         payload_bytes: payload.len(),
     };
-    publish.put(out);
+    publish.encode(out);
     // Replace the template's end: the packet identifier, empty properties and the payload.
-    out.truncate(out.len() - publish.distances().id);
+    out.truncate(out.len() - publish.offsets_from_end().id);
     out.extend_from_slice(&packet_id.to_be_bytes());
     out.push(0);
     out.extend_from_slice(payload.as_bytes());

@@ -15,9 +15,9 @@ use serde_json::Value;
 use super::{TICK, now};
 use crate::BenchError;
 use crate::connection::{Connection, fail_if_closed};
-use crate::numbers::count;
+use crate::numbers::to_u64;
 use crate::uri::Target;
-use crate::wire::{self, Fields, Frame, Kind, id};
+use crate::wire::{self, FieldReader, Frame, Kind, id};
 
 const PUBLISHING_CHANNEL: u16 = 1;
 const PREFETCH: u16 = 20;
@@ -100,7 +100,7 @@ impl Service {
     fn connect(&self, address: SocketAddr) -> Result<Connection, BenchError> {
         let target = Target::parse(&format!("amqp://{address}")).map_err(BenchError::Usage)?;
         let properties = [("product", "menzil-demo"), ("connection_name", self.name)];
-        let mut connection = Connection::open_as(&target, &properties)?;
+        let mut connection = Connection::open_with_properties(&target, &properties)?;
         connection.call(id::CONFIRM_SELECT, id::CONFIRM_SELECT_OK, |out| {
             out.push(wire::NO_FLAGS);
         })?;
@@ -111,20 +111,20 @@ impl Service {
             connection.open_channel(channel)?;
         }
         for (channel, queue) in consumers {
-            connection.queue(channel, id::BASIC_QOS, |out| {
+            connection.queue_method(channel, id::BASIC_QOS, |out| {
                 out.extend_from_slice(&[0; 4]); // No prefetch size.
                 out.extend_from_slice(&PREFETCH.to_be_bytes());
                 out.push(wire::NO_FLAGS);
             });
-            connection.queue(channel, id::BASIC_CONSUME, |out| {
+            connection.queue_method(channel, id::BASIC_CONSUME, |out| {
                 out.extend_from_slice(wire::RESERVED);
-                wire::put_short(out, queue);
-                wire::put_short(
+                wire::put_short_string(out, queue);
+                wire::put_short_string(
                     out,
                     &format!("{}-{}", self.name, channel - PUBLISHING_CHANNEL),
                 );
                 out.push(wire::NO_FLAGS);
-                wire::put_long(out, |_| ()); // No arguments.
+                wire::put_length_prefixed(out, |_| ()); // No arguments.
             });
         }
         connection.set_nonblocking()?;
@@ -135,7 +135,7 @@ impl Service {
 /// Starts or continues a delivery with `frame`. The prefetch count bounds the length of
 /// `deliveries`.
 fn receive(frame: Frame<'_>, deliveries: &mut VecDeque<Delivery>) -> Result<(), BenchError> {
-    let mut fields = Fields(frame.payload);
+    let mut fields = FieldReader(frame.payload);
     let latest = deliveries
         .iter_mut()
         .rfind(|delivery| delivery.channel == frame.channel);
@@ -156,7 +156,7 @@ fn receive(frame: Frame<'_>, deliveries: &mut VecDeque<Delivery>) -> Result<(), 
         (Kind::Body, Some(delivery)) => {
             let free_bytes = BODY_BYTES_MAX - delivery.body.len();
             delivery.body.extend(frame.payload.iter().take(free_bytes));
-            let size = count(frame.payload.len());
+            let size = to_u64(frame.payload.len());
             delivery.missing = delivery.missing.map(|bytes| bytes.saturating_sub(size));
         }
         (Kind::Header | Kind::Body | Kind::Heartbeat, _) => {}
@@ -181,21 +181,21 @@ impl Message {
         let body = self.body.to_string();
         wire::put_method(out, PUBLISHING_CHANNEL, id::BASIC_PUBLISH, |out| {
             out.extend_from_slice(wire::RESERVED);
-            wire::put_short(out, self.exchange);
-            wire::put_short(out, self.routing_key);
+            wire::put_short_string(out, self.exchange);
+            wire::put_short_string(out, self.routing_key);
             out.push(wire::NO_FLAGS);
         });
         wire::put_frame(out, wire::FRAME_HEADER, PUBLISHING_CHANNEL, |out| {
             out.extend_from_slice(&wire::CLASS_BASIC.to_be_bytes());
             out.extend_from_slice(wire::RESERVED);
-            out.extend_from_slice(&count(body.len()).to_be_bytes());
+            out.extend_from_slice(&to_u64(body.len()).to_be_bytes());
             out.extend_from_slice(&PROPERTY_FLAGS.to_be_bytes());
-            wire::put_short(out, "application/json");
-            wire::put_long(out, |table| self.put_headers(table));
+            wire::put_short_string(out, "application/json");
+            wire::put_length_prefixed(out, |table| self.put_headers(table));
             out.push(wire::PERSISTENT);
-            wire::put_short(out, &format!("{:016x}", fastrand::u64(..)));
+            wire::put_short_string(out, &format!("{:016x}", fastrand::u64(..)));
             out.extend_from_slice(&now().as_secs().to_be_bytes());
-            wire::put_short(out, app_id);
+            wire::put_short_string(out, app_id);
         });
         wire::put_frame(out, wire::FRAME_BODY, PUBLISHING_CHANNEL, |out| {
             out.extend_from_slice(body.as_bytes());

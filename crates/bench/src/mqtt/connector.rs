@@ -7,7 +7,7 @@ use crate::BenchError;
 use crate::connection::Connection;
 use crate::engine::Activity;
 use crate::histogram::Histogram;
-use crate::numbers::{count, length, nanos};
+use crate::numbers::{to_nanos, to_u64, to_usize};
 use crate::progress::Progress;
 use rustix::buffer::spare_capacity;
 use rustix::event::Timespec;
@@ -40,12 +40,12 @@ pub(crate) struct Plan<'a> {
 /// The result of connecting all clients.
 pub(crate) struct Outcome {
     /// The connections that were kept open.
-    pub(crate) held: Vec<TcpStream>,
+    pub(crate) open_connections: Vec<TcpStream>,
     pub(crate) done: u64,
     /// The clients that were refused, disconnected or not answered, or whose session was missing.
     pub(crate) refused: u64,
     /// The reason code of the last refusal.
-    pub(crate) code: Option<u8>,
+    pub(crate) last_refusal_code: Option<u8>,
     /// The time from the start of a connection to its CONNACK.
     pub(crate) latency: Histogram,
 }
@@ -94,10 +94,10 @@ pub(crate) fn run(
         free: (0..HANDSHAKES_MAX).collect(),
         begun: 0,
         outcome: Outcome {
-            held: Vec::new(),
+            open_connections: Vec::new(),
             done: 0,
             refused: 0,
-            code: None,
+            last_refusal_code: None,
             latency: Histogram::new(),
         },
     };
@@ -113,14 +113,14 @@ pub(crate) fn run(
         connector.wait(&mut events, start.elapsed())?;
         for event in events.drain(..) {
             let data = event.data;
-            connector.advance(length(data.u64()));
+            connector.advance(to_usize(data.u64()));
         }
         activity.update(connector.finished());
         if activity.idle_for() >= TIMEOUT && connector.free.len() < HANDSHAKES_MAX {
             connector.give_up();
         }
         let finished = connector.finished();
-        progress.count(finished, Some(connector.plan.clients), "clients");
+        progress.show_count(finished, Some(connector.plan.clients), "clients");
     }
     progress.end();
     Ok(connector.outcome)
@@ -135,7 +135,7 @@ impl Connector<'_> {
     fn due(&self, elapsed: Duration) -> u64 {
         let total = self.plan.clients;
         self.options.ramp.map_or(total, |per_second| {
-            let due = u128::from(nanos(elapsed)) * u128::from(per_second) / 1_000_000_000;
+            let due = u128::from(to_nanos(elapsed)) * u128::from(per_second) / 1_000_000_000;
             u64::try_from(due + 1).unwrap_or(total).min(total)
         })
     }
@@ -183,13 +183,13 @@ impl Connector<'_> {
         let id = (self.plan.client_id)(number);
         let mut output = Vec::new();
         self.options
-            .connect(&id, self.plan.session)
-            .put(&mut output);
+            .connect_packet(&id, self.plan.session)
+            .encode(&mut output);
         let Some(slot) = self.free.pop() else {
             return Ok(());
         };
         let flags = EventFlags::IN | EventFlags::OUT | EventFlags::ET;
-        epoll::add(&self.poll, &stream, EventData::new_u64(count(slot)), flags)?;
+        epoll::add(&self.poll, &stream, EventData::new_u64(to_u64(slot)), flags)?;
         if let Some(open) = self.open.get_mut(slot) {
             *open = Some(Client {
                 stream,
@@ -238,7 +238,7 @@ impl Connector<'_> {
             Ok(true) => self.finish(client),
             Err(error) => {
                 if let BenchError::Denied { code, .. } = error {
-                    self.outcome.code = Some(code);
+                    self.outcome.last_refusal_code = Some(code);
                 }
                 self.outcome.refused += 1;
             }
@@ -254,10 +254,10 @@ impl Connector<'_> {
         let ended = client.fill()?;
         let input = std::mem::take(&mut client.input);
         let mut rest = &*input;
-        while let Some(packet) = wire::split(&mut rest)? {
+        while let Some(packet) = wire::split_packet(&mut rest)? {
             match (client.step, packet.kind()) {
                 (Step::Connecting, kind::CONNACK) => {
-                    let connack = Connack::of(packet, self.options.version)?;
+                    let connack = Connack::parse(packet, self.options.version)?;
                     self.check_connack(client, connack)?;
                     let filters = (self.plan.filters)(client.number);
                     if filters.is_empty() {
@@ -271,7 +271,7 @@ impl Connector<'_> {
                     client.flush()?;
                 }
                 (Step::Subscribing, kind::SUBACK) => {
-                    let codes = wire::granted(packet, self.options.version)?;
+                    let codes = wire::suback_codes(packet, self.options.version)?;
                     return match codes.iter().find(|code| **code >= wire::FAILURE_CODE_MIN) {
                         None => Ok(true),
                         Some(code) => Err(BenchError::Denied {
@@ -303,7 +303,7 @@ impl Connector<'_> {
         }
         self.outcome
             .latency
-            .record(nanos(client.began.elapsed()), 1);
+            .record(to_nanos(client.began.elapsed()), 1);
         Ok(())
     }
 
@@ -312,7 +312,7 @@ impl Connector<'_> {
         if self.plan.stays_connected {
             // After an error the socket stays registered, which is harmless.
             let _ = epoll::delete(&self.poll, &client.stream);
-            self.outcome.held.push(client.stream);
+            self.outcome.open_connections.push(client.stream);
         } else {
             // The send buffer has room for these two bytes, because the broker has just answered.
             let _ = Connection::write(&client.stream, DISCONNECT);

@@ -7,9 +7,11 @@
 use super::link::{INPUT_BYTES, Link};
 use super::publisher::Publisher;
 use crate::BenchError;
-use crate::engine::{Activity, Counts, Engine, Tally, Until, poll_for, until_due};
+use crate::engine::{
+    Activity, Counts, Engine, RunStats, StopCondition, limit_wait_to_due, poll_for,
+};
 use crate::progress::{Progress, ShownRates};
-use crate::publisher::clock;
+use crate::publisher::elapsed_nanos;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec, epoll::Event};
@@ -24,7 +26,7 @@ const EVENTS_AT_ONCE: usize = 256;
 
 /// The MQTT connections under load.
 pub(crate) struct MqttEngine {
-    pub(crate) tally: Tally,
+    pub(crate) stats: RunStats,
     links: Vec<Link>,
     /// The indexes of the links that publish.
     publishers: Vec<usize>,
@@ -53,15 +55,15 @@ pub(crate) struct MqttEngine {
 }
 
 impl Engine for MqttEngine {
-    fn tally(&mut self) -> &mut Tally {
-        &mut self.tally
+    fn stats(&mut self) -> &mut RunStats {
+        &mut self.stats
     }
 
-    fn shown(&self) -> ShownRates {
+    fn shown_rates(&self) -> ShownRates {
         ShownRates {
             published: !self.publishers.is_empty() && !self.stopped,
             delivered: self.deliveries_per_publish > 0,
-            confirmed: self.all_publishers().any(Publisher::confirms),
+            confirmed: self.all_publishers().any(Publisher::expects_acks),
         }
     }
 
@@ -72,12 +74,12 @@ impl Engine for MqttEngine {
             // An event is a packed struct, so its fields are copied before use.
             let flags = event.flags;
             let data = event.data;
-            let index = crate::numbers::length(data.u64());
+            let index = crate::numbers::to_usize(data.u64());
             let Some(link) = self.links.get_mut(index) else {
                 continue;
             };
             if flags.intersects(EventFlags::IN | EventFlags::HUP | EventFlags::ERR) {
-                link.read(&mut self.input, clock(self.epoch), &mut self.tally)?;
+                link.read(&mut self.input, elapsed_nanos(self.epoch), &mut self.stats)?;
             }
             if link.has_output() && (!link.blocked || flags.contains(EventFlags::OUT)) {
                 link.flush()?;
@@ -119,7 +121,7 @@ impl MqttEngine {
             .map(|(index, _)| index)
             .collect();
         Ok(Self {
-            tally: Tally::new(),
+            stats: RunStats::new(),
             publishers,
             next: 0,
             deliveries_per_publish,
@@ -139,7 +141,7 @@ impl MqttEngine {
 
     /// Stops publishing, and waits for all acknowledgements and deliveries. Gives up after
     /// `idle_timeout` without progress.
-    pub(crate) fn settle(
+    pub(crate) fn wait_for_outstanding(
         &mut self,
         idle_timeout: Duration,
         progress: &mut Progress,
@@ -160,7 +162,7 @@ impl MqttEngine {
     ) -> Result<(), BenchError> {
         self.stored_deliveries = deliveries;
         for link in &mut self.links {
-            link.handle_buffered(clock(self.epoch), &mut self.tally)?;
+            link.handle_buffered(elapsed_nanos(self.epoch), &mut self.stats)?;
         }
         self.wait_for_all(idle_timeout, progress)
     }
@@ -174,8 +176,12 @@ impl MqttEngine {
             delivered: self.expected(),
             ..Counts::default()
         };
-        progress.begin(self.shown(), self.tally.counts(), Until::Done(target));
-        let mut activity = Activity::new(self.tally.counts());
+        progress.begin(
+            self.shown_rates(),
+            self.stats.counts(),
+            StopCondition::CountsReached(target),
+        );
+        let mut activity = Activity::new(self.stats.counts());
 
         // The caller may have queued packets, such as a SUBSCRIBE.
         self.flush_all()?;
@@ -188,8 +194,8 @@ impl MqttEngine {
                 break;
             }
             self.step(left)?;
-            activity.update(self.tally.counts());
-            progress.tick(self.tally.counts());
+            activity.update(self.stats.counts());
+            progress.show_rates(self.stats.counts());
         }
         progress.end();
         Ok(())
@@ -197,20 +203,20 @@ impl MqttEngine {
 
     /// Returns the missing deliveries, or without subscribers the unacknowledged publishes. Returns
     /// `None` for QoS 0 without subscribers, where a loss cannot be detected.
-    pub(crate) fn lost(&self) -> Option<u64> {
+    pub(crate) fn lost_count(&self) -> Option<u64> {
         if self.deliveries_per_publish > 0 {
             Some(self.outstanding_deliveries())
         } else {
-            let confirms = self.all_publishers().any(Publisher::confirms);
+            let confirms = self.all_publishers().any(Publisher::expects_acks);
             confirms.then(|| self.unacknowledged())
         }
     }
 
     /// Returns the number of deliveries beyond the expected ones.
-    pub(crate) fn surplus(&self) -> u64 {
+    pub(crate) fn extra_deliveries(&self) -> u64 {
         match self.deliveries_per_publish {
             0 => 0,
-            _ => self.tally.delivered.saturating_sub(self.expected()),
+            _ => self.stats.delivered.saturating_sub(self.expected()),
         }
     }
 
@@ -225,14 +231,14 @@ impl MqttEngine {
 
     /// Returns the number of expected deliveries, which excludes refused publishes.
     fn expected(&self) -> u64 {
-        (self.tally.published - self.tally.nacked) * self.deliveries_per_publish
+        (self.stats.published - self.stats.nacked) * self.deliveries_per_publish
             + self.stored_deliveries
     }
 
     /// Returns the number of deliveries that are still awaited.
     fn outstanding_deliveries(&self) -> u64 {
         self.expected()
-            .saturating_sub(self.tally.delivered + self.presumed_lost)
+            .saturating_sub(self.stats.delivered + self.presumed_lost)
     }
 
     fn unacknowledged(&self) -> u64 {
@@ -265,7 +271,8 @@ impl MqttEngine {
             let position = (self.next + offset) % publisher_count;
             let index = self.publishers.get(position).copied().unwrap_or_default();
             if let Some(link) = self.links.get_mut(index).filter(|link| !link.blocked) {
-                self.tally.published += link.publish(clock(self.epoch), publish_allowance)?;
+                self.stats.published +=
+                    link.publish(elapsed_nanos(self.epoch), publish_allowance)?;
                 self.update_write_interest(index)?;
             }
         }
@@ -283,7 +290,7 @@ impl MqttEngine {
             *watched = link.blocked;
             let mut flags = EventFlags::IN;
             flags.set(EventFlags::OUT, link.blocked);
-            let data = EventData::new_u64(crate::numbers::count(index));
+            let data = EventData::new_u64(crate::numbers::to_u64(index));
             epoll::modify(&self.poll, link.stream(), data, flags)?;
         }
         Ok(())
@@ -311,7 +318,7 @@ impl MqttEngine {
         if publish_allowance == 0 {
             return wait_max;
         }
-        let now = clock(self.epoch);
+        let now = elapsed_nanos(self.epoch);
         let mut wait = wait_max;
         let links = self
             .publishers
@@ -321,10 +328,10 @@ impl MqttEngine {
             let Some(publisher) = link.publisher() else {
                 continue;
             };
-            if publisher.allowed(now, publish_allowance) > 0 {
+            if publisher.sendable_count(now, publish_allowance) > 0 {
                 return Duration::ZERO;
             }
-            wait = until_due(wait, publisher.next_due(), now);
+            wait = limit_wait_to_due(wait, publisher.next_due(), now);
         }
         wait
     }
@@ -358,17 +365,23 @@ mod tests {
     #[test]
     fn publishers_pause_at_the_backlog_and_go_on_at_half_of_it() {
         let mut engine = MqttEngine::new(Vec::new(), 2, 20).unwrap();
-        engine.tally.published = 9;
+        engine.stats.published = 9;
         assert_eq!(engine.publish_allowance(), 1);
-        engine.tally.published = 10;
+        engine.stats.published = 10;
         assert_eq!(engine.publish_allowance(), 0);
-        engine.tally.delivered = 8;
+        engine.stats.delivered = 8;
         assert_eq!(engine.publish_allowance(), 0);
-        engine.tally.delivered = 10;
+        engine.stats.delivered = 10;
         assert_eq!(engine.publish_allowance(), 5);
-        assert_eq!((engine.lost(), engine.surplus()), (Some(10), 0));
-        engine.tally.delivered = 23;
-        assert_eq!((engine.lost(), engine.surplus()), (Some(0), 3));
+        assert_eq!(
+            (engine.lost_count(), engine.extra_deliveries()),
+            (Some(10), 0)
+        );
+        engine.stats.delivered = 23;
+        assert_eq!(
+            (engine.lost_count(), engine.extra_deliveries()),
+            (Some(0), 3)
+        );
         // Without subscribers, there is no limit.
         assert_eq!(
             MqttEngine::new(Vec::new(), 0, 1)
@@ -381,9 +394,9 @@ mod tests {
     #[test]
     fn what_is_refused_or_given_up_is_not_waited_for() {
         let mut engine = MqttEngine::new(Vec::new(), 1, 20).unwrap();
-        engine.tally.published = 20;
+        engine.stats.published = 20;
         assert_eq!(engine.publish_allowance(), 0);
-        engine.tally.nacked = 5;
+        engine.stats.nacked = 5;
         engine.presumed_lost = 15;
         assert_eq!(engine.publish_allowance(), 20);
     }

@@ -9,9 +9,9 @@ use super::publisher::{Limits, Publisher, TopicCycle};
 use super::subscriber::Subscriber;
 use super::wire::{Connack, Publish, Session, Version};
 use crate::BenchError;
-use crate::engine::{Counts, Engine, Unit, Until};
-use crate::flow::share;
-use crate::numbers::length;
+use crate::engine::{CountedStage, Counts, Engine, StopCondition};
+use crate::flow::even_share;
+use crate::numbers::to_usize;
 use crate::progress::Progress;
 use crate::report::Row;
 use std::time::Duration;
@@ -20,30 +20,30 @@ use std::time::Duration;
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
-    let names = Names::of(options.name.as_deref());
+    let names = Names::new(options.name.as_deref());
     // Subscribers connect first, so that the broker knows them before the first message.
     let (mut links, granted) = subscribers(options, &names)?;
-    let (publishers, window) = publishers(options, &names, Payload::Message)?;
+    let (publishers, window) = connect_publishers(options, &names, Payload::Message)?;
     links.extend(publishers);
     let deliveries = options.deliveries_per_publish();
     let mut engine = MqttEngine::new(links, deliveries, options.backlog_max)?;
 
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     if options.common.message_count.is_none() {
-        engine.run(Until::Elapsed(options.common.warmup), &mut progress)?;
+        engine.run(StopCondition::Elapsed(options.common.warmup), &mut progress)?;
     }
     // The rate counts deliveries, so a message counts once for each subscriber that gets it.
-    let unit = Unit::of(deliveries.min(1), options.publish_qos > 0);
-    let row = phase(&mut engine, options, unit, &mut progress)?;
-    engine.settle(IDLE_TIMEOUT, &mut progress)?;
+    let unit = CountedStage::last_stage(deliveries.min(1), options.publish_qos > 0);
+    let row = measure_phase(&mut engine, options, unit, &mut progress)?;
+    engine.wait_for_outstanding(IDLE_TIMEOUT, &mut progress)?;
     let row = Row {
-        setup: setup(options, window, granted),
-        lost: engine.lost(),
+        load_description: describe_load(options, window, granted),
+        lost: engine.lost_count(),
         ..row
     };
 
     // Any delivery beyond the expected number is a duplicate.
-    let surplus = engine.surplus();
+    let surplus = engine.extra_deliveries();
     engine.close();
     if surplus > 0 {
         return Err(BenchError::Misordered(surplus));
@@ -52,22 +52,22 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
 }
 
 /// Measures for `--seconds`, or until all of `--messages` are complete.
-pub(super) fn phase(
+pub(super) fn measure_phase(
     engine: &mut MqttEngine,
     options: &Options,
-    unit: Unit,
+    unit: CountedStage,
     progress: &mut Progress,
 ) -> Result<Row, BenchError> {
     let run = |engine: &mut MqttEngine| {
         let Some(published) = options.common.message_count else {
-            return engine.run(Until::Elapsed(options.common.measured), progress);
+            return engine.run(StopCondition::Elapsed(options.common.measured), progress);
         };
         let target = Counts {
             published,
             ..Counts::default()
         };
-        engine.run(Until::Done(target), progress)?;
-        engine.settle(IDLE_TIMEOUT, progress)
+        engine.run(StopCondition::CountsReached(target), progress)?;
+        engine.wait_for_outstanding(IDLE_TIMEOUT, progress)
     };
     let mut row = engine.measure(&options.common, unit, options.payload_bytes, run)?;
     options.scenario.name.clone_into(&mut row.scenario);
@@ -76,8 +76,8 @@ pub(super) fn phase(
 
 /// Describes the load for the report. `window` is the limit on unacknowledged publishes, and
 /// `granted` is the lowest QoS that the broker granted.
-pub(super) fn setup(options: &Options, window: Option<u16>, granted: Option<u8>) -> String {
-    let mut parts = vec![version(options).to_owned()];
+pub(super) fn describe_load(options: &Options, window: Option<u16>, granted: Option<u8>) -> String {
+    let mut parts = vec![version_name(options).to_owned()];
     parts.push(match granted {
         Some(granted) if granted < options.subscribe_qos => {
             format!("QoS {} → {granted} (granted)", options.publish_qos)
@@ -110,7 +110,7 @@ pub(super) fn setup(options: &Options, window: Option<u16>, granted: Option<u8>)
     parts.join(" · ")
 }
 
-pub(super) fn version(options: &Options) -> &'static str {
+pub(super) fn version_name(options: &Options) -> &'static str {
     match options.version {
         Version::V311 => "3.1.1",
         Version::V5 => "5.0",
@@ -122,34 +122,37 @@ fn subscribers(options: &Options, names: &Names) -> Result<(Vec<Link>, Option<u8
     let mut links = Vec::new();
     let mut granted = None;
     for number in 0..options.subscriber_count {
-        let (mut link, _) = Link::open(options, &names.client('s', number), Session::Clean)?;
-        let qos = link.subscribe(&filters(options, names, number), options.subscribe_qos)?;
+        let (mut link, _) = Link::open(options, &names.client_id('s', number), Session::Clean)?;
+        let qos = link.subscribe(
+            &subscriber_filters(options, names, number),
+            options.subscribe_qos,
+        )?;
         granted = Some(granted.map_or(qos, |lowest: u8| lowest.min(qos)));
-        link.role = subscriber(options);
+        link.role = subscriber_role(options);
         links.push(link);
     }
     Ok((links, granted))
 }
 
-pub(super) fn subscriber(options: &Options) -> Role {
+pub(super) fn subscriber_role(options: &Options) -> Role {
     Role::Subscriber(Subscriber {
         version: options.version,
-        stamped: options.stamped,
+        has_timestamps: options.stamped,
     })
 }
 
 /// Returns a subscriber's topic filters: first those that match nothing, then those for its topics.
-pub(super) fn filters(options: &Options, names: &Names, number: u64) -> Vec<String> {
+pub(super) fn subscriber_filters(options: &Options, names: &Names, number: u64) -> Vec<String> {
     let mut filters: Vec<String> = (0..options.filter_count)
-        .map(|index| names.other(number * options.filter_count + index))
+        .map(|index| names.non_matching_filter(number * options.filter_count + index))
         .collect();
     // With `--apart`, the subscribers divide the topics among themselves.
     let matching = if options.apart {
-        let step = length(options.subscriber_count);
+        let step = to_usize(options.subscriber_count);
         let numbers = (number..options.topic_count).step_by(step);
         numbers.map(|topic| names.topic(topic)).collect()
     } else if options.topic_count > 1 {
-        vec![names.all()]
+        vec![names.all_topics_filter()]
     } else {
         vec![names.topic(0)]
     };
@@ -158,7 +161,7 @@ pub(super) fn filters(options: &Options, names: &Names, number: u64) -> Vec<Stri
             .into_iter()
             .map(|filter| match options.group_count {
                 0 => filter,
-                groups => names.shared(number % groups, &filter),
+                groups => names.shared_filter(number % groups, &filter),
             }),
     );
     filters
@@ -175,7 +178,7 @@ pub(super) enum Payload {
 }
 
 /// Connects the publishers. For QoS 1 and 2, also returns the window that the broker allows.
-pub(super) fn publishers(
+pub(super) fn connect_publishers(
     options: &Options,
     names: &Names,
     payload: Payload,
@@ -183,7 +186,8 @@ pub(super) fn publishers(
     let mut links = Vec::new();
     let mut window = options.window;
     for number in 0..options.publisher_count {
-        let (mut link, connack) = Link::open(options, &names.client('p', number), Session::Clean)?;
+        let (mut link, connack) =
+            Link::open(options, &names.client_id('p', number), Session::Clean)?;
         check_limits(options, connack)?;
         window = window.min(connack.receive_max);
         link.role = Role::Publisher(Box::new(publisher(options, names, payload, number, window)));
@@ -240,7 +244,7 @@ fn publisher(
     let cycle = TopicCycle {
         first: if retained {
             (0..number)
-                .map(|earlier| share(topics, earlier, publishers))
+                .map(|earlier| even_share(topics, earlier, publishers))
                 .sum()
         } else {
             number * topics / publishers
@@ -251,7 +255,7 @@ fn publisher(
     let limits = Limits {
         window,
         rate: options.rate.map(|rate| (rate, publishers)),
-        messages: total.map(|total| share(total, number, publishers)),
+        messages: total.map(|total| even_share(total, number, publishers)),
     };
     Publisher::new(message, cycle, limits, options.stamped)
 }
@@ -261,13 +265,13 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Options {
-        Options::from_args(&crate::cli::split(line)).unwrap()
+        Options::from_args(&crate::cli::split_arguments(line)).unwrap()
     }
 
     #[test]
     fn every_subscriber_has_the_filters_it_needs() {
-        let names = Names::of(Some("x"));
-        let of = |line: &str, number| filters(&parse(line), &names, number);
+        let names = Names::new(Some("x"));
+        let of = |line: &str, number| subscriber_filters(&parse(line), &names, number);
         assert_eq!(of("", 0), ["bench/x/000/000/000"]);
         assert_eq!(of("--topics 2", 0), ["bench/x/#"]);
         assert_eq!(
@@ -284,11 +288,11 @@ mod tests {
     #[test]
     fn the_load_is_told_in_words() {
         assert_eq!(
-            setup(&parse("--scenario qos2"), Some(20), Some(1)),
+            describe_load(&parse("--scenario qos2"), Some(20), Some(1)),
             "3.1.1 · QoS 2 → 1 (granted) · 100 B · 1→1 · window 20"
         );
         assert_eq!(
-            setup(&parse("--scenario shared"), Some(20), Some(1)),
+            describe_load(&parse("--scenario shared"), Some(20), Some(1)),
             "5.0 · QoS 1 · 100 B · 1→10 · one shared group · window 20"
         );
     }

@@ -1,7 +1,7 @@
 //! Tracks unacknowledged publishes with QoS 1 or 2, by packet identifier.
 
 use crate::BenchError;
-use crate::numbers::count;
+use crate::numbers::to_u64;
 use std::collections::VecDeque;
 
 /// The state of one packet identifier.
@@ -17,32 +17,32 @@ enum Step {
 /// The packet identifiers from 1 to the window size, which are reused in the order of their
 /// release.
 #[derive(Debug)]
-pub(crate) struct InFlight {
+pub(crate) struct InFlightWindow {
     /// The state and the send time of each identifier.
     steps: Vec<(Step, u64)>,
-    free: VecDeque<u16>,
+    available: VecDeque<u16>,
 }
 
-impl InFlight {
+impl InFlightWindow {
     pub(crate) fn new(window: u16) -> Self {
         Self {
             steps: vec![(Step::Free, 0); usize::from(window)],
-            free: (1..=window).collect(),
+            available: (1..=window).collect(),
         }
     }
 
     /// Returns how many more publishes may be sent before the window is full.
-    pub(crate) fn free(&self) -> u64 {
-        count(self.free.len())
+    pub(crate) fn available(&self) -> u64 {
+        to_u64(self.available.len())
     }
 
     pub(crate) fn outstanding(&self) -> u64 {
-        count(self.steps.len() - self.free.len())
+        to_u64(self.steps.len() - self.available.len())
     }
 
     /// Allocates an identifier for a message that is sent at `now`. Returns 0 if none is free.
-    pub(crate) fn begin(&mut self, now: u64) -> u16 {
-        let Some(id) = self.free.pop_front() else {
+    pub(crate) fn allocate(&mut self, now: u64) -> u16 {
+        let Some(id) = self.available.pop_front() else {
             return 0;
         };
         if let Some(step) = self.steps.get_mut(usize::from(id) - 1) {
@@ -52,7 +52,7 @@ impl InFlight {
     }
 
     /// Records a PUBREC, which the caller answers with a PUBREL.
-    pub(crate) fn release(&mut self, id: u16) -> Result<(), BenchError> {
+    pub(crate) fn record_pubrec(&mut self, id: u16) -> Result<(), BenchError> {
         let (step, _) = self.step(id)?;
         match step {
             Step::Published => *step = Step::Released,
@@ -62,14 +62,14 @@ impl InFlight {
     }
 
     /// Frees an identifier after its final acknowledgement or a refusal. Returns the send time.
-    pub(crate) fn end(&mut self, id: u16) -> Result<u64, BenchError> {
+    pub(crate) fn complete(&mut self, id: u16) -> Result<u64, BenchError> {
         let (step, sent) = self.step(id)?;
         if *step == Step::Free {
             return Err(NOT_SENT);
         }
         *step = Step::Free;
         let sent = *sent;
-        self.free.push_back(id);
+        self.available.push_back(id);
         Ok(sent)
     }
 
@@ -87,19 +87,23 @@ mod tests {
 
     #[test]
     fn an_identifier_is_free_again_after_its_last_acknowledgement() {
-        let mut in_flight = InFlight::new(2);
+        let mut in_flight = InFlightWindow::new(2);
         assert_eq!(
-            (in_flight.begin(5), in_flight.begin(6), in_flight.begin(7)),
+            (
+                in_flight.allocate(5),
+                in_flight.allocate(6),
+                in_flight.allocate(7)
+            ),
             (1, 2, 0)
         );
-        assert_eq!((in_flight.free(), in_flight.outstanding()), (0, 2));
-        in_flight.release(2).unwrap();
-        assert!(in_flight.release(2).is_err());
-        assert_eq!(in_flight.end(2).unwrap(), 6);
-        assert_eq!(in_flight.begin(8), 2);
-        assert_eq!(in_flight.end(1).unwrap(), 5);
+        assert_eq!((in_flight.available(), in_flight.outstanding()), (0, 2));
+        in_flight.record_pubrec(2).unwrap();
+        assert!(in_flight.record_pubrec(2).is_err());
+        assert_eq!(in_flight.complete(2).unwrap(), 6);
+        assert_eq!(in_flight.allocate(8), 2);
+        assert_eq!(in_flight.complete(1).unwrap(), 5);
         for id in [0, 1, 3] {
-            assert!(in_flight.end(id).is_err(), "{id}");
+            assert!(in_flight.complete(id).is_err(), "{id}");
         }
     }
 }

@@ -11,7 +11,7 @@ use super::subscriber::Subscriber;
 use super::wire::{self, Connack, Connect, DISCONNECT, Packet, Session, Version, kind};
 use crate::BenchError;
 use crate::connection::Connection;
-use crate::engine::Tally;
+use crate::engine::RunStats;
 use crate::stream::{Stream, Tls};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -57,7 +57,7 @@ impl Link {
         client_id: &str,
         session: Session,
     ) -> Result<(Self, Connack), BenchError> {
-        let connect = options.connect(client_id, session);
+        let connect = options.connect_packet(client_id, session);
         Self::connect(options.address, options.tls.as_ref(), connect)
     }
 
@@ -79,9 +79,9 @@ impl Link {
             batch: None,
             blocked: false,
         };
-        connect.put(&mut link.output);
+        connect.encode(&mut link.output);
         let connack = link
-            .call(kind::CONNACK, |packet| Connack::of(packet, version))
+            .call(kind::CONNACK, |packet| Connack::parse(packet, version))
             .map_err(|error| refused(error, address))?;
         if connack.code != 0 {
             return Err(BenchError::Denied {
@@ -100,7 +100,7 @@ impl Link {
             wire::put_subscribe(&mut self.output, self.version, id, names, qos);
             let version = self.version;
             let codes = self.call(kind::SUBACK, |packet| {
-                wire::granted(packet, version).map(<[u8]>::to_vec)
+                wire::suback_codes(packet, version).map(<[u8]>::to_vec)
             })?;
             if let Some(code) = codes
                 .iter()
@@ -147,7 +147,7 @@ impl Link {
         &mut self,
         input: &mut Vec<u8>,
         now: u64,
-        tally: &mut Tally,
+        tally: &mut RunStats,
     ) -> Result<(), BenchError> {
         let filled = match self.fill(input) {
             Ok(filled) => filled,
@@ -161,16 +161,21 @@ impl Link {
     pub(crate) fn handle_buffered(
         &mut self,
         now: u64,
-        tally: &mut Tally,
+        tally: &mut RunStats,
     ) -> Result<(), BenchError> {
         let buffered = std::mem::take(&mut self.partial);
         self.handle(&buffered, now, tally)
     }
 
     /// Handles every whole packet, and keeps the remaining bytes.
-    fn handle(&mut self, mut rest: &[u8], now: u64, tally: &mut Tally) -> Result<(), BenchError> {
+    fn handle(
+        &mut self,
+        mut rest: &[u8],
+        now: u64,
+        tally: &mut RunStats,
+    ) -> Result<(), BenchError> {
         let output = &mut self.output;
-        while let Some(packet) = wire::split(&mut rest)? {
+        while let Some(packet) = wire::split_packet(&mut rest)? {
             match &mut self.role {
                 Role::Subscriber(subscriber) => subscriber.handle(packet, now, output, tally)?,
                 Role::Publisher(publisher) => publisher.handle(packet, now, output, tally)?,
@@ -232,9 +237,9 @@ impl Link {
         let Role::Publisher(publisher) = &mut self.role else {
             return Ok(0);
         };
-        let messages = publisher.allowed(now, room);
+        let messages = publisher.sendable_count(now, room);
         if messages > 0 {
-            self.batch = Some(publisher.begin(messages, now));
+            self.batch = Some(publisher.prepare_batch(messages, now));
             self.flush()?;
         }
         Ok(messages)
@@ -300,7 +305,7 @@ impl Link {
             let mut rest = input.get(..filled).unwrap_or_default();
             let mut found = None;
             while found.is_none()
-                && let Some(packet) = wire::split(&mut rest)?
+                && let Some(packet) = wire::split_packet(&mut rest)?
             {
                 if packet.kind() == expected {
                     found = Some(parse(packet)?);
@@ -338,7 +343,11 @@ impl Link {
 }
 
 impl Options {
-    pub(crate) fn connect<'a>(&'a self, client_id: &'a str, session: Session) -> Connect<'a> {
+    pub(crate) fn connect_packet<'a>(
+        &'a self,
+        client_id: &'a str,
+        session: Session,
+    ) -> Connect<'a> {
         Connect {
             version: self.version,
             client_id,
@@ -395,7 +404,7 @@ mod tests {
         let _socket = broker.join().unwrap();
         link.role = Role::Subscriber(Subscriber {
             version: Version::V311,
-            stamped: false,
+            has_timestamps: false,
         });
 
         let mut engine = MqttEngine::new(vec![link], 1, 1).unwrap();
@@ -403,6 +412,6 @@ mod tests {
         engine
             .drain(1, Duration::from_secs(1), &mut progress)
             .unwrap();
-        assert_eq!(engine.lost(), Some(0));
+        assert_eq!(engine.lost_count(), Some(0));
     }
 }

@@ -11,7 +11,7 @@ use super::names::Names;
 use super::options::Options;
 use super::wire::Session;
 use crate::BenchError;
-use crate::idle::allow_files;
+use crate::idle::raise_open_file_limit;
 use crate::meter::Meter;
 use crate::progress::Progress;
 use crate::report::{Latency, Row};
@@ -23,17 +23,17 @@ use std::time::Duration;
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Opens connections and keeps them until the end.
-pub(super) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
-    let names = Names::of(options.name.as_deref());
+pub(super) fn measure_connections(options: &Options) -> Result<Vec<Row>, BenchError> {
+    let names = Names::new(options.name.as_deref());
     let total = options.connection_count;
-    allow_files(total)?;
+    raise_open_file_limit(total)?;
     probe(options, &names)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
 
-    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
+    let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
     let plan = Plan {
         clients: total,
-        client_id: &|number| names.client('i', number),
+        client_id: &|number| names.client_id('i', number),
         session: Session::Clean,
         filters: &|number| {
             let first = number * options.filter_count;
@@ -45,10 +45,13 @@ pub(super) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
     };
 
     let outcome = connector::run(options, plan, &mut progress)?;
-    let reading = meter.stop()?.after_settling(SETTLE_TIME)?;
+    let reading = meter.stop()?.with_idle_memory(SETTLE_TIME)?;
     // Connections that the broker has closed meanwhile count as lost.
-    let ended = outcome.held.iter().filter(|stream| has_ended(stream));
-    let ended = crate::numbers::count(ended.count());
+    let ended = outcome
+        .open_connections
+        .iter()
+        .filter(|stream| has_ended(stream));
+    let ended = crate::numbers::to_u64(ended.count());
     Ok(vec![Row {
         items_kept: Some(outcome.done),
         lost: Some(outcome.refused + ended),
@@ -62,15 +65,15 @@ pub(super) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
 }
 
 /// Creates persistent sessions that subscribe and disconnect.
-pub(super) fn sessions(options: &Options) -> Result<Vec<Row>, BenchError> {
-    let names = Names::of(options.name.as_deref());
+pub(super) fn measure_sessions(options: &Options) -> Result<Vec<Row>, BenchError> {
+    let names = Names::new(options.name.as_deref());
     // These clients disconnect at once, so a fixed limit of open files is enough.
-    allow_files(1000)?;
+    raise_open_file_limit(1000)?;
     probe(options, &names)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
-    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
+    let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
     let outcome = create_sessions(options, &names, options.session_count, false, &mut progress)?;
-    let reading = meter.stop()?.after_settling(SETTLE_TIME)?;
+    let reading = meter.stop()?.with_idle_memory(SETTLE_TIME)?;
     let row = Row {
         items_kept: Some(outcome.done),
         lost: Some(outcome.refused),
@@ -88,10 +91,10 @@ pub(super) fn sessions(options: &Options) -> Result<Vec<Row>, BenchError> {
 }
 
 /// Drops the connections of all clients, and measures how they resume their sessions.
-pub(super) fn storm(options: &Options) -> Result<Vec<Row>, BenchError> {
-    let names = Names::of(options.name.as_deref());
+pub(super) fn measure_reconnects(options: &Options) -> Result<Vec<Row>, BenchError> {
+    let names = Names::new(options.name.as_deref());
     let total = options.connection_count;
-    allow_files(total)?;
+    raise_open_file_limit(total)?;
     probe(options, &names)?;
     let mut progress = Progress::new("connect", options.common.quiet);
     let unpaced = Options {
@@ -109,12 +112,12 @@ pub(super) fn storm(options: &Options) -> Result<Vec<Row>, BenchError> {
     }
 
     // Close all sockets without a DISCONNECT, as in a network failure.
-    drop(before.held);
+    drop(before.open_connections);
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
-    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
+    let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
     let plan = Plan {
         clients: total,
-        client_id: &|number| names.client('d', number),
+        client_id: &|number| names.client_id('d', number),
         session: Session::Durable,
         filters: &|_| Vec::new(),
         stays_connected: true,
@@ -132,7 +135,7 @@ pub(super) fn storm(options: &Options) -> Result<Vec<Row>, BenchError> {
             reading.row(options.scenario.name.to_owned()),
         )
     };
-    drop(outcome.held);
+    drop(outcome.open_connections);
     if !options.keep {
         delete_sessions(options, &names, total, &mut progress)?;
     }
@@ -142,7 +145,7 @@ pub(super) fn storm(options: &Options) -> Result<Vec<Row>, BenchError> {
 /// Checks that the broker accepts one client. Otherwise a wrong address or password would show only
 /// as refused clients.
 fn probe(options: &Options, names: &Names) -> Result<(), BenchError> {
-    let (link, _) = Link::open(options, &names.client('c', 0), Session::Clean)?;
+    let (link, _) = Link::open(options, &names.client_id('c', 0), Session::Clean)?;
     link.close();
     Ok(())
 }
@@ -157,14 +160,14 @@ fn create_sessions(
 ) -> Result<Outcome, BenchError> {
     let filters = |number| {
         let mut filters: Vec<String> = (0..options.filter_count)
-            .map(|index| names.other(number * options.filter_count + index))
+            .map(|index| names.non_matching_filter(number * options.filter_count + index))
             .collect();
         filters.push(names.topic(number));
         filters
     };
     let plan = Plan {
         clients,
-        client_id: &|number| names.client('d', number),
+        client_id: &|number| names.client_id('d', number),
         session: Session::Durable,
         filters: &filters,
         stays_connected,
@@ -186,7 +189,7 @@ fn delete_sessions(
     };
     let plan = Plan {
         clients,
-        client_id: &|number| names.client('d', number),
+        client_id: &|number| names.client_id('d', number),
         session: Session::Clean,
         filters: &|_| Vec::new(),
         stays_connected: false,
@@ -197,7 +200,7 @@ fn delete_sessions(
 
 /// Completes a row of the report with the outcome of the connections.
 fn row(options: &Options, outcome: &Outcome, unit: &'static str, row: Row) -> Row {
-    let mut parts = vec![flow::version(options).to_owned()];
+    let mut parts = vec![flow::version_name(options).to_owned()];
     match options.filter_count {
         0 => {}
         1 => parts.push("1 filter".to_owned()),
@@ -206,14 +209,14 @@ fn row(options: &Options, outcome: &Outcome, unit: &'static str, row: Row) -> Ro
     parts.extend(options.ramp.map(|ramp| format!("{ramp}/s")));
     parts.extend(
         outcome
-            .code
+            .last_refusal_code
             .map(|code| format!("refused with code 0x{code:02X}")),
     );
     Row {
-        setup: parts.join(" · "),
+        load_description: parts.join(" · "),
         unit,
-        done: outcome.done,
-        latency: Latency::of(&outcome.latency),
+        completed: outcome.done,
+        latency: Latency::from_histogram(&outcome.latency),
         ..row
     }
 }

@@ -17,24 +17,24 @@ pub(crate) struct Names(String);
 
 impl Names {
     /// Uses `name`, or else a random one.
-    pub(crate) fn of(name: Option<&str>) -> Self {
+    pub(crate) fn new(name: Option<&str>) -> Self {
         let random = RandomState::new().hash_one(std::process::id()) & 0xFFFF_FFFF;
         Self(name.map_or_else(|| format!("{random:08x}"), str::to_owned))
     }
 
     pub(crate) fn topic(&self, number: u64) -> String {
         let mut text = format!("bench/{}/", self.0);
-        text.extend(number_bytes(number).map(char::from));
+        text.extend(format_topic_number(number).map(char::from));
         text
     }
 
     /// The filter of all topics.
-    pub(crate) fn all(&self) -> String {
+    pub(crate) fn all_topics_filter(&self) -> String {
         format!("bench/{}/#", self.0)
     }
 
     /// A filter that matches none of the topics.
-    pub(crate) fn other(&self, number: u64) -> String {
+    pub(crate) fn non_matching_filter(&self, number: u64) -> String {
         match number % 3 {
             0 => format!("bench/{}/+/other/{number}", self.0),
             1 => format!("bench/{}/other/{number}/#", self.0),
@@ -43,20 +43,20 @@ impl Names {
     }
 
     /// Returns the filter of a shared subscription of `group`.
-    pub(crate) fn shared(&self, group: u64, filter: &str) -> String {
+    pub(crate) fn shared_filter(&self, group: u64, filter: &str) -> String {
         format!("$share/{}{group}/{filter}", self.0)
     }
 
     /// Returns a client identifier. `role` is a letter that distinguishes kinds of clients. With a
     /// random run name, the identifier has at most 23 letters and digits (MQTT-3.1.3-5).
-    pub(crate) fn client(&self, role: char, number: u64) -> String {
+    pub(crate) fn client_id(&self, role: char, number: u64) -> String {
         format!("b{}{role}{number}", self.0)
     }
 }
 
 /// Formats a topic's number as in `012/345/678`.
 #[inline]
-pub(crate) fn number_bytes(number: u64) -> [u8; NUMBER_BYTES] {
+pub(crate) fn format_topic_number(number: u64) -> [u8; NUMBER_BYTES] {
     let mut text = *b"000/000/000";
     let mut left = number;
     for byte in text.iter_mut().rev() {
@@ -74,12 +74,15 @@ mod tests {
 
     #[test]
     fn names_have_one_length_and_a_run_its_own() {
-        let names = Names::of(Some("mine"));
+        let names = Names::new(Some("mine"));
         assert_eq!(names.topic(0), "bench/mine/000/000/000");
         assert_eq!(names.topic(12_345_678), "bench/mine/012/345/678");
-        assert_eq!(names.shared(1, &names.all()), "$share/mine1/bench/mine/#");
-        assert_eq!(&number_bytes(TOPICS_MAX - 1), b"999/999/999");
-        let client = Names::of(None).client('s', 1_000_000);
+        assert_eq!(
+            names.shared_filter(1, &names.all_topics_filter()),
+            "$share/mine1/bench/mine/#"
+        );
+        assert_eq!(&format_topic_number(TOPICS_MAX - 1), b"999/999/999");
+        let client = Names::new(None).client_id('s', 1_000_000);
         assert!(client.len() <= 23 && client.bytes().all(|b| b.is_ascii_alphanumeric()));
     }
 }

@@ -4,8 +4,8 @@ use super::names::TOPICS_MAX;
 use super::scenario::{Kind, SCENARIOS};
 use super::wire::Version;
 use crate::BenchError;
-use crate::cli::{self, Common, bytes, count, listed, refuse};
-use crate::publisher::STAMP_BYTES;
+use crate::cli::{self, Common, contains_option, count_parser, size_parser, usage_error};
+use crate::publisher::TIMESTAMP_BYTES;
 use crate::scenario::Scenario;
 use crate::stream::Tls;
 use clap::parser::ValueSource;
@@ -50,11 +50,11 @@ pub(crate) struct Options {
     pub(crate) version: Version,
     /// Number of publishers
     #[arg(long = "publishers", value_name = "N", default_value = "1")]
-    #[arg(value_parser = count::<u64>(1, LINKS_MAX))]
+    #[arg(value_parser = count_parser::<u64>(1, LINKS_MAX))]
     pub(crate) publisher_count: u64,
     /// Number of subscribers; each gets every message
     #[arg(long = "subscribers", value_name = "N", default_value = "1")]
-    #[arg(value_parser = count::<u64>(0, LINKS_MAX))]
+    #[arg(value_parser = count_parser::<u64>(0, LINKS_MAX))]
     pub(crate) subscriber_count: u64,
     /// Topics used in turn; the filter for several is bench/NAME/#
     #[arg(
@@ -63,41 +63,41 @@ pub(crate) struct Options {
         default_value = "1",
         hide_default_value = true
     )]
-    #[arg(value_parser = count::<u64>(1, TOPICS_MAX))]
+    #[arg(value_parser = count_parser::<u64>(1, TOPICS_MAX))]
     pub(crate) topic_count: u64,
     /// Divide the topics among the subscribers, who subscribe by name
     #[arg(long)]
     pub(crate) apart: bool,
     /// Divide the subscribers into N shared subscriptions
     #[arg(long = "shared", value_name = "N", default_value = "0")]
-    #[arg(value_parser = count::<u64>(0, LINKS_MAX))]
+    #[arg(value_parser = count_parser::<u64>(0, LINKS_MAX))]
     pub(crate) group_count: u64,
     /// Extra non-matching filters per client
     #[arg(long = "filters", value_name = "N", default_value = "0")]
-    #[arg(value_parser = count::<u64>(0, 1_000_000))]
+    #[arg(value_parser = count_parser::<u64>(0, 1_000_000))]
     pub(crate) filter_count: u64,
     /// QoS of publishes and subscriptions (default: 0)
-    #[arg(long, value_name = "0|1|2", value_parser = count::<u8>(0, 2))]
+    #[arg(long, value_name = "0|1|2", value_parser = count_parser::<u8>(0, 2))]
     pub(crate) qos: Option<u8>,
     /// QoS of publishes only
-    #[arg(long, value_name = "0|1|2", value_parser = count::<u8>(0, 2))]
+    #[arg(long, value_name = "0|1|2", value_parser = count_parser::<u8>(0, 2))]
     pub(crate) pub_qos: Option<u8>,
     /// QoS of subscriptions only
-    #[arg(long, value_name = "0|1|2", value_parser = count::<u8>(0, 2))]
+    #[arg(long, value_name = "0|1|2", value_parser = count_parser::<u8>(0, 2))]
     pub(crate) sub_qos: Option<u8>,
     /// Payload size
     #[arg(long = "size", value_name = "BYTES", default_value = "100")]
-    #[arg(value_parser = bytes(0, 128 << 20))]
+    #[arg(value_parser = size_parser(0, 128 << 20))]
     pub(crate) payload_bytes: usize,
     /// QoS 1 and 2: unacknowledged publishes per publisher
-    #[arg(long, value_name = "N", default_value = "100", value_parser = count::<u16>(0, 65_535))]
+    #[arg(long, value_name = "N", default_value = "100", value_parser = count_parser::<u16>(0, 65_535))]
     pub(crate) window: u16,
     /// Messages per second over all publishers (default: 0, no limit)
-    #[arg(long, value_name = "N", value_parser = count::<u64>(0, 1_000_000_000))]
+    #[arg(long, value_name = "N", value_parser = count_parser::<u64>(0, 1_000_000_000))]
     pub(crate) rate: Option<u64>,
     /// Pause publishers at N missing deliveries
     #[arg(long = "backlog", value_name = "N", default_value = "10000")]
-    #[arg(value_parser = count::<u64>(1, 1_000_000_000))]
+    #[arg(value_parser = count_parser::<u64>(1, 1_000_000_000))]
     pub(crate) backlog_max: u64,
     /// Measure latency to delivery, with a timestamp in each payload
     #[arg(long = "stamp")]
@@ -107,18 +107,18 @@ pub(crate) struct Options {
     pub(crate) offline: bool,
     /// Number of retained messages to store
     #[arg(long = "retained", value_name = "N", default_value = "1")]
-    #[arg(value_parser = count::<u64>(1, TOPICS_MAX))]
+    #[arg(value_parser = count_parser::<u64>(1, TOPICS_MAX))]
     pub(crate) retained_count: u64,
     /// Number of connections to open
     #[arg(long = "connections", value_name = "N", default_value = "1")]
-    #[arg(value_parser = count::<u64>(1, CONNECTIONS_MAX))]
+    #[arg(value_parser = count_parser::<u64>(1, CONNECTIONS_MAX))]
     pub(crate) connection_count: u64,
     /// Number of persistent sessions to create
     #[arg(long = "sessions", value_name = "N", default_value = "1")]
-    #[arg(value_parser = count::<u64>(1, CONNECTIONS_MAX))]
+    #[arg(value_parser = count_parser::<u64>(1, CONNECTIONS_MAX))]
     pub(crate) session_count: u64,
     /// New connections per second (default: 0, no limit)
-    #[arg(long, value_name = "N", value_parser = count::<u64>(0, 1_000_000))]
+    #[arg(long, value_name = "N", value_parser = count_parser::<u64>(0, 1_000_000))]
     pub(crate) ramp: Option<u64>,
     /// Part of all topics and client identifiers (default: random)
     #[arg(long)]
@@ -168,11 +168,11 @@ impl Options {
     /// Parses and checks the arguments, on top of their scenario's defaults.
     pub(crate) fn from_args(args: &[String]) -> Result<Self, BenchError> {
         let (mut options, mut matches) = cli::parse::<Self>(args)?;
-        let given = cli::given::<Self>(&matches);
+        let given = cli::explicit_options::<Self>(&matches);
         // The first parse found the scenario. Parse again with its defaults in front, so that the
         // user's options override them.
         if let Some(scenario) = Scenario::find(SCENARIOS, options.scenario_name.as_deref()) {
-            (options, matches) = cli::parse::<Self>(&scenario.before(args))?;
+            (options, matches) = cli::parse::<Self>(&scenario.prepend_options(args))?;
             options.scenario = scenario;
         }
         options.derive(&matches);
@@ -188,7 +188,7 @@ impl Options {
     fn load_tls(&mut self, matches: &ArgMatches) -> Result<(), BenchError> {
         if let Kind::IdleConnections | Kind::IdleSessions | Kind::Storm = self.scenario.kind {
             let scenario = self.scenario.name;
-            return refuse(format!("scenario {scenario} does not support --tls"));
+            return usage_error(format!("scenario {scenario} does not support --tls"));
         }
         // The certificate must name the host as the user wrote it, not its resolved address.
         let given = if matches.value_source("address") == Some(ValueSource::CommandLine) {
@@ -199,7 +199,7 @@ impl Options {
             None
         };
         let Ok((host, port)) = split_address(given.unwrap_or("127.0.0.1"), TLS_PORT) else {
-            return refuse("--connect needs brackets around an IPv6 address");
+            return usage_error("--connect needs brackets around an IPv6 address");
         };
         self.address.set_port(port);
         self.tls = Some(Tls::new(host, self.ca_file.as_deref())?);
@@ -240,39 +240,39 @@ impl Options {
                 || name.is_empty()
                 || name.contains(['/', '+', '#', '\0']))
         {
-            return refuse("--name is part of topic names; use 1 to 1000 letters and digits");
+            return usage_error("--name is part of topic names; use 1 to 1000 letters and digits");
         }
         if self.password.is_some() && self.user.is_none() && self.version == Version::V311 {
-            return refuse("--password needs --user in MQTT 3.1.1");
+            return usage_error("--password needs --user in MQTT 3.1.1");
         }
         if self.publish_qos > 0 && self.window == 0 {
-            return refuse("--window must be 1 or more");
+            return usage_error("--window must be 1 or more");
         }
-        if self.stamped && self.payload_bytes < STAMP_BYTES {
-            return refuse(format!("--stamp needs --size {STAMP_BYTES} or more"));
+        if self.stamped && self.payload_bytes < TIMESTAMP_BYTES {
+            return usage_error(format!("--stamp needs --size {TIMESTAMP_BYTES} or more"));
         }
         if self.stamped && (subscribers == 0 || self.offline) {
-            return refuse("--stamp needs a connected subscriber");
+            return usage_error("--stamp needs a connected subscriber");
         }
         if self.apart && self.topic_count < subscribers {
-            return refuse(format!("--apart needs --topics {subscribers} or more"));
+            return usage_error(format!("--apart needs --topics {subscribers} or more"));
         }
         if self.apart && groups > 0 {
-            return refuse("--apart and --shared cannot be used together");
+            return usage_error("--apart and --shared cannot be used together");
         }
         if groups > subscribers {
-            return refuse(format!("--shared needs --subscribers {groups} or more"));
+            return usage_error(format!("--shared needs --subscribers {groups} or more"));
         }
         if self.offline && subscribers == 0 {
-            return refuse("--offline needs --subscribers 1 or more");
+            return usage_error("--offline needs --subscribers 1 or more");
         }
         if self.offline && self.publish_qos.min(self.subscribe_qos) == 0 {
-            return refuse("--offline needs --qos 1 or 2");
+            return usage_error("--offline needs --qos 1 or 2");
         }
         if matches!(self.scenario.kind, Kind::Storm | Kind::Puback) && self.subscribe_qos == 0
             || self.scenario.kind == Kind::Puback && self.publish_qos == 0
         {
-            return refuse("this scenario needs --qos 1 or 2");
+            return usage_error("this scenario needs --qos 1 or 2");
         }
         Ok(())
     }
@@ -298,11 +298,11 @@ impl Options {
         };
         for name in given {
             if name == "window" && self.publish_qos == 0 {
-                return refuse("--window has no effect with QoS 0; add --qos 1 or --qos 2");
+                return usage_error("--window has no effect with QoS 0; add --qos 1 or --qos 2");
             }
-            if !listed(COMMON_OPTIONS, name) && !listed(used, name) {
+            if !contains_option(COMMON_OPTIONS, name) && !contains_option(used, name) {
                 let scenario = self.scenario.name;
-                return refuse(format!("--{name} has no effect in scenario {scenario}"));
+                return usage_error(format!("--{name} has no effect in scenario {scenario}"));
             }
         }
         Ok(())
@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Options, BenchError> {
-        Options::from_args(&cli::split(line))
+        Options::from_args(&cli::split_arguments(line))
     }
 
     #[test]

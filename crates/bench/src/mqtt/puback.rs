@@ -7,7 +7,7 @@ use super::names::Names;
 use super::offline;
 use super::options::Options;
 use crate::BenchError;
-use crate::engine::{Counts, Engine, Until};
+use crate::engine::{Counts, Engine, StopCondition};
 use crate::meter::Meter;
 use crate::progress::Progress;
 use crate::report::{Latency, Row};
@@ -19,7 +19,7 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
         subscriber_count: 1,
         ..options.clone()
     };
-    let names = Names::of(options.name.as_deref());
+    let names = Names::new(options.name.as_deref());
     let without_session = run(&options, &names, "no session")?;
     offline::create_sessions(&options, &names)?;
     let with_session = run(&options, &names, "offline session");
@@ -29,30 +29,30 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
 
 fn run(options: &Options, names: &Names, label: &str) -> Result<Row, BenchError> {
     let messages = options.common.message_count.unwrap_or(1);
-    let (links, _) = flow::publishers(options, names, Payload::Message)?;
+    let (links, _) = flow::connect_publishers(options, names, Payload::Message)?;
     // No deliveries are expected, so the backlog limit of 1 has no effect.
     let mut engine = MqttEngine::new(links, 0, 1)?;
     let mut progress = Progress::new(label, options.common.quiet);
-    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
+    let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
     let target = Counts {
         published: messages,
         confirmed: messages,
         ..Counts::default()
     };
-    engine.run(Until::Done(target), &mut progress)?;
+    engine.run(StopCondition::CountsReached(target), &mut progress)?;
     let reading = meter.stop()?;
     let row = Row {
-        setup: format!(
+        load_description: format!(
             "{} · QoS {} · {} B · {label}",
-            flow::version(options),
+            flow::version_name(options),
             options.publish_qos,
             options.payload_bytes
         ),
         unit: "messages",
-        done: engine.tally.confirmed,
-        counts: engine.tally.counts(),
-        lost: engine.lost(),
-        latency: Latency::of(&engine.tally.latency),
+        completed: engine.stats.confirmed,
+        counts: engine.stats.counts(),
+        lost: engine.lost_count(),
+        latency: Latency::from_histogram(&engine.stats.latency),
         ..reading.row(options.scenario.name.to_owned())
     };
     engine.close();

@@ -4,13 +4,13 @@
 //! the template that is sent at once, after its packet identifiers, topic numbers and timestamps
 //! have been filled in.
 
-use super::in_flight::InFlight;
-use super::names::{NUMBER_BYTES, number_bytes};
+use super::in_flight::InFlightWindow;
+use super::names::{NUMBER_BYTES, format_topic_number};
 use super::wire::{self, Packet, Publish, Version, first, kind};
 use crate::BenchError;
-use crate::engine::Tally;
-use crate::numbers::{count, length};
-use crate::publisher::{TEMPLATE_BYTES, fill};
+use crate::engine::RunStats;
+use crate::numbers::{to_u64, to_usize};
+use crate::publisher::{TEMPLATE_BYTES, overwrite_at};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(crate) struct Publisher {
     stamp_at: Option<usize>,
     limits: Limits,
     submitted: u64,
-    in_flight: InFlight,
+    in_flight: InFlightWindow,
 }
 
 impl Publisher {
@@ -50,10 +50,10 @@ impl Publisher {
         stamped: bool,
     ) -> Self {
         let mut encoded = Vec::new();
-        message.put(&mut encoded);
+        message.encode(&mut encoded);
         let message_bytes = encoded.len();
         let copies = (TEMPLATE_BYTES / message_bytes).max(1);
-        let from_end = message.distances();
+        let from_end = message.offsets_from_end();
         Self {
             template: encoded.repeat(copies),
             message_bytes,
@@ -65,12 +65,12 @@ impl Publisher {
             stamp_at: stamped.then(|| message_bytes - from_end.payload),
             limits,
             submitted: 0,
-            in_flight: InFlight::new(limits.window),
+            in_flight: InFlightWindow::new(limits.window),
         }
     }
 
     /// Whether the broker acknowledges this publisher's messages, as it does with QoS 1 and 2.
-    pub(crate) fn confirms(&self) -> bool {
+    pub(crate) fn expects_acks(&self) -> bool {
         self.id_at.is_some()
     }
 
@@ -81,14 +81,14 @@ impl Publisher {
 
     /// Returns how many messages the next batch may have. `backlog_allowance` is what the backlog
     /// limit allows.
-    pub(crate) fn allowed(&self, now: u64, backlog_allowance: u64) -> u64 {
-        let copies = count(self.template.len() / self.message_bytes);
-        let window = if self.confirms() {
-            self.in_flight.free()
+    pub(crate) fn sendable_count(&self, now: u64, backlog_allowance: u64) -> u64 {
+        let copies = to_u64(self.template.len() / self.message_bytes);
+        let window = if self.expects_acks() {
+            self.in_flight.available()
         } else {
             copies
         };
-        let limit = self.limits.allowed(self.submitted, now);
+        let limit = self.limits.sendable_count(self.submitted, now);
         copies.min(window).min(limit).min(backlog_allowance)
     }
 
@@ -99,8 +99,8 @@ impl Publisher {
 
     /// Prepares the next `messages` messages, counts them as sent, and returns their range in the
     /// template.
-    pub(crate) fn begin(&mut self, messages: u64, now: u64) -> Range<usize> {
-        let batch = 0..length(messages) * self.message_bytes;
+    pub(crate) fn prepare_batch(&mut self, messages: u64, now: u64) -> Range<usize> {
+        let batch = 0..to_usize(messages) * self.message_bytes;
         let part = self.template.get_mut(batch.clone()).unwrap_or_default();
         let id_at = self.id_at;
         let number_at = self.number_at;
@@ -108,14 +108,14 @@ impl Publisher {
         if id_at.is_some() || number_at.is_some() || stamp_at.is_some() {
             for message in part.chunks_exact_mut(self.message_bytes) {
                 if let Some(at) = id_at {
-                    fill(message, at, &self.in_flight.begin(now).to_be_bytes());
+                    overwrite_at(message, at, &self.in_flight.allocate(now).to_be_bytes());
                 }
                 if let Some(at) = number_at {
                     let number = (self.cycle.first + self.submitted) % self.cycle.topics;
-                    fill(message, at, &number_bytes(number));
+                    overwrite_at(message, at, &format_topic_number(number));
                 }
                 if let Some(at) = stamp_at {
-                    fill(message, at, &now.to_be_bytes());
+                    overwrite_at(message, at, &now.to_be_bytes());
                 }
                 self.submitted += 1;
             }
@@ -141,21 +141,21 @@ impl Publisher {
         packet: Packet<'_>,
         now: u64,
         output: &mut Vec<u8>,
-        tally: &mut Tally,
+        tally: &mut RunStats,
     ) -> Result<(), BenchError> {
         let kind = packet.kind();
         if !matches!(kind, kind::PUBACK | kind::PUBREC | kind::PUBCOMP) {
             return Ok(());
         }
-        let (id, code) = packet.acknowledged(self.version)?;
+        let (id, code) = packet.parse_ack(self.version)?;
         let refused = code >= wire::FAILURE_CODE_MIN;
         if kind == kind::PUBREC && !refused {
-            self.in_flight.release(id)?;
+            self.in_flight.record_pubrec(id)?;
             wire::put_ack(output, first::PUBREL, id);
             return Ok(());
         }
 
-        let sent = self.in_flight.end(id)?;
+        let sent = self.in_flight.complete(id)?;
         if refused {
             tally.nacked += 1;
         } else {
@@ -188,8 +188,8 @@ mod tests {
     fn messages(bytes: &[u8]) -> Vec<(u16, String, u64)> {
         let mut rest = bytes;
         let mut found = Vec::new();
-        while let Some(packet) = wire::split(&mut rest).unwrap() {
-            let (id, payload) = packet.published().unwrap();
+        while let Some(packet) = wire::split_packet(&mut rest).unwrap() {
+            let (id, payload) = packet.parse_publish().unwrap();
             let topic = String::from_utf8(packet.body[2..21].to_vec()).unwrap();
             let time = u64::from_be_bytes(payload[..8].try_into().unwrap());
             found.push((id, topic, time));
@@ -205,23 +205,23 @@ mod tests {
             ..Limits::default()
         };
         let mut publisher = publisher(1, 2, limits);
-        assert_eq!(publisher.allowed(0, 100), 3);
-        assert_eq!(publisher.allowed(0, 2), 2);
-        let batch = publisher.begin(3, 77);
+        assert_eq!(publisher.sendable_count(0, 100), 3);
+        assert_eq!(publisher.sendable_count(0, 2), 2);
+        let batch = publisher.prepare_batch(3, 77);
         let topic = |number| format!("bench/x/000/000/00{number}");
         assert_eq!(
             messages(publisher.bytes(batch)),
             [(1, topic(0), 77), (2, topic(1), 77), (3, topic(0), 77)]
         );
-        assert_eq!(publisher.allowed(0, 100), 0);
-        let ack = |bytes: &'static [u8]| wire::split(&mut &*bytes).unwrap().unwrap();
+        assert_eq!(publisher.sendable_count(0, 100), 0);
+        let ack = |bytes: &'static [u8]| wire::split_packet(&mut &*bytes).unwrap().unwrap();
         let mut output = Vec::new();
-        let mut tally = Tally::new();
+        let mut tally = RunStats::new();
         publisher
             .handle(ack(&[0x40, 2, 0, 2]), 99, &mut output, &mut tally)
             .unwrap();
         assert_eq!((tally.confirmed, publisher.outstanding()), (1, 2));
-        let batch = publisher.begin(1, 100);
+        let batch = publisher.prepare_batch(1, 100);
         assert_eq!(messages(publisher.bytes(batch)), [(2, topic(1), 100)]);
         assert!(output.is_empty());
     }
@@ -234,22 +234,22 @@ mod tests {
         };
         let mut publisher = publisher(2, 1, limits);
         publisher.version = Version::V5;
-        let _run = publisher.begin(2, 1);
+        let _run = publisher.prepare_batch(2, 1);
         let mut output = Vec::new();
-        let mut tally = Tally::new();
+        let mut tally = RunStats::new();
         for bytes in [
             &[0x50, 2, 0, 1][..],
             &[0x70, 2, 0, 1],
             &[0x50, 3, 0, 2, 0x97],
         ] {
-            let packet = wire::split(&mut &*bytes).unwrap().unwrap();
+            let packet = wire::split_packet(&mut &*bytes).unwrap().unwrap();
             publisher
                 .handle(packet, 2, &mut output, &mut tally)
                 .unwrap();
         }
         assert_eq!(output, [0x62, 2, 0, 1]);
         assert_eq!((tally.confirmed, tally.nacked), (1, 1));
-        assert_eq!(publisher.allowed(0, 9), 2);
+        assert_eq!(publisher.sendable_count(0, 9), 2);
     }
 
     #[test]
@@ -260,10 +260,10 @@ mod tests {
             ..Limits::default()
         };
         let mut publisher = publisher(0, 1, limits);
-        assert_eq!(publisher.allowed(2_000_000, 100), 1);
+        assert_eq!(publisher.sendable_count(2_000_000, 100), 1);
         assert_eq!(publisher.next_due(), Some(Duration::from_millis(2)));
-        assert_eq!(publisher.allowed(1_000_000_000, 100), 4);
-        let _run = publisher.begin(4, 0);
-        assert_eq!(publisher.allowed(2_000_000_000, 100), 0);
+        assert_eq!(publisher.sendable_count(1_000_000_000, 100), 4);
+        let _run = publisher.prepare_batch(4, 0);
+        assert_eq!(publisher.sendable_count(2_000_000_000, 100), 0);
     }
 }

@@ -9,9 +9,9 @@ use super::options::Options;
 use super::scenario::AfterStore;
 use super::wire::Session;
 use crate::BenchError;
-use crate::engine::{Counts, Engine, Until};
+use crate::engine::{Counts, Engine, StopCondition};
 use crate::meter::Meter;
-use crate::numbers::count;
+use crate::numbers::to_u64;
 use crate::progress::Progress;
 use crate::report::{Latency, Row};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a row for storing the messages, and one for reading them if the scenario does so.
 pub(super) fn measure(options: &Options, then: AfterStore) -> Result<Vec<Row>, BenchError> {
-    let names = Names::of(options.name.as_deref());
+    let names = Names::new(options.name.as_deref());
     let mut rows = vec![publish(options, &names, Payload::Retained)?];
     if then == AfterStore::Read {
         rows.push(read(options, &names)?);
@@ -36,7 +36,7 @@ pub(super) fn measure(options: &Options, then: AfterStore) -> Result<Vec<Row>, B
 
 fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, BenchError> {
     let total = options.retained_count;
-    let (links, window) = flow::publishers(options, names, payload)?;
+    let (links, window) = flow::connect_publishers(options, names, payload)?;
     // No deliveries are expected, so the backlog limit of 1 has no effect.
     let mut engine = MqttEngine::new(links, 0, 1)?;
     let label = if payload == Payload::Clear {
@@ -46,56 +46,56 @@ fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, Be
     };
 
     let mut progress = Progress::new(label, options.common.quiet);
-    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
+    let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
     let target = Counts {
         published: total,
         confirmed: if options.publish_qos > 0 { total } else { 0 },
         ..Counts::default()
     };
-    engine.run(Until::Done(target), &mut progress)?;
-    engine.settle(flow::IDLE_TIMEOUT, &mut progress)?;
-    let counts = engine.tally.counts();
-    let latency = Latency::of(&engine.tally.latency);
-    let lost = engine.lost();
+    engine.run(StopCondition::CountsReached(target), &mut progress)?;
+    engine.wait_for_outstanding(flow::IDLE_TIMEOUT, &mut progress)?;
+    let counts = engine.stats.counts();
+    let latency = Latency::from_histogram(&engine.stats.latency);
+    let lost = engine.lost_count();
     let reading = meter.stop()?;
     engine.close();
 
     Ok(Row {
-        setup: describe_load(options, window),
+        load_description: describe_load(options, window),
         unit: "topics",
-        done: counts.published - counts.nacked,
+        completed: counts.published - counts.nacked,
         counts,
         latency,
         lost,
         items_kept: Some(total),
-        body_bytes: Some(total * count(options.payload_bytes)),
+        body_bytes: Some(total * to_u64(options.payload_bytes)),
         ..reading
-            .after_settling(SETTLE_TIME)?
+            .with_idle_memory(SETTLE_TIME)?
             .row(format!("{}: set", options.scenario.name))
     })
 }
 
 fn read(options: &Options, names: &Names) -> Result<Row, BenchError> {
-    let (mut link, _) = Link::open(options, &names.client('s', 0), Session::Clean)?;
+    let (mut link, _) = Link::open(options, &names.client_id('s', 0), Session::Clean)?;
     let mut progress = Progress::new("read", options.common.quiet);
-    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
-    link.role = flow::subscriber(options);
+    let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
+    link.role = flow::subscriber_role(options);
     // The SUBACK is not awaited, because retained messages may arrive before it.
-    link.queue_subscribe(&names.all(), options.subscribe_qos);
+    link.queue_subscribe(&names.all_topics_filter(), options.subscribe_qos);
     // Each message is delivered once. The backlog limit has no effect without publishers.
     let mut engine = MqttEngine::new(vec![link], 1, 1)?;
     engine.drain(options.retained_count, IDLE_TIMEOUT, &mut progress)?;
     let reading = meter.stop()?;
     let row = Row {
-        setup: format!(
+        load_description: format!(
             "{}, by QoS {}",
             describe_load(options, None),
             options.subscribe_qos
         ),
         unit: "messages",
-        done: engine.tally.delivered,
-        counts: engine.tally.counts(),
-        lost: engine.lost(),
+        completed: engine.stats.delivered,
+        counts: engine.stats.counts(),
+        lost: engine.lost_count(),
         ..reading.row(format!("{}: read", options.scenario.name))
     };
     engine.close();
@@ -104,7 +104,7 @@ fn read(options: &Options, names: &Names) -> Result<Row, BenchError> {
 
 fn describe_load(options: &Options, window: Option<u16>) -> String {
     let mut parts = vec![
-        flow::version(options).to_owned(),
+        flow::version_name(options).to_owned(),
         format!("QoS {}", options.publish_qos),
         format!("{} B", options.payload_bytes),
     ];

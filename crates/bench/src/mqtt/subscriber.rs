@@ -2,15 +2,15 @@
 
 use super::wire::{self, Packet, Version, first, kind};
 use crate::BenchError;
-use crate::engine::Tally;
-use crate::publisher::STAMP_BYTES;
+use crate::engine::RunStats;
+use crate::publisher::TIMESTAMP_BYTES;
 
 /// The state of one subscriber between packets.
 #[derive(Debug)]
 pub(crate) struct Subscriber {
     pub(crate) version: Version,
     /// Whether each payload begins with its send time.
-    pub(crate) stamped: bool,
+    pub(crate) has_timestamps: bool,
 }
 
 impl Subscriber {
@@ -21,12 +21,12 @@ impl Subscriber {
         packet: Packet<'_>,
         now: u64,
         output: &mut Vec<u8>,
-        tally: &mut Tally,
+        tally: &mut RunStats,
     ) -> Result<(), BenchError> {
         match packet.kind() {
             kind::PUBLISH => self.deliver(packet, now, output, tally),
             kind::PUBREL => {
-                let (id, _) = packet.acknowledged(self.version)?;
+                let (id, _) = packet.parse_ack(self.version)?;
                 wire::put_ack(output, first::PUBCOMP, id);
                 Ok(())
             }
@@ -39,24 +39,24 @@ impl Subscriber {
         packet: Packet<'_>,
         now: u64,
         output: &mut Vec<u8>,
-        tally: &mut Tally,
+        tally: &mut RunStats,
     ) -> Result<(), BenchError> {
         tally.delivered += 1;
         let qos = packet.qos();
-        if qos == 0 && !self.stamped {
+        if qos == 0 && !self.has_timestamps {
             return Ok(());
         }
 
-        let (id, rest) = packet.published()?;
+        let (id, rest) = packet.parse_publish()?;
         match qos {
             0 => {}
             1 => wire::put_ack(output, first::PUBACK, id),
             _ => wire::put_ack(output, first::PUBREC, id),
         }
-        if self.stamped {
-            let payload = wire::payload(rest, self.version)?;
+        if self.has_timestamps {
+            let payload = wire::publish_payload(rest, self.version)?;
             let stamp = payload
-                .first_chunk::<STAMP_BYTES>()
+                .first_chunk::<TIMESTAMP_BYTES>()
                 .ok_or(BenchError::Malformed("a message without a timestamp"))?;
             let sent = u64::from_be_bytes(*stamp);
             tally.latency.record(now.saturating_sub(sent), 1);
@@ -73,10 +73,10 @@ mod tests {
     fn deliveries_are_counted_timed_and_acknowledged() {
         let mut subscriber = Subscriber {
             version: Version::V5,
-            stamped: true,
+            has_timestamps: true,
         };
         let mut output = Vec::new();
-        let mut tally = Tally::new();
+        let mut tally = RunStats::new();
         let stamp = [0, 0, 0, 0, 0, 0, 0, 40];
         for (flags, id) in [(0x30, None), (0x32, Some([0, 7])), (0x34, Some([0, 8]))] {
             let mut bytes = vec![flags, 0, 0, 1, b't'];
@@ -84,12 +84,14 @@ mod tests {
             bytes.push(0);
             bytes.extend(stamp);
             bytes[1] = u8::try_from(bytes.len() - 2).unwrap();
-            let packet = wire::split(&mut &bytes[..]).unwrap().unwrap();
+            let packet = wire::split_packet(&mut &bytes[..]).unwrap().unwrap();
             subscriber
                 .handle(packet, 100, &mut output, &mut tally)
                 .unwrap();
         }
-        let release = wire::split(&mut &[0x62, 2, 0, 8][..]).unwrap().unwrap();
+        let release = wire::split_packet(&mut &[0x62, 2, 0, 8][..])
+            .unwrap()
+            .unwrap();
         subscriber
             .handle(release, 100, &mut output, &mut tally)
             .unwrap();

@@ -10,7 +10,7 @@
 //! packets of the broker under test.
 
 use crate::BenchError;
-use crate::numbers::count;
+use crate::numbers::to_u64;
 
 /// The MQTT protocol version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl<'a> Packet<'a> {
 
     /// Returns the packet identifier and the reason code of an acknowledgement. An absent code is
     /// 0.
-    pub(crate) fn acknowledged(self, version: Version) -> Result<(u16, u8), BenchError> {
+    pub(crate) fn parse_ack(self, version: Version) -> Result<(u16, u8), BenchError> {
         let [high, low, rest @ ..] = self.body else {
             return Err(BenchError::Malformed("a truncated acknowledgement"));
         };
@@ -91,7 +91,7 @@ impl<'a> Packet<'a> {
     }
 
     /// Returns the packet identifier of a PUBLISH, which is 0 with QoS 0, and the bytes after it.
-    pub(crate) fn published(self) -> Result<(u16, &'a [u8]), BenchError> {
+    pub(crate) fn parse_publish(self) -> Result<(u16, &'a [u8]), BenchError> {
         let mut fields = Fields(self.body);
         let id = fields
             .string()
@@ -106,7 +106,7 @@ impl<'a> Packet<'a> {
 
 /// Returns the payload of a PUBLISH. `rest` is what follows the packet identifier, which in MQTT
 /// 5.0 begins with the properties.
-pub(crate) fn payload(rest: &[u8], version: Version) -> Result<&[u8], BenchError> {
+pub(crate) fn publish_payload(rest: &[u8], version: Version) -> Result<&[u8], BenchError> {
     if version == Version::V311 {
         return Ok(rest);
     }
@@ -119,7 +119,7 @@ pub(crate) fn payload(rest: &[u8], version: Version) -> Result<&[u8], BenchError
 
 /// Removes the first packet from `rest`. Returns `None` if the packet is incomplete.
 #[inline]
-pub(crate) fn split<'a>(rest: &mut &'a [u8]) -> Result<Option<Packet<'a>>, BenchError> {
+pub(crate) fn split_packet<'a>(rest: &mut &'a [u8]) -> Result<Option<Packet<'a>>, BenchError> {
     let mut fields = Fields(rest);
     let Some(first) = fields.u8() else {
         return Ok(None);
@@ -195,7 +195,7 @@ pub(crate) struct Connack {
 }
 
 impl Connack {
-    pub(crate) fn of(packet: Packet<'_>, version: Version) -> Result<Self, BenchError> {
+    pub(crate) fn parse(packet: Packet<'_>, version: Version) -> Result<Self, BenchError> {
         let truncated = BenchError::Malformed("a truncated CONNACK");
         let mut fields = Fields(packet.body);
         let (Some(flags), Some(code)) = (fields.u8(), fields.u8()) else {
@@ -248,7 +248,7 @@ impl Connack {
 }
 
 /// The return codes of a SUBACK, in the order of the filters.
-pub(crate) fn granted(packet: Packet<'_>, version: Version) -> Result<&[u8], BenchError> {
+pub(crate) fn suback_codes(packet: Packet<'_>, version: Version) -> Result<&[u8], BenchError> {
     let mut fields = Fields(packet.body);
     let truncated = || BenchError::Malformed("a truncated SUBACK");
     let _packet_id = fields.u16().ok_or_else(truncated)?;
@@ -279,7 +279,7 @@ pub(crate) struct Connect<'a> {
 
 impl Connect<'_> {
     /// Appends the packet. Keep Alive is off, because a busy generator sends no PINGREQ.
-    pub(crate) fn put(self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
         let clean = self.session == Session::Clean;
         let mut flags = 0;
         if clean {
@@ -324,7 +324,7 @@ pub(crate) struct Publish<'a> {
 impl Publish<'_> {
     /// Appends the packet with a packet identifier of 0, no properties, and a payload of filler
     /// bytes.
-    pub(crate) fn put(self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
         let first = first::PUBLISH | self.qos << 1 | u8::from(self.retain);
         put_packet(out, first, |body| {
             put_string(body, self.topic);
@@ -339,14 +339,14 @@ impl Publish<'_> {
     }
 
     /// Returns the offsets of the packet's parts, counted from its end.
-    pub(crate) fn distances(self) -> FromEnd {
+    pub(crate) fn offsets_from_end(self) -> OffsetsFromEnd {
         let properties_bytes = match self.version {
             Version::V311 => 0,
             Version::V5 => 1,
         };
         let id_bytes = if self.qos > 0 { 2 } else { 0 };
         let id = self.payload_bytes + properties_bytes + id_bytes;
-        FromEnd {
+        OffsetsFromEnd {
             payload: self.payload_bytes,
             id,
             topic_end: id,
@@ -356,7 +356,7 @@ impl Publish<'_> {
 
 /// Distances from the end of a PUBLISH to where its parts begin.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FromEnd {
+pub(crate) struct OffsetsFromEnd {
     pub(crate) payload: usize,
     pub(crate) id: usize,
     pub(crate) topic_end: usize,
@@ -410,7 +410,7 @@ fn put_packet(out: &mut Vec<u8>, first: u8, fill: impl FnOnce(&mut Vec<u8>)) {
 
 /// Appends a string with its length, truncated to the standard's limit of 65,535 bytes.
 fn put_string(out: &mut Vec<u8>, text: &str) {
-    let length = u16::try_from(count(text.len())).unwrap_or(u16::MAX);
+    let length = u16::try_from(to_u64(text.len())).unwrap_or(u16::MAX);
     out.extend_from_slice(&length.to_be_bytes());
     out.extend(text.bytes().take(usize::from(length)));
 }
@@ -428,7 +428,7 @@ mod tests {
             retain: false,
             payload_bytes,
         }
-        .put(&mut out);
+        .encode(&mut out);
         out
     }
 
@@ -445,7 +445,7 @@ mod tests {
     fn kinds(bytes: &[u8]) -> (Vec<(u8, usize)>, usize) {
         let mut rest = bytes;
         let mut found = Vec::new();
-        while let Some(packet) = split(&mut rest).unwrap() {
+        while let Some(packet) = split_packet(&mut rest).unwrap() {
             found.push((packet.kind(), packet.body.len()));
         }
         (found, rest.len())
@@ -467,8 +467,11 @@ mod tests {
 
     #[test]
     fn a_length_of_five_bytes_is_no_packet() {
-        assert!(split(&mut &[0x30, 0x80, 0x80, 0x80, 0x80, 1][..]).is_err());
-        assert_eq!(split(&mut &[0x30, 0x80, 0x80, 0x80][..]).unwrap(), None);
+        assert!(split_packet(&mut &[0x30, 0x80, 0x80, 0x80, 0x80, 1][..]).is_err());
+        assert_eq!(
+            split_packet(&mut &[0x30, 0x80, 0x80, 0x80][..]).unwrap(),
+            None
+        );
     }
 
     #[test]
@@ -483,17 +486,17 @@ mod tests {
                     retain: false,
                     payload_bytes: 12,
                 };
-                let from_end = message.distances();
+                let from_end = message.offsets_from_end();
                 let end = bytes.len();
                 assert_eq!(&bytes[end - from_end.topic_end - 3..][..3], b"a/b");
                 if qos > 0 {
                     bytes[end - from_end.id..][..2].copy_from_slice(&[1, 2]);
                 }
-                let packet = split(&mut &bytes[..]).unwrap().unwrap();
+                let packet = split_packet(&mut &bytes[..]).unwrap().unwrap();
                 assert_eq!(packet.qos(), qos);
-                let (id, rest) = packet.published().unwrap();
+                let (id, rest) = packet.parse_publish().unwrap();
                 assert_eq!(id, if qos > 0 { 0x0102 } else { 0 });
-                assert_eq!(payload(rest, version).unwrap(), [b'm'; 12]);
+                assert_eq!(publish_payload(rest, version).unwrap(), [b'm'; 12]);
             }
         }
     }
@@ -501,7 +504,7 @@ mod tests {
     #[test]
     fn a_connack_tells_its_limits() {
         let of = |bytes: &[u8], version| {
-            Connack::of(split(&mut &*bytes).unwrap().unwrap(), version).unwrap()
+            Connack::parse(split_packet(&mut &*bytes).unwrap().unwrap(), version).unwrap()
         };
         let old = of(&[0x20, 2, 1, 0], Version::V311);
         assert!(old.session_present);
@@ -518,16 +521,16 @@ mod tests {
 
     #[test]
     fn acknowledgements_and_grants_are_read() {
-        let packet = |bytes: &'static [u8]| split(&mut &*bytes).unwrap().unwrap();
+        let packet = |bytes: &'static [u8]| split_packet(&mut &*bytes).unwrap().unwrap();
         let ack = packet(&[0x40, 2, 1, 2]);
-        assert_eq!(ack.acknowledged(Version::V5).unwrap(), (0x0102, 0));
+        assert_eq!(ack.parse_ack(Version::V5).unwrap(), (0x0102, 0));
         let ack = packet(&[0x40, 4, 0, 2, 0x97, 0]);
-        assert_eq!(ack.acknowledged(Version::V5).unwrap(), (2, 0x97));
-        assert!(packet(&[0x40, 1, 0]).acknowledged(Version::V311).is_err());
+        assert_eq!(ack.parse_ack(Version::V5).unwrap(), (2, 0x97));
+        assert!(packet(&[0x40, 1, 0]).parse_ack(Version::V311).is_err());
         let suback = packet(&[0x90, 4, 0, 1, 1, 0x80]);
-        assert_eq!(granted(suback, Version::V311).unwrap(), [1, 0x80]);
+        assert_eq!(suback_codes(suback, Version::V311).unwrap(), [1, 0x80]);
         let suback = packet(&[0x90, 4, 0, 1, 0, 2]);
-        assert_eq!(granted(suback, Version::V5).unwrap(), [2]);
+        assert_eq!(suback_codes(suback, Version::V5).unwrap(), [2]);
     }
 
     #[test]
@@ -540,7 +543,7 @@ mod tests {
             password: Some("p"),
         };
         let mut out = Vec::new();
-        connect.put(&mut out);
+        connect.encode(&mut out);
         assert_eq!(out, b"\x10\x13\0\x04MQTT\x04\xC2\0\0\0\x01x\0\x01u\0\x01p");
         out.clear();
         let durable = Connect {
@@ -550,7 +553,7 @@ mod tests {
             password: None,
             ..connect
         };
-        durable.put(&mut out);
+        durable.encode(&mut out);
         assert_eq!(
             out,
             b"\x10\x13\0\x04MQTT\x05\0\0\0\x05\x11\xFF\xFF\xFF\xFF\0\x01x"

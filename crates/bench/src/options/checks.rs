@@ -1,12 +1,12 @@
 //! Checks combinations of options. An option that would have no effect is an error, because the
 //! user would assume that the results reflect it. A scenario's defaults are exempt from that check.
 
-use super::{Acks, ExchangeKind, LINKS_MAX, Options};
+use super::{AckMode, ExchangeKind, LINKS_MAX, Options};
 use crate::BenchError;
-use crate::cli::{listed, refuse};
-use crate::consumer::ORDER_BYTES;
-use crate::publisher::STAMP_BYTES;
-use crate::scenario::{AfterStore, Churned, Kind};
+use crate::cli::{contains_option, usage_error};
+use crate::consumer::ORDER_PREFIX_BYTES;
+use crate::publisher::TIMESTAMP_BYTES;
+use crate::scenario::{AfterStore, ChurnResource, Kind};
 
 impl Options {
     /// Validates the options. `given` names those on the user's command line.
@@ -14,7 +14,7 @@ impl Options {
         self.common.check()?;
         for name in given {
             if let Some(reason) = self.unused_reason(name, given) {
-                return refuse(format!("--{name} has no effect: {reason}"));
+                return usage_error(format!("--{name} has no effect: {reason}"));
             }
         }
         self.check_consumers()?;
@@ -26,30 +26,32 @@ impl Options {
         let consumers = self.consumer_count;
         let queues = self.queue_count;
         if consumers > LINKS_MAX {
-            return refuse(format!(
+            return usage_error(format!(
                 "too many queues for one consumer each; set --consumers to {LINKS_MAX} or less"
             ));
         }
         // A consumer could never complete a batch that exceeds its prefetch count. A prefetch count
         // of 0 means no limit.
-        if let Acks::Every(batch) = self.acks
+        if let AckMode::Every(batch) = self.acks
             && (1..batch).contains(&u64::from(self.prefetch_count))
         {
-            return refuse(format!(
+            return usage_error(format!(
                 "--ack-batch {batch} needs --prefetch {batch} or more"
             ));
         }
         if (self.stamped || self.order_checked) && consumers == 0 {
-            return refuse("--stamp and --check-order need --consumers 1 or more");
+            return usage_error("--stamp and --check-order need --consumers 1 or more");
         }
         if self.order_checked && consumers < queues {
-            return refuse(format!("--check-order needs --consumers {queues} or more"));
+            return usage_error(format!("--check-order needs --consumers {queues} or more"));
         }
-        if self.order_checked && self.body_bytes < ORDER_BYTES {
-            return refuse(format!("--check-order needs --size {ORDER_BYTES} or more"));
+        if self.order_checked && self.body_bytes < ORDER_PREFIX_BYTES {
+            return usage_error(format!(
+                "--check-order needs --size {ORDER_PREFIX_BYTES} or more"
+            ));
         }
-        if self.stamped && self.body_bytes < STAMP_BYTES {
-            return refuse(format!("--stamp needs --size {STAMP_BYTES} or more"));
+        if self.stamped && self.body_bytes < TIMESTAMP_BYTES {
+            return usage_error(format!("--stamp needs --size {TIMESTAMP_BYTES} or more"));
         }
         Ok(())
     }
@@ -57,39 +59,39 @@ impl Options {
     fn check_topology(&self) -> Result<(), BenchError> {
         let queues = self.queue_count;
         if self.binding_count != queues && !self.exchange.allows_non_matching() {
-            return refuse("--bindings needs --exchange topic, headers or direct");
+            return usage_error("--bindings needs --exchange topic, headers or direct");
         }
         if self.apart && self.exchange != ExchangeKind::Topic {
-            return refuse("--apart needs --exchange topic");
+            return usage_error("--apart needs --exchange topic");
         }
         if self.reach != 1 && self.exchange != ExchangeKind::Direct {
-            return refuse("--reach needs --exchange direct");
+            return usage_error("--reach needs --exchange direct");
         }
         if self.reach > queues {
-            return refuse(format!("--reach must be 1 to {queues}, the queue count"));
+            return usage_error(format!("--reach must be 1 to {queues}, the queue count"));
         }
         if self.binding_count < queues {
-            return refuse(format!("{queues} queues need --bindings {queues} or more"));
+            return usage_error(format!("{queues} queues need --bindings {queues} or more"));
         }
-        if self.exchange.copies() && queues > 10_000 {
-            return refuse("a message can go to at most 10000 queues; lower --queues");
+        if self.exchange.routes_to_all_queues() && queues > 10_000 {
+            return usage_error("a message can go to at most 10000 queues; lower --queues");
         }
         // A publisher cycles through 256 expirations with one queue each, so further queues would
         // get no messages.
         if self.expiration.is_some() && queues > 256 {
-            return refuse("--expiration needs --queues 256 or fewer");
+            return usage_error("--expiration needs --queues 256 or fewer");
         }
         if self.delay.is_some() && self.exchange == ExchangeKind::Default {
-            return refuse("the default exchange cannot --delay; use --exchange direct");
+            return usage_error("the default exchange cannot --delay; use --exchange direct");
         }
-        if self.dead_queue_count > 0 && !self.exchange.copies() {
-            return refuse("--dead-queues needs --exchange fanout, topic or headers");
+        if self.dead_queue_count > 0 && !self.exchange.routes_to_all_queues() {
+            return usage_error("--dead-queues needs --exchange fanout, topic or headers");
         }
         if self.existing && self.name.is_none() {
-            return refuse("--existing needs the --name that a run with --keep used");
+            return usage_error("--existing needs the --name that a run with --keep used");
         }
         if self.name.as_ref().is_some_and(|name| name.len() > 100) {
-            return refuse("--name must be at most 100 bytes");
+            return usage_error("--name must be at most 100 bytes");
         }
         Ok(())
     }
@@ -117,13 +119,13 @@ impl Options {
             | Kind::Deletion
             | Kind::Churn(_) => return Ok(()),
         };
-        refuse(format!("scenario {} {problem}", self.scenario.name))
+        usage_error(format!("scenario {} {problem}", self.scenario.name))
     }
 
     /// Returns the reason that the option `name` has no effect, or `None` if it has one.
     fn unused_reason(&self, name: &str, given: &[String]) -> Option<String> {
         let has_message_count = given.iter().any(|option| option == "messages");
-        let is_one_of = |names: &str| listed(names, name);
+        let is_one_of = |names: &str| contains_option(names, name);
         let kind = self.scenario.kind;
         let scenario = self.scenario.name;
         let stores_only = matches!(kind, Kind::Backlog(AfterStore::Delete | AfterStore::Purge));
@@ -150,7 +152,7 @@ impl Options {
             "there are no consumers; add --consumers N"
         } else if self.expiration.is_some() && is_one_of("backlog") {
             "expired messages are never delivered, so --expiration turns this limit off"
-        } else if self.acks == Acks::Auto && is_one_of("ack-batch prefetch") {
+        } else if self.acks == AckMode::Auto && is_one_of("ack-batch prefetch") {
             "--ack auto sends no acknowledgements; use --ack manual"
         } else {
             return None;
@@ -176,9 +178,9 @@ fn only_options(kind: Kind) -> Option<&'static str> {
         Kind::Declare(_) => {
             "queues matches bindings exchange queue-type real-queues dead-queues name keep"
         }
-        Kind::Churn(Churned::Connections | Churned::Channels) => "seconds messages",
-        Kind::Churn(Churned::Queues) => "seconds messages queue-type name",
-        Kind::Churn(Churned::Bindings) => {
+        Kind::Churn(ChurnResource::Connections | ChurnResource::Channels) => "seconds messages",
+        Kind::Churn(ChurnResource::Queues) => "seconds messages queue-type name",
+        Kind::Churn(ChurnResource::Bindings) => {
             "seconds messages queue-type name exchange bindings queues matches"
         }
     })

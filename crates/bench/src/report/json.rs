@@ -18,12 +18,12 @@ pub(super) fn json(rows: &[Row]) -> std::io::Result<String> {
 
 #[rustfmt::skip]
 fn fields(row: &Row) -> [(&'static str, Value); 30] {
-    let Row { counts, broker, folder, latency, generator, .. } = row;
+    let Row { counts, broker, data_dir_size: folder, latency, generator, .. } = row;
     [
         ("scenario", row.scenario.as_str().into()),
-        ("load", row.setup.as_str().into()),
+        ("load", row.load_description.as_str().into()),
         ("unit", row.unit.into()),
-        ("done", row.done.into()),
+        ("done", row.completed.into()),
         ("seconds", row.seconds.into()),
         ("per_second", row.per_second().into()),
         ("published", counts.published.into()),
@@ -37,8 +37,8 @@ fn fields(row: &Row) -> [(&'static str, Value); 30] {
         ("broker_resident_bytes_peak", broker.and_then(|cost| cost.resident_peak).into()),
         ("broker_growth_bytes_per_each", row.growth_per_item().into()),
         ("broker_dirtied_bytes", broker.and_then(|cost| cost.dirtied_bytes).into()),
-        ("broker_passed_bytes", broker.and_then(|cost| cost.passed_bytes).into()),
-        ("disk_written_bytes", row.device_written.into()),
+        ("broker_passed_bytes", broker.and_then(|cost| cost.write_call_bytes).into()),
+        ("disk_written_bytes", row.device_written_bytes.into()),
         ("disk_written_bytes_per_published_byte", row.written_per_body_byte().into()),
         ("folder_bytes", folder.map(|folder| folder.end_bytes).into()),
         ("folder_bytes_peak", folder.map(|folder| folder.peak_bytes).into()),
@@ -46,9 +46,9 @@ fn fields(row: &Row) -> [(&'static str, Value); 30] {
         ("latency_p99_ns", latency.map(|latency| latency.p99).into()),
         ("latency_p999_ns", latency.map(|latency| latency.p999).into()),
         ("latency_max_ns", latency.map(|latency| latency.max).into()),
-        ("own_cpu_share", generator.map(|generator| generator.cpu).into()),
+        ("own_cpu_share", generator.map(|generator| generator.running_fraction).into()),
         ("own_cpu_micros_per_each", row.generator_micros_per_done().into()),
-        ("own_waited_share", generator.map(|generator| generator.waited).into()),
+        ("own_waited_share", generator.map(|generator| generator.waiting_fraction).into()),
         ("void", row.void().into()),
     ]
 }
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn texts_cannot_break_out() {
         let text = json(&[Row {
-            setup: "a\"b\\c\nd".to_owned(),
+            load_description: "a\"b\\c\nd".to_owned(),
             ..Row::default()
         }])
         .unwrap();

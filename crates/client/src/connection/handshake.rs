@@ -10,9 +10,9 @@ use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 
 use super::socket::{Socket, Stream};
-use super::{Connection, Incoming, within};
+use super::{Connection, Incoming, with_timeout};
 use crate::address::{Address, Mechanism};
-use crate::error::from_socket;
+use crate::error::from_socket_error;
 use crate::raw::Restrictions;
 use crate::{ConnectOptions, Error, ErrorKind, Table};
 
@@ -35,7 +35,7 @@ impl Connection {
                 channel_max: u16::MAX,
                 channel: 0,
                 content: None,
-                blocked: None,
+                blocked_reason: None,
                 consumer_tag: Vec::new(),
                 server_properties: Vec::new(),
                 body_bytes_max: BODY_BYTES_MAX,
@@ -53,7 +53,7 @@ impl Connection {
             connection.call(&open).await?;
             Ok(connection)
         };
-        within(timeout, Box::pin(handshake)).await
+        with_timeout(timeout, Box::pin(handshake)).await
     }
 
     /// Answers `connection.start` with the credentials, and returns the broker's next method.
@@ -148,13 +148,13 @@ pub(crate) async fn connect(address: &Address, options: &ConnectOptions) -> Resu
     };
     let tcp = connect_tcp(address, options)
         .await
-        .map_err(|error| from_socket(&error))?;
+        .map_err(|error| from_socket_error(&error))?;
     let stream: Box<dyn Stream> = match tls {
         Some((connector, name)) => {
             let stream = connector
                 .connect(name, tcp)
                 .await
-                .map_err(|error| from_socket(&error))?;
+                .map_err(|error| from_socket_error(&error))?;
             Box::new(stream)
         }
         None => Box::new(tcp),

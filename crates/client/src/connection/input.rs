@@ -139,9 +139,9 @@ impl Connection {
             }
             Method::BasicDeliver(_) | Method::BasicReturn(_) => self.begin_content(payload),
             Method::ConnectionBlocked(blocked) => {
-                self.blocked = Some(String::from_utf8_lossy(blocked.reason).into_owned());
+                self.blocked_reason = Some(String::from_utf8_lossy(blocked.reason).into_owned());
             }
-            Method::ConnectionUnblocked(_) => self.blocked = None,
+            Method::ConnectionUnblocked(_) => self.blocked_reason = None,
             Method::ChannelClose(close) => {
                 self.send(&Method::ChannelCloseOk(ChannelCloseOk {}));
                 return Err(Error::reply(

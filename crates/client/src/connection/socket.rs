@@ -12,7 +12,7 @@ use menzil_amqp_codec::methods::Method;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use crate::error::from_socket;
+use crate::error::from_socket_error;
 use crate::{Error, ErrorKind};
 
 /// The read buffer starts small, and doubles whenever a read fills it.
@@ -92,7 +92,7 @@ impl Socket {
             // contain confirms or the broker's reason for closing.
             match (self.poll_read(context), write) {
                 (Poll::Ready(result), _) | (_, Poll::Ready(result)) => {
-                    Poll::Ready(result.map_err(|error| from_socket(&error)))
+                    Poll::Ready(result.map_err(|error| from_socket_error(&error)))
                 }
                 (Poll::Pending, Poll::Pending) => heartbeat.map(Err),
             }
@@ -107,7 +107,7 @@ impl Socket {
             self.silent_ticks = 0;
             let _ = self.poll_heartbeat(context);
             match self.poll_write(context) {
-                Poll::Ready(Err(error)) => Poll::Ready(from_socket(&error)),
+                Poll::Ready(Err(error)) => Poll::Ready(from_socket_error(&error)),
                 Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
             }
         })

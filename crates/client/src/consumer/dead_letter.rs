@@ -14,14 +14,14 @@ use crate::{
 };
 
 /// Publishes the failed messages of the queue `source` to the queue `destination`.
-pub(super) struct DeadLetters {
+pub(super) struct DeadLetterPublisher {
     broker: ConnectOptions,
     source: ShortString,
     destination: ShortString,
     publisher: Mutex<Option<Publisher>>,
 }
 
-impl DeadLetters {
+impl DeadLetterPublisher {
     pub(super) fn new(mut broker: ConnectOptions, source: ShortString, queue: &Queue) -> Self {
         broker.topology = vec![queue.clone().into()];
         broker.name = broker.name.map(|name| format!("{name} (dead letters)"));

@@ -9,7 +9,7 @@ use std::task::Poll;
 
 use futures_util::future::BoxFuture;
 
-use crate::error::with_causes;
+use crate::error::format_with_causes;
 use crate::{Error, ErrorKind, Message};
 
 const REASON_BYTES_MAX: usize = 1024;
@@ -52,13 +52,13 @@ pub struct Attempt {
 /// ```
 #[derive(Clone, Debug)]
 pub struct HandlerError {
-    pub(super) class: Class,
+    pub(super) class: FailureClass,
     pub(super) reason: String,
 }
 
 /// The kind of a handler's failure, which decides whether the message is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Class {
+pub(super) enum FailureClass {
     /// The failure counts toward the limit on attempts.
     Counted,
     /// The message is dead-lettered at once.
@@ -82,18 +82,18 @@ impl HandlerError {
     /// Creates an error for a message that can never be handled, for example because its body is
     /// malformed. The message is dead-lettered at once.
     pub fn permanent(cause: impl Into<Cause>) -> Self {
-        Self::new(Class::Permanent, &*cause.into())
+        Self::new(FailureClass::Permanent, &*cause.into())
     }
 
     /// Creates an error for an outage of a service that the handler needs. The message is retried,
     /// and the failure does not count towards
     /// [`attempts_max`](crate::ConsumerOptions::attempts_max).
     pub fn unavailable(cause: impl Into<Cause>) -> Self {
-        Self::new(Class::Unavailable, &*cause.into())
+        Self::new(FailureClass::Unavailable, &*cause.into())
     }
 
-    fn new(class: Class, cause: &(dyn std::error::Error + 'static)) -> Self {
-        let mut reason = with_causes(cause);
+    fn new(class: FailureClass, cause: &(dyn std::error::Error + 'static)) -> Self {
+        let mut reason = format_with_causes(cause);
         reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
         Self { class, reason }
     }
@@ -103,9 +103,9 @@ impl<E: Into<Cause>> From<E> for HandlerError {
     fn from(cause: E) -> Self {
         let cause = cause.into();
         let class = match cause.downcast_ref::<Error>().map(|error| error.kind) {
-            Some(ErrorKind::Invalid) => Class::Permanent,
-            Some(ErrorKind::Database) => Class::Unavailable,
-            _ => Class::Counted,
+            Some(ErrorKind::Invalid) => FailureClass::Permanent,
+            Some(ErrorKind::Database) => FailureClass::Unavailable,
+            _ => FailureClass::Counted,
         };
         Self::new(class, &*cause)
     }
@@ -150,9 +150,9 @@ mod tests {
     #[test]
     fn errors_of_the_library_choose_their_class() {
         let class = |kind| HandlerError::from(Error::new(kind, "")).class;
-        assert_eq!(class(ErrorKind::Invalid), Class::Permanent);
-        assert_eq!(class(ErrorKind::Database), Class::Unavailable);
-        assert_eq!(class(ErrorKind::Network), Class::Counted);
+        assert_eq!(class(ErrorKind::Invalid), FailureClass::Permanent);
+        assert_eq!(class(ErrorKind::Database), FailureClass::Unavailable);
+        assert_eq!(class(ErrorKind::Network), FailureClass::Counted);
     }
 
     #[test]

@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
-use super::dead_letter::DeadLetters;
-use super::handler::{self, Class, Handler};
+use super::dead_letter::DeadLetterPublisher;
+use super::handler::{self, FailureClass, Handler};
 use crate::connector::Connector;
 use crate::{
     Acknowledger, Attempt, ConnectOptions, ConsumerOptions, DeadLetter, Delivery, Error, ErrorKind,
@@ -27,7 +27,7 @@ pub(super) struct Shared {
     pub(super) phase: watch::Sender<Phase>,
     options: ConsumerOptions,
     handler: Handler,
-    dead_letters: Option<DeadLetters>,
+    dead_letters: Option<DeadLetterPublisher>,
     /// One permit for each handler that may run. The semaphore is closed when the consumer stops.
     slots: Arc<Semaphore>,
     /// How long running handlers may take, from when the consumer is told to stop.
@@ -61,7 +61,7 @@ pub(super) fn spawn(
     handler: Handler,
 ) -> Arc<Shared> {
     let dead_letters = match &options.dead_letter {
-        DeadLetter::Queue(queue) => Some(DeadLetters::new(
+        DeadLetter::Queue(queue) => Some(DeadLetterPublisher::new(
             broker.clone(),
             options.queue.clone(),
             queue,
@@ -206,9 +206,9 @@ impl Shared {
             // Other handlers may run while this message waits for a retry or is dead-lettered.
             drop(slot);
             let is_last = match error.class {
-                Class::Permanent => true,
-                Class::Unavailable => false,
-                Class::Counted => {
+                FailureClass::Permanent => true,
+                FailureClass::Unavailable => false,
+                FailureClass::Counted => {
                     failures += 1;
                     failures >= self.options.attempts_max
                 }

@@ -6,7 +6,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{GenericClient, Transaction};
 
-use crate::error::with_causes;
+use crate::error::format_with_causes;
 use crate::{Error, ErrorKind, Message, sql};
 
 /// An [inbox](super) in a PostgreSQL table.
@@ -127,7 +127,7 @@ impl PostgresInbox {
     }
 
     fn explain(&self, error: &tokio_postgres::Error) -> Error {
-        let mut text = with_causes(error);
+        let mut text = format_with_causes(error);
         if error.code() == Some(&SqlState::UNDEFINED_TABLE) {
             text += "; call create_table";
         }

@@ -14,9 +14,9 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, GenericClient, Row};
 
 use self::lease::Leases;
-use super::row::{Label, Stored, readable};
+use super::row::{RowIdentity, StoredMessage, message_id_to_text};
 use super::{FailedRow, OutboxCounts, PAGE_ROWS_MAX, Relay, RelayEvent, RelayOptions};
-use crate::error::with_causes;
+use crate::error::format_with_causes;
 use crate::{Error, ErrorKind, Message, Publisher, ShortString, sql};
 
 /// The maximum size of a key, which is well within the size of an index entry.
@@ -115,7 +115,7 @@ impl PostgresOutbox {
                 "an outbox key must have at most 1,024 bytes, and no NUL",
             ));
         }
-        let (message_id, stored) = Stored::encode(message)?;
+        let (message_id, stored) = StoredMessage::encode(message)?;
         // The row ID is assigned while the key is locked, so the IDs of one key ascend in commit
         // order. `MATERIALIZED` makes PostgreSQL take the lock before it inserts the row.
         let sql = format!(
@@ -126,7 +126,7 @@ impl PostgresOutbox {
             table = self.table,
         );
         // The `message_id` column is for display. The exact ID is part of the encoded properties.
-        let readable_id = readable(&message_id);
+        let readable_id = message_id_to_text(&message_id);
         let properties = &*stored.properties;
         let body = &*stored.body;
         let parameters: &Parameters<'_> = &[
@@ -175,7 +175,7 @@ impl PostgresOutbox {
             self.table,
             limit.min(PAGE_ROWS_MAX),
         );
-        let read = |row: &Row| Ok(label(row)?.failed(row.try_get(3)?));
+        let read = |row: &Row| Ok(label(row)?.into_failed_row(row.try_get(3)?));
         self.query(client, &sql, &[(&after, Type::INT8)], read)
             .await
     }
@@ -237,7 +237,7 @@ impl PostgresOutbox {
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         let outbox = self.clone();
-        let connect_and_check = move || -> lease::Connecting {
+        let connect_and_check = move || -> lease::ConnectFuture {
             let outbox = outbox.clone();
             let connecting = connect();
             Box::pin(async move {
@@ -273,7 +273,7 @@ impl PostgresOutbox {
     }
 
     fn explain(&self, error: &(dyn std::error::Error + 'static)) -> Error {
-        self.error(ErrorKind::Database, &with_causes(error))
+        self.error(ErrorKind::Database, &format_with_causes(error))
     }
 
     fn error(&self, kind: ErrorKind, text: &str) -> Error {
@@ -290,8 +290,8 @@ fn lock_key(key: &str) -> String {
 }
 
 /// Reads the first three columns, which identify a row in reports.
-fn label(row: &Row) -> Result<Label, tokio_postgres::Error> {
-    Ok(Label {
+fn label(row: &Row) -> Result<RowIdentity, tokio_postgres::Error> {
+    Ok(RowIdentity {
         row_id: row.try_get(0)?,
         number: None,
         key: row.try_get(1)?,

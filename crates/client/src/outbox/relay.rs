@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use super::FailedRow;
 use super::worker::{Mode, Status, Store, Worker};
-use crate::publisher::after;
+use crate::publisher::saturating_deadline;
 use crate::{Error, ErrorKind, PublishError, Publisher};
 
 /// A task that publishes the rows of an outbox, one batch at a time.
@@ -140,7 +140,7 @@ impl Relay {
     /// In PostgreSQL, unconfirmed rows stay reserved until their [`lease`](RelayOptions::lease)
     /// ends. If PostgreSQL does not answer, this call takes up to one lease longer.
     pub async fn stop(&self, timeout: Duration) -> Result<RelayCounts, Error> {
-        self.request(Mode::Stop(after(Instant::now(), timeout)));
+        self.request(Mode::Stop(saturating_deadline(Instant::now(), timeout)));
         self.stopped().await
     }
 

@@ -35,7 +35,7 @@ pub struct OutboxCounts {
 
 /// The columns of a message.
 #[derive(Clone, Debug)]
-pub(super) struct Stored {
+pub(super) struct StoredMessage {
     pub(super) exchange: Vec<u8>,
     pub(super) routing_key: Vec<u8>,
     pub(super) mandatory: bool,
@@ -45,14 +45,14 @@ pub(super) struct Stored {
 
 /// The fields that identify a row in reports.
 #[derive(Clone)]
-pub(super) struct Label {
+pub(super) struct RowIdentity {
     pub(super) row_id: i64,
     pub(super) number: Option<u64>,
     pub(super) key: Option<String>,
     pub(super) message_id: String,
 }
 
-impl Stored {
+impl StoredMessage {
     /// Validates a message, and returns it with its ID.
     pub(super) fn encode(mut message: Message) -> Result<(ShortString, Self), Error> {
         if message.body.len() > BODY_BYTES_MAX {
@@ -84,8 +84,8 @@ impl Stored {
     }
 }
 
-impl Label {
-    pub(super) fn failed(self, reason: String) -> FailedRow {
+impl RowIdentity {
+    pub(super) fn into_failed_row(self, reason: String) -> FailedRow {
         FailedRow {
             row_id: self.row_id,
             number: self.number,
@@ -97,6 +97,6 @@ impl Label {
 }
 
 /// Converts a message ID for a text column. The stored properties keep its exact bytes.
-pub(super) fn readable(message_id: &ShortString) -> String {
+pub(super) fn message_id_to_text(message_id: &ShortString) -> String {
     String::from_utf8_lossy(message_id.as_bytes()).replace(char::is_control, "\u{fffd}")
 }

@@ -16,7 +16,7 @@ use rusqlite::Connection;
 use tokio::sync::{Mutex, Notify, Semaphore};
 
 use self::reader::Reader;
-use super::row::Stored;
+use super::row::StoredMessage;
 use super::{FailedRow, OutboxCounts, PAGE_ROWS_MAX, Relay, RelayEvent, RelayOptions};
 use crate::{Error, ErrorKind, Message, Publisher, ShortString};
 
@@ -64,7 +64,7 @@ struct Shared {
 pub struct NewRow {
     message_id: ShortString,
     number: Option<u64>,
-    stored: Stored,
+    stored: StoredMessage,
 }
 
 /// A row that has yet to be confirmed.
@@ -80,7 +80,7 @@ pub struct WaitingRow {
 impl NewRow {
     /// Validates a message, and gives it an ID unless it has one.
     pub fn new(message: Message) -> Result<Self, Error> {
-        let (message_id, stored) = Stored::encode(message)?;
+        let (message_id, stored) = StoredMessage::encode(message)?;
         Ok(Self {
             message_id,
             number: None,
@@ -174,14 +174,14 @@ impl SqliteOutbox {
     /// Pass 0 for the first page.
     pub async fn failed(&self, after: i64, limit: u32) -> Result<Vec<FailedRow>, Error> {
         let limit = limit.min(PAGE_ROWS_MAX);
-        self.call(move |file| file::failed(file, after, limit))
+        self.call(move |file| file::list_failed(file, after, limit))
             .await
     }
 
     /// Lists the rows that have not failed, in pages like those of [`failed`](Self::failed).
     pub async fn waiting(&self, after: i64, limit: u32) -> Result<Vec<WaitingRow>, Error> {
         let limit = limit.min(PAGE_ROWS_MAX);
-        self.call(move |file| file::waiting(file, after, limit))
+        self.call(move |file| file::list_waiting(file, after, limit))
             .await
     }
 
@@ -190,7 +190,7 @@ impl SqliteOutbox {
         let outbox = self.clone();
         let row_ids = row_ids.to_vec();
         self.call(move |file| {
-            let count = file::change_each(file, file::RETRY, &row_ids)?;
+            let count = file::execute_for_each(file, file::RETRY_SQL, &row_ids)?;
             // Tell the relay from this closure, which completes even if the caller's future is
             // dropped.
             outbox.0.has_retried.store(true, Ordering::SeqCst);
@@ -203,7 +203,7 @@ impl SqliteOutbox {
     /// Deletes failed rows. Returns how many of the IDs named a failed row.
     pub async fn discard(&self, row_ids: &[i64]) -> Result<u64, Error> {
         let row_ids = row_ids.to_vec();
-        self.call(move |file| file::change_each(file, file::DISCARD, &row_ids))
+        self.call(move |file| file::execute_for_each(file, file::DISCARD_SQL, &row_ids))
             .await
     }
 
@@ -231,7 +231,7 @@ impl SqliteOutbox {
         work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
         let mut connection = Arc::clone(&self.0.connection).lock_owned().await;
-        let work = move || work(&mut connection).map_err(|error| file::explain(&error));
+        let work = move || work(&mut connection).map_err(|error| file::from_sqlite_error(&error));
         blocking(&self.0.path, work).await
     }
 }

@@ -12,7 +12,7 @@ use futures_util::future::maybe_done;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::row::{Label, Stored};
+use super::row::{RowIdentity, StoredMessage};
 use super::{FailedRow, RelayCounts, RelayEvent, RelayOptions};
 use crate::{Error, ErrorKind, Failure, PublishError, Publisher};
 
@@ -28,14 +28,14 @@ pub(super) trait Store: Send + 'static {
     fn settle(&mut self, outcomes: &Outcomes) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Waits until rows are added. The default never completes, so the relay only polls.
-    fn added(&mut self) -> impl Future<Output = ()> + Send {
+    fn wait_for_rows(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 }
 
 #[derive(Default)]
 pub(super) struct Batch {
-    pub(super) rows: Vec<(Label, Stored)>,
+    pub(super) rows: Vec<(RowIdentity, StoredMessage)>,
     /// Whether the outbox has only failed rows.
     pub(super) is_outbox_empty: bool,
     /// The time after which the rows must not be sent.
@@ -48,7 +48,7 @@ pub(super) struct Outcomes {
     /// The rows that are invalid, or were returned or refused. They are not retried automatically.
     pub(super) failed: Vec<FailedRow>,
     /// The rows whose attempt failed temporarily, and that will be sent again.
-    pub(super) postponed: Vec<(Label, PublishError)>,
+    pub(super) postponed: Vec<(RowIdentity, PublishError)>,
     /// Whether a row got no answer from the broker.
     pub(super) is_incomplete: bool,
 }
@@ -118,7 +118,7 @@ impl<S: Store> Worker<S> {
         if batch.rows.is_empty() {
             tokio::select! {
                 () = sleep(self.options.poll_interval) => {}
-                () = self.store.added() => {}
+                () = self.store.wait_for_rows() => {}
                 _ = self.mode.changed() => {}
                 _ = self.publisher.stopped() => {}
             }
@@ -169,7 +169,7 @@ impl<S: Store> Worker<S> {
         for row in outcomes.failed {
             (self.report)(RelayEvent::Failed(row));
         }
-        for (Label { row_id, number, .. }, error) in outcomes.postponed {
+        for (RowIdentity { row_id, number, .. }, error) in outcomes.postponed {
             (self.report)(RelayEvent::Postponed {
                 row_id,
                 number,
@@ -207,7 +207,7 @@ async fn publish(
                     let confirmation = publisher.send_until(message, deadline, retries_nacks).await;
                     sent.push((label, maybe_done(confirmation)));
                 }
-                Err(error) => outcomes.failed.push(label.failed(error.text)),
+                Err(error) => outcomes.failed.push(label.into_failed_row(error.text)),
             }
         }
         for (_, confirmation) in &mut sent {
@@ -233,10 +233,10 @@ async fn publish(
 }
 
 impl Outcomes {
-    fn add_failure(&mut self, label: Label, error: PublishError) {
+    fn add_failure(&mut self, label: RowIdentity, error: PublishError) {
         match error.failure {
             Failure::Returned | Failure::Refused => {
-                self.failed.push(label.failed(error.to_string()));
+                self.failed.push(label.into_failed_row(error.to_string()));
             }
             Failure::Rejected | Failure::Expired | Failure::Closed => {
                 // `Rejected` is a nack. In the other two cases, the broker has not answered.

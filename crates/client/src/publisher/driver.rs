@@ -181,7 +181,7 @@ impl Shared {
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
         let result = change(&mut state);
-        let freed = std::mem::take(&mut state.window.freed);
+        let freed = std::mem::take(&mut state.window.freed_permits);
         // A closing publisher waits for its last entry, so let the timer loop finish.
         if freed > 0 && state.close_at.is_some() && state.window.is_empty() {
             self.wake_timer.notify_one();
@@ -230,7 +230,7 @@ impl State {
                         return Err(Error::protocol("a publisher got a delivery"));
                     };
                     self.window
-                        .returned(reply.reply_code, reply.reply_text, &message)?;
+                        .handle_return(reply.reply_code, reply.reply_text, &message)?;
                 }
                 Incoming::Other(method) => {
                     let id = Incoming::method(&method)?.id();
@@ -239,7 +239,7 @@ impl State {
             }
         }
 
-        self.set_blocked(connection.blocked.as_ref());
+        self.set_blocked(connection.blocked_reason.as_ref());
         while self.blocked.is_none()
             && !connection.is_full()
             && let Some(entry) = self.window.next_to_send(connection.properties_bytes_max())
@@ -309,9 +309,9 @@ impl Driver {
         let unknown = self.shared.update(|state| {
             let unknown = if is_destination_full {
                 state.error = Some(error.clone());
-                state.window.postpone()
+                state.window.postpone_import()
             } else {
-                state.window.lose_channel(Some(&error))
+                state.window.handle_channel_loss(Some(&error))
             };
             state.window.events.emit(|| Event::ChannelLost {
                 error: error.clone(),
@@ -370,7 +370,9 @@ impl Driver {
             .reply_code
             .is_some_and(|code| REFUSAL_CODES.contains(&code));
         self.shared.update(|state| {
-            let unknown = state.window.lose_channel(is_refusal.then_some(error));
+            let unknown = state
+                .window
+                .handle_channel_loss(is_refusal.then_some(error));
             self.shared.phase.send_replace(Phase::Connecting);
             state.blocked = None;
             state.error = Some(error.clone().context("the connection was lost"));

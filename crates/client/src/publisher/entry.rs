@@ -42,7 +42,7 @@ pub(super) struct Entry {
     /// How often the broker closed a channel, for an unknown cause, while the message was pending.
     pub(super) refusals: u8,
     /// Whether the message is sent alone, to find out whether it causes the refusals.
-    pub(super) is_suspect: bool,
+    pub(super) is_sent_alone: bool,
     /// Whether an earlier attempt may have reached a queue, although it was not confirmed.
     pub(super) may_be_stored: bool,
     /// Whether the message is mandatory and has a BCC header. The broker removes that header, which
@@ -81,7 +81,7 @@ impl Entry {
             attempts: 0,
             nacks: 0,
             refusals: 0,
-            is_suspect: false,
+            is_sent_alone: false,
             may_be_stored: false,
             has_bcc: message.mandatory
                 && message
@@ -166,7 +166,7 @@ impl Entry {
 
     /// Whether a returned message has this entry's exchange, routing key, ID and body. Only a
     /// mandatory entry can match, and other properties are not compared.
-    pub(super) fn resembles(&self, returned: &Message) -> bool {
+    pub(super) fn matches_returned(&self, returned: &Message) -> bool {
         self.body == returned.body
             && self.method().is_some_and(|method| {
                 method.mandatory

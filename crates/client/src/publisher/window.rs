@@ -27,9 +27,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::after;
 use super::entry::Entry;
-use crate::error::reply_text;
+use super::saturating_deadline;
+use crate::error::format_reply;
 use crate::event::Subscribers;
 use crate::{Counts, Error, Event, Failure, Message, MessageState, OpenMessage, PublisherOptions};
 
@@ -70,7 +70,7 @@ pub(super) struct Window {
     retry_delay: Duration,
     /// The semaphore permits of the entries that got an outcome, which the driver has yet to
     /// release.
-    pub(super) freed: usize,
+    pub(super) freed_permits: usize,
     pub(super) counts: Counts,
     pub(super) events: Subscribers,
 }
@@ -93,7 +93,7 @@ impl Window {
             next_deadline: None,
             retries: options.retries,
             retry_delay: options.retry_delay,
-            freed: 0,
+            freed_permits: 0,
             counts: Counts::default(),
             events: Subscribers::default(),
         }
@@ -158,8 +158,8 @@ impl Window {
     /// Whether `next` may be sent while the current entries are pending.
     #[inline]
     fn may_send(&self, next: &Entry) -> bool {
-        let is_suspect_pending = self.pending.back().is_some_and(|entry| entry.is_suspect);
-        let limit = if is_suspect_pending || next.is_suspect {
+        let is_suspect_pending = self.pending.back().is_some_and(|entry| entry.is_sent_alone);
+        let limit = if is_suspect_pending || next.is_sent_alone {
             1
         } else if next.refusals <= 1 {
             self.pending_max
@@ -213,7 +213,7 @@ impl Window {
             if entry.is_import {
                 self.import_bytes_confirmed += entry.import_bytes();
             }
-            self.freed += entry.permits as usize;
+            self.freed_permits += entry.permits as usize;
             return entry.confirm();
         }
         self.counts.nacks += 1;
@@ -223,7 +223,7 @@ impl Window {
         } else {
             entry.nacks += 1;
             self.delayed
-                .push_back((after(now, self.retry_delay), entry));
+                .push_back((saturating_deadline(now, self.retry_delay), entry));
         }
     }
 
@@ -231,20 +231,20 @@ impl Window {
     /// Messages to the same exchange that are no larger are probably not the cause either, so they
     /// get another try in a batch.
     fn clear_suspicion(&mut self, entry: &mut Entry) {
-        if entry.is_suspect && entry.refusals < REFUSALS_ALONE {
+        if entry.is_sent_alone && entry.refusals < REFUSALS_ALONE {
             let exchange = entry.exchange();
             for other in &mut self.queued {
-                if other.is_suspect
+                if other.is_sent_alone
                     && other.refusals < REFUSALS_ALONE
                     && other.body.len() <= entry.body.len()
                     && other.exchange() == exchange
                 {
-                    other.is_suspect = false;
+                    other.is_sent_alone = false;
                 }
             }
         }
         entry.state = MessageState::Waiting;
-        entry.is_suspect = false;
+        entry.is_sent_alone = false;
         entry.refusals = 0;
     }
 
@@ -259,11 +259,11 @@ impl Window {
         let earlier = self.pending.iter().enumerate().take(start);
         later
             .chain(earlier)
-            .filter(move |(_, entry)| entry.resembles(message))
+            .filter(move |(_, entry)| entry.matches_returned(message))
     }
 
     /// Applies `basic.return`, which has no sequence number, to the first entry that matches.
-    pub(super) fn returned(
+    pub(super) fn handle_return(
         &mut self,
         reply_code: u16,
         text: &[u8],
@@ -298,7 +298,7 @@ impl Window {
 
         let exchange = &message.exchange;
         let key = &message.routing_key;
-        let reply = reply_text(reply_code, text);
+        let reply = format_reply(reply_code, text);
         let reason = if *exchange == "" {
             format!("there is no queue {key:?} ({reply})")
         } else {
@@ -310,7 +310,7 @@ impl Window {
 
     /// Requeues the pending entries after the loss of their channel, and returns how many of them
     /// became unknown. `refusal` is the broker's error if a message can have caused it.
-    pub(super) fn lose_channel(&mut self, refusal: Option<&Error>) -> usize {
+    pub(super) fn handle_channel_loss(&mut self, refusal: Option<&Error>) -> usize {
         let is_cause_known =
             refusal.is_some() && self.pending.len() == 1 && !self.has_expired_pending;
         // A refused message was certainly not stored, unless the error is an internal one, which
@@ -329,12 +329,12 @@ impl Window {
             match refusal {
                 // Fail the entry only if it was already a suspect. After a first refusal it gets
                 // another attempt, because the new channel declares the topology again.
-                Some(error) if is_cause_known && entry.is_suspect => {
+                Some(error) if is_cause_known && entry.is_sent_alone => {
                     self.refuse(entry, error);
                     continue;
                 }
                 Some(_) => {
-                    entry.is_suspect = true;
+                    entry.is_sent_alone = true;
                     self.last_suspect = self.last_suspect.max(entry.number);
                     entry.refusals = entry.refusals.saturating_add(1);
                 }
@@ -355,10 +355,10 @@ impl Window {
 
     /// Handles a channel that was closed because an import found no room. All entries keep their
     /// order, and the first is sent alone next. Returns the number of entries that became unknown.
-    pub(super) fn postpone(&mut self) -> usize {
+    pub(super) fn postpone_import(&mut self) -> usize {
         let is_first_refused = self.pending.len() == 1 && !self.has_expired_pending;
         // A full destination is not the fault of a message, so no entry becomes a suspect.
-        let unknown = self.lose_channel(None);
+        let unknown = self.handle_channel_loss(None);
         self.pending_max = 1;
         for entry in &mut self.queued {
             entry.refusals = 0;
@@ -390,7 +390,7 @@ impl Window {
             .iter_mut()
             .take_while(|other| other.number <= last)
         {
-            other.is_suspect = false;
+            other.is_sent_alone = false;
             other.refusals = 0;
         }
     }
@@ -438,7 +438,7 @@ impl Window {
             Failure::Expired => self.counts.expired += 1,
             Failure::Closed => self.counts.closed += 1,
         }
-        self.freed += entry.permits as usize;
+        self.freed_permits += entry.permits as usize;
         entry.fail(failure, code, reason);
     }
 

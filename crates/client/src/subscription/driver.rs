@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::flow::{Flow, Settlement};
+use super::flow::{FlowControl, Settlement};
 use super::stream::{OFFSET, Position, STREAM_ID};
-use crate::connection::{CLOSE_TIMEOUT, Connection, Incoming, within};
+use crate::connection::{CLOSE_TIMEOUT, Connection, Incoming, with_timeout};
 use crate::connector::Connector;
 use crate::event::Subscribers;
 use crate::{Acknowledger, Delivery, Error, ErrorKind, Event, Message, SubscriptionOptions};
@@ -80,7 +80,7 @@ struct Driver {
 /// A connection on which the consumer has started.
 struct Subscribed<'a> {
     connection: Connection,
-    flow: Flow<'a>,
+    flow: FlowControl<'a>,
     is_stream: bool,
 }
 
@@ -243,7 +243,7 @@ impl Driver {
         &self,
         connector: &mut Connector,
         options: &'a SubscriptionOptions,
-        slot: &mut Option<(Connection, Flow<'a>)>,
+        slot: &mut Option<(Connection, FlowControl<'a>)>,
     ) -> Result<(), Error> {
         let mut reusable: Option<Connection> = None;
         loop {
@@ -294,7 +294,7 @@ impl Driver {
             .lock()
             .position
             .as_ref()
-            .map(Position::start);
+            .map(Position::start_offset);
         let must_be_stream = start.is_some() && options.arguments.get(OFFSET).is_some();
         let may_be_stream = start.is_some() && remaining != Some(0);
         let mut stream_options = options.clone();
@@ -304,8 +304,8 @@ impl Driver {
         }
 
         // The consumer tag is empty, so that the broker generates one.
-        let for_stream = Flow::for_stream(&stream_options, b"")?.requests();
-        let for_queue = Flow::new(options, remaining)?.requests();
+        let for_stream = FlowControl::for_stream(&stream_options, b"")?.start_requests();
+        let for_queue = FlowControl::new(options, remaining)?.start_requests();
         let requests = if must_be_stream {
             &for_stream
         } else {
@@ -334,9 +334,9 @@ impl Driver {
 
         let is_stream = must_be_stream || is_accepted;
         let flow = if is_stream {
-            Flow::for_stream(options, &connection.consumer_tag)?
+            FlowControl::for_stream(options, &connection.consumer_tag)?
         } else {
-            Flow::new(options, remaining)?
+            FlowControl::new(options, remaining)?
         };
         Ok(Some(Subscribed {
             connection,
@@ -346,7 +346,7 @@ impl Driver {
     }
 
     /// Buffers deliveries and sends settlements until the channel ends. Returns the cause.
-    async fn serve(&self, connection: &mut Connection, flow: &mut Flow<'_>) -> Error {
+    async fn serve(&self, connection: &mut Connection, flow: &mut FlowControl<'_>) -> Error {
         let mut arrived = VecDeque::new();
         loop {
             if let Err(error) = receive(connection, flow, &mut arrived) {
@@ -359,7 +359,7 @@ impl Driver {
                     return error;
                 }
                 state.buffered.append(&mut arrived);
-                flow.send(&mut state.settlements, connection);
+                flow.send_settlements(&mut state.settlements, connection);
             }
             if has_arrived {
                 self.shared.wake_application.notify_waiters();
@@ -402,7 +402,7 @@ impl Driver {
         });
     }
 
-    async fn disconnect(&self, mut connection: Connection, mut flow: Flow<'_>) {
+    async fn disconnect(&self, mut connection: Connection, mut flow: FlowControl<'_>) {
         let (generation, mut settlements) = {
             let mut state = self.shared.state.lock();
             let generation = state.generation;
@@ -411,12 +411,12 @@ impl Driver {
             (generation, settlements)
         };
         let close = async {
-            flow.send(&mut settlements, &mut connection);
-            // `Flow` holds settlements back while it replaces its consumer near the subscription's
+            flow.send_settlements(&mut settlements, &mut connection);
+            // `FlowControl` holds settlements back while it replaces its consumer near the subscription's
             // limit. Wait for that to finish, because they must be sent before the cancellation.
             while !settlements.is_empty() {
                 flush(&mut connection, &mut flow).await?;
-                flow.send(&mut settlements, &mut connection);
+                flow.send_settlements(&mut settlements, &mut connection);
             }
             flow.cancel(&mut connection);
             // Requeue the unsettled messages. Unlike closing the channel, `basic.recover` does not
@@ -426,7 +426,7 @@ impl Driver {
             flush(&mut connection, &mut flow).await?;
             connection.close().await
         };
-        let result = within(CLOSE_TIMEOUT, close).await;
+        let result = with_timeout(CLOSE_TIMEOUT, close).await;
         let mut state = self.shared.state.lock();
         match result {
             Ok(()) if state.unverified == Some(generation) => state.unverified = None,
@@ -451,7 +451,7 @@ impl Drop for Driver {
 /// A RabbitMQ channel holds settlements back while a quorum queue is busy, and discards them when
 /// it closes. `basic.cancel` makes it wait for the queue. The first reply shows that the wait is
 /// over, and the second that the channel has processed what the queue sent meanwhile.
-async fn flush(connection: &mut Connection, flow: &mut Flow<'_>) -> Result<(), Error> {
+async fn flush(connection: &mut Connection, flow: &mut FlowControl<'_>) -> Result<(), Error> {
     for _ in 0..2 {
         // A ping is a `basic.qos` that is sent only for its reply. Deliveries are discarded
         // meanwhile.
@@ -467,7 +467,7 @@ async fn flush(connection: &mut Connection, flow: &mut Flow<'_>) -> Result<(), E
 /// Applies the broker's input.
 fn receive(
     connection: &mut Connection,
-    flow: &mut Flow<'_>,
+    flow: &mut FlowControl<'_>,
     arrived: &mut VecDeque<Buffered>,
 ) -> Result<(), Error> {
     while let Some(incoming) = connection.receive()? {

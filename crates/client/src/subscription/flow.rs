@@ -34,7 +34,7 @@ pub(super) enum Settlement {
     Reject,
 }
 
-pub(super) struct Flow<'a> {
+pub(super) struct FlowControl<'a> {
     queue: &'a [u8],
     arguments: &'a [u8],
     stage: Stage,
@@ -65,7 +65,7 @@ enum Stage {
     Cancelled,
 }
 
-impl<'a> Flow<'a> {
+impl<'a> FlowControl<'a> {
     pub(super) fn new(options: &'a SubscriptionOptions, quota: Option<u64>) -> Result<Self, Error> {
         let quota = quota.unwrap_or(u64::MAX);
         let all_but_last = u16::try_from(quota.saturating_sub(1)).unwrap_or(u16::MAX);
@@ -99,7 +99,7 @@ impl<'a> Flow<'a> {
     }
 
     /// The requests that start the current consumer.
-    pub(super) fn requests(&self) -> Vec<Method<'a>> {
+    pub(super) fn start_requests(&self) -> Vec<Method<'a>> {
         let (consumer_tag, prefetch_count) = match self.stage {
             _ if self.stream_tag.is_some() => (b"".as_slice(), self.prefetch),
             Stage::Bulk | Stage::Draining(_) => (BULK, self.prefetch),
@@ -148,7 +148,7 @@ impl<'a> Flow<'a> {
     }
 
     /// Sends as many of the settlements as the quota allows.
-    pub(super) fn send(
+    pub(super) fn send_settlements(
         &mut self,
         settlements: &mut VecDeque<(u64, Settlement)>,
         connection: &mut Connection,
@@ -182,7 +182,7 @@ impl<'a> Flow<'a> {
                 if self.received >= self.credit || deadline <= Instant::now() =>
             {
                 self.stage = Stage::Switching;
-                for request in self.requests() {
+                for request in self.start_requests() {
                     connection.send(&request);
                 }
                 self.qos_pending += 1;

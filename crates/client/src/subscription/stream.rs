@@ -22,7 +22,7 @@ pub(super) const STREAM_ID: &str = "x-menzil-stream-id";
 
 pub(super) struct Position {
     /// Where a consumer starts while no offset is known.
-    start: FieldValue,
+    start_offset: FieldValue,
     progress: Progress,
     pub(super) is_stream: bool,
     pub(super) has_gap: bool,
@@ -70,7 +70,7 @@ enum Gap {
 impl Position {
     pub(super) fn new(start: Option<FieldValue>, on_gap: fn(&dyn fmt::Display)) -> Self {
         Self {
-            start: start.unwrap_or_else(|| "next".into()),
+            start_offset: start.unwrap_or_else(|| "next".into()),
             progress: Progress::default(),
             is_stream: false,
             has_gap: false,
@@ -79,11 +79,11 @@ impl Position {
     }
 
     /// The `x-stream-offset` of the next consumer.
-    pub(super) fn start(&self) -> FieldValue {
+    pub(super) fn start_offset(&self) -> FieldValue {
         match (&self.progress.last, self.progress.next_offset) {
             (Some(last), _) => last.offset.into(),
             (None, Some(offset)) => offset.into(),
-            (None, None) => self.start.clone(),
+            (None, None) => self.start_offset.clone(),
         }
     }
 
@@ -195,7 +195,7 @@ impl Position {
 
     /// Forgets the stream, so that the next consumer does not count as resumed.
     fn rewind(&mut self) {
-        self.start = "first".into();
+        self.start_offset = "first".into();
         self.progress = Progress::default();
         self.is_stream = false;
     }
@@ -304,7 +304,7 @@ mod tests {
             let mut position = after_offset_9(PLAIN_TAG);
             position.on_stream_consumer(PLAIN_TAG).unwrap();
             assert!(position.is_repeat(&other).is_err() && position.has_gap);
-            assert_eq!(position.start(), FieldValue::from("first"));
+            assert_eq!(position.start_offset(), FieldValue::from("first"));
         }
     }
 }

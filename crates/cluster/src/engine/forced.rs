@@ -12,7 +12,7 @@ use menzil_journal::Disk;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::Engine;
-use crate::entry::{Point, Summary};
+use crate::entry::{EntryMetadata, LogPoint};
 use crate::group::{GroupId, Members, NodeId};
 use crate::log::raft_entry;
 use crate::replica::Replica;
@@ -53,10 +53,10 @@ impl<D: Disk> Engine<D> {
         let mut end = end_of(replica);
         let term = replica.node.raft.term + 1;
         let mut entries = Vec::new();
-        while let Some(members) = step_towards(self.shared.nodes.me, &end.members) {
-            let summary = Summary {
+        while let Some(members) = step_towards(self.shared.nodes.local_id, &end.members) {
+            let summary = EntryMetadata {
                 first_fact: end.fact + 1,
-                count: 0,
+                fact_count: 0,
                 time_ms: end.time_ms,
                 ends_batch: true,
                 members: Some(Box::new(members)),
@@ -90,10 +90,10 @@ impl<D: Disk> Engine<D> {
 }
 
 /// Returns the end of the replica's log, with the membership that the whole log results in.
-fn end_of<D: Disk>(replica: &Replica<D>) -> Point {
+fn end_of<D: Disk>(replica: &Replica<D>) -> LogPoint {
     let mut point = replica.applied.point.clone();
-    for slot in replica.slots().from(point.index + 1) {
-        point.advance(slot.term, &slot.summary);
+    for slot in replica.log_entries().iter_from(point.index + 1) {
+        point.advance(slot.term, &slot.metadata);
     }
     point
 }

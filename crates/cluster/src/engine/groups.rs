@@ -13,14 +13,14 @@ use menzil_journal::Disk;
 use menzil_model::{Class, ShardId};
 
 use super::{Engine, Event, Vacant};
-use crate::entry::Point;
+use crate::entry::LogPoint;
 use crate::error::ReplicaError;
 use crate::group::{Claim, GroupId, Members, NodeId, Placement};
 use crate::message::Body;
 use crate::offsets::Offsets;
-use crate::record::{Record, Start, Tombstone, Vote};
-use crate::replica::{Replica, Stored};
-use crate::snapshot::{Incoming, Staged};
+use crate::record::{Record, ReplicaStart, Tombstone, Vote};
+use crate::replica::{Replica, StoredReplica};
+use crate::snapshot::{SnapshotReceiver, StagedSnapshot};
 use crate::state::State;
 
 impl<D: Disk> Engine<D> {
@@ -58,14 +58,14 @@ impl<D: Disk> Engine<D> {
     pub(super) fn needs_tombstone(&self, group: GroupId) -> bool {
         let catalog = self.replicas.get(&GroupId::CATALOG);
         let is_saved =
-            catalog.is_some_and(|catalog| catalog.checkpointed == catalog.applied.point.index);
+            catalog.is_some_and(|catalog| catalog.checkpoint_index == catalog.applied.point.index);
         !is_saved || !is_deleted(group, &self.placements, self.next_group)
     }
 
     /// Makes the voters of a virtual host change only after [`crate::Leadership::approve_voters`],
     /// for a host that keeps data of the group outside the log. Learners are added without it.
-    pub fn require_approval(&mut self) {
-        self.shared.needs_approval = true;
+    pub fn require_voter_approval(&mut self) {
+        self.shared.requires_voter_approval = true;
     }
 
     /// Creates an empty replica, if this node is a founder of the group and never had one.
@@ -74,31 +74,36 @@ impl<D: Disk> Engine<D> {
         group: GroupId,
         placement: &Placement,
     ) -> Result<(), ReplicaError> {
-        let me = self.shared.nodes.me;
-        if !placement.founders.contains(&me) || self.last_vote(group).is_some() {
+        let me = self.shared.nodes.local_id;
+        if !placement.initial_voters.contains(&me) || self.last_vote(group).is_some() {
             return Ok(());
         }
         // A new group starts in term 1, at fact index 0 and time 0.
-        let start = Start {
+        let start = ReplicaStart {
             group,
-            vote: Vote::default().at_least(1),
-            point: Point::first(0, 0, Members::voting(placement.founders.clone())),
+            vote: Vote::default().with_min_term(1),
+            point: LogPoint::initial(0, 0, Members::from_voters(placement.initial_voters.clone())),
             offsets: Offsets::default(),
         };
         let shard = self.new_shard();
         let state = State::new(group, &self.shared.options.shard);
-        let mut stored = self.write_start(shard, start, state);
+        let mut stored = self.write_start_record(shard, start, state);
         stored
             .state
             .start_following(&self.shared.journal, shard, &Offsets::default());
         // Only the first founder stands for election at once, which avoids a split vote.
-        self.add(stored, placement.founders.first() == Some(&me))
+        self.add_replica(stored, placement.initial_voters.first() == Some(&me))
     }
 
     /// Appends the record that makes `shard` a replica, and returns that replica.
-    pub(super) fn write_start(&self, shard: ShardId, start: Start, state: State) -> Stored {
+    pub(super) fn write_start_record(
+        &self,
+        shard: ShardId,
+        start: ReplicaStart,
+        state: State,
+    ) -> StoredReplica {
         let record = self.write(shard, &Record::Start(start.clone()));
-        Stored::new(shard, record, start, state)
+        StoredReplica::new(shard, record, start, state)
     }
 
     /// Appends a replication record without references, and returns its journal index.
@@ -112,11 +117,17 @@ impl<D: Disk> Engine<D> {
 
     /// Starts a replica. A candidate without an alarm, or a sole voter, stands for election at
     /// once.
-    pub(super) fn add(&mut self, stored: Stored, is_candidate: bool) -> Result<(), ReplicaError> {
+    pub(super) fn add_replica(
+        &mut self,
+        stored: StoredReplica,
+        is_candidate: bool,
+    ) -> Result<(), ReplicaError> {
         let mut replica = Replica::new(stored, &self.shared)?;
         let nodes = &self.shared.nodes;
         // The node that placed the group may not have known of the alarm yet.
-        if (is_candidate && !nodes.has_alarm(nodes.me)) || replica.members.voters == [nodes.me] {
+        if (is_candidate && !nodes.has_alarm(nodes.local_id))
+            || replica.members.voters == [nodes.local_id]
+        {
             replica.schedule_election(0);
         }
         let group = replica.group;
@@ -149,11 +160,11 @@ impl<D: Disk> Engine<D> {
     ///
     /// The leaving node stays a learner until all other groups have removed it. Without the
     /// catalog, it could lead one of them by an outdated placement indefinitely.
-    pub(super) fn catalog_with_leavers(&self) -> Option<Members> {
+    pub(super) fn interim_catalog_members(&self) -> Option<Members> {
         let catalog = self.replicas.get(&GroupId::CATALOG)?;
         let intended = &self.placements.get(&GroupId::CATALOG)?.members;
         let is_leaving = |node: &NodeId| !intended.contains(*node);
-        if catalog.lead.is_none() || !catalog.members.all().any(|node| is_leaving(&node)) {
+        if catalog.leader_state.is_none() || !catalog.members.all().any(|node| is_leaving(&node)) {
             return None;
         }
         let claims = self.claims();
@@ -181,7 +192,7 @@ impl<D: Disk> Engine<D> {
     /// Retires the replicas of groups that have removed this node. If it is meant to be a member,
     /// the leader is rebuilding its replica, and waits to hear that the old one is gone.
     pub(super) fn retire_removed(&mut self, claims: &[(Claim, u64)]) {
-        let me = self.shared.nodes.me;
+        let me = self.shared.nodes.local_id;
         for (claim, index) in claims
             .iter()
             .filter(|(claim, _)| !claim.members.contains(me))
@@ -204,7 +215,7 @@ impl<D: Disk> Engine<D> {
                 self.retire(group, Some(Tombstone { group, vote }));
             }
             if is_intended && !self.replicas.contains_key(&group) {
-                self.send(claim.leader, Body::Missing(group));
+                self.send(claim.leader, Body::NoReplica(group));
             }
         }
     }
@@ -216,15 +227,15 @@ impl<D: Disk> Engine<D> {
                 // Freeing a large state takes time, so the host's disposer does it.
                 dispose(Box::new(replica.state.take()));
             }
-            self.vacate(replica.shard(), tombstone);
+            self.mark_shard_vacant(replica.shard(), tombstone);
             self.awake.remove(&group);
             self.syncing.remove(&group);
-            (self.shared.signal.wake)();
+            (self.shared.notifier.wake)();
         }
     }
 
     /// Marks a shard as unused, so that its files can be freed.
-    pub(super) fn vacate(&mut self, shard: ShardId, tombstone: Option<Tombstone>) {
+    pub(super) fn mark_shard_vacant(&mut self, shard: ShardId, tombstone: Option<Tombstone>) {
         self.write(shard, &Record::Retired(tombstone));
         let vacant = Vacant {
             tombstone,
@@ -234,11 +245,11 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Allocates a shard for a snapshot that another node begins to send.
-    pub fn begin_snapshot(&mut self) -> Incoming {
-        Incoming::new(self.new_shard(), self.shared.options.shard.clone())
+    pub fn begin_snapshot(&mut self) -> SnapshotReceiver {
+        SnapshotReceiver::new(self.new_shard(), self.shared.options.shard.clone())
     }
 
-    pub fn abandon_snapshot(&mut self, incoming: &Incoming) {
+    pub fn abandon_snapshot(&mut self, incoming: &SnapshotReceiver) {
         // Without its checkpoint the shard has nothing on disk, and must get no record.
         if self
             .shared
@@ -246,13 +257,13 @@ impl<D: Disk> Engine<D> {
             .checkpoint_index(incoming.shard)
             .is_some()
         {
-            self.vacate(incoming.shard, None);
+            self.mark_shard_vacant(incoming.shard, None);
         }
     }
 
     /// Replaces the group's replica by a snapshot, unless its log already reaches that far or the
     /// group has been deleted.
-    pub fn install_snapshot(&mut self, staged: Staged) -> Result<(), ReplicaError> {
+    pub fn install_snapshot(&mut self, staged: StagedSnapshot) -> Result<(), ReplicaError> {
         let group = staged.group;
         let shard = staged.shard;
         let point = staged.point;
@@ -268,20 +279,20 @@ impl<D: Disk> Engine<D> {
             log.committed >= point.index || log.maybe_commit(point.index, point.term)
         });
         if is_reached || is_deleted(group, &self.placements, self.next_group) {
-            self.vacate(shard, None);
+            self.mark_shard_vacant(shard, None);
             self.schedule_turn(group);
             return Ok(());
         }
 
         let vote = self.last_vote(group).unwrap_or_default();
-        let vote = vote.at_least(staged.term.max(point.term));
-        let start = Start {
+        let vote = vote.with_min_term(staged.term.max(point.term));
+        let start = ReplicaStart {
             group,
             vote,
             point,
             offsets: Offsets::default(),
         };
-        let stored = self.write_start(shard, start, staged.state);
+        let stored = self.write_start_record(shard, start, staged.state);
         // The new replica carries the vote, so the group needs no tombstone.
         self.retire(group, None);
         for vacant in self.vacant.values_mut() {
@@ -294,7 +305,7 @@ impl<D: Disk> Engine<D> {
         // old replica's retirement is on disk before the new replica responds.
         self.write(shard, &Record::Vote(vote));
         if let State::Catalog(table) = &stored.state {
-            self.shared.events.push(Event::Catalog {
+            self.shared.events.push(Event::CatalogCommitted {
                 facts: table.facts(),
                 is_whole: true,
                 through: stored.applied.point.fact,
@@ -302,7 +313,7 @@ impl<D: Disk> Engine<D> {
         }
         self.shared.counters.snapshots_installed += 1;
         // The group has a leader, so the new replica is not a candidate.
-        self.add(stored, false)
+        self.add_replica(stored, false)
     }
 }
 

@@ -11,7 +11,7 @@ use crate::group::{GroupId, NodeId};
 #[derive(Clone, Copy, Debug)]
 pub struct Resources {
     /// Whether the disk can take more messages.
-    pub has_room: bool,
+    pub has_disk_space: bool,
     pub has_memory_alarm: bool,
     /// How many bytes of log the disk can keep for members that are absent or out of space.
     pub spare_bytes: u64,
@@ -21,10 +21,10 @@ impl<D: Disk> Engine<D> {
     /// Updates this node's resources, and counts how long an alarm has lasted. Call it before each
     /// tick.
     pub fn set_resources(&mut self, resources: Resources) {
-        self.set_alarms(resources.has_room, resources.has_memory_alarm);
+        self.set_alarms(resources.has_disk_space, resources.has_memory_alarm);
         let shared = &mut self.shared;
         shared.nodes.resources = resources;
-        let has_alarm = shared.nodes.has_alarm(shared.nodes.me);
+        let has_alarm = shared.nodes.has_alarm(shared.nodes.local_id);
         let had_lasted = shared.has_lasting_alarm();
         shared.alarm_ticks = if has_alarm { shared.alarm_ticks + 1 } else { 0 };
         if had_lasted != shared.has_lasting_alarm() {
@@ -37,8 +37,8 @@ impl<D: Disk> Engine<D> {
     /// message of this node, so that they do not choose it as a leader.
     pub fn set_alarms(&mut self, has_room: bool, has_memory_alarm: bool) {
         let resources = &mut self.shared.nodes.resources;
-        if resources.has_room != has_room || resources.has_memory_alarm != has_memory_alarm {
-            resources.has_room = has_room;
+        if resources.has_disk_space != has_room || resources.has_memory_alarm != has_memory_alarm {
+            resources.has_disk_space = has_room;
             resources.has_memory_alarm = has_memory_alarm;
             self.wake_leaders();
             self.has_view_changed = true;
@@ -49,10 +49,10 @@ impl<D: Disk> Engine<D> {
     /// Makes a follower of a virtual host drop its replica and get a new one. Returns whether the
     /// rebuild has started. It starts only if this node leads, no other change of members is under
     /// way, and a majority without that follower has caught up.
-    pub fn rebuild(&mut self, group: GroupId, node: NodeId) -> bool {
+    pub fn rebuild_follower(&mut self, group: GroupId, node: NodeId) -> bool {
         self.schedule_turn(group);
         let replica = self.replicas.get_mut(&group);
-        replica.is_some_and(|replica| replica.rebuild(node, &mut self.shared))
+        replica.is_some_and(|replica| replica.rebuild_follower(node, &mut self.shared))
     }
 
     /// Records how many bytes of disk space a follower needs, until it has caught up. Returns true

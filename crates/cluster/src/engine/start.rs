@@ -9,33 +9,33 @@ use menzil_model::ShardId;
 use parking_lot::Mutex;
 
 use super::{Counters, Engine, Event, Options, Vacant};
-use crate::entry::Point;
+use crate::entry::LogPoint;
 use crate::error::ReplicaError;
 use crate::group::{GroupId, Members};
-use crate::leadership::Signal;
+use crate::leadership::EngineNotifier;
 use crate::nodes::Nodes;
 use crate::offsets::Offsets;
-use crate::record::{Start, Vote};
-use crate::recovery::Recovered;
-use crate::replica::{Shared, Stored};
+use crate::record::{ReplicaStart, Vote};
+use crate::recovery::RecoveredShards;
+use crate::replica::{ReplicaContext, StoredReplica};
 use crate::state::State;
 
 impl<D: Disk> Engine<D> {
     /// Starts an engine with the recovered replicas. The engine calls `wake`, from any thread, to
-    /// ask for a call of [`Engine::turn`].
+    /// ask for a call of [`Engine::process_pending`].
     ///
     /// The shards of a single node become groups with this node as their only voter. Each group has
     /// the number of its shard.
     pub fn new(
         journal: Arc<Journal<D>>,
-        recovered: Recovered,
+        recovered: RecoveredShards,
         options: Options,
         now_ms: u64,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<Self, ReplicaError> {
-        let Recovered {
+        let RecoveredShards {
             mut replicas,
-            singles,
+            unreplicated: singles,
             vacant,
             ..
         } = recovered;
@@ -65,7 +65,7 @@ impl<D: Disk> Engine<D> {
         let mut unsaved = Vec::new();
         for (stored, needs_checkpoint) in replicas {
             if engine.replicas.contains_key(&stored.group) {
-                engine.vacate(stored.shard, None);
+                engine.mark_shard_vacant(stored.shard, None);
                 continue;
             }
             if needs_checkpoint {
@@ -76,7 +76,7 @@ impl<D: Disk> Engine<D> {
 
         // All replicas have registered their references, so the journal now knows which records are
         // unused.
-        engine.shared.journal.needs_known();
+        engine.shared.journal.finish_restoring_references();
         engine.save(unsaved)?;
         Ok(engine)
     }
@@ -87,7 +87,7 @@ impl<D: Disk> Engine<D> {
         now_ms: u64,
         wake: Box<dyn Fn() + Send + Sync>,
     ) -> Self {
-        let signal = Signal {
+        let signal = EngineNotifier {
             groups: Mutex::default(),
             uncommitted_bytes: AtomicU64::new(0),
             buffered_bytes: AtomicU64::new(0),
@@ -95,21 +95,21 @@ impl<D: Disk> Engine<D> {
             wake,
         };
         Self {
-            shared: Shared {
+            shared: ReplicaContext {
                 journal,
                 nodes: Nodes::new(options.node),
                 options,
-                signal: Arc::new(signal),
+                notifier: Arc::new(signal),
                 events: Vec::new(),
                 counters: Counters::default(),
                 now_ms,
                 ticks: 0,
-                written: 0,
+                journal_bytes_written: 0,
                 alarm_ticks: 0,
                 has_new_claims: false,
-                needs_approval: false,
+                requires_voter_approval: false,
                 prepares_transfers: false,
-                may_wait: true,
+                can_block: true,
             },
             replicas: BTreeMap::new(),
             placements: BTreeMap::new(),
@@ -121,29 +121,30 @@ impl<D: Disk> Engine<D> {
             syncing: BTreeSet::new(),
             own_claims: Vec::new(),
             has_view_changed: false,
-            start: super::Start::WithoutCatalog,
+            start: super::StartupState::WithoutCatalog,
         }
     }
 
     /// Turns the shard of a single node into a replica.
-    fn adopt(&self, shard: ShardId, state: State) -> Stored {
+    fn adopt(&self, shard: ShardId, state: State) -> StoredReplica {
         let shared = &self.shared;
-        let members = Members::voting(vec![shared.nodes.me]);
-        let start = Start {
+        let members = Members::from_voters(vec![shared.nodes.local_id]);
+        let start = ReplicaStart {
             group: GroupId(shard.0.into()),
-            vote: Vote::default().at_least(1),
-            point: Point::first(shared.journal.appended(shard), shared.now_ms, members),
+            vote: Vote::default().with_min_term(1),
+            point: LogPoint::initial(shared.journal.appended(shard), shared.now_ms, members),
             offsets: Offsets::default(),
         };
-        self.write_start(shard, start, state)
+        self.write_start_record(shard, start, state)
     }
 
     /// Starts a recovered replica as a follower.
-    fn resume(&mut self, mut stored: Stored) -> Result<(), ReplicaError> {
-        let missing =
-            stored
-                .state
-                .start_following(&self.shared.journal, stored.shard, &stored.slots.offsets);
+    fn resume(&mut self, mut stored: StoredReplica) -> Result<(), ReplicaError> {
+        let missing = stored.state.start_following(
+            &self.shared.journal,
+            stored.shard,
+            &stored.log_entries.offsets,
+        );
         self.shared.counters.records_missing += missing;
         // The replica carries this node's vote, so the tombstones that kept it are obsolete.
         for vacant in self.vacant.values_mut() {
@@ -152,14 +153,14 @@ impl<D: Disk> Engine<D> {
                 .take_if(|tombstone| tombstone.group == stored.group);
         }
         if let State::Catalog(table) = &stored.state {
-            self.shared.events.push(Event::Catalog {
+            self.shared.events.push(Event::CatalogCommitted {
                 facts: table.facts(),
                 is_whole: true,
                 through: stored.applied.point.fact,
             });
         }
         // The group may have a leader, so a restarted replica is not a candidate.
-        self.add(stored, false)
+        self.add_replica(stored, false)
     }
 
     /// Writes the checkpoints from which these replicas can be reloaded.
@@ -172,7 +173,7 @@ impl<D: Disk> Engine<D> {
                 checkpoint
                     .install(&journal)
                     .map_err(ReplicaError::WriteCheckpoint)?;
-                self.checkpointed(&checkpoint);
+                self.record_checkpoint(&checkpoint);
             }
         }
         Ok(())

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::leadership::Uncommitted;
+use crate::leadership::UncommittedGauge;
 use menzil_core::Shard;
 use menzil_journal::Disk;
 
@@ -19,7 +19,7 @@ const CLAIMS_TIMEOUT_TICKS: u64 = 100;
 
 /// How far this node has caught up with the cluster since it started.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Start {
+pub(super) enum StartupState {
     WithoutCatalog,
     /// The node has had the current catalog since this tick.
     CatchingUp(u64),
@@ -75,8 +75,8 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Whether that node's disk could take more messages at its last ping.
-    pub fn has_room(&self, node: NodeId) -> bool {
-        self.shared.nodes.has_room(node)
+    pub fn has_disk_space(&self, node: NodeId) -> bool {
+        self.shared.nodes.has_disk_space(node)
     }
 
     /// Whether that node had a memory alarm at its last ping.
@@ -91,20 +91,20 @@ impl<D: Disk> Engine<D> {
 
     /// Returns the groups whose leaders do not count this node as caught up, and records the
     /// progress. Once the node has caught up in all groups, the result stays empty until a restart.
-    pub fn behind_since_start(&mut self) -> Vec<GroupId> {
-        let me = self.shared.nodes.me;
+    pub fn check_startup_catch_up(&mut self) -> Vec<GroupId> {
+        let me = self.shared.nodes.local_id;
         let now = self.shared.ticks;
-        let has_catalog = self.is_current(GroupId::CATALOG) && !self.placements.is_empty();
+        let has_catalog = self.is_up_to_date(GroupId::CATALOG) && !self.placements.is_empty();
         let since = match self.start {
-            Start::CaughtUp => return Vec::new(),
-            Start::WithoutCatalog if !has_catalog => return vec![GroupId::CATALOG],
-            Start::WithoutCatalog => now,
-            Start::CatchingUp(since) => since,
+            StartupState::CaughtUp => return Vec::new(),
+            StartupState::WithoutCatalog if !has_catalog => return vec![GroupId::CATALOG],
+            StartupState::WithoutCatalog => now,
+            StartupState::CatchingUp(since) => since,
         };
 
         let claims = self.claims();
         let is_behind = |group: &GroupId| match claims.get(group) {
-            Some(claim) => !claim.members.contains(me) || claim.behind.contains(&me),
+            Some(claim) => !claim.members.contains(me) || claim.lagging_members.contains(&me),
             None => now < since + CLAIMS_TIMEOUT_TICKS,
         };
         let behind: Vec<_> = self
@@ -115,9 +115,9 @@ impl<D: Disk> Engine<D> {
             .filter(is_behind)
             .collect();
         self.start = if behind.is_empty() && has_catalog {
-            Start::CaughtUp
+            StartupState::CaughtUp
         } else {
-            Start::CatchingUp(since)
+            StartupState::CatchingUp(since)
         };
         behind
     }
@@ -125,7 +125,7 @@ impl<D: Disk> Engine<D> {
     /// Whether that node was draining at its last ping.
     pub fn is_draining(&self, node: NodeId) -> bool {
         let nodes = &self.shared.nodes;
-        nodes.is_draining(node) || node == nodes.me && nodes.is_draining
+        nodes.is_draining(node) || node == nodes.local_id && nodes.is_draining
     }
 
     /// That node's clock minus this one's, as of its last ping.
@@ -134,15 +134,15 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Returns a handle that reads the number of uncommitted bytes without locking the engine.
-    pub fn uncommitted(&self) -> Uncommitted {
-        Uncommitted(Arc::clone(&self.shared.signal))
+    pub fn uncommitted_gauge(&self) -> UncommittedGauge {
+        UncommittedGauge(Arc::clone(&self.shared.notifier))
     }
 
     /// Whether this node is still Raft's leader of a group that another voter could take.
-    pub fn is_handing_over(&self) -> bool {
+    pub fn has_transferable_leadership(&self) -> bool {
         let nodes = &self.shared.nodes;
         let can_take_over =
-            |id: &NodeId| *id != nodes.me && nodes.is_alive(*id) && !nodes.is_draining(*id);
+            |id: &NodeId| *id != nodes.local_id && nodes.is_alive(*id) && !nodes.is_draining(*id);
         self.replicas
             .values()
             .filter(|replica| replica.is_raft_leader())
@@ -150,14 +150,14 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Whether a group that this node leads lacks a majority with disk space.
-    pub fn lacks_room(&self) -> bool {
+    pub fn lacks_quorum_disk_space(&self) -> bool {
         let mut leads = self
             .replicas
             .values()
-            .filter_map(|replica| replica.lead.as_ref());
+            .filter_map(|replica| replica.leader_state.as_ref());
         let nodes = &self.shared.nodes;
-        nodes.others().any(|id| !nodes.has_room(id))
-            && leads.any(|lead| !lead.leadership.has_room())
+        nodes.others().any(|id| !nodes.has_disk_space(id))
+            && leads.any(|lead| !lead.leadership.has_disk_space())
     }
 
     /// The newest claim for each group that this node or a live one leads.
@@ -173,10 +173,10 @@ impl<D: Disk> Engine<D> {
 
     /// Whether the group has a live leader, and this replica has applied the index that the leader
     /// last reported.
-    pub fn is_current(&self, group: GroupId) -> bool {
+    pub fn is_up_to_date(&self, group: GroupId) -> bool {
         self.replicas.get(&group).is_some_and(|replica| {
             let claimed = self.shared.nodes.claimed_index(group);
-            replica.lead.is_some()
+            replica.leader_state.is_some()
                 || claimed.is_some_and(|index| index <= replica.applied.point.index)
         })
     }
@@ -211,7 +211,7 @@ impl<D: Disk> Engine<D> {
             last_index: replica.last_index(),
             committed_index: replica.committed,
             applied_index: replica.applied.point.index,
-            is_reloading: replica.state.is_none() && replica.lead.is_none(),
+            is_reloading: replica.state.is_none() && replica.leader_state.is_none(),
             followers,
         })
     }

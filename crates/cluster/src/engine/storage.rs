@@ -9,13 +9,13 @@ use menzil_journal::{CheckpointError, Disk, Journal};
 use menzil_model::{Position, ShardId};
 
 use super::Engine;
-use crate::checkpoint::{Checkpoint, Content, header};
+use crate::checkpoint::{Checkpoint, Content, start_payload};
 use crate::error::{ReplicaError, SnapshotError};
 use crate::group::{GroupId, NodeId};
 use crate::log_read::LogData;
 use crate::record::{Record, Tombstone};
-use crate::reload::{Reload, Reloaded};
-use crate::snapshot::{Outgoing, SnapshotSource};
+use crate::reload::{Reload, ReloadResult};
+use crate::snapshot::{SnapshotSender, SnapshotSource};
 use crate::state::State;
 
 /// A shard without a replica, whose files are to be set free.
@@ -34,12 +34,15 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Whether a checkpoint would cover new entries or set files free.
-    pub fn wants_checkpoint(&mut self, group: GroupId) -> bool {
+    pub fn needs_checkpoint(&mut self, group: GroupId) -> bool {
         self.replicas.get_mut(&group).is_some_and(|replica| {
-            let is_loaded = replica.state.is_some() || replica.lead.is_some();
+            let is_loaded = replica.state.is_some() || replica.leader_state.is_some();
             is_loaded
-                && (replica.applied.point.index > replica.checkpointed
-                    || replica.cut(&self.shared).freeze.frees_files())
+                && (replica.applied.point.index > replica.checkpoint_index
+                    || replica
+                        .prepare_checkpoint(&self.shared)
+                        .freeze
+                        .frees_files())
         })
     }
 
@@ -74,18 +77,22 @@ impl<D: Disk> Engine<D> {
             State::Catalog(table) => Content::Catalog(table.facts()),
         };
         Some(Checkpoint {
-            cut: replica.cut(&self.shared),
+            position: replica.prepare_checkpoint(&self.shared),
             content: Some(content),
         })
     }
 
     /// Records that a checkpoint was installed, and forgets the entries that are no longer needed.
-    pub fn checkpointed(&mut self, checkpoint: &Checkpoint) {
-        let cut = &checkpoint.cut;
+    pub fn record_checkpoint(&mut self, checkpoint: &Checkpoint) {
+        let cut = &checkpoint.position;
         let replica = self.replicas.get_mut(&cut.start.group);
         if let Some(replica) = replica.filter(|replica| replica.shard() == cut.shard) {
-            replica.checkpointed = cut.start.point.index;
-            replica.node.mut_store().slots.trim(cut.unneeded);
+            replica.checkpoint_index = cut.start.point.index;
+            replica
+                .node
+                .mut_store()
+                .log_entries
+                .trim(cut.last_discarded);
         }
     }
 
@@ -102,7 +109,7 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Whether a dropped replica or an abandoned snapshot still has its references.
-    pub fn wants_release(&self) -> bool {
+    pub fn has_unreleased_shards(&self) -> bool {
         self.vacant.values().any(|vacant| !vacant.is_released)
     }
 
@@ -120,7 +127,7 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Records the result of [`VacantShard::release`].
-    pub fn released(&mut self, vacant: &VacantShard, is_removed: bool) {
+    pub fn record_release(&mut self, vacant: &VacantShard, is_removed: bool) {
         if is_removed {
             self.vacant.remove(&vacant.shard);
         } else if let Some(vacant) = self.vacant.get_mut(&vacant.shard) {
@@ -131,26 +138,26 @@ impl<D: Disk> Engine<D> {
     /// Prepares the reload of a former leader's state. Returns `None` if no reload is needed.
     pub fn begin_reload(&self, group: GroupId) -> Option<Reload> {
         let replica = self.replicas.get(&group)?;
-        if replica.state.is_some() || replica.lead.is_some() {
+        if replica.state.is_some() || replica.leader_state.is_some() {
             return None;
         }
-        let first = replica.checkpointed + 1;
+        let first = replica.checkpoint_index + 1;
         let slots: Vec<_> = (first..=replica.applied.point.index)
-            .zip(replica.slots().from(first))
+            .zip(replica.log_entries().iter_from(first))
             .map(|(_, slot)| slot.clone())
             .collect();
-        let next_fact = slots.first().map(|slot| slot.summary.first_fact);
+        let next_fact = slots.first().map(|slot| slot.metadata.first_fact);
         Some(Reload {
             group,
             shard: replica.shard(),
             settings: self.shared.options.shard.clone(),
             checkpoint_fact: next_fact.map_or(replica.applied.point.fact, |next| next - 1),
-            slots,
-            offsets: replica.slots().offsets.clone(),
+            log_entries: slots,
+            offsets: replica.log_entries().offsets.clone(),
         })
     }
 
-    pub fn finish_reload(&mut self, reloaded: Reloaded) {
+    pub fn finish_reload(&mut self, reloaded: ReloadResult) {
         let replica = self.replicas.get_mut(&reloaded.group);
         if let Some(replica) = replica.filter(|replica| replica.shard() == reloaded.shard) {
             replica.state = Some(reloaded.state);
@@ -171,13 +178,13 @@ impl<D: Disk> Engine<D> {
         Ok(())
     }
 
-    /// Returns the shard and term for [`crate::Outgoing::open`], or `None` if this node does not
+    /// Returns the shard and term for [`crate::SnapshotSender::open`], or `None` if this node does not
     /// lead the group. Until [`Engine::end_snapshot`], the group's checkpoints free no records,
     /// unless disk space is low.
     pub fn snapshot_source(&mut self, group: GroupId) -> Option<SnapshotSource> {
         let replica = self.replicas.get_mut(&group)?;
         // While a snapshot is being sent, this tells the journal to keep the log.
-        replica.trim(&self.shared);
+        replica.trim_log(&self.shared);
         replica.is_raft_leader().then(|| SnapshotSource {
             shard: replica.shard(),
             term: replica.node.raft.term,
@@ -189,7 +196,7 @@ impl<D: Disk> Engine<D> {
     pub fn check_snapshot_source(
         &self,
         group: GroupId,
-        outgoing: &Outgoing,
+        outgoing: &SnapshotSender,
     ) -> Result<(), SnapshotError> {
         match self.replicas.get(&group) {
             Some(replica) if replica.shard() == outgoing.shard => Ok(()),
@@ -197,7 +204,7 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// Answers [`crate::Event::SnapshotWanted`], whether or not the snapshot was sent.
+    /// Answers [`crate::Event::SnapshotRequested`], whether or not the snapshot was sent.
     pub fn end_snapshot(&mut self, group: GroupId, to: NodeId, is_sent: bool) {
         if is_sent {
             self.shared.counters.snapshots_sent += 1;
@@ -210,11 +217,11 @@ impl<D: Disk> Engine<D> {
 
     /// Returns the position of a committed fact in this node's journal, or `None` if the fact is
     /// not applied yet.
-    pub fn locate(&self, group: GroupId, fact: u64) -> Option<Position> {
+    pub fn locate_fact(&self, group: GroupId, fact: u64) -> Option<Position> {
         let replica = self.replicas.get(&group)?;
         (fact <= replica.applied.point.fact).then(|| Position {
             shard: replica.shard(),
-            index: replica.slots().offsets.record_of(fact),
+            index: replica.log_entries().offsets.record_index(fact),
         })
     }
 }
@@ -233,7 +240,8 @@ impl VacantShard {
         let index = freeze.index();
         let is_stale = freeze.frees_files() || journal.checkpoint_index(shard) != Some(index);
         if is_stale && journal.committed(shard) >= index {
-            journal.install_checkpoint(freeze, &[&header(&Record::Retired(self.tombstone))])?;
+            journal
+                .install_checkpoint(freeze, &[&start_payload(&Record::Retired(self.tombstone))])?;
         }
         if self.tombstone.is_some() {
             return Ok(false);

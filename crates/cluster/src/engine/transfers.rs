@@ -13,7 +13,7 @@ use menzil_journal::Disk;
 use super::Engine;
 use crate::group::{GroupId, NodeId};
 use crate::leadership::{ClosedLog, Leadership};
-use crate::replica::{Replica, Shared};
+use crate::replica::{Replica, ReplicaContext};
 
 impl<D: Disk> Engine<D> {
     /// Sets whether a virtual host's planned transfers begin with [`crate::Event::TransferPlanned`].
@@ -23,13 +23,13 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Sets the nodes that have yet to be upgraded. They are chosen last as the next leader.
-    pub fn set_outdated(&mut self, nodes: Vec<NodeId>) {
+    pub fn set_outdated_nodes(&mut self, nodes: Vec<NodeId>) {
         self.shared.nodes.outdated = nodes;
     }
 
     /// Starts or plans a transfer of the group's leadership to `to`, which must be a voter that has
     /// caught up and has no alarm. Returns false if the transfer is not possible now.
-    pub fn transfer(&mut self, group: GroupId, to: NodeId) -> bool {
+    pub fn transfer_leadership(&mut self, group: GroupId, to: NodeId) -> bool {
         self.schedule_turn(group);
         if self.shared.nodes.has_alarm(to) {
             return false;
@@ -72,12 +72,12 @@ impl<D: Disk> Engine<D> {
     fn with_plan<T>(
         &mut self,
         leadership: &Leadership,
-        work: impl FnOnce(&mut Replica<D>, &mut Shared<D>) -> T,
+        work: impl FnOnce(&mut Replica<D>, &mut ReplicaContext<D>) -> T,
     ) -> Option<T> {
         let replica = self
             .replicas
             .get_mut(&leadership.group)
-            .filter(|replica| replica.is_planned() && !leadership.has_ended())?;
+            .filter(|replica| replica.is_transfer_planned() && !leadership.has_ended())?;
         let result = work(replica, &mut self.shared);
         self.schedule_turn(leadership.group);
         Some(result)

@@ -17,8 +17,8 @@ fn raft(msg_type: MessageType, entries: u64) -> Message {
     });
     Message(Body::Raft(Box::new(Envelope {
         group: GroupId(u64::MAX),
-        floor: 33,
-        is_quiet: msg_type == MessageType::MsgHeartbeat,
+        min_replicated_index: 33,
+        is_quiescing: msg_type == MessageType::MsgHeartbeat,
         is_bulk: false,
         raft: eraftpb::Message {
             msg_type,
@@ -46,11 +46,11 @@ fn samples() -> Vec<Message> {
             voters: vec![FROM, u64::MAX],
             learners: vec![3],
         },
-        behind: vec![3],
+        lagging_members: vec![3],
     };
     let ping = Ping {
         time_ms: 1 << 41,
-        has_room: false,
+        has_disk_space: false,
         is_draining: true,
         has_memory_alarm: true,
     };
@@ -58,7 +58,7 @@ fn samples() -> Vec<Message> {
         Body::Ping(ping),
         Body::Claims(Vec::new()),
         Body::Claims(vec![(claim.clone(), 12), (claim, 0)]),
-        Body::Missing(GroupId(128)),
+        Body::NoReplica(GroupId(128)),
     ];
     let mut messages = Vec::from(RAFT_TYPES.map(|msg_type| raft(msg_type, 0)));
     messages.push(raft(MessageType::MsgAppend, 3));
@@ -95,7 +95,7 @@ fn a_truncated_message_is_malformed() {
 
 #[test]
 fn a_proposal_cannot_cross_the_network() {
-    assert!(!Envelope::carries(MessageType::MsgPropose));
+    assert!(!Envelope::is_allowed_type(MessageType::MsgPropose));
     let frame = frame_of(&[raft(MessageType::MsgPropose, 1)]);
     assert_eq!(Message::decode_all(FROM, &frame), None);
 }

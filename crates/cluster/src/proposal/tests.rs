@@ -8,10 +8,10 @@ use menzil_model::fact::Content;
 use menzil_model::{Fact, ShardId};
 use parking_lot::Mutex;
 
-use super::{Buffer, WHOLE_BATCH_BYTES_MAX};
+use super::{ProposalBuffer, WHOLE_BATCH_BYTES_MAX};
 use crate::entry::facts;
 use crate::group::GroupId;
-use crate::leadership::{Leadership, LogPosition, Signal};
+use crate::leadership::{EngineNotifier, Leadership, LogPosition};
 use crate::offsets::Offsets;
 
 const SMALL: Fact = Fact::Identity(1);
@@ -21,21 +21,21 @@ fn leadership() -> Leadership {
     Leadership {
         group: GroupId(1),
         term: 1,
-        follows: LogPosition::new(0, 0, 0),
+        previous_log_end: LogPosition::new(0, 0, 0),
         shard: ShardId(1),
         offsets: Offsets::default(),
         clock_offset_ms: 0,
-        clock_lead_ms: 0,
-        buffer: Mutex::new(Buffer::after(0)),
+        clock_ahead_ms: 0,
+        buffer: Mutex::new(ProposalBuffer::starting_after(0)),
         appended: AtomicU64::new(0),
         committed: AtomicU64::new(0),
-        is_paused: AtomicBool::new(false),
-        is_over: AtomicBool::new(false),
+        is_admission_paused: AtomicBool::new(false),
+        is_log_closed: AtomicBool::new(false),
         has_ended: AtomicBool::new(false),
-        has_room: AtomicBool::new(true),
-        cut: Mutex::new(None),
+        has_disk_space: AtomicBool::new(true),
+        checkpoint_position: Mutex::new(None),
         approved_voters: Mutex::new(None),
-        signal: Arc::new(Signal {
+        notifier: Arc::new(EngineNotifier {
             groups: Mutex::default(),
             uncommitted_bytes: AtomicU64::new(0),
             buffered_bytes: AtomicU64::new(0),
@@ -48,12 +48,14 @@ fn leadership() -> Leadership {
 /// A leadership whose shard has written one fact about resumable clients.
 fn resumable() -> Leadership {
     let leadership = leadership();
-    leadership.propose().append(&batch_split_fact(false), 0);
+    leadership
+        .begin_proposal()
+        .append(&batch_split_fact(false), 0);
     leadership
 }
 
 fn append_batch(leadership: &Leadership, count: usize) {
-    let mut proposal = leadership.propose();
+    let mut proposal = leadership.begin_proposal();
     for _ in 0..count {
         proposal.append(&SMALL, 1);
     }
@@ -65,7 +67,7 @@ fn entries_of(leadership: &Leadership) -> Vec<(u64, bool, Fact)> {
     buffer.seal(true);
     let entries = buffer.sealed.iter().map(|draft| {
         let last = Fact::decode(facts(&draft.data).last().unwrap(), Content::Skip);
-        (draft.count, draft.ends_batch, last.unwrap())
+        (draft.fact_count, draft.ends_batch, last.unwrap())
     });
     entries.collect()
 }
@@ -86,16 +88,16 @@ fn only_a_batch_that_may_have_progress_stays_in_one_entry() {
 #[test]
 fn a_barrier_lies_in_the_entry_of_a_batch_that_has_begun() {
     let leadership = resumable();
-    let mut proposal = leadership.propose();
+    let mut proposal = leadership.begin_proposal();
     proposal.begin_batch();
-    let awaited = leadership.barrier().after(0);
+    let awaited = leadership.barrier().reply_index(0);
     assert_eq!(proposal.append(&SMALL, 0), awaited);
 }
 
 #[test]
 fn a_huge_batch_is_split_before_a_message_and_marked() {
     let leadership = resumable();
-    let mut proposal = leadership.propose();
+    let mut proposal = leadership.begin_proposal();
     proposal.append(&Fact::Chunk(vec![0; WHOLE_BATCH_BYTES_MAX].into()), 1);
     // The chunk's message, a fact that is no message, and another message.
     for references in [1, 0, 1] {

@@ -17,23 +17,23 @@ fn samples() -> Vec<Record> {
         index: 1 << 40,
         term: 5,
         commit: 77,
-        summary: Summary {
+        summary: EntryMetadata {
             first_fact: 1000,
-            count: 3,
+            fact_count: 3,
             time_ms: 1 << 41,
             ends_batch: members.is_some(),
             members: members.map(Box::new),
         },
     };
     let mut offsets = Offsets::default();
-    offsets.note(5, 8);
-    offsets.note(500, 900);
-    let point = Point::first(600, 1 << 41, members.clone());
+    offsets.insert(5, 8);
+    offsets.insert(500, 900);
+    let point = LogPoint::initial(600, 1 << 41, members.clone());
     vec![
         trailer(None),
         trailer(Some(members)),
         Record::Vote(vote),
-        Record::Start(Start {
+        Record::Start(ReplicaStart {
             group,
             vote,
             point,

@@ -6,7 +6,7 @@
 use menzil_journal::Disk;
 use raft::StateRole;
 
-use super::{HASH_MULTIPLIER, Replica, Shared};
+use super::{HASH_MULTIPLIER, Replica, ReplicaContext};
 use crate::group::{Members, NodeId};
 use crate::proposal::Urgency;
 
@@ -21,7 +21,7 @@ const ELECTION_STAGGER_TICKS: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
-    pub(crate) is_quiet: bool,
+    pub(crate) is_quiescent: bool,
     idle_ticks: u32,
     /// The election timeout; it comes from the seed, so that a simulation repeats.
     timeout_ticks: usize,
@@ -38,12 +38,12 @@ struct EarlyElection {
 
 impl<D: Disk> Replica<D> {
     pub(crate) fn wake(&mut self) {
-        self.timers.is_quiet = false;
+        self.timers.is_quiescent = false;
         self.timers.idle_ticks = 0;
     }
 
     /// Advances the timers by one tick. `intended` is the membership that the catalog specifies.
-    pub(crate) fn tick(&mut self, intended: Option<&Members>, shared: &mut Shared<D>) {
+    pub(crate) fn tick(&mut self, intended: Option<&Members>, shared: &mut ReplicaContext<D>) {
         if self.is_raft_leader() {
             return self.tick_leader(intended, shared);
         }
@@ -68,7 +68,7 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    fn tick_leader(&mut self, intended: Option<&Members>, shared: &mut Shared<D>) {
+    fn tick_leader(&mut self, intended: Option<&Members>, shared: &mut ReplicaContext<D>) {
         if !self.node.raft.promotable() {
             // This node has committed its own removal, which an earlier leader proposed. Raft would
             // keep it as the leader, although it cannot propose.
@@ -78,19 +78,19 @@ impl<D: Disk> Replica<D> {
 
         self.node.tick();
         self.propose(Urgency::NextTick, shared);
-        self.count_snapshot_pauses();
-        self.watch_full_followers(shared);
+        self.tick_snapshot_pauses();
+        self.report_full_followers(shared);
         let is_busy = self.hand_over_if_unfit(shared)
             || self.save_members()
             || intended.is_some_and(|intended| self.change_membership(intended, shared));
-        self.update_room(shared);
+        self.update_quorum_disk_space(shared);
 
         if is_busy || !self.is_idle(shared) {
             return self.wake();
         }
         self.timers.idle_ticks += 1;
         if self.timers.idle_ticks >= IDLE_TICKS {
-            self.timers.is_quiet = true;
+            self.timers.is_quiescent = true;
             // This last heartbeat tells the followers to become quiet too.
             self.node.ping();
         }
@@ -103,10 +103,10 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Whether everything is committed, and every live member knows that.
-    fn is_idle(&self, shared: &Shared<D>) -> bool {
+    fn is_idle(&self, shared: &ReplicaContext<D>) -> bool {
         let last = self.last_index();
         let mut followers = self.followers();
-        self.lead.is_some()
+        self.leader_state.is_some()
             && self.applied.point.index == last
             && followers.all(|(id, progress)| {
                 !shared.nodes.is_alive(id) || progress.matched.min(progress.committed_index) == last
@@ -122,13 +122,13 @@ impl<D: Disk> Replica<D> {
 
     /// Chooses an election timeout. A node with an alarm gets one of the two longest, so that
     /// another node wins if it can.
-    fn draw_timeout(&self, shared: &Shared<D>) -> usize {
-        let parts = [shared.nodes.me, self.group.0, shared.ticks];
+    fn draw_timeout(&self, shared: &ReplicaContext<D>) -> usize {
+        let parts = [shared.nodes.local_id, self.group.0, shared.ticks];
         let mixed = parts.into_iter().fold(shared.options.seed, |hash, part| {
             (hash ^ part).wrapping_mul(HASH_MULTIPLIER).rotate_left(29)
         });
         let ticks = shared.options.election_ticks();
-        if shared.nodes.has_alarm(shared.nodes.me) {
+        if shared.nodes.has_alarm(shared.nodes.local_id) {
             let longest = ticks.end - 1;
             return if mixed.is_multiple_of(2) {
                 longest - 1
@@ -168,10 +168,10 @@ impl<D: Disk> Replica<D> {
 
     /// Handles the loss of another member. A leader without a live majority steps down, and a
     /// follower that has lost its leader schedules an election.
-    pub(crate) fn mark_lost(&mut self, node: NodeId, shared: &mut Shared<D>) {
+    pub(crate) fn mark_lost(&mut self, node: NodeId, shared: &mut ReplicaContext<D>) {
         if self.is_raft_leader() {
             self.node.report_unreachable(node);
-            self.update_room(shared);
+            self.update_quorum_disk_space(shared);
             shared.has_new_claims = true;
             if !self.members.has_quorum(|id| shared.nodes.is_alive(id)) {
                 self.step_down();
@@ -185,14 +185,16 @@ impl<D: Disk> Replica<D> {
 
     /// This node's place among the live voters, of which those with an alarm come last. It differs
     /// by group, which spreads the leaders.
-    fn rank(&self, shared: &Shared<D>) -> u32 {
+    fn rank(&self, shared: &ReplicaContext<D>) -> u32 {
         let mut voters = self.members.voters.clone();
         voters.retain(|id| shared.nodes.is_alive(*id));
         voters.sort_unstable();
         let shift = self.group.0.checked_rem(voters.len() as u64);
         voters.rotate_left(usize::try_from(shift.unwrap_or(0)).unwrap_or(0));
         voters.sort_by_key(|id| shared.nodes.has_alarm(*id));
-        let place = (0..).zip(voters).find(|(_, id)| *id == shared.nodes.me);
+        let place = (0..)
+            .zip(voters)
+            .find(|(_, id)| *id == shared.nodes.local_id);
         place.map_or(0, |(place, _)| place)
     }
 }

@@ -15,9 +15,9 @@ use menzil_journal::Disk;
 use menzil_model::wire::Reader;
 use raft::eraftpb::{self, Entry, MessageType};
 
-use super::{HASH_MULTIPLIER, Replica, Shared};
+use super::{HASH_MULTIPLIER, Replica, ReplicaContext};
 use crate::engine::{Event, Warning};
-use crate::entry::Summary;
+use crate::entry::EntryMetadata;
 use crate::error::ReplicaError;
 
 impl<D: Disk> Replica<D> {
@@ -26,7 +26,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn check_history(
         &mut self,
         message: &eraftpb::Message,
-        shared: &mut Shared<D>,
+        shared: &mut ReplicaContext<D>,
     ) -> Result<bool, ReplicaError> {
         let kind = message.msg_type;
         let term = self.node.raft.term;
@@ -102,8 +102,8 @@ impl<D: Disk> Replica<D> {
     /// the message names. A fingerprint is never 0, which stands for none.
     fn fingerprint(&self, message: &eraftpb::Message) -> Option<u64> {
         let entry = self
-            .slots()
-            .at(message.index)
+            .log_entries()
+            .id_at(message.index)
             .filter(|entry| entry.term == message.log_term)?;
         let mixed = (entry.fact.rotate_left(32) ^ entry.time_ms).wrapping_mul(HASH_MULTIPLIER);
         Some(mixed >> 32 | 1)
@@ -154,7 +154,11 @@ impl<D: Disk> Replica<D> {
 
     /// Returns whether a follower's response counts. The first sign of divergence in a term raises
     /// a warning.
-    fn check_response(&mut self, response: &eraftpb::Message, shared: &mut Shared<D>) -> bool {
+    fn check_response(
+        &mut self,
+        response: &eraftpb::Message,
+        shared: &mut ReplicaContext<D>,
+    ) -> bool {
         let node = response.from;
         if is_acknowledgement(response)
             && self.acknowledges_unknown_entry(response)
@@ -205,11 +209,11 @@ impl<D: Disk> Replica<D> {
 
     /// Whether this node has a different entry with the same index and term.
     fn has_other_summary(&self, entry: &Entry) -> bool {
-        let slot = self.slots().get(entry.index);
+        let slot = self.log_entries().get(entry.index);
         slot.filter(|slot| slot.term == entry.term)
             .is_some_and(|slot| {
-                Summary::decode(&mut Reader::new(&entry.context))
-                    .is_ok_and(|summary| summary != slot.summary)
+                EntryMetadata::decode(&mut Reader::new(&entry.context))
+                    .is_ok_and(|summary| summary != slot.metadata)
             })
     }
 
@@ -223,7 +227,7 @@ impl<D: Disk> Replica<D> {
         }
         // The entry is no longer kept. Terms never decrease, so its term was at most the oldest
         // one that is known.
-        self.term_at(self.slots().first_index() - 1)
+        self.term_at(self.log_entries().first_index() - 1)
             .is_some_and(|oldest| term > oldest)
     }
 

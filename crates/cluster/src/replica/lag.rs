@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use menzil_journal::Disk;
 use raft::ProgressState;
 
-use super::{Replica, Shared};
+use super::{Replica, ReplicaContext};
 use crate::group::NodeId;
 
 /// A follower has caught up if it has what was committed a second ago.
@@ -15,16 +15,16 @@ const NEAR_TICKS: u64 = 100;
 
 /// For each recent tick with a commit, the commit index before it.
 #[derive(Default)]
-pub(super) struct Commits(VecDeque<Commit>);
+pub(super) struct RecentCommits(VecDeque<Commit>);
 
 struct Commit {
     tick: u64,
     index_before: u64,
 }
 
-impl Commits {
+impl RecentCommits {
     /// Records the first commit of a tick, and forgets those that are [`NEAR_TICKS`] old.
-    pub(super) fn note(&mut self, tick: u64, index_before: u64) {
+    pub(super) fn record(&mut self, tick: u64, index_before: u64) {
         if self.0.back().is_some_and(|last| last.tick >= tick) {
             return;
         }
@@ -39,17 +39,17 @@ impl Commits {
 
 impl<D: Disk> Replica<D> {
     /// Whether this node leads, and that member is alive and has nearly all of the log.
-    pub(crate) fn has_caught_up(&self, node: NodeId, shared: &Shared<D>) -> bool {
+    pub(crate) fn has_caught_up(&self, node: NodeId, shared: &ReplicaContext<D>) -> bool {
         self.is_within(CAUGHT_UP_TICKS, node, shared)
     }
 
     /// Whether a live follower lags by at most [`NEAR_TICKS`].
-    pub(super) fn is_near(&self, node: NodeId, shared: &Shared<D>) -> bool {
+    pub(super) fn is_within_lag_limit(&self, node: NodeId, shared: &ReplicaContext<D>) -> bool {
         self.is_within(NEAR_TICKS, node, shared)
     }
 
     /// Whether a live follower has every entry that was committed `ticks` ago.
-    fn is_within(&self, ticks: u64, node: NodeId, shared: &Shared<D>) -> bool {
+    fn is_within(&self, ticks: u64, node: NodeId, shared: &ReplicaContext<D>) -> bool {
         let Some(progress) = self.node.raft.prs().get(node) else {
             return false;
         };

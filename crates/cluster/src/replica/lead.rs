@@ -17,14 +17,14 @@ use parking_lot::Mutex;
 use raft::Progress;
 use raft::eraftpb::{self, MessageType};
 
-use super::{Replica, Shared};
-use crate::counts::Counts;
+use super::{Replica, ReplicaContext};
+use crate::counts::ReferenceChanges;
 use crate::engine::Event;
-use crate::entry::Summary;
+use crate::entry::EntryMetadata;
 use crate::group::{Claim, Members, NodeId};
 use crate::leadership::{Leadership, LogPosition};
 use crate::log::raft_entry;
-use crate::proposal::{Buffer, Draft, Urgency};
+use crate::proposal::{PendingEntry, ProposalBuffer, Urgency};
 use crate::state::State;
 
 /// While this many entries are uncommitted, the open entry collects more facts instead of being
@@ -32,28 +32,28 @@ use crate::state::State;
 const UNCOMMITTED_ENTRIES: usize = 3;
 
 /// The state that a replica has only between its promotion and its demotion.
-pub(crate) struct Lead {
+pub(crate) struct LeaderState {
     pub(crate) leadership: Arc<Leadership>,
     /// The uncommitted entries, oldest first.
     pub(super) proposed: VecDeque<ProposedEntry>,
     /// The fact index after which the host wants a checkpoint.
-    pub(super) cut_after: Option<u64>,
+    pub(super) checkpoint_after: Option<u64>,
     /// The node to which the host is preparing a transfer.
     pub(super) successor: Option<NodeId>,
 }
 
 pub(super) struct ProposedEntry {
     /// The changes of reference counts, which take effect when the entry is committed.
-    pub(super) counts: Counts,
+    pub(super) reference_changes: ReferenceChanges,
     pub(super) bytes: u64,
 }
 
-impl Lead {
+impl LeaderState {
     /// Turns drafts into Raft entries, and records them as proposed. The last entry carries the
     /// change of membership.
     fn make_entries(
         &mut self,
-        drafts: Vec<Draft>,
+        drafts: Vec<PendingEntry>,
         mut members: Option<Members>,
         now_ms: u64,
     ) -> Vec<eraftpb::Entry> {
@@ -62,9 +62,9 @@ impl Lead {
         let mut entries = Vec::with_capacity(count);
         for draft in drafts {
             let is_last = entries.len() + 1 == count;
-            let summary = Summary {
+            let summary = EntryMetadata {
                 first_fact: draft.first_fact,
-                count: draft.count,
+                fact_count: draft.fact_count,
                 time_ms,
                 ends_batch: draft.ends_batch,
                 members: if is_last {
@@ -75,11 +75,11 @@ impl Lead {
             };
             let bytes = draft.data.len() as u64;
             self.leadership
-                .signal
+                .notifier
                 .buffered_bytes
                 .fetch_sub(bytes, Ordering::Relaxed);
             self.proposed.push_back(ProposedEntry {
-                counts: draft.counts,
+                reference_changes: draft.reference_changes,
                 bytes,
             });
             entries.push(raft_entry(&summary, draft.data.into()));
@@ -90,11 +90,11 @@ impl Lead {
 
 impl<D: Disk> Replica<D> {
     /// Hands the state to the host once all of the log, with an entry of this term, is applied.
-    pub(super) fn promote(&mut self, shared: &mut Shared<D>) {
+    pub(super) fn promote(&mut self, shared: &mut ReplicaContext<D>) {
         let raft = &self.node.raft;
         let point = &self.applied.point;
         self.has_had_leader |= raft.leader_id != raft::INVALID_ID && raft.leader_id != raft.id;
-        let is_due = self.lead.is_none()
+        let is_due = self.leader_state.is_none()
             && self.state.is_some()
             && self.may_propose(point.term)
             && point.index == self.last_index();
@@ -114,30 +114,30 @@ impl<D: Disk> Replica<D> {
         let leadership = Arc::new(Leadership {
             group: self.group,
             term: raft.term,
-            follows: LogPosition::new(self.applied.previous_term, point.index, point.fact),
+            previous_log_end: LogPosition::new(self.applied.previous_term, point.index, point.fact),
             shard: self.shard(),
-            offsets: self.slots().offsets.clone(),
+            offsets: self.log_entries().offsets.clone(),
             clock_offset_ms: start_ms.checked_signed_diff(shared.now_ms).unwrap_or(0),
-            clock_lead_ms: start_ms - majority_ms,
-            buffer: Mutex::new(Buffer::after(point.fact)),
+            clock_ahead_ms: start_ms - majority_ms,
+            buffer: Mutex::new(ProposalBuffer::starting_after(point.fact)),
             appended: AtomicU64::new(point.fact),
             committed: AtomicU64::new(point.fact),
-            is_paused: AtomicBool::new(false),
-            is_over: AtomicBool::new(false),
+            is_admission_paused: AtomicBool::new(false),
+            is_log_closed: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
-            has_room: AtomicBool::new(true),
-            cut: Mutex::new(None),
+            has_disk_space: AtomicBool::new(true),
+            checkpoint_position: Mutex::new(None),
             approved_voters: Mutex::new(None),
-            signal: Arc::clone(&shared.signal),
+            notifier: Arc::clone(&shared.notifier),
         });
-        self.lead = Some(Lead {
+        self.leader_state = Some(LeaderState {
             leadership: Arc::clone(&leadership),
             proposed: VecDeque::new(),
-            cut_after: None,
+            checkpoint_after: None,
             successor: None,
         });
         self.promoted_term = leadership.term;
-        self.update_room(shared);
+        self.update_quorum_disk_space(shared);
 
         // The host takes the shard of a virtual host. The catalog stays in the replica.
         let mut shard = match self.state.take_if(|state| matches!(state, State::Shard(_))) {
@@ -165,9 +165,9 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Ends the leadership if Raft would no longer accept its proposals.
-    pub(super) fn check_leadership(&mut self, shared: &mut Shared<D>) {
+    pub(super) fn check_leadership(&mut self, shared: &mut ReplicaContext<D>) {
         if self
-            .lead
+            .leader_state
             .as_ref()
             .is_some_and(|lead| !self.may_propose(lead.leadership.term))
         {
@@ -176,15 +176,15 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Ends the leadership, and discards the facts that were not proposed.
-    pub(crate) fn demote(&mut self, shared: &mut Shared<D>) {
-        let Some(lead) = self.lead.take() else {
+    pub(crate) fn demote(&mut self, shared: &mut ReplicaContext<D>) {
+        let Some(lead) = self.leader_state.take() else {
             return;
         };
         let leadership = lead.leadership;
 
         // The flags change under the buffer's lock, so every later batch discards its own facts.
         let mut buffer = leadership.buffer.lock();
-        leadership.is_over.store(true, Ordering::Release);
+        leadership.is_log_closed.store(true, Ordering::Release);
         leadership.has_ended.store(true, Ordering::Release);
         // Sealing the open entry includes its bytes in the sum that is subtracted below.
         buffer.seal(true);
@@ -192,7 +192,7 @@ impl<D: Disk> Replica<D> {
         drop(buffer);
 
         let proposed: u64 = lead.proposed.iter().map(|entry| entry.bytes).sum();
-        let signal = &shared.signal;
+        let signal = &shared.notifier;
         signal
             .buffered_bytes
             .fetch_sub(buffered as u64, Ordering::Relaxed);
@@ -210,8 +210,10 @@ impl<D: Disk> Replica<D> {
 
     /// Proposes the buffered facts, if their urgency is at least `urgency_min`. Returns false if
     /// the proposal is postponed.
-    pub(super) fn propose(&mut self, urgency_min: Urgency, shared: &mut Shared<D>) -> bool {
-        let Some(lead) = &self.lead else { return true };
+    pub(super) fn propose(&mut self, urgency_min: Urgency, shared: &mut ReplicaContext<D>) -> bool {
+        let Some(lead) = &self.leader_state else {
+            return true;
+        };
         // The limit on uncommitted entries does not apply to the call from a tick.
         let has_window = urgency_min < Urgency::Now || lead.proposed.len() < UNCOMMITTED_ENTRIES;
         self.propose_with(None, shared, |buffer| {
@@ -224,17 +226,21 @@ impl<D: Disk> Replica<D> {
     pub(super) fn propose_with(
         &mut self,
         members: Option<Members>,
-        shared: &mut Shared<D>,
-        should_seal: impl FnOnce(&Buffer) -> bool,
+        shared: &mut ReplicaContext<D>,
+        should_seal: impl FnOnce(&ProposalBuffer) -> bool,
     ) -> bool {
         self.check_leadership(shared);
-        let Some(lead) = self.lead.as_mut().filter(|lead| !lead.leadership.is_over()) else {
+        let Some(lead) = self
+            .leader_state
+            .as_mut()
+            .filter(|lead| !lead.leadership.is_log_closed())
+        else {
             return true;
         };
         let buffer = &lead.leadership.buffer;
         let mut buffer = match buffer.try_lock() {
             Some(guard) => guard,
-            None if shared.may_wait => buffer.lock(),
+            None if shared.can_block => buffer.lock(),
             None => return false,
         };
 
@@ -248,7 +254,7 @@ impl<D: Disk> Replica<D> {
         lead.leadership
             .appended
             .store(buffer.appended(), Ordering::Release);
-        lead.cut_after = buffer.cut_after.take().or(lead.cut_after);
+        lead.checkpoint_after = buffer.checkpoint_after.take().or(lead.checkpoint_after);
         let drafts = std::mem::take(&mut buffer.sealed);
         drop(buffer);
 
@@ -256,12 +262,12 @@ impl<D: Disk> Replica<D> {
         let has_entries = !entries.is_empty();
         let proposal = eraftpb::Message {
             msg_type: MessageType::MsgPropose,
-            from: shared.nodes.me,
+            from: shared.nodes.local_id,
             entries: entries.into(),
             ..eraftpb::Message::default()
         };
         // A requested checkpoint position may be committed already.
-        self.cut_if_due(shared);
+        self.prepare_checkpoint_if_due(shared);
         if has_entries {
             self.wake();
             if self.node.raft.step(proposal).is_err() {
@@ -273,17 +279,19 @@ impl<D: Disk> Replica<D> {
 
     /// Records whether a live majority has disk space. If no voter is known to lack space, the
     /// result is true even without a live majority, so that lost nodes do not look like full disks.
-    pub(super) fn update_room(&self, shared: &Shared<D>) {
-        if let Some(lead) = &self.lead {
+    pub(super) fn update_quorum_disk_space(&self, shared: &ReplicaContext<D>) {
+        if let Some(lead) = &self.leader_state {
             let has_room = self
                 .members
-                .has_quorum(|id| shared.nodes.has_room(id) && shared.nodes.is_alive(id))
+                .has_quorum(|id| shared.nodes.has_disk_space(id) && shared.nodes.is_alive(id))
                 || self
                     .members
                     .voters
                     .iter()
-                    .all(|id| shared.nodes.has_room(*id));
-            lead.leadership.has_room.store(has_room, Ordering::Relaxed);
+                    .all(|id| shared.nodes.has_disk_space(*id));
+            lead.leadership
+                .has_disk_space
+                .store(has_room, Ordering::Relaxed);
         }
     }
 
@@ -298,14 +306,14 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the claim by which this node announces its leadership to other nodes, with the Raft
     /// index that it has applied. Returns `None` if the replica is not promoted.
-    pub(crate) fn claim(&self, shared: &Shared<D>) -> Option<(Claim, u64)> {
+    pub(crate) fn claim(&self, shared: &ReplicaContext<D>) -> Option<(Claim, u64)> {
         let followers = self.followers().map(|(id, _)| id);
         let claim = Claim {
             group: self.group,
-            leader: shared.nodes.me,
-            term: self.lead.as_ref()?.leadership.term,
+            leader: shared.nodes.local_id,
+            term: self.leader_state.as_ref()?.leadership.term,
             members: self.claimed_members().clone(),
-            behind: followers
+            lagging_members: followers
                 .filter(|id| !self.has_caught_up(*id, shared))
                 .collect(),
         };

@@ -9,19 +9,26 @@
 use menzil_journal::Disk;
 use raft::eraftpb::{ConfChange, ConfChangeType};
 
-use super::{Replica, Shared};
+use super::{Replica, ReplicaContext};
 use crate::error::ReplicaError;
 use crate::group::{GroupId, Members, NodeId};
 
 impl<D: Disk> Replica<D> {
     /// Takes the next step towards the intended membership. Returns whether one is under way.
-    pub(super) fn change_membership(&mut self, intended: &Members, shared: &mut Shared<D>) -> bool {
-        if self.lead.is_none() || intended.voters.is_empty() || self.members.is_same(intended) {
+    pub(super) fn change_membership(
+        &mut self,
+        intended: &Members,
+        shared: &mut ReplicaContext<D>,
+    ) -> bool {
+        if self.leader_state.is_none()
+            || intended.voters.is_empty()
+            || self.members.has_same_nodes(intended)
+        {
             return false;
         }
         // Wait for the previous change, and for a follower that is dropping its replica for a
         // rebuild.
-        if self.node.raft.has_pending_conf() || self.rebuilds.dropping.is_some() {
+        if self.node.raft.has_pending_conf() || self.rebuilds.pending_removal.is_some() {
             return true;
         }
         if let Some(next) = self.next_members(intended, shared) {
@@ -34,7 +41,7 @@ impl<D: Disk> Replica<D> {
 
         // A leader does not remove itself. It transfers the leadership, and its successor removes
         // it.
-        !intended.voters.contains(&shared.nodes.me)
+        !intended.voters.contains(&shared.nodes.local_id)
             && self.transfer_to_best(|id| intended.voters.contains(&id), shared)
     }
 
@@ -45,9 +52,9 @@ impl<D: Disk> Replica<D> {
             || self.before_removal.is_some() && self.last_index() <= self.changed_at;
         if is_unsaved
             && !self.is_syncing()
-            && let Some(lead) = &self.lead
+            && let Some(lead) = &self.leader_state
         {
-            lead.leadership.sync();
+            lead.leadership.request_entry();
         }
         is_unsaved
     }
@@ -68,19 +75,19 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Whether the voters may change to the intended ones; see [`crate::Engine::require_approval`].
-    fn is_approved(&self, intended: &Members, shared: &Shared<D>) -> bool {
+    /// Whether the voters may change to the intended ones; see [`crate::Engine::require_voter_approval`].
+    fn is_approved(&self, intended: &Members, shared: &ReplicaContext<D>) -> bool {
         let approved = self
-            .lead
+            .leader_state
             .as_ref()
             .and_then(|lead| lead.leadership.approved_voters());
-        !shared.needs_approval
+        !shared.requires_voter_approval
             || self.group == GroupId::CATALOG
             || approved.as_ref() == Some(&intended.voters)
     }
 
     /// Returns the membership after the next change, or `None` if no change is possible now.
-    fn next_members(&self, intended: &Members, shared: &Shared<D>) -> Option<Members> {
+    fn next_members(&self, intended: &Members, shared: &ReplicaContext<D>) -> Option<Members> {
         let current = &self.members;
         let as_learner = |node: NodeId| {
             let mut next = current.without(node);
@@ -120,7 +127,7 @@ impl<D: Disk> Replica<D> {
         // Finally remove or demote the unwanted voters, as long as a live majority remains.
         let voters = current.voters.iter().copied();
         let mut candidates = voters
-            .filter(|id| *id != shared.nodes.me && !intended.voters.contains(id))
+            .filter(|id| *id != shared.nodes.local_id && !intended.voters.contains(id))
             .map(|node| {
                 if intended.contains(node) {
                     as_learner(node)
@@ -133,16 +140,20 @@ impl<D: Disk> Replica<D> {
 
     /// Records that Raft has committed the entries up to `last`. Their changes of membership take
     /// effect now, even if the state applies them later.
-    pub(super) fn commit(&mut self, last: u64, shared: &mut Shared<D>) -> Result<(), ReplicaError> {
+    pub(super) fn commit(
+        &mut self,
+        last: u64,
+        shared: &mut ReplicaContext<D>,
+    ) -> Result<(), ReplicaError> {
         let changes: Vec<_> = (self.committed..last)
-            .zip(self.slots().from(self.committed + 1))
-            .filter_map(|(_, slot)| slot.summary.members.as_deref().cloned())
+            .zip(self.log_entries().iter_from(self.committed + 1))
+            .filter_map(|(_, slot)| slot.metadata.members.as_deref().cloned())
             .collect();
 
         // This commit did not need a node that was removed earlier, so claims may now omit it.
         if self.before_removal.is_some() {
             self.before_removal = None;
-            shared.has_new_claims |= self.lead.is_some();
+            shared.has_new_claims |= self.leader_state.is_some();
         }
         for next in changes {
             if self.members.all().any(|node| !next.contains(node)) {
@@ -155,10 +166,10 @@ impl<D: Disk> Replica<D> {
                 .apply_conf_change(&change)
                 .map_err(ReplicaError::Raft)?;
             self.members = next;
-            shared.has_new_claims |= self.lead.is_some();
+            shared.has_new_claims |= self.leader_state.is_some();
         }
 
-        self.commits.note(shared.ticks, self.committed);
+        self.commits.record(shared.ticks, self.committed);
         self.committed = last;
         self.node.advance_apply_to(last);
         Ok(())

@@ -2,7 +2,7 @@
 
 use menzil_journal::Disk;
 
-use super::{Replica, Shared};
+use super::{Replica, ReplicaContext};
 use crate::engine::{Event, Warning};
 use crate::error::ReplicaError;
 use crate::group::NodeId;
@@ -14,17 +14,19 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Drops the data of the previous read, and asks the host to read the entries that are wanted.
-    pub(super) fn request_reads(&mut self, shared: &mut Shared<D>) {
+    pub(super) fn request_reads(&mut self, shared: &mut ReplicaContext<D>) {
         let group = self.group;
         let shard = self.shard();
         let reads = self.node.mut_store().reads.get_mut();
         reads.loaded.clear();
-        if !reads.wanted.is_empty() {
+        if !reads.requested.is_empty() {
             reads.is_running = true;
-            let runs = std::mem::take(&mut reads.wanted);
-            shared
-                .events
-                .push(Event::Read(LogRead { group, shard, runs }));
+            let runs = std::mem::take(&mut reads.requested);
+            shared.events.push(Event::Read(LogRead {
+                group,
+                shard,
+                ranges: runs,
+            }));
         }
     }
 
@@ -33,14 +35,14 @@ impl<D: Disk> Replica<D> {
     pub(crate) fn finish_read(
         &mut self,
         mut data: LogData,
-        shared: &mut Shared<D>,
+        shared: &mut ReplicaContext<D>,
     ) -> Result<(), ReplicaError> {
         let reads = self.node.mut_store().reads.get_mut();
         reads.is_running = false;
         reads.loaded = data.entries;
 
         // A failure does not matter if its entry was trimmed or superseded during the read.
-        let slots = self.slots();
+        let slots = self.log_entries();
         data.failures.retain(|failure| {
             slots
                 .get(failure.index)
@@ -72,7 +74,7 @@ impl<D: Disk> Replica<D> {
                     what: Warning::Unreadable(failure.error.clone()),
                 });
             }
-            self.node.store().snapshots_wanted.borrow_mut().push(node);
+            self.node.store().snapshot_requests.borrow_mut().push(node);
         }
         Ok(())
     }

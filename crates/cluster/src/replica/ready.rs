@@ -10,7 +10,7 @@ use menzil_journal::{Disk, Space};
 use menzil_model::Class;
 use raft::eraftpb::{self, MessageType};
 
-use super::{Replica, Shared};
+use super::{Replica, ReplicaContext};
 use crate::engine::Event;
 use crate::error::ReplicaError;
 use crate::group::{Claim, Members, NodeId};
@@ -25,7 +25,7 @@ const FACT_OVERHEAD_BYTES: u64 = 40;
 const ENTRY_OVERHEAD_BYTES: u64 = 512;
 
 /// One of Raft's `Ready`s that waits for the disk.
-pub(super) struct Unsynced {
+pub(super) struct UnsyncedReady {
     /// The number of the last `Ready` that this sync completes.
     number: u64,
     /// The journal index that it waits for.
@@ -53,10 +53,10 @@ impl<D: Disk> Replica<D> {
     pub(crate) fn receive(
         &mut self,
         envelope: Envelope,
-        shared: &mut Shared<D>,
+        shared: &mut ReplicaContext<D>,
     ) -> Result<(), ReplicaError> {
         let mut message = envelope.raft;
-        message.to = shared.nodes.me;
+        message.to = shared.nodes.local_id;
         let from = message.from;
         let term = message.term;
         let kind = message.msg_type;
@@ -78,14 +78,14 @@ impl<D: Disk> Replica<D> {
 
         let is_from_leader = from == self.node.raft.leader_id && term == self.node.raft.term;
         if is_from_leader {
-            self.floor = envelope.floor;
+            self.floor = envelope.min_replicated_index;
         }
         // The responses to a leader's last heartbeat must not wake the quiet group again.
         if kind != MessageType::MsgHeartbeatResponse || !self.is_raft_leader() {
             self.wake();
         }
-        if envelope.is_quiet && is_from_leader {
-            self.timers.is_quiet = self.node.raft.raft_log.committed == self.last_index();
+        if envelope.is_quiescing && is_from_leader {
+            self.timers.is_quiescent = self.node.raft.raft_log.committed == self.last_index();
         }
         Ok(())
     }
@@ -118,7 +118,7 @@ impl<D: Disk> Replica<D> {
     /// Whether the journal can take the message's entries. A follower drops entries rather than
     /// block its writer. It may use the reserve, because the leader refuses publishes unless a
     /// majority has room.
-    fn has_room_for(&self, message: &eraftpb::Message, shared: &Shared<D>) -> bool {
+    fn has_room_for(&self, message: &eraftpb::Message, shared: &ReplicaContext<D>) -> bool {
         let journal = &shared.journal;
         let sizes = message.entries.iter().map(|entry| {
             let facts = crate::entry::facts(&entry.data).count() as u64;
@@ -141,7 +141,10 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Stores and sends what Raft has produced, and records its commits.
-    pub(super) fn handle_ready(&mut self, shared: &mut Shared<D>) -> Result<(), ReplicaError> {
+    pub(super) fn handle_ready(
+        &mut self,
+        shared: &mut ReplicaContext<D>,
+    ) -> Result<(), ReplicaError> {
         while self.node.has_ready() {
             let mut ready = self.node.ready();
 
@@ -161,12 +164,12 @@ impl<D: Disk> Replica<D> {
             for entry in ready.take_entries() {
                 self.node
                     .mut_store()
-                    .append(entry, commit, shared.written)?;
+                    .append(entry, commit, shared.journal_bytes_written)?;
             }
 
             // `finish_synced` sends the held messages once the journal has synced these records.
             if ready.must_sync() || !held.is_empty() {
-                self.unsynced.push_back(Unsynced {
+                self.unsynced.push_back(UnsyncedReady {
                     number: ready.number(),
                     record: self.marks.appended(),
                     has_vote,
@@ -193,9 +196,9 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
-    fn append_vote(&mut self, shared: &mut Shared<D>) {
+    fn append_vote(&mut self, shared: &mut ReplicaContext<D>) {
         self.vote = self.current_vote();
-        if self.vote.node == shared.nodes.me {
+        if self.vote.node == shared.nodes.local_id {
             shared.counters.elections += 1;
         }
         let record = Record::Vote(self.vote);
@@ -205,21 +208,21 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Tells Raft what the journal has synced, and sends the messages that waited for it.
-    pub(super) fn finish_synced(&mut self, shared: &mut Shared<D>) {
+    pub(super) fn finish_synced(&mut self, shared: &mut ReplicaContext<D>) {
         let synced = self.marks.committed();
         while let Some(done) = self.unsynced.pop_front_if(|first| first.record <= synced) {
             self.node.on_persist_ready(done.number);
             if let Some(members) = done.members {
                 self.saved_members = members;
-                shared.has_new_claims |= self.lead.is_some();
+                shared.has_new_claims |= self.leader_state.is_some();
             }
             self.send(done.messages, shared);
         }
     }
 
-    fn send(&mut self, messages: Vec<eraftpb::Message>, shared: &mut Shared<D>) {
+    fn send(&mut self, messages: Vec<eraftpb::Message>, shared: &mut ReplicaContext<D>) {
         for mut raft in messages {
-            if !Envelope::carries(raft.msg_type) {
+            if !Envelope::is_allowed_type(raft.msg_type) {
                 continue;
             }
             self.add_fingerprint(&mut raft);
@@ -237,8 +240,9 @@ impl<D: Disk> Replica<D> {
             };
             let envelope = Envelope {
                 group: self.group,
-                floor: self.floor(),
-                is_quiet: self.timers.is_quiet && raft.msg_type == MessageType::MsgHeartbeat,
+                min_replicated_index: self.min_replicated_index(),
+                is_quiescing: self.timers.is_quiescent
+                    && raft.msg_type == MessageType::MsgHeartbeat,
                 is_bulk,
                 raft,
             };

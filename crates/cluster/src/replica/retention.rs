@@ -6,11 +6,11 @@
 
 use menzil_journal::{Disk, Space};
 
-use super::{Replica, Shared};
+use super::{Replica, ReplicaContext};
 use crate::checkpoint::CheckpointPosition;
 use crate::engine::Event;
 use crate::group::NodeId;
-use crate::record::Start;
+use crate::record::ReplicaStart;
 
 /// The minimum size of the log that is kept for a live follower, so that it can catch up after a
 /// snapshot.
@@ -40,7 +40,7 @@ impl SnapshotState {
 
 impl<D: Disk> Replica<D> {
     /// The index up to which every member has the log.
-    pub(super) fn floor(&self) -> u64 {
+    pub(super) fn min_replicated_index(&self) -> u64 {
         if !self.is_raft_leader() {
             return self.floor;
         }
@@ -49,7 +49,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Drops the data of entries that neither the state nor a live follower needs.
-    pub(super) fn evict(&mut self, shared: &Shared<D>) {
+    pub(super) fn evict_cached_entries(&mut self, shared: &ReplicaContext<D>) {
         let mut through = self.applied.point.index;
         if self.is_raft_leader() {
             for (id, progress) in self.followers() {
@@ -58,34 +58,34 @@ impl<D: Disk> Replica<D> {
                 }
             }
         }
-        self.node.mut_store().slots.evict(through);
+        self.node.mut_store().log_entries.evict(through);
     }
 
     /// Returns the last entry that is more than `bytes` from the end of the journal.
-    fn last_older_than(&self, bytes: u64, shared: &Shared<D>) -> u64 {
-        self.slots()
-            .last_before(shared.written.saturating_sub(bytes))
+    fn last_older_than(&self, bytes: u64, shared: &ReplicaContext<D>) -> u64 {
+        self.log_entries()
+            .last_written_before(shared.journal_bytes_written.saturating_sub(bytes))
     }
 
     /// Returns the last entry that need not be kept for any follower.
-    fn last_unneeded(&self, shared: &Shared<D>) -> u64 {
-        let limit = shared.options.log_bytes;
-        if shared.journal.space() == Space::Full || !shared.nodes.resources.has_room {
+    fn last_unneeded(&self, shared: &ReplicaContext<D>) -> u64 {
+        let limit = shared.options.log_retention_bytes;
+        if shared.journal.space() == Space::Full || !shared.nodes.resources.has_disk_space {
             // The disk is short of space, so give up all entries that are checkpointed and were
             // written before the last tick. Newer ones stay, so that a slight lag causes no
             // snapshot.
             return self
-                .floor()
-                .max(self.last_older_than(0, shared).min(self.checkpointed));
+                .min_replicated_index()
+                .max(self.last_older_than(0, shared).min(self.checkpoint_index));
         }
 
         // The log for a member that is absent or out of space is given up before it causes a disk
         // alarm here.
         let nodes = &shared.nodes;
         let last_beyond_spare_space = self.last_older_than(nodes.resources.spare_bytes, shared);
-        let last_dropped_for = |id: NodeId| match (nodes.is_alive(id), nodes.has_room(id)) {
+        let last_dropped_for = |id: NodeId| match (nodes.is_alive(id), nodes.has_disk_space(id)) {
             (true, true) => 0,
-            (true, false) => last_beyond_spare_space.min(self.checkpointed),
+            (true, false) => last_beyond_spare_space.min(self.checkpoint_index),
             (false, _) => last_beyond_spare_space,
         };
         if !self.is_raft_leader() {
@@ -95,7 +95,7 @@ impl<D: Disk> Replica<D> {
             let last_dropped_for_all = self
                 .members
                 .all()
-                .filter(|id| *id != nodes.me && *id != leader)
+                .filter(|id| *id != nodes.local_id && *id != leader)
                 .map(last_dropped_for)
                 .min()
                 .unwrap_or(0);
@@ -121,7 +121,7 @@ impl<D: Disk> Replica<D> {
 
     /// Forgets the entries that are not needed, and tells the journal what the next checkpoint must
     /// keep. Returns the last entry that it need not keep.
-    pub(crate) fn trim(&mut self, shared: &Shared<D>) -> u64 {
+    pub(crate) fn trim_log(&mut self, shared: &ReplicaContext<D>) -> u64 {
         let is_sending = self.snapshots.values().any(SnapshotState::is_sending);
         if is_sending && shared.journal.space() == Space::Ample {
             // Keep the whole log, because the snapshot may refer to any of its records.
@@ -129,48 +129,48 @@ impl<D: Disk> Replica<D> {
             return 0;
         }
         let unneeded = self.last_unneeded(shared).min(self.applied.point.index);
-        let covered = unneeded.min(self.checkpointed);
-        self.node.mut_store().slots.trim(covered);
-        let kept = self.slots().from(unneeded + 1).next();
-        let first = kept.map_or(u64::MAX, crate::log::Slot::first_record);
+        let covered = unneeded.min(self.checkpoint_index);
+        self.node.mut_store().log_entries.trim(covered);
+        let kept = self.log_entries().iter_from(unneeded + 1).next();
+        let first = kept.map_or(u64::MAX, crate::log::LogEntry::first_record);
         shared.journal.keep_log(self.shard(), first);
         unneeded
     }
 
     /// Trims the log, and returns the position for a checkpoint of the applied state.
-    pub(crate) fn cut(&mut self, shared: &Shared<D>) -> CheckpointPosition {
+    pub(crate) fn prepare_checkpoint(&mut self, shared: &ReplicaContext<D>) -> CheckpointPosition {
         CheckpointPosition {
-            unneeded: self.trim(shared),
+            last_discarded: self.trim_log(shared),
             shard: self.shard(),
             freeze: shared
                 .journal
                 .freeze_after(self.shard(), self.applied.record),
-            start: Start {
+            start: ReplicaStart {
                 group: self.group,
                 vote: self.vote,
                 point: self.applied.point.clone(),
-                offsets: self.slots().offsets.clone(),
+                offsets: self.log_entries().offsets.clone(),
             },
         }
     }
 
-    /// Answers [`crate::Proposal::request_cut`], if the log is committed exactly up to there.
-    pub(super) fn cut_if_due(&mut self, shared: &mut Shared<D>) {
-        if let Some(lead) = &mut self.lead
-            && lead.cut_after == Some(self.applied.point.fact)
+    /// Answers [`crate::Proposal::request_checkpoint`], if the log is committed exactly up to there.
+    pub(super) fn prepare_checkpoint_if_due(&mut self, shared: &mut ReplicaContext<D>) {
+        if let Some(lead) = &mut self.leader_state
+            && lead.checkpoint_after == Some(self.applied.point.fact)
         {
-            lead.cut_after = None;
+            lead.checkpoint_after = None;
             let leadership = std::sync::Arc::clone(&lead.leadership);
-            *leadership.cut.lock() = Some(self.cut(shared));
+            *leadership.checkpoint_position.lock() = Some(self.prepare_checkpoint(shared));
             shared.events.push(Event::Committed(leadership));
         }
     }
 
     /// Handles a node's report that it has no replica. A member gets a snapshot.
-    pub(crate) fn note_missing(&mut self, node: NodeId) {
+    pub(crate) fn handle_missing_replica(&mut self, node: NodeId) {
         if !self.is_raft_leader() || !self.members.contains(node) {
             // If the node was removed for a rebuild, it has now dropped its replica.
-            self.rebuilds.dropping.take_if(|(id, _)| *id == node);
+            self.rebuilds.pending_removal.take_if(|(id, _)| *id == node);
             return;
         }
         self.diverged.remove(&node);
@@ -179,7 +179,7 @@ impl<D: Disk> Replica<D> {
                 .entry(node)
                 .or_insert(SnapshotState::FULL_PAUSE);
         }
-        self.node.store().snapshots_wanted.borrow_mut().push(node);
+        self.node.store().snapshot_requests.borrow_mut().push(node);
     }
 
     pub(crate) fn is_sending_snapshot(&self, to: NodeId) -> bool {
@@ -194,8 +194,8 @@ impl<D: Disk> Replica<D> {
             && !self.has_diverged(to)
     }
 
-    pub(super) fn request_snapshots(&mut self, shared: &mut Shared<D>) {
-        for to in self.node.store().snapshots_wanted.take() {
+    pub(super) fn request_snapshots(&mut self, shared: &mut ReplicaContext<D>) {
+        for to in self.node.store().snapshot_requests.take() {
             let is_due = self.is_snapshot_due(to);
             if self.is_commit_blocked_by(to, shared) {
                 self.demote(shared);
@@ -205,22 +205,23 @@ impl<D: Disk> Replica<D> {
             if is_due && self.is_raft_leader() && shared.nodes.is_alive(to) {
                 self.snapshots.insert(to, SnapshotState::Sending);
                 let group = self.group;
-                shared.events.push(Event::SnapshotWanted { group, to });
+                shared.events.push(Event::SnapshotRequested { group, to });
             }
         }
     }
 
     /// Whether proposals wait for a follower that needs a snapshot. The checkpoint of a leader waits
     /// for those proposals, so only a replica that has given up its leadership can send one.
-    fn is_commit_blocked_by(&self, follower: NodeId, shared: &Shared<D>) -> bool {
+    fn is_commit_blocked_by(&self, follower: NodeId, shared: &ReplicaContext<D>) -> bool {
         let follows_log = |id: NodeId| {
             let progress = self.node.raft.prs().get(id);
             id != follower
                 && shared.nodes.is_alive(id)
-                && progress
-                    .is_some_and(|progress| progress.matched + 1 >= self.slots().first_index())
+                && progress.is_some_and(|progress| {
+                    progress.matched + 1 >= self.log_entries().first_index()
+                })
         };
-        self.lead
+        self.leader_state
             .as_ref()
             .is_some_and(|lead| !lead.proposed.is_empty())
             && self.members.voters.contains(&follower)
@@ -233,7 +234,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Counts down each follower's pause by one tick.
-    pub(super) fn count_snapshot_pauses(&mut self) {
+    pub(super) fn tick_snapshot_pauses(&mut self) {
         // A snapshot that is being sent keeps its records, even if the receiver is no member now.
         self.snapshots
             .retain(|id, state| state.is_sending() || self.members.contains(*id));

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use menzil_journal::Disk;
 use raft::Progress;
 
-use super::{HASH_MULTIPLIER, Replica, Shared};
+use super::{HASH_MULTIPLIER, Replica, ReplicaContext};
 use crate::engine::Event;
 use crate::group::{GroupId, NodeId};
 use crate::leadership::{ClosedLog, LogPosition};
@@ -20,7 +20,7 @@ impl<D: Disk> Replica<D> {
     /// Transfers the leadership if this node is draining, its disk has stalled, or it has an alarm
     /// that blocks publishers whom another leader could serve. Returns whether a transfer has begun
     /// or is planned.
-    pub(super) fn hand_over_if_unfit(&mut self, shared: &mut Shared<D>) -> bool {
+    pub(super) fn hand_over_if_unfit(&mut self, shared: &mut ReplicaContext<D>) -> bool {
         let oldest = self.unsynced.front();
         let is_stalled = oldest.is_some_and(|write| write.since_tick + STALL_TICKS < shared.ticks);
         let persisted = self.node.raft.raft_log.persisted;
@@ -29,9 +29,9 @@ impl<D: Disk> Replica<D> {
             // A planned transfer would wait for the stalled disk, so this one starts at once.
             let best =
                 self.best_successor(|_, other| is_draining || other.matched > persisted, shared);
-            return best.is_some_and(|to| self.transfer(to, shared)) || self.is_planned();
+            return best.is_some_and(|to| self.transfer(to, shared)) || self.is_transfer_planned();
         }
-        if self.is_planned() {
+        if self.is_transfer_planned() {
             return true;
         }
         if is_draining {
@@ -39,7 +39,7 @@ impl<D: Disk> Replica<D> {
         }
 
         let nodes = &shared.nodes;
-        let has_room = |id| nodes.is_alive(id) && nodes.has_room(id);
+        let has_room = |id| nodes.is_alive(id) && nodes.has_disk_space(id);
         if !shared.has_lasting_alarm() || !self.members.has_quorum(has_room) {
             return false;
         }
@@ -56,7 +56,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn transfer_to_best(
         &mut self,
         is_candidate: impl Fn(NodeId) -> bool,
-        shared: &mut Shared<D>,
+        shared: &mut ReplicaContext<D>,
     ) -> bool {
         let best = self.best_successor(|id, _| is_candidate(id), shared);
         best.is_some_and(|to| self.plan_transfer(to, false, shared))
@@ -67,7 +67,7 @@ impl<D: Disk> Replica<D> {
     fn best_successor(
         &self,
         is_candidate: impl Fn(NodeId, &Progress) -> bool,
-        shared: &Shared<D>,
+        shared: &ReplicaContext<D>,
     ) -> Option<NodeId> {
         let possible = self.followers().filter(|(id, progress)| {
             self.members.voters.contains(id)
@@ -76,7 +76,10 @@ impl<D: Disk> Replica<D> {
         });
         let (alarmed, mut candidates): (Vec<_>, Vec<_>) =
             possible.partition(|(id, _)| shared.nodes.has_alarm(*id));
-        if !candidates.iter().any(|(id, _)| self.is_near(*id, shared)) {
+        if !candidates
+            .iter()
+            .any(|(id, _)| self.is_within_lag_limit(*id, shared))
+        {
             candidates = alarmed;
         }
         let candidates = candidates
@@ -98,7 +101,7 @@ impl<D: Disk> Replica<D> {
         &mut self,
         to: NodeId,
         is_optional: bool,
-        shared: &mut Shared<D>,
+        shared: &mut ReplicaContext<D>,
     ) -> bool {
         if !self.prepares_transfers(shared) {
             return self.transfer(to, shared);
@@ -108,7 +111,7 @@ impl<D: Disk> Replica<D> {
         }
         // An elected leader must be promoted first, because its host may hold client state from the
         // previous leader that it has to import.
-        let Some(lead) = &mut self.lead else {
+        let Some(lead) = &mut self.leader_state else {
             return false;
         };
         if lead.successor.is_none() {
@@ -122,29 +125,29 @@ impl<D: Disk> Replica<D> {
         lead.successor == Some(to)
     }
 
-    pub(super) fn prepares_transfers(&self, shared: &Shared<D>) -> bool {
+    pub(super) fn prepares_transfers(&self, shared: &ReplicaContext<D>) -> bool {
         shared.prepares_transfers && self.group != GroupId::CATALOG
     }
 
-    pub(crate) fn is_planned(&self) -> bool {
-        self.lead
+    pub(crate) fn is_transfer_planned(&self) -> bool {
+        self.leader_state
             .as_ref()
             .is_some_and(|lead| lead.successor.is_some())
     }
 
     /// The planned successor, unless it is lost or has fallen far behind.
-    pub(crate) fn successor(&self, shared: &Shared<D>) -> Option<NodeId> {
-        let to = self.lead.as_ref()?.successor?;
-        (self.members.voters.contains(&to) && self.is_near(to, shared)).then_some(to)
+    pub(crate) fn successor(&self, shared: &ReplicaContext<D>) -> Option<NodeId> {
+        let to = self.leader_state.as_ref()?.successor?;
+        (self.members.voters.contains(&to) && self.is_within_lag_limit(to, shared)).then_some(to)
     }
 
     /// Proposes all buffered facts, and makes the leadership discard later ones. Returns the end of
     /// the log, or `None` if the leadership has ended.
-    pub(crate) fn close_log(&mut self, shared: &mut Shared<D>) -> Option<ClosedLog> {
+    pub(crate) fn close_log(&mut self, shared: &mut ReplicaContext<D>) -> Option<ClosedLog> {
         self.propose_with(None, shared, |_| true);
-        let leadership = &self.lead.as_ref()?.leadership;
+        let leadership = &self.leader_state.as_ref()?.leadership;
         let buffer = leadership.buffer.lock();
-        leadership.is_over.store(true, Ordering::Release);
+        leadership.is_log_closed.store(true, Ordering::Release);
         let last_fact = buffer.appended();
         drop(buffer);
         Some(ClosedLog {
@@ -155,7 +158,7 @@ impl<D: Disk> Replica<D> {
 
     /// Transfers to the planned successor. If that node can no longer take over, cancels the plan
     /// and returns false.
-    pub(crate) fn complete_transfer(&mut self, shared: &mut Shared<D>) -> bool {
+    pub(crate) fn complete_transfer(&mut self, shared: &mut ReplicaContext<D>) -> bool {
         let successor = self.successor(shared);
         match successor {
             Some(to) => self.start_raft_transfer(to, shared),
@@ -165,11 +168,13 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Drops the plan. If the log is already closed, the leadership ends.
-    pub(crate) fn cancel_transfer(&mut self, shared: &mut Shared<D>) {
-        match &mut self.lead {
-            Some(lead) if !lead.leadership.is_over() => {
+    pub(crate) fn cancel_transfer(&mut self, shared: &mut ReplicaContext<D>) {
+        match &mut self.leader_state {
+            Some(lead) if !lead.leadership.is_log_closed() => {
                 lead.successor = None;
-                lead.leadership.is_paused.store(false, Ordering::Release);
+                lead.leadership
+                    .is_admission_paused
+                    .store(false, Ordering::Release);
             }
             Some(_) | None => self.demote(shared),
         }
@@ -177,9 +182,9 @@ impl<D: Disk> Replica<D> {
 
     /// Stands for election if this node would otherwise be promoted twice in one term, as after a
     /// transfer that failed. Other nodes tell leaderships apart by their terms.
-    pub(super) fn leave_used_term(&mut self, shared: &Shared<D>) {
+    pub(super) fn campaign_if_term_used(&mut self, shared: &ReplicaContext<D>) {
         let raft = &self.node.raft;
-        if self.lead.is_none()
+        if self.leader_state.is_none()
             && self.is_raft_leader()
             && raft.term == self.promoted_term
             && raft.lead_transferee.is_none()
@@ -191,7 +196,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Ends the leadership and asks `to` to take over. Returns false if that node cannot.
-    fn transfer(&mut self, to: NodeId, shared: &mut Shared<D>) -> bool {
+    fn transfer(&mut self, to: NodeId, shared: &mut ReplicaContext<D>) -> bool {
         let can_take_over = self.can_take_over(to, shared);
         if can_take_over {
             self.start_raft_transfer(to, shared);
@@ -199,15 +204,15 @@ impl<D: Disk> Replica<D> {
         can_take_over
     }
 
-    fn can_take_over(&self, to: NodeId, shared: &Shared<D>) -> bool {
-        to != shared.nodes.me
+    fn can_take_over(&self, to: NodeId, shared: &ReplicaContext<D>) -> bool {
+        to != shared.nodes.local_id
             && self.members.voters.contains(&to)
             && self.has_caught_up(to, shared)
             && self.node.raft.lead_transferee.is_none()
     }
 
     /// Proposes all buffered facts, starts Raft's transfer, and ends the leadership.
-    fn start_raft_transfer(&mut self, to: NodeId, shared: &mut Shared<D>) {
+    fn start_raft_transfer(&mut self, to: NodeId, shared: &mut ReplicaContext<D>) {
         self.propose_with(None, shared, |_| true);
         self.node.transfer_leader(to);
         self.demote(shared);

@@ -369,8 +369,8 @@ impl PublishRef<'_> {
     /// Returns an owned copy of this publish.
     pub fn to_owned(&self) -> Publish {
         Publish {
-            exchange: Name::cut(self.exchange),
-            routing_key: Name::cut(self.routing_key),
+            exchange: Name::truncated_from(self.exchange),
+            routing_key: Name::truncated_from(self.routing_key),
             mandatory: self.mandatory,
             properties: Bytes::copy_from_slice(self.properties),
             body: match self.body {
@@ -405,8 +405,8 @@ impl PublishRef<'_> {
             }
             Body::Parts(parts) => parts.to_vec(),
         };
-        let exchange = Name::cut(exchange);
-        let routing_key = Name::cut(routing_key);
+        let exchange = Name::truncated_from(exchange);
+        let routing_key = Name::truncated_from(routing_key);
         Message::new(&exchange, &routing_key, properties, parts, inline_bytes_max)
     }
 

@@ -12,7 +12,7 @@ use menzil_model::{ConnectionId, DeliveryTag, Message, Name, QueueId, Sequence};
 
 use super::command::{ChannelKey, PublishRef};
 use super::link::LinkOutput;
-use super::mqtt::{Copy, SessionOutput};
+use super::mqtt::{SessionOutput, TopicDelivery};
 use super::refusal::Refusal;
 use super::stream::StreamOutput;
 
@@ -77,7 +77,7 @@ pub trait Effects {
 
     /// Receives a delivery with borrowed content. An implementation that encodes it immediately
     /// avoids a copy.
-    fn deliver(&mut self, delivery: &Delivering<'_>) {
+    fn deliver(&mut self, delivery: &DeliveryRef<'_>) {
         self.effect(Effect::Channel {
             to: delivery.to,
             after: delivery.after,
@@ -102,7 +102,7 @@ pub trait Effects {
     }
 
     /// Like [`Effects::deliver`], for a message to an MQTT client.
-    fn deliver_copy(&mut self, copy: &Copy<'_>) {
+    fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
         self.effect(Effect::Session {
             to: copy.to,
             after: copy.after,
@@ -145,7 +145,7 @@ impl Effects for Vec<Effect> {
 
 /// An outgoing `basic.deliver` with borrowed content.
 #[derive(Clone, Copy, Debug)]
-pub struct Delivering<'a> {
+pub struct DeliveryRef<'a> {
     /// The recipient.
     pub to: ChannelKey,
     /// The journal index that must be committed before this is sent; 0 means no wait.
@@ -177,9 +177,9 @@ pub struct DeliveryRun<'a> {
 
 impl<'a> DeliveryRun<'a> {
     /// Iterates over the single deliveries.
-    pub fn deliveries(self) -> impl Iterator<Item = Delivering<'a>> {
+    pub fn deliveries(self) -> impl Iterator<Item = DeliveryRef<'a>> {
         let tagged = self.messages.iter().zip(self.first_tag.0..);
-        tagged.map(move |(&(after, message), tag)| Delivering {
+        tagged.map(move |(&(after, message), tag)| DeliveryRef {
             to: self.to,
             after,
             consumer_tag: self.consumer_tag,
@@ -205,7 +205,7 @@ pub enum DeliveryContent<'a> {
     },
 }
 
-impl Delivering<'_> {
+impl DeliveryRef<'_> {
     /// Converts the delivery to an output that owns its content.
     pub fn output(&self) -> Output {
         Output::Deliver {

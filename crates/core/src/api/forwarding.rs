@@ -62,7 +62,7 @@ impl MessageId {
         let [_, rest @ ..] = &mut tag;
         let number = self.number | if is_durable { 0 } else { TRANSIENT.into() };
         *rest = (u128::from(self.source) << 64 | u128::from(number)).to_be_bytes();
-        Name::cut(&tag)
+        Name::truncated_from(&tag)
     }
 }
 
@@ -93,7 +93,7 @@ pub(crate) fn is_forwarding_object_name(name: &[u8]) -> bool {
 
 /// Returns a hash of the name of the link that consumes with these arguments, or `None` if the
 /// consumer is not a link. An argument that is not a string counts as the empty name.
-pub(crate) fn link_of_consumer(arguments: &Table) -> Option<u64> {
+pub(crate) fn consumer_link_hash(arguments: &Table) -> Option<u64> {
     let Value::LongString(name) = arguments.find(ARGUMENT.as_bytes())? else {
         return Some(hash_with_seed(0, &[]));
     };

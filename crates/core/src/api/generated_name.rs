@@ -12,7 +12,7 @@ pub(crate) fn generated_name(prefix: impl AsRef<[u8]>, entropy: u128) -> Name {
         let digit = usize::try_from((entropy >> (6 * position)) & 63).unwrap_or_default();
         name.extend(ALPHABET.get(digit));
     }
-    Name::cut(&name)
+    Name::truncated_from(&name)
 }
 
 #[cfg(test)]

@@ -23,11 +23,11 @@ pub const CAPABILITY: &str = "menzil.import";
 /// The pseudo-exchange to which imports are published. No real exchange can have this name, so a
 /// broker without the capability refuses an import.
 pub const EXCHANGE: &str = "amq.menzil.import";
-/// The binary header that holds an encoded [`Import`].
+/// The binary header that holds an encoded [`ImportedMessage`].
 pub const HEADER: &str = "x-menzil-import";
 /// The number of an import's latest messages that the broker remembers in order to recognize
 /// retries.
-pub const LINES_REMEMBERED: u32 = 8192;
+pub const RETRY_WINDOW_LINES: u32 = 8192;
 
 /// The maximum size of the encoded header.
 const HEADER_BYTES_MAX: usize = 2 << 20;
@@ -38,7 +38,7 @@ const ALLOWS_TRANSIENT: u8 = 4;
 
 /// An imported message without its body. It comes from a client, so every field must be validated.
 #[derive(Clone, Copy, Debug)]
-pub struct Import<'a> {
+pub struct ImportedMessage<'a> {
     /// An upper bound for the bytes that this import has stored before this message. It lets the
     /// broker stop before a stream's size limit discards the import's own messages. The publisher
     /// of `menzil-client` updates it in the encoded header each time that it sends the message.
@@ -71,7 +71,7 @@ pub struct LineId {
     pub line: u64,
 }
 
-impl<'a> Import<'a> {
+impl<'a> ImportedMessage<'a> {
     /// Builds the publish that imports the message into `queue`.
     pub fn to_publish(self, queue: Name, body: Vec<Bytes>) -> Publish {
         let mut headers = Vec::new();

@@ -65,7 +65,7 @@ pub enum LinkRequest {
     /// The link is about to be closed for lack of a permission. Its queue is put on hold, which
     /// keeps it from expiring or being auto-deleted.
     #[doc(hidden)]
-    Hold,
+    HoldQueue,
     /// Waits until the link's earlier settlements are committed. Answered by
     /// [`LinkOutput::Synced`].
     Sync,

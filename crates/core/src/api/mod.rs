@@ -26,7 +26,7 @@ pub use command::{
 pub(crate) use context::Context;
 pub use effect::DeliveryRun;
 pub use effect::{
-    ConnectionOutput, Delivering, DeliveryContent, Effect, Effects, FetchRequest, Output, PAGED,
+    ConnectionOutput, DeliveryContent, DeliveryRef, Effect, Effects, FetchRequest, Output, PAGED,
     Reply, credit_bytes,
 };
 pub(crate) use effect::{DELIVERY_OVERHEAD_BYTES, is_paged};

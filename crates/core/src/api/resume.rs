@@ -32,7 +32,7 @@ pub struct ChannelProgress {
     pub channel: u16,
     /// The ordinal of the `channel.open` that opened this channel on its connection, starting at 1.
     /// It distinguishes channels that reuse a number.
-    pub opening: u64,
+    pub open_ordinal: u64,
     /// The number of publishes that were executed or buffered in a transaction. A publish that
     /// closed the channel is not counted.
     pub publishes: u64,
@@ -43,7 +43,7 @@ pub struct ChannelProgress {
     /// The recent publishes that were refused or returned, in ascending order.
     pub outcomes: Vec<Outcome>,
     /// The number of the last publish whose outcome may have been dropped from `outcomes`.
-    pub forgotten: u64,
+    pub outcomes_dropped_through: u64,
 }
 
 /// Consecutive publishes that were refused or returned in the same way. A channel's first publish
@@ -73,7 +73,7 @@ pub struct ResumedClient<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientState {
     /// The number of times that the client has opened a channel.
-    pub openings: u64,
+    pub channels_opened: u64,
     /// The open channels.
     pub channels: Vec<ChannelState>,
 }
@@ -91,10 +91,10 @@ pub struct ChannelState {
     /// Whether the channel is in transaction mode.
     pub is_transactional: bool,
     /// Whether a transaction has uncommitted work, or the channel has unsettled deliveries.
-    pub has_open_work: bool,
+    pub has_pending_work: bool,
     /// The number of upcoming publishes that are resent after a crash, and that an earlier leader
     /// may have executed.
-    pub resent: u64,
+    pub resent_publishes: u64,
     /// The prefetch count for new consumers.
     pub prefetch_next: u64,
     /// The channel-wide prefetch count.
@@ -158,16 +158,16 @@ pub trait Relay: Send + Sync {
 
     /// Reports that the client has disconnected. A later [`Relay::resume`] must then restore
     /// nothing that would lose messages by sending them to that client.
-    fn on_client_gone(&mut self) {}
+    fn on_client_disconnected(&mut self) {}
 
     /// Drops the kept input, and from now on only passes both byte streams on. This is called if
     /// the leader has opened the connection as one that cannot be resumed, so that no progress will
     /// come.
-    fn stop_keeping(&mut self);
+    fn switch_to_passthrough(&mut self);
 
     /// Returns how long the client may be silent according to its heartbeat or keep-alive, or
     /// `None` if there is no limit.
-    fn silence_ms_max(&self) -> Option<u64>;
+    fn idle_timeout_ms(&self) -> Option<u64>;
 
     /// Whether the caller should read from the client. This is false while the kept input is at its
     /// limit.
@@ -222,8 +222,13 @@ impl Progress {
 impl ChannelProgress {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16(self.channel);
-        let counts = [self.publishes, self.requests, self.returned, self.forgotten];
-        out.put_varint(self.opening);
+        let counts = [
+            self.publishes,
+            self.requests,
+            self.returned,
+            self.outcomes_dropped_through,
+        ];
+        out.put_varint(self.open_ordinal);
         put_numbers(counts, out);
         let put = |outcome: &Outcome, out: &mut Vec<u8>| {
             put_numbers([outcome.first, outcome.last], out);
@@ -242,12 +247,12 @@ impl ChannelProgress {
         })?;
         Some(Self {
             channel,
-            opening,
+            open_ordinal: opening,
             publishes,
             requests,
             returned,
             outcomes,
-            forgotten,
+            outcomes_dropped_through: forgotten,
         })
     }
 }
@@ -255,14 +260,14 @@ impl ChannelProgress {
 impl ClientState {
     /// Appends the encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.openings);
+        out.put_varint(self.channels_opened);
         put_list(&self.channels, ChannelState::encode, out);
     }
 
     /// The inverse of [`ClientState::encode`].
     pub fn decode(reader: &mut Reader<'_>) -> Option<Self> {
         Some(Self {
-            openings: reader.varint().ok()?,
+            channels_opened: reader.varint().ok()?,
             channels: read_list(reader, ChannelState::decode)?,
         })
     }
@@ -273,10 +278,14 @@ impl ChannelState {
         self.progress.encode(out);
         // The number is stored plus one, so that 0 can stand for `None`.
         let confirm = self.last_confirm.map_or(0, |last| last + 1);
-        let flags = u64::from(self.is_transactional) | u64::from(self.has_open_work) << 1;
+        let flags = u64::from(self.is_transactional) | u64::from(self.has_pending_work) << 1;
         put_numbers([self.last_tag, confirm, flags], out);
         put_numbers(
-            [self.resent, self.prefetch_next, self.prefetch_channel],
+            [
+                self.resent_publishes,
+                self.prefetch_next,
+                self.prefetch_channel,
+            ],
             out,
         );
         out.put_short_string(self.last_queue.as_ref().map_or(b"", Name::as_bytes));
@@ -292,8 +301,8 @@ impl ChannelState {
             last_tag,
             last_confirm: confirm.checked_sub(1),
             is_transactional: flags & 1 != 0,
-            has_open_work: flags & 2 != 0,
-            resent,
+            has_pending_work: flags & 2 != 0,
+            resent_publishes: resent,
             prefetch_next,
             prefetch_channel,
             last_queue: Some(read_name(reader)?).filter(|name| !name.as_bytes().is_empty()),

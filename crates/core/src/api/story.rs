@@ -17,7 +17,7 @@ use super::refusal::Object;
 /// The most messages that one trace starts to follow in a second.
 pub const MESSAGES_PER_SECOND_MAX: u64 = 1000;
 /// The maximum memory for the stories of one virtual host.
-pub const RECORD_BYTES_MAX: usize = 16 << 20;
+pub const STORIES_BYTES_MAX: usize = 16 << 20;
 /// How long stories are kept after the last trace of their virtual host has ended.
 pub const RETENTION_MS: u64 = 3_600_000;
 
@@ -51,7 +51,7 @@ pub struct Trace {
 
 /// The state of a virtual host's record of stories.
 #[derive(Clone, Debug, Default)]
-pub struct RecordSummary {
+pub struct TracingSummary {
     /// The running and recently ended traces.
     pub traces: Vec<Trace>,
     /// The number of stories.
@@ -85,7 +85,7 @@ pub struct Envelope {
     /// The size of the body.
     pub body_bytes: u64,
     /// The trace ID and the span ID of a valid `traceparent` header.
-    pub parent: Option<(u128, u64)>,
+    pub trace_parent: Option<(u128, u64)>,
 }
 
 /// What happened to one message.
@@ -247,7 +247,7 @@ pub struct Binding {
 
 /// The values in new steps that the driver must fill in at the end of a batch of commands.
 #[derive(Debug, Default)]
-pub struct Unfinished {
+pub struct PendingStepFields {
     /// Clients whose `peer` is not set yet.
     pub clients: Vec<Arc<Client>>,
     /// The cell for the commit time, if a traced confirm waits for the commit of this batch.
@@ -256,7 +256,7 @@ pub struct Unfinished {
 
 /// Steps of messages with a `traceparent`, for an OpenTelemetry collector.
 #[derive(Debug, Default)]
-pub struct Exported {
+pub struct ExportedSteps {
     /// The steps since the last export.
     pub steps: Vec<(Arc<Envelope>, Step)>,
     /// The number of steps that were dropped because the export buffer was full.

@@ -22,7 +22,7 @@ pub enum TransferError {
     /// target's consumers cannot take it now.
     ConsumersBusy,
     /// The message would expire in the target at once, and the dead-letter queue is full.
-    OnwardFull,
+    DeadLetterQueueFull,
     /// The broker cannot determine that the message would be kept and that no other message would
     /// be discarded.
     Unpredictable,
@@ -76,7 +76,11 @@ pub enum TargetName {
 impl TransferError {
     /// Whether the error can go away by itself as messages are consumed.
     pub fn is_temporary(self) -> bool {
-        self.is_busy() || matches!(self, Self::TargetFull | Self::OnwardFull | Self::DiskFull)
+        self.is_busy()
+            || matches!(
+                self,
+                Self::TargetFull | Self::DeadLetterQueueFull | Self::DiskFull
+            )
     }
 
     /// Whether an action waits for the target's consumers before it gives up.
@@ -87,7 +91,10 @@ impl TransferError {
     /// Whether the error is caused by a length limit. A replay that is told to skip full targets
     /// does so for these errors.
     pub fn is_full(self) -> bool {
-        matches!(self, Self::TargetFull | Self::OnwardFull | Self::TooLarge)
+        matches!(
+            self,
+            Self::TargetFull | Self::DeadLetterQueueFull | Self::TooLarge
+        )
     }
 
     /// The error as a sentence about the target queue, with what to do about it.
@@ -108,7 +115,7 @@ impl TransferError {
                 "queue '{target}' cannot keep the message, because a TTL or length limit is 0 and the \
                  consumers are busy; let them finish, or raise their prefetch"
             ),
-            Self::OnwardFull => format!(
+            Self::DeadLetterQueueFull => format!(
                 "queue '{target}' would expire the message at once, and a dead-letter queue is \
                  full; make room there or raise its limit"
             ),

@@ -160,7 +160,7 @@ pub(crate) fn check_extension_arguments(
         if object_kind_of_argument(name).is_none() {
             return Err(Refusal::UnknownArgument {
                 object: object.clone(),
-                argument: Name::cut(name),
+                argument: Name::truncated_from(name),
                 known: family.accepted_text,
             });
         }
@@ -181,7 +181,7 @@ fn check_deduplication_enabled(table: &Table, object: &Object) -> Result<(), Ref
         None => Ok(()),
         Some(name) => Err(Refusal::InvalidArgument {
             object: object.clone(),
-            argument: Name::cut(name),
+            argument: Name::truncated_from(name),
             reason: "requires x-deduplication=true".to_owned(),
         }),
     }

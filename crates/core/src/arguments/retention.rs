@@ -20,7 +20,7 @@ pub(crate) struct Retention {
     pub(crate) age_max: Option<u64>,
     /// The exchange is a recent-history exchange: every new binding receives the messages, and
     /// their TTL starts at that time.
-    pub(crate) is_history: bool,
+    pub(crate) is_recent_history: bool,
 }
 
 impl Retention {
@@ -29,7 +29,7 @@ impl Retention {
         length_max: None,
         bytes_max: None,
         age_max: None,
-        is_history: false,
+        is_recent_history: false,
     };
 
     /// Retains no messages.
@@ -39,7 +39,7 @@ impl Retention {
     };
 
     /// Returns a declared exchange's retention from its arguments; `None` if it retains nothing.
-    pub(crate) fn of_exchange(exchange: &ExchangeDefinition) -> Option<Self> {
+    pub(crate) fn for_exchange(exchange: &ExchangeDefinition) -> Option<Self> {
         // The arguments were validated when the exchange was declared.
         Self::from_arguments(exchange.kind, &exchange.arguments, || {
             Object::Exchange(exchange.name.clone())
@@ -62,7 +62,7 @@ impl Retention {
             length_max: arguments.read_positive_count("x-retain-messages")?,
             bytes_max: arguments.read_positive_count("x-retain-bytes")?,
             age_max: arguments.read_extension_interval("x-retain-age")?,
-            is_history,
+            is_recent_history: is_history,
         };
         if is_history {
             let length = recent_history_length(table)?;
@@ -116,7 +116,10 @@ mod tests {
         let history = parse_retention(RecentHistory, "x-other", Value::I32(5))
             .unwrap()
             .unwrap();
-        assert_eq!((history.length_max, history.is_history), (Some(20), true));
+        assert_eq!(
+            (history.length_max, history.is_recent_history),
+            (Some(20), true)
+        );
         let history = parse_retention(RecentHistory, "x-recent-history-length", Value::I8(5));
         assert_eq!(history.unwrap().unwrap().length_max, Some(5));
         let lower = parse_retention(RecentHistory, "x-retain-messages", Value::I8(5));

@@ -47,7 +47,7 @@ const DAY: u64 = 24 * 3600;
 /// [`TTL_MAX`].
 pub(crate) fn parse_expiration(value: &[u8]) -> Result<u64, Refusal> {
     let refuse = |reason: String| Refusal::InvalidExpiration {
-        value: Name::cut(value),
+        value: Name::truncated_from(value),
         reason,
     };
     let text = std::str::from_utf8(value).map_err(|_| refuse("no_integer".to_owned()))?;

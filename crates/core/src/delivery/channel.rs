@@ -28,7 +28,7 @@ pub(crate) struct Channel {
     pub(crate) last_tag: u64,
     /// The last delivery tag that an earlier leader assigned, if the channel continued on this node
     /// after a change of leader. The channel's statistics exclude those deliveries.
-    pub(crate) earlier_tags: u64,
+    pub(crate) previous_leader_last_tag: u64,
     /// The prefetch count for new consumers, and the minimum for existing ones; 0 means unlimited.
     pub(crate) prefetch_next: u64,
     /// The channel-wide prefetch count; 0 means unlimited.
@@ -37,7 +37,7 @@ pub(crate) struct Channel {
     pub(crate) consumer_unacked: u64,
     /// The queues that are reading a message from disk for this channel. Each reserves one unit of
     /// the channel's prefetch.
-    pub(crate) reserved: Vec<QueueId>,
+    pub(crate) prefetch_reservations: Vec<QueueId>,
     pub(crate) mode: ChannelMode,
     /// `Some` if the channel is an AMQP 1.0 link.
     pub(crate) link: Option<Box<Amqp1LinkState>>,
@@ -56,11 +56,11 @@ pub(crate) struct Channel {
     /// The route of the last publish; most publishers repeat it.
     pub(crate) route: Option<Box<Route>>,
     /// The channel's direct reply-to consumer.
-    pub(crate) replies: Option<Box<DirectReplyConsumer>>,
+    pub(crate) reply_consumer: Option<Box<DirectReplyConsumer>>,
     /// Acknowledgement timeouts for `basic.get`, for queues that have one.
     pub(crate) get_timeouts: Option<Box<BasicGetAckTimeouts>>,
     /// A request that waits for a disk read or a message replay, and the requests queued behind it.
-    pub(crate) blocked: Option<BlockedRequests>,
+    pub(crate) blocked_requests: Option<BlockedRequests>,
     pub(crate) publishes: Publishes,
     pub(crate) delivery_counters: DeliveryCounters,
     /// The number of deliveries that the client acknowledged.
@@ -80,11 +80,11 @@ pub(crate) struct Amqp1LinkState {
     pub(crate) is_temporary: bool,
     /// The client is detaching the link, so its unsettled messages do not count as failed
     /// deliveries.
-    pub(crate) releases: bool,
+    pub(crate) is_detaching: bool,
     /// Whether the client's unanswered `flow` frame set `drain`.
-    pub(crate) drains: bool,
+    pub(crate) is_drain_requested: bool,
     /// Whether the client's unanswered `flow` frame set `echo`.
-    pub(crate) echoes: bool,
+    pub(crate) is_echo_requested: bool,
     /// Whether the link was last reported as the single active consumer.
     pub(crate) is_active: Option<bool>,
 }
@@ -113,15 +113,15 @@ pub(crate) enum ChannelMode {
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
     pub(crate) publishes: Vec<RoutedPublish>,
-    pub(crate) settles: Vec<UncommittedSettlement>,
+    pub(crate) settlements: Vec<UncommittedSettlement>,
     /// The total size of the uncommitted messages, in bytes.
     pub(crate) bytes: u64,
     /// The sum of [`RoutedPublish::transaction_weight`] of the uncommitted messages.
     pub(crate) weight: u64,
     /// The messages that viewers see at the commit.
-    pub(crate) viewed: Vec<Arc<Message>>,
-    /// The size of the messages in `viewed` that have no recipient, and so are not in `publishes`.
-    pub(crate) viewed_bytes: u64,
+    pub(crate) viewer_messages: Vec<Arc<Message>>,
+    /// The size of the messages in `viewer_messages` that have no recipient, and so are not in `publishes`.
+    pub(crate) viewer_only_bytes: u64,
 }
 
 /// A published message with the queues and sessions that it was routed to.
@@ -137,13 +137,13 @@ pub(crate) struct RoutedPublish {
     /// The MQTT sessions that receive the message.
     pub(crate) sessions: Vec<SessionTarget>,
     /// The queues of MQTT shared subscriptions that receive the message.
-    pub(crate) groups: Vec<(QueueId, SlotIndex)>,
+    pub(crate) shared_queues: Vec<(QueueId, SlotIndex)>,
     /// The message becomes the retained message of its topic.
     pub(crate) retain: bool,
     /// A viewer gets a copy when the message is enqueued or dropped, but not while it waits.
-    pub(crate) is_viewed: bool,
+    pub(crate) has_viewers: bool,
     /// The direct reply-to addresses that receive the message.
-    pub(crate) replies: Vec<Name>,
+    pub(crate) reply_addresses: Vec<Name>,
     /// Return the message to the publisher at commit.
     pub(crate) unroutable: bool,
     /// The broker itself is moving the message between queues, so deduplication must not drop it.
@@ -152,7 +152,7 @@ pub(crate) struct RoutedPublish {
 
 impl RoutedPublish {
     pub(crate) fn recipient_count(&self) -> u64 {
-        (self.targets.len() + self.sessions.len() + self.groups.len()) as u64
+        (self.targets.len() + self.sessions.len() + self.shared_queues.len()) as u64
     }
 
     /// How many messages this one counts as against the limit of a transaction. The work of a
@@ -165,7 +165,7 @@ impl RoutedPublish {
     }
 
     pub(crate) fn has_no_recipients(&self) -> bool {
-        self.targets.is_empty() && self.sessions.is_empty() && self.groups.is_empty()
+        self.targets.is_empty() && self.sessions.is_empty() && self.shared_queues.is_empty()
     }
 }
 
@@ -173,7 +173,7 @@ impl RoutedPublish {
 #[derive(Debug)]
 pub(crate) struct UncommittedSettlement {
     pub(crate) delivery: Delivery,
-    pub(crate) verdict: Settlement,
+    pub(crate) settlement: Settlement,
 }
 
 /// How a consumer settles a delivery.
@@ -201,7 +201,7 @@ pub(crate) enum ChannelBlockReason {
 /// A request in progress, and the channel's later requests that wait behind it.
 #[derive(Debug)]
 pub(crate) struct BlockedRequests {
-    pub(crate) waiting: ChannelBlockReason,
+    pub(crate) reason: ChannelBlockReason,
     pub(crate) queued: VecDeque<Request>,
     /// The total size of the publishes in `queued`.
     pub(crate) queued_bytes: u64,
@@ -214,7 +214,7 @@ pub(crate) struct LinkSource {
     /// A hash of the link's name, which is the same on each of its connections.
     pub(crate) link: u64,
     /// Whether the shovel or federation link has been deleted, so that it will not reconnect.
-    pub(crate) is_released: bool,
+    pub(crate) is_link_deleted: bool,
 }
 
 impl LinkSource {
@@ -222,7 +222,7 @@ impl LinkSource {
         Self {
             queue,
             link,
-            is_released: false,
+            is_link_deleted: false,
         }
     }
 }
@@ -234,7 +234,7 @@ impl Channel {
             ack: self.acknowledged,
             ..self
                 .delivery_counters
-                .counts_by_kind(self.last_tag - self.earlier_tags, 0)
+                .counts_by_kind(self.last_tag - self.previous_leader_last_tag, 0)
         }
     }
 
@@ -255,7 +255,7 @@ impl Channel {
     /// Withdraws the credit of an AMQP 1.0 link that an effect has ended. Its connection closes the
     /// channel only later, and would discard the deliveries until then.
     #[cold]
-    pub(crate) fn stop_ended_link(&mut self, key: ChannelKey, effects: &mut dyn Effects) {
+    pub(crate) fn revoke_credit_if_ended(&mut self, key: ChannelKey, effects: &mut dyn Effects) {
         if let Some(link) = &mut self.link
             && effects.link_message_bytes_max(key).is_none()
         {
@@ -264,7 +264,7 @@ impl Channel {
     }
 
     /// Whether the channel-wide prefetch limit allows another delivery.
-    pub(crate) fn has_prefetch_room(&self) -> bool {
+    pub(crate) fn has_prefetch_capacity(&self) -> bool {
         self.remaining_prefetch() > 0
     }
 
@@ -276,7 +276,8 @@ impl Channel {
                 .link
                 .as_ref()
                 .map_or(u64::MAX, |link| link.tag_max.saturating_sub(self.last_tag)),
-            limit => limit.saturating_sub(self.consumer_unacked + self.reserved.len() as u64),
+            limit => limit
+                .saturating_sub(self.consumer_unacked + self.prefetch_reservations.len() as u64),
         }
     }
 }

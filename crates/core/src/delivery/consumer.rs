@@ -30,14 +30,14 @@ pub(crate) struct Consumer {
     /// The acknowledgement timeout, if there is one.
     pub(crate) ack_timeout: Option<Box<AckTimeout>>,
     /// `Some` for a shovel or federation consumer whose deliveries carry message identifiers.
-    pub(crate) ids: Option<Box<MessageIdGenerator>>,
+    pub(crate) id_generator: Option<Box<MessageIdGenerator>>,
     /// The consumer's arguments, kept only for display.
     pub(crate) arguments: Table,
 }
 
 impl Consumer {
     /// Whether the consumer's own prefetch limit allows another delivery.
-    pub(crate) fn has_prefetch_room(&self) -> bool {
+    pub(crate) fn has_prefetch_capacity(&self) -> bool {
         self.prefetch == 0 || self.unsettled < self.prefetch
     }
 

@@ -29,7 +29,7 @@ pub(crate) struct MessageIdGenerator {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RestartEpoch {
     /// The last journal index before the epoch.
-    pub(crate) after: u64,
+    pub(crate) starts_after_index: u64,
     pub(crate) seed: u64,
 }
 
@@ -63,7 +63,9 @@ impl MessageIdGenerator {
     /// Returns the hash seed of the shard's run (epoch) that wrote this journal index. It is 0
     /// before the first epoch, so that those records keep their identifiers of version 0.2.0.
     fn hash_seed_at_journal_index(&self, index: u64) -> u64 {
-        let started = self.epochs.partition_point(|epoch| epoch.after < index);
+        let started = self
+            .epochs
+            .partition_point(|epoch| epoch.starts_after_index < index);
         let epoch = started.checked_sub(1).and_then(|at| self.epochs.get(at));
         epoch.map_or(0, |epoch| epoch.seed)
     }
@@ -107,7 +109,7 @@ pub(crate) struct AnnouncedMessageIds {
     /// Identifies the shovel or federation link.
     pub(crate) link: u64,
     /// How many of the link's latest identifiers are remembered.
-    pub(crate) keep: u32,
+    pub(crate) window_size: u32,
     pub(crate) ids: VecDeque<u64>,
 }
 
@@ -116,7 +118,7 @@ pub(crate) struct AnnouncedMessageIds {
 pub(crate) struct ForwardedMessageId {
     pub(crate) link: u64,
     /// How many of the link's latest identifiers are remembered.
-    pub(crate) keep: u32,
+    pub(crate) window_size: u32,
     pub(crate) number: u64,
     pub(crate) is_resent: bool,
 }
@@ -125,7 +127,7 @@ impl AnnouncedMessageIds {
     pub(crate) fn take_next_id(&mut self) -> Option<ForwardedMessageId> {
         self.ids.pop_front().map(|id| ForwardedMessageId {
             link: self.link,
-            keep: self.keep,
+            window_size: self.window_size,
             number: id & !RESENT,
             is_resent: id & RESENT != 0,
         })

@@ -17,7 +17,7 @@ pub(super) use event::REJECTED;
 pub(crate) use event::{DeadLetterEvent, DeadLetterReason};
 pub(crate) use history::X_DEATH;
 pub(super) use history::x_death_entries;
-use history::{DEATHS_MAX, build_dead_letter_headers, is_entry_of};
+use history::{DEATHS_MAX, build_dead_letter_headers, entry_matches_event};
 pub use metadata::properties_with_bcc;
 use metadata::{BROKER_HISTORY, HISTORY_OMITTED, TRACE, UNVERIFIED};
 pub(crate) use metadata::{DeadLetterMetadata, encode_bcc_metadata};
@@ -71,7 +71,8 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
     if notes.is_unverified || keeps_client_history {
         flags |= UNVERIFIED;
     }
-    if trusts_history && x_death_entries(&properties).any(|entry| is_entry_of(death, entry)) {
+    if trusts_history && x_death_entries(&properties).any(|entry| entry_matches_event(death, entry))
+    {
         let reason = death.reason.header_value();
         written = with_last_death(written, death.queue.as_bytes(), reason, death.now);
     }
@@ -79,14 +80,14 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
     // A dead-letter routing key replaces both the routing key and the `BCC` keys.
     let (key, keys) = match death.routing_key {
         Some(key) => (key.as_bytes(), &[][..]),
-        None => (message.routing_key(), notes.keys),
+        None => (message.routing_key(), notes.encoded_bcc_keys),
     };
     // Update the number of `x-death` entries that are newer than the last move by an operator. This
     // death's entry moves to the front, so the number grows unless the entry was already among
     // them.
     let deaths_since_transfer = notes.deaths_since_transfer.map(|count| {
         let mut newer = x_death_entries(&properties).take(count.into());
-        let is_repeated = newer.any(|entry| is_entry_of(death, entry));
+        let is_repeated = newer.any(|entry| entry_matches_event(death, entry));
         if is_repeated {
             count
         } else {

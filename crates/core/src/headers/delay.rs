@@ -85,10 +85,10 @@ pub(crate) fn check_delayed_exchange(
     match ExchangeKind::from_name(name) {
         Some(ExchangeKind::Delayed) => Err(Refusal::DelayedTwice),
         Some(ExchangeKind::RecentHistory | ExchangeKind::FederationUpstream) => {
-            Err(Refusal::UnsupportedExchangeType(Name::cut(name)))
+            Err(Refusal::UnsupportedExchangeType(Name::truncated_from(name)))
         }
         Some(kind) => Ok(kind),
-        None => Err(Refusal::UnknownExchangeType(Name::cut(name))),
+        None => Err(Refusal::UnknownExchangeType(Name::truncated_from(name))),
     }
 }
 

@@ -49,7 +49,7 @@ impl<'a> LastDeath<'a> {
     /// Reads every `x-death` entry, because a later dead-lettering can make any of them the newest.
     /// The field `replays` of each result is 0.
     #[doc(hidden)]
-    pub fn candidates(message: &'a Message) -> impl Iterator<Item = Self> {
+    pub fn all_entries(message: &'a Message) -> impl Iterator<Item = Self> {
         death::x_death_entries(&Properties::of_stored(message.properties()))
             .filter_map(move |fields| Self::of_entry(message, fields))
     }

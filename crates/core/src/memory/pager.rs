@@ -16,7 +16,7 @@ use crate::api::is_paged;
 pub(crate) fn drop_paged_out_entries(page: Packed) -> Option<Packed> {
     let mut has_paged = false;
     // `needs` visits the ranges of record indexes that the entries refer to.
-    page.needs(&mut |first, _| has_paged |= is_paged(first));
+    page.for_each_reference(&mut |first, _| has_paged |= is_paged(first));
     if !has_paged {
         return Some(page);
     }

@@ -16,7 +16,7 @@ pub(crate) struct SlotIndex(u32);
 
 impl SlotIndex {
     /// Returns the index of the slot at this position.
-    pub(crate) fn at(position: usize) -> Self {
+    pub(crate) fn from_position(position: usize) -> Self {
         Self(u32::try_from(position).unwrap_or(u32::MAX))
     }
 
@@ -133,7 +133,7 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
             return index;
         }
         self.items.push(None);
-        SlotIndex::at(self.items.len() - 1)
+        SlotIndex::from_position(self.items.len() - 1)
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {

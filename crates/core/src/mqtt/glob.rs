@@ -4,7 +4,7 @@
 //! match takes one step per byte of the topic and never backtracks.
 
 use bytes::Bytes;
-use menzil_model::mqtt::topic_of_channel;
+use menzil_model::mqtt::channel_to_topic;
 
 /// A compiled pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`. It matches bytes, not characters.
 #[derive(Debug)]
@@ -106,11 +106,11 @@ impl Glob {
     /// of the complete levels of the literal prefix, followed by `#`.
     fn covering_topic_filter(&self) -> Vec<u8> {
         if !self.has_wildcard() {
-            return topic_of_channel(&self.prefix).into_owned();
+            return channel_to_topic(&self.prefix).into_owned();
         }
         let slash = self.prefix.iter().rposition(|byte| *byte == b'/');
         let levels = slash.and_then(|at| self.prefix.get(..=at));
-        [&*levels.map(topic_of_channel).unwrap_or_default(), b"#"].concat()
+        [&*levels.map(channel_to_topic).unwrap_or_default(), b"#"].concat()
     }
 
     /// Extends the glob's automaton with a state that matches one byte. Returns `None` if the

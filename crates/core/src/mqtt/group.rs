@@ -20,11 +20,11 @@ use crate::api::mqtt::Options;
 use crate::memory::SlotIndex;
 
 /// The name prefix that is reserved for the queues of shared subscriptions.
-pub(crate) const GROUP_PREFIX: &[u8] = b"mqtt.share/";
+pub(crate) const SHARED_QUEUE_PREFIX: &[u8] = b"mqtt.share/";
 
 /// The queue argument that holds a shared subscription's filter, including `$share/` and the group
 /// name.
-pub(crate) const GROUP_ARGUMENT: &[u8] = b"x-mqtt-filter";
+pub(crate) const SHARED_FILTER_ARGUMENT: &[u8] = b"x-mqtt-filter";
 
 /// The length of the hash suffix of a truncated queue name.
 const HASH_BYTES: usize = 17;
@@ -104,7 +104,7 @@ impl SharedSubscriptionGroup {
 
     /// Whether a message with this QoS stays on disk until it is acknowledged, whichever member gets
     /// it. With QoS 0 or 2, it leaves the shared queue before it is sent.
-    pub(crate) fn keeps_until_acknowledged(&self, qos: u8) -> bool {
+    pub(crate) fn persists_until_acknowledged(&self, qos: u8) -> bool {
         let keeps = |member: &GroupMember| match qos.min(member.options.qos()) {
             0 => false,
             1 => true,
@@ -306,7 +306,7 @@ impl SharedSubscriptions {
 /// long is truncated and ends with a hash of the whole filter.
 pub(crate) fn shared_queue_name(filter: &[u8]) -> Name {
     let rest = filter.strip_prefix(b"$share/").unwrap_or(filter);
-    let whole = [GROUP_PREFIX, rest].concat();
+    let whole = [SHARED_QUEUE_PREFIX, rest].concat();
     if let Some(name) = Name::new(&whole) {
         return name;
     }
@@ -317,13 +317,13 @@ pub(crate) fn shared_queue_name(filter: &[u8]) -> Name {
     }
     let hash = XxHash3_64::oneshot(filter);
     let kept = text.get(..end).unwrap_or_default();
-    Name::cut(format!("{kept}~{hash:016x}").as_bytes())
+    Name::truncated_from(format!("{kept}~{hash:016x}").as_bytes())
 }
 
 /// The inverse of `shared_queue_name`; `None` for the name of any other queue. For a truncated name
 /// the result is wider than the subscription: `#` follows its complete levels.
 pub fn shared_filter_of_name(queue: &[u8]) -> Option<Vec<u8>> {
-    let rest = queue.strip_prefix(GROUP_PREFIX)?;
+    let rest = queue.strip_prefix(SHARED_QUEUE_PREFIX)?;
     // Truncation stops at a character boundary, so a truncated name can be a few bytes shorter than
     // the maximum.
     let is_truncated = queue.len() + char::MAX.len_utf8() > Name::BYTES_MAX
@@ -339,7 +339,7 @@ pub fn shared_filter_of_name(queue: &[u8]) -> Option<Vec<u8>> {
 /// Returns the hint to append when access to a queue is refused. It is empty unless the queue
 /// belongs to a shared subscription.
 pub fn shared_queue_hint(queue: &[u8]) -> &'static str {
-    if queue.starts_with(GROUP_PREFIX) {
+    if queue.starts_with(SHARED_QUEUE_PREFIX) {
         "; this queue also needs the topic permissions and topic rules for its filter"
     } else {
         ""
@@ -348,10 +348,10 @@ pub fn shared_queue_hint(queue: &[u8]) -> &'static str {
 
 /// Returns the filter of the shared subscription that owns the queue, if any.
 pub(crate) fn shared_filter_of_queue(queue: &QueueDefinition) -> Option<Bytes> {
-    if !queue.name.as_bytes().starts_with(GROUP_PREFIX) {
+    if !queue.name.as_bytes().starts_with(SHARED_QUEUE_PREFIX) {
         return None;
     }
-    let Value::LongString(filter) = queue.arguments.find(GROUP_ARGUMENT)? else {
+    let Value::LongString(filter) = queue.arguments.find(SHARED_FILTER_ARGUMENT)? else {
         return None;
     };
     Some(Bytes::copy_from_slice(filter))

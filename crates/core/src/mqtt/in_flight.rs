@@ -18,7 +18,7 @@ use std::ops::Range;
 use menzil_model::Sequence;
 use menzil_model::fact::Shift;
 
-use super::resume::HeldDelivery;
+use super::resume::ClientDelivery;
 use super::{DeliveryFlags, SESSION_FLAG_BITS};
 
 /// The in-flight entries of a session.
@@ -50,8 +50,8 @@ impl InFlightMessage {
     }
 
     /// Describes the delivery as the client knows it.
-    pub(crate) fn as_held(&self) -> HeldDelivery {
-        HeldDelivery {
+    pub(crate) fn to_client_delivery(&self) -> ClientDelivery {
+        ClientDelivery {
             packet_id: self.packet_id,
             qos: DeliveryFlags::from_sequence(self.sequence).qos,
             is_released: self.is_released,
@@ -99,7 +99,7 @@ impl InFlightWindow {
 
     /// Reserves the packet identifier of a lost message, which must not be in use. It counts against
     /// Receive Maximum until the client completes the delivery.
-    pub(crate) fn reserve_packet_id(&mut self, held: HeldDelivery) {
+    pub(crate) fn reserve_packet_id(&mut self, held: ClientDelivery) {
         let low_bits = u64::from(held.packet_id) << SESSION_FLAG_BITS | u64::from(held.qos & 3);
         self.insert(InFlightMessage {
             sequence: Sequence(FIRST_RESERVATION.0 | low_bits),
@@ -118,7 +118,7 @@ impl InFlightWindow {
     ) -> Option<u16> {
         let low_bits = sequence.0.checked_sub(FIRST_RESERVATION.0)?;
         let packet_id = u16::try_from(low_bits >> SESSION_FLAG_BITS).ok()?;
-        self.reserve_packet_id(HeldDelivery {
+        self.reserve_packet_id(ClientDelivery {
             packet_id,
             qos: DeliveryFlags::from_sequence(sequence).qos,
             is_released,

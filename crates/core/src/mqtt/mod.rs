@@ -20,16 +20,16 @@ mod viewers;
 pub use glob::Glob;
 pub use menzil_model::mqtt::Translation;
 pub use properties::is_plain_character;
-pub use resume::{ClientInFlight, HeldDelivery};
+pub use resume::{ClientDelivery, ClientInFlight};
 
 pub(crate) use crate::api::mqtt::{
-    Copy, CopyContent, EndReason, Filter, Options, SessionOpen, SessionOutput, SessionOwner,
-    SessionRequest, TopicNotes, TopicPublish, TopicRights, Verdict, matches, plain_filter,
-    split_shared_filter,
+    CopyContent, EndReason, Filter, Options, SessionOpen, SessionOutput, SessionOwner,
+    SessionRequest, TopicDelivery, TopicNotes, TopicPublish, TopicRights, Verdict, matches,
+    plain_filter, split_shared_filter,
 };
 pub(crate) use group::{
-    GROUP_ARGUMENT, GROUP_PREFIX, GroupMember, SharedMessageAssignment, SharedSubscriptionGroup,
-    SharedSubscriptions, shared_filter_of_queue, shared_queue_name,
+    GroupMember, SHARED_FILTER_ARGUMENT, SHARED_QUEUE_PREFIX, SharedMessageAssignment,
+    SharedSubscriptionGroup, SharedSubscriptions, shared_filter_of_queue, shared_queue_name,
 };
 pub use group::{shared_filter_of_name, shared_queue_hint};
 pub(crate) use in_flight::{InFlightMessage, InFlightWindow};

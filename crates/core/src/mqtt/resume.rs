@@ -12,12 +12,12 @@ pub struct ClientInFlight {
     /// Whether the client sends a refused publish again, as clients before MQTT 5.0 do.
     pub repeats_refused: bool,
     /// The deliveries that the client has not completed, oldest first.
-    pub deliveries: Vec<HeldDelivery>,
+    pub deliveries: Vec<ClientDelivery>,
     /// Whether the connection has repeated every PUBREL of the session's earlier connections. If
     /// so, a released message that is not in `deliveries` is complete.
-    pub has_earlier_releases: bool,
+    pub has_resent_all_pubrels: bool,
     /// The packet identifiers of the client's QoS 2 publishes between PUBREC and PUBCOMP.
-    pub received: Vec<u16>,
+    pub incoming_qos2_ids: Vec<u16>,
     /// The number of publishes that were executed.
     pub publishes: u64,
     /// How many of the next publishes an earlier leader has received, without durable effect.
@@ -31,7 +31,7 @@ pub struct ClientInFlight {
 
 /// A QoS 1 or 2 delivery whose packet identifier the client holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeldDelivery {
+pub struct ClientDelivery {
     /// The packet identifier.
     pub packet_id: u16,
     /// The QoS of the delivery, which is 1 or 2.
@@ -44,14 +44,14 @@ impl ClientInFlight {
     /// Appends the binary encoding of this state to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16(self.receive_max);
-        out.put_u8(u8::from(self.repeats_refused) | u8::from(self.has_earlier_releases) << 1);
-        let put = |delivery: &HeldDelivery, out: &mut Vec<u8>| {
+        out.put_u8(u8::from(self.repeats_refused) | u8::from(self.has_resent_all_pubrels) << 1);
+        let put = |delivery: &ClientDelivery, out: &mut Vec<u8>| {
             out.put_u16(delivery.packet_id);
             // Bits 0 and 1 hold the QoS, and bit 2 is set after PUBREL.
             out.put_u8(delivery.qos | u8::from(delivery.is_released) << 2);
         };
         put_list(&self.deliveries, put, out);
-        put_list(&self.received, |id, out| out.put_u16(*id), out);
+        put_list(&self.incoming_qos2_ids, |id, out| out.put_u16(*id), out);
         put_numbers([self.publishes, self.resent_publishes], out);
         put_numbers([self.requests, self.repeated_requests], out);
     }
@@ -64,7 +64,7 @@ impl ClientInFlight {
             let packet_id = reader.u16().ok()?;
             let bits = reader.u8().ok()?;
             // The valid states are QoS 1, QoS 2, and QoS 2 after PUBREL.
-            matches!(bits, 1 | 2 | 6).then_some(HeldDelivery {
+            matches!(bits, 1 | 2 | 6).then_some(ClientDelivery {
                 packet_id,
                 qos: bits & 3,
                 is_released: bits & 4 != 0,
@@ -76,8 +76,8 @@ impl ClientInFlight {
             receive_max,
             repeats_refused: flags & 1 != 0,
             deliveries,
-            has_earlier_releases: flags & 2 != 0,
-            received,
+            has_resent_all_pubrels: flags & 2 != 0,
+            incoming_qos2_ids: received,
             publishes,
             resent_publishes,
             requests,

@@ -1,4 +1,4 @@
-//! The index of the topics that have a retained message. Each topic maps to a [`Kept`], which holds
+//! The index of the topics that have a retained message. Each topic maps to a [`RetainedRecord`], which holds
 //! the message's location in the journal, its size, its QoS and its expiry time.
 //!
 //! Topics are sorted level by level: `/` is stored as U+0000, which no topic contains. A filter is
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use menzil_model::fact::Kept;
+use menzil_model::fact::RetainedRecord;
 
 /// The most topics in one block of the sorted topic list. A larger block is split in half.
 const BLOCK_TOPICS_MAX: usize = 256;
@@ -22,7 +22,7 @@ const BLOCK_TOPICS_MAX: usize = 256;
 type TopicSortKey = Box<[u8]>;
 
 /// A block of the sorted list of retained topics.
-pub(crate) type SortedTopicBlock = Arc<Vec<(TopicSortKey, Kept)>>;
+pub(crate) type SortedTopicBlock = Arc<Vec<(TopicSortKey, RetainedRecord)>>;
 
 /// A sorted map from topics to their retained messages.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +47,7 @@ pub(crate) struct RetainedSearchBudget {
 
 /// The result of a search.
 pub(crate) struct RetainedSearchResult {
-    pub(crate) found: Vec<(Vec<u8>, Kept)>,
+    pub(crate) found: Vec<(Vec<u8>, RetainedRecord)>,
     /// The topic after which the search continues; `None` at the end.
     pub(crate) resume_after: Option<Vec<u8>>,
 }
@@ -75,7 +75,7 @@ impl RetainedTopics {
         self.bytes
     }
 
-    pub(crate) fn get(&self, topic: &[u8]) -> Option<Kept> {
+    pub(crate) fn get(&self, topic: &[u8]) -> Option<RetainedRecord> {
         let key = topic_to_sort_key(topic);
         let (_, block) = self.block_containing(&key)?;
         let at = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
@@ -89,7 +89,7 @@ impl RetainedTopics {
     }
 
     /// Sets a topic's retained message. Returns the previous one.
-    pub(crate) fn set(&mut self, topic: &[u8], kept: Kept) -> Option<Kept> {
+    pub(crate) fn set(&mut self, topic: &[u8], kept: RetainedRecord) -> Option<RetainedRecord> {
         let key = topic_to_sort_key(topic);
         // A topic that sorts before all others goes into the first block.
         let first = self
@@ -131,7 +131,7 @@ impl RetainedTopics {
     }
 
     /// Removes and returns a topic's retained message.
-    pub(crate) fn remove_topic(&mut self, topic: &[u8]) -> Option<Kept> {
+    pub(crate) fn remove_topic(&mut self, topic: &[u8]) -> Option<RetainedRecord> {
         let key = topic_to_sort_key(topic);
         let (first, _) = self.block_containing(&key)?;
         let first = first.clone();
@@ -161,7 +161,7 @@ impl RetainedTopics {
             Some(after) => Bound::Excluded(after.to_vec()),
             None => Bound::Included(Vec::new()),
         };
-        let mut found: Vec<(Vec<u8>, Kept)> = Vec::new();
+        let mut found: Vec<(Vec<u8>, RetainedRecord)> = Vec::new();
         let resume_after = loop {
             let Some((key, kept)) = self.first_topic_from(&from) else {
                 break None;
@@ -196,7 +196,7 @@ impl RetainedTopics {
     }
 
     /// Returns the first topic at or after a lower bound.
-    fn first_topic_from(&self, from: &Bound<Vec<u8>>) -> Option<(&[u8], Kept)> {
+    fn first_topic_from(&self, from: &Bound<Vec<u8>>) -> Option<(&[u8], RetainedRecord)> {
         let (key, is_inclusive) = match from {
             Bound::Included(key) => (key.as_slice(), true),
             Bound::Excluded(key) => (key.as_slice(), false),
@@ -228,7 +228,7 @@ impl RetainedTopics {
 
     pub(crate) fn topics_in_block(
         block: &SortedTopicBlock,
-    ) -> impl Iterator<Item = (Vec<u8>, Kept)> + '_ {
+    ) -> impl Iterator<Item = (Vec<u8>, RetainedRecord)> + '_ {
         block
             .iter()
             .map(|(key, kept)| (sort_key_to_topic(key), *kept))
@@ -338,10 +338,10 @@ mod tests {
     use menzil_model::fact::Origin;
     use proptest::prelude::*;
 
-    fn retained_message_at_index(index: u64) -> Kept {
-        Kept {
+    fn retained_message_at_index(index: u64) -> RetainedRecord {
+        RetainedRecord {
             origin: Origin { index, part: 0 },
-            ..Kept::default()
+            ..RetainedRecord::default()
         }
     }
 

@@ -33,7 +33,7 @@ pub(crate) struct DeliveryFlags {
     /// The retain flag.
     pub(crate) retain: bool,
     /// The entry was delivered on arrival, so after a crash the client may already have it.
-    pub(crate) sent: bool,
+    pub(crate) was_sent_on_arrival: bool,
     /// The message was assigned to the session by a shared subscription.
     pub(crate) shared: bool,
 }
@@ -43,7 +43,7 @@ impl DeliveryFlags {
     pub(crate) fn to_bits(self) -> u8 {
         self.qos & 3
             | u8::from(self.retain) << 2
-            | u8::from(self.sent) << 3
+            | u8::from(self.was_sent_on_arrival) << 3
             | u8::from(self.shared) << 4
     }
 
@@ -53,7 +53,7 @@ impl DeliveryFlags {
         Self {
             qos: u8::try_from(bits & 3).unwrap_or(0).min(2),
             retain: bits & 4 != 0,
-            sent: bits & 8 != 0,
+            was_sent_on_arrival: bits & 8 != 0,
             shared: bits & 16 != 0,
         }
     }
@@ -89,12 +89,12 @@ pub(crate) struct Session {
     /// The topic permissions of the session's client; `None` allows everything.
     pub(crate) rights: Option<Arc<TopicRights>>,
     /// The glob patterns of a Redis `PSUBSCRIBE` client, which narrow its wildcard subscriptions.
-    pub(crate) patterns: Option<Arc<[Arc<Glob>]>>,
+    pub(crate) redis_patterns: Option<Arc<[Arc<Glob>]>>,
     /// Entries before this sequence may have been queued for a subscription whose permission has
     /// since been revoked.
     pub(crate) revoked_below: Sequence,
     /// Whether delivery stops at a message whose permission was revoked, instead of discarding that
-    /// message. `Shard::defer_discards` sets this flag.
+    /// message. `Shard::set_discards_deferred` sets this flag.
     pub(crate) defers_discards: bool,
     pub(crate) state: SessionState,
     /// Whether a will was ever written to the journal. If so, the session's end is written too,
@@ -103,27 +103,27 @@ pub(crate) struct Session {
     pub(crate) connection: Option<SessionConnection>,
     pub(crate) subscriptions: Subscriptions,
     /// The entries that shared subscriptions have assigned to the session.
-    pub(crate) assigned: BTreeMap<Sequence, SharedMessageAssignment>,
+    pub(crate) shared_assignments: BTreeMap<Sequence, SharedMessageAssignment>,
     /// The queue of the shared subscription that most recently assigned an entry to the session.
-    pub(crate) last_group: QueueId,
+    pub(crate) last_shared_queue: QueueId,
     /// Retained messages still to be sent, by subscription filter.
     pub(crate) retained_cursors: BTreeMap<Bytes, RetainedDeliveryCursor>,
     /// The sequences of queued retained messages, with the identifier of the subscription that
     /// requested them. They are lost at a restart.
-    pub(crate) retained_ids: Vec<(std::ops::Range<Sequence>, u32)>,
+    pub(crate) retained_subscription_ids: Vec<(std::ops::Range<Sequence>, u32)>,
     /// The unacknowledged deliveries, in order.
     pub(crate) in_flight: InFlightWindow,
     /// The entries that were in flight during a planned change of leader that did not carry over
     /// the client's connection. The list is cleared when the client connects.
-    pub(crate) left_in_flight: Vec<Sequence>,
+    pub(crate) in_flight_at_handoff: Vec<Sequence>,
     /// Packet identifiers of incoming QoS 2 messages that await PUBREL, each with the journal index
     /// that its PUBREC waits for.
-    pub(crate) received: BTreeMap<u16, u64>,
+    pub(crate) awaiting_pubrel: BTreeMap<u16, u64>,
     /// Entries for which the client has sent PUBREC.
-    pub(crate) released: BTreeSet<Sequence>,
+    pub(crate) awaiting_pubcomp: BTreeSet<Sequence>,
     /// The last entry that a QoS 0 message may not overtake: another QoS 0 message (MQTT-4.6.0-6),
     /// or a retained one, which would otherwise arrive after a newer message of its topic.
-    pub(crate) ordered_until: Sequence,
+    pub(crate) qos0_barrier: Sequence,
     /// The cached route of the last publish.
     pub(crate) route: Option<Box<TopicRoute>>,
     /// When the session expires or its will is due, whichever is earlier.
@@ -131,7 +131,7 @@ pub(crate) struct Session {
     /// QoS 0 messages that were dropped while the client was offline.
     pub(crate) dropped_offline: u64,
     /// How often a client has connected since the last restart or change of leader.
-    pub(crate) connects: u64,
+    pub(crate) connect_count: u64,
 }
 
 impl Session {
@@ -140,26 +140,26 @@ impl Session {
             client_id,
             user,
             rights: None,
-            patterns: None,
+            redis_patterns: None,
             revoked_below: Sequence(0),
             defers_discards: false,
             state: SessionState::default(),
             had_will: false,
             connection: None,
             subscriptions: Subscriptions::default(),
-            retained_ids: Vec::new(),
-            assigned: BTreeMap::new(),
-            last_group: QueueId(0),
+            retained_subscription_ids: Vec::new(),
+            shared_assignments: BTreeMap::new(),
+            last_shared_queue: QueueId(0),
             retained_cursors: BTreeMap::new(),
             in_flight: InFlightWindow::default(),
-            left_in_flight: Vec::new(),
-            received: BTreeMap::new(),
-            released: BTreeSet::new(),
-            ordered_until: Sequence(0),
+            in_flight_at_handoff: Vec::new(),
+            awaiting_pubrel: BTreeMap::new(),
+            awaiting_pubcomp: BTreeSet::new(),
+            qos0_barrier: Sequence(0),
             route: None,
             due_at: None,
             dropped_offline: 0,
-            connects: 0,
+            connect_count: 0,
         }
     }
 
@@ -168,12 +168,12 @@ impl Session {
     pub(crate) fn is_idle(&self) -> bool {
         // Every field is listed, so that a new field cannot be overlooked here.
         let Self {
-            patterns,
-            assigned,
+            redis_patterns: patterns,
+            shared_assignments: assigned,
             retained_cursors,
             in_flight,
-            received,
-            released,
+            awaiting_pubrel: received,
+            awaiting_pubcomp: released,
             // A dormant session keeps these.
             client_id: _,
             user: _,
@@ -183,15 +183,15 @@ impl Session {
             had_will: _,
             connection: _,
             subscriptions: _,
-            last_group: _,
-            ordered_until: _,
+            last_shared_queue: _,
+            qos0_barrier: _,
             due_at: _,
             dropped_offline: _,
-            connects: _,
+            connect_count: _,
             // An empty queue does not need these.
             defers_discards: _,
-            retained_ids: _,
-            left_in_flight: _,
+            retained_subscription_ids: _,
+            in_flight_at_handoff: _,
             route: _,
         } = self;
         in_flight.is_unused()
@@ -204,7 +204,7 @@ impl Session {
 
     /// Passes each number and flag that a dormant session keeps to `visit`. The visitor may read or
     /// overwrite the value, so the same function serves to save and to restore a session.
-    pub(crate) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+    pub(crate) fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let mut expiry = self.state.expiry.into();
         let mut had_will = self.had_will.into();
         visit(&mut expiry);
@@ -212,10 +212,10 @@ impl Session {
         self.state.expiry = u32::try_from(expiry).unwrap_or(u32::MAX);
         self.had_will = had_will != 0;
         visit(&mut self.revoked_below.0);
-        visit(&mut self.last_group.0);
-        visit(&mut self.ordered_until.0);
+        visit(&mut self.last_shared_queue.0);
+        visit(&mut self.qos0_barrier.0);
         visit(&mut self.dropped_offline);
-        visit(&mut self.connects);
+        visit(&mut self.connect_count);
     }
 
     /// Whether the QoS 1 or 2 entry with this sequence can be sent now.
@@ -240,14 +240,14 @@ impl Session {
     #[inline]
     pub(crate) fn record_enqueued_message(&mut self, sequence: Sequence) {
         if DeliveryFlags::from_sequence(sequence).qos == 0 {
-            self.ordered_until = sequence;
+            self.qos0_barrier = sequence;
         }
     }
 
     /// Returns an entry's subscription identifiers: for a retained message that of the subscription
     /// that requested it, otherwise those of all matching subscriptions (MQTT-3.3.4-3).
     pub(crate) fn subscription_ids_for(&self, sequence: Sequence, topic: &[u8]) -> SubscriptionIds {
-        let mut retained = self.retained_ids.iter();
+        let mut retained = self.retained_subscription_ids.iter();
         match retained.find(|(sequences, _)| sequences.contains(&sequence)) {
             // The value 0 means that the subscription has no identifier.
             Some((_, 0)) => SubscriptionIds::new(),
@@ -266,7 +266,7 @@ impl Session {
     ) {
         let in_flight = &self.in_flight;
         // Forget the ranges whose messages are neither waiting nor in flight.
-        self.retained_ids.retain(|(sequences, _)| {
+        self.retained_subscription_ids.retain(|(sequences, _)| {
             sequences.end > head || in_flight.has_entry_in_range(sequences)
         });
         if self.subscriptions.has_subscription_ids() && !sequences.is_empty() {
@@ -274,7 +274,7 @@ impl Session {
                 .subscriptions
                 .get(filter)
                 .map_or(0, |settings| settings.id);
-            self.retained_ids.push((sequences, id));
+            self.retained_subscription_ids.push((sequences, id));
         }
     }
 
@@ -307,7 +307,7 @@ impl Session {
     /// For a topic that matches a subscription, whether it also passes the session's Redis
     /// patterns, if there are any.
     pub(crate) fn redis_patterns_match(&self, topic: &[u8], channel: &[u8]) -> bool {
-        self.patterns.as_deref().is_none_or(|patterns| {
+        self.redis_patterns.as_deref().is_none_or(|patterns| {
             self.subscriptions.get(topic).is_some()
                 || patterns.iter().any(|glob| glob.matches(channel))
         })
@@ -317,7 +317,7 @@ impl Session {
     /// [`crate::budget`].
     pub(crate) fn pattern_matching_cost(&self, channel: &[u8]) -> u64 {
         let scanned = self
-            .patterns
+            .redis_patterns
             .as_deref()
             .unwrap_or_default()
             .iter()
@@ -342,12 +342,12 @@ impl Session {
         let mut removed = Vec::new();
         for range in ranges {
             let range = range.first..=range.last;
-            for (sequence, assignment) in self.assigned.range(range.clone()) {
+            for (sequence, assignment) in self.shared_assignments.range(range.clone()) {
                 removed.push((*sequence, *assignment));
             }
-            let released: Vec<Sequence> = self.released.range(range).copied().collect();
+            let released: Vec<Sequence> = self.awaiting_pubcomp.range(range).copied().collect();
             for sequence in released {
-                self.released.remove(&sequence);
+                self.awaiting_pubcomp.remove(&sequence);
             }
         }
         removed

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use menzil_model::fact::{Lent, SessionChange, SessionState, Shift, Subscription, Will};
+use menzil_model::fact::{AssignedEntry, SessionChange, SessionState, Shift, Subscription, Will};
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
 use super::session::{RetainedDeliveryCursor, Session};
@@ -26,7 +26,7 @@ pub(crate) struct SessionSnapshot {
     retained_cursors: Vec<(Bytes, RetainedDeliveryCursor)>,
     /// The entries that shared subscriptions assigned to the session, by the shared subscription's
     /// queue.
-    assigned: BTreeMap<QueueId, Vec<Lent>>,
+    assigned: BTreeMap<QueueId, Vec<AssignedEntry>>,
 }
 
 impl SessionSnapshot {
@@ -44,12 +44,12 @@ impl SessionSnapshot {
             retained_cursors: Vec::new(),
             assigned: BTreeMap::new(),
         };
-        for (sequence, assignment) in &session.assigned {
+        for (sequence, assignment) in &session.shared_assignments {
             if assignment.durable {
                 let entries = snapshot.assigned.entry(assignment.group).or_default();
                 // `here` is the entry's position in the session's queue, and `there` is its
                 // position in the shared subscription's queue.
-                entries.push(Lent {
+                entries.push(AssignedEntry {
                     here: *sequence,
                     there: assignment.group_sequence,
                 });
@@ -74,12 +74,12 @@ impl SessionSnapshot {
         // Omit QoS 2 packet identifiers that are not in the journal, because their PUBREL is not
         // written to it either.
         self.received = session
-            .received
+            .awaiting_pubrel
             .iter()
             .filter(|(_, index)| **index > 0)
             .map(|(packet_id, _)| *packet_id)
             .collect();
-        self.released = session.released.iter().copied().collect();
+        self.released = session.awaiting_pubcomp.iter().copied().collect();
         self.shifts = session.in_flight.packet_id_offsets().to_vec();
         self.retained_cursors = session
             .retained_cursors
@@ -142,9 +142,9 @@ impl SessionSnapshot {
 /// Estimates the size of a session in a checkpoint. The constants approximate the encoding overhead
 /// of each item, in bytes.
 pub(crate) fn session_checkpoint_bytes(session: &Session) -> u64 {
-    let entries = session.received.len()
-        + session.released.len()
-        + session.assigned.len()
+    let entries = session.awaiting_pubrel.len()
+        + session.awaiting_pubcomp.len()
+        + session.shared_assignments.len()
         + session.in_flight.packet_id_offsets().len();
     let cursor_bytes: usize = session
         .retained_cursors

@@ -38,17 +38,17 @@ pub(crate) struct TopicRoute {
     /// The receiving AMQP queues and database ingest queues, without duplicates.
     pub(crate) queues: Vec<QueueId>,
     /// Whether any of `queues` is reached through a binding of the AMQP exchange.
-    pub(crate) is_bridged: bool,
+    pub(crate) has_amqp_binding: bool,
     /// The queues of the receiving shared subscriptions, without duplicates.
-    pub(crate) groups: Vec<(QueueId, SlotIndex)>,
+    pub(crate) shared_queues: Vec<(QueueId, SlotIndex)>,
     /// Whether any receiving session or member of a shared subscription is durable.
-    pub(crate) has_durable: bool,
+    pub(crate) has_durable_recipient: bool,
     /// The route depended on a random choice or on the shard's remaining CPU budget, so it must not
     /// be cached.
     pub(crate) is_single_use: bool,
     /// The CPU cost of matching one message against the patterns of Redis clients, in the steps of
     /// [`crate::budget`].
-    pub(crate) pattern_steps: u64,
+    pub(crate) pattern_matching_cost: u64,
 }
 
 impl TopicRoute {
@@ -70,7 +70,7 @@ impl TopicRoute {
     }
 
     pub(crate) fn has_no_recipients(&self) -> bool {
-        self.sessions.is_empty() && self.queues.is_empty() && self.groups.is_empty()
+        self.sessions.is_empty() && self.queues.is_empty() && self.shared_queues.is_empty()
     }
 
     /// Resets the route for another topic, keeping its allocations.
@@ -83,9 +83,9 @@ impl TopicRoute {
         self.topic_at = self.properties_at - notes.topic.len();
         self.sessions.clear();
         self.queues.clear();
-        self.groups.clear();
-        self.has_durable = false;
-        self.pattern_steps = 0;
+        self.shared_queues.clear();
+        self.has_durable_recipient = false;
+        self.pattern_matching_cost = 0;
     }
 
     pub(crate) fn add_recipient(&mut self, found: TopicMatch) {
@@ -95,7 +95,7 @@ impl TopicRoute {
                 slot: subscriber.slot,
                 options: subscriber.options,
             }),
-            TopicMatch::Group(queue, slot) => self.groups.push((queue, slot)),
+            TopicMatch::SharedSubscription(queue, slot) => self.shared_queues.push((queue, slot)),
         }
     }
 

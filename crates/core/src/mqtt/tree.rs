@@ -35,7 +35,7 @@ pub(crate) enum TopicMatch {
     /// A session.
     Session(Subscriber),
     /// The queue of a shared subscription.
-    Group(QueueId, SlotIndex),
+    SharedSubscription(QueueId, SlotIndex),
 }
 
 /// All subscriptions of a shard, by topic filter.
@@ -47,16 +47,16 @@ pub(crate) struct SubscriptionTree {
 }
 
 /// The level separator and the wildcards of MQTT topic filters.
-pub(super) const MQTT: TopicSyntax = TopicSyntax {
+pub(super) const MQTT_SYNTAX: TopicSyntax = TopicSyntax {
     separator: b'/',
-    one: b"+",
-    many: b"#",
+    single_wildcard: b"+",
+    multi_wildcard: b"#",
 };
 
 impl Default for SubscriptionTree {
     fn default() -> Self {
         Self {
-            filters: Trie::new(MQTT),
+            filters: Trie::new(MQTT_SYNTAX),
             count: 0,
         }
     }
@@ -162,7 +162,7 @@ impl SubscriptionTree {
                 found(TopicMatch::Session(*subscriber));
             }
             for (group, slot) in &subscribers.groups {
-                found(TopicMatch::Group(*group, *slot));
+                found(TopicMatch::SharedSubscription(*group, *slot));
             }
         });
     }
@@ -190,7 +190,7 @@ pub(super) fn for_each_match<V: Default>(
     if topic.first() == Some(&b'$') {
         filters.matches_no_leading_wildcard(topic, scratch, &mut found);
     } else {
-        filters.matches(topic, scratch, &mut found);
+        filters.for_each_match(topic, scratch, &mut found);
     }
 }
 
@@ -277,7 +277,7 @@ mod tests {
                 tree.for_each_subscriber(topic.as_bytes(), &mut TrieScratch::default(), |one| found.push(one));
                 let mut found: Vec<_> = found.into_iter().map(|one| match one {
                     TopicMatch::Session(subscriber) => subscriber.session.0,
-                    TopicMatch::Group(id, _) => id.0,
+                    TopicMatch::SharedSubscription(id, _) => id.0,
                 }).collect();
                 found.sort_unstable();
                 let wanted = model.iter().filter(|(filter, _)| matches(filter.as_bytes(), topic.as_bytes()));

@@ -8,10 +8,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::tree::{MQTT, for_each_match};
+use super::tree::{MQTT_SYNTAX, for_each_match};
 use crate::api::mqtt::TopicRights;
 use crate::api::mqtt::viewer::{
-    ViewedMessage, ViewedMessages, ViewerId, ViewerOptions, copy_start,
+    ViewedMessage, ViewedMessages, ViewerId, ViewerOptions, copy_body_prefix,
 };
 use crate::topology::{Trie, TrieScratch};
 
@@ -29,7 +29,7 @@ impl Default for Viewers {
     fn default() -> Self {
         Self {
             by_id: BTreeMap::new(),
-            by_filter: Trie::new(MQTT),
+            by_filter: Trie::new(MQTT_SYNTAX),
             last_id: 0,
         }
     }
@@ -74,7 +74,7 @@ impl Viewers {
     }
 
     /// Empties a viewer's buffer, and applies `rights` to the messages that follow.
-    pub(crate) fn take(
+    pub(crate) fn take_messages(
         &mut self,
         id: ViewerId,
         rights: Option<Arc<TopicRights>>,
@@ -99,7 +99,7 @@ impl Viewers {
     }
 
     /// Returns the viewers that see a topic, starting with those that need most of the payload.
-    pub(crate) fn of_topic(&self, topic: &[u8]) -> Vec<ViewerId> {
+    pub(crate) fn matching_topic(&self, topic: &[u8]) -> Vec<ViewerId> {
         let mut ids = Vec::new();
         for_each_match(
             &self.by_filter,
@@ -120,9 +120,13 @@ impl Viewers {
     }
 
     /// Adds a message to the buffers of the viewers in `ids`, which must be in the order that
-    /// [`Self::of_topic`] returns. `copy` builds the message, and its argument is the number of
+    /// [`Self::matching_topic`] returns. `copy` builds the message, and its argument is the number of
     /// payload bytes to keep.
-    pub(crate) fn show(&mut self, ids: &[ViewerId], copy: impl FnOnce(usize) -> ViewedMessage) {
+    pub(crate) fn buffer_message(
+        &mut self,
+        ids: &[ViewerId],
+        copy: impl FnOnce(usize) -> ViewedMessage,
+    ) {
         let Some(first) = ids.first().and_then(|id| self.options(*id)) else {
             return;
         };
@@ -134,7 +138,7 @@ impl Viewers {
             // Viewers with similar limits share a copy, so all copies cost at most twice the first.
             let bytes_max = viewer.options.payload_bytes_max;
             if message.payload.len() / 2 > bytes_max {
-                message.payload = copy_start([&message.payload], bytes_max);
+                message.payload = copy_body_prefix([&message.payload], bytes_max);
             }
             viewer.push(message.clone());
         }

@@ -6,7 +6,7 @@ use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Escaped, Name, Table, TableBuilder, Value};
 
 use super::error::{PolicyError, describe_value};
-use super::keys::{CHECKED_LAST, PolicyKey, is_federation_key};
+use super::keys::{KEYS_VALIDATED_LAST, PolicyKey, is_federation_key};
 use super::pattern::{PATTERN_BYTES_MAX, Pattern};
 use crate::arguments::ErlangTerm;
 
@@ -194,15 +194,16 @@ impl PolicyRequest<'_> {
     /// between keys, and then unknown keys.
     fn check_definition_keys(&self, fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyError> {
         let find = |name: &[u8]| {
-            PolicyKey::find_by_name(name).filter(|key| !self.is_operator || key.operator.is_some())
+            PolicyKey::find_by_name(name)
+                .filter(|key| !self.is_operator || key.operator_merge_rule.is_some())
         };
         let mut known: Vec<_> = fields
             .iter()
             .filter_map(|(name, value)| Some((find(name)?, *value)))
             .collect();
-        // RabbitMQ validates the keys in `CHECKED_LAST` after all others. The sort is stable, so it
+        // RabbitMQ validates the keys in `KEYS_VALIDATED_LAST` after all others. The sort is stable, so it
         // only moves those keys to the end.
-        known.sort_by_key(|(key, _)| CHECKED_LAST.contains(&key.name));
+        known.sort_by_key(|(key, _)| KEYS_VALIDATED_LAST.contains(&key.name));
         for &(key, value) in &known {
             if !(key.accepts)(value) {
                 return Err(PolicyError::invalid_value(key, value));

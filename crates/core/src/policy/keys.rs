@@ -22,9 +22,9 @@ pub(crate) struct PolicyKey {
     pub(super) expected: &'static str,
     /// Precedence between a policy and an operator policy. `None` if operator policies cannot set
     /// the key.
-    pub(super) operator: Option<MergeRule>,
+    pub(super) operator_merge_rule: Option<MergeRule>,
     /// Precedence between a queue argument and a policy.
-    argument: MergeRule,
+    argument_merge_rule: MergeRule,
 }
 
 /// Decides which value wins when two sources set the same key.
@@ -39,13 +39,13 @@ pub(crate) enum MergeRule {
     /// The higher value wins.
     Higher,
     /// The lower value wins, but a negative value means unlimited and loses to a higher one.
-    Limit,
+    StricterLimit,
     /// The policy wins over an argument, and the operator policy over a policy.
-    Imposed,
+    Override,
     /// The argument wins over a policy, and the policy over an operator policy.
-    Own,
+    Fallback,
     /// On a classic queue the argument wins over a policy; on a quorum queue the policy wins.
-    ByType,
+    ByQueueType,
 }
 
 impl MergeRule {
@@ -58,12 +58,14 @@ impl MergeRule {
         subject: ObjectKind,
     ) -> bool {
         match (self, numeric_value(own), numeric_value(imposed)) {
-            (Self::Own, _, _) => true,
-            (Self::ByType, _, _) => subject != ObjectKind::QuorumQueue,
-            (Self::Imposed, _, _) | (_, None, _) | (_, _, None) => false,
+            (Self::Fallback, _, _) => true,
+            (Self::ByQueueType, _, _) => subject != ObjectKind::QuorumQueue,
+            (Self::Override, _, _) | (_, None, _) | (_, _, None) => false,
             (Self::Higher, Some(own), Some(imposed)) => own >= imposed,
-            (Self::Limit, Some(own), Some(imposed)) if own < 0 || imposed < 0 => own >= imposed,
-            (Self::Lower | Self::Limit, Some(own), Some(imposed)) => own <= imposed,
+            (Self::StricterLimit, Some(own), Some(imposed)) if own < 0 || imposed < 0 => {
+                own >= imposed
+            }
+            (Self::Lower | Self::StricterLimit, Some(own), Some(imposed)) => own <= imposed,
         }
     }
 }
@@ -83,7 +85,7 @@ impl PolicyKey {
     ) -> bool {
         subject != ObjectKind::Stream
             && self
-                .argument
+                .argument_merge_rule
                 .base_value_wins_over_override(argument, policy, subject)
     }
 
@@ -218,7 +220,7 @@ fn is_valid_max_age(value: Value<'_>) -> bool {
 
 /// The policy keys that RabbitMQ validates together after all others, which determines the error
 /// that is reported first.
-pub(super) const CHECKED_LAST: &[&str] = &[
+pub(super) const KEYS_VALIDATED_LAST: &[&str] = &[
     "target-group-size",
     "member-placement-tag",
     "delayed-retry-type",
@@ -232,11 +234,11 @@ pub(crate) const RETAIN_BYTES: &str = "retain-bytes";
 pub(crate) const RETAIN_AGE: &str = "retain-age";
 
 /// The key that makes a policy inherit unset keys from the next matching policy.
-pub(super) const LAYERED: &str = "layered";
+pub(super) const LAYERED_KEY: &str = "layered";
 
 /// All policy keys.
 pub(super) static KEYS: &[PolicyKey] = {
-    use MergeRule::{ByType, Higher, Imposed, Limit, Lower, Own};
+    use MergeRule::{ByQueueType, Fallback, Higher, Lower, Override, StricterLimit};
     const BYTES: &str = "is not a valid maximum memory in bytes";
     const NAME: &str = "a string of at most 255 bytes";
     const COUNT: &str = "a non-negative integer";
@@ -245,52 +247,52 @@ pub(super) static KEYS: &[PolicyKey] = {
     const POSITIVE_MILLISECONDS: &str = "a positive integer (milliseconds)";
     &[
         PolicyKey {
-            name: LAYERED,
+            name: LAYERED_KEY,
             accepts: |value| matches!(value, Value::Bool(_)),
             rabbitmq_error: "is not a valid layered value",
             expected: "true or false",
-            operator: Some(Imposed),
-            argument: Imposed,
+            operator_merge_rule: Some(Override),
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "alternate-exchange",
             accepts: is_valid_name,
             rabbitmq_error: "is not a valid alternate exchange name",
             expected: NAME,
-            operator: None,
-            argument: Own,
+            operator_merge_rule: None,
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: "consumer-disconnected-timeout",
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid consumer disconnected timeout",
             expected: MILLISECONDS,
-            operator: None,
-            argument: Lower,
+            operator_merge_rule: None,
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "consumer-timeout",
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid consumer timeout",
             expected: MILLISECONDS,
-            operator: None,
-            argument: Lower,
+            operator_merge_rule: None,
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "dead-letter-exchange",
             accepts: is_valid_name,
             rabbitmq_error: "is not a valid dead letter exchange name",
             expected: NAME,
-            operator: None,
-            argument: Own,
+            operator_merge_rule: None,
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: "dead-letter-routing-key",
             accepts: is_valid_name,
             rabbitmq_error: "is not a valid dead letter routing key",
             expected: NAME,
-            operator: None,
-            argument: Own,
+            operator_merge_rule: None,
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: "dead-letter-strategy",
@@ -301,40 +303,40 @@ pub(super) static KEYS: &[PolicyKey] = {
             },
             rabbitmq_error: "is not a valid dead letter strategy",
             expected: "\"at-most-once\" or \"at-least-once\"",
-            operator: None,
-            argument: Own,
+            operator_merge_rule: None,
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: RETAIN_MESSAGES,
             accepts: is_positive,
             rabbitmq_error: "is not a valid number of messages to retain: must be a positive integer",
             expected: POSITIVE,
-            operator: Some(Lower),
-            argument: Lower,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: RETAIN_BYTES,
             accepts: is_positive,
             rabbitmq_error: "is not a valid number of bytes to retain: must be a positive integer",
             expected: POSITIVE,
-            operator: Some(Lower),
-            argument: Lower,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: RETAIN_AGE,
             accepts: |value| parse_duration_value(value).is_some(),
             rabbitmq_error: "is not a valid age to retain: must be milliseconds or an interval such as 12h or 7D",
             expected: "milliseconds or an interval such as \"12h\" or \"7D\"",
-            operator: Some(Lower),
-            argument: Lower,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "empty-matches-any",
             accepts: |value| matches!(value, Value::Bool(_)),
             rabbitmq_error: "is not a valid empty-matches-any value",
             expected: "true or false",
-            operator: None,
-            argument: Own,
+            operator_merge_rule: None,
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: "max-weight",
@@ -343,96 +345,96 @@ pub(super) static KEYS: &[PolicyKey] = {
             },
             rabbitmq_error: "is not a valid maximum binding weight",
             expected: "an integer from 1 to 10000",
-            operator: None,
-            argument: Own,
+            operator_merge_rule: None,
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: "message-ttl",
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid message TTL",
             expected: MILLISECONDS,
-            operator: Some(Lower),
-            argument: Lower,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "expires",
             accepts: is_positive,
             rabbitmq_error: "is not a valid queue expiry",
             expected: POSITIVE_MILLISECONDS,
-            operator: Some(Lower),
-            argument: Lower,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "max-length",
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid maximum length",
             expected: COUNT,
-            operator: Some(Lower),
-            argument: Lower,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "max-length-bytes",
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid maximum length in bytes",
             expected: COUNT,
-            operator: Some(Lower),
-            argument: Lower,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "max-in-memory-length",
             accepts: is_non_negative,
             rabbitmq_error: BYTES,
             expected: COUNT,
-            operator: Some(Lower),
-            argument: Lower,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "max-in-memory-bytes",
             accepts: is_non_negative,
             rabbitmq_error: BYTES,
             expected: COUNT,
-            operator: Some(Lower),
-            argument: Lower,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "queue-mode",
             accepts: |value| is_one_of(value, &["default", "lazy"]),
             rabbitmq_error: "is not a valid queue-mode value",
             expected: "\"default\" or \"lazy\"",
-            operator: None,
-            argument: Own,
+            operator_merge_rule: None,
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: "queue-version",
             accepts: |value| matches!(value.as_integer(), Some(1 | 2)),
             rabbitmq_error: "is not a valid queue-version value",
             expected: "1 or 2",
-            operator: Some(Imposed),
-            argument: Own,
+            operator_merge_rule: Some(Override),
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: "overflow",
             accepts: |value| as_string(value).and_then(Overflow::from_name).is_some(),
             rabbitmq_error: "is not a valid overflow value",
             expected: "\"drop-head\", \"reject-publish\" or \"reject-publish-dlx\"",
-            operator: Some(Imposed),
-            argument: ByType,
+            operator_merge_rule: Some(Override),
+            argument_merge_rule: ByQueueType,
         },
         PolicyKey {
             name: "delivery-limit",
             accepts: |value| value.as_integer().is_some(),
             rabbitmq_error: "is not a valid delivery limit",
             expected: "an integer (-1 for no limit)",
-            operator: Some(Limit),
-            argument: Limit,
+            operator_merge_rule: Some(StricterLimit),
+            argument_merge_rule: StricterLimit,
         },
         PolicyKey {
             name: "max-age",
             accepts: is_valid_max_age,
             rabbitmq_error: "is not a valid max age",
             expected: "a positive integer with a unit (Y, M, D, h, m or s), such as \"7D\"",
-            operator: None,
-            argument: Imposed,
+            operator_merge_rule: None,
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "queue-leader-locator",
@@ -444,8 +446,8 @@ pub(super) static KEYS: &[PolicyKey] = {
             },
             rabbitmq_error: "is not a valid queue leader locator value",
             expected: "\"client-local\" or \"balanced\"",
-            operator: None,
-            argument: Own,
+            operator_merge_rule: None,
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: "queue-master-locator",
@@ -463,96 +465,96 @@ pub(super) static KEYS: &[PolicyKey] = {
             },
             rabbitmq_error: "is not a valid master locator",
             expected: "\"client-local\" or \"balanced\"",
-            operator: None,
-            argument: Own,
+            operator_merge_rule: None,
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: "federation-upstream",
             accepts: |value| as_string(value).is_some(),
             rabbitmq_error: "is not a valid federation upstream name",
             expected: "a string",
-            operator: None,
-            argument: Imposed,
+            operator_merge_rule: None,
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "federation-upstream-set",
             accepts: |value| as_string(value).is_some(),
             rabbitmq_error: "is not a valid federation upstream set name",
             expected: "a string",
-            operator: None,
-            argument: Imposed,
+            operator_merge_rule: None,
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "federation-upstream-pattern",
             accepts: |value| as_string(value).is_some(),
             rabbitmq_error: "is not a valid federation upstream pattern name",
             expected: "a string",
-            operator: None,
-            argument: Imposed,
+            operator_merge_rule: None,
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "initial-cluster-size",
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid cluster size",
             expected: COUNT,
-            operator: None,
-            argument: Imposed,
+            operator_merge_rule: None,
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "stream-max-segment-size-bytes",
             accepts: |value| as_unsigned(value).is_some_and(|bytes| bytes <= 3_000_000_000),
             rabbitmq_error: "is not a valid segment size",
             expected: "an integer from 0 to 3000000000",
-            operator: None,
-            argument: Imposed,
+            operator_merge_rule: None,
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "stream-filter-size-bytes",
             accepts: |value| as_unsigned(value).is_some_and(|bytes| (16..=255).contains(&bytes)),
             rabbitmq_error: "is not a valid filter size. Valid range is 16-255",
             expected: "an integer from 16 to 255",
-            operator: None,
-            argument: Imposed,
+            operator_merge_rule: None,
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "target-group-size",
             accepts: is_positive,
             rabbitmq_error: "is not a valid qq target count value",
             expected: POSITIVE,
-            operator: Some(Higher),
-            argument: Imposed,
+            operator_merge_rule: Some(Higher),
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "member-placement-tag",
             accepts: |value| as_string(value).is_some_and(|tag| !tag.is_empty()),
             rabbitmq_error: "is not a valid member-placement-tag value. Must be a non-empty string",
             expected: "a non-empty string",
-            operator: Some(Imposed),
-            argument: Own,
+            operator_merge_rule: Some(Override),
+            argument_merge_rule: Fallback,
         },
         PolicyKey {
             name: "delayed-retry-type",
             accepts: |value| as_string(value).and_then(RetryKind::from_name).is_some(),
             rabbitmq_error: "is not a valid delayed retry type. Must be one of: all, failed, returned, disabled",
             expected: "\"all\", \"failed\", \"returned\" or \"disabled\"",
-            operator: Some(Imposed),
-            argument: Imposed,
+            operator_merge_rule: Some(Override),
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "delayed-retry-min",
             accepts: is_positive,
             rabbitmq_error: "is not a valid delayed retry minimum delay. Must be a positive integer",
             expected: POSITIVE_MILLISECONDS,
-            operator: Some(Higher),
-            argument: Lower,
+            operator_merge_rule: Some(Higher),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "delayed-retry-max",
             accepts: is_positive,
             rabbitmq_error: "is not a valid delayed retry maximum delay. Must be a positive integer",
             expected: POSITIVE_MILLISECONDS,
-            operator: Some(Lower),
-            argument: Lower,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
     ]
 };

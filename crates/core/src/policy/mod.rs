@@ -23,7 +23,7 @@ mod view;
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Name, Value};
 
-use self::keys::LAYERED;
+use self::keys::LAYERED_KEY;
 pub use self::pattern::{Inclusion, Pattern};
 use crate::api::{Warning, Warnings};
 
@@ -91,7 +91,7 @@ impl Policy {
         Self {
             pattern: Pattern::stored(&definition.pattern),
             is_layered: matches!(
-                definition.definition.find(LAYERED.as_bytes()),
+                definition.definition.find(LAYERED_KEY.as_bytes()),
                 Some(Value::Bool(true))
             ),
             supported_kinds: kinds.map(|kind| keys().all(|key| key.is_supported_by(kind))),
@@ -217,7 +217,10 @@ impl Policies {
             match ordinary {
                 None => values.push(imposed),
                 Some(ordinary) => {
-                    let merge = ordinary.key.operator.unwrap_or(keys::MergeRule::Imposed);
+                    let merge = ordinary
+                        .key
+                        .operator_merge_rule
+                        .unwrap_or(keys::MergeRule::Override);
                     if !merge.base_value_wins_over_override(ordinary.value, imposed.value, kind) {
                         *ordinary = imposed;
                     }
@@ -244,7 +247,7 @@ fn values_with_inheritance<'a>(
         let is_match = policy.pattern.try_match(name).unwrap_or_else(|| {
             warnings.add(Warning::PatternLimit {
                 policy: policy.definition.name.clone(),
-                name: Name::cut(name),
+                name: Name::truncated_from(name),
             });
             false
         });
@@ -252,7 +255,8 @@ fn values_with_inheritance<'a>(
             continue;
         }
         for (name, value) in policy.definition.definition.fields() {
-            let Some(key) = PolicyKey::find_by_name(name).filter(|key| key.name != LAYERED) else {
+            let Some(key) = PolicyKey::find_by_name(name).filter(|key| key.name != LAYERED_KEY)
+            else {
                 continue;
             };
             if !values.iter().any(|other| std::ptr::eq(other.key, key)) {

@@ -13,7 +13,7 @@ impl Retention {
         exchange: &ExchangeDefinition,
         values: &[EffectiveValue<'_>],
     ) -> Option<Self> {
-        let mut retention = Self::of_exchange(exchange);
+        let mut retention = Self::for_exchange(exchange);
         for effective in values {
             let number = u64::try_from(effective.value.as_integer().unwrap_or_default());
             let limit = match effective.key.name {

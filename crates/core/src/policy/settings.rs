@@ -8,7 +8,7 @@ use crate::api::Warnings;
 use crate::queue::{RequestedSettings, Settings};
 
 impl ObjectKind {
-    pub(crate) fn of_queue(queue: &QueueDefinition) -> Self {
+    pub(crate) fn for_queue(queue: &QueueDefinition) -> Self {
         match queue.arguments.find(b"x-queue-type") {
             Some(Value::LongString(b"quorum")) => Self::QuorumQueue,
             Some(Value::LongString(b"stream")) => Self::Stream,
@@ -29,7 +29,7 @@ pub(crate) fn queue_settings_with_warnings(
     policies: &Policies,
     warnings: &mut Warnings,
 ) -> Settings {
-    let subject = ObjectKind::of_queue(queue);
+    let subject = ObjectKind::for_queue(queue);
     // The arguments were validated when the queue was declared.
     let mut requested = RequestedSettings::from_arguments(&queue.name, &queue.arguments)
         .unwrap_or_else(|_| RequestedSettings {

@@ -593,7 +593,7 @@ proptest! {
         let queue = queue_definition("q12", build_table(&fields));
         let settings = effective_queue_settings(&queue, &policies);
         prop_assert_eq!(settings, reference_settings(&living, &arguments, "q12", is_quorum));
-        let subject = ObjectKind::of_queue(&queue);
+        let subject = ObjectKind::for_queue(&queue);
         let given = policies.effective_values(subject, b"q12");
         for (position, one) in given.iter().enumerate() {
             let twice = given[..position].iter().any(|other| other.key.name == one.key.name);

@@ -39,7 +39,7 @@ impl PoliciesView {
 impl PolicyTrial {
     /// Returns the candidate policy's effect on a queue.
     pub fn of_queue(&self, queue: &QueueDefinition) -> PolicyOutcome<'_> {
-        self.outcome_for_object(ObjectKind::of_queue(queue), queue.name.as_bytes())
+        self.outcome_for_object(ObjectKind::for_queue(queue), queue.name.as_bytes())
     }
 
     /// Returns the candidate policy's effect on an exchange. No policy applies to the default

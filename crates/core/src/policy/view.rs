@@ -32,7 +32,7 @@ impl PoliciesView {
 
     /// Returns the policies that apply to a queue.
     pub fn of_queue(&self, queue: &QueueDefinition) -> Applied {
-        self.applied_policies(ObjectKind::of_queue(queue), queue.name.as_bytes())
+        self.applied_policies(ObjectKind::for_queue(queue), queue.name.as_bytes())
     }
 
     /// Returns the policies that apply to an exchange. No policy applies to the default exchange.
@@ -46,17 +46,17 @@ impl PoliciesView {
     /// Returns the names of the first policy that matches a queue and of the policies that it
     /// inherits from. `is_operator` selects operator policies or ordinary ones.
     #[doc(hidden)]
-    pub fn used_by_queue(&self, queue: &QueueDefinition, is_operator: bool) -> Vec<&Name> {
+    pub fn policy_names_for_queue(&self, queue: &QueueDefinition, is_operator: bool) -> Vec<&Name> {
         self.used_by(
-            ObjectKind::of_queue(queue),
+            ObjectKind::for_queue(queue),
             queue.name.as_bytes(),
             is_operator,
         )
     }
 
-    /// As [`PoliciesView::used_by_queue`], for an exchange.
+    /// As [`PoliciesView::policy_names_for_queue`], for an exchange.
     #[doc(hidden)]
-    pub fn used_by_exchange(&self, name: &Name, is_operator: bool) -> Vec<&Name> {
+    pub fn policy_names_for_exchange(&self, name: &Name, is_operator: bool) -> Vec<&Name> {
         if name.is_empty() {
             return Vec::new();
         }

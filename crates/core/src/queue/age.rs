@@ -6,8 +6,8 @@
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
 
-use super::arrivals::{Arrival, Arrivals};
-use super::index::OldestReady;
+use super::arrivals::{Arrival, ArrivalTimes};
+use super::index::OldestReadySearch;
 use super::{Queue, QueueRole};
 
 /// The maximum length of a queue that is scanned for unused marks between its entries. The scan
@@ -19,7 +19,7 @@ const SPARSE_BYTES_PER_ENTRY: u64 = 32;
 
 /// When the oldest entries of a queue arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Oldest {
+pub struct OldestArrivals {
     /// `None` if no entry is ready.
     pub ready: Option<Arrival>,
     /// `None` if no entry is unacknowledged. This includes entries that wait for a retry or to be
@@ -27,11 +27,11 @@ pub struct Oldest {
     pub unacknowledged: Option<Arrival>,
 }
 
-/// A snapshot from which [`Oldest`] is computed after the shard is unlocked.
+/// A snapshot from which [`OldestArrivals`] is computed after the shard is unlocked.
 #[derive(Clone, Debug)]
 pub(crate) struct OldestEntries {
-    arrivals: Arrivals,
-    ready: OldestReady,
+    arrivals: ArrivalTimes,
+    ready: OldestReadySearch,
     /// The arrival counter of the oldest unsettled entry.
     unsettled: Option<u64>,
 }
@@ -43,10 +43,10 @@ impl RefUnwindSafe for OldestEntries {}
 
 impl OldestEntries {
     /// Looks up the arrival times of the oldest entries. This may read index pages from disk.
-    pub(crate) fn resolve(&self) -> Oldest {
-        let arrival = |counter| self.arrivals.of(counter);
-        Oldest {
-            ready: self.ready.counter().and_then(arrival),
+    pub(crate) fn arrival_times(&self) -> OldestArrivals {
+        let arrival = |counter| self.arrivals.lookup(counter);
+        OldestArrivals {
+            ready: self.ready.arrival_counter().and_then(arrival),
             unacknowledged: self.unsettled.and_then(arrival),
         }
     }
@@ -71,7 +71,7 @@ impl Queue {
         // An empty queue needs no earlier marks. Otherwise, `push` returns true when it is time to
         // drop the unused ones.
         if self.index.len() == 0 {
-            self.arrivals = Arrivals::starting_at(self.next_sequence, second);
+            self.arrivals = ArrivalTimes::starting_at(self.next_sequence, second);
         } else if self.arrivals.push(self.next_sequence, second) {
             self.trim_arrivals();
         }
@@ -88,8 +88,8 @@ impl Queue {
 
     /// Frees the arrival times of a long backlog once it has been delivered or purged.
     #[inline]
-    pub(crate) fn release_arrivals(&mut self) {
-        if self.arrivals.is_large() && self.index.head().is_none() {
+    pub(crate) fn trim_arrival_times(&mut self) {
+        if self.arrivals.has_multiple_blocks() && self.index.head().is_none() {
             self.trim_arrivals();
         }
     }
@@ -99,13 +99,13 @@ impl Queue {
     fn trim_arrivals(&mut self) {
         let order = self.order;
         let entries = self.index.len();
-        let ready = self.index.oldest_ready(order).counter();
-        let unsettled = self.index.oldest_unsettled(order);
+        let ready = self.index.search_oldest_ready(order).arrival_counter();
+        let unsettled = self.index.oldest_unsettled_counter(order);
         let oldest = ready.into_iter().chain(unsettled).min();
         self.arrivals.trim(oldest.unwrap_or(u64::MAX), entries);
 
         if entries <= SPARSE_ENTRIES_MAX
-            && self.arrivals.bytes() > SPARSE_BYTES_MIN + entries * SPARSE_BYTES_PER_ENTRY
+            && self.arrivals.size_bytes() > SPARSE_BYTES_MIN + entries * SPARSE_BYTES_PER_ENTRY
         {
             let mut counters: Vec<_> = self
                 .index
@@ -119,29 +119,29 @@ impl Queue {
 
     /// Adds a mark after recovered entries whose arrival time is unknown. They arrived before that
     /// mark, which gives a lower bound for their age.
-    pub(crate) fn bound_unknown_arrivals(&mut self, second: u32) {
+    pub(crate) fn record_recovered_arrivals(&mut self, second: u32) {
         if self.arrival_second == 0 && self.index.len() > 0 {
             self.record_arrival(second);
         }
     }
 
     /// Returns the arrival times for a checkpoint or a handoff; none if the queue is empty.
-    pub(crate) fn snapshot_arrivals(&self) -> Arrivals {
+    pub(crate) fn snapshot_arrivals(&self) -> ArrivalTimes {
         if self.index.len() == 0 {
-            return Arrivals::default();
+            return ArrivalTimes::default();
         }
         self.arrivals.clone()
     }
 
-    /// Restores the arrival marks in one of the blocks that [`Arrivals::encode`] returned.
+    /// Restores the arrival marks in one of the blocks that [`ArrivalTimes::encode`] returned.
     pub(crate) fn restore_arrivals(&mut self, block: &[u8]) {
-        self.arrivals.extend(block);
+        self.arrivals.append_encoded_block(block);
         self.arrival_second = self.arrivals.last_second();
     }
 
-    /// Replaces the arrival times with the blocks of [`Arrivals::encode`].
+    /// Replaces the arrival times with the blocks of [`ArrivalTimes::encode`].
     pub(crate) fn replace_arrivals(&mut self, blocks: &[impl AsRef<[u8]>]) {
-        self.arrivals = Arrivals::default();
+        self.arrivals = ArrivalTimes::default();
         self.arrival_second = 0;
         for block in blocks {
             self.restore_arrivals(block.as_ref());
@@ -156,8 +156,8 @@ impl Queue {
         }
         Some(Box::new(OldestEntries {
             arrivals: self.arrivals.clone(),
-            ready: self.index.oldest_ready(self.order),
-            unsettled: self.index.oldest_unsettled(self.order),
+            ready: self.index.search_oldest_ready(self.order),
+            unsettled: self.index.oldest_unsettled_counter(self.order),
         }))
     }
 
@@ -168,7 +168,7 @@ impl Queue {
         };
         let counter = |item: super::QueueItem| self.order.arrival_counter_of(item.sequence);
         let ready = self.index.ready_items().map(counter);
-        assert_eq!(oldest.ready.counter(), ready.min());
+        assert_eq!(oldest.ready.arrival_counter(), ready.min());
         let ready_count = usize::try_from(self.index.ready_count()).unwrap_or(usize::MAX);
         let unsettled = self.index.all_items().skip(ready_count).map(counter);
         assert_eq!(oldest.unsettled, unsettled.min());

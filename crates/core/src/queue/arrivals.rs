@@ -44,11 +44,11 @@ pub struct Arrival {
 
 impl Arrival {
     /// Returns the entry's age in seconds.
-    pub fn age(self, now: u64) -> u64 {
+    pub fn age_seconds(self, now: u64) -> u64 {
         now.saturating_sub(self.at) / 1000
     }
 
-    /// Whether the entry may be older than [`Arrival::age`]. That includes an arrival in the
+    /// Whether the entry may be older than [`Arrival::age_seconds`]. That includes an arrival in the
     /// future, which shows that the clock was set back.
     pub fn is_lower_bound(self, now: u64) -> bool {
         !self.is_exact || self.at > now + 1000
@@ -57,7 +57,7 @@ impl Arrival {
 
 /// The arrival times of one queue. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Arrivals {
+pub(crate) struct ArrivalTimes {
     last: Mark,
     /// All marks, if there is more than one.
     history: Option<Arc<Marks>>,
@@ -82,7 +82,7 @@ struct Block {
     deltas: Vec<u8>,
 }
 
-impl Arrivals {
+impl ArrivalTimes {
     /// Creates the times of an empty queue whose next entry has this counter.
     pub(super) fn starting_at(counter: u64, second: u32) -> Self {
         Self {
@@ -128,7 +128,7 @@ impl Arrivals {
     }
 
     /// Returns when the entry with this arrival counter arrived. The entry must be in the queue.
-    pub(crate) fn of(&self, counter: u64) -> Option<Arrival> {
+    pub(crate) fn lookup(&self, counter: u64) -> Option<Arrival> {
         let mut exact = None;
         for mark in self
             .blocks_from(counter)
@@ -218,14 +218,14 @@ impl Arrivals {
 
     /// Whether the marks take more than one block.
     #[inline]
-    pub(super) fn is_large(&self) -> bool {
+    pub(super) fn has_multiple_blocks(&self) -> bool {
         self.history
             .as_ref()
             .is_some_and(|history| history.blocks.len() > 1)
     }
 
     /// Returns an upper bound on the allocated memory, and on the size in a checkpoint.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         let Some(history) = &self.history else {
             return 0;
         };
@@ -246,7 +246,7 @@ impl Arrivals {
     }
 
     /// Adds the marks of an encoded block. Returns `None` if its first mark is malformed.
-    pub(super) fn extend(&mut self, block: &[u8]) -> Option<()> {
+    pub(super) fn append_encoded_block(&mut self, block: &[u8]) -> Option<()> {
         let mut reader = Reader::new(block);
         let first = Mark {
             counter: reader.varint().ok()?,
@@ -345,7 +345,7 @@ mod tests {
     fn a_million_entries_take_less_than_a_mebibyte() {
         // The entries of each mark, and the longest time between two marks.
         for (count, gap_max) in [(1, 1), (1, 63), (2, 63), (1000, 3600)] {
-            let mut arrivals = Arrivals::default();
+            let mut arrivals = ArrivalTimes::default();
             let mut second = START;
             for nth in 0..1_000_000 / count {
                 second += 1 + nth % gap_max;
@@ -353,11 +353,15 @@ mod tests {
                     arrivals.trim(1, u64::from(nth * count));
                 }
             }
-            assert!(arrivals.bytes() <= 1 << 20, "{}", arrivals.bytes());
+            assert!(
+                arrivals.size_bytes() <= 1 << 20,
+                "{}",
+                arrivals.size_bytes()
+            );
             let at = |second: u32| Some((u64::from(second) * 1000, true));
             let of = |counter| {
                 arrivals
-                    .of(counter)
+                    .lookup(counter)
                     .map(|arrival| (arrival.at, arrival.is_exact))
             };
             assert_eq!((of(1), of(1_000_000)), (at(START + 1), at(second)));
@@ -366,15 +370,19 @@ mod tests {
 
     #[test]
     fn over_the_limit_the_oldest_times_become_bounds() {
-        let mut arrivals = Arrivals::default();
+        let mut arrivals = ArrivalTimes::default();
         for nth in 0..1_000_000 {
             if arrivals.push(1 + 1000 * u64::from(nth), START + nth) {
                 arrivals.trim(1, 5000);
             }
         }
-        assert!(arrivals.bytes() < 1200 << 10, "{}", arrivals.bytes());
-        assert!(!arrivals.of(1).unwrap().is_exact);
-        assert!(arrivals.of(900_000_000).unwrap().is_exact);
+        assert!(
+            arrivals.size_bytes() < 1200 << 10,
+            "{}",
+            arrivals.size_bytes()
+        );
+        assert!(!arrivals.lookup(1).unwrap().is_exact);
+        assert!(arrivals.lookup(900_000_000).unwrap().is_exact);
     }
 
     proptest! {
@@ -384,7 +392,7 @@ mod tests {
         fn entries_keep_their_times(
             steps in prop::collection::vec((-2..200_i32, 0..300_u64, 0..8_u8), 1..1500),
         ) {
-            let mut arrivals = Arrivals::default();
+            let mut arrivals = ArrivalTimes::default();
             let mut model = BTreeMap::new();
             let mut counter = 1;
             let mut clock = START;
@@ -404,13 +412,13 @@ mod tests {
                 }
             }
             arrivals.push(counter, clock);
-            let mut copy = Arrivals::default();
+            let mut copy = ArrivalTimes::default();
             for block in arrivals.encode() {
-                copy.extend(&block).unwrap();
+                copy.append_encoded_block(&block).unwrap();
             }
             for (counter, second) in model.into_iter().step_by(7) {
-                let found = arrivals.of(counter).unwrap();
-                prop_assert_eq!(copy.of(counter), Some(found));
+                let found = arrivals.lookup(counter).unwrap();
+                prop_assert_eq!(copy.lookup(counter), Some(found));
                 prop_assert_eq!(found.is_exact, second != 0);
                 prop_assert!(second == 0 || found.at == u64::from(second) * 1000);
             }

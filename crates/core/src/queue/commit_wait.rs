@@ -27,7 +27,7 @@ pub(crate) struct DeliveryCommitWait {
 impl DeliveryCommitWait {
     /// Passes each journal index to `visit`, so that [`super::DormantSession`] can save or restore
     /// it.
-    pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+    pub(super) fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let Self { durable, transient } = self;
         visit(durable);
         visit(transient);

@@ -44,7 +44,7 @@ impl ConsumeArguments {
         {
             return Err(Refusal::ArgumentOfOtherType {
                 object: Object::Queue(queue.clone()),
-                argument: Name::cut(argument),
+                argument: Name::truncated_from(argument),
                 kind: queue_type,
             });
         }

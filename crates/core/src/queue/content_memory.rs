@@ -33,7 +33,7 @@ pub(crate) struct QueueMemory {
 impl QueueMemory {
     /// Passes each field to `visit` as a number, so that [`super::DormantSession`] can save or
     /// restore it.
-    pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+    pub(super) fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
         visit(&mut self.bytes);
         visit(&mut self.pinned);
         for flag in [&mut self.is_listed, &mut self.is_recently_used] {

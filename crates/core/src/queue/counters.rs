@@ -44,7 +44,7 @@ pub struct QueueCounters {
 
 impl QueueCounters {
     /// Passes each counter to `visit`, so that [`super::DormantSession`] can save or restore it.
-    pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+    pub(super) fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let Self {
             entered,
             delivered,

@@ -46,7 +46,8 @@ impl Queue {
         let store = self.role.retention_state();
         // Retained messages do not expire in a recent-history exchange, or while a replay reads
         // them.
-        if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
+        if store.is_some_and(|store| store.retention.is_recent_history || store.active_replays > 0)
+        {
             return None;
         }
         let expires_at = self.index.next_expiry()?;
@@ -62,7 +63,7 @@ impl Queue {
     pub(crate) fn is_being_replayed(&self) -> bool {
         self.role
             .retention_state()
-            .is_some_and(|store| store.readers > 0)
+            .is_some_and(|store| store.active_replays > 0)
     }
 
     /// Returns when the oldest entry of a stream, or of an exchange's retained messages, exceeds
@@ -82,7 +83,7 @@ impl Queue {
         let store = self
             .role
             .retention_state()
-            .filter(|store| store.readers == 0)?;
+            .filter(|store| store.active_replays == 0)?;
         let arrived_at = time_of_sequence(self.index.head()?.sequence);
         Some(arrived_at.saturating_add(store.retention.age_max?))
     }

@@ -20,7 +20,7 @@ use super::settings::Deduplication;
 pub(crate) struct DeduplicationEntry {
     pub(crate) key: MessageKey,
     /// The arrival time of the message, in milliseconds since 1970.
-    pub(crate) at: u64,
+    pub(crate) arrived_at: u64,
     /// The index of the journal record that holds the message; 0 if the message is not in the
     /// journal. The publisher confirm of a duplicate waits for that record.
     pub(crate) index: u64,
@@ -104,7 +104,7 @@ impl DeduplicationWindow {
         let number = self.latest_arrival_number(key)?;
         let entry = self.entry_by_arrival_number(number)?;
         let is_among_last = self.next_arrival_number() - number + pending <= rule.size;
-        let is_unexpired = now < entry.at.saturating_add(rule.age);
+        let is_unexpired = now < entry.arrived_at.saturating_add(rule.age);
         (is_among_last && is_unexpired).then_some(entry)
     }
 
@@ -128,8 +128,8 @@ impl DeduplicationWindow {
         for _ in 0..EXPIRED_PER_ADD_MAX {
             let first = self
                 .entry_by_arrival_number(self.first)
-                .map(|first| first.at);
-            if first.is_none_or(|at| entry.at < at.saturating_add(rule.age)) {
+                .map(|first| first.arrived_at);
+            if first.is_none_or(|at| entry.arrived_at < at.saturating_add(rule.age)) {
                 break;
             }
             self.remove_oldest_key();
@@ -278,8 +278,9 @@ impl DeduplicationSnapshot {
     /// arrived.
     pub(crate) fn for_each_key_batch(self, mut each: impl FnMut(Vec<SeenKey>)) {
         let mut skipped = self.skipped;
-        let last = self.tail.last().map_or(0, |entry| entry.at);
-        let is_unexpired = |entry: &&DeduplicationEntry| last < entry.at.saturating_add(self.age);
+        let last = self.tail.last().map_or(0, |entry| entry.arrived_at);
+        let is_unexpired =
+            |entry: &&DeduplicationEntry| last < entry.arrived_at.saturating_add(self.age);
         let tail = Arc::new(self.tail);
         for block in self.blocks.into_iter().chain([tail]) {
             let keys: Vec<SeenKey> = block
@@ -288,7 +289,7 @@ impl DeduplicationSnapshot {
                 .filter(is_unexpired)
                 .map(|entry| SeenKey {
                     key: entry.key,
-                    at: entry.at,
+                    at: entry.arrived_at,
                 })
                 .collect();
             if !keys.is_empty() {
@@ -320,7 +321,7 @@ mod tests {
     fn entry_from_number(number: u64, at: u64) -> DeduplicationEntry {
         DeduplicationEntry {
             key: key_from_number(number),
-            at,
+            arrived_at: at,
             index: at,
         }
     }
@@ -344,7 +345,7 @@ mod tests {
                 let found = window.find(key_from_number(number), pending, now, &rule).copied();
                 let among = list.iter().rev().take(usize::try_from(size - pending.min(size)).unwrap());
                 let last = among.copied().find(|entry: &DeduplicationEntry| entry.key == key_from_number(number));
-                prop_assert_eq!(found, last.filter(|entry| now < entry.at + age), "step {}", at);
+                prop_assert_eq!(found, last.filter(|entry| now < entry.arrived_at + age), "step {}", at);
                 window.add(entry_from_number(number, now), &rule);
                 list.push(entry_from_number(number, now));
                 prop_assert!(window.len() <= size);
@@ -356,7 +357,7 @@ mod tests {
             let mut snapshot = Vec::new();
             window.snapshot(&rule).for_each_key_batch(|keys| snapshot.extend(keys));
             let kept = list.iter().rev().take(usize::try_from(size).unwrap()).rev();
-            let kept: Vec<_> = kept.filter(|entry| now < entry.at + age).map(|entry| (entry.key, entry.at)).collect();
+            let kept: Vec<_> = kept.filter(|entry| now < entry.arrived_at + age).map(|entry| (entry.key, entry.arrived_at)).collect();
             let snapshot: Vec<_> = snapshot.iter().map(|entry| (entry.key, entry.at)).collect();
             prop_assert_eq!(snapshot, kept);
         }

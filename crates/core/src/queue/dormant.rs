@@ -4,7 +4,7 @@
 //! replaced. Only spare capacity, cached routes and the arrival times of past entries are lost.
 //!
 //! Most counters and times of such a *dormant* session are 0, so only the others are stored.
-//! `Queue::visit_numbers` visits them in a fixed order, both to save and to restore them.
+//! `Queue::visit_saved_fields` visits them in a fixed order, both to save and to restore them.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ impl DormantSession {
 
         let mut numbers = Vec::with_capacity(128);
         let mut position = 0;
-        queue.visit_numbers(&mut |number| {
+        queue.visit_saved_fields(&mut |number| {
             if *number != 0 {
                 numbers.put_varint(position);
                 numbers.put_varint(*number);
@@ -95,7 +95,7 @@ impl DormantSession {
         let mut numbers = Reader::new(&self.numbers);
         let mut position = 0;
         let mut next = numbers.varint().ok();
-        queue.visit_numbers(&mut |number| {
+        queue.visit_saved_fields(&mut |number| {
             *number = 0;
             if next == Some(position) {
                 *number = numbers.varint().unwrap_or(0);
@@ -124,11 +124,11 @@ impl Queue {
             role,
             index,
             consumers,
-            groups,
+            message_groups: groups,
             pending_dead_letters,
-            requeuing,
+            deferred_requeues: requeuing,
             wait_lists,
-            windows,
+            deduplication_windows: windows,
             annotations,
             // A dormant session keeps these.
             next_sequence: _,
@@ -149,7 +149,7 @@ impl Queue {
             order: _,
             default_class: _,
             owner: _,
-            exclusive_consumer: _,
+            has_exclusive_consumer: _,
             lag: _,
         } = self;
         let Some(session) = role.session() else {
@@ -169,7 +169,7 @@ impl Queue {
     }
 
     /// Passes each counter, position and time of a session's queue to `visit`, in a fixed order.
-    fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+    fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let DeliveryCounters {
             no_ack,
             redelivered,
@@ -184,14 +184,14 @@ impl Queue {
         visit(&mut self.entries_at_start);
         visit(&mut self.unused_since);
         visit_time(&mut self.timer, visit);
-        self.memory.visit_numbers(visit);
-        self.counters.visit_numbers(visit);
-        self.watermarks.visit_numbers(visit);
-        self.commit_wait.visit_numbers(visit);
+        self.memory.visit_saved_fields(visit);
+        self.counters.visit_saved_fields(visit);
+        self.watermarks.visit_saved_fields(visit);
+        self.commit_wait.visit_saved_fields(visit);
         if let Some(session) = self.role.session_mut() {
             visit_time(&mut session.due_at, visit);
             visit_time(&mut session.state.left_at, visit);
-            session.visit_numbers(visit);
+            session.visit_saved_fields(visit);
         }
     }
 }
@@ -231,7 +231,7 @@ mod tests {
             exchange: Some("exchange".into()),
             connection: Some(SessionConnection {
                 connection: ConnectionId(5),
-                slot: SlotIndex::at(2),
+                slot: SlotIndex::from_position(2),
                 receive_max: 20,
                 bytes_max: 1000,
                 repeats_refused: true,
@@ -244,7 +244,7 @@ mod tests {
         for round in 0..3 {
             let mut queue = dormant.to_queue(16, Arc::clone(&budget));
             let mut position = 0_u64;
-            queue.visit_numbers(&mut |number| {
+            queue.visit_saved_fields(&mut |number| {
                 position += 1;
                 *number = if position % 3 == round {
                     0

@@ -24,8 +24,8 @@ impl EntryDeliveryCounts {
     fn from_item(item: &QueueItem) -> Self {
         Self {
             redelivered: item.redelivered,
-            failed: item.failed,
-            acquired: item.acquired,
+            failed: item.failed_count,
+            acquired: item.acquired_count,
         }
     }
 }
@@ -56,8 +56,8 @@ impl DeliveryHistory {
             let run = entry_counts.next().unwrap_or_default();
             QueueItem {
                 redelivered: run.redelivered,
-                failed: run.failed,
-                acquired: run.acquired,
+                failed_count: run.failed,
+                acquired_count: run.acquired,
                 ..item
             }
         }

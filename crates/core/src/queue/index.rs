@@ -50,8 +50,8 @@ use crate::memory::IndexMemoryBudget;
 
 pub(crate) use dead_letters::DeadLetterLoadState;
 pub(crate) use fetch::{DiskReadLimits, MessageLoadState};
-pub(crate) use handoff::{MovedEntry, Placement, RecoveredMarks};
-pub(crate) use oldest::OldestReady;
+pub(crate) use handoff::{HandoffEntry, Placement, RecoveredWatermarks};
+pub(crate) use oldest::OldestReadySearch;
 pub(crate) use removal::RemovedEntryVisitor;
 pub(crate) use scan::ScannedEntry;
 pub(crate) use snapshot::EntriesSnapshot;
@@ -243,11 +243,11 @@ impl QueueIndex {
 
     /// Returns the approximate size of the index in a checkpoint.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        let pages = self.pages.iter().map(|page| match &page.form {
-            IndexPageContent::Packed(page) => {
+        let pages = self.pages.iter().map(|page| match &page.content {
+            IndexPageContent::Encoded(page) => {
                 page.size_bytes() + page.entries_with_delivery_count() * ENTRY_PACKED_BYTES
             }
-            IndexPageContent::Plain(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
+            IndexPageContent::Decoded(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
         });
         let listed = self.head.len() + self.tail.len() + self.requeued.len();
         // A delayed entry counts twice, because the checkpoint also has its retry time.
@@ -781,7 +781,7 @@ impl QueueIndex {
         self.ready_count += page.count;
         self.ready_bytes += page.body_bytes;
         self.ready_total_bytes += page.total_bytes;
-        if page.expires_first.is_some() {
+        if page.earliest_expiry.is_some() {
             for item in page.items(self.durable) {
                 self.expiry.record_insert(item.expires_at);
             }
@@ -804,7 +804,7 @@ impl QueueIndex {
             .filter(|item| item.durable)
             .collect();
         plain.sort_unstable_by_key(|item| item.sequence);
-        let pages = self.pages.iter().map(|page| page.form.clone()).collect();
+        let pages = self.pages.iter().map(|page| page.content.clone()).collect();
         (pages, plain, self.packed_tail.clone())
     }
 
@@ -822,11 +822,11 @@ impl QueueIndex {
     /// that entries reference, once for each reference.
     pub(crate) fn for_each_journal_reference(&self, visit: &mut dyn FnMut(u64, u64)) {
         for page in &self.pages {
-            match &page.form {
-                IndexPageContent::Packed(page) => {
+            match &page.content {
+                IndexPageContent::Encoded(page) => {
                     page.for_each_journal_reference(visit);
                 }
-                IndexPageContent::Plain(entries) => {
+                IndexPageContent::Decoded(entries) => {
                     entries
                         .iter()
                         .for_each(|loaded| for_each_journal_record_of(&loaded.item, visit));
@@ -863,7 +863,7 @@ impl QueueIndex {
             .entries_held_in_memory()
             .map(LoadedItem::evictable_bytes)
             .sum();
-        let in_pages: u64 = self.pages.iter().map(|page| page.content_bytes).sum();
+        let in_pages: u64 = self.pages.iter().map(|page| page.evictable_bytes).sum();
         assert_eq!(
             self.content_bytes,
             plain + in_pages,
@@ -878,7 +878,7 @@ impl QueueIndex {
             assert_eq!(Some(page.first), items.first().map(|item| item.sequence));
             assert_eq!(Some(page.last), items.last().map(|item| item.sequence));
             let at = items.iter().filter_map(|item| item.expires_at).min();
-            assert_eq!(page.expires_first, at);
+            assert_eq!(page.earliest_expiry, at);
         }
         for loaded in self.unsettled.iter() {
             assert!(!self.requeued.contains_key(&loaded.sequence()));

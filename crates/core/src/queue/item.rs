@@ -28,9 +28,9 @@ pub(crate) struct QueueItem {
     /// The entry was delivered before, or may have been before a crash.
     pub(crate) redelivered: bool,
     /// The number of failed deliveries, if the queue counts them.
-    pub(crate) failed: u16,
+    pub(crate) failed_count: u16,
     /// The number of deliveries that ended in a requeue, whether or not they failed.
-    pub(crate) acquired: u16,
+    pub(crate) acquired_count: u16,
 }
 
 impl QueueItem {
@@ -45,8 +45,8 @@ impl QueueItem {
             durable: entry.durable,
             stays_unpacked: false,
             redelivered: false,
-            failed: 0,
-            acquired: 0,
+            failed_count: 0,
+            acquired_count: 0,
         }
     }
 
@@ -63,8 +63,8 @@ impl QueueItem {
             durable: durable && !is_paged(entry.origin.index),
             stays_unpacked: false,
             redelivered: false,
-            failed: 0,
-            acquired: 0,
+            failed_count: 0,
+            acquired_count: 0,
         }
     }
 
@@ -80,15 +80,15 @@ impl QueueItem {
 
     /// Whether the entry has delivery counts that a checkpoint must keep.
     pub(crate) fn has_delivery_counts(&self) -> bool {
-        self.durable && self.acquired > 0
+        self.durable && self.acquired_count > 0
     }
 
     /// Returns the entry's delivery counts as a checkpoint stores them.
     pub(crate) fn to_requeue_record(self, ready_at: Option<u64>) -> Returned {
         Returned {
             sequence: self.sequence,
-            failed: self.failed,
-            acquired: self.acquired,
+            failed: self.failed_count,
+            acquired: self.acquired_count,
             ready_at,
             group: None,
         }

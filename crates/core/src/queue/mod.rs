@@ -43,7 +43,7 @@ mod watermarks;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::fact::{ExchangeDefinition, QueueDefinition, Ranges, Why};
+use menzil_model::fact::{ExchangeDefinition, QueueDefinition, Ranges, RemovalReason};
 use menzil_model::{ConnectionId, QueueId, Sequence, StorePurpose, Table};
 
 use crate::arguments::Retention;
@@ -56,10 +56,10 @@ use role::RetentionState;
 use settle_batch::append_to_ranges_by_key;
 use watermarks::DeliveryWatermarks;
 
-pub use age::Oldest;
+pub use age::OldestArrivals;
 pub(crate) use age::OldestEntries;
 pub use arrivals::Arrival;
-pub(crate) use arrivals::Arrivals;
+pub(crate) use arrivals::ArrivalTimes;
 pub(crate) use consume_arguments::ConsumeArguments;
 pub(crate) use consumer_id::{ConsumerId, ConsumerRef};
 pub(crate) use consumer_list::ConsumerList;
@@ -74,8 +74,9 @@ pub(crate) use dormant::DormantSession;
 pub(crate) use groups::{GroupDispatchStep, MessageGroupKey, MessageGroups};
 pub use index::EntryState;
 pub(crate) use index::{
-    DeadLetterLoadState, DiskReadLimits, EntriesSnapshot, MessageLoadState, MovedEntry, Placement,
-    QueueIndex, RecoveredMarks, RemovedEntryVisitor, ScannedEntry, for_each_journal_record_of,
+    DeadLetterLoadState, DiskReadLimits, EntriesSnapshot, HandoffEntry, MessageLoadState,
+    Placement, QueueIndex, RecoveredWatermarks, RemovedEntryVisitor, ScannedEntry,
+    for_each_journal_record_of,
 };
 pub(crate) use item::{LoadedItem, QueueItem};
 pub(crate) use lag::ConsumerLag;
@@ -117,7 +118,7 @@ pub(crate) struct Queue {
     /// The queue's share of the shard's message memory.
     pub(crate) memory: QueueMemory,
     /// `Some` if the queue has message groups.
-    pub(crate) groups: Option<Box<MessageGroups>>,
+    pub(crate) message_groups: Option<Box<MessageGroups>>,
     pub(crate) counters: QueueCounters,
     /// The bounds below which the journal marks entries as possibly delivered.
     pub(crate) watermarks: DeliveryWatermarks,
@@ -144,16 +145,16 @@ pub(crate) struct Queue {
     /// exchange's delayed messages, this is instead the time before which no message is routed.
     pub(crate) unused_since: u64,
     /// The queue has an exclusive consumer.
-    pub(crate) exclusive_consumer: bool,
+    pub(crate) has_exclusive_consumer: bool,
     /// Entries that wait to be dead-lettered.
     pub(crate) pending_dead_letters: Option<Box<PendingDeadLetters>>,
     /// Deliveries whose requeue was requested but is not carried out yet, in order.
-    pub(crate) requeuing: Option<Box<DeferredRequeues>>,
+    pub(crate) deferred_requeues: Option<Box<DeferredRequeues>>,
     /// If the queue holds an exchange's delayed messages: the due ones that a target queue refused.
     /// They are held as unacknowledged, without a consumer.
     pub(crate) wait_lists: Option<Box<RefusedMessageLists>>,
     /// The deduplication keys, once the queue has stored any.
-    pub(crate) windows: Option<Box<DeduplicationWindows>>,
+    pub(crate) deduplication_windows: Option<Box<DeduplicationWindows>>,
     pub(crate) role: QueueRole,
     /// The journal indexes that deliveries must wait for if their messages were moved here from
     /// another queue, as by dead-lettering.
@@ -162,7 +163,7 @@ pub(crate) struct Queue {
     pub(crate) lag: Option<Box<ConsumerLag>>,
     /// The headers that AMQP 1.0 consumers have added to entries.
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
-    pub(crate) arrivals: Arrivals,
+    pub(crate) arrivals: ArrivalTimes,
 }
 
 impl Queue {
@@ -189,20 +190,20 @@ impl Queue {
             order,
             default_class: 0,
             arrival_second: 0,
-            arrivals: Arrivals::default(),
+            arrivals: ArrivalTimes::default(),
             owner: None,
             consumers: ConsumerList::new(
                 settings.single_active_consumer,
                 settings.group_header.is_some(),
             ),
-            groups: settings
+            message_groups: settings
                 .group_header
                 .clone()
                 .map(|header| Box::new(MessageGroups::new(header))),
-            exclusive_consumer: false,
+            has_exclusive_consumer: false,
             pending_dead_letters: None,
             annotations: None,
-            requeuing: None,
+            deferred_requeues: None,
             wait_lists: None,
             unused_since: 0,
             delivery_counters: DeliveryCounters::default(),
@@ -211,7 +212,7 @@ impl Queue {
             counters: QueueCounters::default(),
             role,
             settings,
-            windows: None,
+            deduplication_windows: None,
             commit_wait: DeliveryCommitWait::default(),
             lag: None,
         }
@@ -261,10 +262,10 @@ impl Queue {
         let definition = internal_queue_definition(exchange, StorePurpose::Retention);
         let store = RetentionState {
             retention,
-            readers: 0,
+            active_replays: 0,
         };
         Self {
-            order: DeliveryOrder::Time,
+            order: DeliveryOrder::ArrivalTime,
             role: QueueRole::RetentionStore(Box::new(store)),
             ..Self::new(definition, Arc::default(), page_entries, page_budget)
         }
@@ -278,7 +279,7 @@ impl Queue {
     ) -> Self {
         let definition = internal_queue_definition(exchange, StorePurpose::Delay);
         Self {
-            order: DeliveryOrder::Due,
+            order: DeliveryOrder::DueTime,
             role: QueueRole::DelayStore,
             ..Self::new(definition, Arc::default(), page_entries, page_budget)
         }
@@ -290,7 +291,7 @@ impl Queue {
             return;
         };
         let windows = self
-            .windows
+            .deduplication_windows
             .get_or_insert_with(|| DeduplicationWindows::new(rule));
         let window = if durable {
             &mut windows.durable
@@ -303,24 +304,24 @@ impl Queue {
     /// Returns the durable deduplication keys, for a checkpoint.
     pub(crate) fn snapshot_deduplication_keys(&self) -> Option<DeduplicationSnapshot> {
         let rule = self.settings.deduplication.as_deref()?;
-        Some(self.windows.as_ref()?.durable.snapshot(rule))
+        Some(self.deduplication_windows.as_ref()?.durable.snapshot(rule))
     }
 
     /// Returns the number of durable deduplication keys.
     pub(crate) fn durable_dedup_key_count(&self) -> u64 {
-        let windows = self.windows.as_ref();
+        let windows = self.deduplication_windows.as_ref();
         windows.map_or(0, |windows| windows.durable.len())
     }
 
     /// Returns the approximate memory used by the queue with its entries, messages and keys.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let keys = self
-            .windows
+            .deduplication_windows
             .as_deref()
             .map_or(0, |windows| windows.durable.len() + windows.transient.len());
         size_of::<Self>() as u64
             + self.index.memory_bytes()
-            + self.arrivals.bytes()
+            + self.arrivals.size_bytes()
             + keys * size_of::<DeduplicationEntry>() as u64
     }
 
@@ -335,7 +336,7 @@ impl Queue {
     pub(crate) fn set_quorum_priorities(&mut self, is_enabled: bool) {
         let applies = is_enabled && matches!(self.order, DeliveryOrder::Quorum { .. });
         self.default_class = if applies {
-            order::QUORUM_DEFAULT_CLASS
+            order::QUORUM_DEFAULT_PRIORITY_BITS
         } else {
             0
         };
@@ -345,7 +346,7 @@ impl Queue {
     /// [`DeliveryOrder::uses_default_sequence`].
     #[inline]
     pub(crate) fn default_sequence(&self) -> Sequence {
-        order::sequence_in_class(self.default_class, self.next_sequence)
+        order::sequence_with_priority_bits(self.default_class, self.next_sequence)
     }
 
     /// Whether a newly inserted entry may have become the next to deliver, because of its priority.
@@ -357,9 +358,9 @@ impl Queue {
                 .index
                 .head()
                 .is_some_and(|head| head.sequence == sequence),
-            DeliveryOrder::Arrival
-            | DeliveryOrder::Time
-            | DeliveryOrder::Due
+            DeliveryOrder::Fifo
+            | DeliveryOrder::ArrivalTime
+            | DeliveryOrder::DueTime
             | DeliveryOrder::Session => false,
         }
     }
@@ -374,20 +375,22 @@ impl Queue {
         pending: u64,
     ) -> Sequence {
         match self.order {
-            DeliveryOrder::Quorum { .. } if self.default_class != 0 => order::sequence_in_class(
-                order::quorum_class(priority),
-                self.next_sequence + pending,
-            ),
-            DeliveryOrder::Arrival | DeliveryOrder::Quorum { .. } => {
+            DeliveryOrder::Quorum { .. } if self.default_class != 0 => {
+                order::sequence_with_priority_bits(
+                    order::quorum_priority_bits(priority),
+                    self.next_sequence + pending,
+                )
+            }
+            DeliveryOrder::Fifo | DeliveryOrder::Quorum { .. } => {
                 Sequence(self.next_sequence + pending)
             }
             DeliveryOrder::Priority(max) => {
                 order::priority_sequence(priority.min(max), self.next_sequence + pending)
             }
-            DeliveryOrder::Time => {
+            DeliveryOrder::ArrivalTime => {
                 Sequence(self.next_sequence.max(first_sequence_at_time(now).0) + pending)
             }
-            DeliveryOrder::Due => self.sequence_for_due_time(now, self.next_sequence + pending),
+            DeliveryOrder::DueTime => self.sequence_for_due_time(now, self.next_sequence + pending),
             // For an MQTT session, `priority` carries the entry's delivery flags.
             DeliveryOrder::Session => mqtt_session_sequence(self.next_sequence + pending, priority),
         }
@@ -447,7 +450,7 @@ impl Queue {
         self.unused_since = now;
         // If a stream was truncated completely, the journal records of its messages may be gone, so
         // continue numbering from its first offset.
-        if let Some(first) = self.role.stream().map(|stream| stream.first) {
+        if let Some(first) = self.role.stream().map(|stream| stream.first_offset) {
             self.advance_sequence_past(Sequence(first));
         }
 
@@ -498,7 +501,7 @@ impl Queue {
     /// Messages that wait for a consumer, or that a stream retains.
     pub(crate) fn ready_count(&self) -> u64 {
         match self.role.stream() {
-            Some(stream) => self.stream_end_offset().saturating_sub(stream.first),
+            Some(stream) => self.stream_end_offset().saturating_sub(stream.first_offset),
             None => self.index.ready_count(),
         }
     }
@@ -548,7 +551,7 @@ impl Queue {
     }
 
     /// Returns the pending dead letters in order, for a checkpoint.
-    pub(crate) fn snapshot_pending_dead_letters(&self) -> Vec<(Why, Ranges)> {
+    pub(crate) fn snapshot_pending_dead_letters(&self) -> Vec<(RemovalReason, Ranges)> {
         let mut runs = Vec::new();
         let journaled = self
             .pending_dead_letters
@@ -575,7 +578,7 @@ impl Queue {
     pub(crate) fn check_invariants(&self) {
         self.index.check_invariants();
         self.check_oldest_entries();
-        if let Some(windows) = &self.windows {
+        if let Some(windows) = &self.deduplication_windows {
             windows.durable.check_invariants();
             windows.transient.check_invariants();
         }
@@ -587,7 +590,7 @@ impl Queue {
             "entries of queue {} do not add up",
             self.definition.name
         );
-        if let Some(groups) = &self.groups {
+        if let Some(groups) = &self.message_groups {
             let ready = self.index.ready_items().map(|item| item.sequence);
             let index = &self.index;
             groups.check_invariants(ready, |at| index.is_unacked(at), |at| index.is_delayed(at));

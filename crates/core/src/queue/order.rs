@@ -23,7 +23,7 @@ use crate::mqtt::SESSION_FLAG_BITS;
 pub(crate) enum DeliveryOrder {
     /// First in, first out.
     #[default]
-    Arrival,
+    Fifo,
     /// Highest priority first, with this maximum priority.
     Priority(u8),
     /// Highest priority first, with the fixed range of a quorum queue.
@@ -33,9 +33,9 @@ pub(crate) enum DeliveryOrder {
         last_class: u8,
     },
     /// By arrival time, which the sequence encodes. Used for an exchange's retained messages.
-    Time,
+    ArrivalTime,
     /// By due time. Used for delayed messages.
-    Due,
+    DueTime,
     /// First in, first out, with MQTT delivery flags in the sequence.
     Session,
 }
@@ -51,7 +51,7 @@ const QUORUM_PRIORITY_MAX: u8 = 31;
 const QUORUM_PRIORITY_DEFAULT: u8 = 4;
 
 /// The upper bits of the sequence of a message without a priority in a quorum queue.
-pub(super) const QUORUM_DEFAULT_CLASS: u8 = quorum_class(QUORUM_PRIORITY_DEFAULT);
+pub(super) const QUORUM_DEFAULT_PRIORITY_BITS: u8 = quorum_priority_bits(QUORUM_PRIORITY_DEFAULT);
 
 /// The flag bit in the sequence of an MQTT session entry that was sent immediately on arrival.
 const SENT_ON_ARRIVAL: u64 = 8;
@@ -74,9 +74,9 @@ impl DeliveryOrder {
     pub(crate) fn for_settings(settings: &Settings) -> Self {
         match settings.priority_max {
             0 if settings.is_quorum => Self::Quorum {
-                last_class: QUORUM_DEFAULT_CLASS,
+                last_class: QUORUM_DEFAULT_PRIORITY_BITS,
             },
-            0 => Self::Arrival,
+            0 => Self::Fifo,
             max => Self::Priority(max),
         }
     }
@@ -89,7 +89,7 @@ impl DeliveryOrder {
     /// Whether a message without a priority gets the sequence that
     /// [`super::Queue::default_sequence`] returns.
     pub(crate) fn uses_default_sequence(self) -> bool {
-        matches!(self, Self::Arrival | Self::Quorum { .. })
+        matches!(self, Self::Fifo | Self::Quorum { .. })
     }
 
     /// Returns the priority that a message counts as. `priority` is 0 if the message has none, and
@@ -100,20 +100,20 @@ impl DeliveryOrder {
             Self::Quorum { .. } if priority == 0 && !is_set() => QUORUM_PRIORITY_DEFAULT,
             Self::Quorum { .. } => priority.min(QUORUM_PRIORITY_MAX),
             Self::Priority(max) => priority.min(max),
-            Self::Arrival | Self::Time | Self::Due | Self::Session => priority,
+            Self::Fifo | Self::ArrivalTime | Self::DueTime | Self::Session => priority,
         }
     }
 
     /// Whether entries that arrived earlier can be behind the entry with this sequence.
-    pub(crate) fn may_have_overtaken(self, sequence: Sequence) -> bool {
+    pub(crate) fn may_precede_older_entries(self, sequence: Sequence) -> bool {
         match self {
             Self::Priority(_) => true,
             Self::Quorum { last_class } => class_of(sequence) < last_class,
-            Self::Arrival | Self::Time | Self::Due | Self::Session => false,
+            Self::Fifo | Self::ArrivalTime | Self::DueTime | Self::Session => false,
         }
     }
 
-    /// Records that an entry has this sequence, for [`Self::may_have_overtaken`].
+    /// Records that an entry has this sequence, for [`Self::may_precede_older_entries`].
     #[inline]
     pub(crate) fn record_sequence(&mut self, sequence: Sequence) {
         if let Self::Quorum { last_class } = self {
@@ -124,15 +124,16 @@ impl DeliveryOrder {
     /// Returns the lowest sequence of the next lower priority, if there can be one.
     pub(crate) fn start_of_next_priority(self, sequence: Sequence) -> Option<Sequence> {
         let class = class_of(sequence).checked_add(1)?;
-        self.has_priorities().then(|| sequence_in_class(class, 0))
+        self.has_priorities()
+            .then(|| sequence_with_priority_bits(class, 0))
     }
 
     /// Returns the arrival counter that a sequence contains.
     pub(crate) fn arrival_counter_of(self, sequence: Sequence) -> u64 {
         match self {
-            Self::Arrival | Self::Time => sequence.0,
+            Self::Fifo | Self::ArrivalTime => sequence.0,
             Self::Priority(_) | Self::Quorum { .. } => sequence.0 & COUNTER_MASK,
-            Self::Due => sequence.0 & TIME_COUNTER_MASK,
+            Self::DueTime => sequence.0 & TIME_COUNTER_MASK,
             Self::Session => sequence.0 >> SESSION_FLAG_BITS,
         }
     }
@@ -141,15 +142,15 @@ impl DeliveryOrder {
     pub(crate) fn next_arrival_counter(self, sequence: Sequence, next: u64) -> u64 {
         let counter = self.arrival_counter_of(sequence);
         match self {
-            Self::Arrival
-            | Self::Time
+            Self::Fifo
+            | Self::ArrivalTime
             | Self::Priority(_)
             | Self::Quorum { .. }
             | Self::Session => next.max(counter.saturating_add(1)),
             // A sequence number holds only the low bits of the arrival counter. One that seems far
             // ahead is old: a delayed message reuses it when only some of its target queues
             // accepted it.
-            Self::Due => match (counter + 1).wrapping_sub(next) & TIME_COUNTER_MASK {
+            Self::DueTime => match (counter + 1).wrapping_sub(next) & TIME_COUNTER_MASK {
                 ahead if ahead > TIME_COUNTER_MASK / 2 => next,
                 ahead => next + ahead,
             },
@@ -160,9 +161,11 @@ impl DeliveryOrder {
     /// zero.
     pub(crate) fn first_sequence_for_counter(self, counter: u64) -> u64 {
         match self {
-            Self::Arrival | Self::Time | Self::Priority(_) | Self::Quorum { .. } | Self::Due => {
-                counter
-            }
+            Self::Fifo
+            | Self::ArrivalTime
+            | Self::Priority(_)
+            | Self::Quorum { .. }
+            | Self::DueTime => counter,
             Self::Session => counter << SESSION_FLAG_BITS,
         }
     }
@@ -170,7 +173,11 @@ impl DeliveryOrder {
     /// Returns the sequence bits that mark an entry as sent immediately on arrival.
     pub(crate) fn sent_on_arrival_flag_mask(self) -> u64 {
         match self {
-            Self::Arrival | Self::Time | Self::Priority(_) | Self::Quorum { .. } | Self::Due => 0,
+            Self::Fifo
+            | Self::ArrivalTime
+            | Self::Priority(_)
+            | Self::Quorum { .. }
+            | Self::DueTime => 0,
             Self::Session => SENT_ON_ARRIVAL,
         }
     }
@@ -199,17 +206,17 @@ pub(crate) fn candidate_sequences_for_time(
 
 /// Returns the sequence for this priority and counter.
 pub(crate) fn priority_sequence(priority: u8, counter: u64) -> Sequence {
-    sequence_in_class(u8::MAX - priority, counter & COUNTER_MASK)
+    sequence_with_priority_bits(u8::MAX - priority, counter & COUNTER_MASK)
 }
 
 /// Returns the upper bits of the sequences of a priority in a quorum queue.
-pub(super) const fn quorum_class(priority: u8) -> u8 {
+pub(super) const fn quorum_priority_bits(priority: u8) -> u8 {
     QUORUM_PRIORITY_MAX.saturating_sub(priority) + 1
 }
 
 /// Returns the sequence with these upper bits and this counter.
 #[inline]
-pub(super) fn sequence_in_class(class: u8, counter: u64) -> Sequence {
+pub(super) fn sequence_with_priority_bits(class: u8, counter: u64) -> Sequence {
     Sequence(u64::from(class) << COUNTER_BITS | counter)
 }
 

@@ -123,13 +123,15 @@ impl EncodedIndexPage {
     pub(crate) fn for_each_journal_reference(&self, visit: &mut dyn FnMut(u64, u64)) -> bool {
         let mut has_paged = false;
         // `needs` visits the ranges of record indexes that the encoded entries refer to.
-        self.page.load_encoded_entries().needs(&mut |first, count| {
-            if is_paged(first) {
-                has_paged = true;
-            } else {
-                visit(first, count);
-            }
-        });
+        self.page
+            .load_encoded_entries()
+            .for_each_reference(&mut |first, count| {
+                if is_paged(first) {
+                    has_paged = true;
+                } else {
+                    visit(first, count);
+                }
+            });
         for entry in self.buffered_insertions() {
             has_paged |= is_paged(entry.origin.index);
             // The durability flag (`true`) does not affect which records an entry refers to.

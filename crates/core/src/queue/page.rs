@@ -24,21 +24,21 @@ pub(crate) struct IndexPage {
     pub(crate) body_bytes: u64,
     pub(crate) total_bytes: u64,
     /// The earliest expiry time of the entries.
-    pub(crate) expires_first: Option<u64>,
+    pub(crate) earliest_expiry: Option<u64>,
     /// Memory used by loaded messages that can be read again from disk.
-    pub(crate) content_bytes: u64,
+    pub(crate) evictable_bytes: u64,
     /// Memory used by messages that exist only in memory.
     pub(crate) transient_bytes: u64,
-    pub(crate) form: IndexPageContent,
+    pub(crate) content: IndexPageContent,
 }
 
 /// How an index page stores its queue entries.
 #[derive(Clone, Debug)]
 pub(crate) enum IndexPageContent {
     /// A compact encoding, used when all messages are on disk and none is in memory.
-    Packed(EncodedIndexPage),
+    Encoded(EncodedIndexPage),
     /// A plain list, in which entries may have their message in memory.
-    Plain(Arc<Vec<LoadedItem>>),
+    Decoded(Arc<Vec<LoadedItem>>),
 }
 
 impl IndexPageContent {
@@ -52,9 +52,9 @@ impl IndexPageContent {
             }
         };
         match self {
-            Self::Packed(page) if page.entries_with_delivery_count() == 0 => {}
-            Self::Packed(page) => page.for_each_item(true, add),
-            Self::Plain(entries) => entries.iter().for_each(|loaded| add(loaded.item)),
+            Self::Encoded(page) if page.entries_with_delivery_count() == 0 => {}
+            Self::Encoded(page) => page.for_each_item(true, add),
+            Self::Decoded(entries) => entries.iter().for_each(|loaded| add(loaded.item)),
         }
         items
     }
@@ -92,16 +92,16 @@ impl IndexPage {
                 .iter()
                 .map(|loaded| loaded.item.extent.total_bytes)
                 .sum(),
-            expires_first: entries
+            earliest_expiry: entries
                 .iter()
                 .filter_map(|loaded| loaded.item.expires_at)
                 .min(),
-            content_bytes: entries.iter().map(LoadedItem::evictable_bytes).sum(),
+            evictable_bytes: entries.iter().map(LoadedItem::evictable_bytes).sum(),
             transient_bytes: entries
                 .iter()
                 .map(|loaded| loaded.item.memory_only_bytes())
                 .sum(),
-            form: IndexPageContent::Plain(Arc::new(entries)),
+            content: IndexPageContent::Decoded(Arc::new(entries)),
         })
     }
 
@@ -126,10 +126,10 @@ impl IndexPage {
             count: summary.count,
             body_bytes: summary.body_bytes,
             total_bytes: summary.total_bytes,
-            expires_first: summary.expires_first,
-            content_bytes: 0,
+            earliest_expiry: summary.expires_first,
+            evictable_bytes: 0,
             transient_bytes: 0,
-            form: IndexPageContent::Packed(page),
+            content: IndexPageContent::Encoded(page),
         }
     }
 
@@ -141,39 +141,41 @@ impl IndexPage {
     /// Takes the queue entries out of the index page. The caller must rebuild or discard the page.
     pub(crate) fn take_entries(&mut self, durable: bool) -> Vec<LoadedItem> {
         let count = usize::try_from(self.count).unwrap_or_default();
-        match &mut self.form {
-            IndexPageContent::Packed(page) => {
+        match &mut self.content {
+            IndexPageContent::Encoded(page) => {
                 let mut entries = Vec::with_capacity(count);
                 page.for_each_item(durable, |item| entries.push(LoadedItem::new(item, None)));
                 entries
             }
-            IndexPageContent::Plain(entries) => Arc::unwrap_or_clone(std::mem::take(entries)),
+            IndexPageContent::Decoded(entries) => Arc::unwrap_or_clone(std::mem::take(entries)),
         }
     }
 
     pub(crate) fn append_entries_to(self, list: &mut VecDeque<LoadedItem>, durable: bool) {
         list.reserve(usize::try_from(self.count).unwrap_or_default());
-        match self.form {
-            IndexPageContent::Packed(page) => page.append_entries_to(list, durable),
-            IndexPageContent::Plain(entries) => list.extend(Arc::unwrap_or_clone(entries)),
+        match self.content {
+            IndexPageContent::Encoded(page) => page.append_entries_to(list, durable),
+            IndexPageContent::Decoded(entries) => list.extend(Arc::unwrap_or_clone(entries)),
         }
     }
 
     /// Iterates over copies of the entries.
     pub(crate) fn items(&self, durable: bool) -> Box<dyn Iterator<Item = QueueItem> + '_> {
-        match &self.form {
-            IndexPageContent::Packed(page) => {
+        match &self.content {
+            IndexPageContent::Encoded(page) => {
                 let mut items = Vec::new();
                 page.for_each_item(durable, |item| items.push(item));
                 Box::new(items.into_iter())
             }
-            IndexPageContent::Plain(entries) => Box::new(entries.iter().map(|loaded| loaded.item)),
+            IndexPageContent::Decoded(entries) => {
+                Box::new(entries.iter().map(|loaded| loaded.item))
+            }
         }
     }
 
     /// Starts reading the page's entries from disk, because they will be needed soon.
     pub(crate) fn prefetch_from_disk(&self) {
-        if let IndexPageContent::Packed(page) = &self.form {
+        if let IndexPageContent::Encoded(page) = &self.content {
             page.prefetch_from_disk();
         }
     }

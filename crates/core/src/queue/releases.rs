@@ -76,10 +76,12 @@ impl JournalReferencesToRelease {
     }
 
     fn add_removed_index_page(&mut self, page: IndexPage) {
-        match page.form {
-            IndexPageContent::Packed(page) if self.is_release_enabled => self.pages.push_back(page),
-            IndexPageContent::Packed(_) => {}
-            IndexPageContent::Plain(entries) => entries
+        match page.content {
+            IndexPageContent::Encoded(page) if self.is_release_enabled => {
+                self.pages.push_back(page)
+            }
+            IndexPageContent::Encoded(_) => {}
+            IndexPageContent::Decoded(entries) => entries
                 .iter()
                 .for_each(|loaded| self.add_removed_entry(&loaded.item)),
         }

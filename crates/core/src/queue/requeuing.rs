@@ -27,26 +27,26 @@ pub(crate) struct DeferredRequeues {
 impl Queue {
     /// Defers the requeue of a delivery.
     pub(crate) fn defer_requeue(&mut self, requeue: DeferredRequeue, now: u64) {
-        let deferred = self.requeuing.get_or_insert_default();
+        let deferred = self.deferred_requeues.get_or_insert_default();
         deferred.requeues.push_back(requeue);
         deferred.requested_at = now;
     }
 
     /// Takes the next deferred requeue, with the time at which it was requested.
     pub(crate) fn take_next_deferred_requeue(&mut self) -> Option<(DeferredRequeue, u64)> {
-        let deferred = self.requeuing.as_deref_mut()?;
+        let deferred = self.deferred_requeues.as_deref_mut()?;
         let next = deferred
             .requeues
             .pop_front()
             .map(|requeue| (requeue, deferred.requested_at));
         if deferred.requeues.is_empty() {
-            self.requeuing = None;
+            self.deferred_requeues = None;
         }
         next
     }
 
     pub(crate) fn deferred_requeue_count(&self) -> u64 {
-        self.requeuing
+        self.deferred_requeues
             .as_deref()
             .map_or(0, |deferred| deferred.requeues.len() as u64)
     }

@@ -30,7 +30,7 @@ pub(crate) struct RetentionState {
     pub(crate) retention: Retention,
     /// The number of replays of retained messages in progress. While there are any, the retention
     /// limits remove nothing.
-    pub(crate) readers: usize,
+    pub(crate) active_replays: usize,
 }
 
 impl QueueRole {

@@ -7,7 +7,7 @@
 //! Otherwise every message that goes straight to a consumer would need a separate record for its
 //! settlement.
 
-use menzil_model::fact::{Range, Ranges, Returned, Why};
+use menzil_model::fact::{Range, Ranges, RemovalReason, Returned};
 use menzil_model::{Fact, QueueId, Sequence};
 
 use crate::api::Log;
@@ -16,12 +16,12 @@ use crate::api::Log;
 #[derive(Debug, Default)]
 pub(crate) struct SettleBatch {
     /// The journal index of the last record that this batch wrote.
-    pub(crate) written: u64,
+    pub(crate) last_written_index: u64,
     runs: Vec<Settlements>,
     /// Requeued entries, which are written to the journal before the settlements.
     requeued: Vec<(QueueId, Vec<Returned>)>,
     /// Entries that wait to be dead-lettered, in order.
-    dead_letters: Vec<((QueueId, Why), Ranges)>,
+    dead_letters: Vec<((QueueId, RemovalReason), Ranges)>,
     /// Whether the batch has a settlement or requeue that a client requested, and not only
     /// automatic acknowledgements.
     has_client_request: bool,
@@ -31,7 +31,7 @@ pub(crate) struct SettleBatch {
 #[derive(Debug)]
 struct Settlements {
     queue: QueueId,
-    reason: Why,
+    reason: RemovalReason,
     ranges: Ranges,
 }
 
@@ -45,13 +45,18 @@ const RANGES_MAX: usize = 1024;
 
 impl SettleBatch {
     /// Records that a client settled one entry.
-    pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, reason: Why) {
+    pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, reason: RemovalReason) {
         self.has_client_request = true;
         self.add_settlement(queue, single_range(sequence), reason);
     }
 
     /// Records that a client settled all entries in a range.
-    pub(crate) fn add_settled_range(&mut self, queue: QueueId, range: Range, reason: Why) {
+    pub(crate) fn add_settled_range(
+        &mut self,
+        queue: QueueId,
+        range: Range,
+        reason: RemovalReason,
+    ) {
         self.has_client_request = true;
         if let Some(last) = self.runs.last_mut()
             && last.queue == queue
@@ -69,13 +74,13 @@ impl SettleBatch {
 
     /// Records the automatic acknowledgement of a delivery to a `no-ack` consumer.
     pub(crate) fn add_auto_ack(&mut self, queue: QueueId, sequence: Sequence) {
-        self.add_settlement(queue, single_range(sequence), Why::Acknowledged);
+        self.add_settlement(queue, single_range(sequence), RemovalReason::Acknowledged);
     }
 
     /// Records the acknowledgement of each entry in the range, by a client or automatically.
     pub(crate) fn add_acknowledged_run(&mut self, queue: QueueId, run: Range, is_automatic: bool) {
         self.has_client_request |= !is_automatic;
-        self.add_settlement(queue, run, Why::Acknowledged);
+        self.add_settlement(queue, run, RemovalReason::Acknowledged);
     }
 
     pub(crate) fn add_requeued_entry(&mut self, queue: QueueId, returned: Returned) {
@@ -89,12 +94,17 @@ impl SettleBatch {
     }
 
     /// Records that an entry waits to be dead-lettered, after those recorded earlier.
-    pub(crate) fn add_dead_letter(&mut self, queue: QueueId, sequence: Sequence, reason: Why) {
+    pub(crate) fn add_dead_letter(
+        &mut self,
+        queue: QueueId,
+        sequence: Sequence,
+        reason: RemovalReason,
+    ) {
         self.has_client_request = true;
         append_to_ranges_by_key(&mut self.dead_letters, (queue, reason), sequence);
     }
 
-    fn add_settlement(&mut self, queue: QueueId, range: Range, reason: Why) {
+    fn add_settlement(&mut self, queue: QueueId, range: Range, reason: RemovalReason) {
         let recent = self.runs.len().saturating_sub(RUNS_SEARCHED_MAX);
         let mut runs = self.runs.iter_mut().skip(recent);
         if let Some(run) = runs.find(|run| run.queue == queue && run.reason == reason)
@@ -128,10 +138,10 @@ impl SettleBatch {
     fn write_records(&mut self, log: &mut dyn Log) {
         self.has_client_request = false;
         for (queue, entries) in self.requeued.drain(..) {
-            self.written = log.append_lazy(&Fact::Returned { queue, entries });
+            self.last_written_index = log.append_lazy(&Fact::Returned { queue, entries });
         }
         for ((queue, reason), ranges) in self.dead_letters.drain(..) {
-            self.written = log.append_lazy(&Fact::Dying {
+            self.last_written_index = log.append_lazy(&Fact::Dying {
                 queue,
                 why: reason,
                 ranges,
@@ -143,7 +153,7 @@ impl SettleBatch {
             ranges,
         } in self.runs.drain(..)
         {
-            self.written = log.append_lazy(&Fact::Settled {
+            self.last_written_index = log.append_lazy(&Fact::Settled {
                 queue,
                 ranges,
                 why: reason,
@@ -224,7 +234,7 @@ mod tests {
     fn consecutive_settles_become_one_range() {
         let mut settle_batch = SettleBatch::default();
         for sequence in [1, 2, 3, 7, 8, 5] {
-            settle_batch.add(QueueId(1), Sequence(sequence), Why::Acknowledged);
+            settle_batch.add(QueueId(1), Sequence(sequence), RemovalReason::Acknowledged);
         }
         let runs: Vec<Vec<(u64, u64)>> = settle_batch
             .runs

@@ -1,7 +1,7 @@
 //! Acknowledging and requeuing a queue's delivered entries.
 
 use menzil_model::Sequence;
-use menzil_model::fact::{Range, Returned, Why};
+use menzil_model::fact::{Range, RemovalReason, Returned};
 
 use super::Queue;
 use super::releases::JournalReferencesToRelease;
@@ -27,7 +27,9 @@ impl Queue {
         let durable = self.settle(sequence, context);
         if durable == Some(true) {
             let id = self.definition.id;
-            context.settle_batch.add(id, sequence, Why::Acknowledged);
+            context
+                .settle_batch
+                .add(id, sequence, RemovalReason::Acknowledged);
         }
         durable.is_some()
     }
@@ -45,7 +47,7 @@ impl Queue {
             context.settle_batch.add_settled_range(
                 id,
                 sequence_range_ignoring_flags(sequence),
-                Why::Acknowledged,
+                RemovalReason::Acknowledged,
             );
         }
         durable.is_some()
@@ -76,7 +78,7 @@ impl Queue {
         is_automatic: bool,
         context: &mut SettleContext<'_>,
     ) -> u64 {
-        let (mut acknowledged, durable) = match self.groups {
+        let (mut acknowledged, durable) = match self.message_groups {
             None => self
                 .index
                 .settle_run(first, count, context.releases, context.pool),
@@ -123,7 +125,7 @@ impl Queue {
     /// Updates the message groups after an unacknowledged entry was settled.
     #[inline]
     pub(crate) fn settle_in_message_group(&mut self, sequence: Sequence) {
-        if let Some(groups) = &mut self.groups {
+        if let Some(groups) = &mut self.message_groups {
             groups.record_settlement(sequence);
         }
     }
@@ -132,7 +134,7 @@ impl Queue {
     /// exist.
     pub(crate) fn requeue(&mut self, sequence: Sequence) -> bool {
         let is_requeued = self.index.requeue(sequence);
-        if is_requeued && let Some(groups) = &mut self.groups {
+        if is_requeued && let Some(groups) = &mut self.message_groups {
             groups.record_requeue(sequence);
         }
         is_requeued
@@ -142,7 +144,7 @@ impl Queue {
     /// does not exist.
     pub(crate) fn apply_requeue(&mut self, returned: &Returned) -> bool {
         let is_requeued = self.index.apply_requeue(returned);
-        if is_requeued && let Some(groups) = &mut self.groups {
+        if is_requeued && let Some(groups) = &mut self.message_groups {
             match returned.ready_at {
                 Some(_) => groups.record_retry_delay(returned.sequence, returned.group),
                 None => groups.record_requeue(returned.sequence),
@@ -153,7 +155,7 @@ impl Queue {
 
     /// Makes up to `count_max` entries ready whose retry delay has ended.
     pub(crate) fn end_due_retry_delays(&mut self, now: u64, count_max: usize) {
-        let groups = &mut self.groups;
+        let groups = &mut self.message_groups;
         self.index.end_due_retry_delays(now, count_max, |sequence| {
             if let Some(groups) = groups {
                 groups.record_requeue(sequence);
@@ -164,7 +166,7 @@ impl Queue {
     /// Returns the delivery counts and retry delays of requeued entries, for a checkpoint.
     pub(crate) fn snapshot_delivery_counts(&self) -> Vec<Returned> {
         let mut records = self.index.snapshot_delivery_counts();
-        if let Some(groups) = &self.groups {
+        if let Some(groups) = &self.message_groups {
             for record in &mut records {
                 if record.ready_at.is_some() {
                     record.group = groups.group_of_delayed(record.sequence);

@@ -17,7 +17,7 @@ use crate::memory::{IndexMemoryBudget, SlotIndex, SlotMap};
 /// A [`SlotMap`] of queues in which idle sessions take little memory.
 #[derive(Debug)]
 pub(crate) struct QueueTable {
-    resident: SlotMap<QueueId, Queue>,
+    iter_non_dormant: SlotMap<QueueId, Queue>,
     /// The dormant sessions by slot; the list may be shorter than the table. A box is kept, empty,
     /// while its session is resident. Otherwise, after a message to all sessions, new boxes would
     /// be allocated between their queues and fragment the heap.
@@ -43,7 +43,7 @@ impl QueueTable {
     /// Creates an empty table. The arguments are those with which sessions are created.
     pub(crate) fn new(page_entries: usize, page_budget: Arc<IndexMemoryBudget>) -> Self {
         Self {
-            resident: SlotMap::default(),
+            iter_non_dormant: SlotMap::default(),
             dormant: Vec::new(),
             page_entries,
             page_budget,
@@ -52,7 +52,7 @@ impl QueueTable {
     }
 
     /// Makes the queue in this slot dormant if it is an idle session.
-    pub(crate) fn compact(&mut self, index: SlotIndex) {
+    pub(crate) fn make_dormant_if_idle(&mut self, index: SlotIndex) {
         let at = index.position();
         if let Some(Some(slot)) = self.dormant.get_mut(at).and_then(Option::as_deref_mut) {
             // The session is already dormant, so only its copy is freed.
@@ -60,12 +60,12 @@ impl QueueTable {
             return;
         }
 
-        let Some(mut queue) = self.resident.take_item(index) else {
+        let Some(mut queue) = self.iter_non_dormant.take_item(index) else {
             return;
         };
         let Some(session) = DormantSession::take_from(&mut queue) else {
             return self
-                .resident
+                .iter_non_dormant
                 .restore_item(index, queue.definition.id, queue);
         };
 
@@ -81,7 +81,7 @@ impl QueueTable {
     /// Returns the queue in this slot if it has this ID.
     #[inline]
     pub(crate) fn get_by_slot(&self, index: SlotIndex, id: QueueId) -> Option<&Queue> {
-        match self.resident.get_by_slot(index, id) {
+        match self.iter_non_dormant.get_by_slot(index, id) {
             None => self.copy_of_dormant(index, id),
             found => found,
         }
@@ -90,10 +90,10 @@ impl QueueTable {
     /// Like [`QueueTable::get_by_slot`], but returns a mutable reference.
     #[inline]
     pub(crate) fn get_by_slot_mut(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
-        if self.resident.get_by_slot(index, id).is_none() {
+        if self.iter_non_dormant.get_by_slot(index, id).is_none() {
             return self.make_resident(index, id);
         }
-        self.resident.get_by_slot_mut(index, id)
+        self.iter_non_dormant.get_by_slot_mut(index, id)
     }
 
     #[cold]
@@ -105,7 +105,7 @@ impl QueueTable {
 
     fn cached_copy_of<'a>(&self, slot: &'a DormantSlot) -> &'a Queue {
         slot.copy
-            .get_or_init(|| Box::new(self.rebuild(&slot.session)))
+            .get_or_init(|| Box::new(self.copy_dormant_queue(&slot.session)))
     }
 
     /// Makes a dormant session resident. Returns `None` if the slot has no such session.
@@ -116,22 +116,22 @@ impl QueueTable {
         let DormantSlot { session, copy } = place.take_if(|slot| slot.session.id == id)?;
         let mut queue = copy
             .into_inner()
-            .unwrap_or_else(|| Box::new(self.rebuild(&session)));
+            .unwrap_or_else(|| Box::new(self.copy_dormant_queue(&session)));
         if let Some(resident) = queue.role.session_mut() {
             // Keep the original list rather than its copy, to avoid fragmenting the heap.
             resident.subscriptions = session.subscriptions;
         }
-        self.resident.restore_item(index, id, queue);
-        self.resident.get_by_slot_mut(index, id)
+        self.iter_non_dormant.restore_item(index, id, queue);
+        self.iter_non_dormant.get_by_slot_mut(index, id)
     }
 
     /// Returns a copy of a dormant session's queue that the table does not keep.
-    pub(crate) fn rebuild(&self, session: &DormantSession) -> Queue {
+    pub(crate) fn copy_dormant_queue(&self, session: &DormantSession) -> Queue {
         session.to_queue(self.page_entries, Arc::clone(&self.page_budget))
     }
 
     pub(crate) fn slot_of(&self, id: &QueueId) -> Option<SlotIndex> {
-        self.resident.slot_of(id)
+        self.iter_non_dormant.slot_of(id)
     }
 
     pub(crate) fn get(&self, id: &QueueId) -> Option<&Queue> {
@@ -149,14 +149,14 @@ impl QueueTable {
     }
 
     pub(crate) fn contains_key(&self, id: &QueueId) -> bool {
-        self.resident.contains_key(id)
+        self.iter_non_dormant.contains_key(id)
     }
 
     /// Inserts a queue, replacing any with the same ID.
     pub(crate) fn insert(&mut self, id: QueueId, queue: Queue) -> SlotIndex {
         // A dormant session must be resident before it can be replaced.
         self.get_mut(&id);
-        self.resident.insert(id, queue)
+        self.iter_non_dormant.insert(id, queue)
     }
 
     pub(crate) fn remove(&mut self, id: &QueueId) -> Option<Queue> {
@@ -166,35 +166,35 @@ impl QueueTable {
         if let Some(place) = self.dormant.get_mut(at) {
             *place = None;
         }
-        self.resident.remove(id)
+        self.iter_non_dormant.remove(id)
     }
 
     pub(crate) fn len(&self) -> usize {
         // A dormant session keeps its key in `resident`, so it is counted too.
-        self.resident.len()
+        self.iter_non_dormant.len()
     }
 
     /// Returns the number of slots, occupied or free.
     pub(crate) fn slot_count(&self) -> usize {
-        self.resident.slot_count()
+        self.iter_non_dormant.slot_count()
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &QueueId> {
         let dormant = self.dormant_in_slots(0, usize::MAX);
-        self.resident
+        self.iter_non_dormant
             .keys()
             .chain(dormant.map(|session| &session.id))
     }
 
     /// Iterates over all queues. This copies every dormant session; prefer
-    /// [`QueueTable::resident`] where a session without messages does not matter.
+    /// [`QueueTable::iter_non_dormant`] where a session without messages does not matter.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&QueueId, &Queue)> {
         let dormant = self
             .dormant
             .iter()
             .filter_map(|place| place.as_deref()?.as_ref())
             .map(|slot| (&slot.session.id, self.cached_copy_of(slot)));
-        self.resident.iter().chain(dormant)
+        self.iter_non_dormant.iter().chain(dormant)
     }
 
     /// Like [`QueueTable::iter`], without the IDs.
@@ -203,8 +203,8 @@ impl QueueTable {
     }
 
     /// Iterates over all queues except dormant sessions.
-    pub(crate) fn resident(&self) -> impl Iterator<Item = &Queue> {
-        self.resident.values()
+    pub(crate) fn iter_non_dormant(&self) -> impl Iterator<Item = &Queue> {
+        self.iter_non_dormant.values()
     }
 
     /// Iterates over the queues in `count` slots starting at `from`, except dormant sessions;
@@ -214,7 +214,7 @@ impl QueueTable {
         from: usize,
         count: usize,
     ) -> Option<impl Iterator<Item = &Queue>> {
-        self.resident.values_in_slots(from, count)
+        self.iter_non_dormant.values_in_slots(from, count)
     }
 
     /// Iterates over the sessions that [`QueueTable::values_in_slots`] leaves out.
@@ -232,22 +232,22 @@ impl QueueTable {
 
     /// See [`SlotMap::track_changes`].
     pub(crate) fn track_changes(&mut self) {
-        self.resident.track_changes();
+        self.iter_non_dormant.track_changes();
     }
 
     pub(crate) fn stop_tracking_changes(&mut self) {
         self.copied = None;
-        self.resident.stop_tracking_changes();
+        self.iter_non_dormant.stop_tracking_changes();
     }
 
     pub(crate) fn is_tracking_changes(&self) -> bool {
-        self.resident.is_tracking_changes()
+        self.iter_non_dormant.is_tracking_changes()
     }
 
     /// Returns the next slot of an incremental copy, with its queue unless the slot is free. A
     /// dormant session is rebuilt temporarily. See [`SlotMap::next_slot_to_copy`].
     pub(crate) fn next_slot_to_copy(&mut self) -> Option<(usize, Option<&Queue>)> {
-        let (at, queue) = self.resident.next_slot_to_copy()?;
+        let (at, queue) = self.iter_non_dormant.next_slot_to_copy()?;
         let Some(Some(slot)) = self.dormant.get(at).and_then(Option::as_deref) else {
             return Some((at, queue));
         };
@@ -259,6 +259,6 @@ impl QueueTable {
 
     /// See [`SlotMap::slots_left_to_copy`].
     pub(crate) fn slots_left_to_copy(&self) -> usize {
-        self.resident.slots_left_to_copy()
+        self.iter_non_dormant.slots_left_to_copy()
     }
 }

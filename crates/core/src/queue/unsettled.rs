@@ -53,11 +53,11 @@ impl UnackedEntries {
 
     /// Whether an entry with this sequence would be inserted at the end.
     #[inline]
-    pub(crate) fn is_before(&self, sequence: Sequence) -> bool {
+    pub(crate) fn can_append(&self, sequence: Sequence) -> bool {
         self.slots.back().is_none_or(|(last, _)| *last < sequence)
     }
 
-    /// Appends entries in ascending order. [`UnackedEntries::is_before`] must be true for the first
+    /// Appends entries in ascending order. [`UnackedEntries::can_append`] must be true for the first
     /// of them. `body_bytes` is the total size of their bodies.
     #[inline]
     pub(crate) fn append(

@@ -170,7 +170,7 @@ impl DeliveryWatermarks {
 
     /// Passes each field of the current watermark to `visit`, so that [`super::DormantSession`] can
     /// save or restore it. A session has no priorities, and so no other watermarks.
-    pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+    pub(super) fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let DeliveryWatermark {
             below,
             index,

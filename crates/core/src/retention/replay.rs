@@ -43,28 +43,28 @@ pub(crate) struct Replay {
     pub(crate) binding: Binding,
     pub(crate) durable: bool,
     /// The binding's source and destination, for the error if one is deleted.
-    pub(crate) ends: [Object; 2],
+    pub(crate) source_and_destination: [Object; 2],
     pub(crate) store: QueueId,
     /// Selects the matching messages; `None` if all match.
-    pub(crate) probe: Option<BindingMatcher>,
+    pub(crate) matcher: Option<BindingMatcher>,
     /// For a replay of the last N messages, the initial backward scan: the sequence to scan below,
     /// and the number of messages to find.
     pub(crate) backward_scan: Option<(Sequence, u64)>,
     /// The sequence at which the forward scan continues.
-    pub(crate) next: Sequence,
+    pub(crate) next_sequence: Sequence,
     /// Entries before this sequence are outside the retention limits, or about to be removed.
-    pub(crate) first: Sequence,
+    pub(crate) first_sequence: Sequence,
     /// Messages that arrived after the replay began have at least this sequence, and are matched on
     /// arrival.
-    pub(crate) end: Sequence,
+    pub(crate) end_sequence: Sequence,
     /// Matching needs each message's routing key or headers, so the messages must be loaded.
     pub(crate) needs_content: bool,
     /// The retained messages that the scan found to match the binding.
-    pub(crate) found: MatchesByQueue,
+    pub(crate) scanned_matches: MatchesByQueue,
     /// The matching messages that arrived after the replay began.
-    pub(crate) live: MatchesByQueue,
+    pub(crate) live_matches: MatchesByQueue,
     /// The scanned entries whose messages are being read from disk.
-    pub(crate) waits_for: Option<Vec<ScannedEntry>>,
+    pub(crate) pending_reads: Option<Vec<ScannedEntry>>,
 }
 
 impl ReplayRequester {
@@ -85,11 +85,13 @@ impl Replay {
     pub(crate) fn set_scan_start(&mut self, from: ReplayStart) {
         self.backward_scan = None;
         match from {
-            ReplayStart::First => self.next = self.first,
-            ReplayStart::Time(time) => self.next = first_sequence_at_time(time).max(self.first),
+            ReplayStart::First => self.next_sequence = self.first_sequence,
+            ReplayStart::Time(time) => {
+                self.next_sequence = first_sequence_at_time(time).max(self.first_sequence)
+            }
             ReplayStart::Last(count) => {
-                self.backward_scan = Some((self.end, count));
-                self.next = self.end;
+                self.backward_scan = Some((self.end_sequence, count));
+                self.next_sequence = self.end_sequence;
             }
         }
     }
@@ -101,7 +103,7 @@ impl Replay {
         };
         match &mut self.backward_scan {
             Some((below, _)) => *below = first.item.sequence,
-            None => self.next = Sequence(last.item.sequence.0 + 1),
+            None => self.next_sequence = Sequence(last.item.sequence.0 + 1),
         }
     }
 }

@@ -17,7 +17,7 @@ pub(crate) struct EntryProperties {
 impl EntryProperties {
     /// Refuses an invalid `expiration`.
     #[inline]
-    pub(crate) fn of(properties: &Properties<'_>) -> Result<Self, Refusal> {
+    pub(crate) fn parse(properties: &Properties<'_>) -> Result<Self, Refusal> {
         Ok(Self {
             persistent: properties.is_persistent(),
             ttl: properties.expiration.map(parse_expiration).transpose()?,

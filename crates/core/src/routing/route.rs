@@ -39,18 +39,18 @@ pub(crate) struct Route {
     /// The MQTT sessions that receive the message.
     pub(crate) sessions: Vec<SessionTarget>,
     /// The queues of MQTT shared subscriptions that receive the message.
-    pub(crate) groups: Vec<(QueueId, SlotIndex)>,
+    pub(crate) shared_queues: Vec<(QueueId, SlotIndex)>,
     /// The message's encoded MQTT metadata; empty if the routing key maps to no topic.
     pub(crate) notes: Vec<u8>,
     /// The message becomes the retained message of its topic.
     pub(crate) retains: bool,
     /// Whether a viewer, which observes messages without being a recipient, gets a copy. The fast
     /// path makes no such copies.
-    pub(crate) is_viewed: bool,
+    pub(crate) has_viewers: bool,
     /// How many of `targets` are internal queues in which exchanges retain messages for replay.
-    pub(crate) stores: usize,
+    pub(crate) retention_store_count: usize,
     /// The direct reply-to addresses that receive the message.
-    pub(crate) replies: Vec<Name>,
+    pub(crate) reply_addresses: Vec<Name>,
     pub(crate) persistent: bool,
     pub(crate) ttl: Option<u64>,
     /// The message's priority; 0 if it has none.
@@ -71,7 +71,7 @@ pub(crate) struct Route {
     /// differ from arrival order, as with priorities.
     pub(crate) has_ttl_or_order: bool,
     /// The message has no routing header; see [`super::is_routing_header`].
-    pub(crate) is_plain: bool,
+    pub(crate) has_no_routing_header: bool,
     /// Every plain message with this exchange and routing key has these targets.
     pub(crate) depends_on_key_only: bool,
     /// The fast path applies: all targets are queues that store the message unchanged, and check
@@ -126,7 +126,7 @@ impl Route {
 
     /// Replaces the targets with the cached route of the publish's exchange and routing key.
     #[inline]
-    pub(crate) fn change_key(
+    pub(crate) fn apply_cached_route(
         &mut self,
         generation: u64,
         publish: &PublishRef<'_>,
@@ -144,10 +144,10 @@ impl Route {
     /// comparison is usually wasted. They are copied only once in [`CHANGES_PER_COPY`] changes, and
     /// are otherwise recorded as [`UNKNOWN_PROPERTIES`].
     #[inline]
-    pub(crate) fn change_properties(&mut self, values: EntryProperties, publish: &PublishRef<'_>) {
+    pub(crate) fn replace_properties(&mut self, values: EntryProperties, publish: &PublishRef<'_>) {
         self.set_entry_properties(values);
         self.set_target_summary(self.summary);
-        self.is_plain = true;
+        self.has_no_routing_header = true;
         self.property_changes += 1;
         if self.property_changes == CHANGES_PER_COPY {
             self.property_changes = 0;
@@ -196,13 +196,13 @@ impl Route {
     fn clear_targets(&mut self, generation: u64) {
         self.generation = generation;
         self.targets.clear();
-        self.stores = 0;
-        self.replies.clear();
+        self.retention_store_count = 0;
+        self.reply_addresses.clear();
         self.sessions.clear();
-        self.groups.clear();
+        self.shared_queues.clear();
         self.notes.clear();
         self.retains = false;
-        self.is_viewed = false;
+        self.has_viewers = false;
         self.delay = 0;
         self.depends_on_key_only = false;
         self.is_fast_path = false;
@@ -211,15 +211,17 @@ impl Route {
     /// Whether the message reaches no queue or MQTT session that clients consume from.
     #[inline]
     pub(crate) fn is_unroutable(&self) -> bool {
-        self.targets.len() == self.stores && self.sessions.is_empty() && self.groups.is_empty()
+        self.targets.len() == self.retention_store_count
+            && self.sessions.is_empty()
+            && self.shared_queues.is_empty()
     }
 
     #[inline]
     pub(crate) fn recipient_count(&self) -> usize {
-        self.targets.len() - self.stores
+        self.targets.len() - self.retention_store_count
             + self.sessions.len()
-            + self.groups.len()
-            + self.replies.len()
+            + self.shared_queues.len()
+            + self.reply_addresses.len()
     }
 
     pub(crate) fn target_queues(&self) -> impl Iterator<Item = QueueId> + '_ {
@@ -232,9 +234,9 @@ impl Route {
         self.is_fast_path = self.summary.allows_fast_path
             && self.reply_to_properties.is_none()
             && self.stored_properties.is_none()
-            && self.replies.is_empty()
+            && self.reply_addresses.is_empty()
             && self.notes.is_empty()
-            && !self.is_viewed
+            && !self.has_viewers
             && !self.is_unroutable();
     }
 
@@ -269,7 +271,7 @@ impl Route {
             && self.sessions.capacity() <= TARGETS_MAX
             && self.stored_properties.is_none()
             && self.reply_to_properties.is_none()
-            && self.replies.is_empty()
+            && self.reply_addresses.is_empty()
     }
 }
 

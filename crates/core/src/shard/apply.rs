@@ -8,13 +8,15 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, SeenKey, Why};
+use menzil_model::fact::{
+    Origin, Packed, Published, QueueDefinition, Range, RemovalReason, SeenKey,
+};
 use menzil_model::{ExchangeId, Fact, Name, QueueId, Sequence, StorePurpose};
 
 use super::declare::auto_delete;
 use super::declare::policy::PolicyRefresh;
 use super::monitoring::Monitoring;
-use super::queues::{NewlyRetained, QueueRef, age};
+use super::queues::{NewlyRetainedMessage, QueueRef, age};
 use super::replication::resume;
 use super::session::Sessions;
 use super::session::deleted_users;
@@ -159,7 +161,7 @@ impl Shard {
                 }
             }
             Fact::Session { session, change } => {
-                self.resumption.change_session(session, &change);
+                self.resumption.apply_session_change(session, &change);
                 self.apply_session_change(origin, session, change);
             }
             Fact::Retained { topic, kept } => {
@@ -214,8 +216,8 @@ impl Shard {
         }
         self.audit.apply(section, key, value);
         self.lockout.apply(section, key, value);
-        if age::is_arrivals_section(section) {
-            return self.queues.apply_arrivals(value.unwrap_or_default());
+        if age::is_arrival_times_section(section) {
+            return self.queues.restore_arrival_times(value.unwrap_or_default());
         }
 
         let marked = auto_delete::parse_transient_binding_marker(&self.topology, section, key);
@@ -287,16 +289,16 @@ impl Shard {
         };
         self.topology.delete_queue(id);
         self.ingest.unregister_ingest_queue(id);
-        self.lockout.forget_queue(id);
+        self.lockout.remove_queue(id);
         if let Some(filter) = queue.role.shared_subscription_filter() {
             self.sessions
                 .apply_shared_queue_deleted(&mut self.topology, &queue.definition, filter);
         }
 
         if let Some(session) = queue.role.session_mut() {
-            for (_, shared_entry) in std::mem::take(&mut session.assigned) {
+            for (_, shared_entry) in std::mem::take(&mut session.shared_assignments) {
                 self.queues
-                    .settle_in_shared_queue(shared_entry, Why::Purged);
+                    .settle_in_shared_queue(shared_entry, RemovalReason::Purged);
             }
         }
         self.queues.over_limit.forget_queue(id);
@@ -306,11 +308,11 @@ impl Shard {
         }
 
         self.queues
-            .content
+            .content_memory
             .remove_queue(queue.memory, |id| self.queues.by_id.contains_key(id));
         queue.index.clear(&mut RemovedEntryCounter {
             count: 0,
-            releases: &mut self.queues.releases,
+            releases: &mut self.queues.pending_releases,
         });
     }
 }
@@ -323,13 +325,20 @@ impl Queues {
             return;
         };
         for &SeenKey { key, at } in keys {
-            queue.record_deduplication_key(DeduplicationEntry { key, at, index: 0 }, true);
+            queue.record_deduplication_key(
+                DeduplicationEntry {
+                    key,
+                    arrived_at: at,
+                    index: 0,
+                },
+                true,
+            );
         }
     }
 
     /// Removes one unacknowledged entry that a client has settled. The change is applied
     /// immediately, and written to the journal in a batch before the next fact.
-    pub(crate) fn settle(&mut self, queue_ref: QueueRef, sequence: Sequence, why: Why) {
+    pub(crate) fn settle(&mut self, queue_ref: QueueRef, sequence: Sequence, why: RemovalReason) {
         if self.settle_entry(queue_ref, sequence, why) {
             self.settle_batch.add(queue_ref.id, sequence, why);
         }
@@ -337,34 +346,44 @@ impl Queues {
 
     /// Settles one entry that is delivered in automatic acknowledgement mode.
     pub(crate) fn settle_auto_acked_entry(&mut self, queue_ref: QueueRef, sequence: Sequence) {
-        if self.settle_entry(queue_ref, sequence, Why::Acknowledged) {
+        if self.settle_entry(queue_ref, sequence, RemovalReason::Acknowledged) {
             self.settle_batch.add_auto_ack(queue_ref.id, sequence);
         }
     }
 
     /// Removes an unacknowledged entry. Returns whether the removal must be written to the journal.
-    fn settle_entry(&mut self, queue_ref: QueueRef, sequence: Sequence, why: Why) -> bool {
+    fn settle_entry(
+        &mut self,
+        queue_ref: QueueRef,
+        sequence: Sequence,
+        why: RemovalReason,
+    ) -> bool {
         let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
             return false;
         };
-        let Some(durable) = queue
-            .index
-            .settle(sequence, &mut self.releases, &mut self.pool)
+        let Some(durable) =
+            queue
+                .index
+                .settle(sequence, &mut self.pending_releases, &mut self.message_pool)
         else {
             return false;
         };
         queue.settle_in_message_group(sequence);
-        let frees_group = queue.groups.is_some();
+        let frees_group = queue.message_groups.is_some();
         match why {
-            Why::Acknowledged => {
+            RemovalReason::Acknowledged => {
                 queue.counters.acknowledged += 1;
                 self.counters.acknowledged += 1;
             }
-            Why::DeliveryLimit => {
+            RemovalReason::DeliveryLimit => {
                 queue.counters.limited += 1;
                 self.counters.limited += 1;
             }
-            Why::Rejected | Why::Expired | Why::Overflow | Why::Purged | Why::Damaged => {
+            RemovalReason::Rejected
+            | RemovalReason::Expired
+            | RemovalReason::Overflow
+            | RemovalReason::Purged
+            | RemovalReason::Damaged => {
                 queue.counters.rejected += 1;
                 self.counters.rejected += 1;
             }
@@ -400,15 +419,15 @@ impl Queues {
         }
 
         if let Some(session) = queue.role.session_mut() {
-            session.ordered_until = session.ordered_until.max(summary.last);
+            session.qos0_barrier = session.qos0_barrier.max(summary.last);
         }
         if let Some(stream) = queue.role.stream_mut() {
-            stream.last_entry = summary.last.0.saturating_sub(1);
-            stream.index = index;
-            stream.copied_index = index;
+            stream.last_entry_offset = summary.last.0.saturating_sub(1);
+            stream.last_change_index = index;
+            stream.last_copy_index = index;
         }
         queue.counters.entered += summary.count;
-        if let Some(groups) = &mut queue.groups {
+        if let Some(groups) = &mut queue.message_groups {
             for entry in entries.entries() {
                 groups.record_insert(entry.sequence);
             }
@@ -432,7 +451,7 @@ impl Queues {
             entries,
             keys,
         } = published;
-        let is_stored = rules::is_stored(&entries);
+        let is_stored = rules::is_journaled(&entries);
         let origin = if is_stored { origin } else { Origin::default() };
         let last = entries.len().saturating_sub(1);
         for (position, entry) in entries.iter().enumerate() {
@@ -441,14 +460,14 @@ impl Queues {
                 self.ensure_retention_queue(settings, topology, policy_refresh, entry.queue);
             }
             let Some(queue) = self.by_id.get_mut(&entry.queue) else {
-                self.releases.add_removed_entry(&item);
+                self.pending_releases.add_removed_entry(&item);
                 continue;
             };
 
             if self.is_replicated {
                 queue.mark_entry_non_durable(&mut item);
                 self.has_transient_messages |= !entry.durable;
-                if self.is_resending
+                if self.is_resent_publish
                     && !is_stored
                     && matches!(queue.role, QueueRole::Classic | QueueRole::Session(_))
                 {
@@ -465,7 +484,7 @@ impl Queues {
             {
                 let seen = DeduplicationEntry {
                     key,
-                    at: keys.at,
+                    arrived_at: keys.at,
                     index: if entry.durable { origin.index } else { 0 },
                 };
                 queue.record_deduplication_key(seen, entry.durable);
@@ -497,7 +516,7 @@ impl Queues {
             let memory_limit = if queue.holds_delayed_messages() && item.is_on_disk() {
                 queue.delayed_message_memory_limit(item.sequence)
             } else {
-                self.content.memory_limit_for_entry(
+                self.content_memory.memory_limit_for_entry(
                     queue,
                     &item,
                     queue.has_consumer_or_mqtt_client(),
@@ -510,14 +529,14 @@ impl Queues {
             if queue.is_being_replayed()
                 && let Some(message) = &content
             {
-                self.newly_retained.push(NewlyRetained {
+                self.newly_retained.push(NewlyRetainedMessage {
                     store: entry.queue,
                     item,
                     message: Arc::clone(message),
                 });
             }
             queue.index.insert(item, content, memory_limit);
-            if let Some(groups) = &mut queue.groups {
+            if let Some(groups) = &mut queue.message_groups {
                 groups.record_insert(item.sequence);
             }
         }
@@ -531,7 +550,7 @@ impl Queues {
         settings: &ShardSettings,
         queue: QueueId,
         ranges: &[Range],
-        why: Why,
+        why: RemovalReason,
     ) {
         if let Some(recorder) = monitoring.recorder_mut() {
             recorder.record_removal(self, queue, ranges, why);
@@ -542,7 +561,7 @@ impl Queues {
 
         let mut removed = RemovedEntryCounter {
             count: 0,
-            releases: &mut self.releases,
+            releases: &mut self.pending_releases,
         };
         queue.index.remove_sequence_ranges(ranges, &mut removed);
         let mut count = removed.count;
@@ -550,24 +569,24 @@ impl Queues {
         // The shard's totals exclude messages that an exchange or stream stops retaining, which are
         // not lost, and those written to an external database, which are not delivered.
         let mut is_excluded_from_totals = queue.role.is_delay_or_retention_queue()
-            || (queue.role.is_database_ingest_queue() && why == Why::Acknowledged);
+            || (queue.role.is_database_ingest_queue() && why == RemovalReason::Acknowledged);
         // One entry of a stream can hold a batch of messages, so the removed messages are counted
         // by offset.
         if let Some(stream) = queue.role.stream_mut()
             && let [range] = ranges
             && range.first == Sequence(0)
         {
-            count = range.last.0.saturating_sub(stream.first);
+            count = range.last.0.saturating_sub(stream.first_offset);
             is_excluded_from_totals = true;
-            stream.first += count;
+            stream.first_offset += count;
         }
 
         let session = queue.role.session_mut();
         let shared_entries = session.map(|session| session.forget_removed_entries(ranges));
-        if let Some(groups) = &mut queue.groups {
+        if let Some(groups) = &mut queue.message_groups {
             groups.remove_entries_in_ranges(ranges);
         }
-        let is_session_limit = why == Why::Overflow
+        let is_session_limit = why == RemovalReason::Overflow
             && (shared_entries.is_some() || queue.role.shared_subscription_filter().is_some());
         let shard_count = if is_excluded_from_totals { 0 } else { count };
         count_removals(queue, &mut self.counters, why, count, shard_count);
@@ -605,19 +624,19 @@ pub(crate) fn resets_virtual_host(current: &Name, fact: &Fact) -> bool {
 fn count_removals(
     queue: &mut Queue,
     shard: &mut Counters,
-    why: Why,
+    why: RemovalReason,
     queue_count: u64,
     shard_count: u64,
 ) {
     let queue = &mut queue.counters;
     let (queue_counter, shard_counter) = match why {
-        Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
-        Why::Rejected => (&mut queue.rejected, &mut shard.rejected),
-        Why::Expired => (&mut queue.expired, &mut shard.expired),
-        Why::Overflow => (&mut queue.overflowed, &mut shard.overflowed),
-        Why::DeliveryLimit => (&mut queue.limited, &mut shard.limited),
-        Why::Damaged => (&mut queue.damaged, &mut shard.damaged),
-        Why::Purged => {
+        RemovalReason::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
+        RemovalReason::Rejected => (&mut queue.rejected, &mut shard.rejected),
+        RemovalReason::Expired => (&mut queue.expired, &mut shard.expired),
+        RemovalReason::Overflow => (&mut queue.overflowed, &mut shard.overflowed),
+        RemovalReason::DeliveryLimit => (&mut queue.limited, &mut shard.limited),
+        RemovalReason::Damaged => (&mut queue.damaged, &mut shard.damaged),
+        RemovalReason::Purged => {
             // The shard does not count purged entries.
             queue.purged += queue_count;
             return;

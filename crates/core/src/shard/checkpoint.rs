@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_model::fact::{
-    Binding, Destination, Packed, Packing, PolicyDefinition, QueueDefinition, Ranges, Returned,
-    StoredEntry, Why,
+    Binding, Destination, Packed, Packing, PolicyDefinition, QueueDefinition, Ranges,
+    RemovalReason, Returned, StoredEntry,
 };
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 
@@ -24,7 +24,7 @@ use crate::api::Log;
 use crate::memory::drop_paged_out_entries;
 use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock, session_checkpoint_bytes};
 use crate::queue::{
-    Arrivals, DeduplicationSnapshot, DormantSession, IndexPageContent, Queue, QueueItem,
+    ArrivalTimes, DeduplicationSnapshot, DormantSession, IndexPageContent, Queue, QueueItem,
 };
 use crate::stream::Stream;
 use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
@@ -99,9 +99,9 @@ struct QueueSnapshot {
     decoded: Vec<QueueItem>,
     /// The newest entries, which are packed but do not form a page yet.
     packed_tail: Packing,
-    arrivals: Arrivals,
+    arrivals: ArrivalTimes,
     requeued: Vec<Returned>,
-    pending_dead_letters: Vec<(Why, Ranges)>,
+    pending_dead_letters: Vec<(RemovalReason, Ranges)>,
     deduplication_keys: Option<DeduplicationSnapshot>,
     session: Option<SessionSnapshot>,
     annotations: BTreeMap<Sequence, menzil_model::Table>,
@@ -117,7 +117,7 @@ impl Frozen {
             queue: self.next_queue,
         });
         if self.users_deleted_through > 0 {
-            sink(&super::session::deleted_users::user_deletion_marker(
+            sink(&super::session::deleted_users::user_deletion_fact(
                 self.users_deleted_through,
             ));
         }
@@ -251,7 +251,7 @@ impl QueueSnapshot {
             sink(&Fact::Page { queue, entries });
         }
         write_delivery_counts(queue, self.requeued, &self.pages, sink);
-        age::write_arrivals(queue, &self.arrivals, sink);
+        age::write_arrival_times(queue, &self.arrivals, sink);
         for (why, ranges) in self.pending_dead_letters {
             sink(&Fact::Dying { queue, why, ranges });
         }
@@ -309,10 +309,10 @@ fn write_delivery_counts(
 /// none.
 fn encode_durable_entries(page: &IndexPageContent) -> Option<Packed> {
     match page {
-        IndexPageContent::Packed(page) => {
+        IndexPageContent::Encoded(page) => {
             page.encode_all_entries().and_then(drop_paged_out_entries)
         }
-        IndexPageContent::Plain(entries) => {
+        IndexPageContent::Decoded(entries) => {
             let stored: Vec<StoredEntry> = entries
                 .iter()
                 .filter(|loaded| loaded.item.durable)
@@ -404,7 +404,7 @@ impl Shard {
     /// record. Calls for the same record add up. This initializes the journal's reference counts
     /// after recovery, before [`Shard::start`]; from then on, the shard updates them as entries
     /// come and go.
-    pub fn needs(&self, each: &mut dyn FnMut(u64, u64, u32)) {
+    pub fn for_each_reference(&self, each: &mut dyn FnMut(u64, u64, u32)) {
         for queue in self.queues.by_id.values() {
             queue
                 .index
@@ -592,7 +592,7 @@ fn queue_checkpoint_bytes(queue: &Queue) -> u64 {
     let stream = queue.role.stream().map_or(0, Stream::checkpoint_bytes);
     arguments
         + queue.index.checkpoint_bytes()
-        + queue.arrivals.bytes()
+        + queue.arrivals.size_bytes()
         + keys
         + dead_letters
         + session

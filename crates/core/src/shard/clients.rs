@@ -18,7 +18,7 @@ use menzil_model::{ChannelId, ConnectionId, Map, Name, QueueId};
 
 use super::deliver::fairness::CreditReservation;
 use super::queues::QueueRef;
-use super::replication::resume::Tracker;
+use super::replication::resume::ProgressTracker;
 use crate::api::{ChannelKey, Context, Refusal, Reply};
 use crate::delivery::{Channel, ChannelMode, Consumer, ConsumerId};
 use crate::memory::{SlotIndex, SlotMap};
@@ -37,7 +37,7 @@ pub(crate) struct Clients {
     /// Channels that are blocked until a `basic.get` or a replay of retained messages completes.
     pub(crate) blocked_channels: Vec<ChannelKey>,
     /// Connections' send buffer credit, reserved by queues while their messages are read from disk.
-    pub(crate) reservations: Map<QueueId, CreditReservation>,
+    pub(crate) credit_reservations: Map<QueueId, CreditReservation>,
     /// The deadlines of consumers that have an acknowledgement timeout.
     pub(crate) consumer_timers: BTreeSet<(u64, ConsumerId)>,
     /// The acknowledgement deadlines of channels, for messages fetched with `basic.get`.
@@ -48,7 +48,7 @@ pub(crate) struct Clients {
     pub(crate) pending_ack_timers: Vec<ConsumerId>,
     /// Tracks how much input has been executed for the clients that can continue on the next leader
     /// of a cluster. It is `None` until that feature is enabled.
-    pub(crate) tracker: Option<Box<Tracker>>,
+    pub(crate) progress_tracker: Option<Box<ProgressTracker>>,
 }
 
 impl Clients {
@@ -61,11 +61,11 @@ impl Clients {
             next_consumer: 1,
             reply_consumers: Map::default(),
             blocked_channels: Vec::new(),
-            reservations: Map::default(),
+            credit_reservations: Map::default(),
             consumer_timers: BTreeSet::new(),
             channel_timers: BTreeSet::new(),
             pending_ack_timers: Vec::new(),
-            tracker: None,
+            progress_tracker: None,
         }
     }
 
@@ -93,8 +93,8 @@ impl Clients {
     fn switch_channel(&mut self, key: ChannelKey) -> Option<SlotIndex> {
         let slot = self.channels.slot_of(&key)?;
         self.last_channel = Some((key, slot));
-        if let Some(tracker) = &mut self.tracker {
-            tracker.touch(key.connection, key.channel.number());
+        if let Some(tracker) = &mut self.progress_tracker {
+            tracker.mark_channel_used(key.connection, key.channel.number());
         }
         Some(slot)
     }
@@ -141,7 +141,7 @@ pub(crate) struct Connection {
     pub(crate) dispatch_count: u64,
     pub(crate) channels: BTreeSet<ChannelId>,
     /// The exclusive queues, which are deleted when the connection closes.
-    pub(crate) owned: BTreeSet<QueueId>,
+    pub(crate) exclusive_queues: BTreeSet<QueueId>,
     /// The MQTT session that the connection is attached to.
     pub(crate) session: Option<QueueRef>,
     /// The name and id of the queue that the connection's last audited import went to. The

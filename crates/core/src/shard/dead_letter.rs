@@ -244,7 +244,7 @@ impl Shard {
             viewed: Some(message),
         } = route
         {
-            self.show_message(now, message);
+            self.copy_message_to_viewers(now, message);
         }
     }
 
@@ -439,7 +439,7 @@ impl Router<'_> {
             targets,
         );
         if publish.has_no_recipients() {
-            let viewed = publish.is_viewed.then_some(publish.message);
+            let viewed = publish.has_viewers.then_some(publish.message);
             return DeadLetterRoute::Unroutable { viewed };
         }
 
@@ -462,7 +462,7 @@ impl Router<'_> {
                     || name.is_some_and(|name| !is_dead_letter_cycle(&properties, notes, name))
             };
             publish.targets.retain(avoids_cycle);
-            publish.groups.retain(|(id, _)| avoids_cycle(id));
+            publish.shared_queues.retain(|(id, _)| avoids_cycle(id));
             if publish.has_no_recipients() {
                 return DeadLetterRoute::Cycle;
             }

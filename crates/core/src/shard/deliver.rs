@@ -27,7 +27,7 @@ use super::monitoring::Monitoring;
 use super::queues::QueueRef;
 use super::{Clients, Connection, Queues, Shard, ShardSettings};
 use crate::api::forwarding::SYNC_PERIOD;
-use crate::api::{ChannelKey, Context, Delivering, DeliveryContent, credit_bytes};
+use crate::api::{ChannelKey, Context, DeliveryContent, DeliveryRef, credit_bytes};
 use crate::delivery::{Channel, Consumer, ConsumerId, ConsumerRef, Delivery};
 use crate::memory::{SlotIndex, SlotMap};
 use crate::queue::{MessageGroupKey, MessageLoadState, Queue, QueueItem, SettleContext};
@@ -79,9 +79,9 @@ impl<'a> ConsumerLookup<'a, '_> {
             .connections
             .get_by_slot(consumer.connection_slot, key.connection);
         let channel = self.channels.get_by_slot(consumer.channel_slot, key);
-        consumer.has_prefetch_room()
+        consumer.has_prefetch_capacity()
             && connection.is_some_and(|connection| connection.delivery_credit() > 0)
-            && channel.is_some_and(Channel::has_prefetch_room)
+            && channel.is_some_and(Channel::has_prefetch_capacity)
     }
 }
 
@@ -174,9 +174,9 @@ impl<'a> DeliveryTarget<'a> {
     /// [`ConsumerLookup::can_accept_delivery`].
     #[inline]
     fn can_accept_delivery(&self) -> bool {
-        self.consumer.has_prefetch_room()
+        self.consumer.has_prefetch_capacity()
             && self.connection.delivery_credit() > 0
-            && self.channel.has_prefetch_room()
+            && self.channel.has_prefetch_capacity()
     }
 
     /// Delivers the head entry, whose message must be in memory.
@@ -227,7 +227,7 @@ impl<'a> DeliveryTarget<'a> {
             // A shovel or federation link gets the message's identifier in place of its consumer
             // tag.
             let id;
-            let consumer_tag = match &self.consumer.ids {
+            let consumer_tag = match &self.consumer.id_generator {
                 None => &self.consumer.tag,
                 Some(ids) => {
                     // Wait for the journal commit, so that after a crash no other message gets the
@@ -239,13 +239,13 @@ impl<'a> DeliveryTarget<'a> {
                     // acknowledgements are committed. This limits how many messages a crash can
                     // repeat.
                     if tag.0 % SYNC_PERIOD == 1 {
-                        after = after.max(shard.settled.settle_batch.written);
+                        after = after.max(shard.settled.settle_batch.last_written_index);
                     }
                     id = ids.message_id_for_queue_entry(&item, message);
                     &id
                 }
             };
-            cx.effects.deliver(&Delivering {
+            cx.effects.deliver(&DeliveryRef {
                 to: self.consumer.channel,
                 after,
                 consumer_tag,
@@ -264,7 +264,7 @@ impl<'a> DeliveryTarget<'a> {
         // deliveries.
         if self.channel.has_size_limit() {
             self.channel
-                .stop_ended_link(self.consumer.channel, cx.effects);
+                .revoke_credit_if_ended(self.consumer.channel, cx.effects);
         }
         if self.consumer.no_ack {
             queue.delivery_counters.no_ack += 1;
@@ -372,7 +372,7 @@ impl Shard {
             None => queue.index.take_head()?,
             Some(_) => queue.index.take_for_delivery(sequence)?,
         };
-        if let (Some((_, group)), Some(groups)) = (group_entry, &mut queue.groups) {
+        if let (Some((_, group)), Some(groups)) = (group_entry, &mut queue.message_groups) {
             groups.record_delivery(sequence, group, None);
         }
         queue.count_delivery(&item, &mut self.queues.counters);
@@ -438,7 +438,7 @@ impl Dispatcher<'_> {
                 let consumer = consumers.get_by_slot(recipient.slot, recipient.consumer);
                 consumer.is_some_and(|consumer| consumer.unsettled > 0)
             });
-            if queue.groups.is_some() {
+            if queue.message_groups.is_some() {
                 return DispatchStopReason::Grouped;
             }
         }
@@ -488,8 +488,8 @@ impl Dispatcher<'_> {
                 pending_ack_timers: &mut self.clients.pending_ack_timers,
                 monitoring: self.monitoring,
                 settled: SettleContext {
-                    releases: &mut self.queues.releases,
-                    pool: &mut self.queues.pool,
+                    releases: &mut self.queues.pending_releases,
+                    pool: &mut self.queues.message_pool,
                     settle_batch: &mut self.queues.settle_batch,
                 },
             };
@@ -536,7 +536,7 @@ impl Dispatcher<'_> {
             return false;
         };
 
-        if let Some(groups) = &mut queue.groups {
+        if let Some(groups) = &mut queue.message_groups {
             let holder = (!target.consumer.no_ack).then_some(recipient.consumer);
             groups.record_delivery(sequence, group, holder);
         }
@@ -545,8 +545,8 @@ impl Dispatcher<'_> {
             pending_ack_timers: &mut self.clients.pending_ack_timers,
             monitoring: self.monitoring,
             settled: SettleContext {
-                releases: &mut self.queues.releases,
-                pool: &mut self.queues.pool,
+                releases: &mut self.queues.pending_releases,
+                pool: &mut self.queues.message_pool,
                 settle_batch: &mut self.queues.settle_batch,
             },
         };

@@ -13,7 +13,7 @@ pub(crate) mod replay;
 
 use std::sync::Arc;
 
-use menzil_model::fact::{ExchangeDefinition, Range, Ranges, Why};
+use menzil_model::fact::{ExchangeDefinition, Range, Ranges, RemovalReason};
 use menzil_model::{Fact, QueueId, Sequence, StorePurpose};
 
 use super::declare::policy::PolicyRefresh;
@@ -33,14 +33,14 @@ impl Shard {
         let mut unfinished = Vec::new();
         // `grown` lists the queues with new messages. A queue stays listed if one batch of drops
         // was not enough.
-        for id in std::mem::take(&mut self.queues.grown) {
+        for id in std::mem::take(&mut self.queues.grown_queues) {
             if self.drop_excess_retained_messages(log, id)
                 || self.enforce_stream_size_limit(log, id)
             {
                 unfinished.push(id);
             }
         }
-        self.queues.grown = unfinished;
+        self.queues.grown_queues = unfinished;
     }
 
     /// Drops a batch of the messages that exceed an exchange's retention limits. Returns true if
@@ -57,7 +57,7 @@ impl Shard {
         let Some(last) = last_sequence_over_limit(queue, DROPPED_PER_CALL) else {
             return false;
         };
-        self.drop_entries_up_to(log, id, last, Why::Overflow);
+        self.drop_entries_up_to(log, id, last, RemovalReason::Overflow);
         let queue = self.queues.by_id.get(&id);
         queue.is_some_and(|queue| last_sequence_over_limit(queue, 1).is_some())
     }
@@ -84,12 +84,18 @@ impl Shard {
 
         let has_expired = queue.index.head().is_some_and(|item| item.sequence < first);
         if has_expired {
-            self.drop_entries_up_to(log, id, Sequence(first.0 - 1), Why::Expired);
+            self.drop_entries_up_to(log, id, Sequence(first.0 - 1), RemovalReason::Expired);
         }
         has_expired
     }
 
-    fn drop_entries_up_to(&mut self, log: &mut dyn Log, id: QueueId, last: Sequence, why: Why) {
+    fn drop_entries_up_to(
+        &mut self,
+        log: &mut dyn Log,
+        id: QueueId,
+        last: Sequence,
+        why: RemovalReason,
+    ) {
         let range = Range {
             first: Sequence(0),
             last,
@@ -126,7 +132,7 @@ impl Queues {
         exchange: &ExchangeDefinition,
     ) {
         self.create_delay_queue(settings, exchange);
-        if let Some(retention) = Retention::of_exchange(exchange) {
+        if let Some(retention) = Retention::for_exchange(exchange) {
             self.create_retention_queue(settings, exchange, retention);
         }
     }

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use menzil_model::fact::{Entry, QueueDefinition, Range, Ranges, Why};
+use menzil_model::fact::{Entry, QueueDefinition, Range, Ranges, RemovalReason};
 use menzil_model::{CollectionName, Fact, Name, Properties, QueueId, Sequence, Table};
 
 use super::publish::{AdmissionChecker, AdmissionResult, PendingEntries};
@@ -145,7 +145,7 @@ impl DatabaseIngestState {
         let mut has_match = false;
         if self.has_topic_rules() {
             self.topics.for_each_subscriber(topic, scratch, |found| {
-                if let TopicMatch::Group(backlog, _) = found {
+                if let TopicMatch::SharedSubscription(backlog, _) = found {
                     has_match = true;
                     add_missing_ingest_queues(queues, &[backlog]);
                 }
@@ -296,7 +296,7 @@ impl Shard {
         let id = QueueId::backlog(self.next_queue);
         let definition = QueueDefinition {
             id,
-            name: Name::cut(collection.as_str().as_bytes()),
+            name: Name::truncated_from(collection.as_str().as_bytes()),
             durable: true,
             exclusive: false,
             auto_delete: false,
@@ -308,7 +308,7 @@ impl Shard {
 
     /// Returns the database collections that would store a message published to an exchange.
     #[doc(hidden)]
-    pub fn collections_reached(
+    pub fn matching_collections(
         &self,
         exchange: &Name,
         keys: &RoutingKeys<'_>,
@@ -331,7 +331,7 @@ impl Shard {
         let mut names: Vec<_> = targets
             .queues()
             .iter()
-            .chain(&by_topic.backlogs)
+            .chain(&by_topic.ingest_queues)
             .filter_map(|id| self.ingest.backlogs.get(id))
             .map(|backlog| backlog.collection.as_str().to_owned())
             .collect();
@@ -392,7 +392,7 @@ impl Shard {
                 first: Sequence(0),
                 last,
             }]),
-            why: Why::Acknowledged,
+            why: RemovalReason::Acknowledged,
         };
         self.journal_without_fsync(cx.log, fact, true);
         // Dead letters and delayed messages may be waiting for room in this database ingest queue.

@@ -92,8 +92,8 @@ pub use operator::reroute::{
     MoveError, ReplayError, ReplayOptions, ReplayTarget, ReplayedEntry, ReplayedMessage,
 };
 pub use operator::transfer::{TransferOutcome, TransferSource};
-pub use queues::age::OldestView;
-pub use replication::handoff::{Export, Handoff};
+pub use queues::age::OldestEntriesView;
+pub use replication::handoff::{Handoff, HandoffExport};
 pub use replication::resume::{batch_split_fact, is_resume_fact};
 pub use session::ReceiveLimits;
 pub use session::{Permitted, ResumedSessionClient, SessionClient};
@@ -103,7 +103,7 @@ pub use session::{
 };
 pub use settings::ShardSettings;
 pub use settings::object_limits::{ObjectLimit, ObjectLimits};
-pub use settings::server::{ShardRules, Stamp, Stamps};
+pub use settings::server::{InterceptorMode, PublishInterceptors, ShardRules};
 pub use settings::vhost::VirtualHostOptions;
 pub use stream::StreamOutcome;
 
@@ -114,7 +114,7 @@ pub struct Shard {
     name: Name,
     options: VirtualHostOptions,
     /// This shard's share of the server-wide counts of queues and exchanges.
-    counted_objects: Option<settings::object_limits::CountedObjects>,
+    counted_objects: Option<settings::object_limits::ShardObjectCounts>,
     topology: Topology,
     queues: Queues,
     clients: Clients,
@@ -146,7 +146,7 @@ pub struct Shard {
     /// detected.
     forwarded: publish::forwarded::ForwardedIds,
     /// The bytes that operators' moves, copies, replays and imports have stored in streams.
-    actions: operator::destination::Actions,
+    actions: operator::destination::ActionStreamBytes,
     /// The number of the last user deletion whose MQTT sessions this shard has ended.
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
@@ -154,7 +154,7 @@ pub struct Shard {
     /// The state that keeps queues from expiring while the broker refuses their clients.
     lockout: clients::lockout::Lockout,
     /// The state that lets connections continue on the next leader of a cluster.
-    resumption: replication::resume::Resumption,
+    resumption: replication::resume::ResumeState,
     audit: operator::audit::AuditOutbox,
 }
 
@@ -189,11 +189,11 @@ impl Shard {
             budget: CpuBudget::default(),
             links: clients::amqp1_link::Amqp1Links::default(),
             forwarded: publish::forwarded::ForwardedIds::default(),
-            actions: operator::destination::Actions::default(),
+            actions: operator::destination::ActionStreamBytes::default(),
             users_deleted_through: 0,
             transiently_bound: BTreeSet::new(),
             lockout: clients::lockout::Lockout::default(),
-            resumption: replication::resume::Resumption::default(),
+            resumption: replication::resume::ResumeState::default(),
             audit: operator::audit::AuditOutbox::default(),
         }
     }
@@ -264,8 +264,8 @@ impl Shard {
         if let Some(slot) = self.clients.channel_slot(channel) {
             // Stamps are properties that the broker adds to each message, which the fast path
             // cannot do.
-            let needs_slow_path =
-                self.monitoring.must_observe_publishes() || self.settings.rules.stamps.is_some();
+            let needs_slow_path = self.monitoring.must_observe_publishes()
+                || self.settings.rules.publish_interceptors.is_some();
             if needs_slow_path
                 || !self.try_publish_via_cached_route(&mut cx, channel, slot, publish)
             {
@@ -286,7 +286,7 @@ impl Shard {
     ) {
         match self.clients.channels.get_by_slot(slot, key) {
             None => {}
-            Some(state) if state.blocked.is_some() => {
+            Some(state) if state.blocked_requests.is_some() => {
                 self.execute_or_defer_request(cx, key, Request::Publish(publish.to_owned()));
             }
             Some(_) => {
@@ -328,7 +328,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         match self.clients.channel_mut(channel) {
             None => {}
-            Some(state) if state.blocked.is_some() => {
+            Some(state) if state.blocked_requests.is_some() => {
                 for delivery_tag in delivery_tags {
                     let request = Request::Ack {
                         delivery_tag: *delivery_tag,
@@ -357,21 +357,21 @@ impl Shard {
         self.enforce_retention_limits(log);
         self.enforce_qos0_memory_limit(log);
         self.queues.settle_batch.write_to_journal(log);
-        if self.clients.tracker.is_some() {
+        if self.clients.progress_tracker.is_some() {
             self.finish_resumable_batch(log);
         }
         self.queues
-            .releases
+            .pending_releases
             .release_next_batch(log, &self.queues.page_budget);
-        self.streams.decompressed.evict_unused_batches();
-        self.count_objects();
+        self.streams.decompression_cache.evict_unused_batches();
+        self.update_object_counts();
         self.budget = CpuBudget::default();
     }
 
     /// Whether the current batch of commands has used so much CPU time that it should end now.
     #[doc(hidden)]
     #[inline]
-    pub fn is_overdrawn(&self) -> bool {
+    pub fn is_over_budget(&self) -> bool {
         self.budget.should_end_command_batch()
     }
 
@@ -387,7 +387,7 @@ impl Shard {
             // knew.
             return;
         };
-        if let Some(blocked) = &mut channel.blocked {
+        if let Some(blocked) = &mut channel.blocked_requests {
             if let Request::Publish(publish) = &request {
                 let bytes: usize = publish.body.iter().map(bytes::Bytes::len).sum();
                 blocked.queued_bytes += bytes as u64;
@@ -399,13 +399,15 @@ impl Shard {
         let method = amqp_method_id_of(&request);
         // The events that the request causes are attributed to this connection. Requests can nest
         // when a blocked channel resumes, so the previous value is restored afterwards.
-        let previous_actor = self.monitoring.replace_actor(Some(key.connection));
+        let previous_actor = self
+            .monitoring
+            .replace_acting_connection(Some(key.connection));
         if let Err(refusal) = self.handle_request(cx, key, request) {
             self.refuse_request(cx, key, refusal, method);
-        } else if self.clients.tracker.is_some() {
+        } else if self.clients.progress_tracker.is_some() {
             self.count_request(cx.log, key, method);
         }
-        self.monitoring.replace_actor(previous_actor);
+        self.monitoring.replace_acting_connection(previous_actor);
     }
 
     fn handle_request(
@@ -464,7 +466,7 @@ impl Shard {
                 key,
                 prefetch_size,
                 prefetch_count,
-                global && !self.settings.rules.disables("global_qos"),
+                global && !self.settings.rules.is_feature_disabled("global_qos"),
             ),
             Request::ExchangeDeclare(declare) => self.declare_exchange(cx, key, &declare),
             Request::ExchangeDelete {
@@ -587,14 +589,15 @@ impl Shard {
 
         // A queue with message groups keeps entries that are being read from disk among its
         // requeued entries, so those must not be compactly encoded.
-        if queue.groups.is_none() {
+        if queue.message_groups.is_none() {
             queue.index.compact_requeued_entries();
         }
-        queue.release_arrivals();
+        queue.trim_arrival_times();
         queue.update_consumer_lag(cx.now);
         // The retention limits of the queues in `grown` are enforced at the end of the batch.
-        if queue.role.is_delay_or_retention_queue() && self.queues.grown.last() != Some(&id) {
-            self.queues.grown.push(id);
+        if queue.role.is_delay_or_retention_queue() && self.queues.grown_queues.last() != Some(&id)
+        {
+            self.queues.grown_queues.push(id);
         }
 
         if queue.needs_timer() || queue.has_dead_letter_exchange() {
@@ -651,7 +654,7 @@ impl Shard {
         // A refusal by a limit postpones the expiry of the user's queues. The limit on the number
         // of queues is an exception, because only expiry makes room there.
         if refusal.is_own_limit() || matches!(refusal, Refusal::ConsumerLimit(_)) {
-            self.note_refusal(cx.now, key.connection);
+            self.record_refusal(cx.now, key.connection);
         }
         if refusal.is_own_limit() {
             self.hold_queues_of_channel(key, cx.log);
@@ -698,7 +701,7 @@ fn count_journal_references(fact: &Fact) -> u32 {
 fn add_journal_record_references(log: &mut dyn Log, fact: &Fact) {
     for part in fact.parts() {
         if let Fact::Copied { entries, .. } = part {
-            entries.needs(&mut |first, count| log.retain_run(first, count));
+            entries.for_each_reference(&mut |first, count| log.retain_run(first, count));
         }
     }
 }

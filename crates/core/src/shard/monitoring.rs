@@ -45,7 +45,7 @@ pub(crate) use notice::{EVENT_EXCHANGE, LOG_EXCHANGE};
 pub use notice::{Notice, NoticeKind};
 pub use progress::ConsumerProgress;
 pub use sample::UnroutableSample;
-pub(crate) use story::{Candidate, RECORDING_STEPS, Recipient};
+pub(crate) use story::{DeliveryRecipient, RECORDING_COST_STEPS, TraceCandidate};
 pub use unroutable::{
     CAPTURE_PREFIX, UNROUTABLE_WINDOW_MS, UnroutableCounts, UnroutableExchange, UnroutableFate,
 };
@@ -56,7 +56,7 @@ pub(crate) struct Monitoring {
     /// Whether the firehose is on.
     is_tracing: bool,
     /// `Some` while there are message traces or their stories.
-    recorder: Option<Box<story::Recorder>>,
+    recorder: Option<Box<story::TraceRecorder>>,
     /// Whether the firehose is on, or a trace selects new messages.
     observes_publishes: bool,
     /// Whether the firehose is on, or there is a recorder.
@@ -115,7 +115,7 @@ impl Monitoring {
 
     /// Returns the recorder, which exists only while there are message traces or their stories.
     #[inline]
-    pub(crate) fn recorder_mut(&mut self) -> Option<&mut story::Recorder> {
+    pub(crate) fn recorder_mut(&mut self) -> Option<&mut story::TraceRecorder> {
         self.recorder.as_deref_mut()
     }
 
@@ -125,7 +125,10 @@ impl Monitoring {
 
     /// Sets the connection that events are attributed to, and returns the previous one.
     #[inline]
-    pub(crate) fn replace_actor(&mut self, actor: Option<ConnectionId>) -> Option<ConnectionId> {
+    pub(crate) fn replace_acting_connection(
+        &mut self,
+        actor: Option<ConnectionId>,
+    ) -> Option<ConnectionId> {
         std::mem::replace(&mut self.actor, actor)
     }
 
@@ -143,7 +146,7 @@ impl Monitoring {
     fn update_flags(&mut self) {
         let recorder = self.recorder.as_deref();
         self.observes_publishes =
-            self.is_tracing || recorder.is_some_and(story::Recorder::is_selecting);
+            self.is_tracing || recorder.is_some_and(story::TraceRecorder::has_active_trace);
         self.observes_deliveries = self.is_tracing || recorder.is_some();
     }
 
@@ -171,7 +174,7 @@ impl Monitoring {
     ) {
         if self.is_near_watermark {
             let sessions = route.sessions.iter().map(|target| target.session);
-            let groups = route.groups.iter().map(|(queue, _)| *queue);
+            let groups = route.shared_queues.iter().map(|(queue, _)| *queue);
             self.count_queue_growth(
                 queues,
                 route.target_queues().chain(sessions).chain(groups),
@@ -217,7 +220,7 @@ impl Shard {
         let targets = route.queues.iter().copied();
         if self.monitoring.is_near_watermark {
             let subscribers = route.sessions.iter().map(|target| target.session);
-            let groups = route.groups.iter().map(|(queue, _)| *queue);
+            let groups = route.shared_queues.iter().map(|(queue, _)| *queue);
             self.monitoring.count_queue_growth(
                 &self.queues,
                 targets.clone().chain(subscribers).chain(groups),

@@ -65,7 +65,9 @@ impl Shard {
         // Add the properties, such as a timestamp, that the server is configured to stamp on
         // messages.
         let changed;
-        let stamped = self.settings.stamped(cx.now, publish.properties, None);
+        let stamped = self
+            .settings
+            .apply_publish_interceptors(cx.now, publish.properties, None);
         let publish = match stamped.as_deref() {
             None => publish,
             Some(properties) => {
@@ -86,16 +88,16 @@ impl Shard {
         }
 
         if self.queues.is_replicated {
-            self.queues.is_resending = self.begin_replicated_publish(key, &route);
+            self.queues.is_resent_publish = self.begin_replicated_publish(key, &route);
         }
         let result = self.publish_along_route(cx, key, slot, publish, &route);
         if self.monitoring.has_recorder() {
             self.end_channel_story(key, &mut route);
         }
-        if self.queues.is_resending {
+        if self.queues.is_resent_publish {
             // The client is resending messages after a change of leader, which the fast path cannot
             // handle. The route is not cached, so that the next publish takes the general path too.
-            self.queues.is_resending = false;
+            self.queues.is_resent_publish = false;
         } else {
             self.clients.cache_route_in_channel(key, slot, route);
         }
@@ -138,7 +140,7 @@ impl Shard {
             .as_deref_mut()
             .and_then(AnnouncedMessageIds::take_next_id);
         let allows_fast_path =
-            !transactional && forwarded_id.is_none() && !self.queues.is_resending;
+            !transactional && forwarded_id.is_none() && !self.queues.is_resent_publish;
         // A link has resent a message that is already stored. Confirm it when the original is
         // committed.
         if let Some(after) = forwarded_id
@@ -169,7 +171,7 @@ impl Shard {
                 &changed
             }
         };
-        let reaches_reply_consumer = if route.replies.is_empty() {
+        let reaches_reply_consumer = if route.reply_addresses.is_empty() {
             false
         } else if transactional {
             // The commit sends the replies.
@@ -215,9 +217,9 @@ impl Shard {
                 self.forwarded.remember_id(forwarded_id, false, 0);
             }
             self.queues.send_confirm(cx, key, confirm, 0, true);
-            if route.is_viewed {
+            if route.has_viewers {
                 let message = build_queued_message(&self.settings, rewritten, route);
-                self.show_unroutable_publish(cx.now, key, message);
+                self.copy_unroutable_to_viewers(cx.now, key, message);
             }
             return Ok(());
         }
@@ -227,7 +229,7 @@ impl Shard {
             && !route.is_fast_path
             && route.stored_properties.is_none()
             && route.notes.is_empty()
-            && !route.is_viewed;
+            && !route.has_viewers;
         if allows_fast_path
             && fits_fast_path
             && self
@@ -295,7 +297,7 @@ impl Shard {
         if !admission.is_refused() {
             let is_written = admission.needs_journal_record();
             if is_written && let Some(id) = id {
-                admission.companions.push(id.to_journal_record());
+                admission.accompanying_facts.push(id.to_fact());
             }
             let index = self.enqueue_message(
                 cx,
@@ -324,7 +326,7 @@ impl Shard {
 
         self.clients
             .send_rejection_reason(cx, &self.queues, key, confirm, &admission);
-        let dead_lettering_queues = admission.dead_letters.clone();
+        let dead_lettering_queues = admission.dead_lettered_by.clone();
         let message = Arc::clone(&publish.message);
         // The queues that accepted the message still get it. The nack follows once that record and
         // any dead letters are committed.
@@ -352,14 +354,14 @@ impl Shard {
         if self.monitoring.has_recorder() {
             self.record_enqueue(&message, &admission, &source.facts);
         }
-        if admission.is_viewed {
-            self.show_message(cx.now, &message);
+        if admission.has_matching_viewer {
+            self.copy_message_to_viewers(cx.now, &message);
         }
         self.queues.count_duplicates(&admission.duplicates);
-        let after = admission.duplicates.after;
+        let after = admission.duplicates.commit_index;
         if !admission.is_accepted() {
             let index = self.journal_and_apply_atomically(cx, source.facts, source.is_durable);
-            return rules::confirm_waits_for(index, after);
+            return rules::confirm_commit_index(index, after);
         }
 
         let entries = &admission.entries;
@@ -382,10 +384,12 @@ impl Shard {
             .build_overflow_drop_records(&self.clients, pending);
         // Companions are further facts that belong in the message's record. The message is the
         // record's first part, at position 0.
-        let (published, companions) =
-            admission.into_journal_records(cx, message, pending.chunks, 0);
+        let (published, companions) = admission.into_facts(cx, message, pending.chunks, 0);
         if dropped.is_empty() && source.facts.is_empty() && companions.is_empty() {
-            return rules::confirm_waits_for(self.journal_and_apply(cx, published, durable), after);
+            return rules::confirm_commit_index(
+                self.journal_and_apply(cx, published, durable),
+                after,
+            );
         }
         if !durable {
             self.journal_and_apply(cx, published, false);
@@ -401,7 +405,7 @@ impl Shard {
                 last = self.journal_and_apply(cx, fact, is_durable).max(last);
             }
             self.queues.hold_deliveries_until_commit(moved, last);
-            return rules::confirm_waits_for(0, after);
+            return rules::confirm_commit_index(0, after);
         }
 
         let mut group =
@@ -412,7 +416,7 @@ impl Shard {
         group.extend(dropped.into_iter().map(|(fact, _)| fact));
         let index = self.journal_and_apply(cx, Fact::Group(group), true);
         self.queues.hold_deliveries_until_commit(moved, index);
-        rules::confirm_waits_for(index, after)
+        rules::confirm_commit_index(index, after)
     }
 
     /// Writes the changes to a message's source as one journal record, applies them, and returns
@@ -544,10 +548,10 @@ fn routed_publish(message: Arc<Message>, route: &Route, unroutable: bool) -> Rou
         priority: route.priority,
         targets: route.target_queues().collect(),
         sessions: route.sessions.clone(),
-        groups: route.groups.clone(),
+        shared_queues: route.shared_queues.clone(),
         retain: route.retains,
-        is_viewed: route.is_viewed,
-        replies: route.replies.clone(),
+        has_viewers: route.has_viewers,
+        reply_addresses: route.reply_addresses.clone(),
         unroutable,
         delay: route.delay,
         is_moved: false,

@@ -61,23 +61,23 @@ impl QueueTable {
 pub(crate) struct Queues {
     pub(crate) by_id: QueueTable,
     /// The accounting of the memory that queued messages use.
-    pub(crate) content: MessageMemory,
+    pub(crate) content_memory: MessageMemory,
     /// The references to journal records that removed entries held, until the journal is told to
     /// release them.
-    pub(crate) releases: JournalReferencesToRelease,
+    pub(crate) pending_releases: JournalReferencesToRelease,
     /// The memory limit that the encoded entries of all queues share.
     pub(crate) page_budget: Arc<IndexMemoryBudget>,
     /// Message allocations that are kept for reuse.
-    pub(crate) pool: MessagePool,
+    pub(crate) message_pool: MessagePool,
     /// Acknowledgements and similar changes that are applied but not yet written to the journal.
     pub(crate) settle_batch: SettleBatch,
     /// Queues to process because their entries, consumers or deadlines changed in this call.
     pub(crate) scheduled_queues: VecDeque<(QueueId, SlotIndex)>,
     /// Streams, and exchanges' queues of retained or delayed messages, that grew since the last
     /// `Shard::finish`, which enforces their limits.
-    pub(crate) grown: Vec<QueueId>,
+    pub(crate) grown_queues: Vec<QueueId>,
     /// Messages that exchanges newly retained while a replay to a new binding was in progress.
-    pub(crate) newly_retained: Vec<NewlyRetained>,
+    pub(crate) newly_retained: Vec<NewlyRetainedMessage>,
     /// The next deadline of each queue that has one, in order of time.
     pub(crate) timers: BTreeSet<(u64, QueueId)>,
     pub(crate) over_limit: OverLimitQueues,
@@ -91,7 +91,7 @@ pub(crate) struct Queues {
     pub(crate) has_transient_messages: bool,
     /// Whether the current publish was resent after a change of leader. Unless the message is
     /// stored, the previous leader may already have delivered it.
-    pub(crate) is_resending: bool,
+    pub(crate) is_resent_publish: bool,
     /// The arrival time that new entries get, in seconds since 1970, or 0 if it is unknown.
     pub(crate) arrival_second: u32,
 }
@@ -103,13 +103,13 @@ impl Queues {
             IndexMemoryBudget::new(settings.scratch.clone(), settings.index_bytes_max);
         Self {
             by_id: QueueTable::new(settings.index_page_entries, Arc::clone(&page_budget)),
-            content,
-            releases: JournalReferencesToRelease::default(),
+            content_memory: content,
+            pending_releases: JournalReferencesToRelease::default(),
             page_budget,
-            pool: MessagePool::default(),
+            message_pool: MessagePool::default(),
             settle_batch: SettleBatch::default(),
             scheduled_queues: VecDeque::new(),
-            grown: Vec::new(),
+            grown_queues: Vec::new(),
             newly_retained: Vec::new(),
             timers: BTreeSet::new(),
             over_limit: OverLimitQueues::default(),
@@ -117,7 +117,7 @@ impl Queues {
             is_replicated: false,
             has_quorum_priorities: true,
             has_transient_messages: false,
-            is_resending: false,
+            is_resent_publish: false,
             arrival_second: 0,
         }
     }
@@ -140,7 +140,7 @@ impl Queues {
 
 /// A message that an exchange retained while a replay from that exchange was in progress.
 #[derive(Debug)]
-pub(crate) struct NewlyRetained {
+pub(crate) struct NewlyRetainedMessage {
     /// The exchange's internal queue of retained messages.
     pub(crate) store: QueueId,
     pub(crate) item: QueueItem,

@@ -26,7 +26,7 @@ const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
 impl Shard {
     /// Starts an empty or recovered shard: writes its name and predeclared exchanges if they are
     /// missing, and starts its timers. Call it once, after the last [`Shard::apply`] and after
-    /// [`Shard::needs`] has initialized the journal's reference counts.
+    /// [`Shard::for_each_reference`] has initialized the journal's reference counts.
     pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
         // No client is connected yet, so the effects are discarded.
         let mut effects = Vec::new();
@@ -36,7 +36,7 @@ impl Shard {
             effects: &mut effects,
         };
         self.recover_state(&mut cx, name);
-        self.begin_service(&mut cx);
+        self.start_serving(&mut cx);
     }
 
     /// The first half of [`Shard::start`]: all exchanges, queues and sessions exist afterwards.
@@ -46,7 +46,7 @@ impl Shard {
         self.monitoring.clear_deleted_totals();
         // Drop the reports of discarded messages for the same reason.
         self.take_discards();
-        self.queues.releases.enable_reference_release();
+        self.queues.pending_releases.enable_reference_release();
         // A follower may be promoted while it is copying queues for a checkpoint. Abandon that
         // copy.
         self.abandon_draft();
@@ -55,7 +55,7 @@ impl Shard {
         let is_new = self.name.is_empty();
         if is_new {
             self.journal_and_apply(cx, Fact::VirtualHostCreated { name: name.clone() }, true);
-            self.add_first_policies(cx, name);
+            self.add_default_policies(cx, name);
         }
 
         self.declare_builtin_exchanges(cx, name);
@@ -67,7 +67,7 @@ impl Shard {
         for id in self.queues.by_id.keys().copied().collect::<Vec<_>>() {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
                 // Entries whose arrival time was not stored have arrived by now at the latest.
-                queue.bound_unknown_arrivals(self.queues.arrival_second);
+                queue.record_recovered_arrivals(self.queues.arrival_second);
                 queue.reset_counters();
                 if !queue.holds_delayed_messages() {
                     queue.finish_recovery(cx.now);
@@ -114,9 +114,9 @@ impl Shard {
 
     /// The second half of [`Shard::start`]: enforces limits, expires messages, recovers MQTT
     /// sessions and starts the timers.
-    pub(crate) fn begin_service(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn start_serving(&mut self, cx: &mut Context<'_>) {
         self.delete_unclaimed_queues(cx);
-        self.resumption.note_pending_sessions();
+        self.resumption.record_possible_session_loss();
         // A crash would lose the deliveries in transit to `no-ack` consumers, so they count as
         // transient messages. Consumers exist at this point only if the previous leader has handed
         // them over.

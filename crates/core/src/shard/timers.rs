@@ -3,7 +3,7 @@
 //! The same timer continues any work that an earlier call into the shard left unfinished. The
 //! shard's clock never goes back, so it can be ahead of the wall clock.
 
-use menzil_model::fact::Why;
+use menzil_model::fact::RemovalReason;
 use menzil_model::{Fact, QueueId};
 
 use super::{Queues, Shard, ShardSettings};
@@ -31,10 +31,10 @@ impl Shard {
     /// The result is 0 if unfinished work should continue at once, and `None` if nothing is
     /// scheduled.
     pub fn deadline(&self) -> Option<u64> {
-        if self.queues.releases.has_pending_releases()
+        if self.queues.pending_releases.has_pending_releases()
             || self.dead_letter_state.has_pending_work()
-            || !self.queues.grown.is_empty()
-            || !self.streams.unfinished.is_empty()
+            || !self.queues.grown_queues.is_empty()
+            || !self.streams.pending_streams.is_empty()
             || self.replays.can_advance()
             || self.is_applying_policies()
             || self.resumption.has_unclaimed_queues()
@@ -50,7 +50,7 @@ impl Shard {
             .into_iter()
             .chain(consumer_deadline)
             .chain(channel_deadline)
-            .chain(self.queues.content.page_out_retry_at())
+            .chain(self.queues.content_memory.page_out_retry_at())
             .chain(self.topology.cleanup_deadline())
             .chain(self.sessions.retained_deadline())
             .min()
@@ -183,7 +183,7 @@ impl Shard {
             Fact::Settled {
                 queue: id,
                 ranges,
-                why: Why::Expired,
+                why: RemovalReason::Expired,
             },
             durable,
         );

@@ -21,14 +21,14 @@ macro_rules! add_by_field {
 
 /// A number of messages, and the total size of their bodies.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tally {
+pub struct MessageTotals {
     /// The number of messages.
     pub count: u64,
     /// The total size of their bodies.
     pub bytes: u64,
 }
 
-impl Tally {
+impl MessageTotals {
     pub(crate) fn add(&mut self, count: u64, bytes: u64) {
         self.count += count;
         self.bytes += bytes;
@@ -39,7 +39,7 @@ impl Tally {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QueueStorage {
     /// The messages that survive a restart.
-    pub persistent: Option<Tally>,
+    pub persistent: Option<MessageTotals>,
     /// The ready and the unacknowledged messages whose bodies are in memory.
-    pub in_memory: Option<(Tally, Tally)>,
+    pub in_memory: Option<(MessageTotals, MessageTotals)>,
 }

@@ -17,9 +17,9 @@ pub(crate) struct StreamClient {
     /// The size limit of the chunks that are delivered on this connection.
     pub(crate) chunk_bytes: u64,
     /// The correlation ID of the last request that the server sent to this client.
-    pub(crate) last_correlation: u32,
+    pub(crate) last_correlation_id: u32,
     /// A counter that rotates which subscription first uses the connection's flow-control credit.
-    pub(crate) rotation: usize,
+    pub(crate) round_robin_counter: usize,
 }
 
 #[derive(Debug)]
@@ -30,9 +30,9 @@ pub(crate) struct StreamPublisher {
     /// The publishing identifier of a named publisher's message that was refused because the disk
     /// was full. Later messages are refused until it is resent; otherwise it would be dropped as a
     /// duplicate.
-    pub(crate) gap: Option<u64>,
+    pub(crate) disk_refused_id: Option<u64>,
     /// A named publisher's IDs that were refused because of an invalid entry.
-    pub(crate) refused: RefusedIds,
+    pub(crate) refused_ids: RefusedIds,
     pub(crate) confirmed: u64,
     pub(crate) errored: u64,
 }

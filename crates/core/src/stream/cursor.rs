@@ -17,7 +17,7 @@ use crate::queue::{QueueIndex, QueueItem};
 #[derive(Debug, Default)]
 pub(crate) struct Cursor {
     /// The next offset to deliver.
-    pub(crate) next: u64,
+    pub(crate) next_offset: u64,
     /// The offset up to which entries have been added to `window`.
     loaded: u64,
     window: VecDeque<ReadAheadEntry>,
@@ -26,7 +26,7 @@ pub(crate) struct Cursor {
     pending_reads: usize,
     /// The number of messages that retention removed before they were delivered, and that are not
     /// reported yet.
-    pub(crate) missed: u64,
+    pub(crate) missed_count: u64,
 }
 
 #[derive(Debug)]
@@ -48,10 +48,10 @@ struct ReadAheadEntry {
 pub(crate) struct EntryAtCursor<'a> {
     pub(crate) loaded: &'a LoadedEntry,
     /// The entry's first offset; `end` is the offset after its last message.
-    pub(crate) start: u64,
-    pub(crate) end: u64,
+    pub(crate) start_offset: u64,
+    pub(crate) end_offset: u64,
     /// When the entry was appended, in milliseconds since 1970.
-    pub(crate) time: u64,
+    pub(crate) appended_at: u64,
     /// The journal index of the entry's record.
     pub(crate) index: u64,
 }
@@ -61,7 +61,7 @@ impl Cursor {
     /// waits until the stream gets there.
     pub(crate) fn new(next: u64, end: u64) -> Self {
         Self {
-            next,
+            next_offset: next,
             loaded: next.min(end),
             ..Self::default()
         }
@@ -158,14 +158,14 @@ impl Cursor {
     /// `first` is the stream's first retained offset.
     pub(crate) fn peek(&mut self, first: u64) -> Option<EntryAtCursor<'_>> {
         let is_done = |slot: &mut ReadAheadEntry| {
-            !slot.is_requested && (slot.end <= self.next || slot.message.is_none())
+            !slot.is_requested && (slot.end <= self.next_offset || slot.message.is_none())
         };
         while let Some(slot) = self.window.pop_front_if(is_done) {
             self.window_bytes -= slot.bytes;
         }
         let Some(slot) = self.window.front() else {
-            self.missed += first.saturating_sub(self.next);
-            self.next = self.next.max(first);
+            self.missed_count += first.saturating_sub(self.next_offset);
+            self.next_offset = self.next_offset.max(first);
             self.loaded = self.loaded.max(first);
             return None;
         };
@@ -173,13 +173,13 @@ impl Cursor {
         let messages =
             BatchMetadata::from_message(&loaded.message).map_or(1, |batch| batch.messages);
         let start = slot.end.saturating_sub(messages);
-        self.missed += start.saturating_sub(self.next);
-        self.next = self.next.max(start);
+        self.missed_count += start.saturating_sub(self.next_offset);
+        self.next_offset = self.next_offset.max(start);
         Some(EntryAtCursor {
             loaded,
-            start,
-            end: slot.end,
-            time: slot.time,
+            start_offset: start,
+            end_offset: slot.end,
+            appended_at: slot.time,
             index: slot.index,
         })
     }

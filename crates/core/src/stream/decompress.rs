@@ -40,10 +40,10 @@ pub(crate) struct CompressedBatch {
     /// The stream offset of the batch's first message.
     pub(crate) offset: u64,
     /// The compression code of the stream protocol.
-    pub(crate) kind: u8,
+    pub(crate) compression: u8,
     /// The declared uncompressed size, which was checked against the limit when the batch was
     /// published.
-    pub(crate) size: u32,
+    pub(crate) uncompressed_bytes: u32,
     pub(crate) data: Bytes,
 }
 
@@ -90,12 +90,12 @@ impl Decompression {
     pub(crate) fn new(batch: &CompressedBatch) -> Self {
         // Snappy and LZ4 may read any amount of input for one part of the output. Their whole input
         // is therefore charged in advance.
-        let is_input_unlimited = matches!(batch.kind, SNAPPY | LZ4);
+        let is_input_unlimited = matches!(batch.compression, SNAPPY | LZ4);
         Self {
-            kind: batch.kind,
+            kind: batch.compression,
             decoder: Decoder::Idle(batch.data.clone()),
-            records: Vec::with_capacity(batch.size as usize),
-            size: batch.size as usize,
+            records: Vec::with_capacity(batch.uncompressed_bytes as usize),
+            size: batch.uncompressed_bytes as usize,
             steps: if is_input_unlimited {
                 batch.data.len() as u64
             } else {
@@ -276,8 +276,8 @@ mod tests {
         };
         CompressedBatch {
             offset: 0,
-            kind,
-            size: records.len().try_into().unwrap(),
+            compression: kind,
+            uncompressed_bytes: records.len().try_into().unwrap(),
             data: data.into(),
         }
     }
@@ -294,9 +294,15 @@ mod tests {
                 None,
                 "{kind}"
             );
-            for size in [0, 13, 64 << 10, whole.size, whole.size + 1] {
+            for size in [
+                0,
+                13,
+                64 << 10,
+                whole.uncompressed_bytes,
+                whole.uncompressed_bytes + 1,
+            ] {
                 let declared = CompressedBatch {
-                    size,
+                    uncompressed_bytes: size,
                     ..whole.clone()
                 };
                 let expected = &records[..records.len().min(size as usize)];

@@ -74,7 +74,7 @@ impl DecompressionCache {
             None => self.start_decompression(stream, batch)?,
         };
         if found.is_none() {
-            self.decompress_within_budget(budget, CpuBudget::is_spent);
+            self.decompress_within_budget(budget, CpuBudget::is_exhausted);
         }
         let records = cached.records.get().cloned();
         handle.readers = Some(Arc::clone(&cached.readers));
@@ -114,7 +114,7 @@ impl DecompressionCache {
         if self.running.is_some() {
             return None;
         }
-        let bytes = u64::from(batch.size);
+        let bytes = u64::from(batch.uncompressed_bytes);
         let mut total_bytes = bytes + self.batches.iter().map(|cached| cached.bytes).sum::<u64>();
         while total_bytes > BYTES_MAX || self.batches.len() >= BATCHES_MAX {
             let is_unpinned = |cached: &CachedBatch| Arc::strong_count(&cached.records) == 1;

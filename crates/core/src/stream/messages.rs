@@ -43,7 +43,7 @@ pub struct StreamMessages {
     from: u64,
     /// The CPU cost of skipping messages since the caller last reset this, in the steps of
     /// [`crate::budget`]. Decompression is not included.
-    pub(crate) steps: u64,
+    pub(crate) cost_steps: u64,
 }
 
 impl StreamMessages {
@@ -61,7 +61,7 @@ impl StreamMessages {
             records_left: 0,
             offset: end.saturating_sub(batch.map_or(1, |batch| batch.messages)),
             from,
-            steps: 0,
+            cost_steps: 0,
         }
     }
 
@@ -104,7 +104,7 @@ impl StreamMessages {
             let entry = StreamEntry::read(&mut Reader::new(&self.entries)).ok()?;
             if self.offset + u64::from(entry.messages) <= self.from {
                 self.offset += u64::from(entry.messages);
-                self.steps += SKIP_STEPS;
+                self.cost_steps += SKIP_STEPS;
             } else {
                 self.records_left = entry.messages;
                 self.record_at = 0;
@@ -115,8 +115,8 @@ impl StreamMessages {
                     Some((kind, size)) => {
                         let batch = CompressedBatch {
                             offset: self.offset,
-                            kind,
-                            size,
+                            compression: kind,
+                            uncompressed_bytes: size,
                             data: self.entries.slice_ref(entry.data),
                         };
                         (None, Some((batch, CachedBatchHandle::default())))
@@ -166,7 +166,7 @@ impl Iterator for StreamMessages {
                 let message = record.map(|record| menzil_amqp1_codec::from_stream(&record, key));
                 return Some((offset, message.map(Arc::new)));
             }
-            self.steps += SKIP_STEPS;
+            self.cost_steps += SKIP_STEPS;
         }
     }
 }
@@ -186,7 +186,7 @@ pub enum BatchFilter {
 
 impl BatchFilter {
     /// Returns `None` if the entry is not a batch, or has no filter value.
-    pub fn of(entry: &Message) -> Option<Self> {
+    pub fn from_entry(entry: &Message) -> Option<Self> {
         let batch = BatchMetadata::from_message(entry)?;
         let mut values = batch.filter_values();
         let value = values.next()?;
@@ -197,7 +197,7 @@ impl BatchFilter {
     }
 
     /// Returns a message of the batch with the header by which a stream filters single messages.
-    pub fn add_to(&self, message: &Message) -> Message {
+    pub fn add_filter_header(&self, message: &Message) -> Message {
         let properties = match self {
             Self::Common(value) => {
                 properties_with_header(message, b"x-stream-filter-value", Value::LongString(value))

@@ -20,7 +20,7 @@ pub(crate) use crate::api::stream::{
     StreamOutput, StreamPublish, StreamReply,
 };
 pub(crate) use crate::queue::stream::{
-    BEFORE_FIRST, NAMES_MAX, Stream, offset_owner_hash, parse_offset_owner_key,
+    NAMES_MAX, OFFSET_BEFORE_FIRST, Stream, offset_owner_hash, parse_offset_owner_key,
     set_offset_owner_change,
 };
 pub use arguments::table_of;

@@ -11,7 +11,7 @@ use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table,
 use super::decompressed::DecompressionCache;
 use super::messages::UNKNOWN_FILTER_HEADER;
 use super::{
-    BEFORE_FIRST, BatchMetadata, Cursor, DefragmentationBuffers, SharedEntries, StartOffset,
+    BatchMetadata, Cursor, DefragmentationBuffers, OFFSET_BEFORE_FIRST, SharedEntries, StartOffset,
     StreamClient, StreamMessages,
 };
 use crate::memory::READ_BATCH_BYTES_MAX;
@@ -31,19 +31,19 @@ pub(crate) struct Streams {
     pub(crate) readers: Map<QueueId, BTreeMap<ConsumerId, Reader>>,
     reader_count: u64,
     /// For each stream in `readers`, the readers that wait to be served.
-    pub(crate) rotations: Map<QueueId, ReaderRoundRobin>,
+    pub(crate) round_robins: Map<QueueId, ReaderRoundRobin>,
     /// Streams whose readers can accept more messages, and are served again in the next call into
     /// the shard.
-    pub(crate) unfinished: BTreeSet<QueueId>,
+    pub(crate) pending_streams: BTreeSet<QueueId>,
     /// The stream whose readers last used up the shard's CPU budget. It is served last next time.
-    pub(crate) last_busy: Option<QueueId>,
-    pub(crate) decompressed: DecompressionCache,
+    pub(crate) last_busy_stream: Option<QueueId>,
+    pub(crate) decompression_cache: DecompressionCache,
     /// The entries that one reader has loaded, kept for the readers behind it.
-    pub(crate) shared: SharedEntries,
+    pub(crate) shared_entries: SharedEntries,
     /// The connections of the stream protocol.
     pub(crate) clients: BTreeMap<ConnectionId, StreamClient>,
     /// The newest small entries of each stream, kept to be rewritten as one journal record.
-    pub(crate) tails: DefragmentationBuffers,
+    pub(crate) defragmentation_buffers: DefragmentationBuffers,
 }
 
 /// The readers of one stream that may have work, in round-robin order. A reader at the end of the
@@ -53,15 +53,15 @@ pub(crate) struct ReaderRoundRobin {
     pub(crate) waiting: VecDeque<ConsumerId>,
     /// Named consumers whose acknowledged offset may have to be stored. This does not wait for
     /// their round-robin turn.
-    pub(crate) changed: Vec<ConsumerId>,
+    pub(crate) changed_consumers: Vec<ConsumerId>,
     /// The stream's end offset when all of its readers were last scheduled for delivery.
-    pub(crate) end: u64,
+    pub(crate) end_offset: u64,
 }
 
 impl ReaderRoundRobin {
     pub(crate) fn enqueue_reader(&mut self, id: ConsumerId, reader: &mut Reader) {
-        if !reader.is_in_rotation {
-            reader.is_in_rotation = true;
+        if !reader.is_scheduled {
+            reader.is_scheduled = true;
             self.waiting.push_back(id);
         }
     }
@@ -81,13 +81,12 @@ impl Streams {
         id: ConsumerId,
     ) -> Option<&mut Reader> {
         let reader = self.readers.get_mut(&stream)?.get_mut(&id)?;
-        let is_named =
-            matches!(&reader.role, ReaderProtocol::Consumer { progress, .. } if progress.is_some());
-        if is_named || !reader.is_in_rotation {
-            let rotation = self.rotations.entry(stream).or_default();
+        let is_named = matches!(&reader.protocol, ReaderProtocol::Consumer { progress, .. } if progress.is_some());
+        if is_named || !reader.is_scheduled {
+            let rotation = self.round_robins.entry(stream).or_default();
             rotation.enqueue_reader(id, reader);
-            if is_named && rotation.changed.last() != Some(&id) {
-                rotation.changed.push(id);
+            if is_named && rotation.changed_consumers.last() != Some(&id) {
+                rotation.changed_consumers.push(id);
             }
         }
         Some(reader)
@@ -95,8 +94,8 @@ impl Streams {
 
     /// Takes the streams whose readers can accept more messages, in round-robin order.
     pub(crate) fn take_streams_to_dispatch(&mut self) -> Vec<QueueId> {
-        let mut streams = Vec::from_iter(std::mem::take(&mut self.unfinished));
-        let served = streams.partition_point(|stream| Some(*stream) <= self.last_busy);
+        let mut streams = Vec::from_iter(std::mem::take(&mut self.pending_streams));
+        let served = streams.partition_point(|stream| Some(*stream) <= self.last_busy_stream);
         streams.rotate_left(served);
         streams
     }
@@ -118,17 +117,17 @@ impl Streams {
         let reader = readers.remove(&id)?;
         if readers.is_empty() {
             self.readers.remove(&stream);
-            self.rotations.remove(&stream);
-            self.shared.release_stream(stream);
+            self.round_robins.remove(&stream);
+            self.shared_entries.release_stream(stream);
         }
         self.reader_count -= 1;
         Some(reader)
     }
 
     pub(crate) fn remove_stream_readers(&mut self, stream: QueueId) {
-        self.tails.remove(stream);
-        self.shared.release_stream(stream);
-        self.rotations.remove(&stream);
+        self.defragmentation_buffers.remove(stream);
+        self.shared_entries.release_stream(stream);
+        self.round_robins.remove(&stream);
         let readers = self.readers.remove(&stream).unwrap_or_default();
         self.reader_count -= readers.len() as u64;
     }
@@ -148,8 +147,8 @@ pub(crate) struct Reader {
     pub(crate) filter: Option<StreamFilter>,
     /// The number of messages that were delivered to the reader.
     pub(crate) delivered: u64,
-    pub(crate) role: ReaderProtocol,
-    pub(crate) is_in_rotation: bool,
+    pub(crate) protocol: ReaderProtocol,
+    pub(crate) is_scheduled: bool,
 }
 
 /// How a reader receives messages.
@@ -178,9 +177,9 @@ pub(crate) enum ReaderProtocol {
 impl Reader {
     /// Skips the messages before `offset`, including any that were already read ahead.
     pub(crate) fn skip_to_offset(&mut self, offset: u64) {
-        if self.cursor.next < offset {
-            self.cursor.next = offset;
-            if let ReaderProtocol::Consumer { messages, .. } = &mut self.role {
+        if self.cursor.next_offset < offset {
+            self.cursor.next_offset = offset;
+            if let ReaderProtocol::Consumer { messages, .. } = &mut self.protocol {
                 *messages = None;
             }
         }
@@ -188,30 +187,30 @@ impl Reader {
 
     /// Frees the entries that were read ahead. They are read from disk again when needed.
     pub(crate) fn drop_read_ahead(&mut self, end: u64) {
-        self.cursor = Cursor::new(self.cursor.next, end);
-        if let ReaderProtocol::Consumer { messages, .. } = &mut self.role {
+        self.cursor = Cursor::new(self.cursor.next_offset, end);
+        if let ReaderProtocol::Consumer { messages, .. } = &mut self.protocol {
             *messages = None;
         }
     }
 
     pub(crate) fn is_active(&self) -> bool {
-        match &self.role {
+        match &self.protocol {
             ReaderProtocol::Consumer { consumer, .. } => consumer.is_some(),
             ReaderProtocol::Subscription(subscription) => {
-                subscription.activity == ActiveConsumerState::Active
+                subscription.active_state == ActiveConsumerState::Active
             }
         }
     }
 
     pub(crate) fn subscription(&self) -> Option<&Subscription> {
-        match &self.role {
+        match &self.protocol {
             ReaderProtocol::Consumer { .. } => None,
             ReaderProtocol::Subscription(subscription) => Some(subscription),
         }
     }
 
     pub(crate) fn subscription_mut(&mut self) -> Option<&mut Subscription> {
-        match &mut self.role {
+        match &mut self.protocol {
             ReaderProtocol::Consumer { .. } => None,
             ReaderProtocol::Subscription(subscription) => Some(subscription),
         }
@@ -225,10 +224,10 @@ pub(crate) struct ConsumerOffsetTracker {
     pub(crate) unacked: BTreeSet<u64>,
     /// The lowest offset that the consumer has requeued. It must be delivered again when the
     /// consumer resumes.
-    pub(crate) requeued: Option<u64>,
+    pub(crate) lowest_requeued: Option<u64>,
     /// The offset at which the consumer would resume after reconnecting, according to its stored
     /// offset.
-    pub(crate) resumes_at: u64,
+    pub(crate) resume_offset: u64,
     /// Whether the consumer has settled deliveries since its offset was last stored.
     pub(crate) has_changed: bool,
     /// No offset is stored under the consumer's name yet. Its starting offset must be stored, or a
@@ -244,22 +243,26 @@ impl ConsumerOffsetTracker {
     pub(crate) fn next_offset_to_store(&mut self, next: u64) -> Option<u64> {
         if self.is_new {
             self.is_new = false;
-            return Some(self.resumes_at.checked_sub(1).unwrap_or(BEFORE_FIRST));
+            return Some(
+                self.resume_offset
+                    .checked_sub(1)
+                    .unwrap_or(OFFSET_BEFORE_FIRST),
+            );
         }
         if !self.has_changed {
             return None;
         }
         self.has_changed = false;
 
-        let resumes_at = match (self.unacked.first().copied(), self.requeued) {
+        let resumes_at = match (self.unacked.first().copied(), self.lowest_requeued) {
             (Some(unacked), Some(requeued)) => unacked.min(requeued),
             (Some(offset), None) | (None, Some(offset)) => offset,
             (None, None) => next,
         };
-        if resumes_at <= self.resumes_at {
+        if resumes_at <= self.resume_offset {
             return None;
         }
-        self.resumes_at = resumes_at;
+        self.resume_offset = resumes_at;
         Some(resumes_at - 1)
     }
 }
@@ -275,7 +278,7 @@ pub(crate) struct Subscription {
     /// Where the subscription starts when it becomes active, unless the client then names another
     /// offset.
     pub(crate) start: StartOffset,
-    pub(crate) activity: ActiveConsumerState,
+    pub(crate) active_state: ActiveConsumerState,
     /// The name of the subscription's single active consumer group.
     pub(crate) group: Option<Name>,
     /// The index of the subscribed stream among the partitions of its super stream, if the client

@@ -50,7 +50,7 @@ pub(crate) struct DefragmentationBuffers {
 #[derive(Debug, Default)]
 pub(crate) struct DefragmentationBuffer {
     /// The first offset of the first entry.
-    pub(crate) start: u64,
+    pub(crate) start_offset: u64,
     pub(crate) entries: Vec<(QueueItem, Arc<Message>)>,
     bytes: u64,
 }
@@ -83,7 +83,7 @@ impl DefragmentationBuffers {
             && let Some(tail) = self.by_stream.get_mut(&id)
         {
             if tail.entries.is_empty() {
-                tail.start = start;
+                tail.start_offset = start;
             }
             tail.entries.push((item, Arc::clone(message)));
             tail.bytes += item.message_memory_bytes();
@@ -123,7 +123,7 @@ impl DefragmentationBuffers {
         if self
             .by_stream
             .get(&id)
-            .is_some_and(|tail| last > tail.start)
+            .is_some_and(|tail| last > tail.start_offset)
         {
             self.take(id);
         }

@@ -37,7 +37,7 @@ pub(crate) enum BindingIndex {
     /// Indexed by header conditions.
     Headers(HeadersIndex),
     /// Hash and random exchanges, which choose one destination.
-    Single(Box<SingleDestinationIndex>),
+    SingleDestination(Box<SingleDestinationIndex>),
 }
 
 /// A filter that excludes deleted destinations from routing.
@@ -49,7 +49,7 @@ pub(crate) struct DestinationFilter<'a> {
 
 impl<'a> DestinationFilter<'a> {
     /// Accepts every destination.
-    pub(crate) const EVERYTHING: Self = Self { nodes: None };
+    pub(crate) const ACCEPT_ALL: Self = Self { nodes: None };
 
     /// Accepts only destinations that are currently declared.
     pub(crate) fn declared_destinations_only(nodes: &'a Slab<TopologyNode>) -> Self {
@@ -106,14 +106,14 @@ impl BindingIndex {
             | ExchangeKind::FederationUpstream => Self::Fanout(DenseList::default()),
             ExchangeKind::Topic => Self::Topic(Trie::new(TopicSyntax::AMQP)),
             ExchangeKind::Headers => Self::Headers(HeadersIndex::new(definition)),
-            ExchangeKind::ConsistentHash => Self::Single(Box::new(
+            ExchangeKind::ConsistentHash => Self::SingleDestination(Box::new(
                 SingleDestinationIndex::for_consistent_hash(&definition.arguments),
             )),
             ExchangeKind::ModulusHash => {
-                Self::Single(Box::new(SingleDestinationIndex::for_modulus_hash()))
+                Self::SingleDestination(Box::new(SingleDestinationIndex::for_modulus_hash()))
             }
             ExchangeKind::Random | ExchangeKind::LocalRandom => {
-                Self::Single(Box::new(SingleDestinationIndex::for_random_exchange()))
+                Self::SingleDestination(Box::new(SingleDestinationIndex::for_random_exchange()))
             }
         }
     }
@@ -136,7 +136,7 @@ impl BindingIndex {
                 .map(|entries| entries.push(entry))
                 .unwrap_or_default(),
             Self::Headers(headers) => headers.insert(&binding.arguments, entry),
-            Self::Single(single) => {
+            Self::SingleDestination(single) => {
                 single.insert(binding, entry, name, creation_order);
                 0
             }
@@ -171,7 +171,7 @@ impl BindingIndex {
                 moved
             }
             Self::Headers(headers) => headers.remove(&binding.arguments, entry.binding, position),
-            Self::Single(single) => {
+            Self::SingleDestination(single) => {
                 single.remove(entry.binding, entry.node);
                 None
             }
@@ -205,7 +205,7 @@ impl BindingIndex {
             Self::Fanout(entries) => entries.iter().for_each(found),
             Self::Topic(trie) => {
                 for key in keys.iter() {
-                    trie.matches(key, &mut scratch.trie, |entries| {
+                    trie.for_each_match(key, &mut scratch.trie, |entries| {
                         entries.iter().for_each(&mut found);
                     });
                 }
@@ -214,7 +214,7 @@ impl BindingIndex {
                 let headers = properties.header_fields();
                 index.for_each_match(headers, &mut scratch.headers, found);
             }
-            Self::Single(single) => {
+            Self::SingleDestination(single) => {
                 if let Some(chosen) =
                     single.choose_destination(keys, properties, filter, &mut scratch.single)
                 {
@@ -242,7 +242,7 @@ impl BindingIndex {
                 headers.check_invariants(bindings.iter().map(|(binding, ..)| &binding.arguments));
                 bindings.len()
             }
-            Self::Single(single) => {
+            Self::SingleDestination(single) => {
                 single.check_invariants();
                 bindings.len()
             }
@@ -267,7 +267,7 @@ impl BindingIndex {
                 .find(binding.key.as_bytes())
                 .is_some_and(is_at_position),
             Self::Headers(headers) => headers.contains(&binding.arguments, entry, position),
-            Self::Single(single) => single.contains(binding, entry),
+            Self::SingleDestination(single) => single.contains(binding, entry),
         }
     }
 }

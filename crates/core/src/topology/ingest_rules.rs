@@ -54,11 +54,13 @@ impl IngestRouteIndex {
         match exchange.index {
             BindingIndex::Default | BindingIndex::Direct(_) | BindingIndex::Topic(_) => {
                 for key in keys.iter() {
-                    rules.matches(key, scratch, &mut add);
+                    rules.for_each_match(key, scratch, &mut add);
                 }
             }
             // These exchanges do not compare binding keys with routing keys.
-            BindingIndex::Fanout(_) | BindingIndex::Headers(_) | BindingIndex::Single(_) => {
+            BindingIndex::Fanout(_)
+            | BindingIndex::Headers(_)
+            | BindingIndex::SingleDestination(_) => {
                 rules.values().for_each(add);
             }
         }

@@ -54,7 +54,7 @@ impl Topology {
             }
             outgoing += node.outgoing.len();
             incoming += node.incoming.len();
-            if let Some(sources) = &node.sources {
+            if let Some(sources) = &node.source_counts {
                 assert_eq!(**sources, self.count_sources(node), "sources are counted");
             }
             if let Some(exchange) = node.exchange() {

@@ -198,7 +198,7 @@ impl Topology {
     pub(crate) fn retains_messages(&self, id: ExchangeId) -> bool {
         let node = self.find_node(Destination::Exchange(id));
         let exchange = node.and_then(TopologyNode::exchange);
-        exchange.is_some_and(|exchange| exchange.store.is_some())
+        exchange.is_some_and(|exchange| exchange.retention_queue.is_some())
     }
 
     /// Looks up an exchange by name.
@@ -316,7 +316,7 @@ impl Topology {
         {
             record.incoming = node.incoming.push(slot);
         }
-        self.count_source(source, target);
+        self.increment_source_count(source, target);
         self.index_binding_if_declared(slot);
         true
     }
@@ -359,7 +359,7 @@ impl Topology {
         }
         node.exchange().is_some_and(|exchange| {
             exchange.alternate.is_some()
-                || exchange.store.is_some()
+                || exchange.retention_queue.is_some()
                 || self.ingest_rules.has_rules_for_exchange(exchange)
         })
     }

@@ -20,7 +20,7 @@ pub(crate) struct TopologyNode {
     pub(crate) incoming: DenseList<usize>,
     /// The number of incoming bindings from each source, kept only once the node has many bindings.
     /// Deleting the node then visits each source instead of each binding.
-    pub(crate) sources: Option<Box<SourceCounts>>,
+    pub(crate) source_counts: Option<Box<SourceCounts>>,
     /// Whether the queue or exchange is deleted, but its bindings are not freed yet.
     pub(crate) is_deleted: bool,
     /// The number of outgoing bindings whose destination is deleted.
@@ -50,10 +50,10 @@ pub(crate) struct Exchange {
     /// The alternate exchange, from the `alternate-exchange` argument or a policy.
     pub(crate) alternate: Option<Name>,
     /// The internal queue that holds the messages which the exchange retains for later bindings.
-    pub(crate) store: Option<QueueId>,
+    pub(crate) retention_queue: Option<QueueId>,
     /// The internal queue that holds the exchange's delayed messages.
-    pub(crate) delays: Option<QueueId>,
-    pub(crate) publishes: Publishes,
+    pub(crate) delay_queue: Option<QueueId>,
+    pub(crate) publish_counters: Publishes,
     /// Whether only the broker publishes to this exchange. See [`only_broker_may_publish`].
     pub(crate) is_broker_only: bool,
 }
@@ -70,7 +70,7 @@ impl TopologyNode {
             role: NodeRole::Undeclared,
             outgoing: DenseList::default(),
             incoming: DenseList::default(),
-            sources: None,
+            source_counts: None,
             is_deleted: false,
             dead_outgoing: 0,
         }
@@ -128,7 +128,7 @@ impl Exchange {
 
     pub(crate) fn new(definition: ExchangeDefinition, definition_slot: usize) -> Self {
         let index = BindingIndex::new(&definition);
-        let store = Retention::of_exchange(&definition)
+        let store = Retention::for_exchange(&definition)
             .map(|_| QueueId::store_of(definition.id, StorePurpose::Retention));
         let delays = definition
             .delays()
@@ -137,12 +137,12 @@ impl Exchange {
             is_broker_only: only_broker_may_publish(&definition.name),
             definition,
             definition_slot,
-            publishes: Publishes::default(),
+            publish_counters: Publishes::default(),
             index,
             policy_arguments: Table::empty(),
             alternate: None,
-            store,
-            delays,
+            retention_queue: store,
+            delay_queue: delays,
         };
         // No policy applies yet, so this reads only the `alternate-exchange` argument.
         exchange.set_alternate_exchange(None);
@@ -153,8 +153,8 @@ impl Exchange {
     pub(crate) fn set_retention(&mut self, is_enabled: bool) -> bool {
         let id = self.definition.id;
         let store = is_enabled.then(|| QueueId::store_of(id, StorePurpose::Retention));
-        let has_changed = self.store != store;
-        self.store = store;
+        let has_changed = self.retention_queue != store;
+        self.retention_queue = store;
         has_changed
     }
 

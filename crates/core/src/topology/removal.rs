@@ -163,7 +163,7 @@ impl Topology {
         if self.has_pending_cleanup() {
             DestinationFilter::declared_destinations_only(&self.nodes)
         } else {
-            DestinationFilter::EVERYTHING
+            DestinationFilter::ACCEPT_ALL
         }
     }
 
@@ -204,7 +204,8 @@ impl Topology {
         let disposer = self.removal.disposer_for(node);
         if let NodeRole::Exchange(exchange) = &mut node.role {
             self.definitions.remove(exchange.definition_slot);
-            if let (Some(dispose), BindingIndex::Single(_)) = (disposer, &exchange.index) {
+            if let (Some(dispose), BindingIndex::SingleDestination(_)) = (disposer, &exchange.index)
+            {
                 // Each removal from the index of a hash or random exchange shifts a sorted list, so
                 // a large one is dropped whole. `BindingIndex::Default` takes its place because it
                 // is empty and ignores the later removals.
@@ -289,7 +290,7 @@ impl Topology {
             if let Some(moved) = moved.and_then(|moved| self.bindings.get_mut(moved)) {
                 moved.incoming = record.incoming;
             }
-            if let Some(sources) = &mut node.sources {
+            if let Some(sources) = &mut node.source_counts {
                 sources.remove(record.source);
             }
         }

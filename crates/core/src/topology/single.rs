@@ -337,7 +337,7 @@ impl SingleDestinationIndex {
                 HashSource::Header(name) => {
                     let mut fields = properties.header_fields();
                     ChosenBy::Header {
-                        header: Name::cut(name),
+                        header: Name::truncated_from(name),
                         is_absent: !fields.any(|(other, _)| *other == **name),
                     }
                 }

@@ -55,13 +55,13 @@ impl Topology {
         node: &'a TopologyNode,
     ) -> impl Iterator<Item = (usize, usize)> {
         let counted = node
-            .sources
+            .source_counts
             .iter()
             .flat_map(|counts| &counts.0)
             .map(|(source, count)| (*source, *count));
 
         // A node without counts reports each of its bindings separately.
-        let uncounted = if node.sources.is_some() {
+        let uncounted = if node.source_counts.is_some() {
             0
         } else {
             node.incoming.len()
@@ -74,17 +74,17 @@ impl Topology {
     }
 
     /// Counts a binding that was just added to the incoming list of the node in slot `target`.
-    pub(super) fn count_source(&mut self, source: usize, target: usize) {
+    pub(super) fn increment_source_count(&mut self, source: usize, target: usize) {
         let Some(node) = self.nodes.get_mut(target) else {
             return;
         };
-        if let Some(counts) = &mut node.sources {
+        if let Some(counts) = &mut node.source_counts {
             counts.add(source);
         } else if node.incoming.len() >= COUNTED_BINDINGS_MIN {
             // The node has reached the threshold, so count all its bindings for the first time.
             let counts = self.nodes.get(target).map(|node| self.count_sources(node));
             if let Some(node) = self.nodes.get_mut(target) {
-                node.sources = counts.map(Box::new);
+                node.source_counts = counts.map(Box::new);
             }
         }
     }

@@ -18,17 +18,17 @@ pub(crate) struct TopicSyntax {
     /// The byte that separates words.
     pub(crate) separator: u8,
     /// The wildcard that matches exactly one word.
-    pub(crate) one: &'static [u8],
+    pub(crate) single_wildcard: &'static [u8],
     /// The wildcard that matches zero or more words.
-    pub(crate) many: &'static [u8],
+    pub(crate) multi_wildcard: &'static [u8],
 }
 
 impl TopicSyntax {
     /// The syntax of topic exchanges.
     pub(crate) const AMQP: Self = Self {
         separator: b'.',
-        one: b"*",
-        many: b"#",
+        single_wildcard: b"*",
+        multi_wildcard: b"#",
     };
 
     /// The words of a key or pattern. An empty one has no words; otherwise there is one word
@@ -160,9 +160,9 @@ impl<V: Default> Trie<V> {
 
     fn child(&self, node: usize, word: &[u8]) -> Option<usize> {
         let node = self.nodes.get(node)?;
-        if word == self.syntax.many {
+        if word == self.syntax.multi_wildcard {
             node.many
-        } else if word == self.syntax.one {
+        } else if word == self.syntax.single_wildcard {
             node.one
         } else {
             node.words.get(word).copied()
@@ -170,8 +170,8 @@ impl<V: Default> Trie<V> {
     }
 
     fn add_child(&mut self, node: usize, word: &[u8]) -> Option<usize> {
-        let is_single_wildcard = word == self.syntax.one;
-        let is_multi_wildcard = word == self.syntax.many;
+        let is_single_wildcard = word == self.syntax.single_wildcard;
+        let is_multi_wildcard = word == self.syntax.multi_wildcard;
         let child = self.nodes.insert(Node::new(is_multi_wildcard));
         let node = self.nodes.get_mut(node)?;
         if is_multi_wildcard {
@@ -188,9 +188,9 @@ impl<V: Default> Trie<V> {
         let Some(node) = self.nodes.get_mut(node) else {
             return;
         };
-        if word == self.syntax.many {
+        if word == self.syntax.multi_wildcard {
             node.many = None;
-        } else if word == self.syntax.one {
+        } else if word == self.syntax.single_wildcard {
             node.one = None;
         } else {
             node.words.remove(word);
@@ -198,7 +198,7 @@ impl<V: Default> Trie<V> {
     }
 
     /// Calls `found` with the value of every pattern that matches the key, each once.
-    pub(crate) fn matches<'a>(
+    pub(crate) fn for_each_match<'a>(
         &'a self,
         key: &[u8],
         scratch: &mut TrieMatchBuffers,
@@ -216,7 +216,7 @@ impl<V: Default> Trie<V> {
         self.report_matches(scratch, found);
     }
 
-    /// As [`Trie::matches`], except that no wildcard may match the key's first word.
+    /// As [`Trie::for_each_match`], except that no wildcard may match the key's first word.
     pub(crate) fn matches_no_leading_wildcard<'a>(
         &'a self,
         key: &[u8],
@@ -346,7 +346,7 @@ mod tests {
         scratch: &mut TrieMatchBuffers,
     ) -> Vec<usize> {
         let mut found = Vec::new();
-        trie.matches(key, scratch, |value| found.extend(value));
+        trie.for_each_match(key, scratch, |value| found.extend(value));
         found.sort_unstable();
         found
     }
@@ -458,8 +458,8 @@ mod tests {
     fn another_syntax_has_its_own_separator_and_wildcards() {
         let syntax = TopicSyntax {
             separator: b'/',
-            one: b"+",
-            many: b"#",
+            single_wildcard: b"+",
+            multi_wildcard: b"#",
         };
         let mut trie: Trie<Vec<usize>> = Trie::new(syntax);
         for (number, filter) in ["sport/+/player", "sport/#", "+", "a.b", "*"]

@@ -74,7 +74,7 @@ impl Topology {
             .get_mut(slot.0 as usize)
             .and_then(TopologyNode::exchange_mut)
         {
-            exchange.publishes.count_publish(copies, mandatory);
+            exchange.publish_counters.count_publish(copies, mandatory);
         }
     }
 
@@ -89,13 +89,13 @@ impl Topology {
         }
         let exchanges =
             (from..from + VIEW_PAGE_SLOTS).filter_map(|slot| self.nodes.get(slot)?.exchange());
-        Some(exchanges.map(|exchange| exchange.publishes))
+        Some(exchanges.map(|exchange| exchange.publish_counters))
     }
 
     /// Returns an exchange's slot and its publish counters.
     pub(crate) fn publish_counters_of(&self, id: ExchangeId) -> Option<(usize, Publishes)> {
         let slot = *self.node_slots.get(&Destination::Exchange(id))?;
-        Some((slot, self.nodes.get(slot)?.exchange()?.publishes))
+        Some((slot, self.nodes.get(slot)?.exchange()?.publish_counters))
     }
 
     /// Returns a view of the named exchange.
@@ -125,7 +125,7 @@ impl Topology {
 
     /// Returns the position at which the pages of [`Topology::view_bindings`] end.
     #[doc(hidden)]
-    pub fn binding_positions(&self, selection: &Bindings) -> usize {
+    pub fn bindings_end_position(&self, selection: &Bindings) -> usize {
         match selection {
             Bindings::All => self.bindings.slot_upper_bound(),
             Bindings::From(_) | Bindings::To(_) => {
@@ -157,7 +157,7 @@ impl Topology {
         Some(ExchangeView {
             definition: exchange.definition.clone(),
             bindings: node.outgoing_binding_count() as u64,
-            publishes: exchange.publishes,
+            publishes: exchange.publish_counters,
         })
     }
 

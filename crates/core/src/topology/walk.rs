@@ -261,7 +261,7 @@ impl Topology {
             if exchange.is_broker_only && (mode != RouteMode::BrokerEvent || next > 1) {
                 continue;
             }
-            match exchange.delays {
+            match exchange.delay_queue {
                 Some(store) if mode == RouteMode::Delayed => reached.delays.push(store),
                 _ => {
                     self.route_through_exchange(
@@ -294,14 +294,14 @@ impl Topology {
         // exchange reads `x-recent-history-no-store`.
         reached.used_headers |= matches!(exchange.index, BindingIndex::Headers(_))
             || definition.kind == ExchangeKind::FederationUpstream
-            || (exchange.store.is_some() && exchange.is_recent_history_exchange());
+            || (exchange.retention_queue.is_some() && exchange.is_recent_history_exchange());
         if definition.kind == ExchangeKind::FederationUpstream
             && !federation::may_forward_message(&definition.arguments, properties)
         {
             return;
         }
 
-        if let Some(store) = exchange.store
+        if let Some(store) = exchange.retention_queue
             && !(exchange.is_recent_history_exchange() && has_no_store_header(properties))
         {
             reached.stores.push(store);
@@ -325,7 +325,7 @@ impl Topology {
                 }
             }
         } else if let Some(is_local) = is_local
-            && let BindingIndex::Single(single) = &exchange.index
+            && let BindingIndex::SingleDestination(single) = &exchange.index
             && exchange.definition.routes_as() == ExchangeKind::LocalRandom
             && let Some(entry) =
                 single.choose_local_queue(is_local, self.destination_filter(), &mut scratch.single)

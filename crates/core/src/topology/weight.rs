@@ -69,14 +69,14 @@ pub(crate) fn check_hash_arguments(arguments: &Table, object: &Object) -> Result
         Some(Value::LongString(text)) => Ok(Some(text)),
         Some(value) => Err(Refusal::InvalidType {
             object: object.clone(),
-            argument: Name::cut(argument),
+            argument: Name::truncated_from(argument),
             kind: value.type_name(),
         }),
     };
     match (text(HASH_HEADER_ARGUMENT)?, text(HASH_PROPERTY_ARGUMENT)?) {
         (Some(_), Some(_)) => return Err(Refusal::HashTwice),
         (None, Some(property)) if HashProperty::from_name(property).is_none() => {
-            return Err(Refusal::HashProperty(Name::cut(property)));
+            return Err(Refusal::HashProperty(Name::truncated_from(property)));
         }
         _ => {}
     }
@@ -116,7 +116,7 @@ pub(crate) fn check_binding_key(
     match (exchange.routes_as(), destination) {
         (ExchangeKind::ConsistentHash, _) => parse_weight(key).map(|_| ()),
         (ExchangeKind::LocalRandom, _) if !key.is_empty() => {
-            Err(Refusal::BindingKey(Name::cut(key)))
+            Err(Refusal::BindingKey(Name::truncated_from(key)))
         }
         (ExchangeKind::LocalRandom, Destination::Exchange(_)) => Err(Refusal::NoQueue),
         _ => Ok(()),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use menzil_core::{Arrival, EntryState, Oldest, Shard, ShardSettings};
+use menzil_core::{Arrival, EntryState, OldestArrivals, Shard, ShardSettings};
 use menzil_model::fact::Content;
 use menzil_model::{Fact, Sequence, Value};
 use proptest::prelude::*;
@@ -101,9 +101,9 @@ impl Timed {
         self.recover(facts.into_iter().map(|fact| (0, 0, fact)));
     }
 
-    fn oldest(&self) -> Oldest {
+    fn oldest(&self) -> OldestArrivals {
         let queue = self.world.shard.view_queue(b"q").unwrap();
-        queue.oldest().resolve()
+        queue.oldest_entries().resolve_arrival_times()
     }
 
     fn check(&self) {
@@ -121,7 +121,7 @@ impl Timed {
             times.min()
         };
         let waiting = [EntryState::Unacknowledged, EntryState::Retrying].map(&mut oldest);
-        let expected = Oldest {
+        let expected = OldestArrivals {
             ready: oldest(EntryState::Ready),
             unacknowledged: waiting.into_iter().flatten().min(),
         };

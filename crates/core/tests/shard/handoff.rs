@@ -173,8 +173,11 @@ fn a_message_in_several_queues_is_sent_once() {
         leader.request((1, 1), publish("all", "", &body, &Properties::default()));
         assert!(leader.shard.handoff_bytes(u64::MAX) > 10_000);
         assert!(leader.shard.handoff_bytes(0) < 10_000);
-        let export = leader.shard.export(&[], &mut leader.log);
-        assert_eq!(export.unread().len(), if mode == "lazy" { 3 } else { 0 });
+        let export = leader.shard.export_handoff(&[], &mut leader.log);
+        assert_eq!(
+            export.pending_disk_reads().len(),
+            if mode == "lazy" { 3 } else { 0 }
+        );
         assert_eq!(export.encode(Vec::new()).is_err(), mode == "lazy");
         assert!(leader.export(&[1]).len() < 12_000);
         leader.move_with(&[1], false);
@@ -275,8 +278,8 @@ fn a_parked_request_and_a_shovel_do_not_move() {
         Some("a request is in progress"),
         Some("it is closing"),
     ];
-    assert_eq!(ids.map(|id| leader.shard.move_obstacle(id)), expected);
-    let export = leader.shard.export(&ids, &mut leader.log);
+    assert_eq!(ids.map(|id| leader.shard.move_blocker(id)), expected);
+    let export = leader.shard.export_handoff(&ids, &mut leader.log);
     assert_eq!(export.connections(), [ids[0]]);
 }
 

@@ -8,7 +8,7 @@ use menzil_core::{
     Command, Effect, ExchangeBind, ExchangeDeclare, Log, Output, Request, Scratch, Shard,
     ShardSettings,
 };
-use menzil_model::fact::{ApplyTo, Content, PolicyDefinition, Range, Ranges, Why};
+use menzil_model::fact::{ApplyTo, Content, PolicyDefinition, Range, Ranges, RemovalReason};
 use menzil_model::{ConnectionId, Fact, Properties, QueueId, Sequence, Table, Value};
 use proptest::test_runner::{Config, RngSeed};
 
@@ -235,7 +235,7 @@ fn a_follower_forgets_dead_letters_that_have_moved() {
         let mut world = World::new();
         world.declare("q");
         let queue = QueueId(1);
-        let why = Why::Rejected;
+        let why = RemovalReason::Rejected;
         for sequence in (1..=letters).map(Sequence) {
             world.publish("", "q", "letter");
             let first = sequence;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use menzil_core::{
-    Body, Command, Effect, Filter, Options, OwnedCopy, SessionOpen, SessionOutput, SessionRequest,
-    ShardSettings, TopicNotes, TopicPublish, matches,
+    Body, Command, Effect, Filter, Options, OwnedTopicDelivery, SessionOpen, SessionOutput,
+    SessionRequest, ShardSettings, TopicNotes, TopicPublish, matches,
 };
 use menzil_model::ConnectionId;
 use proptest::prelude::*;
@@ -717,7 +717,12 @@ impl Reference {
         }
     }
 
-    fn check_copy(&mut self, client: u64, copy: &OwnedCopy, last: &mut BTreeMap<usize, u64>) {
+    fn check_copy(
+        &mut self,
+        client: u64,
+        copy: &OwnedTopicDelivery,
+        last: &mut BTreeMap<usize, u64>,
+    ) {
         let number: u64 = body_of(&copy.message).parse().unwrap();
         let topic = TopicNotes::read(copy.message.notes())
             .unwrap()
@@ -809,7 +814,7 @@ impl Reference {
     }
 
     /// Checks a message from a group that was not yet in the session.
-    fn check_shared(&mut self, client: u64, group: usize, copy: &OwnedCopy, number: u64) {
+    fn check_shared(&mut self, client: u64, group: usize, copy: &OwnedTopicDelivery, number: u64) {
         let waiting = self.model.groups.get_mut(&group).unwrap();
         // A crash can keep the record of a publish and lose that of its assignment to a member.
         let mut entries = self.model.sessions.values().flat_map(|one| &one.entries);

@@ -110,7 +110,7 @@ impl Log for Records {
 /// Computes the reference counts of the first `records` records from the shard's entries.
 pub(crate) fn references_of(shard: &Shard, records: usize) -> Vec<u32> {
     let mut references = vec![0; records];
-    shard.needs(&mut |first, count, by| {
+    shard.for_each_reference(&mut |first, count, by| {
         for place in &mut references[first as usize - 1..][..count as usize] {
             *place += by;
         }

@@ -17,13 +17,13 @@ use menzil_parse::amqp_url::{AmqpUrl, Syntax};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::local::variable;
-use super::target::decoded;
-use super::{Client, Target, listeners, of_folder};
+use super::local::env_var;
+use super::target::percent_decode;
+use super::{Client, Target, client_for_data_dir, listeners};
 use crate::error::{Cause, Error, Exit};
 use crate::importer::Importer;
-use crate::output::{field, items};
-use crate::verbs::poll;
+use crate::output::{array_items, field};
+use crate::verbs::poll_until;
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a new connection may be missing from the API's list.
@@ -93,10 +93,10 @@ impl Endpoint {
         Some(Self {
             address: url.address.to_owned(),
             is_tls: url.is_tls,
-            user: decoded(user),
-            password: decoded(password),
-            vhost: decoded(if vhost.is_empty() { "/" } else { vhost }),
-            ca_file: ca_file.map(decoded),
+            user: percent_decode(user),
+            password: percent_decode(password),
+            vhost: percent_decode(if vhost.is_empty() { "/" } else { vhost }),
+            ca_file: ca_file.map(percent_decode),
         })
     }
 }
@@ -118,7 +118,7 @@ impl AmqpTarget {
     /// `protocol` is `amqp`, or another name in the API's list of listeners, such as `mqtt/ssl`.
     /// Only AMQP listeners can be verified, so the listener of another protocol must be on the same
     /// host as the verified one. `connect` opens the probe connection, as in [`Self::urls`].
-    pub fn named_endpoint<C>(
+    pub fn configured_endpoint<C>(
         mut self,
         protocol: &str,
         connect: impl Fn(&str, &str) -> Result<C, String>,
@@ -128,7 +128,8 @@ impl AmqpTarget {
             return Ok(None);
         };
         let malformed = || {
-            Exit::Usage.because("the URL must begin with amqp://, amqps://, http:// or https://")
+            Exit::Usage
+                .with_message("the URL must begin with amqp://, amqps://, http:// or https://")
         };
         if is_amqp && !url.starts_with("http") {
             let endpoint = Endpoint::of(&self.with_flags(&url));
@@ -155,7 +156,7 @@ impl AmqpTarget {
                 .iter()
                 .find_map(|address| address.strip_prefix(&host)?.strip_prefix(':'));
             let found = found.ok_or_else(|| {
-                Exit::Unavailable.because(format!(
+                Exit::Unavailable.with_message(format!(
                     "{}: the server shows no {name} listener at {host}; log in with the monitoring \
                      tag, or name the listener with --connect",
                     client.place
@@ -178,12 +179,12 @@ impl AmqpTarget {
             return Some(url.clone());
         }
         if is_amqp
-            && let Some(list) = variable("MENZIL_AMQP_URL")
+            && let Some(list) = env_var("MENZIL_AMQP_URL")
             && let Some(url) = list.split_whitespace().next()
         {
             return Some(url.to_owned());
         }
-        variable("MENZIL_URL")
+        env_var("MENZIL_URL")
     }
 
     /// The AMQP URLs to connect to. `connect` takes a URL and a connection name, and returns a
@@ -194,7 +195,7 @@ impl AmqpTarget {
     ) -> Result<Vec<String>, Error> {
         if let Some(dir) = &self.data_dir {
             return Ok(vec![self.verified_url(
-                &of_folder(dir, TIMEOUT),
+                &client_for_data_dir(dir, TIMEOUT),
                 None,
                 &connect,
             )?]);
@@ -231,7 +232,7 @@ impl AmqpTarget {
     pub fn local_importer(&self, queue: &str, timeout: Duration) -> Option<Importer> {
         let client = match &self.data_dir {
             _ if self.username.is_some() => return None,
-            Some(dir) => of_folder(dir, timeout),
+            Some(dir) => client_for_data_dir(dir, timeout),
             None if self.named_urls().is_empty() => self.api(None).local(timeout).ok()?,
             None => return None,
         };
@@ -244,11 +245,11 @@ impl AmqpTarget {
     fn named_urls(&self) -> Vec<String> {
         let mut named = self.urls.clone();
         if named.is_empty() {
-            let list = variable("MENZIL_AMQP_URL").unwrap_or_default();
+            let list = env_var("MENZIL_AMQP_URL").unwrap_or_default();
             named.extend(list.split_whitespace().map(str::to_owned));
         }
         if named.is_empty() {
-            named.extend(variable("MENZIL_URL"));
+            named.extend(env_var("MENZIL_URL"));
         }
         named
     }
@@ -278,7 +279,7 @@ impl AmqpTarget {
         let overview = client.get(&["overview"]).map_err(|error| {
             if error.cause == Cause::NoManagementTag {
                 let place = &client.place;
-                Exit::Denied.because(format!(
+                Exit::Denied.with_message(format!(
                     "{place}: the user has no management tag; {NAME_LISTENER_HINT}"
                 ))
             } else {
@@ -318,7 +319,7 @@ impl AmqpTarget {
         } else {
             NAME_LISTENER_HINT
         };
-        Err(Exit::Unavailable.because(format!("{}: {reason}; {fix}", client.place)))
+        Err(Exit::Unavailable.with_message(format!("{}: {reason}; {fix}", client.place)))
     }
 
     /// Returns the URL scheme and the addresses to probe. If the user asked for TLS, no plain
@@ -331,7 +332,7 @@ impl AmqpTarget {
         let tls = of("amqp/ssl");
         match client.host() {
             // Only users with the monitoring tag see the listeners.
-            Some(host) if items(field(overview, "listeners")).is_empty() => {
+            Some(host) if array_items(field(overview, "listeners")).is_empty() => {
                 let (scheme, port) = if wants_tls {
                     ("amqps", 5671)
                 } else {
@@ -383,9 +384,9 @@ fn lists_connection(client: &Client, overview: &Value, name: &str) -> Result<boo
     } else {
         RABBITMQ_LISTING_DELAY
     };
-    poll(delay, || {
+    poll_until(delay, || {
         let (connections, _) = client.get_partial(&format!("connections?columns={COLUMN}"))?;
-        Ok(items(&connections)
+        Ok(array_items(&connections)
             .iter()
             .any(|connection| field(connection, COLUMN) == name))
     })
@@ -404,5 +405,5 @@ fn escaped(text: &str) -> String {
 
 /// Escapes a part of the API's URL, which may contain characters that an AMQP URL forbids.
 fn escaped_again(part: &str) -> String {
-    escaped(&decoded(part))
+    escaped(&percent_decode(part))
 }

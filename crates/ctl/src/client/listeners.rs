@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde_json::Value;
 
-use crate::output::{field, items};
+use crate::output::{array_items, field};
 
 /// Returns `HOST:PORT` for each listener of `protocol` on the node that answered `/api/overview`.
 /// For each listener, the address that is most likely to work comes first. `api_host` is the host
@@ -15,7 +15,7 @@ pub(super) fn addresses(overview: &Value, protocol: &str, api_host: Option<&str>
         host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
     });
     let mut found = Vec::new();
-    for listener in items(field(overview, "listeners")) {
+    for listener in array_items(field(overview, "listeners")) {
         let ip = field(listener, "ip_address").as_str().unwrap_or_default();
         let (Ok(ip), Some(port)) = (ip.parse::<IpAddr>(), field(listener, "port").as_u64()) else {
             continue;

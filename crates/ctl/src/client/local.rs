@@ -9,9 +9,9 @@ use std::sync::{Once, OnceLock};
 use super::Client;
 use super::socket::connect;
 use crate::error::{Error, Exit};
-use crate::output::warning;
+use crate::output::print_warning;
 
-pub(super) const SOCKET: &str = "menzil.sock";
+pub(super) const CONTROL_SOCKET: &str = "menzil.sock";
 /// The default of the `data_dir` setting.
 const DEFAULT_FOLDER: &str = "./data";
 const PACKAGE_FOLDER: &str = "/var/lib/menzil";
@@ -36,18 +36,18 @@ pub fn set_settings_reader(reader: SettingsReader) {
 /// whose control socket accepts a connection or denies access. The default is `./data`.
 pub fn usual_folder() -> PathBuf {
     let is_served = |dir: &PathBuf| {
-        let failure = connect(&dir.join(SOCKET)).err();
+        let failure = connect(&dir.join(CONTROL_SOCKET)).err();
         failure.is_none_or(|error| error.kind() == ErrorKind::PermissionDenied)
     };
-    named_folder()
+    data_directory_from_env()
         .ok()
         .flatten()
-        .or_else(|| usual_folders().find(is_served))
+        .or_else(|| default_data_directories().find(is_served))
         .unwrap_or_else(|| DEFAULT_FOLDER.into())
 }
 
 /// Reads an environment variable. As in the server, an empty one counts as unset.
-pub(super) fn variable(name: &str) -> Option<String> {
+pub(super) fn env_var(name: &str) -> Option<String> {
     let value = env::var_os(name).filter(|value| !value.is_empty())?;
     Some(value.to_string_lossy().into_owned())
 }
@@ -59,7 +59,7 @@ fn path_variable(name: &str) -> Option<PathBuf> {
 }
 
 /// The data directory that a variable names, whether or not its server is running.
-pub(super) fn named_folder() -> Result<Option<PathBuf>, Error> {
+pub(super) fn data_directory_from_env() -> Result<Option<PathBuf>, Error> {
     let linked = || linked_folder(&path_variable("MENZIL_SOCKET_LINK")?);
     if let Some(dir) = path_variable("MENZIL_DATA_DIR").or_else(linked) {
         return Ok(Some(dir));
@@ -67,11 +67,11 @@ pub(super) fn named_folder() -> Result<Option<PathBuf>, Error> {
     // Every initialized data directory contains a file named `format`.
     let has_data = |dir: &Path| dir.join("format").exists();
     let default = Path::new(DEFAULT_FOLDER);
-    if variable("MENZIL_CONFIG").is_some()
+    if env_var("MENZIL_CONFIG").is_some()
         && let Some(read) = SETTINGS_READER.get()
     {
         let dir = read().map_err(|reason| {
-            Exit::Unavailable.because(format!(
+            Exit::Unavailable.with_message(format!(
                 "MENZIL_CONFIG: {reason}\nCorrect it, or select the server with --url or --data-dir."
             ))
         })?;
@@ -84,13 +84,13 @@ pub(super) fn named_folder() -> Result<Option<PathBuf>, Error> {
 /// Prints once which server the search found, if an environment variable was set but selected none.
 /// This is not an error, because the container image sets `MENZIL_SOCKET_LINK` even in containers
 /// that run no server.
-pub(super) fn note_unused_variable(found: &Client) {
+pub(super) fn warn_unused_variable(found: &Client) {
     static NOTED: Once = Once::new();
     let mut names = ["MENZIL_SOCKET_LINK", "MENZIL_CONFIG"].into_iter();
-    if let Some(name) = names.find(|name| variable(name).is_some()) {
+    if let Some(name) = names.find(|name| env_var(name).is_some()) {
         NOTED.call_once(|| {
             let place = &found.place;
-            warning(&format!(
+            print_warning(&format!(
                 "menzil: note: {name} leads to no data directory; using {place}"
             ));
         });
@@ -98,7 +98,7 @@ pub(super) fn note_unused_variable(found: &Client) {
 }
 
 /// The data directories in which to search for a server, in order.
-pub(super) fn usual_folders() -> impl Iterator<Item = PathBuf> {
+pub(super) fn default_data_directories() -> impl Iterator<Item = PathBuf> {
     let folders = [
         Some(DEFAULT_FOLDER.into()),
         mnesia_folder(),
@@ -109,7 +109,7 @@ pub(super) fn usual_folders() -> impl Iterator<Item = PathBuf> {
 }
 
 /// The data directory of this user's running `menzil demo`.
-pub(super) fn demo_folder() -> Result<Option<PathBuf>, Error> {
+pub(super) fn demo_data_directory() -> Result<Option<PathBuf>, Error> {
     let user = rustix::process::geteuid().as_raw();
     let entries = env::temp_dir().read_dir().into_iter().flatten().flatten();
     let mut running: Vec<_> = entries
@@ -121,13 +121,13 @@ pub(super) fn demo_folder() -> Result<Option<PathBuf>, Error> {
                 .is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == user)
         })
         .map(|entry| entry.path().join("data"))
-        .filter(|dir| connect(&dir.join(SOCKET)).is_ok())
+        .filter(|dir| connect(&dir.join(CONTROL_SOCKET)).is_ok())
         .collect();
     if running.len() > 1 {
         let flags = running
             .iter()
             .map(|dir| format!("--data-dir {}", dir.display()));
-        return Err(Exit::Unavailable.because(format!(
+        return Err(Exit::Unavailable.with_message(format!(
             "several demos are running; select one with {}",
             flags.collect::<Vec<_>>().join(" or ")
         )));
@@ -149,7 +149,7 @@ fn mnesia_folder() -> Option<PathBuf> {
 fn linked_folder(link: &Path) -> Option<PathBuf> {
     let socket = match link.read_link() {
         Ok(target) => link.parent()?.join(target),
-        Err(_) if link.ends_with(SOCKET) && link.exists() => link.to_owned(),
+        Err(_) if link.ends_with(CONTROL_SOCKET) && link.exists() => link.to_owned(),
         Err(_) => return None,
     };
     Some(socket.parent()?.to_owned())

@@ -1,7 +1,7 @@
 //! Detects servers and clusters that have not been upgraded to release 0.4.0.
 
 use super::Client;
-use crate::output::{field, warning};
+use crate::output::{field, print_warning};
 
 /// A cluster has this feature level once all of its members run release 0.4.0.
 const UPGRADED_FEATURE_LEVEL: u64 = 3;
@@ -32,7 +32,7 @@ impl Client {
 
     pub(crate) fn warn_if_not_upgraded(&self) {
         if self.needs_upgrade() {
-            warning(
+            print_warning(
                 "menzil: warning: a release before 0.4.0 may execute this command, and can lose \
                  messages or delete the wrong ones; finish the upgrade first, or make sure that an \
                  upgraded node leads the virtual host",

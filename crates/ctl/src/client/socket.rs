@@ -13,31 +13,31 @@ use ureq::unversioned::transport::{
 
 /// A connector that uses the socket at this path, whichever host a request names.
 #[derive(Debug)]
-pub(super) struct Socket(pub(super) PathBuf);
+pub(super) struct UnixConnector(pub(super) PathBuf);
 
 #[derive(Debug)]
-pub(super) struct Connected {
+pub(super) struct UnixTransport {
     stream: UnixStream,
     buffers: LazyBuffers,
 }
 
-impl Connector for Socket {
-    type Out = Connected;
+impl Connector for UnixConnector {
+    type Out = UnixTransport;
 
     fn connect(
         &self,
         details: &ConnectionDetails<'_>,
         _: Option<()>,
-    ) -> Result<Option<Connected>, Error> {
+    ) -> Result<Option<UnixTransport>, Error> {
         let config = details.config;
-        Ok(Some(Connected {
+        Ok(Some(UnixTransport {
             stream: connect(&self.0)?,
             buffers: LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size()),
         }))
     }
 }
 
-impl Transport for Connected {
+impl Transport for UnixTransport {
     fn buffers(&mut self) -> &mut dyn Buffers {
         &mut self.buffers
     }

@@ -15,11 +15,11 @@ use ureq::config::ConfigBuilder;
 use ureq::typestate::AgentScope;
 use ureq::unversioned::resolver::DefaultResolver;
 
-use super::local::{self, SOCKET};
-use super::socket::{Socket, connect};
+use super::local::{self, CONTROL_SOCKET};
+use super::socket::{UnixConnector, connect};
 use super::{Client, listeners, tls};
-use crate::error::{Error, Exit, Found as _};
-use crate::verbs::poll;
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::verbs::poll_until;
 
 /// The flags that name a server.
 #[derive(Debug, Default, Args)]
@@ -62,7 +62,7 @@ impl Target {
     /// Returns the value of `--key-file` if there is no `--cert-file`. The file is then not the key
     /// of a TLS client certificate, and the command may use it for another purpose.
     #[doc(hidden)]
-    pub fn other_key_file(&self) -> Option<&Path> {
+    pub fn key_file_without_cert(&self) -> Option<&Path> {
         if self.cert_file.is_some() {
             return None;
         }
@@ -82,7 +82,7 @@ impl Target {
     /// `timeout` applies to connecting, and to each read and write.
     pub fn client(&self, timeout: Duration) -> Result<Client, Error> {
         if let Some(dir) = &self.data_dir {
-            return Ok(of_folder(dir, timeout));
+            return Ok(client_for_data_dir(dir, timeout));
         }
         if let Some(url) = &self.url {
             return self.client_for_url(url, timeout);
@@ -90,15 +90,15 @@ impl Target {
         if self.host.is_some() || self.port.is_some() {
             return self.client_for_url(&self.address(), timeout);
         }
-        if let Some(url) = local::variable("MENZIL_URL") {
+        if let Some(url) = local::env_var("MENZIL_URL") {
             return self.client_for_url(&url, timeout);
         }
         if self.username.is_none() {
             return self.local(timeout);
         }
         // The control socket has no login, so a user name needs the HTTP API.
-        let url = match local::named_folder()? {
-            Some(dir) => self.api_url(&of_folder(&dir, timeout))?,
+        let url = match local::data_directory_from_env()? {
+            Some(dir) => self.api_url(&client_for_data_dir(&dir, timeout))?,
             None => self.address(),
         };
         self.client_for_url(&url, timeout)
@@ -111,9 +111,9 @@ impl Target {
 
     /// The server on this machine that a variable names, or else the first that is found.
     pub(super) fn local(&self, timeout: Duration) -> Result<Client, Error> {
-        match local::named_folder()? {
-            Some(dir) => Ok(of_folder(&dir, timeout)),
-            None => self.find(timeout).inspect(local::note_unused_variable),
+        match local::data_directory_from_env()? {
+            Some(dir) => Ok(client_for_data_dir(&dir, timeout)),
+            None => self.find(timeout).inspect(local::warn_unused_variable),
         }
     }
 
@@ -123,7 +123,7 @@ impl Target {
         let overview = socket.get(&["overview"])?;
         let address = listeners::addresses(&overview, scheme, None);
         let address = address.first().ok_or_else(|| {
-            Exit::Unavailable.because(format!(
+            Exit::Unavailable.with_message(format!(
                 "{}: the server has no {scheme} listener; omit --username, or pass --url",
                 socket.place
             ))
@@ -133,7 +133,7 @@ impl Target {
 
     /// As [`client`](Self::client), but first waits until the server responds.
     pub(crate) fn await_server(&self, timeout: Duration) -> Result<Client, Error> {
-        poll(timeout, || {
+        poll_until(timeout, || {
             // Stop polling once the server responds, or on an error that waiting cannot fix. A
             // denied login during the search may come from another server, so polling continues.
             Ok(match self.client(timeout) {
@@ -152,41 +152,41 @@ impl Target {
     /// directories, then the default HTTP port, and then a running `menzil demo`.
     fn find(&self, timeout: Duration) -> Result<Client, Error> {
         let mut tried = Vec::new();
-        for dir in local::usual_folders() {
-            let socket = dir.join(SOCKET);
+        for dir in local::default_data_directories() {
+            let socket = dir.join(CONTROL_SOCKET);
             match connect(&socket) {
-                Ok(_) => return Ok(of_folder(&dir, timeout)),
+                Ok(_) => return Ok(client_for_data_dir(&dir, timeout)),
                 Err(error) => tried.push(format!("cannot reach {}: {error}", socket.display())),
             }
         }
 
         let client = self.client_for_url(&self.address(), timeout)?;
         // RabbitMQ uses the same port, and must not be changed by mistake. It lacks this route.
-        let answer = client.get(&["maintenance"]).found();
+        let answer = client.get(&["maintenance"]).optional();
         if matches!(answer, Ok(Some(_))) {
             // If `menzil demo` owns the port, prefer its control socket, because the `stop` command
             // works only through the socket.
-            let demo = local::demo_folder()
+            let demo = local::demo_data_directory()
                 .ok()
                 .flatten()
-                .map(|dir| of_folder(&dir, timeout));
+                .map(|dir| client_for_data_dir(&dir, timeout));
             let has_port =
                 |demo: &Client| self.api_url(demo).is_ok_and(|url| url == self.address());
             return Ok(demo.filter(has_port).unwrap_or(client));
         }
-        if let Some(dir) = local::demo_folder()? {
-            return Ok(of_folder(&dir, timeout));
+        if let Some(dir) = local::demo_data_directory()? {
+            return Ok(client_for_data_dir(&dir, timeout));
         }
         tried.push(match answer {
             Ok(_) => format!("{}: the server is not Menzil", client.place),
             Err(error) if error.exit == Exit::Denied => {
-                return Err(Exit::Denied.because(format!(
+                return Err(Exit::Denied.with_message(format!(
                     "{error}\nLog in with --url or MENZIL_URL, or use --data-dir as root or as the directory's owner."
                 )));
             }
             Err(error) => error.to_string(),
         });
-        Err(Exit::Unavailable.because(format!(
+        Err(Exit::Unavailable.with_message(format!(
             "no server was found\n  {}\nSelect one with --url, or with --data-dir as root or as the directory's owner.",
             tried.join("\n  ")
         )))
@@ -204,13 +204,20 @@ impl Target {
 
     fn client_for_url(&self, url: &str, timeout: Duration) -> Result<Client, Error> {
         let Some((scheme @ ("http" | "https"), rest)) = url.split_once("://") else {
-            return Err(Exit::Usage
-                .because("the URL must have the form http://HOST:15672 or https://HOST:15671"));
+            return Err(Exit::Usage.with_message(
+                "the URL must have the form http://HOST:15672 or https://HOST:15671",
+            ));
         };
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("guest", rest));
         let (user, password) = login.split_once(':').unwrap_or((login, "guest"));
-        let user = self.username.clone().unwrap_or_else(|| decoded(user));
-        let password = self.password.clone().unwrap_or_else(|| decoded(password));
+        let user = self
+            .username
+            .clone()
+            .unwrap_or_else(|| percent_decode(user));
+        let password = self
+            .password
+            .clone()
+            .unwrap_or_else(|| percent_decode(password));
         let login = Base64::encode_string(format!("{user}:{password}").as_bytes());
         let rest = rest.trim_end_matches('/').trim_end_matches("/api");
         let config = config(timeout).build();
@@ -229,19 +236,19 @@ impl Target {
     }
 }
 
-pub(super) fn decoded(text: &str) -> String {
+pub(super) fn percent_decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// Returns a client for the control socket in a data directory. `timeout` applies to each read
 /// and write.
-pub fn of_folder(dir: &Path, timeout: Duration) -> Client {
-    let socket = dir.join(SOCKET);
+pub fn client_for_data_dir(dir: &Path, timeout: Duration) -> Client {
+    let socket = dir.join(CONTROL_SOCKET);
     Client {
         place: socket.display().to_string(),
         agent: Agent::with_parts(
             config(timeout).build(),
-            Socket(socket),
+            UnixConnector(socket),
             DefaultResolver::default(),
         ),
         // The connector ignores the host, but a request needs a valid URL.

@@ -16,12 +16,12 @@ use crate::verbs::read_file;
 
 pub(super) fn config(target: &Target) -> Result<ClientConfig, Error> {
     let authorities = match &target.ca_file {
-        Some(file) => Authorities::listed(certificates(file)?),
+        Some(file) => Authorities::from_certificates(certificates(file)?),
         None => Authorities::system(),
     };
     let mut config = ServerVerifier::new(Trust::Authorities(authorities), "--ca-file")
         .into_config()
-        .map_err(|error| Exit::Unavailable.because(error))?;
+        .map_err(|error| Exit::Unavailable.with_message(error))?;
     if let Some(file) = target.cert_file.as_deref() {
         let key = certified_key(file, target.key_file.as_deref().unwrap_or(file))?;
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
@@ -32,7 +32,7 @@ pub(super) fn config(target: &Target) -> Result<ClientConfig, Error> {
 fn certified_key(file: &Path, key_file: &Path) -> Result<CertifiedKey, Error> {
     let unusable = |reason: &dyn Display| {
         let path = key_file.display();
-        Exit::Data.because(format!(
+        Exit::Data.with_message(format!(
             "{path}: {reason}; pass the private key with --key-file"
         ))
     };

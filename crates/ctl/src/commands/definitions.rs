@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::Value;
 
-use crate::client::{Client, path};
+use crate::client::{Client, encode_path};
 use crate::error::{Error, Exit};
-use crate::output::{escaped, field, items, line, text};
+use crate::output::{array_items, escape_controls, field, print_line, value_text};
 use crate::verbs::read_file;
 
 #[derive(Debug, Subcommand)]
@@ -31,14 +31,21 @@ pub enum Action {
 impl Action {
     pub(super) fn run(self, client: &Client) -> Result<(), Error> {
         let Self::Import { file, vhost } = self;
-        let options = format!("&default_vhost={}", path(vhost.as_deref().as_slice()));
-        let result = import(client, "definitions", &options, &read_file(&file)?)
-            .map_err(|error| error.exit.because(format!("{}: {error}", file.display())))?;
+        let options = format!(
+            "&default_vhost={}",
+            encode_path(vhost.as_deref().as_slice())
+        );
+        let result =
+            import(client, "definitions", &options, &read_file(&file)?).map_err(|error| {
+                error
+                    .exit
+                    .with_message(format!("{}: {error}", file.display()))
+            })?;
         let [new, kept] = ["new", "kept"].map(|key| field(&result, key));
         if !result.is_null() {
-            line(&format!("{new} new, {kept} kept"));
+            print_line(&format!("{new} new, {kept} kept"));
         }
-        ignored(&result).for_each(|entry| line(&escaped(&entry)));
+        describe_ignored_entries(&result).for_each(|entry| print_line(&escape_controls(&entry)));
         Ok(())
     }
 }
@@ -54,15 +61,18 @@ pub fn import(client: &Client, route: &str, options: &str, content: &[u8]) -> Re
         let reason = field(&result, "reason")
             .as_str()
             .unwrap_or("the import was interrupted");
-        return Err(Exit::Unavailable.because(escaped(reason)));
+        return Err(Exit::Unavailable.with_message(escape_controls(reason)));
     }
     Ok(result)
 }
 
 /// One line for each kind of entry that an import ignored.
-pub(crate) fn ignored(result: &Value) -> impl Iterator<Item = String> {
-    items(field(result, "passed_over")).iter().map(|entry| {
-        let [what, count, why] = ["what", "count", "why"].map(|key| text(field(entry, key)));
-        format!("ignored: {what} ({count}): {why}")
-    })
+pub(crate) fn describe_ignored_entries(result: &Value) -> impl Iterator<Item = String> {
+    array_items(field(result, "passed_over"))
+        .iter()
+        .map(|entry| {
+            let [what, count, why] =
+                ["what", "count", "why"].map(|key| value_text(field(entry, key)));
+            format!("ignored: {what} ({count}): {why}")
+        })
 }

@@ -5,9 +5,12 @@ use std::fmt::Write as _;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::client::{Client, path};
+use crate::client::{Client, encode_path};
 use crate::error::{Error, Exit};
-use crate::output::{field, indented_table, items, joined, json_lines, line, print, text};
+use crate::output::{
+    array_items, field, format_indented_table, join, print, print_json_lines, print_line,
+    value_text,
+};
 
 #[derive(Debug, Subcommand)]
 pub enum Action {
@@ -61,11 +64,14 @@ impl Action {
                 json,
                 vhost,
             } => {
-                let mut route = format!("delays/{}?limit={limit}&after={after}", path(&[&vhost]));
-                route.extend(exchange.map(|name| format!("&exchange={}", path(&[&name]))));
+                let mut route = format!(
+                    "delays/{}?limit={limit}&after={after}",
+                    encode_path(&[&vhost])
+                );
+                route.extend(exchange.map(|name| format!("&exchange={}", encode_path(&[&name]))));
                 let answer = client.send(client.request("GET", &route), &[])?;
                 if json {
-                    json_lines(items(field(&answer, "delays")));
+                    print_json_lines(array_items(field(&answer, "delays")));
                 } else {
                     print(&table(&answer));
                 }
@@ -79,14 +85,14 @@ impl Action {
                 let route = ["delays", &vhost, &exchange, "cancel"];
                 let answer = client.post(&route, &json!({ "ids": ids }))?;
                 let [cancelled, absent] =
-                    ["cancelled", "absent"].map(|key| items(field(&answer, key)));
-                line(&format!("{} cancelled", cancelled.len()));
+                    ["cancelled", "absent"].map(|key| array_items(field(&answer, key)));
+                print_line(&format!("{} cancelled", cancelled.len()));
                 if absent.is_empty() {
                     return Ok(());
                 }
-                Err(Exit::Data.because(format!(
+                Err(Exit::Data.with_message(format!(
                     "delayed messages not found in exchange {exchange:?}: {}",
-                    joined(absent.iter().map(text), ", ")
+                    join(absent.iter().map(value_text), ", ")
                 )))
             }
         }
@@ -99,14 +105,14 @@ fn number(object: &Value, name: &str) -> u64 {
 
 /// Formats a page of delayed messages, followed by the totals and the flag for the next page.
 fn table(answer: &Value) -> String {
-    let delays = items(field(answer, "delays"));
+    let delays = array_items(field(answer, "delays"));
     let mut text = String::new();
     if !delays.is_empty() {
         let titles = ["id", "due (UTC)", "bytes", "exchange", "routing key"];
         let mut rows = vec![titles.map(str::to_owned).to_vec()];
         rows.extend(delays.iter().map(|delay| row(delay).to_vec()));
         // Columns 3 and 4, the exchange and the routing key, are aligned left.
-        text = indented_table(&rows, &[3, 4]);
+        text = format_indented_table(&rows, &[3, 4]);
     }
     let waiting = number(answer, "waiting");
     let bytes = number(answer, "waiting_bytes");

@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
-use crate::client::{Target, path};
+use crate::client::{Target, encode_path};
 use crate::error::{Error, Exit};
-use crate::output::{field, items, line, print, safe, text};
+use crate::output::{array_items, escape_for_terminal, field, print, print_line, value_text};
 
 /// The width at which text wraps on a terminal.
 const WIDTH: usize = 80;
@@ -30,18 +30,18 @@ pub struct Arguments {
 impl Arguments {
     pub(super) fn run(self) -> Result<(), Error> {
         let client = self.server.client(TIMEOUT)?;
-        let vhost = path(self.vhost.as_deref().as_slice());
+        let vhost = encode_path(self.vhost.as_deref().as_slice());
         let answer = client.send(client.request("GET", &format!("doctor?vhost={vhost}")), &[]);
         let answer = answer.map_err(|error| match (error.status, &self.vhost) {
             (Some(404), Some(name)) => {
-                Exit::Data.because(format!("there is no virtual host '{name}'"))
+                Exit::Data.with_message(format!("there is no virtual host '{name}'"))
             }
-            (Some(404), None) => Exit::Data.because("this server has no doctor; upgrade it"),
+            (Some(404), None) => Exit::Data.with_message("this server has no doctor; upgrade it"),
             _ => error,
         })?;
-        let findings = items(field(&answer, "findings"));
+        let findings = array_items(field(&answer, "findings"));
         if self.json {
-            line(&answer.to_string());
+            print_line(&answer.to_string());
         } else if !findings.is_empty() {
             let is_terminal = std::io::stdout().is_terminal();
             let width = if is_terminal { WIDTH } else { usize::MAX };
@@ -58,18 +58,18 @@ impl Arguments {
                 // because no node examines it. The overview reports such virtual hosts as missing.
                 let (_, missing) = client.get_partial(&format!("overview?vhost={vhost}"))?;
                 if let Some(missing) = missing {
-                    return Err(Exit::Unavailable.because(format!(
+                    return Err(Exit::Unavailable.with_message(format!(
                         "the state is unknown: no answer from the {}; see `menzil ctl cluster_status`",
-                        safe(&missing)
+                        escape_for_terminal(&missing)
                     )));
                 }
                 if findings.is_empty() && !self.json {
-                    line("No problems found.");
+                    print_line("No problems found.");
                 }
                 Ok(())
             }
-            1 => Err(Exit::Unavailable.because("1 serious finding")),
-            count => Err(Exit::Unavailable.because(format!("{count} serious findings"))),
+            1 => Err(Exit::Unavailable.with_message("1 serious finding")),
+            count => Err(Exit::Unavailable.with_message(format!("{count} serious findings"))),
         }
     }
 }
@@ -78,7 +78,7 @@ impl Arguments {
 fn paragraph(finding: &Value, width: usize) -> String {
     let [severity, kind, vhost, object, problem, fix] =
         ["severity", "kind", "vhost", "object", "text", "fix"]
-            .map(|key| safe(&text(field(finding, key))));
+            .map(|key| escape_for_terminal(&value_text(field(finding, key))));
     let mut lines = format!("{} {kind}: {object}", severity.to_uppercase());
     if !vhost.is_empty() {
         let _ = write!(lines, " (virtual host {vhost})");

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::client::Target;
 use crate::error::Error;
-use request::{Json, Selection, Server, json_array, json_object};
+use request::{CollectionClient, Json, Selection, parse_json_array, parse_json_object};
 
 /// The read timeout. It is long because an export may search a long time for its next document.
 const TIMEOUT: Duration = Duration::from_hours(1);
@@ -63,7 +63,7 @@ enum Action {
         /// Collection name
         collection: String,
         /// MongoDB filter, such as '{"temp": {"$gt": 8}}'
-        #[arg(value_parser = json_object)]
+        #[arg(value_parser = parse_json_object)]
         filter: Option<Json>,
         /// Print {"count": N}
         #[arg(long)]
@@ -74,7 +74,7 @@ enum Action {
         /// Collection name
         collection: String,
         /// MongoDB pipeline, such as '[{"$group": {"_id": "$_topic"}}]'
-        #[arg(value_parser = json_array)]
+        #[arg(value_parser = parse_json_array)]
         pipeline: Json,
         #[command(flatten)]
         output: show::Output,
@@ -116,32 +116,32 @@ enum Action {
 
 impl Arguments {
     pub(super) fn run(self) -> Result<(), Error> {
-        let server = Server {
+        let server = CollectionClient {
             client: self.server.client(TIMEOUT)?,
             vhost: self.vhost,
         };
         match self.action {
-            Action::List { json } => show::collections(&server.collections()?, json),
+            Action::List { json } => show::print_collections(&server.collections()?, json),
             Action::Find { selection, output } => selection.find(&server, &output)?,
             Action::Count {
                 collection,
                 filter,
                 json,
-            } => show::count(server.count(&collection, filter.as_ref())?, json),
+            } => show::print_count(server.count(&collection, filter.as_ref())?, json),
             Action::Aggregate {
                 collection,
                 pipeline,
                 output,
             } => {
                 let body = format!(r#"{{"pipeline":{pipeline}}}"#);
-                output.documents(&server.query(&collection, "aggregate", &body)?)?;
+                output.print_documents(&server.query(&collection, "aggregate", &body)?)?;
             }
             Action::Series(series) => series.run(&server)?,
             Action::Latest(latest) => latest.run(&server)?,
             Action::Sql { query, json } => {
                 let route = ["sql", &server.vhost];
                 let result = server.client.post(&route, &json!({ "query": query }));
-                show::rows(&result.map_err(|error| server.explain(error))?, json);
+                show::print_rows(&result.map_err(|error| server.explain_error(error))?, json);
             }
             Action::Export(arguments) => arguments.run(&server)?,
             Action::TakeOver => {

@@ -5,7 +5,9 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::output::{field, indented_table, items, json_lines, print, text};
+use crate::output::{
+    array_items, field, format_indented_table, print, print_json_lines, value_text,
+};
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -32,9 +34,9 @@ impl Arguments {
             (false, name) => ("queue", name),
         };
         let answer = client.get(&[&format!("{kind}s"), vhost, in_path, "effective-settings"])?;
-        let settings = items(field(&answer, "settings"));
+        let settings = array_items(field(&answer, "settings"));
         if self.json {
-            json_lines(settings);
+            print_json_lines(settings);
         } else {
             let title = format!("{kind} '{name}' in virtual host '{vhost}'");
             print(&table(&title, settings));
@@ -49,13 +51,14 @@ fn table(title: &str, settings: &[Value]) -> String {
     }
     let mut rows = vec![["setting", "value", "from"].map(str::to_owned).to_vec()];
     rows.extend(settings.iter().map(row));
-    format!("{title}\n{}", indented_table(&rows, &[0, 1, 2]))
+    format!("{title}\n{}", format_indented_table(&rows, &[0, 1, 2]))
 }
 
 /// Formats a setting's key, value and origin. If the server describes a value by its type, the row
 /// shows that type in parentheses. `by` is the name of the policy that set the value.
 fn row(setting: &Value) -> Vec<String> {
-    let [key, value, origin] = ["key", "value", "origin"].map(|key| text(field(setting, key)));
+    let [key, value, origin] =
+        ["key", "value", "origin"].map(|key| value_text(field(setting, key)));
     let kind = field(setting, "value.type").as_str();
     let by = field(setting, "by").as_str();
     vec![

@@ -107,7 +107,7 @@ impl Messages {
 
 /// Warns that the destination `target` may discard `count` messages.
 fn warn_of_discards(target: &str, count: u64) {
-    crate::output::warning(&format!(
+    crate::output::print_warning(&format!(
         "menzil: {target} may discard {}, or drop others to make room",
         messages(count)
     ));

@@ -6,9 +6,11 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::effective;
-use crate::client::{Client, path};
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, indented_table, items, json_lines, print, shown};
+use crate::client::{Client, encode_path};
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{
+    array_items, escape_unambiguously, field, format_indented_table, print, print_json_lines,
+};
 use crate::verbs::parse_json;
 
 #[derive(Debug, Subcommand)]
@@ -108,14 +110,14 @@ impl Action {
                 } else {
                     scope.clear(client, &name)?;
                 }
-                let kind = kind(scope.operator);
-                let name = shown(&name);
-                let vhost = shown(&scope.vhost);
+                let kind = kind_name(scope.operator);
+                let name = escape_unambiguously(&name);
+                let vhost = escape_unambiguously(&scope.vhost);
                 print(&format!(
                     "{kind} '{name}' cleared in virtual host '{vhost}'\n"
                 ));
             }
-            Self::List { json: true } => json_lines(&list(client)?),
+            Self::List { json: true } => print_json_lines(&list(client)?),
             Self::List { json: false } => print(&table(&list(client)?)),
             Self::Effective(arguments) => arguments.run(client)?,
         }
@@ -126,7 +128,7 @@ impl Action {
 impl Policy {
     fn body(&self) -> Result<Value, Error> {
         let definition = parse_json(&self.definition)
-            .map_err(|reason| Exit::Unavailable.because(format!("definition: {reason}")))?;
+            .map_err(|reason| Exit::Unavailable.with_message(format!("definition: {reason}")))?;
         Ok(json!({
             "pattern": self.pattern,
             "definition": definition,
@@ -144,19 +146,19 @@ impl Scope {
         policy: &Policy,
         query: &str,
     ) -> Result<Value, Error> {
-        let route = path(&[resource(self.operator), &self.vhost, &policy.name]);
+        let route = encode_path(&[resource(self.operator), &self.vhost, &policy.name]);
         let request = client.request("PUT", &(route + query));
         client
             .send(request, policy.body()?.to_string().as_bytes())
-            .or_missing(Exit::Data, &format!("virtual host {:?}", self.vhost))
+            .or_not_found(Exit::Data, &format!("virtual host {:?}", self.vhost))
     }
 
     pub(crate) fn clear(&self, client: &Client, name: &str) -> Result<(), Error> {
-        let kind = kind(self.operator);
+        let kind = kind_name(self.operator);
         let vhost = &self.vhost;
         client
             .delete(&[resource(self.operator), vhost, name])
-            .or_missing(
+            .or_not_found(
                 Exit::Unavailable,
                 &format!("{kind} {name:?} in virtual host {vhost:?}"),
             )
@@ -181,7 +183,7 @@ fn list(client: &Client) -> Result<Vec<Value>, Error> {
     for is_operator in [false, true] {
         let marked = |policy: &Value| merged(policy.clone(), &json!({"operator": is_operator}));
         policies.extend(
-            items(&client.get(&[resource(is_operator)])?)
+            array_items(&client.get(&[resource(is_operator)])?)
                 .iter()
                 .map(marked),
         );
@@ -210,7 +212,7 @@ fn resource(is_operator: bool) -> &'static str {
     }
 }
 
-pub(crate) fn kind(is_operator: bool) -> &'static str {
+pub(crate) fn kind_name(is_operator: bool) -> &'static str {
     if is_operator {
         "operator policy"
     } else {
@@ -222,10 +224,10 @@ pub(crate) fn kind(is_operator: bool) -> &'static str {
 fn describe_policy(policy: &Value) -> String {
     let set = format!(
         "{} '{}' (priority {}) in virtual host '{}'",
-        kind(is_true(policy, "operator")),
-        shown(text(policy, "name")),
+        kind_name(is_true(policy, "operator")),
+        escape_unambiguously(text(policy, "name")),
         field(policy, "priority"),
-        shown(text(policy, "vhost")),
+        escape_unambiguously(text(policy, "vhost")),
     );
     let definition_text = definition_text(policy);
     let queues = match text(policy, "apply-to") {
@@ -247,7 +249,7 @@ fn describe_policy(policy: &Value) -> String {
             );
         }
     };
-    let pattern = shown(text(policy, "pattern"));
+    let pattern = escape_unambiguously(text(policy, "pattern"));
     format!("{set} gives {definition_text} to {targets} that match '{pattern}'\n")
 }
 
@@ -283,7 +285,7 @@ fn table(policies: &[Value]) -> String {
         .chain(policies.iter().map(row))
         .collect();
     // The indexes name the columns that are aligned left: all except the priority.
-    indented_table(&rows, &[0, 1, 3, 4, 5])
+    format_indented_table(&rows, &[0, 1, 3, 4, 5])
 }
 
 fn text<'a>(policy: &'a Value, key: &str) -> &'a str {
@@ -298,7 +300,9 @@ fn is_true(policy: &Value, key: &str) -> bool {
 fn definition_text(policy: &Value) -> String {
     let definition = policy.get("definition").and_then(Value::as_object);
     let pairs = definition.into_iter().flatten().map(|(key, value)| {
-        let value = value.as_str().map_or_else(|| value.to_string(), shown);
+        let value = value
+            .as_str()
+            .map_or_else(|| value.to_string(), escape_unambiguously);
         format!("{key}={value}")
     });
     pairs.collect::<Vec<_>>().join(", ")

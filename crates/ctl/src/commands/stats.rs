@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::client::Target;
 use crate::error::Error;
-use crate::output::{indented_table, line, print, shown};
+use crate::output::{escape_unambiguously, format_indented_table, print, print_line};
 
 type Fields = Map<String, Value>;
 
@@ -38,7 +38,7 @@ impl Arguments {
             None => client.get(&["stats"])?,
         };
         match self.queue {
-            _ if self.json => line(&answer.to_string()),
+            _ if self.json => print_line(&answer.to_string()),
             Some(_) => print(&queue(&answer, &self.vhost)),
             None if std::io::stdout().is_terminal() => print(&tables(&answer, WIDTH)),
             None => print(&tables(&answer, usize::MAX)),
@@ -91,7 +91,7 @@ fn heading(stats: &Fields) -> String {
 
 fn virtual_host(host: &Fields, width: usize) -> String {
     let name = host.get("name").map(cell).unwrap_or_default();
-    let mut text = format!("\nvirtual host {}\n", shown(&name));
+    let mut text = format!("\nvirtual host {}\n", escape_unambiguously(&name));
     text.push_str(&pairs(host, OBJECTS));
     if let Some(counters) = host.get("counters").and_then(Value::as_object) {
         text.push_str(&pairs(counters, COUNTERS));
@@ -114,8 +114,8 @@ fn queue(answer: &Value, vhost: &str) -> String {
     let empty = Fields::new();
     let fields = answer.as_object().unwrap_or(&empty);
     let name = fields.get("name").map(cell).unwrap_or_default();
-    let name = shown(&name);
-    let vhost = shown(vhost);
+    let name = escape_unambiguously(&name);
+    let vhost = escape_unambiguously(vhost);
     let numbers = pairs(fields, QUEUE);
     format!("queue '{name}' in virtual host '{vhost}'\n{numbers}")
 }
@@ -181,7 +181,8 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
 
     // The first column holds the queue names, which every block of columns repeats.
     let all_names = columns.remove(0);
-    let is_long = |name: &String| width < usize::MAX && shown(name).chars().count() > NAME_MAX;
+    let is_long =
+        |name: &String| width < usize::MAX && escape_unambiguously(name).chars().count() > NAME_MAX;
     let names: Vec<String> = all_names
         .iter()
         .map(|name| if is_long(name) { "" } else { name }.to_owned())
@@ -196,11 +197,11 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
                 .collect()
         };
         // Only column 0, the name, is aligned left.
-        let table = indented_table(&rows.map(row).collect::<Vec<_>>(), &[0]);
+        let table = format_indented_table(&rows.map(row).collect::<Vec<_>>(), &[0]);
         let mut text = String::new();
         for (name, line) in all_names.iter().zip(table.lines()) {
             if is_long(name) {
-                let _ = writeln!(text, "  {}", shown(name));
+                let _ = writeln!(text, "  {}", escape_unambiguously(name));
             }
             let _ = writeln!(text, "{line}");
         }
@@ -213,7 +214,9 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
 /// that starts with the queue names, and a column is a list of cells.
 fn blocks(names: &[String], columns: Vec<Vec<String>>, width: usize) -> Vec<Vec<Vec<String>>> {
     let width_of = |column: &[String]| {
-        let cells = column.iter().map(|cell| shown(cell).chars().count());
+        let cells = column
+            .iter()
+            .map(|cell| escape_unambiguously(cell).chars().count());
         cells.max().unwrap_or(0) + 2
     };
     let mut blocks: Vec<Vec<Vec<String>>> = Vec::new();

@@ -6,9 +6,12 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::client::{Client, Target, path};
+use crate::client::{Client, Target, encode_path};
 use crate::error::{Error, Exit};
-use crate::output::{field, indented_table, items, json_lines, line, print, safe, text, warning};
+use crate::output::{
+    array_items, escape_for_terminal, field, format_indented_table, print, print_json_lines,
+    print_line, print_warning, value_text,
+};
 
 /// The arguments of `menzil trace`.
 #[derive(Debug, Args)]
@@ -92,7 +95,7 @@ impl Trace {
     pub fn run(self) -> Result<(), Error> {
         let client = self.server.named_or_local()?;
         let names = ["message-traces", &self.vhost];
-        let route = path(&names);
+        let route = encode_path(&names);
         match self.action {
             Action::Start { selector, seconds } => {
                 let (kind, name) = selector.kind_and_name();
@@ -100,25 +103,25 @@ impl Trace {
                     &names,
                     &json!({"kind": kind, "name": name, "seconds": seconds}),
                 )?;
-                line(&format!("tracing {kind} {name:?} for {seconds} s"));
+                print_line(&format!("tracing {kind} {name:?} for {seconds} s"));
             }
             Action::Stop { selector } => {
                 let (kind, name) = selector.kind_and_name();
-                let route = format!("{route}?kind={kind}&name={}", path(&[&name]));
+                let route = format!("{route}?kind={kind}&name={}", encode_path(&[&name]));
                 client.send(client.request("DELETE", &route), &[])?;
-                line(&format!("stopped tracing {kind} {name:?}"));
+                print_line(&format!("stopped tracing {kind} {name:?}"));
             }
             Action::List { json } => {
                 // A limit of 0 returns the traces without any stories.
                 let record = record(&client, &format!("{route}?limit=0"))?;
-                list(items(field(&record, "traces")), json);
+                list(array_items(field(&record, "traces")), json);
             }
             Action::Show {
                 search,
                 limit,
                 json,
             } => {
-                let search = path(&[&search.unwrap_or_default()]);
+                let search = encode_path(&[&search.unwrap_or_default()]);
                 show(
                     &record(&client, &format!("{route}?limit={limit}&search={search}"))?,
                     json,
@@ -133,27 +136,27 @@ impl Trace {
 /// is null if the virtual host has no traces.
 fn record(client: &Client, route: &str) -> Result<Value, Error> {
     let answer = client.send(client.request("GET", route), &[])?;
-    let record = items(field(&answer, "vhosts"))
+    let record = array_items(field(&answer, "vhosts"))
         .first()
         .cloned()
         .unwrap_or_default();
-    for sentence in items(field(&record, "warnings")) {
-        warning(&text(sentence));
+    for sentence in array_items(field(&record, "warnings")) {
+        print_warning(&value_text(sentence));
     }
     Ok(record)
 }
 
 fn list(traces: &[Value], json: bool) {
     if json {
-        return json_lines(traces);
+        return print_json_lines(traces);
     }
     if traces.is_empty() {
-        return line("no traces; start one with `menzil trace start`");
+        return print_line("no traces; start one with `menzil trace start`");
     }
     let titles = ["kind", "name", "state", "end (UTC)", "traced", "skipped"];
     let mut rows = vec![titles.map(str::to_owned).to_vec()];
     for trace in traces {
-        let cell = |name| text(field(trace, name));
+        let cell = |name| value_text(field(trace, name));
         let state = if field(trace, "running") == true {
             "running"
         } else {
@@ -171,48 +174,51 @@ fn list(traces: &[Value], json: bool) {
             cell("skipped"),
         ]);
     }
-    print(&indented_table(&rows, &[0, 1, 2, 3]));
+    print(&format_indented_table(&rows, &[0, 1, 2, 3]));
 }
 
 fn show(record: &Value, json: bool) -> Result<(), Error> {
-    let messages = items(field(record, "messages"));
+    let messages = array_items(field(record, "messages"));
     if record.is_null() {
-        return Err(Exit::Data.because("no traces; start one with `menzil trace start`"));
+        return Err(Exit::Data.with_message("no traces; start one with `menzil trace start`"));
     }
     if messages.is_empty() {
-        return Err(Exit::Data.because(format!(
+        return Err(Exit::Data.with_message(format!(
             "no traced message found; the records begin at {}",
-            text(field(record, "records_since"))
+            value_text(field(record, "records_since"))
         )));
     }
     if json {
-        json_lines(messages);
+        print_json_lines(messages);
     } else {
         let stories: Vec<_> = messages.iter().rev().map(story).collect();
         print(&stories.join("\n"));
     }
     if !field(record, "next").is_null() {
-        warning("Older messages match too: raise --limit, or narrow the search.");
+        print_warning("Older messages match too: raise --limit, or narrow the search.");
     }
     Ok(())
 }
 
 fn story(message: &Value) -> String {
-    let mut lines = vec![format!("Story {}", text(field(message, "id")))];
+    let mut lines = vec![format!("Story {}", value_text(field(message, "id")))];
     for name in ["message_id", "correlation_id", "headers", "body_bytes"] {
-        let value = text(field(message, name));
+        let value = value_text(field(message, name));
         if !value.is_empty() && value != "{}" {
             lines.push(format!("  {name}: {value}"));
         }
     }
-    for step in items(field(message, "steps")) {
-        let [at, sentence] = ["at", "text"].map(|name| text(field(step, name)));
+    for step in array_items(field(message, "steps")) {
+        let [at, sentence] = ["at", "text"].map(|name| value_text(field(step, name)));
         lines.push(format!("  {at}  {sentence}"));
     }
     if field(message, "waiting") == true {
         lines.push("  It is still queued or unacknowledged.".to_owned());
     }
-    let gaps = items(field(message, "incomplete")).iter();
-    lines.extend(gaps.map(|gap| format!("  Incomplete: {}", text(gap))));
-    lines.iter().map(|line| safe(line) + "\n").collect()
+    let gaps = array_items(field(message, "incomplete")).iter();
+    lines.extend(gaps.map(|gap| format!("  Incomplete: {}", value_text(gap))));
+    lines
+        .iter()
+        .map(|line| escape_for_terminal(line) + "\n")
+        .collect()
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr as _;
 
-use crate::output::{safe, text};
+use crate::output::{escape_for_terminal, value_text};
 
 const MISSING: &str = "-";
 
@@ -15,9 +15,9 @@ pub(super) enum Format {
     Count,
     Rate,
     /// A rate with its sign.
-    Change,
+    SignedRate,
     /// Bytes per second.
-    Bytes,
+    ByteRate,
     /// An age, which the API gives in seconds.
     Age,
 }
@@ -28,16 +28,18 @@ impl Format {
     }
 
     /// Formats a value. A missing value is shown as a dash.
-    pub(super) fn of(self, value: &Value) -> String {
+    pub(super) fn format_value(self, value: &Value) -> String {
         match (self, value.as_f64()) {
             (Self::Name, _) if value == "" => "(AMQP default)".to_owned(),
-            (Self::Name | Self::Text, _) if !value.is_null() => safe(&text(value)),
+            (Self::Name | Self::Text, _) if !value.is_null() => {
+                escape_for_terminal(&value_text(value))
+            }
             (Self::Count, Some(number)) => grouped(number),
             (Self::Rate, Some(number)) => rate(number),
-            (Self::Change, Some(number)) if number > 0.0 => format!("+{}", rate(number)),
-            (Self::Change, Some(number)) if number < 0.0 => format!("-{}", rate(-number)),
-            (Self::Change, Some(_)) => rate(0.0),
-            (Self::Bytes, Some(number)) => bytes(number),
+            (Self::SignedRate, Some(number)) if number > 0.0 => format!("+{}", rate(number)),
+            (Self::SignedRate, Some(number)) if number < 0.0 => format!("-{}", rate(-number)),
+            (Self::SignedRate, Some(_)) => rate(0.0),
+            (Self::ByteRate, Some(number)) => bytes(number),
             (Self::Age, Some(seconds)) => age(seconds),
             _ => MISSING.to_owned(),
         }
@@ -45,18 +47,18 @@ impl Format {
 }
 
 /// The number of terminal cells that the text takes.
-pub(crate) fn width(text: &str) -> usize {
+pub(crate) fn display_width(text: &str) -> usize {
     text.width()
 }
 
 /// Cuts the text to a width of `cells` terminal cells, and ends it with an ellipsis if it was cut.
-pub(crate) fn clipped(text: &str, cells: usize) -> String {
-    if width(text) <= cells {
+pub(crate) fn truncate_to_width(text: &str, cells: usize) -> String {
+    if display_width(text) <= cells {
         return text.to_owned();
     }
     let mut used = 0;
     let fits = |character: &char| {
-        used += width(character.encode_utf8(&mut [0; 4]));
+        used += display_width(character.encode_utf8(&mut [0; 4]));
         used < cells
     };
     text.chars().take_while(fits).chain(['…']).collect()
@@ -91,11 +93,11 @@ fn age(seconds: f64) -> String {
 }
 
 fn bytes(number: f64) -> String {
-    format!("{}/s", size(number))
+    format!("{}/s", format_bytes(number))
 }
 
 /// A number of bytes, such as `1.5 MiB`.
-pub(crate) fn size(number: f64) -> String {
+pub(crate) fn format_bytes(number: f64) -> String {
     let mut scaled = number;
     let mut unit = "B";
     for larger in ["KiB", "MiB", "GiB"] {

@@ -3,9 +3,9 @@
 use clap::ValueEnum;
 use serde_json::Value;
 
-use super::cell::Format::{self, Age, Bytes, Change, Count, Name, Rate, Text};
+use super::cell::Format::{self, Age, ByteRate, Count, Name, Rate, SignedRate, Text};
 use crate::error::{Error, Exit};
-use crate::output::{field, joined};
+use crate::output::{field, join};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Tab {
@@ -24,7 +24,7 @@ pub(super) struct Column {
     /// The width in terminal cells. The first column also takes any width that the others leave.
     pub(super) width: usize,
     /// The order in which a narrow terminal drops columns, highest first. Rank 0 is never dropped.
-    pub(super) rank: u8,
+    pub(super) drop_priority: u8,
 }
 
 impl Tab {
@@ -68,23 +68,23 @@ impl Tab {
             .iter()
             .find(|column| column.name().eq_ignore_ascii_case(name))
             .ok_or_else(|| {
-                let names = joined(self.columns().iter().map(Column::name), ", ");
-                Exit::Usage.because(format!("--sort {name:?}: expected one of {names}"))
+                let names = join(self.columns().iter().map(Column::name), ", ");
+                Exit::Usage.with_message(format!("--sort {name:?}: expected one of {names}"))
             })
     }
 }
 
 impl Column {
     /// Returns the text of this column for one object of the list.
-    pub(super) fn of(&self, row: &Value) -> String {
+    pub(super) fn cell_text(&self, row: &Value) -> String {
         let value = field(row, self.field);
         if value.is_null() && *self == APPLICATION {
-            return self.format.of(field(row, CLIENT_ID));
+            return self.format.format_value(field(row, CLIENT_ID_FIELD));
         }
-        if *self == OLDEST && *field(row, IS_LOWER_BOUND) == true {
-            return format!(">{}", self.format.of(value));
+        if *self == OLDEST && *field(row, AGE_LOWER_BOUND_FIELD) == true {
+            return format!(">{}", self.format.format_value(value));
         }
-        self.format.of(value)
+        self.format.format_value(value)
     }
 
     /// Returns the column's name for `--sort`: the first word of its title, in lower case.
@@ -109,15 +109,15 @@ const fn column(
         field,
         format,
         width,
-        rank,
+        drop_priority: rank,
     }
 }
 
 /// MQTT connections have this field in place of a connection name.
-pub(super) const CLIENT_ID: &str = "client_properties.client_id";
+pub(super) const CLIENT_ID_FIELD: &str = "client_properties.client_id";
 
 /// The field that is true if a queue's oldest ready message may be older than the reported age.
-pub(super) const IS_LOWER_BOUND: &str = "oldest_ready_is_lower_bound";
+pub(super) const AGE_LOWER_BOUND_FIELD: &str = "oldest_ready_is_lower_bound";
 
 const APPLICATION: Column = column(
     "Application",
@@ -129,7 +129,7 @@ const APPLICATION: Column = column(
 const VHOST: Column = column("Vhost", "vhost", Text, 10, 4);
 const READY: Column = column("Ready", "messages_ready", Count, 10, 1);
 const OLDEST: Column = column("Oldest", "oldest_ready_seconds", Age, 7, 4);
-const FROM_CLIENT: Column = column("From client", "recv_oct_details.rate", Bytes, 12, 1);
+const FROM_CLIENT: Column = column("From client", "recv_oct_details.rate", ByteRate, 12, 1);
 const PUBLISH_IN: Column = column("In/s", "message_stats.publish_in_details.rate", Rate, 9, 1);
 
 #[rustfmt::skip]
@@ -140,7 +140,7 @@ const QUEUES: &[Column] = &[
     READY,
     column("Unacked", "messages_unacknowledged", Count, 8, 2),
     OLDEST,
-    column("Growth/s", "messages_details.rate", Change, 9, 3),
+    column("Growth/s", "messages_details.rate", SignedRate, 9, 3),
     column("Consumers", "consumers", Count, 10, 3),
     column("In/s", "message_stats.publish_details.rate", Rate, 7, 2),
     column("Deliver/s", "message_stats.deliver_get_details.rate", Rate, 10, 3),
@@ -157,7 +157,7 @@ const CONNECTIONS: &[Column] = &[
     column("State", "state", Text, 8, 2),
     column("Channels", "channels", Count, 9, 6),
     FROM_CLIENT,
-    column("To client", "send_oct_details.rate", Bytes, 11, 2),
+    column("To client", "send_oct_details.rate", ByteRate, 11, 2),
 ];
 
 #[rustfmt::skip]

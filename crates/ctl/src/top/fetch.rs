@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::columns::{CLIENT_ID, IS_LOWER_BOUND, Tab};
-use super::view::Selection;
-use crate::client::{Client, path};
+use super::columns::{AGE_LOWER_BOUND_FIELD, CLIENT_ID_FIELD, Tab};
+use super::view::PageQuery;
+use crate::client::{Client, encode_path};
 use crate::error::Error;
-use crate::output::{field, items};
+use crate::output::{array_items, field};
 
 /// How often findings are fetched. They change slowly, and cost the server more than a page does.
 const FINDINGS_INTERVAL: Duration = Duration::from_secs(10);
@@ -17,7 +17,7 @@ const FINDINGS_INTERVAL: Duration = Duration::from_secs(10);
 /// The responses of one update.
 pub(super) struct Snapshot {
     /// The list and page that the rows belong to.
-    pub(super) selection: Selection,
+    pub(super) query: PageQuery,
     pub(super) overview: Value,
     /// The virtual hosts and nodes of a cluster that the totals and rows leave out.
     pub(super) missing: Option<String>,
@@ -25,18 +25,18 @@ pub(super) struct Snapshot {
     pub(super) findings: Option<Vec<Value>>,
     pub(super) rows: Vec<Value>,
     /// The number of rows on all pages.
-    pub(super) count: usize,
+    pub(super) total_rows: usize,
     pub(super) taken_at: Instant,
 }
 
 /// Fetches updates from the server, and caches the findings between them.
-pub(super) struct Source {
+pub(super) struct SnapshotFetcher {
     client: Client,
     findings: Option<Vec<Value>>,
     findings_due: Instant,
 }
 
-impl Source {
+impl SnapshotFetcher {
     pub(super) fn new(client: Client) -> Self {
         Self {
             client,
@@ -46,7 +46,7 @@ impl Source {
     }
 
     /// Requests one update. If the selected page no longer exists, the result has the first page.
-    pub(super) fn fetch(&mut self, mut selection: Selection) -> Result<Snapshot, Error> {
+    pub(super) fn fetch(&mut self, mut selection: PageQuery) -> Result<Snapshot, Error> {
         let (mut overview, missing) = self.client.get_partial("overview")?;
         subtract_streams(&mut overview);
         if self.findings_due <= Instant::now() {
@@ -61,23 +61,23 @@ impl Source {
             }
             other => other?,
         };
-        let rows = items(page.get("items").unwrap_or(&page));
+        let rows = array_items(page.get("items").unwrap_or(&page));
         let count = field(&page, "filtered_count").as_u64();
         Ok(Snapshot {
             overview,
             missing: missing.or(missing_rows),
             findings: self.findings.clone(),
             rows: rows.iter().take(selection.page_size).cloned().collect(),
-            count: count
+            total_rows: count
                 .and_then(|count| count.try_into().ok())
                 .unwrap_or(rows.len()),
-            selection,
+            query: selection,
             taken_at: Instant::now(),
         })
     }
 
     /// Requests the selected page. Returns it with a description of any missing cluster parts.
-    fn page(&self, selection: &Selection) -> Result<(Value, Option<String>), Error> {
+    fn page(&self, selection: &PageQuery) -> Result<(Value, Option<String>), Error> {
         let fields: Vec<_> = selection
             .tab
             .columns()
@@ -94,13 +94,13 @@ impl Source {
             ""
         };
         let target = format!(
-            "{}?page={}&page_size={}&sort={}&sort_reverse={}&{option}={}&use_regex=false&columns={},{CLIENT_ID},{IS_LOWER_BOUND}{streams}",
+            "{}?page={}&page_size={}&sort={}&sort_reverse={}&{option}={}&use_regex=false&columns={},{CLIENT_ID_FIELD},{AGE_LOWER_BOUND_FIELD}{streams}",
             selection.tab.title().to_lowercase(),
             selection.page + 1,
             selection.page_size,
             selection.sort.field,
             selection.is_descending,
-            path(&[&selection.filter]),
+            encode_path(&[&selection.filter]),
             fields.join(","),
         );
         self.client.get_partial(&target)

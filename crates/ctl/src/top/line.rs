@@ -4,7 +4,7 @@ use std::fmt;
 
 use crossterm::style::{StyledContent, Stylize as _};
 
-use super::cell::width;
+use super::cell::display_width;
 
 pub(super) type Span = StyledContent<String>;
 
@@ -19,7 +19,7 @@ impl Line {
         for span in &self.0 {
             let mut text = String::new();
             for character in span.content().chars() {
-                let needed = width(character.encode_utf8(&mut [0; 4]));
+                let needed = display_width(character.encode_utf8(&mut [0; 4]));
                 if is_full || needed > cells {
                     is_full = true;
                     break;

@@ -10,11 +10,11 @@ use std::time::Duration;
 use crossterm::style::Stylize as _;
 use serde_json::Value;
 
-use super::cell::{Format, clipped, width};
+use super::cell::{Format, display_width, truncate_to_width};
 use super::columns::{Column, Tab};
 use super::line::Line;
 use super::view::View;
-use crate::output::{field, joined, safe, text};
+use crate::output::{escape_for_terminal, field, join, value_text};
 
 /// The height of the summary. It is omitted if the terminal has under `SUMMARY_FROM_HEIGHT` lines.
 const SUMMARY_LINES: usize = 4;
@@ -33,7 +33,7 @@ const SUMMARY: [(&str, &[Figure]); 3] = [
     ("Messages", &[
         ("ready", "queue_totals.messages_ready", Format::Count),
         ("unacked", "queue_totals.messages_unacknowledged", Format::Count),
-        ("growth/s", "queue_totals.messages_details.rate", Format::Change),
+        ("growth/s", "queue_totals.messages_details.rate", Format::SignedRate),
     ]),
     ("Rates/s", &[
         ("publish", "message_stats.publish_details.rate", Format::Rate),
@@ -51,7 +51,7 @@ const SUMMARY: [(&str, &[Figure]); 3] = [
 ];
 
 /// How many rows of the list fit into a terminal of that height.
-pub(super) fn rows(height: usize) -> usize {
+pub(super) fn visible_row_count(height: usize) -> usize {
     let summary = if height < SUMMARY_FROM_HEIGHT {
         0
     } else {
@@ -61,7 +61,12 @@ pub(super) fn rows(height: usize) -> usize {
 }
 
 /// Returns all lines of the screen. `waited` is the age of the request in flight.
-pub(super) fn screen(view: &View, cells: usize, height: usize, waited: Duration) -> Vec<Line> {
+pub(super) fn render_screen(
+    view: &View,
+    cells: usize,
+    height: usize,
+    waited: Duration,
+) -> Vec<Line> {
     let mut lines = vec![status(view, waited)];
     if height >= SUMMARY_FROM_HEIGHT {
         lines.extend(summary(view));
@@ -75,17 +80,21 @@ pub(super) fn screen(view: &View, cells: usize, height: usize, waited: Duration)
 }
 
 /// Returns the lines for non-interactive output, which has all columns and truncates no text.
-pub(super) fn snapshot(view: &View) -> Vec<Line> {
+pub(super) fn render_snapshot(view: &View) -> Vec<Line> {
     let widest = |column: &'static Column| {
-        let values = view.snapshot.rows.iter().map(|row| width(&column.of(row)));
+        let values = view
+            .snapshot
+            .rows
+            .iter()
+            .map(|row| display_width(&column.cell_text(row)));
         (column, values.fold(column.title.len() + 1, usize::max) + 1)
     };
-    let columns: Vec<_> = view.selection.tab.columns().iter().map(widest).collect();
+    let columns: Vec<_> = view.query.tab.columns().iter().map(widest).collect();
     let mut lines = vec![status(view, Duration::ZERO)];
     lines.extend(summary(view));
     lines.extend(findings(view, usize::MAX));
     lines.push(Line::default());
-    lines.push(format!("{} {}", view.selection.tab.title(), range(view)).into());
+    lines.push(format!("{} {}", view.query.tab.title(), range(view)).into());
     lines.extend(table(view, &columns));
     lines
 }
@@ -93,7 +102,7 @@ pub(super) fn snapshot(view: &View) -> Vec<Line> {
 fn status(view: &View, waited: Duration) -> Line {
     let age = view.snapshot.taken_at.elapsed().as_secs();
     if let Some(error) = &view.error {
-        let error = safe(&error.to_string());
+        let error = escape_for_terminal(&error.to_string());
         return format!("No update for {age} s, retrying: {error}")
             .dark_red()
             .bold()
@@ -106,13 +115,13 @@ fn status(view: &View, waited: Duration) -> Line {
             .into();
     }
     if let Some(missing) = &view.snapshot.missing {
-        let missing = safe(missing);
+        let missing = escape_for_terminal(missing);
         return format!("Unknown: no answer from the {missing}; see `menzil ctl cluster_status`")
             .dark_red()
             .bold()
             .into();
     }
-    let part = |name| safe(&text(field(&view.snapshot.overview, name)));
+    let part = |name| escape_for_terminal(&value_text(field(&view.snapshot.overview, name)));
     let product = format!("{} {}", part("product_name"), part("product_version"));
     let paused = if view.is_paused { "Paused  " } else { "" };
     let node = format!("  {}", part("node")).stylize();
@@ -134,7 +143,7 @@ fn summary(view: &View) -> [Line; 3] {
             let value = if is_unknown {
                 "?".to_owned()
             } else {
-                format.of(value)
+                format.format_value(value)
             };
             line.0
                 .extend([value.bold(), format!(" {label}  ").stylize()]);
@@ -157,9 +166,15 @@ fn findings(view: &View, cells: usize) -> Option<Line> {
         return Some(Line(vec![TITLE.to_owned().stylize(), state]));
     };
     let count = findings.len();
-    let severity = text(field(first, "severity"));
-    let message = format!("1 of {count}, {severity}: {}", text(field(first, "text")));
-    let message = clipped(&safe(&message), cells.saturating_sub(TITLE.len()));
+    let severity = value_text(field(first, "severity"));
+    let message = format!(
+        "1 of {count}, {severity}: {}",
+        value_text(field(first, "text"))
+    );
+    let message = truncate_to_width(
+        &escape_for_terminal(&message),
+        cells.saturating_sub(TITLE.len()),
+    );
     let message = if is_serious(first) {
         message.dark_red()
     } else {
@@ -170,7 +185,7 @@ fn findings(view: &View, cells: usize) -> Option<Line> {
 
 fn tabs(view: &View) -> Line {
     let tab = |(number, tab): (u8, Tab)| {
-        if tab == view.selection.tab {
+        if tab == view.query.tab {
             format!("[{number} {}]", tab.title()).dark_cyan().bold()
         } else {
             format!(" {number} {} ", tab.title()).stylize()
@@ -186,15 +201,15 @@ fn tabs(view: &View) -> Line {
 /// Describes which rows are shown, as in `21-40 of 135`.
 fn range(view: &View) -> String {
     let snapshot = &view.snapshot;
-    let shown = &view.snapshot.selection;
+    let shown = &view.snapshot.query;
     let before = shown.page * shown.page_size;
-    let count = |number: usize| Format::Count.of(&number.into());
+    let count = |number: usize| Format::Count.format_value(&number.into());
     let range = match snapshot.rows.len() {
-        _ if shown.tab != view.selection.tab => return "loading".to_owned(),
+        _ if shown.tab != view.query.tab => return "loading".to_owned(),
         0 if snapshot.missing.is_some() => "unknown".to_owned(),
         0 => "none".to_owned(),
         rows => {
-            let [first, last, total] = [before + 1, before + rows, snapshot.count].map(count);
+            let [first, last, total] = [before + 1, before + rows, snapshot.total_rows].map(count);
             format!("{first}-{last} of {total}")
         }
     };
@@ -203,14 +218,14 @@ fn range(view: &View) -> String {
     match shown.filter.as_str() {
         "" if hides_streams => format!("{range}, without streams"),
         "" => range,
-        filter => format!("{range} matching \"{}\"", safe(filter)),
+        filter => format!("{range} matching \"{}\"", escape_for_terminal(filter)),
     }
 }
 
 /// Returns the columns that fit, with their widths. Columns are dropped from the highest rank down,
 /// except for the name and the sort column. The name takes the remaining width.
 fn fitting_columns(view: &View, cells: usize) -> Vec<(&'static Column, usize)> {
-    let columns = view.selection.tab.columns();
+    let columns = view.query.tab.columns();
     let mut kept: Vec<_> = columns
         .iter()
         .map(|column| (column, column.width))
@@ -218,9 +233,9 @@ fn fitting_columns(view: &View, cells: usize) -> Vec<(&'static Column, usize)> {
     let other_columns_width = |kept: &[(&Column, usize)]| -> usize {
         kept.iter().skip(1).map(|(_, width)| width + 1).sum()
     };
-    let is_optional = |column: &&Column| column.rank > 0 && *column != view.selection.sort;
+    let is_optional = |column: &&Column| column.drop_priority > 0 && *column != view.query.sort;
     let mut optional: Vec<_> = columns.iter().rev().filter(is_optional).collect();
-    optional.sort_by_key(|column| Reverse(column.rank));
+    optional.sort_by_key(|column| Reverse(column.drop_priority));
 
     let name_min = columns.first().map_or(0, |name| name.width);
     for column in optional {
@@ -237,19 +252,19 @@ fn fitting_columns(view: &View, cells: usize) -> Vec<(&'static Column, usize)> {
 
 /// The column titles and the rows.
 fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line> {
-    let selection = &view.selection;
+    let selection = &view.query;
     let snapshot = &view.snapshot;
     let line = |value: &dyn Fn(&Column) -> String| {
         let padded = |(column, cells): &(&Column, usize)| {
-            let value = clipped(&value(column), *cells);
-            let padding = " ".repeat(cells.saturating_sub(width(&value)));
+            let value = truncate_to_width(&value(column), *cells);
+            let padding = " ".repeat(cells.saturating_sub(display_width(&value)));
             if column.format.is_number() {
                 padding + &value
             } else {
                 value + &padding
             }
         };
-        joined(columns.iter().map(padded), " ").stylize()
+        join(columns.iter().map(padded), " ").stylize()
     };
     let titles = line(
         &|column| match (column == selection.sort, selection.is_descending) {
@@ -260,11 +275,11 @@ fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line> {
     );
     let mut lines = vec![titles.reverse()];
     // After a change of tab, the rows belong to the previous tab until the server responds.
-    if snapshot.selection.tab == selection.tab {
+    if snapshot.query.tab == selection.tab {
         let rows = snapshot
             .rows
             .iter()
-            .map(|row| line(&|column| column.of(row)));
+            .map(|row| line(&|column| column.cell_text(row)));
         lines.extend(rows.map(|row| if view.error.is_some() { row.dim() } else { row }));
     }
     lines.into_iter().map(Line::from).collect()
@@ -272,11 +287,11 @@ fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line> {
 
 fn help(view: &View, cells: usize) -> Line {
     if !view.is_editing_filter {
-        return clipped(HELP, cells).dim().into();
+        return truncate_to_width(HELP, cells).dim().into();
     }
     Line(vec![
         "Filter: ".to_owned().bold(),
-        safe(&view.selection.filter).stylize(),
+        escape_for_terminal(&view.query.filter).stylize(),
         " ".to_owned().reverse(),
         "  Enter keep  Esc clear".to_owned().dim(),
     ])

@@ -12,10 +12,10 @@ use crossterm::{cursor, execute, queue};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use super::fetch::{Snapshot, Source};
+use super::fetch::{Snapshot, SnapshotFetcher};
 use super::line::Line;
 use super::screen;
-use super::view::{Selection, View};
+use super::view::{PageQuery, View};
 use crate::error::Error;
 
 const EVENTS_MAX: usize = 64;
@@ -29,7 +29,7 @@ enum Event {
 }
 
 /// Runs until `q` or a signal, and restores the terminal.
-pub(super) fn run(view: View, mut source: Source, interval: Duration) -> io::Result<()> {
+pub(super) fn run(view: View, mut source: SnapshotFetcher, interval: Duration) -> io::Result<()> {
     let (sender, events) = mpsc::sync_channel(EVENTS_MAX);
     let (requests, selections) = mpsc::sync_channel(1);
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM])?;
@@ -105,22 +105,22 @@ fn event_loop(
     terminal: &mut Terminal,
     mut view: View,
     events: &Receiver<Event>,
-    requests: &SyncSender<Selection>,
+    requests: &SyncSender<PageQuery>,
     interval: Duration,
 ) -> io::Result<()> {
-    let mut requested = view.selection.clone();
+    let mut requested = view.query.clone();
     let mut in_flight_since: Option<Instant> = None;
     let mut due = Instant::now() + interval;
     loop {
         let waited = in_flight_since.map_or(Duration::ZERO, |since| since.elapsed());
         terminal.draw(|cells, height| {
-            view.resize(screen::rows(height));
-            screen::screen(&view, cells, height, waited)
+            view.resize(screen::visible_row_count(height));
+            screen::render_screen(&view, cells, height, waited)
         })?;
         // A failed update is retried even while the view is paused.
         let is_due = due <= Instant::now() && (!view.is_paused || view.error.is_some());
-        if in_flight_since.is_none() && (is_due || view.selection != requested) {
-            requested = view.selection.clone();
+        if in_flight_since.is_none() && (is_due || view.query != requested) {
+            requested = view.query.clone();
             requests.send(requested.clone()).map_err(io::Error::other)?;
             in_flight_since = Some(Instant::now());
         }
@@ -132,7 +132,7 @@ fn event_loop(
                 }
             }
             Ok(Event::Key(key)) => {
-                if !view.press(key.code) {
+                if !view.handle_key(key.code) {
                     return Ok(());
                 }
             }

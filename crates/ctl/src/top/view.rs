@@ -12,7 +12,7 @@ const FILTER_BYTES_MAX: usize = 255;
 
 /// One page of one list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Selection {
+pub(super) struct PageQuery {
     pub(super) tab: Tab,
     pub(super) sort: &'static Column,
     pub(super) is_descending: bool,
@@ -22,7 +22,7 @@ pub(super) struct Selection {
     pub(super) page_size: usize,
 }
 
-impl Selection {
+impl PageQuery {
     pub(super) fn new(tab: Tab, page_size: usize) -> Self {
         Self {
             tab,
@@ -51,7 +51,7 @@ impl Selection {
 
 pub(super) struct View {
     /// What the user has asked for. The snapshot follows once the server responds.
-    pub(super) selection: Selection,
+    pub(super) query: PageQuery,
     pub(super) snapshot: Snapshot,
     /// Why the last update failed.
     pub(super) error: Option<Error>,
@@ -62,7 +62,7 @@ pub(super) struct View {
 impl View {
     pub(super) fn new(snapshot: Snapshot) -> Self {
         Self {
-            selection: snapshot.selection.clone(),
+            query: snapshot.query.clone(),
             snapshot,
             error: None,
             is_paused: false,
@@ -71,13 +71,13 @@ impl View {
     }
 
     /// Takes the result of the request for `requested`.
-    pub(super) fn update(&mut self, requested: &Selection, result: Result<Snapshot, Error>) {
+    pub(super) fn update(&mut self, requested: &PageQuery, result: Result<Snapshot, Error>) {
         match result {
             // The user paused while this update was in flight, so the old rows stay on screen.
             Ok(snapshot)
                 if self.is_paused
-                    && snapshot.selection == self.snapshot.selection
-                    && self.selection == snapshot.selection =>
+                    && snapshot.query == self.snapshot.query
+                    && self.query == snapshot.query =>
             {
                 self.error = None;
             }
@@ -86,8 +86,8 @@ impl View {
                 self.error = None;
                 // The list may have shrunk. Correct the page, unless the user has changed the
                 // selection since the request.
-                if self.selection == *requested {
-                    self.selection.page = self.snapshot.selection.page.min(self.last_page());
+                if self.query == *requested {
+                    self.query.page = self.snapshot.query.page.min(self.last_page());
                 }
             }
             Err(error) => self.error = Some(error),
@@ -96,19 +96,19 @@ impl View {
 
     /// Changes the page size to `rows`, and selects the page that contains the former top row.
     pub(super) fn resize(&mut self, rows: usize) {
-        let selection = &mut self.selection;
+        let selection = &mut self.query;
         let page_size = rows.clamp(1, PAGE_SIZE_MAX);
         selection.page = selection.page * selection.page_size / page_size;
         selection.page_size = page_size;
     }
 
     /// Handles a key. Returns false if the key ends the program.
-    pub(super) fn press(&mut self, key: KeyCode) -> bool {
+    pub(super) fn handle_key(&mut self, key: KeyCode) -> bool {
         if self.is_editing_filter {
             self.edit_filter(key);
             return true;
         }
-        let page = self.selection.page;
+        let page = self.query.page;
         let last_page = self.last_page();
         #[expect(clippy::wildcard_enum_match_arm, reason = "other keys do nothing")]
         match key {
@@ -119,13 +119,13 @@ impl View {
             KeyCode::Char('1') => self.show(Tab::Queues),
             KeyCode::Char('2') => self.show(Tab::Connections),
             KeyCode::Char('3') => self.show(Tab::Exchanges),
-            KeyCode::Tab | KeyCode::Right => self.show(self.selection.tab.next()),
+            KeyCode::Tab | KeyCode::Right => self.show(self.query.tab.next()),
             // There are three tabs, so two steps forward select the previous one.
-            KeyCode::BackTab | KeyCode::Left => self.show(self.selection.tab.next().next()),
-            KeyCode::Down | KeyCode::PageDown => self.selection.page = last_page.min(page + 1),
-            KeyCode::Up | KeyCode::PageUp => self.selection.page = page.saturating_sub(1),
-            KeyCode::Home => self.selection.page = 0,
-            KeyCode::End => self.selection.page = last_page,
+            KeyCode::BackTab | KeyCode::Left => self.show(self.query.tab.next().next()),
+            KeyCode::Down | KeyCode::PageDown => self.query.page = last_page.min(page + 1),
+            KeyCode::Up | KeyCode::PageUp => self.query.page = page.saturating_sub(1),
+            KeyCode::Home => self.query.page = 0,
+            KeyCode::End => self.query.page = last_page,
             KeyCode::Char(letter) => self.sort(letter.to_ascii_uppercase()),
             _ => {}
         }
@@ -133,19 +133,19 @@ impl View {
     }
 
     fn last_page(&self) -> usize {
-        self.snapshot.count.saturating_sub(1) / self.selection.page_size
+        self.snapshot.total_rows.saturating_sub(1) / self.query.page_size
     }
 
     fn show(&mut self, tab: Tab) {
-        if tab != self.selection.tab {
-            self.selection = Selection::new(tab, self.selection.page_size);
+        if tab != self.query.tab {
+            self.query = PageQuery::new(tab, self.query.page_size);
         }
     }
 
     /// Sorts by the column whose title starts with `letter`, or reverses the order if the list is
     /// already sorted by it.
     fn sort(&mut self, letter: char) {
-        let selection = &mut self.selection;
+        let selection = &mut self.query;
         let mut columns = selection.tab.columns().iter();
         match columns.find(|column| column.title.starts_with(letter)) {
             Some(column) if column == selection.sort => {
@@ -158,7 +158,7 @@ impl View {
     }
 
     fn edit_filter(&mut self, key: KeyCode) {
-        let filter = &mut self.selection.filter;
+        let filter = &mut self.query.filter;
         #[expect(clippy::wildcard_enum_match_arm, reason = "other keys do nothing")]
         match key {
             KeyCode::Char(character) if filter.len() < FILTER_BYTES_MAX => filter.push(character),
@@ -169,6 +169,6 @@ impl View {
             _ => {}
         }
         self.is_editing_filter = !matches!(key, KeyCode::Enter | KeyCode::Esc);
-        self.selection.page = 0;
+        self.query.page = 0;
     }
 }

@@ -101,14 +101,14 @@ impl Verb {
     }
 
     /// Whether the command is refused.
-    pub(super) fn refuses(name: &str) -> bool {
+    pub(super) fn is_refused(name: &str) -> bool {
         Self::all().any(|verb| verb.is_refused && verb.name == name)
     }
 
     pub(super) fn refuse(self) -> Result<(), Error> {
         let Self { name, reason, .. } = self;
         if self.is_refused {
-            return Err(Exit::Usage.because(format!("{name} is not supported: {reason}")));
+            return Err(Exit::Usage.with_message(format!("{name} is not supported: {reason}")));
         }
         Ok(())
     }
@@ -116,7 +116,7 @@ impl Verb {
     pub(crate) fn run(self, output: &Output) -> Result<(), Error> {
         let Self { name, reason, .. } = self;
         self.refuse()?;
-        output.important_remark(&format!("{name} has no effect on Menzil: {reason}"));
+        output.print_notice(&format!("{name} has no effect on Menzil: {reason}"));
         Ok(())
     }
 }

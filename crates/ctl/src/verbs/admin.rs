@@ -7,9 +7,9 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use super::{Context, objects, parse_json, read_file};
-use crate::client::path;
+use crate::client::encode_path;
 use crate::error::{Error, Exit};
-use crate::output::{field, items, line, text};
+use crate::output::{array_items, field, print_line, value_text};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -110,7 +110,7 @@ impl Verb {
                 format!("{kind} closed")
             }
         };
-        context.output.remark(&done);
+        context.output.print_info(&done);
         Ok(())
     }
 }
@@ -176,11 +176,11 @@ impl Fields {
                 continue;
             };
             match fields.remove(key) {
-                Some(name) => parts.push(path(&[&text(&name)])),
-                None if key == "vhost" => parts.push(path(&[context.vhost()])),
+                Some(name) => parts.push(encode_path(&[&value_text(&name)])),
+                None if key == "vhost" => parts.push(encode_path(&[context.vhost()])),
                 None => {
                     return Err(Exit::Usage
-                        .because(format!("the field {key} is required: add {key}=VALUE")));
+                        .with_message(format!("the field {key} is required: add {key}=VALUE")));
                 }
             }
         }
@@ -188,7 +188,7 @@ impl Fields {
         let body = match (method, fields.keys().next()) {
             ("DELETE", Some(key)) => {
                 return Err(
-                    Exit::Usage.because(format!("{key}=... is not a field of this command"))
+                    Exit::Usage.with_message(format!("{key}=... is not a field of this command"))
                 );
             }
             ("DELETE", None) => String::new(),
@@ -242,9 +242,9 @@ fn publish(context: &Context, fields: &Fields) -> Result<(), Error> {
     )?;
     let output = &context.output;
     if field(&response, "routed") == true {
-        output.remark("Message published");
+        output.print_info("Message published");
     } else {
-        output.important_remark("Message published but NOT routed");
+        output.print_notice("Message published but NOT routed");
     }
     Ok(())
 }
@@ -271,12 +271,12 @@ fn list(context: &Context, kind: &str, columns: &[String]) -> Result<(), Error> 
 /// space-separated `defaults`, or prints the whole response if the format is JSON.
 fn show(context: &Context, found: &Value, chosen: &[String], defaults: &str) {
     let columns: Vec<&str> = match chosen {
-        [] if context.output.is_json() => return line(&found.to_string()),
+        [] if context.output.is_json() => return print_line(&found.to_string()),
         [] => defaults.split(' ').collect(),
         chosen => chosen.iter().map(String::as_str).collect(),
     };
     let objects = if found.is_array() {
-        items(found)
+        array_items(found)
     } else {
         std::slice::from_ref(found)
     };
@@ -288,7 +288,7 @@ fn show(context: &Context, found: &Value, chosen: &[String], defaults: &str) {
     };
     context
         .output
-        .table(&columns, &objects.iter().map(row).collect::<Vec<_>>());
+        .print_table(&columns, &objects.iter().map(row).collect::<Vec<_>>());
 }
 
 /// The kinds of object that can be declared and deleted, each with the template of its path.

@@ -5,9 +5,9 @@ use regex_lite::Regex;
 use serde_json::{Value, json};
 
 use super::{Context, parse_pattern};
-use crate::client::path;
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, text};
+use crate::client::encode_path;
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field, value_text};
 
 #[derive(Debug, Args)]
 pub(crate) struct Selection {
@@ -20,7 +20,7 @@ pub(crate) struct Selection {
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Change {
+pub(super) enum BulkAction {
     Purge,
     Delete { if_empty: bool, if_unused: bool },
 }
@@ -29,7 +29,7 @@ impl Selection {
     /// Applies the change to each matching queue, and prints a table of the results. Without
     /// `--yes`, it prints a preview and fails. Once the server is unreachable, no further queue is
     /// tried.
-    pub(super) fn apply(&self, context: &Context, change: Change) -> Result<(), Error> {
+    pub(super) fn apply(&self, context: &Context, change: BulkAction) -> Result<(), Error> {
         let queues = self.queues(context)?;
         let mut rows = Vec::new();
         let mut selected = 0_u64;
@@ -49,7 +49,7 @@ impl Selection {
                 } else if !is_reachable {
                     failed += 1;
                     "not tried".to_owned()
-                } else if let Err(error) = change.send(context, &text(name)) {
+                } else if let Err(error) = change.send(context, &value_text(name)) {
                     failed += 1;
                     is_reachable = !error.is_unanswered && error.exit != Exit::Timeout;
                     format!("failed: {error}")
@@ -60,15 +60,17 @@ impl Selection {
             rows.push(vec![name.clone(), count.clone(), json!(result)]);
         }
 
-        context.output.table(&["name", "messages", "result"], &rows);
+        context
+            .output
+            .print_table(&["name", "messages", "result"], &rows);
         let past_tense = change.past_tense();
         match (selected, failed) {
             (0, _) => context
                 .output
-                .important_remark("No queue that matches can be changed"),
+                .print_notice("No queue that matches can be changed"),
             (_, 0) if self.yes => {}
             (_, 0) => {
-                return Err(Exit::Usage.because(format!(
+                return Err(Exit::Usage.with_message(format!(
                     "nothing was changed; with --yes, {selected} queues and {messages} messages \
                      would be {past_tense}; that run selects and counts them again{}",
                     change.further_loss()
@@ -76,7 +78,7 @@ impl Selection {
             }
             _ => {
                 let reason = format!("{failed} of {selected} queues could not be {past_tense}");
-                return Err(Exit::Unavailable.because(reason));
+                return Err(Exit::Unavailable.with_message(reason));
             }
         }
         Ok(())
@@ -86,16 +88,20 @@ impl Selection {
         let client = &context.client;
         let vhost = context.vhost();
         let query = "sort=name&columns=name,type,exclusive,consumers,messages,messages_ready";
-        let route = format!("{}?{query}", path(&["queues", vhost]));
+        let route = format!("{}?{query}", encode_path(&["queues", vhost]));
         let queues = client
             .send(client.request("GET", &route), &[])
-            .or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
-        let matches = |queue: &&Value| self.pattern.is_match(&text(field(queue, "name")));
-        Ok(items(&queues).iter().filter(matches).cloned().collect())
+            .or_not_found(Exit::Data, &format!("vhost {vhost:?}"))?;
+        let matches = |queue: &&Value| self.pattern.is_match(&value_text(field(queue, "name")));
+        Ok(array_items(&queues)
+            .iter()
+            .filter(matches)
+            .cloned()
+            .collect())
     }
 }
 
-impl Change {
+impl BulkAction {
     fn past_tense(self) -> &'static str {
         match self {
             Self::Purge => "purged",
@@ -138,7 +144,7 @@ impl Change {
 
     /// Applies the change to a queue. The server checks the conditions again, since the list may be old.
     fn send(self, context: &Context, name: &str) -> Result<(), Error> {
-        let queue = path(&["queues", context.vhost(), name]);
+        let queue = encode_path(&["queues", context.vhost(), name]);
         let route = match self {
             Self::Purge => format!("{queue}/contents"),
             Self::Delete {
@@ -160,6 +166,6 @@ impl Change {
         } else {
             delete(&route)
         };
-        answer.map(drop).or_missing(Exit::Data, "such queue")
+        answer.map(drop).or_not_found(Exit::Data, "such queue")
     }
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::node::listeners;
 use super::{Context, cluster_status, lists};
 use crate::error::{Error, Exit};
-use crate::output::{field, items, text};
+use crate::output::{array_items, field, value_text};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -134,7 +134,7 @@ impl Verb {
             Self::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync => check_sync(context),
             Self::CheckIfAnyDeprecatedFeaturesAreUsed => {
                 let used = client.get(&["deprecated-features", "used"])?;
-                fail_if_any("deprecated features are in use", &names(items(&used)))?;
+                fail_if_any("deprecated features are in use", &names(array_items(&used)))?;
                 message_for_product(
                     context,
                     "No deprecated features are in use",
@@ -143,8 +143,8 @@ impl Verb {
                 )
             }
             Self::CheckIfClusterHasClassicQueueMirroringPolicy => {
-                let mut policies = lists::mirrored(context, "policies")?;
-                policies.extend(lists::mirrored(context, "operator-policies")?);
+                let mut policies = lists::mirroring_policies(context, "policies")?;
+                policies.extend(lists::mirroring_policies(context, "operator-policies")?);
                 fail_if_any("policies mirror classic queues", &names(&policies))?;
                 message_for_product(
                     context,
@@ -169,13 +169,13 @@ impl Verb {
         }?;
         context
             .output
-            .result(&json!({"result": "ok"}), &[passed.to_owned()]);
+            .print_result(&json!({"result": "ok"}), &[passed.to_owned()]);
         Ok(())
     }
 }
 
 fn check_sync(context: &Context) -> Result<&'static str, Error> {
-    let Some(vhosts) = cluster_status::with_new_replicas(context)? else {
+    let Some(vhosts) = cluster_status::vhosts_with_learners(context)? else {
         return Ok("Nothing to check: the server is not a member of a Menzil cluster");
     };
     fail_if_any("virtual hosts have replicas that are catching up", &vhosts)?;
@@ -197,7 +197,7 @@ fn message_for_product(
 fn names(objects: &[serde_json::Value]) -> Vec<String> {
     objects
         .iter()
-        .map(|object| text(field(object, "name")))
+        .map(|object| value_text(field(object, "name")))
         .collect()
 }
 
@@ -205,15 +205,17 @@ fn fail_if_any(problem: &str, names: &[String]) -> Result<(), Error> {
     if names.is_empty() {
         return Ok(());
     }
-    Err(Exit::Unavailable.because(format!("these {problem}: {names:?}")))
+    Err(Exit::Unavailable.with_message(format!("these {problem}: {names:?}")))
 }
 
 /// Opens a TCP connection to each listener. If a host has several addresses, one must accept.
 fn connect_to_all(context: &Context, host: Option<&str>) -> Result<(), Error> {
     for listener in listeners(&context.whole_overview()?) {
-        let interface = text(field(&listener, "interface"));
+        let interface = value_text(field(&listener, "interface"));
         let host = host.unwrap_or(&interface);
-        let port: u16 = text(field(&listener, "port")).parse().unwrap_or_default();
+        let port: u16 = value_text(field(&listener, "port"))
+            .parse()
+            .unwrap_or_default();
         let connected = (host, port).to_socket_addrs().and_then(|addresses| {
             let mut outcome = Err(io::ErrorKind::AddrNotAvailable.into());
             for address in addresses {
@@ -223,7 +225,7 @@ fn connect_to_all(context: &Context, host: Option<&str>) -> Result<(), Error> {
             outcome
         });
         connected.map_err(|error| {
-            Exit::Unavailable.because(format!("port {port} of {host:?}: {error}"))
+            Exit::Unavailable.with_message(format!("port {port} of {host:?}: {error}"))
         })?;
     }
     Ok(())

@@ -4,8 +4,8 @@
 use clap::Subcommand;
 use serde_json::json;
 
-use super::{Context, cluster_status, poll};
-use crate::error::{Error, Exit, Found as _};
+use super::{Context, cluster_status, poll_until};
+use crate::error::{Error, Exit, NotFoundExt as _};
 use crate::output::field;
 
 #[derive(Debug, Subcommand)]
@@ -51,23 +51,27 @@ impl Verb {
         match self {
             Self::ClusterStatus => cluster_status::show(context),
             Self::AwaitOnlineNodes { count } => cluster_status::await_nodes(context, count),
-            Self::QuorumStatus { queue } => cluster_status::replicas(context, queue.as_deref()),
-            Self::MetadataStoreStatus => cluster_status::catalog(context),
+            Self::QuorumStatus { queue } => {
+                cluster_status::print_replicas(context, queue.as_deref())
+            }
+            Self::MetadataStoreStatus => cluster_status::print_catalog_replicas(context),
             Self::TransferLeadership { queue, to } => transfer(context, &queue, &to),
             Self::MoveLeader { to } => move_leader(context, &to)
-                .or_missing(Exit::Data, &format!("vhost {:?}", context.vhost())),
+                .or_not_found(Exit::Data, &format!("vhost {:?}", context.vhost())),
             Self::AwaitOnlineQuorumPlusOne => {
-                output.banner("Waiting until the node is not critical for any quorum");
-                if !poll(context.timeout, || {
-                    passes(context, "node-is-quorum-critical")
+                output.print_banner("Waiting until the node is not critical for any quorum");
+                if !poll_until(context.timeout, || {
+                    passes_health_check(context, "node-is-quorum-critical")
                 })? {
-                    return Err(Exit::Timeout.because("the node is still critical for a quorum"));
+                    return Err(
+                        Exit::Timeout.with_message("the node is still critical for a quorum")
+                    );
                 }
                 Ok(())
             }
             Self::Eval { expression } => {
-                let passed = passes(context, health_check(&expression)?)?;
-                output.result(
+                let passed = passes_health_check(context, health_check_path(&expression)?)?;
+                output.print_result(
                     &json!({"result": "ok", "value": passed}),
                     &[passed.to_string()],
                 );
@@ -83,7 +87,7 @@ fn transfer(context: &Context, queue: &str, node: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
     let found = client.get(&["queues", vhost, queue]);
-    found.or_missing(Exit::Data, &context.named("queue", queue))?;
+    found.or_not_found(Exit::Data, &context.named("queue", queue))?;
     move_leader(context, node)
 }
 
@@ -91,28 +95,28 @@ fn move_leader(context: &Context, node: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
     let banner = format!("Moving the leader of vhost {vhost:?}, with all its queues, to {node}");
-    context.output.banner(&banner);
+    context.output.print_banner(&banner);
     let request = json!({"vhost": vhost, "node": node});
     // Repeat the request until the server reports the move. A 503 is treated as temporary.
-    let is_moved = poll(context.timeout, || {
+    let is_moved = poll_until(context.timeout, || {
         match client.post(&["cluster", "transfers"], &request) {
             Err(error) if error.status == Some(503) => Ok(false),
             other => other.map(|answer| field(&answer, "moved") == true),
         }
     })?;
     if !is_moved {
-        return Err(Exit::Timeout.because("the leader has not moved yet"));
+        return Err(Exit::Timeout.with_message("the leader has not moved yet"));
     }
     Ok(())
 }
 
 /// Returns the path of the health check that is equivalent to an Erlang expression.
-pub(super) fn health_check(expression: &str) -> Result<&'static str, Error> {
+pub(super) fn health_check_path(expression: &str) -> Result<&'static str, Error> {
     match expression.trim().trim_end_matches('.') {
         "rabbit_nodes:reached_target_cluster_size()" => Ok("reached-target-cluster-size"),
         "rabbit:is_running()" | "rabbit:is_booted()" => Ok("metadata-store/initialized"),
         "rabbit:is_serving()" => Ok("is-in-service"),
-        _ => Err(Exit::Usage.because(
+        _ => Err(Exit::Usage.with_message(
             "eval is not supported: Menzil does not run on Erlang, and answers only \
              rabbit:is_running(), rabbit:is_booted(), rabbit:is_serving() and \
              rabbit_nodes:reached_target_cluster_size()",
@@ -121,7 +125,7 @@ pub(super) fn health_check(expression: &str) -> Result<&'static str, Error> {
 }
 
 /// Runs a health check, and returns whether it passed. The server reports a failure with 503.
-pub(super) fn passes(context: &Context, check: &str) -> Result<bool, Error> {
+pub(super) fn passes_health_check(context: &Context, check: &str) -> Result<bool, Error> {
     let path: Vec<_> = ["health", "checks"]
         .into_iter()
         .chain(check.split('/'))

@@ -6,10 +6,10 @@
 
 use serde_json::{Value, json};
 
-use super::{Context, node, poll};
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, joined, text};
-use crate::top::cell::size;
+use super::{Context, node, poll_until};
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field, join, value_text};
+use crate::top::cell::format_bytes;
 
 const REPLICA_COLUMNS: [&str; 7] = [
     "Node Name",
@@ -25,7 +25,7 @@ const REPLICA_COLUMNS: [&str; 7] = [
 type Section = (&'static str, Vec<String>);
 
 pub(super) fn show(context: &Context) -> Result<(), Error> {
-    let (status, more) = match cluster(context)? {
+    let (status, more) = match fetch_cluster_status(context)? {
         Some(cluster) => member_status(context, cluster)?,
         None => single_node_status(context)?,
     };
@@ -37,27 +37,27 @@ pub(super) fn show(context: &Context) -> Result<(), Error> {
     ];
     sections.extend(more);
     let banner = format!("Cluster status of node {}", text_field(&status, "node"));
-    context.output.banner(&banner);
-    context.output.result(&status, &lines(sections));
+    context.output.print_banner(&banner);
+    context.output.print_result(&status, &lines(sections));
     Ok(())
 }
 
 /// Builds the status of a cluster member, from routes that respond without a quorum.
 fn member_status(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>), Error> {
     let nodes = context.client.get(&["nodes"])?;
-    let listeners = items(field(&cluster, "nodes"))
+    let listeners = array_items(field(&cluster, "nodes"))
         .iter()
-        .flat_map(|node| items(field(node, "listeners")));
+        .flat_map(|node| array_items(field(node, "listeners")));
     // Build the fields of `/api/overview` that `summary` reads.
     let overview = json!({
         "cluster_name": field(&cluster, "cluster_name"),
         "listeners": listeners.cloned().collect::<Value>(),
     });
-    let mut status = summary(&overview, items(&nodes));
+    let mut status = summary(&overview, array_items(&nodes));
     let mut sections = Vec::from(node_sections(&status));
     sections.push((
         "Resources",
-        items(field(&cluster, "nodes"))
+        array_items(field(&cluster, "nodes"))
             .iter()
             .map(resources)
             .collect(),
@@ -71,14 +71,17 @@ fn member_status(context: &Context, cluster: Value) -> Result<(Value, Vec<Sectio
 fn single_node_status(context: &Context) -> Result<(Value, Vec<Section>), Error> {
     let (node_status, details) = node::status(context, None)?;
     let client = &context.client;
-    let mut status = summary(&client.get(&["overview"])?, items(&client.get(&["nodes"])?));
+    let mut status = summary(
+        &client.get(&["overview"])?,
+        array_items(&client.get(&["nodes"])?),
+    );
     extend(&mut status, node_status);
     Ok((status, vec![("Status", details)]))
 }
 
 /// Requests the cluster's status. Returns `None` for a single node or a server without that route.
-pub(super) fn cluster(context: &Context) -> Result<Option<Value>, Error> {
-    let cluster = context.client.get(&["cluster"]).found()?;
+pub(super) fn fetch_cluster_status(context: &Context) -> Result<Option<Value>, Error> {
+    let cluster = context.client.get(&["cluster"]).optional()?;
     Ok(cluster.filter(|cluster| field(cluster, "enabled") == true))
 }
 
@@ -92,14 +95,14 @@ fn summary(overview: &Value, nodes: &[Value]) -> Value {
         pairs.collect()
     };
     let alarms = running.iter().flat_map(|node| {
-        node::alarms(node).into_iter().map(|mut alarm| {
+        node::active_alarms(node).into_iter().map(|mut alarm| {
             extend(&mut alarm, json!({"node": field(node, "name")}));
             alarm
         })
     });
     let partitions = nodes
         .iter()
-        .filter(|node| !items(field(node, "partitions")).is_empty())
+        .filter(|node| !array_items(field(node, "partitions")).is_empty())
         .map(|node| (text_field(node, "name"), field(node, "partitions").clone()));
     let listeners = by_node(&|node| {
         let view = json!({"node": field(node, "name"), "listeners": field(overview, "listeners")});
@@ -140,8 +143,8 @@ fn node_sections(summary: &Value) -> [Section; 4] {
         format!("{node}: {product} {version}")
     });
     let maintenance = by_node("maintenance_status")
-        .map(|(node, status)| format!("Node: {node}, status: {}", text(status)));
-    let alarms = items(field(summary, "alarms")).iter().map(|alarm| {
+        .map(|(node, status)| format!("Node: {node}, status: {}", value_text(status)));
+    let alarms = array_items(field(summary, "alarms")).iter().map(|alarm| {
         format!(
             "Node: {}, {} alarm",
             text_field(alarm, "node"),
@@ -149,7 +152,7 @@ fn node_sections(summary: &Value) -> [Section; 4] {
         )
     });
     let listeners = by_node("listeners").flat_map(|(node, listeners)| {
-        let lines = items(listeners).iter().map(node::listener_line);
+        let lines = array_items(listeners).iter().map(node::format_listener);
         // Each line starts with "Interface", which is no longer the first word here.
         lines.map(move |line| format!("Node: {node}, {}", line.replacen('I', "i", 1)))
     });
@@ -162,7 +165,7 @@ fn node_sections(summary: &Value) -> [Section; 4] {
 }
 
 fn resources(node: &Value) -> String {
-    let size = |name| field(field(node, "usage"), name).as_f64().map(size);
+    let size = |name| field(field(node, "usage"), name).as_f64().map(format_bytes);
     let usage = |name, limit| match (size(name), size(limit)) {
         (Some(current), Some(limit)) => format!("{current} (limit {limit})"),
         _ => "unknown".to_owned(),
@@ -178,13 +181,13 @@ fn resources(node: &Value) -> String {
 
 fn group_sections(cluster: &Value) -> [Section; 2] {
     let catalog = group_line("Catalog", field(cluster, "catalog"));
-    let vhosts = items(field(cluster, "vhosts")).iter().map(|vhost| {
+    let vhosts = array_items(field(cluster, "vhosts")).iter().map(|vhost| {
         group_line(
             &format!("Virtual host {}", text_field(vhost, "name")),
             vhost,
         )
     });
-    let problems = items(field(cluster, "findings"))
+    let problems = array_items(field(cluster, "findings"))
         .iter()
         .flat_map(|finding| {
             let severity = text_field(finding, "severity").to_uppercase();
@@ -203,7 +206,7 @@ fn group_line(title: &str, group: &Value) -> String {
     let members = text_list(group, "members");
     let online = text_list(group, "online");
     let offline = members.iter().filter(|node| !online.contains(node));
-    let offline = joined(offline.cloned(), ", ");
+    let offline = join(offline.cloned(), ", ");
     format!(
         "{title}: {}, {} of {} replicas online{}{offline}",
         field(group, "leader").as_str().unwrap_or("no leader"),
@@ -234,8 +237,8 @@ fn lines(sections: Vec<Section>) -> Vec<String> {
 pub(super) fn await_nodes(context: &Context, count: usize) -> Result<(), Error> {
     context
         .output
-        .banner(&format!("Waiting for {count} running nodes"));
-    let is_member = cluster(context)?.is_some();
+        .print_banner(&format!("Waiting for {count} running nodes"));
+    let is_member = fetch_cluster_status(context)?.is_some();
     let mut running = 0;
     // A node outside a cluster has no peers to wait for, so it is checked only once.
     let timeout = if is_member {
@@ -243,56 +246,59 @@ pub(super) fn await_nodes(context: &Context, count: usize) -> Result<(), Error> 
     } else {
         std::time::Duration::ZERO
     };
-    let is_reached = poll(timeout, || {
+    let is_reached = poll_until(timeout, || {
         let nodes = context.client.get(&["nodes"])?;
-        running = items(&nodes).iter().filter(|node| is_running(node)).count();
+        running = array_items(&nodes)
+            .iter()
+            .filter(|node| is_running(node))
+            .count();
         Ok(running >= count)
     })?;
     let found = format!("{running} of {count} nodes are running");
     match (is_reached, is_member) {
         (true, _) => Ok(()),
-        (false, true) => Err(Exit::Timeout.because(format!("timed out: {found}"))),
+        (false, true) => Err(Exit::Timeout.with_message(format!("timed out: {found}"))),
         (false, false) => {
-            Err(Exit::SOFTWARE.because(format!("{found}; this node is not in a cluster")))
+            Err(Exit::SOFTWARE.with_message(format!("{found}; this node is not in a cluster")))
         }
     }
 }
 
 /// Prints the replicas of the virtual host, which are also the replicas of each of its queues.
-pub(super) fn replicas(context: &Context, queue: Option<&str>) -> Result<(), Error> {
+pub(super) fn print_replicas(context: &Context, queue: Option<&str>) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
-    if cluster(context)?.is_none() {
+    if fetch_cluster_status(context)?.is_none() {
         return Err(
-            Exit::Unavailable.because("this node is not in a cluster, so it has no replicas")
+            Exit::Unavailable.with_message("this node is not in a cluster, so it has no replicas")
         );
     }
     let rows = client.get(&["cluster", "replicas", vhost]);
-    let rows = rows.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
+    let rows = rows.or_not_found(Exit::Data, &format!("vhost {vhost:?}"))?;
     // Only a leader can tell whether the queue exists, so the check is skipped without one.
-    let has_leader = items(&rows)
+    let has_leader = array_items(&rows)
         .iter()
         .any(|row| field(row, "Raft State") == "leader");
     if has_leader && let Some(queue) = queue {
         let found = client.get(&["queues", vhost, queue]);
-        found.or_missing(Exit::Data, &context.named("queue", queue))?;
+        found.or_not_found(Exit::Data, &context.named("queue", queue))?;
     }
     context
         .output
-        .banner(&format!("Replicas of vhost {vhost:?}"));
+        .print_banner(&format!("Replicas of vhost {vhost:?}"));
     let cells = |row| {
         REPLICA_COLUMNS
             .map(|name| field(row, name).clone())
             .to_vec()
     };
-    let rows: Vec<_> = items(&rows).iter().map(cells).collect();
-    context.output.table(&REPLICA_COLUMNS, &rows);
+    let rows: Vec<_> = array_items(&rows).iter().map(cells).collect();
+    context.output.print_table(&REPLICA_COLUMNS, &rows);
     Ok(())
 }
 
 /// Prints the replicas of the catalog, which replaces RabbitMQ's metadata store and stream coordinator.
-pub(super) fn catalog(context: &Context) -> Result<(), Error> {
-    let group = if let Some(cluster) = cluster(context)? {
+pub(super) fn print_catalog_replicas(context: &Context) -> Result<(), Error> {
+    let group = if let Some(cluster) = fetch_cluster_status(context)? {
         field(&cluster, "catalog").clone()
     } else {
         let name = context.node_name()?;
@@ -314,21 +320,21 @@ pub(super) fn catalog(context: &Context) -> Result<(), Error> {
             rows.push(vec![json!(name), json!(state), json!(membership), term]);
         }
     }
-    context.output.banner("Replicas of the catalog");
+    context.output.print_banner("Replicas of the catalog");
     let columns = ["Node Name", "Raft State", "Membership", "Term"];
-    context.output.table(&columns, &rows);
+    context.output.print_table(&columns, &rows);
     Ok(())
 }
 
 /// Returns the virtual hosts that have a replica which does not vote yet, or `None` if the server
 /// is not in a cluster.
-pub(super) fn with_new_replicas(context: &Context) -> Result<Option<Vec<String>>, Error> {
-    let Some(cluster) = cluster(context)? else {
+pub(super) fn vhosts_with_learners(context: &Context) -> Result<Option<Vec<String>>, Error> {
+    let Some(cluster) = fetch_cluster_status(context)? else {
         return Ok(None);
     };
-    let vhosts = items(field(&cluster, "vhosts"))
+    let vhosts = array_items(field(&cluster, "vhosts"))
         .iter()
-        .filter(|vhost| !items(field(vhost, "learners")).is_empty());
+        .filter(|vhost| !array_items(field(vhost, "learners")).is_empty());
     Ok(Some(
         vhosts.map(|vhost| text_field(vhost, "name")).collect(),
     ))
@@ -339,11 +345,14 @@ fn is_running(node: &Value) -> bool {
 }
 
 fn text_field(object: &Value, name: &str) -> String {
-    text(field(object, name))
+    value_text(field(object, name))
 }
 
 fn text_list(object: &Value, name: &str) -> Vec<String> {
-    items(field(object, name)).iter().map(text).collect()
+    array_items(field(object, name))
+        .iter()
+        .map(value_text)
+        .collect()
 }
 
 fn extend(object: &mut Value, more: Value) {

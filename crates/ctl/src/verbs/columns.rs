@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::error::{Error, Exit};
-use crate::output::{field, items, joined, text};
+use crate::output::{array_items, field, join, value_text};
 
 const HELP_WIDTH: usize = 80;
 
@@ -24,7 +24,7 @@ pub(super) struct Column {
 
 impl Columns {
     /// Creates a set of columns that are all printed by default.
-    pub(super) const fn only(defaults: &'static str) -> Self {
+    pub(super) const fn all_by_default(defaults: &'static str) -> Self {
         Self {
             defaults,
             others: "",
@@ -32,7 +32,7 @@ impl Columns {
     }
 
     /// Returns the columns with these names, or the default columns if `names` is empty.
-    pub(super) fn choose(&self, names: &[String]) -> Result<Vec<Column>, Error> {
+    pub(super) fn select(&self, names: &[String]) -> Result<Vec<Column>, Error> {
         if names.is_empty() {
             return Ok(parse_columns(self.defaults).collect());
         }
@@ -41,7 +41,7 @@ impl Columns {
                 .chain(parse_columns(self.others))
                 .find(|column| column.name == name)
                 .ok_or_else(|| {
-                    Exit::Usage.because(format!("unknown column {name:?}\n{}", self.help()))
+                    Exit::Usage.with_message(format!("unknown column {name:?}\n{}", self.help()))
                 })
         };
         names
@@ -87,13 +87,13 @@ fn parse_columns(words: &'static str) -> impl Iterator<Item = Column> {
 
 impl Column {
     /// Formats a value exactly as rabbitmqctl does, including Erlang terms, because scripts parse it.
-    pub(super) fn cell(self, object: &Value, is_json: bool) -> Value {
+    pub(super) fn format_cell(self, object: &Value, is_json: bool) -> Value {
         let value = field(object, self.path);
         match (self.name, is_json) {
             ("source_kind", _) => json!("exchange"),
             _ if value.is_null() => json!(""),
             // The field holds the protocol's name and version, such as `STOMP 1.2`.
-            ("version", _) => json!(text(value).rsplit(' ').next()),
+            ("version", _) => json!(value_text(value).rsplit(' ').next()),
             // The field is the MQTT session expiry, which is 0 for a clean session.
             ("clean_sess", _) => json!(value == 0),
             ("definition" | "value" | "limits", _) => json!(value.to_string()),
@@ -103,15 +103,18 @@ impl Column {
                 table
             }
             ("tags" | "members" | "online", false) => {
-                json!(format!("[{}]", joined(items(value).iter().map(text), ", ")))
+                json!(format!(
+                    "[{}]",
+                    join(array_items(value).iter().map(value_text), ", ")
+                ))
             }
             ("cluster_state", false) => {
                 let pairs = value
                     .as_object()
                     .into_iter()
                     .flatten()
-                    .map(|(node, state)| format!("{{{node}, {}}}", text(state)));
-                json!(format!("[{}]", joined(pairs, ", ")))
+                    .map(|(node, state)| format!("{{{node}, {}}}", value_text(state)));
+                json!(format!("[{}]", join(pairs, ", ")))
             }
             _ => value.clone(),
         }
@@ -122,8 +125,8 @@ impl Column {
 fn erlang_term(value: &Value) -> String {
     let pair = |(key, value)| format!("{{{},{}}}", json!(key), erlang_term(value));
     match value {
-        Value::Object(fields) => format!("[{}]", joined(fields.iter().map(pair), ",")),
-        Value::Array(items) => format!("[{}]", joined(items.iter().map(erlang_term), ",")),
+        Value::Object(fields) => format!("[{}]", join(fields.iter().map(pair), ",")),
+        Value::Array(items) => format!("[{}]", join(items.iter().map(erlang_term), ",")),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value.to_string(),
     }
 }
@@ -168,7 +171,7 @@ pub(super) const EXCHANGES: Columns = Columns {
     defaults: "name type",
     others: "durable auto_delete internal arguments policy",
 };
-pub(super) const BINDINGS: Columns = Columns::only(
+pub(super) const BINDINGS: Columns = Columns::all_by_default(
     "source_name=source source_kind=source destination_name=destination \
      destination_kind=destination_type routing_key arguments",
 );
@@ -224,14 +227,14 @@ pub(super) const FEATURE_FLAGS: Columns = Columns {
     others: "stability provided_by desc doc_url",
 };
 pub(super) const POLICIES: Columns =
-    Columns::only("vhost name pattern apply-to definition priority");
+    Columns::all_by_default("vhost name pattern apply-to definition priority");
 pub(super) const MQTT_SESSIONS: Columns = Columns {
     defaults: "client_id connected subscriptions queued expiry_seconds",
     others: "user durable queued_bytes in_flight dropped will disconnected_at expires_at on_hold \
              oldest_ready_seconds oldest_unacknowledged_seconds",
 };
 pub(super) const MQTT_SUBSCRIPTIONS: Columns =
-    Columns::only("filter qos no_local retain_as_published identifier");
+    Columns::all_by_default("filter qos no_local retain_as_published identifier");
 pub(super) const RETAINED: Columns = Columns {
     defaults: "topic qos payload_bytes",
     others: "bytes expires_at",
@@ -248,5 +251,6 @@ pub(super) const STREAM_CONSUMERS: Columns = Columns {
              node=connection_details.node",
 };
 pub(super) const CONSUMER_GROUPS: Columns =
-    Columns::only("stream reference partition_index consumers");
-pub(super) const GROUP_CONSUMERS: Columns = Columns::only("subscription_id connection_name state");
+    Columns::all_by_default("stream reference partition_index consumers");
+pub(super) const GROUP_CONSUMERS: Columns =
+    Columns::all_by_default("subscription_id connection_name state");

@@ -8,8 +8,8 @@ use serde_json::Value;
 use super::Context;
 use super::columns::{Column, Columns, MQTT_CONNECTIONS, STOMP_CONNECTIONS, STREAM_CONNECTIONS};
 use super::lists::{ColumnSelection, add_field, fetch, show};
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, text};
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field, value_text};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -43,7 +43,7 @@ impl Verb {
                 list_by_protocol(context, &["Web MQTT"], &MQTT_CONNECTIONS, &selection)
             }
             Self::ListStreamConnections(selection) => list_stream_connections(context, &selection)
-                .or_missing(Exit::Data, &format!("vhost {:?}", context.vhost())),
+                .or_not_found(Exit::Data, &format!("vhost {:?}", context.vhost())),
         }
     }
 }
@@ -56,11 +56,11 @@ fn list_by_protocol(
 ) -> Result<(), Error> {
     let columns = selection.resolve(columns)?;
     let banner = format!("Listing {} connections", protocols.join(" and "));
-    context.output.banner(&banner);
+    context.output.print_banner(&banner);
     let extra_fields = ["protocol", "vhost", CLIENT_ID];
     let mut connections = fetch(context, &["connections"], &columns, &extra_fields)?;
     connections.retain(|connection| {
-        let protocol = text(field(connection, "protocol"));
+        let protocol = value_text(field(connection, "protocol"));
         protocols.iter().any(|name| protocol.starts_with(name))
     });
     if columns
@@ -78,9 +78,14 @@ const CLIENT_ID: &str = "client_properties.client_id";
 /// Adds each connection's MQTT session as the field `session`, matched by virtual host and client
 /// ID.
 fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Error> {
-    let key = |object: &Value, id| (text(field(object, "vhost")), text(field(object, id)));
+    let key = |object: &Value, id| {
+        (
+            value_text(field(object, "vhost")),
+            value_text(field(object, id)),
+        )
+    };
     let sessions = context.client.get(&["mqtt", "sessions"])?;
-    let sessions: BTreeMap<_, _> = items(&sessions)
+    let sessions: BTreeMap<_, _> = array_items(&sessions)
         .iter()
         .map(|object| (key(object, "client_id"), object))
         .collect();
@@ -96,14 +101,14 @@ fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Erro
 /// default columns, and covers all virtual hosts unless one is selected.
 fn list_stream_connections(context: &Context, selection: &ColumnSelection) -> Result<(), Error> {
     let columns: Vec<Column> = if context.is_rabbitmq_tool && selection.is_default() {
-        Columns::only("node conn_name=name").all()
+        Columns::all_by_default("node conn_name=name").all()
     } else {
         selection.resolve(&STREAM_CONNECTIONS)?
     };
     let vhost = (context.vhost.is_some() || !context.is_rabbitmq_tool).then(|| context.vhost());
     let scope = vhost.map(|name| format!(" for vhost {name}"));
     let banner = format!("Listing stream connections{}", scope.unwrap_or_default());
-    context.output.banner(&banner);
+    context.output.print_banner(&banner);
     let list = |kind: &str, columns: &[Column], extra_fields: &str| {
         let names: Vec<_> = ["stream", kind].into_iter().chain(vhost).collect();
         fetch(context, &names, columns, &[extra_fields])
@@ -114,10 +119,12 @@ fn list_stream_connections(context: &Context, selection: &ColumnSelection) -> Re
         let owner = "connection_details.name";
         let mut counts = BTreeMap::<_, u64>::new();
         for consumer in list("consumers", &[], owner)? {
-            *counts.entry(text(field(&consumer, owner))).or_default() += 1;
+            *counts
+                .entry(value_text(field(&consumer, owner)))
+                .or_default() += 1;
         }
         for connection in &mut connections {
-            let count = counts.get(&text(field(connection, "name"))).copied();
+            let count = counts.get(&value_text(field(connection, "name"))).copied();
             add_field(connection, "subscriptions", count.unwrap_or(0).into());
         }
     }

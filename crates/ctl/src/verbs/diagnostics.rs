@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::Context;
 use super::units::{Unit, parse_unit};
 use crate::error::{Error, Exit};
-use crate::output::{field, items, text, warning};
+use crate::output::{array_items, field, print_warning, value_text};
 
 /// The commands that `report` runs once, and those that it runs for each virtual host.
 const REPORT: [&str; 7] = [
@@ -73,48 +73,49 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let Context { client, output, .. } = context;
         match self {
-            Self::Observer { interval } => crate::top::observe(client.clone(), interval)?,
+            Self::Observer { interval } => crate::top::run_observer(client.clone(), interval)?,
             Self::Report => report(context)?,
             Self::Environment => environment(context, "settings", " = ", Value::to_string)?,
-            Self::OsEnv => environment(context, "variables", "=", text)?,
+            Self::OsEnv => environment(context, "variables", "=", value_text)?,
             Self::DiscoverPeers => {
-                output.banner("Discovering peers");
+                output.print_banner("Discovering peers");
                 let environment = client.get(&["environment"])?;
                 let peers = field(&environment, "settings.cluster_peers");
-                let mut lines: Vec<_> = items(peers).iter().map(text).collect();
+                let mut lines: Vec<_> = array_items(peers).iter().map(value_text).collect();
                 if lines.is_empty() {
                     lines.push("No peers discovered".to_owned());
                 }
-                output.result(peers, &lines);
+                output.print_result(peers, &lines);
             }
             Self::MemoryBreakdown { unit } => memory(context, unit)?,
             Self::MessageSizeStats => message_sizes(context)?,
             Self::Certificates => {
                 let node = context.node_name()?;
-                output.banner(&format!("Certificates of node {node}"));
+                output.print_banner(&format!("Certificates of node {node}"));
                 let node = client.get(&["nodes", &node])?;
-                let certificates = items(field(&node, "certificates"));
-                output.keyed_table(
+                let certificates = array_items(field(&node, "certificates"));
+                output.print_keyed_table(
                     "certificates",
                     &["subject", "issuer", "expires_at"],
                     certificates,
                 );
             }
             Self::IsBooting => {
-                let is_booting = !super::cluster::passes(context, "metadata-store/initialized")?;
+                let is_booting =
+                    !super::cluster::passes_health_check(context, "metadata-store/initialized")?;
                 let state = if is_booting {
                     "booting"
                 } else {
                     "fully booted"
                 };
                 let message = format!("The server is {state}");
-                output.result(
+                output.print_result(
                     &json!({"result": is_booting, "message": message}),
                     &[message],
                 );
             }
             Self::ResetStatsDb { all } => {
-                output.banner("Resetting statistics");
+                output.print_banner("Resetting statistics");
                 if all {
                     client.delete(&["reset"])?;
                 } else {
@@ -134,22 +135,22 @@ fn report(context: &Context) -> Result<(), Error> {
         let matches = super::Verb::parser().try_get_matches_from(words);
         let verb = matches
             .and_then(|matches| super::Verb::from_arg_matches(&matches))
-            .map_err(|error| Exit::SOFTWARE.because(error));
+            .map_err(|error| Exit::SOFTWARE.with_message(error));
         if let Err(error) = verb.and_then(|verb| verb.run(context)) {
             let name = line.split(' ').next().unwrap_or_default();
-            warning(&format!(
+            print_warning(&format!(
                 "menzil: warning: the report lacks {name}: {error}"
             ));
         }
-        context.output.remark("");
+        context.output.print_info("");
     };
     let vhosts = context.client.get(&["vhosts"])?;
     for line in REPORT {
         run(context, line);
     }
     let mut context = context.clone();
-    for vhost in items(&vhosts) {
-        context.vhost = Some(text(field(vhost, "name")));
+    for vhost in array_items(&vhosts) {
+        context.vhost = Some(value_text(field(vhost, "name")));
         for line in REPORT_OF_VHOST {
             run(&context, line);
         }
@@ -167,7 +168,7 @@ fn environment(
 ) -> Result<(), Error> {
     context
         .output
-        .banner(&format!("Listing the server's {part}"));
+        .print_banner(&format!("Listing the server's {part}"));
     let environment = context.client.get(&["environment"])?;
     let entries = field(&environment, part);
     let lines = entries
@@ -176,14 +177,16 @@ fn environment(
         .flatten()
         .map(|(name, value)| format!("{name}{separator}{}", format(value)));
     let value = json!({"result": "ok", part: entries});
-    context.output.result(&value, &lines.collect::<Vec<_>>());
+    context
+        .output
+        .print_result(&value, &lines.collect::<Vec<_>>());
     Ok(())
 }
 
 fn memory(context: &Context, unit: Unit) -> Result<(), Error> {
     let node = context.node_name()?;
     let banner = format!("Reporting memory breakdown on node {node}");
-    context.output.banner(&banner);
+    context.output.print_banner(&banner);
     let memory = context.client.get(&["nodes", &node, "memory"])?;
     let [total, binary, index] = ["memory.total.rss", "memory.binary", "memory.msg_index"]
         .map(|path| field(&memory, path).as_u64().unwrap_or(0));
@@ -199,14 +202,18 @@ fn memory(context: &Context, unit: Unit) -> Result<(), Error> {
         parts.map(|(name, bytes)| (name, json!({"bytes": bytes, "percentage": share(bytes)})));
     let lines =
         parts.map(|(name, bytes)| format!("{name}: {} ({}%)", unit.format(bytes), share(bytes)));
-    context.output.result(&value.into_iter().collect(), &lines);
+    context
+        .output
+        .print_result(&value.into_iter().collect(), &lines);
     Ok(())
 }
 
 /// Prints the number of messages in each size range. The source is a Prometheus histogram, whose
 /// buckets are cumulative and are reported separately for each protocol.
 fn message_sizes(context: &Context) -> Result<(), Error> {
-    context.output.banner("Gathering message size statistics");
+    context
+        .output
+        .print_banner("Gathering message size statistics");
     let mut buckets = BTreeMap::<u64, u64>::new();
     for line in context.client.metrics()?.lines() {
         if let Some(series) = line.strip_prefix("rabbitmq_message_size_bytes_bucket{")
@@ -236,7 +243,7 @@ fn message_sizes(context: &Context) -> Result<(), Error> {
         counted = cumulative;
     }
     let columns = ["Message Size", "Count", "Percentage"];
-    context.output.table(&columns, &rows);
+    context.output.print_table(&columns, &rows);
     Ok(())
 }
 

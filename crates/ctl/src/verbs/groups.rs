@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::Context;
 use super::columns::{CONSUMER_GROUPS, GROUP_CONSUMERS};
 use super::lists::{ColumnSelection, show};
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, text};
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field, value_text};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -46,7 +46,7 @@ impl Verb {
         match self {
             Self::ListStreamConsumerGroups(selection) => {
                 let columns = selection.resolve(&CONSUMER_GROUPS)?;
-                output.banner("Listing stream consumer groups");
+                output.print_banner("Listing stream consumer groups");
                 let mut rows = Vec::new();
                 for (Group { stream, reference }, members) in groups(context)? {
                     rows.push(json!({
@@ -60,13 +60,13 @@ impl Verb {
             }
             Self::ListStreamGroupConsumers { group, selection } => {
                 let columns = selection.resolve(&GROUP_CONSUMERS)?;
-                output.banner("Listing group consumers");
+                output.print_banner("Listing group consumers");
                 let rows: Vec<_> = group.members(context)?.iter().map(member_row).collect();
                 show(context, &columns, rows.iter());
             }
             Self::ActivateStreamConsumer(group) => {
                 group.members(context)?;
-                output.result(&json!({"result": "ok"}), &["OK".to_owned()]);
+                output.print_result(&json!({"result": "ok"}), &["OK".to_owned()]);
             }
         }
         Ok(())
@@ -77,7 +77,7 @@ impl Group {
     fn members(&self, context: &Context) -> Result<Vec<Value>, Error> {
         groups(context)?.remove(self).ok_or_else(|| {
             let stream = context.named("stream", &self.stream);
-            Exit::Unavailable.because(format!("{stream} has no group {:?}", self.reference))
+            Exit::Unavailable.with_message(format!("{stream} has no group {:?}", self.reference))
         })
     }
 }
@@ -87,12 +87,12 @@ fn groups(context: &Context) -> Result<BTreeMap<Group, Vec<Value>>, Error> {
     let vhost = context.vhost();
     let consumers = context.client.get(&["stream", "consumers", vhost]);
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for consumer in items(&consumers.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?) {
+    for consumer in array_items(&consumers.or_not_found(Exit::Data, &format!("vhost {vhost:?}"))?) {
         // The status `up` means that the consumer belongs to no group.
         if field(consumer, "activity_status") != "up" {
             let group = Group {
-                stream: text(field(consumer, "queue.name")),
-                reference: text(field(consumer, "properties.name")),
+                stream: value_text(field(consumer, "queue.name")),
+                reference: value_text(field(consumer, "properties.name")),
             };
             groups.entry(group).or_default().push(consumer.clone());
         }
@@ -118,7 +118,7 @@ fn partition_index(context: &Context, stream: &str, members: &[Value]) -> Result
     };
     // The position is an argument of the binding from the super stream's exchange to the stream.
     let route = ["bindings", context.vhost(), "e", name, "q", stream];
-    let bindings = context.client.get(&route).found()?.unwrap_or_default();
+    let bindings = context.client.get(&route).optional()?.unwrap_or_default();
     let index = bindings.pointer("/0/arguments/x-stream-partition-order");
     Ok(index.and_then(Value::as_i64).unwrap_or(-1))
 }

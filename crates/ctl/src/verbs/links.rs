@@ -6,10 +6,10 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::losses;
-use super::streams::table;
+use super::streams::print_table;
 use super::{Context, parse_json};
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, text};
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field, value_text};
 
 const SHOVEL: &str = "shovel";
 const BRIDGE: &str = "mqtt-bridge";
@@ -27,7 +27,7 @@ pub(crate) enum Verb {
         name: String,
     },
     /// Change some keys of a shovel or upstream
-    #[command(after_long_help = losses::LINK)]
+    #[command(after_long_help = losses::LINK_WARNING)]
     EditLink {
         /// Name or ID of the link
         name: String,
@@ -38,15 +38,15 @@ pub(crate) enum Verb {
     /// Show the state of shovels
     ShovelStatus,
     /// Pause a shovel until it is resumed
-    #[command(after_long_help = losses::LINK)]
+    #[command(after_long_help = losses::LINK_WARNING)]
     PauseShovel { name: String },
     /// Resume a paused shovel
     ResumeShovel { name: String },
     /// Make a shovel reconnect now
-    #[command(after_long_help = losses::LINK)]
+    #[command(after_long_help = losses::LINK_WARNING)]
     RestartShovel { name: String },
     /// Delete a dynamic shovel
-    #[command(after_long_help = losses::LINK)]
+    #[command(after_long_help = losses::LINK_WARNING)]
     DeleteShovel {
         name: String,
         /// Also delete a shovel that the key `internal` protects
@@ -60,24 +60,24 @@ pub(crate) enum Verb {
         only_down: bool,
     },
     /// Pause the links of an upstream
-    #[command(after_long_help = losses::LINK)]
+    #[command(after_long_help = losses::LINK_WARNING)]
     PauseFederationUpstream { name: String },
     /// Resume the links of an upstream
     ResumeFederationUpstream { name: String },
     /// Pause the links of an upstream set
-    #[command(after_long_help = losses::LINK)]
+    #[command(after_long_help = losses::LINK_WARNING)]
     PauseFederationSet { name: String },
     /// Resume the links of an upstream set
     ResumeFederationSet { name: String },
     /// Show the state of all MQTT bridges
     BridgeStatus,
     /// Pause an MQTT bridge until it is resumed
-    #[command(after_long_help = losses::BRIDGE)]
+    #[command(after_long_help = losses::BRIDGE_WARNING)]
     PauseBridge { name: String },
     /// Resume a paused MQTT bridge
     ResumeBridge { name: String },
     /// Make a federation link reconnect now
-    #[command(after_long_help = losses::LINK)]
+    #[command(after_long_help = losses::LINK_WARNING)]
     RestartFederationLink {
         /// ID of the link, as shown by `federation_status`
         id: String,
@@ -95,8 +95,8 @@ impl Verb {
         };
         let change = |action: &str, kind, name: &str, request: &dyn Fn() -> Result<(), Error>| {
             let named = context.named(kind, name);
-            context.output.banner(&format!("{action} {named}"));
-            request().or_missing(Exit::Unavailable, &named)
+            context.output.print_banner(&format!("{action} {named}"));
+            request().or_not_found(Exit::Unavailable, &named)
         };
         // A link is defined by a runtime parameter, whose route also pauses and resumes it.
         let put = |action, component, name: &str, verb| {
@@ -109,23 +109,27 @@ impl Verb {
             Self::ShowLink { name } => overview::show(context, &name),
             Self::EditLink { name, keys } => overview::edit(context, &name, &keys),
             Self::ShovelStatus => {
-                context.output.banner("Listing shovels");
+                context.output.print_banner("Listing shovels");
                 let columns =
                     "vhost name type state src_uri dest_uri forwarded rate lag blocked reason";
-                table(context, columns, items(&list("shovels")?))
+                print_table(context, columns, array_items(&list("shovels")?))
             }
             Self::FederationStatus { only_down } => {
-                context.output.banner("Listing federation links");
-                let mut links = items(&list("federation-links")?).to_vec();
+                context.output.print_banner("Listing federation links");
+                let mut links = array_items(&list("federation-links")?).to_vec();
                 links.retain(|link| !only_down || field(link, "status") != "running");
                 let columns =
                     "id vhost exchange queue upstream status uri forwarded rate lag blocked error";
-                table(context, columns, &links)
+                print_table(context, columns, &links)
             }
             Self::BridgeStatus => {
-                context.output.banner("Listing MQTT bridges");
+                context.output.print_banner("Listing MQTT bridges");
                 let columns = "vhost name state uri forwarded rate lag blocked error";
-                table(context, columns, items(&client.get(&["mqtt", "bridges"])?))
+                print_table(
+                    context,
+                    columns,
+                    array_items(&client.get(&["mqtt", "bridges"])?),
+                )
             }
             Self::PauseBridge { name } => put("Pausing", BRIDGE, &name, "pause"),
             Self::ResumeBridge { name } => put("Resuming", BRIDGE, &name, "resume"),
@@ -152,14 +156,16 @@ impl Verb {
             }
             Self::RestartFederationLink { id } => {
                 let links = list("federation-links")?;
-                let link = items(&links).iter().find(|link| *field(link, "id") == id);
+                let link = array_items(&links)
+                    .iter()
+                    .find(|link| *field(link, "id") == id);
                 let link = link.ok_or_else(|| {
-                    Exit::Unavailable.because(format!("there is no federation link {id:?}"))
+                    Exit::Unavailable.with_message(format!("there is no federation link {id:?}"))
                 })?;
-                let [vhost, node] = ["vhost", "node"].map(|key| text(field(link, key)));
+                let [vhost, node] = ["vhost", "node"].map(|key| value_text(field(link, key)));
                 context
                     .output
-                    .banner(&format!("Restarting federation link {id}"));
+                    .print_banner(&format!("Restarting federation link {id}"));
                 client.delete(&["federation-links", "vhost", &vhost, &id, &node, "restart"])
             }
         }

@@ -8,9 +8,9 @@ use super::columns::{
     BINDINGS, CHANNELS, CONNECTIONS, CONSUMERS, Column, Columns, DEPRECATED_FEATURES, EXCHANGES,
     FEATURE_FLAGS, POLICIES, VHOSTS,
 };
-use crate::client::path;
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, joined, line};
+use crate::client::encode_path;
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field, join, print_line};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -109,7 +109,7 @@ impl ColumnSelection {
         if self.verbose {
             return Ok(columns.all());
         }
-        columns.choose(&self.columns)
+        columns.select(&self.columns)
     }
 
     pub(super) fn is_default(&self) -> bool {
@@ -133,7 +133,7 @@ impl Verb {
         let list_in_vhost = |kind: &str, columns: &Columns, selection: &ColumnSelection| {
             let title = format!("{} for vhost {vhost}", kind.replace('-', " "));
             list(context, &title, &[kind, vhost], columns, selection)
-                .or_missing(Exit::Data, &format!("vhost {vhost:?}"))
+                .or_not_found(Exit::Data, &format!("vhost {vhost:?}"))
         };
         let list_permissions = |owner: &str, name: &str, kind: &str, columns| {
             let subject = format!("{owner} {name:?}");
@@ -142,10 +142,10 @@ impl Verb {
                 context,
                 &title,
                 &[&format!("{owner}s"), name, kind],
-                &Columns::only(columns),
+                &Columns::all_by_default(columns),
                 &defaults,
             )
-            .or_missing(Exit::Unavailable, &subject)
+            .or_not_found(Exit::Unavailable, &subject)
         };
 
         match self {
@@ -157,7 +157,11 @@ impl Verb {
             }
             Self::ListChannels(selection) => list_global("channels", &CHANNELS, &selection),
             Self::ListVhosts(selection) => list_global("vhosts", &VHOSTS, &selection),
-            Self::ListUsers => list_global("users", &Columns::only("user=name tags"), &defaults),
+            Self::ListUsers => list_global(
+                "users",
+                &Columns::all_by_default("user=name tags"),
+                &defaults,
+            ),
             Self::ListPermissions => {
                 list_permissions("vhost", vhost, "permissions", "user configure write read")
             }
@@ -179,18 +183,20 @@ impl Verb {
             Self::ListPolicies => list_in_vhost("policies", &POLICIES, &defaults),
             Self::ListOperatorPolicies => list_in_vhost("operator-policies", &POLICIES, &defaults),
             Self::ListParameters => parameters(context),
-            Self::ListGlobalParameters => {
-                list_global("global-parameters", &Columns::only("name value"), &defaults)
-            }
+            Self::ListGlobalParameters => list_global(
+                "global-parameters",
+                &Columns::all_by_default("name value"),
+                &defaults,
+            ),
             Self::ListVhostLimits { global: true } => list_global(
                 "vhost-limits",
-                &Columns::only("vhost limits=value"),
+                &Columns::all_by_default("vhost limits=value"),
                 &defaults,
             ),
             Self::ListVhostLimits { global: false } => limits(context, "vhost", vhost),
             Self::ListUserLimits { user: None, .. } => list_global(
                 "user-limits",
-                &Columns::only("user limits=value"),
+                &Columns::all_by_default("user limits=value"),
                 &defaults,
             ),
             Self::ListUserLimits {
@@ -224,7 +230,7 @@ pub(super) fn list(
     selection: &ColumnSelection,
 ) -> Result<(), Error> {
     let columns = selection.resolve(columns)?;
-    context.output.banner(&format!("Listing {title}"));
+    context.output.print_banner(&format!("Listing {title}"));
     show(
         context,
         &columns,
@@ -242,11 +248,11 @@ pub(super) fn fetch(
     extra_fields: &[&str],
 ) -> Result<Vec<Value>, Error> {
     let paths = columns.iter().map(|column| column.path);
-    let fields = joined(
+    let fields = join(
         paths.chain(extra_fields.iter().copied()).map(str::to_owned),
         ",",
     );
-    let target = format!("{}?columns={fields}", path(names));
+    let target = format!("{}?columns={fields}", encode_path(names));
     let client = &context.client;
     let mut objects = client.send(client.request("GET", &target), &[])?;
     Ok(objects
@@ -263,16 +269,20 @@ pub(super) fn add_field(object: &mut Value, name: &str, value: Value) {
 }
 
 /// Returns the policies that mirror classic queues. `kind` is `policies` or `operator-policies`.
-pub(super) fn mirrored(context: &Context, kind: &str) -> Result<Vec<Value>, Error> {
-    let mut policies = items(&context.client.get(&[kind])?).to_vec();
+pub(super) fn mirroring_policies(context: &Context, kind: &str) -> Result<Vec<Value>, Error> {
+    let mut policies = array_items(&context.client.get(&[kind])?).to_vec();
     policies.retain(|policy| !field(policy, "definition.ha-mode").is_null());
     Ok(policies)
 }
 
 fn list_mirrored(context: &Context, kind: &str) -> Result<(), Error> {
     let output = &context.output;
-    output.banner("Listing policies with classic queue mirroring");
-    show(context, &POLICIES.all(), mirrored(context, kind)?.iter());
+    output.print_banner("Listing policies with classic queue mirroring");
+    show(
+        context,
+        &POLICIES.all(),
+        mirroring_policies(context, kind)?.iter(),
+    );
     Ok(())
 }
 
@@ -285,27 +295,27 @@ pub(super) fn show<'v>(
     let row = |object| {
         columns
             .iter()
-            .map(|column| column.cell(object, is_json))
+            .map(|column| column.format_cell(object, is_json))
             .collect()
     };
     let names: Vec<_> = columns.iter().map(|column| column.name).collect();
     context
         .output
-        .table(&names, &objects.map(row).collect::<Vec<_>>());
+        .print_table(&names, &objects.map(row).collect::<Vec<_>>());
 }
 
 fn parameters(context: &Context) -> Result<(), Error> {
     let vhost = context.vhost();
     context
         .output
-        .banner(&format!("Listing runtime parameters for vhost {vhost:?}"));
+        .print_banner(&format!("Listing runtime parameters for vhost {vhost:?}"));
     let parameters = context.client.get(&["parameters"])?;
-    let in_vhost = items(&parameters)
+    let in_vhost = array_items(&parameters)
         .iter()
         .filter(|parameter| field(parameter, "vhost") == vhost);
     show(
         context,
-        &Columns::only("component name value").choose(&[])?,
+        &Columns::all_by_default("component name value").select(&[])?,
         in_vhost,
     );
     Ok(())
@@ -314,14 +324,14 @@ fn parameters(context: &Context) -> Result<(), Error> {
 fn limits(context: &Context, owner: &str, name: &str) -> Result<(), Error> {
     context
         .output
-        .banner(&format!("Listing limits for {owner} {name:?}"));
+        .print_banner(&format!("Listing limits for {owner} {name:?}"));
     let limits = limits_of(context, owner, name)?;
     // If there are no limits, Ansible's modules expect an empty line for a virtual host, but `{}`
     // for a user.
     if limits == json!({}) && owner == "vhost" && !context.output.is_json() {
-        line("");
+        print_line("");
     } else {
-        context.output.result(&limits, &[limits.to_string()]);
+        context.output.print_result(&limits, &[limits.to_string()]);
     }
     Ok(())
 }
@@ -329,7 +339,7 @@ fn limits(context: &Context, owner: &str, name: &str) -> Result<(), Error> {
 /// Returns the limits of a user or virtual host as an object. `owner` is `user` or `vhost`.
 pub(super) fn limits_of(context: &Context, owner: &str, name: &str) -> Result<Value, Error> {
     let found = context.client.get(&[&format!("{owner}-limits"), name]);
-    let found = found.or_missing(Exit::Data, &format!("{owner} {name:?}"))?;
+    let found = found.or_not_found(Exit::Data, &format!("{owner} {name:?}"))?;
     Ok(found
         .pointer("/0/value")
         .cloned()

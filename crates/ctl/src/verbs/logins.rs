@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{Context, read_file};
 use crate::error::Error;
-use crate::output::items;
+use crate::output::array_items;
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -57,19 +57,19 @@ impl Verb {
         match self {
             Self::ListNodeAuthAttemptStats { by_source } => attempts(context, by_source),
             Self::ResetNodeAuthAttemptMetrics => {
-                output.banner("Resetting the counts of login attempts");
+                output.print_banner("Resetting the counts of login attempts");
                 client.delete(&["auth", "attempts", &context.node_name()?])
             }
             Self::EnableAuthAttemptSourceTracking => {
-                output.banner("Counting login attempts by source");
+                output.print_banner("Counting login attempts by source");
                 track(true)
             }
             Self::DisableAuthAttemptSourceTracking => {
-                output.banner("No longer counting login attempts by source");
+                output.print_banner("No longer counting login attempts by source");
                 track(false)
             }
             Self::ClearAuthBackendCache => {
-                output.banner("Clearing the cached permissions of all connections");
+                output.print_banner("Clearing the cached permissions of all connections");
                 client.delete(&["auth", "cache"])
             }
             Self::AddSigningKey {
@@ -78,7 +78,7 @@ impl Verb {
                 pem,
                 pem_file,
             } => {
-                output.banner(&format!("Adding OAuth 2 signing key {name:?}"));
+                output.print_banner(&format!("Adding OAuth 2 signing key {name:?}"));
                 let file = pem_file
                     .as_deref()
                     .map(read_file)
@@ -94,7 +94,7 @@ impl Verb {
 fn attempts(context: &Context, by_source: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let node = context.node_name()?;
-    output.banner(&format!("Listing login attempts for node {node}"));
+    output.print_banner(&format!("Listing login attempts for node {node}"));
     let mut route = vec!["auth", "attempts", &node];
     let mut columns = Vec::new();
     if by_source {
@@ -107,6 +107,6 @@ fn attempts(context: &Context, by_source: bool) -> Result<(), Error> {
         "auth_attempts_failed",
         "auth_attempts_succeeded",
     ]);
-    output.keyed_table("attempts", &columns, items(&client.get(&route)?));
+    output.print_keyed_table("attempts", &columns, array_items(&client.get(&route)?));
     Ok(())
 }

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use super::lists::{add_field, fetch};
 use super::{Context, parse_pattern};
-use crate::client::path;
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, text, warning};
+use crate::client::encode_path;
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field, print_warning, value_text};
 
 const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -60,20 +60,20 @@ impl Verb {
         let output = &context.output;
         match self {
             Self::LogLocation { .. } => {
-                output.banner("Log file location");
+                output.print_banner("Log file location");
                 let log = log_after(context, u64::MAX)?;
                 let path = field(&log, "file").as_str().unwrap_or("<stderr>");
-                output.result(
+                output.print_result(
                     &json!({"result": "ok", "paths": [path]}),
                     &[path.to_owned()],
                 );
                 Ok(())
             }
             Self::LogTail { number } => {
-                output.banner(&format!("Last {number} log lines"));
+                output.print_banner(&format!("Last {number} log lines"));
                 let mut lines = lines_of(&log_after(context, 0)?);
                 lines.drain(..lines.len().saturating_sub(number));
-                output.result(&json!(lines), &lines);
+                output.print_result(&json!(lines), &lines);
                 Ok(())
             }
             Self::LogTailStream(period) => follow_log(context, &period),
@@ -96,7 +96,7 @@ impl Period {
         loop {
             // Check the time first, so that one last poll follows the end of the period.
             let is_over = duration.is_some_and(|duration| began.elapsed() >= duration);
-            let print = |line: &String| context.output.text_line(line);
+            let print = |line: &String| context.output.print_text_line(line);
             if next()?.iter().try_for_each(print).is_err() || is_over {
                 return Ok(());
             }
@@ -113,19 +113,22 @@ fn log_after(context: &Context, number: u64) -> Result<Value, Error> {
 }
 
 fn lines_of(log: &Value) -> Vec<String> {
-    items(field(log, "lines")).iter().map(text).collect()
+    array_items(field(log, "lines"))
+        .iter()
+        .map(value_text)
+        .collect()
 }
 
 fn follow_log(context: &Context, period: &Period) -> Result<(), Error> {
     let last_of = |log: &Value| field(log, "last").as_u64().unwrap_or(0);
     let mut last = last_of(&log_after(context, u64::MAX)?);
-    context.output.banner("Streaming the log");
+    context.output.print_banner("Streaming the log");
     period.follow(context, || {
         let log = log_after(context, last)?;
         let lines = lines_of(&log);
         let missed = last_of(&log).saturating_sub(last + lines.len() as u64);
         if missed > 0 {
-            warning(&format!("menzil: warning: {missed} lines were skipped"));
+            print_warning(&format!("menzil: warning: {missed} lines were skipped"));
         }
         last = last_of(&log);
         Ok(lines)
@@ -141,20 +144,20 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
         .iter()
         .find(|exchange| field(exchange, "name") == EVENT_EXCHANGE)
         .ok_or_else(|| {
-            Exit::Unavailable.because("the server publishes no events; set event_virtual_host")
+            Exit::Unavailable.with_message("the server publishes no events; set event_virtual_host")
         })?;
-    let vhost = &text(field(exchange, "vhost"));
-    let Some(mut page) = client.get(&["events", vhost]).found()? else {
+    let vhost = &value_text(field(exchange, "vhost"));
+    let Some(mut page) = client.get(&["events", vhost]).optional()? else {
         return follow_event_queue(context, period, pattern, vhost);
     };
 
-    let route = path(&["events", vhost]);
+    let route = encode_path(&["events", vhost]);
     let began = Instant::now();
     let outcome = period.follow(context, || {
-        let target = format!("{route}?after={}", text(field(&page, "next")));
+        let target = format!("{route}?after={}", value_text(field(&page, "next")));
         page = client.send(client.request("GET", &target), &[])?;
         if field(&page, "has_gap") == true {
-            warning(
+            print_warning(
                 "menzil: warning: events may have been skipped, because they were read too late, \
                  the server restarted or the leader changed",
             );
@@ -163,11 +166,11 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
     });
     // A 404 during polling means that the current leader lacks the route. The rest of the period
     // then uses a queue.
-    if outcome.found()?.is_some() {
+    if outcome.optional()?.is_some() {
         return Ok(());
     }
 
-    warning(
+    print_warning(
         "menzil: warning: events may have been skipped, because the leader has no route for them",
     );
     let elapsed_seconds = began.elapsed().as_secs();
@@ -182,8 +185,8 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
 /// Formats each event whose type matches `pattern` as JSON. The type is the routing key with
 /// underscores for dots, and the other fields are the message's headers.
 fn event_lines(events: &Value, headers_field: &str, pattern: &Regex) -> Vec<String> {
-    let lines = items(events).iter().filter_map(|message| {
-        let kind = text(field(message, "routing_key")).replace('.', "_");
+    let lines = array_items(events).iter().filter_map(|message| {
+        let kind = value_text(field(message, "routing_key")).replace('.', "_");
         let mut event = field(message, headers_field).clone();
         add_field(&mut event, "event", kind.as_str().into());
         pattern.is_match(&kind).then(|| event.to_string())

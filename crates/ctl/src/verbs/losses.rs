@@ -1,7 +1,7 @@
 //! The indirect losses that the help of several commands names.
 
 /// For the commands that stop, restart, change or delete a shovel or federation link.
-pub(super) const LINK: &str = "\
+pub(super) const LINK_WARNING: &str = "\
 When a shovel or federation link stops, restarts or changes, an auto-delete
 source queue without other consumers can be deleted with its messages, and a
 delivery limit can discard the messages in transit. An auto-delete exchange that
@@ -11,12 +11,12 @@ still apply. Deleting a link, or removing a member of an upstream set, deletes
 the queue that it owns at its source, with its messages.";
 
 /// For pausing an MQTT bridge.
-pub(super) const BRIDGE: &str = "\
+pub(super) const BRIDGE_WARNING: &str = "\
 While a bridge is paused, messages that no session keeps for it can be lost,
 such as those with QoS 0 or beyond a session's limits and expiry.";
 
 /// For the commands that change a user's tags or permissions.
-pub(super) const RIGHTS: &str = "\
+pub(super) const PERMISSIONS_WARNING: &str = "\
 Any change of rights, even a grant, can restart or suspend the user's shovels
 and federation links. This can delete their auto-delete or expiring sources with
 their messages; see `menzil ctl pause_shovel --help`.";

@@ -6,9 +6,9 @@ use serde_json::json;
 use super::Context;
 use super::columns::{MQTT_SESSIONS, MQTT_SUBSCRIPTIONS, RETAINED};
 use super::lists::{ColumnSelection, list, show};
-use crate::client::path;
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items};
+use crate::client::encode_path;
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -70,23 +70,25 @@ impl Verb {
                 named = context.named("MQTT session", &client_id);
                 context
                     .output
-                    .banner(&format!("Listing subscriptions of {named}"));
+                    .print_banner(&format!("Listing subscriptions of {named}"));
                 subscriptions(context, &client_id)
             }
             Self::DeleteMqttSession { client_id } => {
                 named = context.named("MQTT session", &client_id);
-                context.output.banner(&format!("Deleting {named}"));
+                context.output.print_banner(&format!("Deleting {named}"));
                 client.delete(&["mqtt", "sessions", vhost, &client_id])
             }
             Self::DeleteMqttSessions { away_seconds } => {
                 delete(context, "sessions", &format!("away_seconds={away_seconds}"))
             }
             Self::ListRetained { filter, selection } => retained(context, &filter, &selection),
-            Self::DeleteRetained { filter } => {
-                delete(context, "retained", &format!("filter={}", path(&[&filter])))
-            }
+            Self::DeleteRetained { filter } => delete(
+                context,
+                "retained",
+                &format!("filter={}", encode_path(&[&filter])),
+            ),
         };
-        result.or_missing(Exit::Data, &named)
+        result.or_not_found(Exit::Data, &named)
     }
 }
 
@@ -94,11 +96,11 @@ fn subscriptions(context: &Context, client_id: &str) -> Result<(), Error> {
     let session = context
         .client
         .get(&["mqtt", "sessions", context.vhost(), client_id])?;
-    let shown = items(field(&session, "subscription_details"));
-    show(context, &MQTT_SUBSCRIPTIONS.choose(&[])?, shown.iter());
+    let shown = array_items(field(&session, "subscription_details"));
+    show(context, &MQTT_SUBSCRIPTIONS.select(&[])?, shown.iter());
     let count = field(&session, "subscriptions");
     if *count != shown.len() {
-        context.output.remark(&format!(
+        context.output.print_info(&format!(
             "The list is truncated: the session has {count} subscriptions."
         ));
     }
@@ -111,11 +113,11 @@ fn retained(context: &Context, filter: &str, selection: &ColumnSelection) -> Res
     let columns = selection.resolve(&RETAINED)?;
     context
         .output
-        .banner(&format!("Listing retained messages for vhost {vhost}"));
+        .print_banner(&format!("Listing retained messages for vhost {vhost}"));
     let target = format!(
         "mqtt/retained/{}/page?filter={}",
-        path(&[vhost]),
-        path(&[filter])
+        encode_path(&[vhost]),
+        encode_path(&[filter])
     );
     let mut pages = Vec::new();
     let mut next = Some(String::new());
@@ -128,7 +130,9 @@ fn retained(context: &Context, filter: &str, selection: &ColumnSelection) -> Res
     show(
         context,
         &columns,
-        pages.iter().flat_map(|page| items(field(page, "items"))),
+        pages
+            .iter()
+            .flat_map(|page| array_items(field(page, "items"))),
     );
     Ok(())
 }
@@ -136,9 +140,9 @@ fn retained(context: &Context, filter: &str, selection: &ColumnSelection) -> Res
 /// Deletes the `sessions` or `retained` messages that `query` selects, and prints their number.
 fn delete(context: &Context, kind: &str, query: &str) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    let target = format!("{}?{query}", path(&["mqtt", kind, context.vhost()]));
+    let target = format!("{}?{query}", encode_path(&["mqtt", kind, context.vhost()]));
     let result = client.send(client.request("DELETE", &target), &[])?;
-    output.result(
+    output.print_result(
         &result,
         &[format!("Deleted: {}", field(&result, "deleted"))],
     );

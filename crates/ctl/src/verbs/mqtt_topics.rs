@@ -10,9 +10,11 @@ use serde_json::{Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::{Context, read_file};
-use crate::client::path;
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, line, safe, text, warning};
+use crate::client::encode_path;
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{
+    array_items, escape_for_terminal, field, print_line, print_warning, value_text,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The bytes of each payload that the tree shows.
@@ -84,9 +86,9 @@ impl Verb {
                 let prefix = topic.map_or_else(String::new, |topic| format!("{topic}/"));
                 context
                     .output
-                    .record_header(&["topic", "topics_below", "payload"]);
+                    .print_record_header(&["topic", "topics_below", "payload"]);
                 print_levels(context, &prefix, 0, depth.into())
-                    .or_missing(Exit::Data, &vhost(context))
+                    .or_not_found(Exit::Data, &vhost(context))
             }
         }
     }
@@ -110,15 +112,15 @@ impl Publish {
         let response = context
             .client
             .post(&["mqtt", "publish", context.vhost()], &message)
-            .or_missing(Exit::Data, &vhost(context))?;
+            .or_not_found(Exit::Data, &vhost(context))?;
         if context.output.is_json() {
-            line(&response.to_string());
+            print_line(&response.to_string());
         } else if field(&response, "routed") == false {
             context
                 .output
-                .remark("Published, but no subscription or binding matches the topic.");
+                .print_info("Published, but no subscription or binding matches the topic.");
         } else {
-            context.output.remark("Published.");
+            context.output.print_info("Published.");
         }
         Ok(())
     }
@@ -130,14 +132,14 @@ impl Subscribe {
         client.warn_if_not_upgraded();
         let request = json!({"filters": self.filters, "retained": !self.no_retained});
         let created = client.post(&["mqtt", "subscriptions", context.vhost()], &request);
-        let id = text(field(
-            &created.or_missing(Exit::Data, &vhost(context))?,
+        let id = value_text(field(
+            &created.or_not_found(Exit::Data, &vhost(context))?,
             "id",
         ));
         context
             .output
-            .banner(&format!("Subscribed to {}", self.filters.join(", ")));
-        context.output.record_header(&["topic", "payload"]);
+            .print_banner(&format!("Subscribed to {}", self.filters.join(", ")));
+        context.output.print_record_header(&["topic", "payload"]);
         let outcome = self.print(context, &id);
         // A failure is ignored, because an unused subscription expires on the server.
         let _ = client.delete(&["mqtt", "subscriptions", context.vhost(), &id]);
@@ -159,15 +161,18 @@ impl Subscribe {
             let batch = context.client.post(&target, &json!({}))?;
             let total = field(&batch, "dropped").as_u64().unwrap_or(0);
             if total > dropped {
-                warning(&format!(
+                print_warning(&format!(
                     "menzil: warning: {} messages were dropped; use a narrower filter",
                     total - dropped
                 ));
                 dropped = total;
             }
-            for message in items(field(&batch, "messages")).iter().take(remaining) {
+            for message in array_items(field(&batch, "messages"))
+                .iter()
+                .take(remaining)
+            {
                 let cells = vec![field(message, "topic").clone(), payload(message).into()];
-                if context.output.record(message, cells).is_err() {
+                if context.output.print_record(message, cells).is_err() {
                     return Ok(());
                 }
                 remaining -= 1;
@@ -194,26 +199,28 @@ fn stop_flag() -> Arc<AtomicBool> {
 /// 0, and `depth` is the number of levels to print.
 fn print_levels(context: &Context, prefix: &str, indent: usize, depth: usize) -> Result<(), Error> {
     let client = &context.client;
-    let vhost = path(&[context.vhost()]);
+    let vhost = encode_path(&[context.vhost()]);
     let target = format!(
         "mqtt/retained/{vhost}/tree?truncate={PREVIEW_BYTES}&prefix={}",
-        path(&[prefix])
+        encode_path(&[prefix])
     );
     let mut next = Some(String::new());
     while let Some(after) = next {
-        let request = client.request("GET", &format!("{target}&after={}", path(&[&after])));
+        let request = client.request("GET", &format!("{target}&after={}", encode_path(&[&after])));
         let page = client.send(request, &[])?;
-        for level in items(field(&page, "items")) {
-            let topic = format!("{prefix}{}", text(field(level, "name")));
+        for level in array_items(field(&page, "items")) {
+            let topic = format!("{prefix}{}", value_text(field(level, "name")));
             if context.output.is_json() {
                 let mut object = level.as_object().cloned().unwrap_or_default();
                 object.insert("topic".to_owned(), topic.as_str().into());
-                line(&Value::Object(object).to_string());
+                print_line(&Value::Object(object).to_string());
             } else if context.output.is_csv() {
                 // A closed pipe is not an error.
-                let _ = context.output.record(level, level_cells(&topic, level));
+                let _ = context
+                    .output
+                    .print_record(level, level_cells(&topic, level));
             } else {
-                line(&format!("{}{}", "  ".repeat(indent), level_line(level)));
+                print_line(&format!("{}{}", "  ".repeat(indent), level_line(level)));
             }
             if indent + 1 < depth && field(level, "topics_below") != 0 {
                 print_levels(context, &format!("{topic}/"), indent + 1, depth)?;
@@ -237,7 +244,7 @@ fn level_cells(topic: &str, level: &Value) -> Vec<Value> {
 /// Formats a topic level with the number of topics below it, and its retained payload if it has
 /// one.
 fn level_line(level: &Value) -> String {
-    let name = safe(&text(field(level, "name")));
+    let name = escape_for_terminal(&value_text(field(level, "name")));
     let name = if name.is_empty() { "\"\"" } else { &name };
     let more = if field(level, "more") == true {
         "over "
@@ -261,15 +268,15 @@ fn level_line(level: &Value) -> String {
 fn payload(message: &Value) -> String {
     let content = field(message, "content");
     let bytes = field(message, "payload_bytes");
-    let shown = text(field(content, "payload"));
+    let shown = value_text(field(content, "payload"));
     if content.is_null() {
         format!("({bytes} bytes, no permission to read)")
     } else if field(content, "payload_encoding") == "base64" {
         format!("{shown} ({bytes} bytes, base64)")
     } else if *bytes == shown.len() {
-        safe(&shown)
+        escape_for_terminal(&shown)
     } else {
-        format!("{}... ({bytes} bytes)", safe(&shown))
+        format!("{}... ({bytes} bytes)", escape_for_terminal(&shown))
     }
 }
 

@@ -8,9 +8,9 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::units::{Unit, parse_unit};
-use super::{Context, parse_json, poll};
+use super::{Context, parse_json, poll_until};
 use crate::error::{Error, Exit};
-use crate::output::{field, items, joined, text};
+use crate::output::{array_items, field, join, value_text};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -160,18 +160,21 @@ impl Verb {
             Self::EnableFeatureFlag { name, .. } => enable_feature_flag(context, &name)?,
             Self::Status { unit } => {
                 let (status, lines) = status(context, unit)?;
-                output.banner(&format!("Status of node {}", text(field(&status, "node"))));
-                output.result(&status, &lines);
+                output.print_banner(&format!(
+                    "Status of node {}",
+                    value_text(field(&status, "node"))
+                ));
+                output.print_result(&status, &lines);
             }
             Self::Listeners => {
                 let listeners = listeners(&context.whole_overview()?);
-                let lines: Vec<_> = listeners.iter().map(listener_line).collect();
-                output.result(&json!({"result": "ok", "listeners": listeners}), &lines);
+                let lines: Vec<_> = listeners.iter().map(format_listener).collect();
+                output.print_result(&json!({"result": "ok", "listeners": listeners}), &lines);
             }
             Self::Alarms => {
                 let (_, node) = overview_and_node(context)?;
-                let alarms = alarms(&node);
-                output.result(
+                let alarms = active_alarms(&node);
+                output.print_result(
                     &json!({"result": "ok", "alarms": alarms}),
                     &[alarms_line(&alarms)],
                 );
@@ -182,7 +185,7 @@ impl Verb {
                 } else {
                     "product_version"
                 };
-                output.version(&text(field(&client.get(&["overview"])?, key)));
+                output.version(&value_text(field(&client.get(&["overview"])?, key)));
             }
             // The waiting has already happened, when the client connected.
             Self::AwaitStartup { .. } | Self::Wait { .. } => {}
@@ -202,11 +205,11 @@ impl Verb {
                     "critical" | "alert" | "emergency" | "none" => "error",
                     other => other,
                 };
-                output.banner(&format!("Setting log level to {level}"));
+                output.print_banner(&format!("Setting log level to {level}"));
                 client.put(&["log-level"], &json!({"level": level}))?;
             }
             Self::Revive => {
-                output.banner(&format!(
+                output.print_banner(&format!(
                     "Accepting connections again{}",
                     context.on_member()
                 ));
@@ -218,12 +221,11 @@ impl Verb {
                     [share] if is_share(share) => number_or_string(share),
                     [word, size] if word == "absolute" => number_or_string(size),
                     _ => {
-                        return Err(
-                            Exit::Usage.because("expected a fraction up to 1, or `absolute SIZE`")
-                        );
+                        return Err(Exit::Usage
+                            .with_message("expected a fraction up to 1, or `absolute SIZE`"));
                     }
                 };
-                output.banner(&format!("Setting memory threshold to {limit}"));
+                output.print_banner(&format!("Setting memory threshold to {limit}"));
                 client.put(&["watermarks"], &json!({"memory_high_watermark": limit}))?;
             }
             Self::SetDiskFreeLimit { limit } => {
@@ -234,11 +236,11 @@ impl Verb {
                     }
                     _ => {
                         return Err(
-                            Exit::Usage.because("expected a size, or `mem_relative FACTOR`")
+                            Exit::Usage.with_message("expected a size, or `mem_relative FACTOR`")
                         );
                     }
                 };
-                output.banner(&format!("Setting disk free limit to {limit}"));
+                output.print_banner(&format!("Setting disk free limit to {limit}"));
                 client.put(&["watermarks"], &json!({"disk_free_limit": limit}))?;
             }
         }
@@ -253,21 +255,21 @@ fn number_or_string(word: &str) -> Value {
 
 fn enable_feature_flag(context: &Context, name: &str) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner(&format!("Enabling feature flag {name:?}"));
+    output.print_banner(&format!("Enabling feature flag {name:?}"));
     let flags = client.get(&["feature-flags"])?;
     let is_selected = |flag: &&Value| match name {
         "all" => field(flag, "stability") != "experimental",
         _ => field(flag, "name") == name,
     };
-    let selected: Vec<_> = items(&flags).iter().filter(is_selected).collect();
+    let selected: Vec<_> = array_items(&flags).iter().filter(is_selected).collect();
     if selected.is_empty() && name != "all" {
-        return Err(Exit::Usage.because(format!(
+        return Err(Exit::Usage.with_message(format!(
             "the server does not support the feature flag {name:?}; see `list_feature_flags`"
         )));
     }
     for flag in selected {
         if field(flag, "state") != "enabled" {
-            let name = text(field(flag, "name"));
+            let name = value_text(field(flag, "name"));
             client.put(&["feature-flags", &name, "enable"], &json!({}))?;
         }
     }
@@ -277,13 +279,13 @@ fn enable_feature_flag(context: &Context, name: &str) -> Result<(), Error> {
 fn monitor_disk(context: &Context, is_on: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let action = if is_on { "Activating" } else { "Deactivating" };
-    output.banner(&format!("{action} free disk space monitoring"));
+    output.print_banner(&format!("{action} free disk space monitoring"));
     client.put(&["watermarks"], &json!({"disk_monitoring": is_on}))
 }
 
 fn refuse_connections(context: &Context, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner(&format!("Refusing new connections{}", context.on_member()));
+    output.print_banner(&format!("Refusing new connections{}", context.on_member()));
     // Send the field `force` only if it is set, because release 0.1.0 refuses it.
     let request = if force {
         json!({"close_connections": false, "force": true})
@@ -300,19 +302,20 @@ fn drain(context: &Context, Drain { grace, force }: Drain) -> Result<(), Error> 
     let has_no_connections = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
     let has_handed_over = || Ok(field(&client.get(&["maintenance"])?, "handing_over") != true);
     refuse_connections(context, force)?;
-    poll(Duration::from_secs(grace), has_no_connections)?;
-    output.banner("Closing connections");
+    poll_until(Duration::from_secs(grace), has_no_connections)?;
+    output.print_banner("Closing connections");
     client.put(&["maintenance"], &json!({"close_connections": true}))?;
-    if !poll(context.timeout, has_no_connections)? {
-        return Err(Exit::Timeout
-            .because("timed out waiting for connections to close; the server is still draining"));
+    if !poll_until(context.timeout, has_no_connections)? {
+        return Err(Exit::Timeout.with_message(
+            "timed out waiting for connections to close; the server is still draining",
+        ));
     }
-    if !poll(context.timeout, has_handed_over)? {
-        return Err(Exit::Timeout.because(
+    if !poll_until(context.timeout, has_handed_over)? {
+        return Err(Exit::Timeout.with_message(
             "timed out waiting for other nodes to take over; the server is still draining",
         ));
     }
-    output.remark("Drained. Run `revive` or restart the server to accept connections again.");
+    output.print_info("Drained. Run `revive` or restart the server to accept connections again.");
     Ok(())
 }
 
@@ -329,9 +332,9 @@ fn stop_app(context: &Context, options: Drain) -> Result<(), Error> {
 
 fn reset(context: &Context, target: &str) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner(&format!("Resetting node {}", context.node_name()?));
+    output.print_banner(&format!("Resetting node {}", context.node_name()?));
     match client.send(client.request("POST", target), b"{}") {
-        Err(error) if error.status == Some(400) => Err(Exit::Usage.because(error)),
+        Err(error) if error.status == Some(400) => Err(Exit::Usage.with_message(error)),
         other => other.map(drop),
     }
 }
@@ -340,7 +343,7 @@ fn reset(context: &Context, target: &str) -> Result<(), Error> {
 /// server holds until its last checkpoint is written.
 fn stop(context: &Context, waits: bool, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner(&format!("Stopping the server{}", context.on_member()));
+    output.print_banner(&format!("Stopping the server{}", context.on_member()));
     let target = if force { "stop?force=true" } else { "stop" };
     client.send(client.request("POST", target), b"{}")?;
     if !waits {
@@ -355,9 +358,9 @@ fn stop(context: &Context, waits: bool, force: bool) -> Result<(), Error> {
     std::thread::spawn(move || sender.send(File::open(lock).and_then(|file| file.lock_shared())));
     freed
         .recv_timeout(context.timeout)
-        .map_err(|_| Exit::Timeout.because("timed out waiting for the server to stop"))?
+        .map_err(|_| Exit::Timeout.with_message("timed out waiting for the server to stop"))?
         .map_err(|error| {
-            Exit::Unavailable.because(format!(
+            Exit::Unavailable.with_message(format!(
                 "the server is stopping, but waiting for it failed: {error}"
             ))
         })
@@ -367,21 +370,21 @@ fn overview_and_node(context: &Context) -> Result<(Value, Value), Error> {
     let overview = context.whole_overview()?;
     let node = context
         .client
-        .get(&["nodes", &text(field(&overview, "node"))])?;
+        .get(&["nodes", &value_text(field(&overview, "node"))])?;
     Ok((overview, node))
 }
 
 /// Returns the status as JSON and as lines of text.
 pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Vec<String>), Error> {
     let (overview, node) = overview_and_node(context)?;
-    let alarms = alarms(&node);
+    let alarms = active_alarms(&node);
     let listeners = listeners(&overview);
     let status = json!({
         "node": field(&node, "name"),
         "product_name": field(&overview, "product_name"),
         "product_version": field(&overview, "product_version"),
         "rabbitmq_version": field(&overview, "rabbitmq_version"),
-        "pid": number_or_string(&text(field(&node, "os_pid"))),
+        "pid": number_or_string(&value_text(field(&node, "os_pid"))),
         "uptime": field(&node, "uptime").as_u64().map(|ms| ms / 1000),
         "is_under_maintenance": field(&node, "being_drained"),
         "memory": {"total": {"rss": field(&node, "mem_used")}},
@@ -397,7 +400,7 @@ pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Ve
         "listeners": listeners,
     });
 
-    let word = |path| text(field(&status, path));
+    let word = |path| value_text(field(&status, path));
     let size = |path| match (field(&status, path).as_u64(), unit) {
         (None, _) => "?".to_owned(),
         (Some(bytes), None) => format!("{} MiB", bytes >> 20),
@@ -429,7 +432,7 @@ pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Ve
         format!("Queue count: {}", word("totals.queue_count")),
         format!("Message count: {}", word("totals.message_count")),
     ];
-    lines.extend(listeners.iter().map(listener_line));
+    lines.extend(listeners.iter().map(format_listener));
     Ok((status, lines))
 }
 
@@ -440,20 +443,20 @@ pub(super) fn listeners(overview: &Value) -> Vec<Value> {
             ["ip_address", "port", "protocol"].map(|key| field(listener, key));
         json!({"interface": interface, "port": port, "protocol": protocol})
     };
-    items(field(overview, "listeners"))
+    array_items(field(overview, "listeners"))
         .iter()
         .filter(|listener| field(listener, "node") == field(overview, "node"))
         .map(listener)
         .collect()
 }
 
-pub(super) fn listener_line(listener: &Value) -> String {
+pub(super) fn format_listener(listener: &Value) -> String {
     let [interface, port, protocol] =
-        ["interface", "port", "protocol"].map(|key| text(field(listener, key)));
+        ["interface", "port", "protocol"].map(|key| value_text(field(listener, key)));
     format!("Interface: {interface}, port: {port}, protocol: {protocol}")
 }
 
-pub(super) fn alarms(node: &Value) -> Vec<Value> {
+pub(super) fn active_alarms(node: &Value) -> Vec<Value> {
     [("mem_alarm", "memory"), ("disk_free_alarm", "disk")]
         .into_iter()
         .filter(|(key, _)| field(node, key) == true)
@@ -462,8 +465,10 @@ pub(super) fn alarms(node: &Value) -> Vec<Value> {
 }
 
 fn alarms_line(alarms: &[Value]) -> String {
-    let names = joined(
-        alarms.iter().map(|alarm| text(field(alarm, "resource"))),
+    let names = join(
+        alarms
+            .iter()
+            .map(|alarm| value_text(field(alarm, "resource"))),
         ", ",
     );
     format!(

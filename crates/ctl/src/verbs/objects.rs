@@ -10,12 +10,12 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::bulk::{Change, Selection};
+use super::bulk::{BulkAction, Selection};
 use super::{Context, read_file};
-use crate::client::path;
+use crate::client::encode_path;
 use crate::commands::definitions;
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{escaped, field, items, joined, text, warning};
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, escape_controls, field, join, print_warning, value_text};
 use crate::output_file::{is_descriptor, write_file};
 
 #[derive(Debug, Subcommand)]
@@ -159,10 +159,10 @@ impl Verb {
         match self {
             Self::PurgeQueue { queue } => {
                 let subject = context.named("queue", &queue);
-                output.banner(&format!("Purging {subject}"));
+                output.print_banner(&format!("Purging {subject}"));
                 client
                     .delete(&["queues", vhost, &queue, "contents"])
-                    .or_missing(Exit::Data, &subject)
+                    .or_not_found(Exit::Data, &subject)
             }
             Self::DeleteQueue {
                 queue,
@@ -171,22 +171,22 @@ impl Verb {
                 ..
             } => {
                 let subject = context.named("queue", &queue);
-                let path = path(&["queues", vhost, &queue]);
-                output.banner(&format!("Deleting {subject}"));
+                let path = encode_path(&["queues", vhost, &queue]);
+                output.print_banner(&format!("Deleting {subject}"));
                 let path = format!("{path}?if-empty={if_empty}&if-unused={if_unused}");
                 client
                     .send(client.request("DELETE", &path), &[])
                     .map(drop)
-                    .or_missing(Exit::Usage, &subject)
+                    .or_not_found(Exit::Usage, &subject)
             }
-            Self::PurgeQueues(selection) => selection.apply(context, Change::Purge),
+            Self::PurgeQueues(selection) => selection.apply(context, BulkAction::Purge),
             Self::DeleteQueues {
                 selection,
                 if_empty,
                 if_unused,
             } => selection.apply(
                 context,
-                Change::Delete {
+                BulkAction::Delete {
                     if_empty,
                     if_unused,
                 },
@@ -207,9 +207,9 @@ impl Verb {
                 replay(context, &queue, count, to, &options)
             }
             Self::CloseConnection { name, reason } => {
-                output.banner(&format!("Closing connection {name:?}"));
+                output.print_banner(&format!("Closing connection {name:?}"));
                 close(context, &["connections", &name], &reason)
-                    .or_missing(Exit::Data, &format!("connection {name:?}"))
+                    .or_not_found(Exit::Data, &format!("connection {name:?}"))
             }
             Self::CloseAllConnections {
                 reason,
@@ -222,20 +222,21 @@ impl Verb {
                 } else {
                     client.get(&["vhosts", vhost, "connections"])?
                 };
-                let open = items(&open)
-                    .iter()
-                    .take(if limit == 0 { usize::MAX } else { limit });
-                output.banner(&format!("Closing {} connections", open.len()));
+                let open =
+                    array_items(&open)
+                        .iter()
+                        .take(if limit == 0 { usize::MAX } else { limit });
+                output.print_banner(&format!("Closing {} connections", open.len()));
                 for connection in open {
-                    let name = text(field(connection, "name"));
+                    let name = value_text(field(connection, "name"));
                     // A connection that has closed since it was listed is not an error.
-                    close(context, &["connections", &name], &reason).found()?;
+                    close(context, &["connections", &name], &reason).optional()?;
                     std::thread::sleep(Duration::from_millis(delay_ms));
                 }
                 Ok(())
             }
             Self::CloseAllUserConnections { user, reason } => {
-                output.banner(&format!("Closing connections of user {user:?}"));
+                output.print_banner(&format!("Closing connections of user {user:?}"));
                 close(context, &["connections", "username", &user], &reason)
             }
             Self::ExportDefinitions { file } => export(context, &file),
@@ -249,7 +250,7 @@ impl Verb {
 }
 
 fn close(context: &Context, names: &[&str], reason: &str) -> Result<(), Error> {
-    let request = context.client.request("DELETE", &path(names));
+    let request = context.client.request("DELETE", &encode_path(names));
     // A header value must not contain control characters. Passing bytes permits non-ASCII text.
     let reason = reason.replace(char::is_control, " ");
     context
@@ -269,7 +270,7 @@ fn replay(
 ) -> Result<(), Error> {
     let subject = context.named("queue", queue);
     context.client.warn_if_not_upgraded();
-    context.output.banner(&format!("Replaying {subject}"));
+    context.output.print_banner(&format!("Replaying {subject}"));
     let count = count.map(|count| ("count", Value::from(count)));
     let to = to.map(|to| ("to", Value::from(to)));
     let options = options
@@ -280,9 +281,9 @@ fn replay(
     let route = ["queues", context.vhost(), queue, "replay"];
     let notice = "menzil: interrupted, but the replay continues on the server";
     let response = crate::interrupt::with_notice(notice, || context.client.post(&route, &body))
-        .or_missing(Exit::Data, &subject)?;
+        .or_not_found(Exit::Data, &subject)?;
     let [replayed, remaining] = ["replayed", "remaining"].map(|key| field(&response, key));
-    context.output.result(
+    context.output.print_result(
         &response,
         &[format!("{replayed} replayed, {remaining} remain")],
     );
@@ -309,7 +310,7 @@ fn check_replay_complete(response: &Value) -> Result<(), Error> {
     let reasons = reasons
         .into_iter()
         .filter(|(key, _)| field(response, key).as_u64() > Some(0));
-    let staying = joined(
+    let staying = join(
         reasons.map(|(key, reason)| format!("{} {reason}", field(response, key))),
         ", ",
     );
@@ -328,27 +329,27 @@ fn check_replay_complete(response: &Value) -> Result<(), Error> {
     if problems.is_empty() {
         return Ok(());
     }
-    Err(Exit::Data.because(problems.join(". ")))
+    Err(Exit::Data.with_message(problems.join(". ")))
 }
 
 fn warn_of_missed_targets(response: &Value) {
     if let Some(count) = field(response, "incomplete").as_u64() {
-        warning(&format!(
+        print_warning(&format!(
             "{count} of the replayed messages may not have reached every target"
         ));
     }
-    for entry in items(field(response, "left_out")) {
-        let target = escaped(&text(field(entry, "target")));
-        warning(&format!("{target} missed up to {}", field(entry, "missed")));
+    for entry in array_items(field(response, "left_out")) {
+        let target = escape_controls(&value_text(field(entry, "target")));
+        print_warning(&format!("{target} missed up to {}", field(entry, "missed")));
     }
 }
 
 /// The server's reasons for the refused messages of a replay, each after a line break.
 fn refusal_lines(response: &Value) -> String {
     let mut lines = String::new();
-    for refusal in items(field(response, "refusals")) {
+    for refusal in array_items(field(response, "refusals")) {
         lines.push('\n');
-        lines.push_str(&escaped(&text(field(refusal, "reason"))));
+        lines.push_str(&escape_controls(&value_text(field(refusal, "reason"))));
         lines.push_str(match field(refusal, "option").as_str() {
             Some("allow_discard") => ", or pass --allow-discard",
             Some("allow_full") => ", or pass --allow-full",
@@ -363,17 +364,17 @@ fn refusal_lines(response: &Value) -> String {
 fn definitions_path(context: &Context) -> String {
     let mut names = vec!["definitions"];
     names.extend(context.vhost.as_deref());
-    path(&names)
+    encode_path(&names)
 }
 
 /// Writes the definitions as the server sends them. They contain password hashes, so only its
 /// owner can read a new file.
 pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
     if context.output.is_csv() && file == "-" {
-        return Err(Exit::Usage.because("definitions are JSON: omit --formatter csv"));
+        return Err(Exit::Usage.with_message("definitions are JSON: omit --formatter csv"));
     }
     let content = io::read_to_string(context.client.stream(&definitions_path(context))?)
-        .map_err(|error| Exit::Unavailable.because(error))?;
+        .map_err(|error| Exit::Unavailable.with_message(error))?;
     let written = if file == "-" {
         writeln!(io::stdout(), "{content}")
     } else {
@@ -381,11 +382,11 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
         if !is_descriptor(file) {
             context
                 .output
-                .banner(&format!("Exporting definitions to {}", file.display()));
+                .print_banner(&format!("Exporting definitions to {}", file.display()));
         }
         write_file(file, 0o600, |mut opened| writeln!(opened, "{content}"))
     };
-    written.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
+    written.map_err(|error| Exit::Data.with_message(format!("{}: {error}", file.display())))
 }
 
 /// Imports a file unless its hash equals that of the previous import. The hash is kept in a global
@@ -397,9 +398,9 @@ fn import_if_changed(context: &Context, file: &Path) -> Result<(), Error> {
     let hash = Sha256::new().chain_update(&bytes).chain_update(scope);
     let hash = Base64::encode_string(&hash.finalize());
     let parameter = ["global-parameters", "imported_definition_hash_value"];
-    let stored = client.get(&parameter).found()?;
+    let stored = client.get(&parameter).optional()?;
     if stored.is_some_and(|parameter| *field(&parameter, "value") == hash) {
-        context.output.remark("The definitions are unchanged");
+        context.output.print_info("The definitions are unchanged");
         return Ok(());
     }
     import_bytes(context, file, &bytes)?;
@@ -412,9 +413,13 @@ pub(super) fn import(context: &Context, file: &Path) -> Result<(), Error> {
 
 fn import_bytes(context: &Context, file: &Path, bytes: &[u8]) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner(&format!("Importing definitions from {}", file.display()));
-    let result = definitions::import(client, &definitions_path(context), "", bytes)
-        .map_err(|error| error.exit.because(format!("{}: {error}", file.display())))?;
-    definitions::ignored(&result).for_each(|entry| warning(&entry));
+    output.print_banner(&format!("Importing definitions from {}", file.display()));
+    let result =
+        definitions::import(client, &definitions_path(context), "", bytes).map_err(|error| {
+            error
+                .exit
+                .with_message(format!("{}: {error}", file.display()))
+        })?;
+    definitions::describe_ignored_entries(&result).for_each(|entry| print_warning(&entry));
     Ok(())
 }

@@ -77,9 +77,9 @@ impl Verb {
             Self::HashPassword { secret, algorithm } => {
                 let password = secret
                     .map_or_else(ask_password, Ok)
-                    .map_err(|reason| Exit::Usage.because(reason))?;
+                    .map_err(|reason| Exit::Usage.with_message(reason))?;
                 if password.is_empty() {
-                    return Err(Exit::Usage.because("the password must not be empty"));
+                    return Err(Exit::Usage.with_message("the password must not be empty"));
                 }
                 let hash = match algorithm {
                     Algorithm::Sha256 => salted_hash::<Sha256>(&password),
@@ -87,8 +87,8 @@ impl Verb {
                 };
                 // Scripts read the hash from the second line, so a first line is needed. Unlike
                 // RabbitMQ's, it does not contain the password.
-                output.remark("Will hash password");
-                output.result(&json!({"result": "ok", "value": hash}), &[hash]);
+                output.print_info("Will hash password");
+                output.print_result(&json!({"result": "ok", "value": hash}), &[hash]);
             }
             Self::Autocomplete { prefix } => {
                 let parser = super::Verb::parser();
@@ -99,22 +99,22 @@ impl Verb {
                     .filter(|name| name.starts_with(&prefix))
                     .collect();
                 let lines: Vec<_> = names.into_iter().map(str::to_owned).collect();
-                output.result(&json!(lines), &lines);
+                output.print_result(&json!(lines), &lines);
             }
             Self::ListCommands => list_commands(output),
             Self::TlsVersions => {
-                output.banner("Listing the supported TLS versions");
+                output.print_banner("Listing the supported TLS versions");
                 let lines = ["tlsv1.3", "tlsv1.2"].map(str::to_owned);
-                output.result(&json!({"versions": lines}), &lines);
+                output.print_result(&json!({"versions": lines}), &lines);
             }
             Self::CipherSuites { .. } => {
-                output.banner("Listing the supported cipher suites in OpenSSL format");
+                output.print_banner("Listing the supported cipher suites in OpenSSL format");
                 let lines: Vec<_> = rustls::crypto::ring::ALL_CIPHER_SUITES
                     .iter()
                     .filter_map(|suite| suite.suite().as_str())
                     .map(openssl_name)
                     .collect();
-                output.result(&json!(lines), &lines);
+                output.print_result(&json!(lines), &lines);
             }
             Self::ResolveHostname {
                 hostname, family, ..
@@ -135,11 +135,11 @@ fn list_commands(output: &Output) {
             commands.insert(name, about.clone().unwrap_or_default());
         }
     }
-    commands.retain(|name, _| !super::absent::Verb::refuses(name));
+    commands.retain(|name, _| !super::absent::Verb::is_refused(name));
     let lines = commands
         .iter()
         .map(|(name, about)| format!("   {name:<40} {about}"));
-    output.result(&json!(commands), &lines.collect::<Vec<_>>());
+    output.print_result(&json!(commands), &lines.collect::<Vec<_>>());
 }
 
 /// Converts the name of a cipher suite from the spelling of rustls to that of OpenSSL.
@@ -153,25 +153,27 @@ fn openssl_name(name: &str) -> String {
 
 fn resolve(output: &Output, hostname: &str, is_ipv6: bool) -> Result<(), Error> {
     let family = if is_ipv6 { "IPv6" } else { "IPv4" };
-    output.banner(&format!("Resolving {hostname} to {family} addresses"));
+    output.print_banner(&format!("Resolving {hostname} to {family} addresses"));
     let found = (hostname, 0).to_socket_addrs().into_iter().flatten();
     let found: BTreeSet<_> = found
         .filter(|address| address.is_ipv6() == is_ipv6)
         .map(|address| address.ip().to_string())
         .collect();
     if found.is_empty() {
-        return Err(Exit::Data.because(format!("{hostname:?} has no {family} address")));
+        return Err(Exit::Data.with_message(format!("{hostname:?} has no {family} address")));
     }
     let value =
         json!({"result": "ok", "hostname": hostname, "address_family": family, "addresses": found});
-    output.result(&value, &Vec::from_iter(found));
+    output.print_result(&value, &Vec::from_iter(found));
     Ok(())
 }
 
 fn interfaces(output: &Output) -> Result<(), Error> {
-    output.banner("Listing network interfaces");
+    output.print_banner("Listing network interfaces");
     let mut interfaces = BTreeMap::<_, Vec<_>>::new();
-    for interface in if_addrs::get_if_addrs().map_err(|error| Exit::Unavailable.because(error))? {
+    for interface in
+        if_addrs::get_if_addrs().map_err(|error| Exit::Unavailable.with_message(error))?
+    {
         let address = interface.ip().to_string();
         interfaces.entry(interface.name).or_default().push(address);
     }
@@ -180,7 +182,7 @@ fn interfaces(output: &Output) -> Result<(), Error> {
         lines.push(format!("Interface {name}"));
         lines.extend(addresses.iter().map(|address| format!("addr: {address}")));
     }
-    output.result(&json!({"result": "ok", "interfaces": interfaces}), &lines);
+    output.print_result(&json!({"result": "ok", "interfaces": interfaces}), &lines);
     Ok(())
 }
 

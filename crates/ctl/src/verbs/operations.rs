@@ -7,9 +7,9 @@ use regex_lite::Regex;
 use serde_json::{Value, json};
 
 use super::lists::fetch;
-use super::{Context, parse_pattern, poll};
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, text, warning};
+use super::{Context, parse_pattern, poll_until};
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field, print_warning, value_text};
 
 /// The pause between rebalancing requests, in which the leader transfers of one step can finish.
 const STEP_PAUSE: Duration = Duration::from_millis(200);
@@ -84,7 +84,7 @@ impl Verb {
 }
 
 /// The error text for `forget_cluster_node --offline`.
-pub(super) fn offline_alternative(node: &str) -> String {
+pub(super) fn offline_forget_message(node: &str) -> String {
     format!(
         "--offline is not supported, and nothing was changed. If most nodes can run, start them \
          and run `menzil ctl forget_cluster_node {node}` on one of them. If most are lost for \
@@ -107,12 +107,12 @@ fn select(
         return Ok(None);
     }
     let is_selected = |queue: &Value| {
-        queue_pattern.is_match(&text(field(queue, "name")))
+        queue_pattern.is_match(&value_text(field(queue, "name")))
             && (kind == "all" || field(queue, "type") == kind)
     };
     let mut selected = Vec::new();
     for vhost in fetch(context, &["vhosts"], &[], &["name"])? {
-        let name = text(field(&vhost, "name"));
+        let name = value_text(field(&vhost, "name"));
         let queues = || fetch(context, &["queues", &name], &[], &["name", "type"]);
         if vhost_pattern.is_match(&name)
             && (matches_all(queue_pattern) || queues()?.iter().any(is_selected))
@@ -126,11 +126,11 @@ fn select(
 /// Starts the removal of a node. Unless `force` is true, it waits until the removal is complete.
 fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner(&format!("Removing node {name} from the cluster"));
+    output.print_banner(&format!("Removing node {name} from the cluster"));
     let request = json!({"node": name, "force": force});
     let removal = client.post(&["cluster", "removals"], &request)?;
     if force {
-        output.remark(if field(&removal, "lacks_quorum") == true {
+        output.print_info(if field(&removal, "lacks_quorum") == true {
             "The node is leaving. It is removed once the other nodes have a quorum."
         } else {
             "The node is leaving. `cluster_status` lists it until its replicas have moved."
@@ -138,12 +138,12 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
         return Ok(());
     }
 
-    let id = text(field(&removal, "id"));
+    let id = value_text(field(&removal, "id"));
     let is_this_node = field(&removal, "is_this_node");
     let mut progress = Value::Null;
     let mut has_stopped = false;
     let mut waiting = Waiting::new();
-    let is_done = poll(context.timeout, || {
+    let is_done = poll_until(context.timeout, || {
         waiting.report(context, &progress);
         match client.get(&["cluster", "removals", &id]) {
             Ok(answer) => progress = answer,
@@ -157,7 +157,7 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
     if !is_done {
         return Err(timed_out(&progress, "the removal continues"));
     }
-    output.remark(if has_stopped {
+    output.print_info(if has_stopped {
         "The node has stopped. Confirm its removal with `cluster_status` on another node."
     } else {
         "The node is removed."
@@ -169,18 +169,18 @@ fn recover(context: &Context, vhost: &str, is_accepted: bool) -> Result<(), Erro
     let Context { client, output, .. } = context;
     let request = json!({"vhost": vhost, "accept_data_loss": is_accepted});
     let answer = client.post(&["cluster", "recoveries"], &request)?;
-    for loss in items(field(&answer, "warnings")) {
-        warning(&format!("warning: {}", text(loss)));
+    for loss in array_items(field(&answer, "warnings")) {
+        print_warning(&format!("warning: {}", value_text(loss)));
     }
     if !is_accepted {
-        return Err(Exit::Unavailable.because(
+        return Err(Exit::Unavailable.with_message(
             "nothing was changed; if the lost nodes cannot be started again, repeat the command \
              with --accept-data-loss",
         ));
     }
     let done = "The virtual host is recovered. It has one copy until `cluster_status` shows more \
                 replicas online.";
-    output.result(&answer, &[done.to_owned()]);
+    output.print_result(&answer, &[done.to_owned()]);
     Ok(())
 }
 
@@ -188,7 +188,7 @@ fn recover(context: &Context, vhost: &str, is_accepted: bool) -> Result<(), Erro
 /// performs one step.
 fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner(&match vhosts {
+    output.print_banner(&match vhosts {
         Some(names) => format!("Rebalancing the leaders of the vhosts {names:?}"),
         None => "Rebalancing leaders and replicas".to_owned(),
     });
@@ -200,13 +200,13 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
         // RabbitMQ and release 0.1.0 have only the second route.
         None => client
             .post(&["cluster", "rebalance"], &json!({}))
-            .found()?
+            .optional()?
             .map_or_else(|| client.post(&["rebalance", "queues"], &json!({})), Ok),
     };
 
     let mut step = Value::Null;
     let mut waiting = Waiting::new();
-    let is_done = poll(context.timeout, || {
+    let is_done = poll_until(context.timeout, || {
         waiting.report(context, &step);
         if !step.is_null() {
             std::thread::sleep(STEP_PAUSE);
@@ -232,11 +232,11 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
         .map(|(node, count)| vec![json!(node), count.clone()])
         .collect();
     if !rows.is_empty() {
-        output.table(&["node", "vhosts_led"], &rows);
+        output.print_table(&["node", "vhosts_led"], &rows);
     }
     for (vhost, reason) in field(&step, "not_moved").as_object().into_iter().flatten() {
         let reason = reason.as_str().unwrap_or_default();
-        warning(&format!(
+        print_warning(&format!(
             "menzil: warning: vhost {vhost:?} was not moved: {reason}"
         ));
     }
@@ -260,7 +260,7 @@ impl Waiting {
     fn report(&mut self, context: &Context, progress: &Value) {
         let cause = cause(progress);
         if self.since.elapsed() >= NOTICE_DELAY && cause != self.reported {
-            context.output.remark(&format!("Waiting for {cause}"));
+            context.output.print_info(&format!("Waiting for {cause}"));
             self.since = Instant::now();
             cause.clone_into(&mut self.reported);
         }
@@ -275,7 +275,7 @@ fn cause(progress: &Value) -> &str {
 }
 
 fn timed_out(progress: &Value, outcome: &str) -> Error {
-    Exit::Timeout.because(format!(
+    Exit::Timeout.with_message(format!(
         "timed out waiting for {}; {outcome}",
         cause(progress)
     ))

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use super::columns::{Column, POLICIES, QUEUES, UNRESPONSIVE_QUEUES};
 use super::lists::{ColumnSelection, add_field, fetch, show};
 use super::{Context, parse_pattern};
-use crate::client::path;
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, text};
+use crate::client::encode_path;
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field, value_text};
 
 /// The most messages that `peek` asks for at once.
 const PAGE_MESSAGES_MAX: u64 = 1000;
@@ -66,13 +66,13 @@ impl Verb {
             Self::ListQueues { selection, offline } => {
                 let columns = selection.resolve(&QUEUES)?;
                 // Scripts for rabbitmqctl expect two lines before the table.
-                output.banner(&format!("Timeout: {}.0 seconds", context.timeout.as_secs()));
-                output.banner(&format!("Listing queues for vhost {vhost}"));
+                output.print_banner(&format!("Timeout: {}.0 seconds", context.timeout.as_secs()));
+                output.print_banner(&format!("Listing queues for vhost {vhost}"));
                 list(context, &columns, &selection, offline)
             }
             Self::ListUnresponsiveQueues { selection, .. } => {
                 let columns = selection.resolve(&UNRESPONSIVE_QUEUES)?;
-                output.banner(&format!("Listing unresponsive queues for vhost {vhost}"));
+                output.print_banner(&format!("Listing unresponsive queues for vhost {vhost}"));
                 list(context, &columns, &selection, true)
             }
             Self::Peek { queue, position } => peek(context, &queue, position),
@@ -102,7 +102,7 @@ fn list(
         "messages",
     ];
     let mut queues = fetch(context, &["queues", vhost], columns, &extra_fields)
-        .or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
+        .or_not_found(Exit::Data, &format!("vhost {vhost:?}"))?;
     if selection.local {
         let node = context.node_name()?;
         queues.retain(|queue| *field(queue, "node") == node);
@@ -110,7 +110,7 @@ fn list(
     // With both `--online` and `--offline`, or with neither, all queues are listed.
     if offline != selection.online {
         let is_down = |state: &str| matches!(state, "down" | "stopped" | "crashed" | "minority");
-        queues.retain(|queue| is_down(&text(field(queue, "state"))) == offline);
+        queues.retain(|queue| is_down(&value_text(field(queue, "state"))) == offline);
     }
 
     // Some columns need further requests for each queue. Those are sent only if the column is
@@ -134,16 +134,16 @@ fn list(
 
 /// Adds the queue's owner and exclusive consumer, which the API's list of queues omits.
 fn add_clients(context: &Context, queue: &mut Value) -> Result<(), Error> {
-    let name = text(field(queue, "name"));
+    let name = value_text(field(queue, "name"));
     let details = context
         .client
         .get(&["queues", context.vhost(), &name])
-        .found()?
+        .optional()?
         .unwrap_or_default();
     for key in ["owner_pid_details", "exclusive_consumer_tag"] {
         add_field(queue, key, field(&details, key).clone());
     }
-    let mut consumers = items(field(&details, "consumer_details")).iter();
+    let mut consumers = array_items(field(&details, "consumer_details")).iter();
     if let Some(consumer) = consumers.find(|consumer| field(consumer, "exclusive") == true) {
         let channel = field(consumer, "channel_details.name");
         add_field(queue, "exclusive_consumer_pid", channel.clone());
@@ -153,10 +153,10 @@ fn add_clients(context: &Context, queue: &mut Value) -> Result<(), Error> {
 
 /// Adds the earlier `timestamp` of the first ready and the first unacknowledged message.
 fn add_head_timestamp(context: &Context, queue: &mut Value) -> Result<(), Error> {
-    let name = text(field(queue, "name"));
+    let name = value_text(field(queue, "name"));
     let mut times = Vec::new();
     for state in ["ready", "unacknowledged"] {
-        let page = scan(context, &name, &format!("count=1&state={state}")).found()?;
+        let page = scan(context, &name, &format!("count=1&state={state}")).optional()?;
         let time = page
             .as_ref()
             .and_then(|page| page.pointer("/messages/0/properties/timestamp"));
@@ -170,7 +170,7 @@ fn add_head_timestamp(context: &Context, queue: &mut Value) -> Result<(), Error>
 
 /// Fetches a page of messages without consuming them. Each body is truncated to 64 bytes.
 fn scan(context: &Context, queue: &str, query: &str) -> Result<Value, Error> {
-    let route = path(&["queues", context.vhost(), queue, "scan"]);
+    let route = encode_path(&["queues", context.vhost(), queue, "scan"]);
     let client = &context.client;
     client.send(
         client.request("GET", &format!("{route}?truncate=64&{query}")),
@@ -181,20 +181,22 @@ fn scan(context: &Context, queue: &str, query: &str) -> Result<Value, Error> {
 fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
     let output = &context.output;
     let named = context.named("queue", queue);
-    output.banner(&format!("Peeking at {named} at position {position}"));
+    output.print_banner(&format!("Peeking at {named} at position {position}"));
     let mut remaining = position;
     let mut after = String::new();
     // The API cannot seek to a position, so read pages until one ends with the wanted message.
     let message = loop {
         let query = format!("count={}&after={after}", remaining.min(PAGE_MESSAGES_MAX));
-        let page = scan(context, queue, &query).or_missing(Exit::Unavailable, &named)?;
-        let messages = items(field(&page, "messages"));
+        let page = scan(context, queue, &query).or_not_found(Exit::Unavailable, &named)?;
+        let messages = array_items(field(&page, "messages"));
         remaining = remaining.saturating_sub(messages.len() as u64);
         match (messages.last(), field(&page, "next").as_str()) {
             (Some(last), _) if remaining == 0 => break last.clone(),
-            (_, Some(next)) => after = path(&[next]),
+            (_, Some(next)) => after = encode_path(&[next]),
             (_, None) => {
-                return Err(Exit::Unavailable.because("the queue has no message at that position"));
+                return Err(
+                    Exit::Unavailable.with_message("the queue has no message at that position")
+                );
             }
         }
     };
@@ -212,7 +214,7 @@ fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
         add_field(&mut shown, key, value.clone());
     }
     if output.is_json() {
-        output.result(&json!({"result": "ok", "message": shown}), &[]);
+        output.print_result(&json!({"result": "ok", "message": shown}), &[]);
     } else {
         let rows: Vec<_> = shown
             .as_object()
@@ -220,7 +222,7 @@ fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
             .flatten()
             .map(|(key, value)| vec![json!(key), value.clone()])
             .collect();
-        output.table(&["keys", "values"], &rows);
+        output.print_table(&["keys", "values"], &rows);
     }
     Ok(())
 }
@@ -231,11 +233,11 @@ fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Er
     let vhost = context.vhost();
     let named = context.named(kind, name);
     let banner = format!("Listing policies that match {named}");
-    context.output.banner(&banner);
+    context.output.print_banner(&banner);
     let mut targets = vec!["all", "exchanges"];
     if kind == "queue" {
         let queue = client.get(&["queues", vhost, name]);
-        let queue_type = match field(&queue.or_missing(Exit::Data, &named)?, "type").as_str() {
+        let queue_type = match field(&queue.or_not_found(Exit::Data, &named)?, "type").as_str() {
             Some("quorum") => "quorum_queues",
             Some("stream") => "streams",
             _ => "classic_queues",
@@ -243,13 +245,13 @@ fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Er
         targets = vec!["all", "queues", queue_type];
     }
     let mut found = Vec::new();
-    for policy in items(&client.get(&["policies", vhost])?) {
+    for policy in array_items(&client.get(&["policies", vhost])?) {
         if targets
             .iter()
             .any(|target| field(policy, "apply-to") == *target)
         {
-            let pattern = parse_pattern(&text(field(policy, "pattern")))
-                .map_err(|reason| Exit::Data.because(reason))?;
+            let pattern = parse_pattern(&value_text(field(policy, "pattern")))
+                .map_err(|reason| Exit::Data.with_message(reason))?;
             if pattern.is_match(name) {
                 found.push(policy.clone());
             }
@@ -257,7 +259,9 @@ fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Er
     }
     found.sort_by_key(|policy| Reverse(field(policy, "priority").as_i64()));
     let columns: Vec<_> = POLICIES.all().iter().map(|column| column.name).collect();
-    context.output.keyed_table("policies", &columns, &found);
+    context
+        .output
+        .print_keyed_table("policies", &columns, &found);
     Ok(())
 }
 
@@ -267,15 +271,17 @@ fn ring(context: &Context, name: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
     let named = context.named("consistent hash exchange", name);
-    context.output.banner(&format!("Inspecting {named}"));
-    let exchange = client.get(&["exchanges", vhost, name]).found()?;
+    context.output.print_banner(&format!("Inspecting {named}"));
+    let exchange = client.get(&["exchanges", vhost, name]).optional()?;
     if exchange.is_none_or(|exchange| field(&exchange, "type") != "x-consistent-hash") {
-        return Err(Exit::Data.because(format!("there is no {named}")));
+        return Err(Exit::Data.with_message(format!("there is no {named}")));
     }
     let mut weights = BTreeMap::new();
-    for binding in items(&client.get(&["exchanges", vhost, name, "bindings", "source"])?) {
-        let weight: u16 = text(field(binding, "routing_key")).parse().unwrap_or(1);
-        let destination = text(field(binding, "destination"));
+    for binding in array_items(&client.get(&["exchanges", vhost, name, "bindings", "source"])?) {
+        let weight: u16 = value_text(field(binding, "routing_key"))
+            .parse()
+            .unwrap_or(1);
+        let destination = value_text(field(binding, "destination"));
         weights.entry(destination).or_insert(weight);
     }
     let mut lines = Vec::new();
@@ -288,6 +294,6 @@ fn ring(context: &Context, name: &str) -> Result<(), Error> {
         }
     }
     let value = json!({"result": "ok", "exchange": name, "buckets": buckets});
-    context.output.result(&value, &lines);
+    context.output.print_result(&value, &lines);
     Ok(())
 }

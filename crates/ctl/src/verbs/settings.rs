@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 use super::lists::limits_of;
 use super::losses;
 use super::{Context, parse_json};
-use crate::commands::policy::{Policy, Scope, kind};
-use crate::error::{Error, Exit, Found as _};
+use crate::commands::policy::{Policy, Scope, kind_name};
+use crate::error::{Error, Exit, NotFoundExt as _};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -86,7 +86,7 @@ pub(crate) enum Verb {
         limit: String,
     },
     /// Set a parameter of a virtual host
-    #[command(after_long_help = losses::LINK)]
+    #[command(after_long_help = losses::LINK_WARNING)]
     SetParameter {
         /// Component, such as shovel or federation-upstream
         component: String,
@@ -96,7 +96,7 @@ pub(crate) enum Verb {
         value: Value,
     },
     /// Clear a parameter of a virtual host
-    #[command(after_long_help = losses::LINK)]
+    #[command(after_long_help = losses::LINK_WARNING)]
     ClearParameter {
         /// Component, such as shovel or federation-upstream
         component: String,
@@ -145,13 +145,15 @@ impl Verb {
         let Context { client, output, .. } = context;
         let vhost = context.vhost();
         let clear = |subject: String, names: &[&str]| {
-            output.banner(&format!("Clearing {subject}"));
-            client.delete(names).or_missing(Exit::Unavailable, &subject)
+            output.print_banner(&format!("Clearing {subject}"));
+            client
+                .delete(names)
+                .or_not_found(Exit::Unavailable, &subject)
         };
         match self {
             Self::AddVhost(metadata) => {
-                output.banner(&format!("Adding vhost {:?}", metadata.name));
-                match client.get(&["vhosts", &metadata.name]).found()? {
+                output.print_banner(&format!("Adding vhost {:?}", metadata.name));
+                match client.get(&["vhosts", &metadata.name]).optional()? {
                     Some(_) => Ok(()),
                     None => client.put(&["vhosts", &metadata.name], &metadata.given()),
                 }
@@ -160,10 +162,10 @@ impl Verb {
                 update(context, &metadata.name, &metadata.given())
             }
             Self::DeleteVhost { name } => {
-                output.banner(&format!("Deleting vhost {name:?}"));
+                output.print_banner(&format!("Deleting vhost {name:?}"));
                 client
                     .delete(&["vhosts", &name])
-                    .or_missing(Exit::Data, &format!("vhost {name:?}"))
+                    .or_not_found(Exit::Data, &format!("vhost {name:?}"))
             }
             Self::SetVhostTags { name, tags } => update(context, &name, &json!({"tags": tags})),
             Self::EnableVhostDeletionProtection { name } => protect(context, &name, true),
@@ -171,7 +173,7 @@ impl Verb {
             Self::RestartVhost => {
                 context.virtual_host(vhost)?;
                 let running = format!("Vhost {vhost:?} is already running");
-                output.result(&json!({"result": "ok"}), &[running]);
+                output.print_result(&json!({"result": "ok"}), &[running]);
                 Ok(())
             }
             Self::TraceOn => update(context, vhost, &json!({"tracing": true})),
@@ -195,7 +197,7 @@ impl Verb {
                 name,
                 value,
             } => {
-                output.banner(&format!("Setting {}", context.named("parameter", &name)));
+                output.print_banner(&format!("Setting {}", context.named("parameter", &name)));
                 client.put(
                     &["parameters", &component, vhost, &name],
                     &json!({"value": value}),
@@ -206,7 +208,7 @@ impl Verb {
                 &["parameters", &component, vhost, &name],
             ),
             Self::SetGlobalParameter { name, value } => {
-                output.banner(&format!("Setting global parameter {name:?}"));
+                output.print_banner(&format!("Setting global parameter {name:?}"));
                 client.put(&["global-parameters", &name], &json!({"value": value}))
             }
             Self::ClearGlobalParameter { name } => clear(
@@ -214,7 +216,7 @@ impl Verb {
                 &["global-parameters", &name],
             ),
             Self::SetClusterName { name } => {
-                output.banner(&format!("Setting cluster name to {name}"));
+                output.print_banner(&format!("Setting cluster name to {name}"));
                 client.put(&["cluster-name"], &json!({"name": name}))
             }
         }
@@ -250,7 +252,7 @@ fn set_policy(context: &Context, policy: &Policy, operator: bool) -> Result<(), 
         ..
     } = policy;
     let vhost = context.vhost().to_owned();
-    context.output.banner(&format!(
+    context.output.print_banner(&format!(
         "Setting policy {name:?} for pattern \"{pattern}\" to \"{definition}\" with priority \
          \"{priority}\" for vhost {vhost:?}"
     ));
@@ -259,8 +261,8 @@ fn set_policy(context: &Context, policy: &Policy, operator: bool) -> Result<(), 
 }
 
 fn clear_policy(context: &Context, name: &str, operator: bool) -> Result<(), Error> {
-    let subject = context.named(kind(operator), name);
-    context.output.banner(&format!("Clearing {subject}"));
+    let subject = context.named(kind_name(operator), name);
+    context.output.print_banner(&format!("Clearing {subject}"));
     let vhost = context.vhost().to_owned();
     Scope { operator, vhost }.clear(&context.client, name)
 }
@@ -273,11 +275,11 @@ fn protect(context: &Context, vhost: &str, is_on: bool) -> Result<(), Error> {
 fn update(context: &Context, vhost: &str, changes: &Value) -> Result<(), Error> {
     context
         .output
-        .banner(&format!("Updating vhost {vhost:?} with {changes}"));
+        .print_banner(&format!("Updating vhost {vhost:?} with {changes}"));
     // RabbitMQ can only replace the whole object, so these fields are read and sent back to it.
     let kept = ["description", "tags", "default_queue_type", "tracing"];
     let result = context.client.update(&["vhosts", vhost], changes, &kept);
-    result.or_missing(Exit::Unavailable, &format!("vhost {vhost:?}"))
+    result.or_not_found(Exit::Unavailable, &format!("vhost {vhost:?}"))
 }
 
 /// Sets the `new` limits of a user or virtual host. `owner` is `user` or `vhost`.
@@ -292,7 +294,7 @@ fn change_limits(
     cleared: &str,
 ) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner(&format!("Changing limits for {owner} {name:?}"));
+    output.print_banner(&format!("Changing limits for {owner} {name:?}"));
     let kind = format!("{owner}-limits");
     let before = limits_of(context, owner, name)?;
     let known = [
@@ -306,7 +308,7 @@ fn change_limits(
     // Validate first: each of a user's limits takes its own request, so a late error would leave
     // a partial change.
     if let Some(limit) = new.keys().find(|limit| !known.contains(&limit.as_str())) {
-        return Err(Exit::Unavailable.because(format!(
+        return Err(Exit::Unavailable.with_message(format!(
             "unknown {owner} limit {limit:?}; the limits are {}",
             known.join(" and ")
         )));
@@ -315,7 +317,7 @@ fn change_limits(
         // Replace all limits in one request, so that concurrent commands cannot mix their limits.
         let parameter = ["parameters", "vhost-limits", name, "limits"];
         return if new.is_empty() {
-            client.delete(&parameter).found().map(drop)
+            client.delete(&parameter).optional().map(drop)
         } else {
             client.put(&parameter, &json!({"value": new}))
         };

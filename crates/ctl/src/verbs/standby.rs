@@ -7,9 +7,9 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::{Context, poll_every};
-use crate::client::of_folder;
+use crate::client::client_for_data_dir;
 use crate::error::{Error, Exit};
-use crate::output::{field, items, text, warning};
+use crate::output::{array_items, field, print_warning, value_text};
 
 /// The timeout of a promotion. It is long because the standby responds only after it has applied
 /// the rest of the backup.
@@ -34,7 +34,7 @@ impl Verb {
         match self {
             Self::StandbyStatus => {
                 let status = context.client.get(&["standby"])?;
-                context.output.result(&status, &status_lines(&status));
+                context.output.print_result(&status, &status_lines(&status));
                 Ok(())
             }
             Self::Promote => promote(context),
@@ -43,7 +43,7 @@ impl Verb {
 }
 
 fn status_lines(status: &Value) -> Vec<String> {
-    let known = |name| Some(text(field(status, name))).filter(|text| !text.is_empty());
+    let known = |name| Some(value_text(field(status, name))).filter(|text| !text.is_empty());
     let is_ready = field(status, "is_ready") == true;
     let ready = if is_ready { "yes" } else { "no" };
     let lag = field(status, "lag_seconds").as_f64();
@@ -61,27 +61,29 @@ fn status_lines(status: &Value) -> Vec<String> {
 
 fn promote(context: &Context) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner("Promoting the standby");
-    let promotion_client = client.folder().map(|dir| of_folder(dir, PROMOTION_TIMEOUT));
+    output.print_banner("Promoting the standby");
+    let promotion_client = client
+        .folder()
+        .map(|dir| client_for_data_dir(dir, PROMOTION_TIMEOUT));
     let answer = promotion_client
         .as_ref()
         .unwrap_or(client)
         .post(&["standby", "promote"], &json!({}))?;
-    let until = text(field(&answer, "restored_until"));
-    output.result(&answer, &[format!("Restored until: {until}")]);
-    for message in items(field(&answer, "warnings")) {
-        warning(&format!("menzil: warning: {}", text(message)));
+    let until = value_text(field(&answer, "restored_until"));
+    output.print_result(&answer, &[format!("Restored until: {until}")]);
+    for message in array_items(field(&answer, "warnings")) {
+        print_warning(&format!("menzil: warning: {}", value_text(message)));
     }
     let is_up = || match client.get(&["whoami"]) {
         Err(error) if matches!(error.exit, Exit::Unavailable | Exit::Timeout) => Ok(false),
         other => other.map(|_| true),
     };
     if !poll_every(STARTUP_INTERVAL, context.timeout, is_up)? {
-        return Err(Exit::Timeout.because(
+        return Err(Exit::Timeout.with_message(
             "the standby was promoted, but the server has not started yet; see its log, or wait \
              with `menzil ctl await_startup`",
         ));
     }
-    output.remark("The server is running");
+    output.print_info("The server is running");
     Ok(())
 }

@@ -14,8 +14,8 @@ use super::columns::{Columns, STREAM_CONSUMERS, STREAM_PUBLISHERS};
 use super::lists::{ColumnSelection, list, show};
 use super::units::parse_size;
 use crate::commands::messages::conditions::Conditions;
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items};
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -157,7 +157,7 @@ impl Verb {
             )
         };
         let named = self.object(context);
-        let announce = |action: &str| context.output.banner(&format!("{action} {named}"));
+        let announce = |action: &str| context.output.print_banner(&format!("{action} {named}"));
         let result = match self {
             Self::StreamStatus {
                 stream,
@@ -170,7 +170,7 @@ impl Verb {
                 announce("Status of");
                 let status = client.get(&["queues", vhost, &stream, "stream"]);
                 status.and_then(|status| {
-                    table(
+                    print_table(
                         context,
                         "first_offset next_offset first_time bytes",
                         &[status],
@@ -181,7 +181,9 @@ impl Verb {
                 announce("Listing readers of");
                 let status = client.get(&["queues", vhost, &stream, "stream"]);
                 let columns = "connection consumer_tag name active next_offset lag";
-                status.and_then(|status| table(context, columns, items(field(&status, "readers"))))
+                status.and_then(|status| {
+                    print_table(context, columns, array_items(field(&status, "readers")))
+                })
             }
             Self::ListStreamTracking {
                 stream,
@@ -213,7 +215,7 @@ impl Verb {
                     &json!({"before": before}),
                 );
                 result.map(|result| {
-                    context.output.result(
+                    context.output.print_result(
                         &result,
                         &[format!("Removed: {}", field(&result, "removed"))],
                     );
@@ -244,7 +246,7 @@ impl Verb {
                 client.delete(&["stream", "super-streams", vhost, &name])
             }
         };
-        result.or_missing(Exit::Data, &named)
+        result.or_not_found(Exit::Data, &named)
     }
 
     /// Names the object that the command acts on, for its banner and errors.
@@ -294,11 +296,19 @@ fn tracking(context: &Context, stream: &str, kinds: &[&str]) -> Result<(), Error
             values.map(|(name, value)| json!({"type": kind, "name": name, "value": value})),
         );
     }
-    table(context, "type name tracking_value=value", &rows)
+    print_table(context, "type name tracking_value=value", &rows)
 }
 
 /// Prints `rows` with all of the space-separated `columns`. Each is `NAME` or `NAME=FIELD`.
-pub(super) fn table(context: &Context, columns: &'static str, rows: &[Value]) -> Result<(), Error> {
-    show(context, &Columns::only(columns).choose(&[])?, rows.iter());
+pub(super) fn print_table(
+    context: &Context,
+    columns: &'static str,
+    rows: &[Value],
+) -> Result<(), Error> {
+    show(
+        context,
+        &Columns::all_by_default(columns).select(&[])?,
+        rows.iter(),
+    );
     Ok(())
 }

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::Context;
 use super::losses;
-use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, text};
+use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::output::{array_items, field, value_text};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -27,7 +27,7 @@ pub(crate) enum Verb {
     /// messages. So are its exclusive queues, and transient auto-delete queues that
     /// lose their last consumer. An auto-delete exchange that loses its last binding
     /// is deleted too, with its delayed and retained messages.
-    #[command(verbatim_doc_comment, after_long_help = losses::RIGHTS)]
+    #[command(verbatim_doc_comment, after_long_help = losses::PERMISSIONS_WARNING)]
     DeleteUser { user: String },
     /// Change a user's password
     ChangePassword(Login),
@@ -36,7 +36,7 @@ pub(crate) enum Verb {
     /// Check a user's password
     AuthenticateUser(Login),
     /// Replace a user's tags
-    #[command(after_long_help = losses::RIGHTS)]
+    #[command(after_long_help = losses::PERMISSIONS_WARNING)]
     SetUserTags {
         user: String,
         /// administrator, monitoring, policymaker, management
@@ -47,14 +47,14 @@ pub(crate) enum Verb {
     /// A connected MQTT client can lose the queued messages of topics that become
     /// forbidden. A transient auto-delete queue that loses its last consumer is
     /// deleted with its messages.
-    #[command(verbatim_doc_comment, after_long_help = losses::RIGHTS)]
+    #[command(verbatim_doc_comment, after_long_help = losses::PERMISSIONS_WARNING)]
     SetPermissions(Permissions),
     /// Set a user's permissions in all virtual hosts
     ///
     /// A connected MQTT client can lose the queued messages of topics that become
     /// forbidden. A transient auto-delete queue that loses its last consumer is
     /// deleted with its messages.
-    #[command(verbatim_doc_comment, after_long_help = losses::RIGHTS)]
+    #[command(verbatim_doc_comment, after_long_help = losses::PERMISSIONS_WARNING)]
     SetPermissionsGlobally(Permissions),
     /// Revoke a user's access to a virtual host
     ///
@@ -62,14 +62,14 @@ pub(crate) enum Verb {
     /// non-persistent MQTT sessions, and transient auto-delete queues that lose their
     /// last consumer are deleted with their messages. An auto-delete exchange that
     /// loses its last binding is deleted too, with its delayed and retained messages.
-    #[command(verbatim_doc_comment, after_long_help = losses::RIGHTS)]
+    #[command(verbatim_doc_comment, after_long_help = losses::PERMISSIONS_WARNING)]
     ClearPermissions { user: String },
     /// Restrict the routing keys a user may use
     ///
     /// A connected MQTT client can lose the queued messages of topics that become
     /// forbidden. A transient auto-delete queue that loses its last consumer is
     /// deleted with its messages.
-    #[command(verbatim_doc_comment, after_long_help = losses::RIGHTS)]
+    #[command(verbatim_doc_comment, after_long_help = losses::PERMISSIONS_WARNING)]
     SetTopicPermissions {
         user: String,
         /// Topic exchange
@@ -80,7 +80,7 @@ pub(crate) enum Verb {
         read: String,
     },
     /// Remove a user's topic permissions
-    #[command(after_long_help = losses::RIGHTS)]
+    #[command(after_long_help = losses::PERMISSIONS_WARNING)]
     ClearTopicPermissions {
         user: String,
         /// Topic exchange [default: all]
@@ -114,24 +114,24 @@ impl Verb {
         match self {
             Self::AddUser { login, is_hashed } => login.add(context, is_hashed),
             Self::DeleteUser { user } => {
-                output.banner(&format!("Deleting user {user:?}"));
-                if client.delete(&["users", &user]).found()?.is_none() {
+                output.print_banner(&format!("Deleting user {user:?}"));
+                if client.delete(&["users", &user]).optional()?.is_none() {
                     // As in rabbitmqctl this is not an error, but the name may be misspelled.
                     let _ = writeln!(std::io::stderr(), "menzil: note: there is no user {user:?}");
                 }
                 Ok(())
             }
             Self::ChangePassword(login) => {
-                output.banner(&format!("Changing password for user {:?}", login.user));
+                output.print_banner(&format!("Changing password for user {:?}", login.user));
                 set_secret(context, &login.user, "password", &login.password(context)?)
             }
             Self::ClearPassword { user } => {
-                output.banner(&format!("Clearing password for user {user:?}"));
+                output.print_banner(&format!("Clearing password for user {user:?}"));
                 set_secret(context, &user, "password_hash", "")
             }
             Self::AuthenticateUser(login) => login.authenticate(context),
             Self::SetUserTags { user, tags } => {
-                output.banner(&format!(
+                output.print_banner(&format!(
                     "Setting tags for user {user:?} to [{}]",
                     tags.join(", ")
                 ));
@@ -140,14 +140,17 @@ impl Verb {
             }
             Self::SetPermissions(permissions) => permissions.set(context, vhost),
             Self::SetPermissionsGlobally(permissions) => {
-                let set = |vhost: &Value| permissions.set(context, &text(field(vhost, "name")));
-                items(&client.get(&["vhosts"])?).iter().try_for_each(set)
+                let set =
+                    |vhost: &Value| permissions.set(context, &value_text(field(vhost, "name")));
+                array_items(&client.get(&["vhosts"])?)
+                    .iter()
+                    .try_for_each(set)
             }
             Self::ClearPermissions { user } => {
                 announce_and_check(context, "Clearing permissions", &user, vhost)?;
                 client
                     .delete(&["permissions", vhost, &user])
-                    .found()
+                    .optional()
                     .map(drop)
             }
             Self::SetTopicPermissions {
@@ -164,7 +167,7 @@ impl Verb {
                 announce_and_check(context, "Clearing topic permissions", &user, vhost)?;
                 let mut names = vec!["topic-permissions", vhost, &user];
                 names.extend(exchange.as_deref());
-                client.delete(&names).found().map(drop)
+                client.delete(&names).optional().map(drop)
             }
         }
     }
@@ -175,12 +178,14 @@ impl Login {
         self.secret
             .clone()
             .map_or_else(context.ask_password, Ok)
-            .map_err(|reason| Exit::Usage.because(reason))
+            .map_err(|reason| Exit::Usage.with_message(reason))
     }
 
     fn add(&self, context: &Context, is_hashed: bool) -> Result<(), Error> {
         let user = &self.user;
-        context.output.banner(&format!("Adding user {user:?}"));
+        context
+            .output
+            .print_banner(&format!("Adding user {user:?}"));
         let key = if is_hashed {
             "password_hash"
         } else {
@@ -191,12 +196,12 @@ impl Login {
         // `create` sends, and would overwrite the user.
         let client = &context.client;
         let names = ["users", user];
-        if client.get(&names).found()?.is_some() || !client.create(&names, &body)? {
-            return Err(Exit::Exists.because(format!("User {user:?} already exists")));
+        if client.get(&names).optional()?.is_some() || !client.create(&names, &body)? {
+            return Err(Exit::Exists.with_message(format!("User {user:?} already exists")));
         }
         context
             .output
-            .remark("Done. Use `set_permissions` to grant the user access to a virtual host.");
+            .print_info("Done. Use `set_permissions` to grant the user access to a virtual host.");
         Ok(())
     }
 
@@ -204,18 +209,18 @@ impl Login {
         let user = &self.user;
         context
             .output
-            .banner(&format!("Authenticating user {user:?}"));
+            .print_banner(&format!("Authenticating user {user:?}"));
         let body = json!({"username": user, "password": self.password(context)?});
         let verdict = context.client.post(&["auth", "verify"], &body)?;
         if field(&verdict, "authenticated") != true {
-            let reason = text(field(&verdict, "reason"));
+            let reason = value_text(field(&verdict, "reason"));
             return Err(
-                Exit::Data.because(format!("failed to authenticate user {user:?}: {reason}"))
+                Exit::Data.with_message(format!("failed to authenticate user {user:?}: {reason}"))
             );
         }
         context
             .output
-            .result(&json!({"result": "ok"}), &["Success".to_owned()]);
+            .print_result(&json!({"result": "ok"}), &["Success".to_owned()]);
         Ok(())
     }
 }
@@ -240,7 +245,7 @@ fn announce_and_check(
 ) -> Result<(), Error> {
     context
         .output
-        .banner(&format!("{action} for user {user:?} in vhost {vhost:?}"));
+        .print_banner(&format!("{action} for user {user:?} in vhost {vhost:?}"));
     context.user(user)?;
     context.virtual_host(vhost).map(drop)
 }
@@ -255,5 +260,5 @@ fn set_secret(context: &Context, user: &str, key: &str, secret: &str) -> Result<
 /// are read and sent back to it.
 fn update(context: &Context, user: &str, changes: &Value, kept: &[&str]) -> Result<(), Error> {
     let result = context.client.update(&["users", user], changes, kept);
-    result.or_missing(Exit::NoUser, &format!("user {user:?}"))
+    result.or_not_found(Exit::NoUser, &format!("user {user:?}"))
 }

@@ -1,11 +1,11 @@
-//! `wait`: waits for a server that is starting.
+//! `wait_for_server`: waits for a server that is starting.
 
 use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
-use super::poll;
+use super::poll_until;
 use crate::client::Target;
 use crate::error::{Error, Exit};
 
@@ -13,11 +13,15 @@ use crate::error::{Error, Exit};
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until the server responds. Fails early if the process `pid` exits.
-pub(crate) fn wait(target: &Target, pid: Option<i32>, timeout: Duration) -> Result<(), Error> {
+pub(crate) fn wait_for_server(
+    target: &Target,
+    pid: Option<i32>,
+    timeout: Duration,
+) -> Result<(), Error> {
     let mut reason = String::new();
-    let is_up = poll(timeout, || {
+    let is_up = poll_until(timeout, || {
         if let Some(pid) = pid.filter(|pid| has_exited(*pid)) {
-            return Err(Exit::Unavailable.because(format!("process {pid} is not running")));
+            return Err(Exit::Unavailable.with_message(format!("process {pid} is not running")));
         }
         match target.await_server(INTERVAL) {
             Err(error) if is_worth_retrying(&error) => {
@@ -28,7 +32,9 @@ pub(crate) fn wait(target: &Target, pid: Option<i32>, timeout: Duration) -> Resu
         }
     })?;
     if !is_up {
-        return Err(Exit::Timeout.because(format!("timed out waiting for the server: {reason}")));
+        return Err(
+            Exit::Timeout.with_message(format!("timed out waiting for the server: {reason}"))
+        );
     }
     Ok(())
 }

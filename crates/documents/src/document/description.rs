@@ -20,16 +20,16 @@ const REPEATED_BYTES_MAX: usize = 8 << 20;
 
 /// The settings of an ingest rule that add fields to documents. The default adds none.
 #[derive(Clone, Debug, Default)]
-pub struct Description {
+pub struct DocumentMapping {
     /// The dotted path of the device's time, which becomes `_time`.
     pub time_field: Option<String>,
     /// The levels of the topic that become fields.
-    pub levels: Option<TopicLevels>,
+    pub topic_levels: Option<TopicLevels>,
 }
 
 /// A message for a collection.
 #[derive(Clone, Copy)]
-pub struct Arrival<'a> {
+pub struct IncomingMessage<'a> {
     /// The arrival time, in milliseconds since 1970.
     pub received_at: u64,
     /// Where it was published.
@@ -39,25 +39,31 @@ pub struct Arrival<'a> {
     /// A JSON object with `_headers` and `_properties`, if the rule keeps them.
     pub headers: Option<&'a str>,
     /// Whether each element of an array becomes a document.
-    pub splits: bool,
+    pub splits_arrays: bool,
 }
 
 /// A problem with a message that does not prevent storing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum PayloadWarning {
     /// Its payload is text or binary.
     NotJson,
     /// The payload begins like a JSON object or array, but is not valid JSON.
-    BrokenJson,
+    InvalidJson,
     /// A document has no usable time.
-    Time,
+    NoUsableTime,
     /// Its array is too long to be split.
-    NotSplit,
+    ArrayTooLong,
 }
 
-impl Description {
+impl DocumentMapping {
     /// Appends the rows of a message, which are at least one and have consecutive ids.
-    pub fn rows(&self, id: u64, arrival: Arrival<'_>, rows: &mut Vec<Row>, flaws: &mut Vec<Flaw>) {
+    pub fn append_rows(
+        &self,
+        id: u64,
+        arrival: IncomingMessage<'_>,
+        rows: &mut Vec<Row>,
+        flaws: &mut Vec<PayloadWarning>,
+    ) {
         let json = parse(arrival.payload);
         let headers = arrival.headers.and_then(Json::parse);
         let (name, separator) = match arrival.source {
@@ -65,24 +71,24 @@ impl Description {
             Source::Exchange { routing_key, .. } => (routing_key, '.'),
         };
         let topic = name_text(name);
-        let levels = self.levels.as_ref();
+        let levels = self.topic_levels.as_ref();
         let mut builder = Builder {
             time_field: self.time_field.as_deref(),
             arrival,
-            levels: levels.map_or_else(Vec::new, |levels| levels.of(&topic, separator)),
+            levels: levels.map_or_else(Vec::new, |levels| levels.extract(&topic, separator)),
             headers: headers.as_ref(),
         };
 
         let elements: Vec<&RawValue> = json
             .as_ref()
-            .filter(|json| arrival.splits && json.text.starts_with('['))
+            .filter(|json| arrival.splits_arrays && json.text.starts_with('['))
             .and_then(|json| serde_json::from_str(&json.text).ok())
             .unwrap_or_default();
         // The decision to split depends on the message alone, so that every leader assigns the same
         // ids. Each row has the topic twice: in a column and in the document.
         let repeated_bytes = elements.len() * 2 * topic.len();
         if elements.len() > ELEMENTS_MAX || repeated_bytes > REPEATED_BYTES_MAX {
-            flaws.push(Flaw::NotSplit);
+            flaws.push(PayloadWarning::ArrayTooLong);
         } else if !elements.is_empty() {
             let header_bytes = headers.as_ref().map_or(0, |json| json.text.len());
             let repeats_headers = elements.len() * header_bytes <= REPEATED_BYTES_MAX;
@@ -100,7 +106,7 @@ impl Description {
 }
 
 /// The number of a document among those of its message, if an array was split.
-pub fn element(row: &Row) -> Option<u64> {
+pub fn element_index(row: &Row) -> Option<u64> {
     // The broker writes `_element` directly before `_id`, so the JSON need not be parsed.
     let (start, _) = row.doc.rsplit_once(r#","_id":"#)?;
     let (_, number) = start.rsplit_once(r#""_element":"#)?;
@@ -110,7 +116,7 @@ pub fn element(row: &Row) -> Option<u64> {
 /// Builds the rows of one message.
 struct Builder<'a> {
     time_field: Option<&'a str>,
-    arrival: Arrival<'a>,
+    arrival: IncomingMessage<'a>,
     levels: Vec<(&'a str, &'a str)>,
     headers: Option<&'a Json>,
 }
@@ -118,8 +124,14 @@ struct Builder<'a> {
 impl Builder<'_> {
     /// Builds one row. `json` is `None` if the payload is not JSON, and `element` is the position
     /// in a split array.
-    fn row(&self, id: u64, json: Option<Json>, element: Option<u64>, flaws: &mut Vec<Flaw>) -> Row {
-        let Arrival {
+    fn row(
+        &self,
+        id: u64,
+        json: Option<Json>,
+        element: Option<u64>,
+        flaws: &mut Vec<PayloadWarning>,
+    ) -> Row {
+        let IncomingMessage {
             received_at,
             source,
             payload,
@@ -131,9 +143,9 @@ impl Builder<'_> {
         } else {
             let is_broken = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'['));
             flaws.push(if is_broken {
-                Flaw::BrokenJson
+                PayloadWarning::InvalidJson
             } else {
-                Flaw::NotJson
+                PayloadWarning::NotJson
             });
             from_other(payload)
         };
@@ -153,7 +165,7 @@ impl Builder<'_> {
         let _ = match time {
             Some(Ok(time)) => write!(doc, r#""_time":{time},"#),
             Some(Err(reason)) => {
-                flaws.push(Flaw::Time);
+                flaws.push(PayloadWarning::NoUsableTime);
                 write!(doc, r#""_time":{received_at},"_time_error":"{reason}","#)
             }
             None => Ok(()),
@@ -169,7 +181,7 @@ impl Builder<'_> {
         RESERVED.contains(&key)
             || (self.time_field.is_some() && ["_time", "_time_error"].contains(&key))
             || (self.arrival.headers.is_some() && ["_headers", "_properties"].contains(&key))
-            || (self.arrival.splits && key == "_element")
+            || (self.arrival.splits_arrays && key == "_element")
             || self.levels.iter().any(|(name, _)| *name == key)
     }
 
@@ -177,9 +189,9 @@ impl Builder<'_> {
     fn time(&self, field: &str, json: Option<&Json>) -> Result<i64, &'static str> {
         let mut time = Err("missing");
         for json in json.into_iter().chain(self.headers) {
-            leaves::visit(&json.text, &mut String::new(), &mut |path, leaf| {
+            leaves::for_each_leaf(&json.text, &mut String::new(), &mut |path, leaf| {
                 if path == field {
-                    time = leaf.time().ok_or("unreadable");
+                    time = leaf.to_time_ms().ok_or("unreadable");
                 }
             });
             if time.is_ok() {

@@ -17,7 +17,7 @@ pub(crate) enum Leaf<'a> {
 
 impl Leaf<'_> {
     /// Reads the leaf as a time, in milliseconds since 1970. A text without an offset is in UTC.
-    pub(crate) fn time(self) -> Option<i64> {
+    pub(crate) fn to_time_ms(self) -> Option<i64> {
         match self {
             Self::Number(number) => time::from_epoch(number),
             Self::Text(text) => time::parse(text, &TimeZone::UTC),
@@ -27,7 +27,7 @@ impl Leaf<'_> {
 }
 
 /// Calls `each` with every leaf and its dotted path, for which `path` is the buffer.
-pub(crate) fn visit(json: &str, path: &mut String, each: &mut dyn FnMut(&str, Leaf<'_>)) {
+pub(crate) fn for_each_leaf(json: &str, path: &mut String, each: &mut dyn FnMut(&str, Leaf<'_>)) {
     path.clear();
     let root = Value {
         path,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Number;
 
-use super::sort::{self, Rank};
+use super::sort::{self, SortValue};
 use super::value::Value;
 
 /// The unused capacity that a growing array or tree may have for each value.
@@ -18,8 +18,8 @@ pub(super) const NAMES: &str = "$sum, $avg, $min, $max, $first, $last, $push, $a
 
 #[derive(Clone)]
 pub(super) enum Accumulator {
-    Sum(Total),
-    Average(Total),
+    Sum(CompensatedSum),
+    Average(CompensatedSum),
     Min(Option<Value>),
     Max(Option<Value>),
     First(Option<Value>),
@@ -27,29 +27,29 @@ pub(super) enum Accumulator {
     /// The values of `$push`, and the memory that they use.
     Push(Vec<Value>, usize),
     /// The values of `$addToSet`, and the memory that they use.
-    Set(BTreeSet<Value>, usize),
-    Top(Option<Box<Ranked>>),
-    Bottom(Option<Box<Ranked>>),
+    AddToSet(BTreeSet<Value>, usize),
+    Top(Option<Box<RankedValue>>),
+    Bottom(Option<Box<RankedValue>>),
     Deviation(Variance),
 }
 
 /// A value with the sort keys of its document.
 #[derive(Clone)]
-pub(super) struct Ranked {
-    ranks: Vec<Rank>,
+pub(super) struct RankedValue {
+    ranks: Vec<SortValue>,
     value: Value,
 }
 
 /// Whether a document is the first or the last of those that its group has had so far.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct GroupPosition {
     pub(super) is_first: bool,
     pub(super) is_last: bool,
 }
 
 /// A sum that is exact for integers, and compensated for rounding for floats (Neumaier's method).
 #[derive(Clone, Copy, Default)]
-pub(super) struct Total {
+pub(super) struct CompensatedSum {
     count: u64,
     integers: i128,
     /// The sum of the floats, or `None` if all numbers were integers.
@@ -68,16 +68,16 @@ pub(super) struct Variance {
 }
 
 impl Accumulator {
-    pub(super) fn named(name: &str) -> Option<Self> {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
         Some(match name {
-            "$sum" => Self::Sum(Total::default()),
-            "$avg" => Self::Average(Total::default()),
+            "$sum" => Self::Sum(CompensatedSum::default()),
+            "$avg" => Self::Average(CompensatedSum::default()),
             "$min" => Self::Min(None),
             "$max" => Self::Max(None),
             "$first" => Self::First(None),
             "$last" => Self::Last(None),
             "$push" => Self::Push(Vec::new(), 0),
-            "$addToSet" => Self::Set(BTreeSet::new(), 0),
+            "$addToSet" => Self::AddToSet(BTreeSet::new(), 0),
             "$top" => Self::Top(None),
             "$bottom" => Self::Bottom(None),
             "$stdDevPop" | "$stdDevSamp" => Self::Deviation(Variance {
@@ -89,7 +89,12 @@ impl Accumulator {
     }
 
     /// Adds the value of one document. `ranks` are its sort keys for `$top` and `$bottom`.
-    pub(super) fn add(&mut self, value: Option<Value>, place: Place, ranks: Vec<Rank>) {
+    pub(super) fn add(
+        &mut self,
+        value: Option<Value>,
+        place: GroupPosition,
+        ranks: Vec<SortValue>,
+    ) {
         let is_missing = value.is_none();
         let mut value = value.unwrap_or_default();
         // An empty arm keeps the current value, because the new one does not qualify.
@@ -104,23 +109,25 @@ impl Accumulator {
             Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
                 *kept = Some(value);
             }
-            Self::Push(..) | Self::Set(..) if is_missing => {}
+            Self::Push(..) | Self::AddToSet(..) if is_missing => {}
             Self::Push(values, bytes) => {
-                *bytes += value.bytes() + SPARE_BYTES;
+                *bytes += value.memory_bytes() + SPARE_BYTES;
                 values.push(value);
             }
-            Self::Set(values, bytes) => {
+            Self::AddToSet(values, bytes) => {
                 // Objects that differ only in the order of their fields are equal.
                 value.sort_fields();
                 let spare_values = if values.is_empty() { NODE_CAPACITY } else { 1 };
-                let size = value.bytes() + spare_values * SPARE_BYTES;
+                let size = value.memory_bytes() + spare_values * SPARE_BYTES;
                 if values.insert(value) {
                     *bytes += size;
                 }
             }
             Self::Top(Some(kept)) if kept.ranks <= ranks => {}
             Self::Bottom(Some(kept)) if kept.ranks >= ranks => {}
-            Self::Top(kept) | Self::Bottom(kept) => *kept = Some(Box::new(Ranked { ranks, value })),
+            Self::Top(kept) | Self::Bottom(kept) => {
+                *kept = Some(Box::new(RankedValue { ranks, value }))
+            }
         }
     }
 
@@ -128,12 +135,12 @@ impl Accumulator {
         match self {
             Self::Sum(_) | Self::Average(_) | Self::Deviation(_) => 0,
             Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
-                kept.as_ref().map_or(0, Value::bytes)
+                kept.as_ref().map_or(0, Value::memory_bytes)
             }
-            Self::Push(_, bytes) | Self::Set(_, bytes) => *bytes,
-            Self::Top(kept) | Self::Bottom(kept) => kept
-                .as_ref()
-                .map_or(0, |kept| sort::bytes(&kept.ranks) + kept.value.bytes()),
+            Self::Push(_, bytes) | Self::AddToSet(_, bytes) => *bytes,
+            Self::Top(kept) | Self::Bottom(kept) => kept.as_ref().map_or(0, |kept| {
+                sort::sort_values_bytes(&kept.ranks) + kept.value.memory_bytes()
+            }),
         }
     }
 
@@ -146,7 +153,7 @@ impl Accumulator {
                 kept.unwrap_or_default()
             }
             Self::Push(values, _) => Value::Array(values),
-            Self::Set(values, _) => Value::Array(values.into_iter().collect()),
+            Self::AddToSet(values, _) => Value::Array(values.into_iter().collect()),
             Self::Top(kept) | Self::Bottom(kept) => kept.map(|kept| kept.value).unwrap_or_default(),
         }
     }
@@ -168,12 +175,12 @@ impl Variance {
         } else {
             self.count
         };
-        Value::float((self.squares / divisor).sqrt())
+        Value::from_f64((self.squares / divisor).sqrt())
     }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "the results are floats")]
-impl Total {
+impl CompensatedSum {
     fn add(&mut self, value: &Value) {
         let Value::Number(number) = value else { return };
         self.count += 1;
@@ -205,10 +212,10 @@ impl Total {
         {
             return Value::Number(exact);
         }
-        Value::float(self.float())
+        Value::from_f64(self.float())
     }
 
     fn average(self) -> Value {
-        Value::float(self.float() / self.count as f64)
+        Value::from_f64(self.float() / self.count as f64)
     }
 }

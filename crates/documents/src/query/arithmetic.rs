@@ -2,7 +2,7 @@
 
 use serde_json::Number;
 
-use super::operator::{Call, Outcome};
+use super::operator::{Call, OperatorResult};
 use super::value::Value;
 use crate::Error;
 
@@ -25,8 +25,8 @@ pub(super) enum Rounding {
 
 impl Operand {
     fn of(call: Call<'_>, position: usize) -> Result<Self, Error> {
-        let Value::Number(number) = call.get(position) else {
-            return Err(call.mismatch(position, "numbers"));
+        let Value::Number(number) = call.argument(position) else {
+            return Err(call.argument_error(position, "numbers"));
         };
         let float = number.as_f64().unwrap_or_default();
         Ok(Self::new(number.as_i128(), float))
@@ -62,63 +62,67 @@ impl Operand {
 
     fn value(self) -> Value {
         let exact = self.integer.and_then(Number::from_i128);
-        exact.map_or_else(|| Value::float(self.float), Value::Number)
+        exact.map_or_else(|| Value::from_f64(self.float), Value::Number)
     }
 }
 
 /// An operation on integers, which has no result if that would not be exact.
 type Exact = fn(i128, i128) -> Option<i128>;
 
-pub(super) fn add(call: Call<'_>) -> Outcome {
+pub(super) fn add(call: Call<'_>) -> OperatorResult {
     fold(call, 0, i128::checked_add, |a, b| a + b)
 }
 
-pub(super) fn multiply(call: Call<'_>) -> Outcome {
+pub(super) fn multiply(call: Call<'_>) -> OperatorResult {
     fold(call, 1, i128::checked_mul, |a, b| a * b)
 }
 
-pub(super) fn subtract(call: Call<'_>) -> Outcome {
+pub(super) fn subtract(call: Call<'_>) -> OperatorResult {
     binary(call, i128::checked_sub, |a, b| a - b)
 }
 
-pub(super) fn divide(call: Call<'_>) -> Outcome {
+pub(super) fn divide(call: Call<'_>) -> OperatorResult {
     check_divisor(call)?;
     // Division has no integer form: its result is always a float.
     binary(call, |_, _| None, |a, b| a / b)
 }
 
-pub(super) fn remainder(call: Call<'_>) -> Outcome {
+pub(super) fn remainder(call: Call<'_>) -> OperatorResult {
     check_divisor(call)?;
     binary(call, i128::checked_rem, |a, b| a % b)
 }
 
-pub(super) fn power(call: Call<'_>) -> Outcome {
+pub(super) fn power(call: Call<'_>) -> OperatorResult {
     if Operand::of(call, 0)?.float == 0.0 && Operand::of(call, 1)?.float < 0.0 {
-        return Err(call.mismatch(0, "a base other than 0 for a negative exponent"));
+        return Err(call.argument_error(0, "a base other than 0 for a negative exponent"));
     }
     binary(call, |a, b| a.checked_pow(b.try_into().ok()?), f64::powf)
 }
 
-pub(super) fn square_root(call: Call<'_>) -> Outcome {
+pub(super) fn square_root(call: Call<'_>) -> OperatorResult {
     let float = Operand::of(call, 0)?.float;
     if float < 0.0 {
-        return Err(call.mismatch(0, "a number that is not negative"));
+        return Err(call.argument_error(0, "a number that is not negative"));
     }
-    Ok(Some(Value::float(float.sqrt())))
+    Ok(Some(Value::from_f64(float.sqrt())))
 }
 
 /// Applies a function of one argument: `exact` to an integer, and `rounded` to a float.
-pub(super) fn map(call: Call<'_>, exact: fn(i128) -> i128, rounded: fn(f64) -> f64) -> Outcome {
+pub(super) fn apply_unary(
+    call: Call<'_>,
+    exact: fn(i128) -> i128,
+    rounded: fn(f64) -> f64,
+) -> OperatorResult {
     let number = Operand::of(call, 0)?;
     let result = Operand::new(number.integer.map(exact), rounded(number.float));
     Ok(Some(result.value()))
 }
 
 /// Combines all arguments, beginning with `start`. The result is null if an argument is null.
-fn fold(call: Call<'_>, start: i128, exact: Exact, rounded: fn(f64, f64) -> f64) -> Outcome {
+fn fold(call: Call<'_>, start: i128, exact: Exact, rounded: fn(f64, f64) -> f64) -> OperatorResult {
     let mut result = Operand::new(Some(start), 0.0);
-    for position in 0..call.count() {
-        if matches!(call.get(position), Value::Null) {
+    for position in 0..call.argument_count() {
+        if matches!(call.argument(position), Value::Null) {
             return Ok(Some(Value::Null));
         }
         result = result.combine(Operand::of(call, position)?, exact, rounded);
@@ -126,7 +130,7 @@ fn fold(call: Call<'_>, start: i128, exact: Exact, rounded: fn(f64, f64) -> f64)
     Ok(Some(result.value()))
 }
 
-fn binary(call: Call<'_>, exact: Exact, rounded: fn(f64, f64) -> f64) -> Outcome {
+fn binary(call: Call<'_>, exact: Exact, rounded: fn(f64, f64) -> f64) -> OperatorResult {
     let a = Operand::of(call, 0)?;
     let b = Operand::of(call, 1)?;
     Ok(Some(a.combine(b, exact, rounded).value()))
@@ -134,21 +138,21 @@ fn binary(call: Call<'_>, exact: Exact, rounded: fn(f64, f64) -> f64) -> Outcome
 
 fn check_divisor(call: Call<'_>) -> Result<(), Error> {
     if Operand::of(call, 1)?.float == 0.0 {
-        return Err(call.mismatch(1, "a divisor other than 0"));
+        return Err(call.argument_error(1, "a divisor other than 0"));
     }
     Ok(())
 }
 
 impl Rounding {
-    pub(super) fn apply(self, call: Call<'_>) -> Outcome {
+    pub(super) fn apply(self, call: Call<'_>) -> OperatorResult {
         let number = Operand::of(call, 0)?;
-        let requested = if call.count() == 1 {
+        let requested = if call.argument_count() == 1 {
             Some(0)
         } else {
-            call.get(1).as_i64()
+            call.argument(1).as_i64()
         };
         let Some(places @ -20..=100) = requested else {
-            return Err(call.mismatch(1, "-20 to 100 decimal places"));
+            return Err(call.argument_error(1, "-20 to 100 decimal places"));
         };
         let result = match usize::try_from(places) {
             Ok(places) => Operand::new(number.integer, self.to_places(number.float, places)),

@@ -3,9 +3,9 @@
 use std::cell::{Cell, OnceCell};
 use std::time::Instant;
 
-use super::syntax::invalid;
+use super::syntax::invalid_query;
 use crate::Error;
-use crate::control::{Control, Memory};
+use crate::control::{MemoryReservation, QueryControl};
 
 /// The most memory that a query's sorts and groups may hold.
 const HELD_MIB_MAX: u64 = 32;
@@ -16,47 +16,47 @@ const UNWOUND_MIB_MAX: u64 = 64;
 const STEPS_PER_CHECK: u32 = 32;
 
 pub(super) struct Budget {
-    pub(super) clock: Clock,
+    pub(super) deadline: QueryDeadline,
     /// The memory of all sorts and groups.
-    pub(super) held: Allowance,
+    pub(super) stage_memory: MemoryQuota,
     /// The documents that `$unwind` stages are copying.
-    pub(super) unwound: Allowance,
+    pub(super) unwind_memory: MemoryQuota,
 }
 
 /// Ends a query at its deadline or when it is stopped, even within one document.
-pub(super) struct Clock {
+pub(super) struct QueryDeadline {
     deadline: Option<Instant>,
-    control: Control,
+    control: QueryControl,
     steps: Cell<u32>,
     /// The first error, kept for callers that can return only a `bool`.
     failure: OnceCell<Error>,
 }
 
 /// Memory with a limit for each query.
-pub(super) struct Allowance {
-    memory: Memory,
+pub(super) struct MemoryQuota {
+    memory: MemoryReservation,
     mib_max: u64,
 }
 
 impl Budget {
     pub(super) fn new(deadline: Option<Instant>) -> Self {
-        let allowance = |mib_max| Allowance {
-            memory: Memory::new(),
+        let allowance = |mib_max| MemoryQuota {
+            memory: MemoryReservation::new(),
             mib_max,
         };
         Self {
-            clock: Clock::new(deadline),
-            held: allowance(HELD_MIB_MAX),
-            unwound: allowance(UNWOUND_MIB_MAX),
+            deadline: QueryDeadline::new(deadline),
+            stage_memory: allowance(HELD_MIB_MAX),
+            unwind_memory: allowance(UNWOUND_MIB_MAX),
         }
     }
 }
 
-impl Clock {
+impl QueryDeadline {
     pub(super) fn new(deadline: Option<Instant>) -> Self {
         Self {
             deadline,
-            control: Control::current(),
+            control: QueryControl::current(),
             steps: Cell::new(0),
             failure: OnceCell::new(),
         }
@@ -64,9 +64,9 @@ impl Clock {
 
     pub(super) fn check(&self) -> Result<(), Error> {
         self.result()?;
-        self.control.check()?;
+        self.control.check_not_stopped()?;
         if self.deadline.is_some_and(|end| Instant::now() >= end) {
-            return Err(invalid(
+            return Err(invalid_query(
                 "the query exceeded its time limit; narrow the filter or create an index",
             ));
         }
@@ -74,17 +74,17 @@ impl Clock {
     }
 
     /// Counts one step of work within a document, and returns whether the query may continue. If
-    /// not, [`Clock::result`] returns the error.
-    pub(super) fn step(&self) -> bool {
+    /// not, [`QueryDeadline::result`] returns the error.
+    pub(super) fn try_step(&self) -> bool {
         self.steps.set(self.steps.get().wrapping_add(1));
         if self.steps.get().is_multiple_of(STEPS_PER_CHECK) {
-            return self.passes(self.check());
+            return self.record_result(self.check());
         }
         self.failure.get().is_none()
     }
 
-    /// Whether `result` is a success. The first error is kept for [`Clock::result`].
-    pub(super) fn passes(&self, result: Result<(), Error>) -> bool {
+    /// Whether `result` is a success. The first error is kept for [`QueryDeadline::result`].
+    pub(super) fn record_result(&self, result: Result<(), Error>) -> bool {
         let Err(error) = result else {
             return true;
         };
@@ -100,11 +100,11 @@ impl Clock {
     }
 }
 
-impl Allowance {
+impl MemoryQuota {
     /// Reserves memory for a stage. `fix` is the advice in the error if the limit is exceeded.
-    pub(super) fn hold(&mut self, bytes: usize, stage: &str, fix: &str) -> Result<(), Error> {
+    pub(super) fn reserve(&mut self, bytes: usize, stage: &str, fix: &str) -> Result<(), Error> {
         if self.memory.bytes() + bytes as u64 > self.mib_max << 20 {
-            return Err(invalid(format!(
+            return Err(invalid_query(format!(
                 "{stage} needs more than {} MiB of memory; {fix}",
                 self.mib_max
             )));

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use super::date::{self, Bins};
 use super::date_format::DateFormat;
 use super::expression::Expression;
-use super::syntax::{self, invalid, mismatch, needs};
+use super::syntax::{self, invalid_query, operand_error, type_error};
 use super::value::{Value, truncate};
 use crate::Error;
 
@@ -28,13 +28,13 @@ pub(super) struct Buckets {
 impl Function {
     /// Parses the options of `$convert`.
     pub(super) fn parse(options: &Value) -> Result<Self, Error> {
-        syntax::options("$convert", options, &["input", "to", "onError", "onNull"])?;
+        syntax::check_options("$convert", options, &["input", "to", "onError", "onNull"])?;
         match options.get("to").and_then(Value::as_str) {
             Some("double") => Ok(Self::Double),
             Some("int") => Ok(Self::Int),
             Some("long") => Ok(Self::Long),
             Some("date") => Ok(Self::Date),
-            _ => Err(needs(
+            _ => Err(operand_error(
                 "$convert",
                 "a type in \"to\": double, int, long or date",
             )),
@@ -46,20 +46,20 @@ impl Function {
             Self::Bucket(buckets) => buckets.key(value),
             // All other functions turn null into null.
             _ if matches!(value, Value::Null) => Ok(Value::Null),
-            Self::Double => float(value).map(Value::float).ok_or_else(|| {
-                mismatch("$toDouble", "a number, or a string that holds one", value)
+            Self::Double => float(value).map(Value::from_f64).ok_or_else(|| {
+                type_error("$toDouble", "a number, or a string that holds one", value)
             }),
             Self::Int => to_integer("$toInt", value, i32::MIN.into()..=i32::MAX.into()),
             Self::Long => to_integer("$toLong", value, i64::MIN..=i64::MAX),
             Self::Date => Ok(Value::Number(to_date("$toDate", value)?.into())),
             Self::Truncate(bins) => {
                 let date = to_date("$dateTrunc", value)?;
-                Ok(Value::Number(bins.start(date).into()))
+                Ok(Value::Number(bins.bin_start(date).into()))
             }
             Self::Format(format) => {
                 let date = to_date("$dateToString", value)?;
-                format.write(date).map(Value::Text).ok_or_else(|| {
-                    mismatch("$dateToString", "a date in the years 0 to 9999", value)
+                format.format(date).map(Value::Text).ok_or_else(|| {
+                    type_error("$dateToString", "a date in the years 0 to 9999", value)
                 })
             }
         }
@@ -67,8 +67,8 @@ impl Function {
 }
 
 fn to_date(operator: &str, value: &Value) -> Result<i64, Error> {
-    date::of(value).ok_or_else(|| {
-        mismatch(
+    date::from_value(value).ok_or_else(|| {
+        type_error(
             operator,
             "milliseconds since 1970 or an ISO 8601 string",
             value,
@@ -79,7 +79,7 @@ fn to_date(operator: &str, value: &Value) -> Result<i64, Error> {
 fn to_integer(operator: &str, value: &Value, range: RangeInclusive<i64>) -> Result<Value, Error> {
     match integer(value) {
         Some(integer) if range.contains(&integer) => Ok(Value::Number(integer.into())),
-        Some(_) | None => Err(mismatch(operator, "a whole number in its range", value)),
+        Some(_) | None => Err(type_error(operator, "a whole number in its range", value)),
     }
 }
 
@@ -112,11 +112,11 @@ impl Buckets {
             .map(constant)
             .collect::<Result<Vec<_>, _>>()?;
         // Values have the same rank if they have the same JSON type.
-        let ascends = boundaries.is_sorted_by(|a, b| a.rank() == b.rank() && a < b);
+        let ascends = boundaries.is_sorted_by(|a, b| a.type_order() == b.type_order() && a < b);
         let (lowest, highest) = match boundaries.as_slice() {
             [lowest, .., highest] if ascends => (lowest, highest),
             _ => {
-                return Err(needs(
+                return Err(operand_error(
                     "$bucket",
                     "at least 2 boundaries of one type, in ascending order",
                 ));
@@ -128,7 +128,7 @@ impl Buckets {
             .as_ref()
             .is_some_and(|default| lowest <= default && default < highest)
         {
-            return Err(needs("$bucket", "a default outside the boundaries"));
+            return Err(operand_error("$bucket", "a default outside the boundaries"));
         }
         Ok(Self {
             boundaries,
@@ -147,9 +147,9 @@ impl Buckets {
             self.default.as_ref()
         };
         key.cloned().ok_or_else(|| {
-            invalid(format!(
+            invalid_query(format!(
                 "$bucket needs a default, because {} is outside its boundaries",
-                syntax::shown(value)
+                syntax::describe_value(value)
             ))
         })
     }
@@ -157,7 +157,10 @@ impl Buckets {
 
 fn constant(value: &Value) -> Result<Value, Error> {
     let Expression::Literal(constant) = Expression::parse(value)? else {
-        return Err(needs("$bucket", "constants as boundaries and default"));
+        return Err(operand_error(
+            "$bucket",
+            "constants as boundaries and default",
+        ));
     };
     Ok(constant)
 }

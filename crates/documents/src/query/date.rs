@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
 use super::path::Path;
-use super::syntax::{self, needs};
+use super::syntax::{self, operand_error};
 use super::value::{Value, truncate};
 use crate::{Error, time};
 
@@ -45,8 +45,8 @@ enum Length {
 impl Bins {
     pub(super) fn parse(options: &Value) -> Result<Self, Error> {
         let keys = ["date", "unit", "binSize", "startOfWeek", "timezone"];
-        syntax::options("$dateTrunc", options, &keys)?;
-        let zone = zone("$dateTrunc", options)?;
+        syntax::check_options("$dateTrunc", options, &keys)?;
+        let zone = parse_timezone("$dateTrunc", options)?;
         let unit = options.get("unit").and_then(Value::as_str);
         let is_local = !matches!(unit, Some("millisecond" | "second" | "minute" | "hour"));
         let needs_calendar = is_local && zone != TimeZone::UTC;
@@ -57,7 +57,7 @@ impl Bins {
     }
 
     /// The start of the bin that contains `date`.
-    pub(super) fn start(&self, date: i64) -> i64 {
+    pub(super) fn bin_start(&self, date: i64) -> i64 {
         match &self.calendar {
             Some(zone) => from_local(zone, self.length.start(date + offset(zone, date))),
             None => self.length.start(date),
@@ -73,7 +73,9 @@ impl Length {
             .get("binSize")
             .map_or(Some(1), Value::as_i64)
             .filter(|size| (1..=BIN_SIZE_MAX).contains(size))
-            .ok_or_else(|| needs("$dateTrunc", "a binSize that is a positive whole number"))?;
+            .ok_or_else(|| {
+                operand_error("$dateTrunc", "a binSize that is a positive whole number")
+            })?;
         let fixed_length = |origin, unit: i64| Self::Fixed {
             origin,
             milliseconds: unit.saturating_mul(size),
@@ -92,13 +94,15 @@ impl Length {
             _ => {
                 let form = "a unit: millisecond, second, minute, hour, day, week, month, quarter \
                             or year";
-                return Err(needs("$dateTrunc", form));
+                return Err(operand_error("$dateTrunc", form));
             }
         };
         match bins {
             Self::Fixed { milliseconds, .. } if milliseconds <= DATE_MAX => Ok(bins),
             Self::Months(months) if months <= DATE_MAX / (31 * DAY) => Ok(bins),
-            Self::Fixed { .. } | Self::Months(_) => Err(needs("$dateTrunc", "a smaller binSize")),
+            Self::Fixed { .. } | Self::Months(_) => {
+                Err(operand_error("$dateTrunc", "a smaller binSize"))
+            }
         }
     }
 
@@ -123,28 +127,28 @@ impl Length {
 
 /// Whether a filter reads an ISO string that it compares with this field as a date.
 pub(super) fn is_time_field(path: &Path) -> bool {
-    path.is("_received_at") || path.is("_time")
+    path.is_field("_received_at") || path.is_field("_time")
 }
 
 /// The number that an ISO string stands for.
-pub(super) fn of_text(value: &Value) -> Option<Value> {
+pub(super) fn parse_iso_to_number(value: &Value) -> Option<Value> {
     let date = time::parse_iso(value.as_str()?, &TimeZone::UTC)?;
     Some(Value::Number(date.into()))
 }
 
 /// Parses the operand of `$date`, as MongoDB's Extended JSON writes it.
-pub(super) fn literal(operand: &Value) -> Result<Value, Error> {
+pub(super) fn parse_literal(operand: &Value) -> Result<Value, Error> {
     let date = match operand.get("$numberLong").and_then(Value::as_str) {
         Some(digits) => digits.parse().ok(),
-        None => of(operand),
+        None => from_value(operand),
     };
     let form = "an ISO 8601 string such as \"2026-12-27T06:00:00Z\", or milliseconds since 1970";
-    let date = date.ok_or_else(|| needs("$date", form))?;
+    let date = date.ok_or_else(|| operand_error("$date", form))?;
     Ok(Value::Number(date.into()))
 }
 
 /// The date that a number or an ISO string stands for. A string without an offset is in UTC.
-pub(super) fn of(value: &Value) -> Option<i64> {
+pub(super) fn from_value(value: &Value) -> Option<i64> {
     if let Value::Text(text) = value {
         return time::parse_iso(text, &TimeZone::UTC);
     }
@@ -175,13 +179,16 @@ fn first_week(start: Option<&Value>) -> Result<i64, Error> {
             return Ok(ORIGIN + days * DAY);
         }
     }
-    Err(needs("$dateTrunc", "a startOfWeek such as \"monday\""))
+    Err(operand_error(
+        "$dateTrunc",
+        "a startOfWeek such as \"monday\"",
+    ))
 }
 
 /// The `timezone` among the options of an operator.
-pub(super) fn zone(operator: &str, options: &Value) -> Result<TimeZone, Error> {
+pub(super) fn parse_timezone(operator: &str, options: &Value) -> Result<TimeZone, Error> {
     let name = options.get("timezone").map_or(Some("UTC"), Value::as_str);
-    time::zone(name.ok_or_else(|| needs(operator, "a string as the timezone"))?)
+    time::parse_zone(name.ok_or_else(|| operand_error(operator, "a string as the timezone"))?)
 }
 
 /// How many milliseconds a zone is ahead of UTC.

@@ -7,7 +7,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use super::date;
-use super::syntax::{self, needs};
+use super::syntax::{self, operand_error};
 use super::value::Value;
 use crate::Error;
 
@@ -21,8 +21,8 @@ pub(super) struct DateFormat {
 impl DateFormat {
     pub(super) fn parse(options: &Value) -> Result<Self, Error> {
         let name = "$dateToString";
-        syntax::options(name, options, &["date", "format", "timezone", "onNull"])?;
-        let zone = date::zone(name, options)?;
+        syntax::check_options(name, options, &["date", "format", "timezone", "onNull"])?;
+        let zone = date::parse_timezone(name, options)?;
         let default = if zone
             .to_fixed_offset()
             .is_ok_and(|offset| offset.seconds() == 0)
@@ -40,11 +40,11 @@ impl DateFormat {
                 zone,
             };
             // Formatting any date shows whether all specifiers are known.
-            if parsed.write(0).is_some() {
+            if parsed.format(0).is_some() {
                 return Ok(parsed);
             }
         }
-        Err(needs(
+        Err(operand_error(
             name,
             "a format of at most 1024 bytes, with the specifiers %Y %m %d %H %M %S %L \
              %b %B %j %u %w %U %V %G %z %Z and %%",
@@ -52,7 +52,7 @@ impl DateFormat {
     }
 
     /// Formats a date. Returns `None` if the year is outside 0 to 9999, or a specifier is unknown.
-    pub(super) fn write(&self, date: i64) -> Option<String> {
+    pub(super) fn format(&self, date: i64) -> Option<String> {
         let time = Timestamp::from_millisecond(date).ok()?;
         let offset = self.zone.to_offset(time);
         let local = offset.to_datetime(time);

@@ -6,7 +6,7 @@ use super::date_format::DateFormat;
 use super::json::NeededFields;
 use super::operator::Operator;
 use super::path::Path;
-use super::syntax::{self, needs, unknown};
+use super::syntax::{self, operand_error, unknown_name_error};
 use super::value::Value;
 use crate::Error;
 
@@ -22,7 +22,7 @@ pub(super) enum Expression {
     Root,
     Field(Path),
     /// A top-level field from `$getField`, whose name may contain dots or start with `$`.
-    Member(String),
+    GetField(String),
     Object(Vec<(String, Self)>),
     Array(Vec<Self>),
     Call(&'static Operator, Vec<Self>),
@@ -49,7 +49,7 @@ impl Expression {
             Value::Object(_) if syntax::is_operator(value) => Self::operator(value),
             Value::Object(fields) => {
                 let fields = fields.iter().map(|(name, value)| {
-                    let name = syntax::field_name("an expression", name)?;
+                    let name = syntax::check_field_name("an expression", name)?;
                     Ok((name, Self::parse(value)?))
                 });
                 fields.collect::<Result<_, _>>().map(Self::Object)
@@ -62,9 +62,13 @@ impl Expression {
     }
 
     /// Parses the value of a key that `options` must have.
-    pub(super) fn required(operator: &str, options: &Value, key: &str) -> Result<Self, Error> {
+    pub(super) fn parse_required(
+        operator: &str,
+        options: &Value,
+        key: &str,
+    ) -> Result<Self, Error> {
         let value = options.get(key);
-        Self::parse(value.ok_or_else(|| needs(operator, &format!("the key {key:?}")))?)
+        Self::parse(value.ok_or_else(|| operand_error(operator, &format!("the key {key:?}")))?)
     }
 
     fn optional(options: &Value, key: &str) -> Result<Option<Self>, Error> {
@@ -91,26 +95,26 @@ impl Expression {
             Some(path) if !path.starts_with('$') => {
                 Path::parse_plain("an expression", path).map(Self::Field)
             }
-            _ => Err(unknown("variable", text, "$$ROOT, $$REMOVE")),
+            _ => Err(unknown_name_error("variable", text, "$$ROOT, $$REMOVE")),
         }
     }
 
     fn operator(value: &Value) -> Result<Self, Error> {
-        let Some((name, operand)) = syntax::single(value) else {
+        let Some((name, operand)) = syntax::single_field(value) else {
             let first = value.as_object().and_then(<[_]>::first);
             let name = first.map_or("", |(name, _)| name);
-            return Err(needs(name, "to be the only key of its object"));
+            return Err(operand_error(name, "to be the only key of its object"));
         };
         match name {
             "$literal" => Ok(Self::Literal(operand.clone())),
-            "$date" => date::literal(operand).map(Self::Literal),
+            "$date" => date::parse_literal(operand).map(Self::Literal),
             "$and" => Self::arguments(operand).map(Self::And),
             "$or" => Self::arguments(operand).map(Self::Or),
             "$cond" => Self::condition(operand),
             "$switch" => Self::switch(operand),
             "$ifNull" => match Self::arguments(operand)? {
                 arguments if arguments.len() >= 2 => Ok(Self::IfNull(arguments)),
-                _ => Err(needs(name, "an array of at least 2 arguments")),
+                _ => Err(operand_error(name, "an array of at least 2 arguments")),
             },
             "$getField" => Self::parse_get_field(operand),
             "$toDouble" => Self::cast(name, operand, Function::Double),
@@ -131,11 +135,11 @@ impl Expression {
     }
 
     fn call(name: &str, mut arguments: Vec<Self>) -> Result<Self, Error> {
-        let operator = Operator::named(name).ok_or_else(|| {
+        let operator = Operator::from_name(name).ok_or_else(|| {
             let known = format!("{}, {SPECIAL}", Operator::names());
-            unknown("expression", name, &known)
+            unknown_name_error("expression", name, &known)
         })?;
-        operator.check_count(arguments.len())?;
+        operator.check_argument_count(arguments.len())?;
         let is_comparison = matches!(
             name,
             "$eq" | "$ne" | "$gt" | "$gte" | "$lt" | "$lte" | "$cmp"
@@ -154,7 +158,7 @@ impl Expression {
     fn read_as_time(&mut self, other: &Self) -> Result<(), Error> {
         if let (Self::Literal(text), Self::Field(path)) = (&*self, other)
             && date::is_time_field(path)
-            && let Some(time) = date::of_text(text)
+            && let Some(time) = date::parse_iso_to_number(text)
         {
             let is_number = Self::call("$isNumber", vec![Self::Field(path.clone())])?;
             let text = Box::new(Self::Literal(text.clone()));
@@ -166,30 +170,30 @@ impl Expression {
     fn condition(operand: &Value) -> Result<Self, Error> {
         let keys = ["if", "then", "else"];
         let arguments = if operand.as_object().is_some() {
-            syntax::options("$cond", operand, &keys)?;
+            syntax::check_options("$cond", operand, &keys)?;
             keys.iter()
-                .map(|key| Self::required("$cond", operand, key))
+                .map(|key| Self::parse_required("$cond", operand, key))
                 .collect::<Result<_, _>>()?
         } else {
             Self::arguments(operand)?
         };
-        let [test, then, otherwise] =
-            <[Self; 3]>::try_from(arguments).map_err(|_| needs("$cond", "[if, then, else]"))?;
+        let [test, then, otherwise] = <[Self; 3]>::try_from(arguments)
+            .map_err(|_| operand_error("$cond", "[if, then, else]"))?;
         Ok(Self::Switch(vec![(test, then)], Some(Box::new(otherwise))))
     }
 
     fn switch(operand: &Value) -> Result<Self, Error> {
-        syntax::options("$switch", operand, &["branches", "default"])?;
+        syntax::check_options("$switch", operand, &["branches", "default"])?;
         let branches = operand
             .get("branches")
             .and_then(Value::as_array)
-            .ok_or_else(|| needs("$switch", "an array of branches"))?;
+            .ok_or_else(|| operand_error("$switch", "an array of branches"))?;
         let mut cases = Vec::new();
         for branch in branches {
             let name = "a branch of $switch";
-            syntax::options(name, branch, &["case", "then"])?;
-            let test = Self::required(name, branch, "case")?;
-            let result = Self::required(name, branch, "then")?;
+            syntax::check_options(name, branch, &["case", "then"])?;
+            let test = Self::parse_required(name, branch, "case")?;
+            let result = Self::parse_required(name, branch, "then")?;
             cases.push((test, result));
         }
         Ok(Self::Switch(
@@ -203,12 +207,12 @@ impl Expression {
         let (field, input) = if operand.as_object().is_none() || syntax::is_operator(operand) {
             (Self::parse(operand)?, Self::Root)
         } else {
-            syntax::options(name, operand, &["field", "input"])?;
+            syntax::check_options(name, operand, &["field", "input"])?;
             let input = Self::optional(operand, "input")?.unwrap_or(Self::Root);
-            (Self::required(name, operand, "field")?, input)
+            (Self::parse_required(name, operand, "field")?, input)
         };
         match (field, input) {
-            (Self::Literal(Value::Text(field)), Self::Root) => Ok(Self::Member(field)),
+            (Self::Literal(Value::Text(field)), Self::Root) => Ok(Self::GetField(field)),
             (field, input) => Self::call(name, vec![field, input]),
         }
     }
@@ -216,26 +220,26 @@ impl Expression {
     /// Parses a cast such as `$toInt`. A cast of a constant is evaluated at once.
     fn cast(name: &str, operand: &Value, function: Function) -> Result<Self, Error> {
         let [input] = <[Self; 1]>::try_from(Self::arguments(operand)?)
-            .map_err(|_| needs(name, "one argument"))?;
+            .map_err(|_| operand_error(name, "one argument"))?;
         if let Self::Literal(value) = &input
             && let Ok(constant) = function.apply(value)
         {
             return Ok(Self::Literal(constant));
         }
-        Ok(input.converted(function))
+        Ok(input.with_conversion(function))
     }
 
     /// Parses a conversion whose input is the option named `key`.
     fn convert(name: &str, options: &Value, key: &str, function: Function) -> Result<Self, Error> {
         Ok(Self::Convert(Box::new(Conversion {
-            input: Self::required(name, options, key)?,
+            input: Self::parse_required(name, options, key)?,
             function,
             on_null: Self::optional(options, "onNull")?,
             on_error: Self::optional(options, "onError")?,
         })))
     }
 
-    pub(super) fn converted(self, function: Function) -> Self {
+    pub(super) fn with_conversion(self, function: Function) -> Self {
         Self::Convert(Box::new(Conversion {
             input: self,
             function,
@@ -246,7 +250,7 @@ impl Expression {
 
     fn children(&self) -> Vec<&Self> {
         match self {
-            Self::Literal(_) | Self::Missing | Self::Root | Self::Field(_) | Self::Member(_) => {
+            Self::Literal(_) | Self::Missing | Self::Root | Self::Field(_) | Self::GetField(_) => {
                 Vec::new()
             }
             Self::Object(fields) => fields.iter().map(|(_, value)| value).collect(),
@@ -275,7 +279,7 @@ impl Expression {
             *needs = NeededFields::ALL;
         } else if let Self::Field(path) = self {
             needs.add(path.first());
-        } else if let Self::Member(name) = self {
+        } else if let Self::GetField(name) = self {
             needs.add(name);
         }
         for child in self.children() {

@@ -5,11 +5,11 @@ use std::cmp::Ordering;
 
 use super::date;
 use super::expression::Expression;
-use super::geo::{Near, Shape};
+use super::geo::{DistanceSort, Shape};
 use super::json::NeededFields;
 use super::path::Path;
 use super::pattern::Pattern;
-use super::syntax::{self, invalid, needs, unknown};
+use super::syntax::{self, invalid_query, operand_error, unknown_name_error};
 use super::topic::TopicFilter;
 use super::value::Value;
 use crate::Error;
@@ -17,26 +17,26 @@ use crate::Error;
 const IN_VALUES_MAX: usize = 10_000;
 
 /// A condition on a document.
-pub(super) type Filter = Logic<Condition>;
+pub(super) type Filter = LogicTree<Condition>;
 
 /// Conditions that are combined by `$and`, `$or` and negation.
-pub(super) enum Logic<T> {
+pub(super) enum LogicTree<T> {
     All(Vec<Self>),
     Any(Vec<Self>),
     Not(Box<Self>),
     /// A single condition.
-    Is(T),
+    Leaf(T),
 }
 
 pub(super) enum Condition {
-    Field(Path, Test),
+    Field(Path, Predicate),
     /// `$geoWithin` or `$near` on a field, or on `lat` and `lon` if there is no such field.
     Within(Option<Path>, Shape),
     Expression(Expression),
 }
 
 /// A condition on the values at a path. Objects in operands are sorted by field name.
-pub(super) enum Test {
+pub(super) enum Predicate {
     /// Equality with one of these values, which are sorted.
     In(Vec<Value>),
     Compare {
@@ -54,26 +54,26 @@ pub(super) enum Test {
     /// `$elemMatch` with a filter on the fields of an element.
     ElementFields(Box<Filter>),
     /// `$elemMatch` with operators on the element itself.
-    Element(Box<Logic<Self>>),
+    Element(Box<LogicTree<Self>>),
     Within(Shape),
 }
 
-impl<T> Logic<T> {
+impl<T> LogicTree<T> {
     /// Evaluates the combination, with `test` for each condition.
     ///
     /// An error counts only if the result depends on it. So it makes no difference in which order
     /// the conditions are tested, or whether the database has already tested some.
-    pub(super) fn holds(&self, test: &dyn Fn(&T) -> Result<bool, Error>) -> Result<bool, Error> {
+    pub(super) fn evaluate(&self, test: &dyn Fn(&T) -> Result<bool, Error>) -> Result<bool, Error> {
         // One false part decides `$and`, and one true part decides `$or`.
         let (parts, decisive) = match self {
             Self::All(parts) => (parts, false),
             Self::Any(parts) => (parts, true),
-            Self::Not(part) => return part.holds(test).map(|holds| !holds),
-            Self::Is(condition) => return test(condition),
+            Self::Not(part) => return part.evaluate(test).map(|holds| !holds),
+            Self::Leaf(condition) => return test(condition),
         };
         let mut result = Ok(!decisive);
         for part in parts {
-            match part.holds(test) {
+            match part.evaluate(test) {
                 Ok(holds) if holds == decisive => return Ok(decisive),
                 other => result = result.and(other),
             }
@@ -87,16 +87,16 @@ impl<T> Logic<T> {
                 parts.iter().flat_map(Self::conditions).collect()
             }
             Self::Not(part) => part.conditions(),
-            Self::Is(condition) => vec![condition],
+            Self::Leaf(condition) => vec![condition],
         }
     }
 
     /// Conditions that every match must meet.
-    pub(super) fn required(&self) -> Vec<&T> {
+    pub(super) fn required_conditions(&self) -> Vec<&T> {
         match self {
-            Self::All(parts) => parts.iter().flat_map(Self::required).collect(),
+            Self::All(parts) => parts.iter().flat_map(Self::required_conditions).collect(),
             Self::Any(_) | Self::Not(_) => Vec::new(),
-            Self::Is(condition) => vec![condition],
+            Self::Leaf(condition) => vec![condition],
         }
     }
 
@@ -104,13 +104,13 @@ impl<T> Logic<T> {
         Self::Not(Box::new(self))
     }
 
-    fn map<U>(self, change: &dyn Fn(T) -> U) -> Logic<U> {
+    fn map<U>(self, change: &dyn Fn(T) -> U) -> LogicTree<U> {
         let map_parts = |parts: Vec<Self>| parts.into_iter().map(|part| part.map(change)).collect();
         match self {
-            Self::All(parts) => Logic::All(map_parts(parts)),
-            Self::Any(parts) => Logic::Any(map_parts(parts)),
+            Self::All(parts) => LogicTree::All(map_parts(parts)),
+            Self::Any(parts) => LogicTree::Any(map_parts(parts)),
             Self::Not(part) => part.map(change).negated(),
-            Self::Is(condition) => Logic::Is(change(condition)),
+            Self::Leaf(condition) => LogicTree::Leaf(change(condition)),
         }
     }
 }
@@ -118,7 +118,7 @@ impl<T> Logic<T> {
 impl Filter {
     /// Parses a filter. `operator` names its place in the query, for error messages.
     pub(super) fn parse(operator: &str, filter: &Value) -> Result<Self, Error> {
-        let parts = syntax::object(operator, filter)?
+        let parts = syntax::require_object(operator, filter)?
             .iter()
             .map(|(key, operand)| Self::clause(key, operand));
         Ok(Self::All(parts.collect::<Result<_, _>>()?))
@@ -129,12 +129,14 @@ impl Filter {
             "$and" => Ok(Self::All(Self::list(key, operand)?)),
             "$or" => Ok(Self::Any(Self::list(key, operand)?)),
             "$nor" => Ok(Self::Any(Self::list(key, operand)?).negated()),
-            "$expr" => Ok(Self::Is(Condition::Expression(Expression::parse(operand)?))),
-            "$geoWithin" | "$near" | "$nearSphere" => Ok(Self::Is(Condition::Within(
+            "$expr" => Ok(Self::Leaf(Condition::Expression(Expression::parse(
+                operand,
+            )?))),
+            "$geoWithin" | "$near" | "$nearSphere" => Ok(Self::Leaf(Condition::Within(
                 None,
                 Shape::parse(key, operand)?,
             ))),
-            _ if key.starts_with('$') => Err(unknown(
+            _ if key.starts_with('$') => Err(unknown_name_error(
                 "top-level operator",
                 key,
                 "$and, $or, $nor, $expr, $geoWithin, $near, or a field, as in \
@@ -148,7 +150,7 @@ impl Filter {
         let filters = operand
             .as_array()
             .filter(|filters| !filters.is_empty())
-            .ok_or_else(|| needs(operator, "an array of one or more filters"))?;
+            .ok_or_else(|| operand_error(operator, "an array of one or more filters"))?;
         let context = format!("each element of {operator}");
         filters
             .iter()
@@ -166,12 +168,12 @@ impl Filter {
         };
         let operand = converted.as_ref().unwrap_or(operand);
         let tests = if syntax::is_operator(operand) {
-            Test::parse_all(operand)?
+            Predicate::parse_all(operand)?
         } else {
-            Test::equals(operand)
+            Predicate::equals(operand)
         };
         Ok(tests.map(&|test| {
-            if let Test::Within(shape) = test {
+            if let Predicate::Within(shape) = test {
                 Condition::Within(Some(path.clone()), shape)
             } else if is_time {
                 Condition::Field(path.clone(), test.with_numeric_times())
@@ -203,20 +205,20 @@ impl Filter {
     }
 
     /// Returns the sort order of the filter's `$near`, if it has one.
-    pub(super) fn near(&self) -> Result<Option<Near>, Error> {
+    pub(super) fn near(&self) -> Result<Option<DistanceSort>, Error> {
         let near = |condition: &Condition| {
             let Condition::Within(path, Shape::Near(ring)) = condition else {
                 return None;
             };
-            Some(Near {
+            Some(DistanceSort {
                 path: path.clone(),
                 ring: *ring,
             })
         };
-        let required = self.required().into_iter().find_map(near);
+        let required = self.required_conditions().into_iter().find_map(near);
         let count = self.conditions().into_iter().filter_map(near).count();
         if count > 1 || (count == 1 && required.is_none()) {
-            return Err(invalid(
+            return Err(invalid_query(
                 "a filter may have one $near, and not under $or, $nor or $not; use $geoWithin \
                  there",
             ));
@@ -227,8 +229,8 @@ impl Filter {
 
 /// Replaces each `{"$date": …}` by its number.
 fn dates_to_numbers(operand: &Value) -> Result<Value, Error> {
-    if let Some(("$date", date)) = syntax::single(operand) {
-        date::literal(date)
+    if let Some(("$date", date)) = syntax::single_field(operand) {
+        date::parse_literal(date)
     } else if let Value::Array(items) = operand {
         let items = items.iter().map(dates_to_numbers);
         items.collect::<Result<_, _>>().map(Value::Array)
@@ -242,12 +244,15 @@ fn dates_to_numbers(operand: &Value) -> Result<Value, Error> {
     }
 }
 
-impl Test {
+impl Predicate {
     /// Extends the test to compare numbers with the times that its ISO strings stand for. The
     /// comparison with strings remains, because a payload's own `_time` can be a string.
     fn with_numeric_times(mut self) -> Self {
         if let Self::In(values) = &mut self {
-            let times: Vec<_> = values.iter().filter_map(date::of_text).collect();
+            let times: Vec<_> = values
+                .iter()
+                .filter_map(date::parse_iso_to_number)
+                .collect();
             values.extend(times);
             values.sort();
         } else if let Self::Compare {
@@ -255,7 +260,7 @@ impl Test {
             side,
             or_equal,
         } = &self
-            && let Some(operand) = date::of_text(operand)
+            && let Some(operand) = date::parse_iso_to_number(operand)
         {
             let numbers = Self::Compare {
                 operand,
@@ -267,10 +272,10 @@ impl Test {
         self
     }
 
-    fn parse_all(operators: &Value) -> Result<Logic<Self>, Error> {
+    fn parse_all(operators: &Value) -> Result<LogicTree<Self>, Error> {
         let options = operators.get("$options");
         if options.is_some() && operators.get("$regex").is_none() {
-            return Err(needs("$options", "a $regex beside it"));
+            return Err(operand_error("$options", "a $regex beside it"));
         }
         let tests = operators
             .as_object()
@@ -278,80 +283,94 @@ impl Test {
             .iter()
             .filter(|(name, _)| name != "$options")
             .map(|(name, operand)| Self::parse(name, operand, options));
-        Ok(Logic::All(tests.collect::<Result<_, _>>()?))
+        Ok(LogicTree::All(tests.collect::<Result<_, _>>()?))
     }
 
-    fn parse(name: &str, operand: &Value, options: Option<&Value>) -> Result<Logic<Self>, Error> {
-        if name == "$date" || syntax::single(operand).is_some_and(|(key, _)| key == "$date") {
-            return Err(invalid(
+    fn parse(
+        name: &str,
+        operand: &Value,
+        options: Option<&Value>,
+    ) -> Result<LogicTree<Self>, Error> {
+        if name == "$date" || syntax::single_field(operand).is_some_and(|(key, _)| key == "$date") {
+            return Err(invalid_query(
                 "$date works only on _received_at and _time; write the time as the field has it, \
                  or use $expr with $toDate",
             ));
         }
         let compare = |side, or_equal| Self::Compare {
-            operand: operand.sorted().into_owned(),
+            operand: operand.with_sorted_fields().into_owned(),
             side,
             or_equal,
         };
         Ok(match name {
             "$eq" => Self::equals(operand),
             "$ne" => Self::equals(operand).negated(),
-            "$gt" | "$gte" => Logic::Is(compare(Ordering::Greater, name == "$gte")),
-            "$lt" | "$lte" => Logic::Is(compare(Ordering::Less, name == "$lte")),
+            "$gt" | "$gte" => LogicTree::Leaf(compare(Ordering::Greater, name == "$gte")),
+            "$lt" | "$lte" => LogicTree::Leaf(compare(Ordering::Less, name == "$lte")),
             "$in" => Self::one_of(name, operand)?,
             "$nin" => Self::one_of(name, operand)?.negated(),
-            "$exists" => match syntax::flag(operand) {
-                Some(true) => Logic::Is(Self::Exists),
-                Some(false) => Logic::Is(Self::Exists).negated(),
-                None => return Err(needs(name, "true or false")),
+            "$exists" => match syntax::parse_flag(operand) {
+                Some(true) => LogicTree::Leaf(Self::Exists),
+                Some(false) => LogicTree::Leaf(Self::Exists).negated(),
+                None => return Err(operand_error(name, "true or false")),
             },
-            "$regex" => Logic::Is(Self::Regex(Pattern::parse(operand, options)?)),
-            "$topic" => Logic::Is(Self::Topic(TopicFilter::parse(operand)?)),
-            "$size" => Logic::Is(Self::Size(syntax::natural(name, operand)?)),
+            "$regex" => LogicTree::Leaf(Self::Regex(Pattern::parse(operand, options)?)),
+            "$topic" => LogicTree::Leaf(Self::Topic(TopicFilter::parse(operand)?)),
+            "$size" => LogicTree::Leaf(Self::Size(syntax::parse_unsigned(name, operand)?)),
             "$not" if syntax::is_operator(operand) => Self::parse_all(operand)?.negated(),
-            "$not" => return Err(needs(name, "an object of operators, such as {\"$gt\": 8}")),
-            "$elemMatch" => Logic::Is(Self::element(operand)?),
+            "$not" => {
+                return Err(operand_error(
+                    name,
+                    "an object of operators, such as {\"$gt\": 8}",
+                ));
+            }
+            "$elemMatch" => LogicTree::Leaf(Self::element(operand)?),
             "$geoWithin" | "$near" | "$nearSphere" => {
-                Logic::Is(Self::Within(Shape::parse(name, operand)?))
+                LogicTree::Leaf(Self::Within(Shape::parse(name, operand)?))
             }
             _ => {
                 let known = "$eq, $ne, $gt, $gte, $lt, $lte, $in, $nin, $exists, $regex, $not, \
                              $elemMatch, $size, $topic, $geoWithin, $near";
-                return Err(unknown("operator", name, known));
+                return Err(unknown_name_error("operator", name, known));
             }
         })
     }
 
-    fn equals(operand: &Value) -> Logic<Self> {
-        Logic::Is(Self::In(vec![operand.sorted().into_owned()]))
+    fn equals(operand: &Value) -> LogicTree<Self> {
+        LogicTree::Leaf(Self::In(vec![operand.with_sorted_fields().into_owned()]))
     }
 
-    fn one_of(name: &str, operand: &Value) -> Result<Logic<Self>, Error> {
-        let values = operand.as_array().ok_or_else(|| needs(name, "an array"))?;
+    fn one_of(name: &str, operand: &Value) -> Result<LogicTree<Self>, Error> {
+        let values = operand
+            .as_array()
+            .ok_or_else(|| operand_error(name, "an array"))?;
         if values.len() > IN_VALUES_MAX {
-            return Err(invalid(format!(
+            return Err(invalid_query(format!(
                 "{name} has more than {IN_VALUES_MAX} values; split the query"
             )));
         }
         if values.iter().any(syntax::is_operator) {
-            return Err(needs(name, "values, not operators; use $or for operators"));
+            return Err(operand_error(
+                name,
+                "values, not operators; use $or for operators",
+            ));
         }
         let mut values = values.to_vec();
         values.iter_mut().for_each(Value::sort_fields);
         values.sort();
-        Ok(Logic::Is(Self::In(values)))
+        Ok(LogicTree::Leaf(Self::In(values)))
     }
 
     /// Parses `$elemMatch`, whose operand tests either an element itself or its fields.
     fn element(operand: &Value) -> Result<Self, Error> {
-        let first = syntax::object("$elemMatch", operand)?.first();
+        let first = syntax::require_object("$elemMatch", operand)?.first();
         let logical = first.is_some_and(|(name, _)| matches!(&**name, "$and" | "$or" | "$nor"));
         if syntax::is_operator(operand) && !logical {
             return Ok(Self::Element(Box::new(Self::parse_all(operand)?)));
         }
         let filter = Filter::parse("$elemMatch", operand)?;
         if filter.has_expression() {
-            return Err(needs("$expr", "to be outside $elemMatch"));
+            return Err(operand_error("$expr", "to be outside $elemMatch"));
         }
         Ok(Self::ElementFields(Box::new(filter)))
     }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::path::{Found, Path};
+use super::path::{Path, PathValue};
 use super::polygon::Polygon;
-use super::syntax::{self, needs, unknown};
+use super::syntax::{self, operand_error, unknown_name_error};
 use super::value::Value;
 use crate::Error;
 
@@ -16,7 +16,7 @@ pub(super) const MARGIN_DEGREES: f64 = 1e-5;
 
 /// A range of latitudes in degrees.
 #[derive(Clone, Copy)]
-pub(super) struct Latitudes {
+pub(super) struct LatitudeRange {
     pub(super) south: f64,
     pub(super) north: f64,
 }
@@ -47,7 +47,7 @@ pub(super) struct Ring {
 }
 
 /// The sort by distance that `$near` implies.
-pub(super) struct Near {
+pub(super) struct DistanceSort {
     /// The field with the position. Without it, the top-level fields `lat` and `lon` are used.
     pub(super) path: Option<Path>,
     pub(super) ring: Ring,
@@ -56,12 +56,12 @@ pub(super) struct Near {
 impl Point {
     /// Reads a point from `[lon, lat]`, a `GeoJSON` point, or an object with `lon` and `lat`.
     fn of(value: &Value) -> Option<Self> {
-        Self::of_pair(value)
+        Self::from_pair(value)
             .or_else(|| Self::of_geojson(value))
             .or_else(|| Self::of_fields(value))
     }
 
-    pub(super) fn of_pair(value: &Value) -> Option<Self> {
+    pub(super) fn from_pair(value: &Value) -> Option<Self> {
         let [lon, lat, ..] = value.as_array()? else {
             return None;
         };
@@ -76,7 +76,7 @@ impl Point {
         if value.get("type")?.as_str()? != "Point" {
             return None;
         }
-        Self::of_pair(value.get("coordinates")?)
+        Self::from_pair(value.get("coordinates")?)
     }
 
     fn new(lon: &Value, lat: &Value) -> Option<Self> {
@@ -85,7 +85,7 @@ impl Point {
         Some(Self { lon, lat })
     }
 
-    pub(super) fn is_on_earth(self) -> bool {
+    pub(super) fn has_valid_coordinates(self) -> bool {
         self.lon.abs() <= 180.0 && self.lat.abs() <= 90.0
     }
 
@@ -106,15 +106,15 @@ impl Ring {
         };
         let centre = operand.get("$geometry").and_then(Point::of_geojson);
         let (Some(centre), Some(distance_min), Some(distance_max)) = (
-            centre.filter(|point| point.is_on_earth()),
+            centre.filter(|point| point.has_valid_coordinates()),
             radians("$minDistance", 0.0),
             radians("$maxDistance", f64::MAX),
         ) else {
             let form = "{\"$geometry\": {\"type\": \"Point\", \"coordinates\": [lon, lat]}}, \
                         optionally with $minDistance and $maxDistance in metres";
-            return Err(needs(name, form));
+            return Err(operand_error(name, form));
         };
-        syntax::options(
+        syntax::check_options(
             name,
             operand,
             &["$geometry", "$minDistance", "$maxDistance"],
@@ -129,18 +129,19 @@ impl Ring {
     /// Returns the distance of a point from the centre, or `None` if it is outside the ring.
     fn distance(self, point: Point) -> Option<f64> {
         let distance = self.centre.distance(point);
-        (point.is_on_earth() && (self.distance_min..=self.distance_max).contains(&distance))
-            .then_some(distance)
+        (point.has_valid_coordinates()
+            && (self.distance_min..=self.distance_max).contains(&distance))
+        .then_some(distance)
     }
 }
 
-impl Near {
+impl DistanceSort {
     /// The distance of a document's nearest position in the ring.
     pub(super) fn distance(&self, document: &Value) -> Option<f64> {
         let mut values = Vec::new();
         if let Some(path) = &self.path {
-            path.any(document, &mut |found| {
-                if let Found::Field(value) | Found::Element(value) = found {
+            path.any_value(document, &mut |found| {
+                if let PathValue::Field(value) | PathValue::Element(value) = found {
                     // An array is either a list of points or one coordinate pair, so try both.
                     let items = value.as_array().unwrap_or_default().iter();
                     values.extend(items.chain([value]).map(Point::of));
@@ -167,19 +168,19 @@ impl Shape {
             return Ring::parse(operator, operand).map(Self::Near);
         }
         let known = "$box, $centerSphere, $polygon, $geometry";
-        let (name, operand) = syntax::single(operand)
-            .ok_or_else(|| needs(operator, &format!("an object with one of {known}")))?;
+        let (name, operand) = syntax::single_field(operand)
+            .ok_or_else(|| operand_error(operator, &format!("an object with one of {known}")))?;
         match name {
             "$box" => Self::of_corners(operand)
-                .ok_or_else(|| needs(name, "two corners: [[lon, lat], [lon, lat]]")),
+                .ok_or_else(|| operand_error(name, "two corners: [[lon, lat], [lon, lat]]")),
             "$centerSphere" => Self::of_centre(operand).ok_or_else(|| {
                 let form = "[[lon, lat], radius], with lon from -180 to 180, lat from -90 to 90 \
                             and the radius in radians (kilometres / 6378.1)";
-                needs(name, form)
+                operand_error(name, form)
             }),
-            "$polygon" => Ok(Self::Polygons(Arc::new([Polygon::flat(operand)?]))),
-            "$geometry" => Ok(Self::Polygons(Polygon::of_geojson(operand)?.into())),
-            _ => Err(unknown("$geoWithin shape", name, known)),
+            "$polygon" => Ok(Self::Polygons(Arc::new([Polygon::parse_planar(operand)?]))),
+            "$geometry" => Ok(Self::Polygons(Polygon::parse_geojson(operand)?.into())),
+            _ => Err(unknown_name_error("$geoWithin shape", name, known)),
         }
     }
 
@@ -187,16 +188,16 @@ impl Shape {
         let [a, b] = operand.as_array()? else {
             return None;
         };
-        Some(Self::Box(Point::of_pair(a)?, Point::of_pair(b)?))
+        Some(Self::Box(Point::from_pair(a)?, Point::from_pair(b)?))
     }
 
     fn of_centre(operand: &Value) -> Option<Self> {
         let [centre, radius] = operand.as_array()? else {
             return None;
         };
-        let centre = Point::of_pair(centre)?;
+        let centre = Point::from_pair(centre)?;
         let radius = radius.as_f64()?;
-        (centre.is_on_earth() && radius >= 0.0).then_some(Self::Sphere(centre, radius))
+        (centre.has_valid_coordinates() && radius >= 0.0).then_some(Self::Sphere(centre, radius))
     }
 
     /// Whether `value` is a point in the shape.
@@ -205,7 +206,7 @@ impl Shape {
     }
 
     /// Whether the fields `lat` and `lon` of a document are in the shape.
-    pub(super) fn contains_fields(&self, document: &Value) -> bool {
+    pub(super) fn contains_lat_lon_fields(&self, document: &Value) -> bool {
         Point::of_fields(document).is_some_and(|point| self.contains_point(point))
     }
 
@@ -214,7 +215,7 @@ impl Shape {
         match self {
             Self::Box(a, b) => between(a.lon, b.lon, point.lon) && between(a.lat, b.lat, point.lat),
             Self::Sphere(centre, radius) => {
-                point.is_on_earth() && centre.distance(point) <= *radius
+                point.has_valid_coordinates() && centre.distance(point) <= *radius
             }
             Self::Polygons(polygons) => polygons.iter().any(|polygon| polygon.contains(point)),
             Self::Near(ring) => ring.distance(point).is_some(),
@@ -222,9 +223,9 @@ impl Shape {
     }
 
     /// A range that includes the latitude of every point in the shape.
-    pub(super) fn latitudes(&self) -> Latitudes {
+    pub(super) fn latitudes(&self) -> LatitudeRange {
         match self {
-            Self::Box(a, b) => Latitudes {
+            Self::Box(a, b) => LatitudeRange {
                 south: a.lat.min(b.lat),
                 north: a.lat.max(b.lat),
             },
@@ -235,7 +236,7 @@ impl Shape {
                 ..
             }) => {
                 let radius = distance_max.to_degrees().min(180.0) + MARGIN_DEGREES;
-                Latitudes {
+                LatitudeRange {
                     south: centre.lat - radius,
                     north: centre.lat + radius,
                 }
@@ -247,7 +248,7 @@ impl Shape {
                     south = south.min(polygon.latitudes.south);
                     north = north.max(polygon.latitudes.north);
                 }
-                Latitudes { south, north }
+                LatitudeRange { south, north }
             }
         }
     }

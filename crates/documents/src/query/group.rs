@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use super::accumulator::{self, Accumulator, Place};
-use super::budget::{Allowance, Budget};
+use super::accumulator::{self, Accumulator, GroupPosition};
+use super::budget::{Budget, MemoryQuota};
 use super::conversion::{Buckets, Function};
 use super::expression::Expression;
 use super::json::{Document, NeededFields};
 use super::scope::Scope;
-use super::sort::{self, Rank, Sort};
-use super::syntax::{self, needs, unknown};
+use super::sort::{self, Sort, SortValue};
+use super::syntax::{self, operand_error, unknown_name_error};
 use super::value::Value;
 use crate::Error;
 
@@ -54,7 +54,7 @@ pub(super) struct Grouper<'a> {
     /// The state of each group, by the group's key.
     held: BTreeMap<Value, State>,
     /// Whether `_id` orders documents with equal sort keys, instead of their arrival.
-    pub(super) ties_by_id: bool,
+    pub(super) breaks_ties_by_id: bool,
     /// Whether the documents arrive in the order of the group's sort.
     pub(super) is_sorted: bool,
 }
@@ -62,32 +62,35 @@ pub(super) struct Grouper<'a> {
 struct State {
     accumulators: Box<[Accumulator]>,
     /// The sort keys of the first and the last document.
-    rank_bounds: Option<Box<[Vec<Rank>; 2]>>,
+    rank_bounds: Option<Box<[Vec<SortValue>; 2]>>,
 }
 
 impl Group {
     pub(super) fn parse(operand: &Value) -> Result<Self, Error> {
-        let fields = syntax::object("$group", operand)?.iter();
+        let fields = syntax::require_object("$group", operand)?.iter();
         let key = operand
             .get("_id")
-            .ok_or_else(|| needs("$group", "an _id, such as \"$device\" or null"))?;
+            .ok_or_else(|| operand_error("$group", "an _id, such as \"$device\" or null"))?;
         let outputs = fields.filter(|(name, _)| name != "_id");
         Self::new(Expression::parse(key)?, outputs)
     }
 
     pub(super) fn parse_buckets(operand: &Value) -> Result<Self, Error> {
         let keys = ["groupBy", "boundaries", "default", "output"];
-        syntax::options("$bucket", operand, &keys)?;
-        let value = Expression::required("$bucket", operand, "groupBy")?;
-        let key = value.converted(Function::Bucket(Buckets::parse(operand)?));
+        syntax::check_options("$bucket", operand, &keys)?;
+        let value = Expression::parse_required("$bucket", operand, "groupBy")?;
+        let key = value.with_conversion(Function::Bucket(Buckets::parse(operand)?));
         let Some(output) = operand.get("output") else {
             let sum = Value::Object(vec![("$sum".to_owned(), Value::Number(1.into()))]);
             return Self::new(key, [("count".to_owned(), sum)].iter());
         };
         if output.get("_id").is_some() {
-            return Err(needs("$bucket", "an output without _id"));
+            return Err(operand_error("$bucket", "an output without _id"));
         }
-        Self::new(key, syntax::object("the output of $bucket", output)?.iter())
+        Self::new(
+            key,
+            syntax::require_object("the output of $bucket", output)?.iter(),
+        )
     }
 
     fn new<'a>(
@@ -114,7 +117,7 @@ impl Group {
 
     /// Takes over the preceding `$sort` and returns `None`. If an output such as `$push` needs all
     /// documents in order, the sort is returned instead, and must run as a separate stage.
-    pub(super) fn absorb(&mut self, sort: Sort) -> Option<Sort> {
+    pub(super) fn try_merge_sort(&mut self, sort: Sort) -> Option<Sort> {
         let needs_full_order = |output: &Output| {
             output.order.is_some() || matches!(output.initial, Accumulator::Push(..))
         };
@@ -164,27 +167,27 @@ impl Group {
 
 impl Output {
     fn parse(name: &str, value: &Value) -> Result<Self, Error> {
-        let (operator, operand) = syntax::single(value).ok_or_else(|| {
+        let (operator, operand) = syntax::single_field(value).ok_or_else(|| {
             let form = format!("one accumulator for {name:?}, such as {{\"$sum\": 1}}");
-            needs("$group", &form)
+            operand_error("$group", &form)
         })?;
-        let initial = Accumulator::named(operator)
-            .ok_or_else(|| unknown("accumulator", operator, accumulator::NAMES))?;
+        let initial = Accumulator::from_name(operator)
+            .ok_or_else(|| unknown_name_error("accumulator", operator, accumulator::NAMES))?;
         let (argument, order) = if matches!(initial, Accumulator::Top(_) | Accumulator::Bottom(_)) {
-            syntax::options(operator, operand, &["sortBy", "output"])?;
+            syntax::check_options(operator, operand, &["sortBy", "output"])?;
             let keys = operand.get("sortBy").unwrap_or(&Value::Null);
             let order = Sort::parse(&format!("the sortBy of {operator}"), keys)?;
             (
-                Expression::required(operator, operand, "output")?,
+                Expression::parse_required(operator, operand, "output")?,
                 Some(order),
             )
         } else if operand.as_array().is_some() {
-            return Err(needs(operator, "one expression, not an array"));
+            return Err(operand_error(operator, "one expression, not an array"));
         } else {
             (Expression::parse(operand)?, None)
         };
         Ok(Self {
-            name: syntax::field_name("$group", name)?,
+            name: syntax::check_field_name("$group", name)?,
             argument,
             order,
             initial,
@@ -195,10 +198,10 @@ impl Output {
 impl State {
     /// Records a document's sort keys (its ranks), and returns whether it is now the group's first
     /// or last document. With equal keys, the document that arrived earlier comes first.
-    fn place(&mut self, ranks: Vec<Rank>) -> Place {
+    fn place(&mut self, ranks: Vec<SortValue>) -> GroupPosition {
         let Some([first, last]) = self.rank_bounds.as_deref_mut() else {
             self.rank_bounds = Some(Box::new([ranks.clone(), ranks]));
-            return Place {
+            return GroupPosition {
                 is_first: true,
                 is_last: true,
             };
@@ -210,7 +213,7 @@ impl State {
         } else if is_last {
             *last = ranks;
         }
-        Place { is_first, is_last }
+        GroupPosition { is_first, is_last }
     }
 
     fn rank_bounds_bytes(&self) -> usize {
@@ -218,7 +221,7 @@ impl State {
             .as_deref()
             .into_iter()
             .flatten()
-            .map(|ranks| size_of::<Vec<Rank>>() + sort::bytes(ranks))
+            .map(|ranks| size_of::<Vec<SortValue>>() + sort::sort_values_bytes(ranks))
             .sum()
     }
 }
@@ -228,7 +231,7 @@ impl<'a> Grouper<'a> {
         Self {
             group,
             held: BTreeMap::new(),
-            ties_by_id: false,
+            breaks_ties_by_id: false,
             is_sorted: false,
         }
     }
@@ -239,18 +242,18 @@ impl<'a> Grouper<'a> {
         budget: &mut Budget,
     ) -> Result<(), Error> {
         let group = self.group;
-        let fields = document.read(&self.group.needs)?;
-        let mut scope = Scope::new(&fields, &budget.clock);
-        let memory = &mut budget.held;
+        let fields = document.parse_fields(&self.group.needs)?;
+        let mut scope = Scope::new(&fields, &budget.deadline);
+        let memory = &mut budget.stage_memory;
 
         let entry = self.held.entry(group.key_in(&mut scope)?);
         // In input order, each new document is the last of its group so far.
-        let mut place = Place {
+        let mut place = GroupPosition {
             is_first: matches!(entry, Entry::Vacant(_)),
             is_last: true,
         };
         if place.is_first {
-            memory.hold(entry_bytes(entry.key(), group), "$group", MEMORY_ADVICE)?;
+            memory.reserve(entry_bytes(entry.key(), group), "$group", MEMORY_ADVICE)?;
         }
         let state = entry.or_insert_with(|| State {
             accumulators: group
@@ -265,8 +268,8 @@ impl<'a> Grouper<'a> {
             && let Some(order) = &group.order
         {
             memory.release(state.rank_bounds_bytes());
-            place = state.place(order.ranks(&fields, self.ties_by_id));
-            memory.hold(state.rank_bounds_bytes(), "$group", MEMORY_ADVICE)?;
+            place = state.place(order.sort_values(&fields, self.breaks_ties_by_id));
+            memory.reserve(state.rank_bounds_bytes(), "$group", MEMORY_ADVICE)?;
         }
 
         for (accumulator, output) in state.accumulators.iter_mut().zip(&group.outputs) {
@@ -275,17 +278,17 @@ impl<'a> Grouper<'a> {
             let ranks = output
                 .order
                 .as_ref()
-                .map(|order| order.ranks(&fields, false));
+                .map(|order| order.sort_values(&fields, false));
             // Charge the accumulator's new size in place of its old one.
             memory.release(accumulator.bytes());
             accumulator.add(value, place, ranks.unwrap_or_default());
-            memory.hold(accumulator.bytes(), "$group", MEMORY_ADVICE)?;
+            memory.reserve(accumulator.bytes(), "$group", MEMORY_ADVICE)?;
         }
         Ok(())
     }
 
     /// Takes the next document of the result.
-    pub(super) fn pop(&mut self, budget: &mut Allowance) -> Option<Document<'static>> {
+    pub(super) fn pop(&mut self, budget: &mut MemoryQuota) -> Option<Document<'static>> {
         let (key, state) = self.held.pop_first()?;
         budget.release(entry_bytes(&key, self.group) + state.rank_bounds_bytes());
         let mut fields = vec![("_id".to_owned(), key)];
@@ -298,5 +301,5 @@ impl<'a> Grouper<'a> {
 }
 
 fn entry_bytes(key: &Value, group: &Group) -> usize {
-    ENTRY_BYTES + key.bytes() + group.outputs.len() * size_of::<Accumulator>()
+    ENTRY_BYTES + key.memory_bytes() + group.outputs.len() * size_of::<Accumulator>()
 }

@@ -32,7 +32,7 @@ impl NeededFields {
         names: Vec::new(),
     };
 
-    pub(super) fn of(name: &str) -> Self {
+    pub(super) fn only(name: &str) -> Self {
         Self {
             includes_all: false,
             names: vec![name.to_owned()],
@@ -55,7 +55,7 @@ impl NeededFields {
 
 impl Document<'_> {
     /// The document with at least the fields in `needs`.
-    pub(super) fn read(&self, needs: &NeededFields) -> Result<Cow<'_, Value>, Error> {
+    pub(super) fn parse_fields(&self, needs: &NeededFields) -> Result<Cow<'_, Value>, Error> {
         match self {
             Self::Text(text) => parse_stored(text, needs).map(Cow::Owned),
             Self::Value(value) => Ok(Cow::Borrowed(value)),
@@ -83,10 +83,10 @@ impl Document<'_> {
         }
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         match self {
             Self::Text(text) => text.len(),
-            Self::Value(value) => value.bytes(),
+            Self::Value(value) => value.memory_bytes(),
         }
     }
 }
@@ -127,7 +127,7 @@ impl<'de> Visitor<'de> for Reader<'_> {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
-        Ok(Value::float(value))
+        Ok(Value::from_f64(value))
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Value, E> {

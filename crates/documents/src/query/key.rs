@@ -1,6 +1,6 @@
 //! The *key* of a path: one SQL value per document, on which indexes and filters are built.
 //!
-//! Keys sort as `Key` does. They round numbers to floats and cut strings short, which keeps their
+//! Keys sort as `IndexKey` does. They round numbers to floats and cut strings short, which keeps their
 //! order. Every document with an array anywhere on the path has the key `Array`. The expression is
 //! part of the stored format: an index is used only if a query repeats it exactly.
 
@@ -14,7 +14,7 @@ use crate::sink::Dialect;
 pub(super) const TEXT_CHARS_MAX: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, PartialOrd)]
-pub(super) enum Key {
+pub(super) enum IndexKey {
     Number(f64),
     Text(String),
     Missing,
@@ -25,7 +25,11 @@ pub(super) enum Key {
 }
 
 /// Fills each `{}` of a template with an expression.
-pub(super) fn sql<const N: usize>(dialect: Dialect, template: &str, parts: [Expr; N]) -> Expr {
+pub(super) fn fill_sql_template<const N: usize>(
+    dialect: Dialect,
+    template: &str,
+    parts: [Expr; N],
+) -> Expr {
     let mut text = format!("({template})");
     for number in 1..=N {
         text = match dialect {
@@ -36,16 +40,17 @@ pub(super) fn sql<const N: usize>(dialect: Dialect, template: &str, parts: [Expr
     Expr::cust_with_exprs(text, parts)
 }
 
-impl Key {
+impl IndexKey {
     /// The key as a bound value.
     pub(super) fn to_sql(&self, dialect: Dialect) -> Expr {
-        let bound = |text: String| sql(dialect, "CAST({} AS text)", [Expr::val(text)]);
+        let bound =
+            |text: String| fill_sql_template(dialect, "CAST({} AS text)", [Expr::val(text)]);
         let tag = match (self, dialect) {
             (Self::Number(number), Dialect::Sqlite) => {
                 // SQLite reads the operand as it reads documents, so that both round alike. The
                 // literal 9e999 overflows to infinity, and adding 0.0 makes the result a float.
                 let text = format!("{number:e}").replace("inf", "9e999");
-                return sql(dialect, "json_extract({}, '$') + 0.0", [bound(text)]);
+                return fill_sql_template(dialect, "json_extract({}, '$') + 0.0", [bound(text)]);
             }
             (Self::Number(number), Dialect::Postgres) => {
                 // This is the encoding of `postgres_number`.
@@ -73,20 +78,20 @@ impl Key {
 }
 
 /// The key of a path in `doc`. It has no parameters, and uses only built-in functions.
-pub(super) fn of_path(dialect: Dialect, path: &Path) -> Expr {
+pub(super) fn path_key_sql(dialect: Dialect, path: &Path) -> Expr {
     let parts = path.parts();
     let parents = (1..parts.len()).filter_map(|length| parts.get(..length));
     let mut key = of_value(dialect, parts);
     // Wrap the key in a test for an array at each parent, with the outermost parent tested first.
     for parent in parents.rev() {
         let kind = type_at(dialect, parent);
-        let array = Key::Array.to_sql(dialect);
+        let array = IndexKey::Array.to_sql(dialect);
         let template = "CASE WHEN {} = 'array' THEN {} ELSE {} END";
-        key = sql(dialect, template, [kind, array, key]);
+        key = fill_sql_template(dialect, template, [kind, array, key]);
     }
     match dialect {
         Dialect::Sqlite => key,
-        Dialect::Postgres => sql(dialect, "{} COLLATE \"C\"", [key]),
+        Dialect::Postgres => fill_sql_template(dialect, "{} COLLATE \"C\"", [key]),
     }
 }
 
@@ -95,17 +100,17 @@ pub(super) fn of_path(dialect: Dialect, path: &Path) -> Expr {
 /// In SQLite, numbers sort before text and text before blobs. In PostgreSQL, every key is text
 /// whose first letter is its type.
 fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
-    let missing = Key::Missing.to_sql(dialect);
-    let null = Key::Null.to_sql(dialect);
-    let false_key = Key::Bool(false).to_sql(dialect);
-    let true_key = Key::Bool(true).to_sql(dialect);
-    let object = Key::Object.to_sql(dialect);
-    let array = Key::Array.to_sql(dialect);
+    let missing = IndexKey::Missing.to_sql(dialect);
+    let null = IndexKey::Null.to_sql(dialect);
+    let false_key = IndexKey::Bool(false).to_sql(dialect);
+    let true_key = IndexKey::Bool(true).to_sql(dialect);
+    let object = IndexKey::Object.to_sql(dialect);
+    let array = IndexKey::Array.to_sql(dialect);
     let kind = type_at(dialect, parts);
     let others = "WHEN 'null' THEN {} WHEN 'object' THEN {} WHEN 'array' THEN {} ELSE {} END";
     match dialect {
         Dialect::Sqlite => {
-            let value = sql(dialect, "json_extract(doc, {})", [sqlite_path(parts)]);
+            let value = fill_sql_template(dialect, "json_extract(doc, {})", [sqlite_path(parts)]);
             let number = value.clone().add(Expr::cust("0.0"));
             let text = text_key(dialect, value);
             let template = format!(
@@ -116,14 +121,21 @@ fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
             let arguments = [
                 kind, number, real, text, false_key, true_key, null, object, array, missing,
             ];
-            sql(dialect, &template, arguments)
+            fill_sql_template(dialect, &template, arguments)
         }
         Dialect::Postgres => {
             let value = postgres_value(parts);
-            let number = postgres_number(sql(dialect, "CAST({} AS numeric)", [value.clone()]));
+            let number = postgres_number(fill_sql_template(
+                dialect,
+                "CAST({} AS numeric)",
+                [value.clone()],
+            ));
             // `#>>` with an empty path unquotes a JSON string. The space keeps `{ }` from being a
             // placeholder.
-            let text = text_key(dialect, sql(dialect, "{} #>> '{ }'", [value.clone()]));
+            let text = text_key(
+                dialect,
+                fill_sql_template(dialect, "{} #>> '{ }'", [value.clone()]),
+            );
             let template = format!(
                 "CASE {{}} WHEN 'number' THEN {{}} WHEN 'string' THEN {{}} \
                  WHEN 'boolean' THEN CASE WHEN CAST({{}} AS boolean) THEN {{}} ELSE {{}} END {others}"
@@ -131,7 +143,7 @@ fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
             let arguments = [
                 kind, number, text, value, true_key, false_key, null, object, array, missing,
             ];
-            sql(dialect, &template, arguments)
+            fill_sql_template(dialect, &template, arguments)
         }
     }
 }
@@ -142,7 +154,7 @@ fn text_key(dialect: Dialect, text: Expr) -> Expr {
         Dialect::Postgres => "'s' || ",
     };
     let template = format!("{prefix}substr({{}}, 1, {TEXT_CHARS_MAX})");
-    sql(dialect, &template, [text])
+    fill_sql_template(dialect, &template, [text])
 }
 
 /// Encodes a number as text that sorts numerically: `n` and the float's bits in hexadecimal, or `m`
@@ -160,8 +172,10 @@ fn postgres_number(number: Expr) -> Expr {
 
 fn type_at(dialect: Dialect, parts: &[String]) -> Expr {
     match dialect {
-        Dialect::Sqlite => sql(dialect, "json_type(doc, {})", [sqlite_path(parts)]),
-        Dialect::Postgres => sql(dialect, "jsonb_typeof({})", [postgres_value(parts)]),
+        Dialect::Sqlite => fill_sql_template(dialect, "json_type(doc, {})", [sqlite_path(parts)]),
+        Dialect::Postgres => {
+            fill_sql_template(dialect, "jsonb_typeof({})", [postgres_value(parts)])
+        }
     }
 }
 
@@ -178,6 +192,6 @@ fn sqlite_path(parts: &[String]) -> Expr {
 fn postgres_value(parts: &[String]) -> Expr {
     parts.iter().fold(Expr::cust("doc"), |parent, part| {
         let name = Expr::Constant(part.as_str().into());
-        sql(Dialect::Postgres, "{} -> {}", [parent, name])
+        fill_sql_template(Dialect::Postgres, "{} -> {}", [parent, name])
     })
 }

@@ -9,76 +9,76 @@
 
 use std::cmp::Ordering;
 
-use super::filter::Test;
-use super::key::{Key, TEXT_CHARS_MAX};
+use super::filter::Predicate;
+use super::key::{IndexKey, TEXT_CHARS_MAX};
 use super::value::{Value, truncate};
 
 /// Below this, no two integers round to the same float.
 const EXACT_NUMBER_MAX: f64 = 9_007_199_254_740_992.0;
 
 #[derive(Clone, Debug)]
-pub(super) enum Keys {
+pub(super) enum KeySet {
     /// A list of individual keys.
-    Points(Vec<Key>),
-    Range(End, End),
+    Points(Vec<IndexKey>),
+    Range(KeyBound, KeyBound),
 }
 
 /// One end of a range.
 #[derive(Clone, Debug)]
-pub(super) struct End {
-    pub(super) key: Key,
+pub(super) struct KeyBound {
+    pub(super) key: IndexKey,
     pub(super) included: bool,
 }
 
 /// An inclusive range of values of the column `id` or `received_at`.
 #[derive(Clone, Copy)]
-pub(super) struct Span {
+pub(super) struct ColumnRange {
     pub(super) first: i64,
     pub(super) last: i64,
 }
 
-impl Span {
+impl ColumnRange {
     pub(super) const ALL: Self = Self {
         first: 0,
         last: i64::MAX,
     };
 }
 
-impl End {
-    pub(super) fn new(key: Key, included: bool) -> Self {
+impl KeyBound {
+    pub(super) fn new(key: IndexKey, included: bool) -> Self {
         Self { key, included }
     }
 }
 
-impl Keys {
+impl KeySet {
     /// Returns the keys that a test accepts, and whether they are exact. Returns `None` if the test
     /// cannot be expressed as keys.
-    pub(super) fn of(test: &Test) -> Option<(Self, bool)> {
+    pub(super) fn from_predicate(test: &Predicate) -> Option<(Self, bool)> {
         match test {
-            Test::In(values) => Self::equal_to(values),
-            Test::Compare {
+            Predicate::In(values) => Self::equal_to(values),
+            Predicate::Compare {
                 operand,
                 side,
                 or_equal,
             } => Self::compared_with(operand, *side, *or_equal),
-            Test::Regex(pattern) => Some(Self::starting_with(
+            Predicate::Regex(pattern) => Some(Self::starting_with(
                 &pattern.prefix.text,
                 pattern.prefix.is_sufficient,
             )),
-            Test::Topic(filter) => match filter.exact() {
+            Predicate::Topic(filter) => match filter.exact_topic() {
                 Some(topic) => Self::equal_to(&[Value::Text(topic.to_owned())]),
                 None => Some(Self::starting_with(filter.prefix(), false)),
             },
             // Only arrays pass these tests, and the key `Array` is always implied.
-            Test::Size(_) | Test::Element(_) | Test::ElementFields(_) => {
+            Predicate::Size(_) | Predicate::Element(_) | Predicate::ElementFields(_) => {
                 Some((Self::Points(Vec::new()), true))
             }
-            Test::Time(..) | Test::Exists | Test::Within(_) => None,
+            Predicate::Time(..) | Predicate::Exists | Predicate::Within(_) => None,
         }
     }
 
     pub(super) fn numbers(low: f64, high: f64) -> Self {
-        let end = |number| End::new(Key::Number(number), true);
+        let end = |number| KeyBound::new(IndexKey::Number(number), true);
         Self::Range(end(low), end(high))
     }
 
@@ -102,9 +102,14 @@ impl Keys {
         // The range ends at the prefix with its last character incremented.
         let mut stem = first.clone();
         let next = stem.pop().and_then(|last| (last..=char::MAX).nth(1));
-        let beyond = next.map_or(Key::Missing, |next| Key::Text(format!("{stem}{next}")));
+        let beyond = next.map_or(IndexKey::Missing, |next| {
+            IndexKey::Text(format!("{stem}{next}"))
+        });
         (
-            Self::Range(End::new(Key::Text(first), true), End::new(beyond, false)),
+            Self::Range(
+                KeyBound::new(IndexKey::Text(first), true),
+                KeyBound::new(beyond, false),
+            ),
             exact,
         )
     }
@@ -116,13 +121,13 @@ impl Keys {
         let mut keys = Vec::new();
         let mut all_exact = true;
         for value in values {
-            let (key, exact) = key_of(value)?;
+            let (key, exact) = value_to_key(value)?;
             all_exact &= exact;
             // A comparison with null also matches a missing field.
-            if key == Key::Null {
-                keys.push(Key::Missing);
+            if key == IndexKey::Null {
+                keys.push(IndexKey::Missing);
             }
-            if key != Key::Array {
+            if key != IndexKey::Array {
                 keys.push(key);
             }
         }
@@ -131,17 +136,17 @@ impl Keys {
 
     /// Returns the keys on one side of an operand, and whether they decide the comparison.
     fn compared_with(operand: &Value, side: Ordering, or_equal: bool) -> Option<(Self, bool)> {
-        let (key, exact) = key_of(operand)?;
+        let (key, exact) = value_to_key(operand)?;
         let all_of_type = match key {
-            Key::Number(_) | Key::Text(_) => {
-                let (low, high) = if matches!(key, Key::Text(_)) {
+            IndexKey::Number(_) | IndexKey::Text(_) => {
+                let (low, high) = if matches!(key, IndexKey::Text(_)) {
                     text_range()
                 } else {
                     number_range()
                 };
                 // An inexact key is shared by values on both sides of the operand, so it is
                 // included.
-                let end = End::new(key, or_equal || !exact);
+                let end = KeyBound::new(key, or_equal || !exact);
                 let (low, high) = if side.is_gt() {
                     (end, high)
                 } else {
@@ -149,10 +154,10 @@ impl Keys {
                 };
                 return Some((Self::Range(low, high), exact));
             }
-            Key::Object => return Some((Self::Points(vec![key]), false)),
-            Key::Array => Vec::new(),
-            Key::Missing | Key::Null => vec![Value::Null],
-            Key::Bool(_) => vec![Value::Bool(false), Value::Bool(true)],
+            IndexKey::Object => return Some((Self::Points(vec![key]), false)),
+            IndexKey::Array => Vec::new(),
+            IndexKey::Missing | IndexKey::Null => vec![Value::Null],
+            IndexKey::Bool(_) => vec![Value::Bool(false), Value::Bool(true)],
         };
         // The remaining types have so few values that each can be tested.
         let passes = |value: &Value| value.cmp(operand) == side || (or_equal && value == operand);
@@ -160,7 +165,7 @@ impl Keys {
     }
 
     /// The number of values that these keys add to a statement.
-    pub(super) fn values(&self) -> usize {
+    pub(super) fn parameter_count(&self) -> usize {
         match self {
             Self::Points(keys) => keys.len(),
             Self::Range(..) => 2,
@@ -168,18 +173,18 @@ impl Keys {
     }
 
     /// The first and last of the keys as values of the column `id` or `received_at`.
-    pub(super) fn span(&self) -> Span {
+    pub(super) fn column_range(&self) -> ColumnRange {
         match self {
             Self::Points(keys) => {
                 let mut first = i64::MAX;
                 let mut last = 0;
-                for value in keys.iter().filter_map(integer) {
+                for value in keys.iter().filter_map(key_to_integer) {
                     first = first.min(value);
                     last = last.max(value);
                 }
-                Span { first, last }
+                ColumnRange { first, last }
             }
-            Self::Range(low, high) => integers(low, high),
+            Self::Range(low, high) => integer_bounds(low, high),
         }
     }
 
@@ -203,62 +208,62 @@ impl Keys {
 
 /// Returns the key of an operand, and whether all values with that key are equal. An array counts
 /// as exact, because documents with arrays are always tested again outside the database.
-pub(super) fn key_of(value: &Value) -> Option<(Key, bool)> {
+pub(super) fn value_to_key(value: &Value) -> Option<(IndexKey, bool)> {
     Some(match value {
-        Value::Null => (Key::Null, true),
+        Value::Null => (IndexKey::Null, true),
         Value::Number(number) => {
             let number = number.as_f64()?;
-            (Key::Number(number), number.abs() < EXACT_NUMBER_MAX)
+            (IndexKey::Number(number), number.abs() < EXACT_NUMBER_MAX)
         }
         // PostgreSQL's text cannot hold NUL.
         Value::Text(text) if text.contains('\0') => return None,
-        Value::Text(text) => (Key::Text(text.clone()), text.len() < TEXT_CHARS_MAX),
-        Value::Object(_) => (Key::Object, false),
-        Value::Array(_) => (Key::Array, true),
-        Value::Bool(value) => (Key::Bool(*value), true),
+        Value::Text(text) => (IndexKey::Text(text.clone()), text.len() < TEXT_CHARS_MAX),
+        Value::Object(_) => (IndexKey::Object, false),
+        Value::Array(_) => (IndexKey::Array, true),
+        Value::Bool(value) => (IndexKey::Bool(*value), true),
     })
 }
 
 /// The value of all documents with a key, if they have the same. A missing field counts as null.
-pub(super) fn value_of(key: &Key) -> Option<Value> {
+pub(super) fn key_to_value(key: &IndexKey) -> Option<Value> {
     let value = match key {
-        Key::Number(number) => Value::float(*number),
-        Key::Text(text) => Value::Text(text.clone()),
-        Key::Missing | Key::Null => Value::Null,
-        Key::Bool(flag) => Value::Bool(*flag),
-        Key::Object | Key::Array => return None,
+        IndexKey::Number(number) => Value::from_f64(*number),
+        IndexKey::Text(text) => Value::Text(text.clone()),
+        IndexKey::Missing | IndexKey::Null => Value::Null,
+        IndexKey::Bool(flag) => Value::Bool(*flag),
+        IndexKey::Object | IndexKey::Array => return None,
     };
-    let (_, is_exact) = key_of(&value)?;
+    let (_, is_exact) = value_to_key(&value)?;
     is_exact.then_some(value)
 }
 
-fn number_range() -> (End, End) {
+fn number_range() -> (KeyBound, KeyBound) {
     (
-        End::new(Key::Number(f64::NEG_INFINITY), true),
-        End::new(Key::Text(String::new()), false),
+        KeyBound::new(IndexKey::Number(f64::NEG_INFINITY), true),
+        KeyBound::new(IndexKey::Text(String::new()), false),
     )
 }
 
-fn text_range() -> (End, End) {
+fn text_range() -> (KeyBound, KeyBound) {
     (
-        End::new(Key::Text(String::new()), true),
-        End::new(Key::Missing, false),
+        KeyBound::new(IndexKey::Text(String::new()), true),
+        KeyBound::new(IndexKey::Missing, false),
     )
 }
 
 /// The key as a value of the column `id` or `received_at`.
-pub(super) fn integer(key: &Key) -> Option<i64> {
-    let Key::Number(number) = key else {
+pub(super) fn key_to_integer(key: &IndexKey) -> Option<i64> {
+    let IndexKey::Number(number) = key else {
         return None;
     };
     (number.fract() == 0.0).then(|| saturate(*number))
 }
 
 /// The first and last integer in a range.
-pub(super) fn integers(low: &End, high: &End) -> Span {
+pub(super) fn integer_bounds(low: &KeyBound, high: &KeyBound) -> ColumnRange {
     // Every other key sorts after the numbers.
     let [from, to] = [low, high].map(|end| {
-        if let Key::Number(number) = end.key {
+        if let IndexKey::Number(number) = end.key {
             number
         } else {
             f64::INFINITY
@@ -274,7 +279,7 @@ pub(super) fn integers(low: &End, high: &End) -> Span {
     } else {
         saturate(to.ceil()).saturating_sub(1)
     };
-    Span { first, last }
+    ColumnRange { first, last }
 }
 
 fn saturate(number: f64) -> i64 {

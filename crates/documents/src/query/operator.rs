@@ -4,19 +4,19 @@ use std::cmp::Ordering;
 
 use super::arithmetic::{self, Rounding};
 use super::scope::check_size;
-use super::syntax::{mismatch, needs};
+use super::syntax::{operand_error, type_error};
 use super::value::Value;
 use crate::Error;
 
 /// The result of an operator, in which `None` is a missing field.
-pub(super) type Outcome = Result<Option<Value>, Error>;
+pub(super) type OperatorResult = Result<Option<Value>, Error>;
 
 pub(super) struct Operator {
     name: &'static str,
     arity: Arity,
     /// Whether the result is null if an argument is null or missing.
     propagates_null: bool,
-    function: fn(Call<'_>) -> Outcome,
+    function: fn(Call<'_>) -> OperatorResult,
 }
 
 /// An operator with the values of its arguments.
@@ -44,13 +44,13 @@ static OPERATORS: &[Operator] = &[
     Operator::propagating_null("$pow", Arity::Two, arithmetic::power),
     Operator::propagating_null("$sqrt", Arity::One, arithmetic::square_root),
     Operator::propagating_null("$abs", Arity::One, |call| {
-        arithmetic::map(call, i128::abs, f64::abs)
+        arithmetic::apply_unary(call, i128::abs, f64::abs)
     }),
     Operator::propagating_null("$floor", Arity::One, |call| {
-        arithmetic::map(call, |n| n, f64::floor)
+        arithmetic::apply_unary(call, |n| n, f64::floor)
     }),
     Operator::propagating_null("$ceil", Arity::One, |call| {
-        arithmetic::map(call, |n| n, f64::ceil)
+        arithmetic::apply_unary(call, |n| n, f64::ceil)
     }),
     Operator::propagating_null("$round", Arity::OneOrTwo, |call| {
         Rounding::HalfToEven.apply(call)
@@ -80,10 +80,13 @@ static OPERATORS: &[Operator] = &[
         Ok(Some(Value::Number((call.order() as i8).into())))
     }),
     Operator::new("$not", Arity::One, |call| {
-        Ok(Some(Value::Bool(!is_true(call.get(0)))))
+        Ok(Some(Value::Bool(!is_truthy(call.argument(0)))))
     }),
     Operator::new("$isNumber", Arity::One, |call| {
-        Ok(Some(Value::Bool(matches!(call.get(0), Value::Number(_)))))
+        Ok(Some(Value::Bool(matches!(
+            call.argument(0),
+            Value::Number(_)
+        ))))
     }),
     Operator::new("$in", Arity::Two, contains),
     Operator::new("$size", Arity::One, |call| {
@@ -102,7 +105,11 @@ static OPERATORS: &[Operator] = &[
 ];
 
 impl Operator {
-    const fn new(name: &'static str, arity: Arity, function: fn(Call<'_>) -> Outcome) -> Self {
+    const fn new(
+        name: &'static str,
+        arity: Arity,
+        function: fn(Call<'_>) -> OperatorResult,
+    ) -> Self {
         Self {
             name,
             arity,
@@ -115,7 +122,7 @@ impl Operator {
     const fn propagating_null(
         name: &'static str,
         arity: Arity,
-        function: fn(Call<'_>) -> Outcome,
+        function: fn(Call<'_>) -> OperatorResult,
     ) -> Self {
         Self {
             propagates_null: true,
@@ -123,7 +130,7 @@ impl Operator {
         }
     }
 
-    pub(super) fn named(name: &str) -> Option<&'static Self> {
+    pub(super) fn from_name(name: &str) -> Option<&'static Self> {
         OPERATORS.iter().find(|operator| operator.name == name)
     }
 
@@ -132,7 +139,7 @@ impl Operator {
         names.join(", ")
     }
 
-    pub(super) fn check_count(&self, count: usize) -> Result<(), Error> {
+    pub(super) fn check_argument_count(&self, count: usize) -> Result<(), Error> {
         let form = match (self.arity, count) {
             (Arity::One, 1) | (Arity::Two, 2) | (Arity::OneOrTwo, 1 | 2) | (Arity::Any, _) => {
                 return Ok(());
@@ -141,10 +148,10 @@ impl Operator {
             (Arity::Two, _) => "an array of 2 arguments",
             (Arity::OneOrTwo, _) => "an array of 1 or 2 arguments",
         };
-        Err(needs(self.name, form))
+        Err(operand_error(self.name, form))
     }
 
-    pub(super) fn apply(&self, arguments: &[Option<Value>]) -> Outcome {
+    pub(super) fn apply(&self, arguments: &[Option<Value>]) -> OperatorResult {
         let is_null = |argument: &Option<Value>| matches!(argument, None | Some(Value::Null));
         if self.propagates_null && arguments.iter().any(is_null) {
             return Ok(Some(Value::Null));
@@ -157,18 +164,18 @@ impl Operator {
 }
 
 impl<'a> Call<'a> {
-    pub(super) fn count(self) -> usize {
+    pub(super) fn argument_count(self) -> usize {
         self.arguments.len()
     }
 
     /// An argument, with null for a missing field.
-    pub(super) fn get(self, position: usize) -> &'a Value {
+    pub(super) fn argument(self, position: usize) -> &'a Value {
         self.present(position).unwrap_or(&Value::Null)
     }
 
     /// The error for an argument that does not have this form.
-    pub(super) fn mismatch(self, position: usize, form: &str) -> Error {
-        mismatch(self.name, form, self.get(position))
+    pub(super) fn argument_error(self, position: usize, form: &str) -> Error {
+        type_error(self.name, form, self.argument(position))
     }
 
     /// Returns an argument, or `None` if it is a missing field.
@@ -177,22 +184,22 @@ impl<'a> Call<'a> {
     }
 
     fn array(self, position: usize) -> Result<&'a [Value], Error> {
-        self.get(position)
+        self.argument(position)
             .as_array()
-            .ok_or_else(|| self.mismatch(position, "an array"))
+            .ok_or_else(|| self.argument_error(position, "an array"))
     }
 
     fn text(self, position: usize) -> Result<&'a str, Error> {
-        self.get(position)
+        self.argument(position)
             .as_str()
-            .ok_or_else(|| self.mismatch(position, "a string"))
+            .ok_or_else(|| self.argument_error(position, "a string"))
     }
 
     /// Compares the two arguments. Unlike in a filter, types are compared too, and a missing field
     /// is less than null.
     fn order(self) -> Ordering {
-        let left = self.present(0).map(Value::sorted);
-        let right = self.present(1).map(Value::sorted);
+        let left = self.present(0).map(Value::with_sorted_fields);
+        let right = self.present(1).map(Value::with_sorted_fields);
         left.cmp(&right)
     }
 
@@ -202,25 +209,25 @@ impl<'a> Call<'a> {
 }
 
 /// Everything but false, null and zero is true.
-pub(super) fn is_true(value: &Value) -> bool {
+pub(super) fn is_truthy(value: &Value) -> bool {
     !matches!(value, Value::Null | Value::Bool(false)) && value.as_f64() != Some(0.0)
 }
 
-fn contains(call: Call<'_>) -> Outcome {
-    let wanted = call.present(0).map(Value::sorted);
+fn contains(call: Call<'_>) -> OperatorResult {
+    let wanted = call.present(0).map(Value::with_sorted_fields);
     let mut items = call.array(1)?.iter();
-    let found = wanted.is_some_and(|wanted| items.any(|item| item.sorted() == wanted));
+    let found = wanted.is_some_and(|wanted| items.any(|item| item.with_sorted_fields() == wanted));
     Ok(Some(Value::Bool(found)))
 }
 
 /// Implements `$arrayElemAt`. A negative position counts from the end.
-fn element(call: Call<'_>) -> Outcome {
+fn element(call: Call<'_>) -> OperatorResult {
     let items = call.array(0)?;
     let position = call
-        .get(1)
+        .argument(1)
         .as_i64()
         .and_then(|number| i32::try_from(number).ok())
-        .ok_or_else(|| call.mismatch(1, "a whole number as the position"))?;
+        .ok_or_else(|| call.argument_error(1, "a whole number as the position"))?;
     let distance = position.unsigned_abs() as usize;
     let found = if position < 0 {
         items.iter().nth_back(distance - 1)
@@ -230,11 +237,11 @@ fn element(call: Call<'_>) -> Outcome {
     Ok(found.cloned())
 }
 
-fn split(call: Call<'_>) -> Outcome {
+fn split(call: Call<'_>) -> OperatorResult {
     let text = call.text(0)?;
     let separator = call.text(1)?;
     if separator.is_empty() {
-        return Err(call.mismatch(1, "a separator that is not empty"));
+        return Err(call.argument_error(1, "a separator that is not empty"));
     }
     // Each part needs far more memory than its separator did.
     check_size(text.matches(separator).count() * size_of::<Value>())?;
@@ -244,10 +251,10 @@ fn split(call: Call<'_>) -> Outcome {
     Ok(Some(Value::Array(parts.collect())))
 }
 
-fn concatenate(call: Call<'_>) -> Outcome {
+fn concatenate(call: Call<'_>) -> OperatorResult {
     let mut text = String::new();
-    for position in 0..call.count() {
-        if matches!(call.get(position), Value::Null) {
+    for position in 0..call.argument_count() {
+        if matches!(call.argument(position), Value::Null) {
             return Ok(Some(Value::Null));
         }
         text.push_str(call.text(position)?);
@@ -255,7 +262,7 @@ fn concatenate(call: Call<'_>) -> Outcome {
     Ok(Some(Value::Text(text)))
 }
 
-fn get_field(call: Call<'_>) -> Outcome {
+fn get_field(call: Call<'_>) -> OperatorResult {
     let name = call.text(0)?;
     Ok(match call.present(1) {
         Some(Value::Null) => Some(Value::Null),

@@ -1,6 +1,6 @@
 //! Dotted paths, and the values that a filter finds at them.
 
-use super::syntax::invalid;
+use super::syntax::invalid_query;
 use super::value::Value;
 use crate::Error;
 
@@ -13,7 +13,7 @@ pub(super) struct Path(Vec<String>);
 
 /// A value that a path leads to. A path through an array can lead to several.
 #[derive(Clone, Copy)]
-pub(super) enum Found<'a> {
+pub(super) enum PathValue<'a> {
     Missing,
     /// The value of a field. Most operators also test its elements if it is an array.
     Field(&'a Value),
@@ -24,12 +24,12 @@ pub(super) enum Found<'a> {
 impl Path {
     pub(super) fn parse(text: &str) -> Result<Self, Error> {
         if text.len() > BYTES_MAX || text.split('.').count() > PARTS_MAX {
-            return Err(invalid(format!(
+            return Err(invalid_query(format!(
                 "a path may have at most {PARTS_MAX} parts and {BYTES_MAX} bytes; shorten it"
             )));
         }
         if text.contains('\0') || text.split('.').any(str::is_empty) {
-            return Err(invalid(format!(
+            return Err(invalid_query(format!(
                 "the path {text:?} has an empty part or a NUL character; write it like \"a.b\""
             )));
         }
@@ -37,14 +37,14 @@ impl Path {
     }
 
     /// The path of a top-level field.
-    pub(super) fn field(name: &'static str) -> Self {
+    pub(super) fn from_field(name: &'static str) -> Self {
         Self(vec![name.to_owned()])
     }
 
     /// Parses a path outside a filter, where a part that starts with `$` would be an operator.
     pub(super) fn parse_plain(operator: &str, text: &str) -> Result<Self, Error> {
         if text.split('.').any(|part| part.starts_with('$')) {
-            return Err(invalid(format!(
+            return Err(invalid_query(format!(
                 "{operator} does not support {text:?}; no part of a path may start with $"
             )));
         }
@@ -60,12 +60,12 @@ impl Path {
     }
 
     /// Whether it is the top-level field `name`.
-    pub(super) fn is(&self, name: &str) -> bool {
+    pub(super) fn is_field(&self, name: &str) -> bool {
         self.0 == [name]
     }
 
     /// The value in a document without arrays on the path, or null if it is missing.
-    pub(super) fn value<'a>(&self, document: &'a Value) -> &'a Value {
+    pub(super) fn value_in<'a>(&self, document: &'a Value) -> &'a Value {
         let found = self
             .0
             .iter()
@@ -74,11 +74,15 @@ impl Path {
     }
 
     /// Whether `test` accepts any of the places where the path ends.
-    pub(super) fn any(&self, document: &Value, test: &mut dyn FnMut(Found<'_>) -> bool) -> bool {
+    pub(super) fn any_value(
+        &self,
+        document: &Value,
+        test: &mut dyn FnMut(PathValue<'_>) -> bool,
+    ) -> bool {
         // `$elemMatch` treats a nested array as an object whose field names are the positions.
         if let (Value::Array(items), Some((part, rest))) = (document, self.0.split_first()) {
             return any(
-                position(part).and_then(|index| items.get(index)),
+                parse_array_index(part).and_then(|index| items.get(index)),
                 rest,
                 test,
             );
@@ -88,7 +92,7 @@ impl Path {
 }
 
 /// The array position that a part of a path names.
-pub(super) fn position(part: &str) -> Option<usize> {
+pub(super) fn parse_array_index(part: &str) -> Option<usize> {
     let is_canonical = part == "0" || !part.starts_with(['0', '+']);
     if !is_canonical {
         return None;
@@ -97,12 +101,16 @@ pub(super) fn position(part: &str) -> Option<usize> {
 }
 
 /// Follows `parts` from `value`, and returns whether `test` accepts any value that they lead to.
-fn any(value: Option<&Value>, parts: &[String], test: &mut dyn FnMut(Found<'_>) -> bool) -> bool {
+fn any(
+    value: Option<&Value>,
+    parts: &[String],
+    test: &mut dyn FnMut(PathValue<'_>) -> bool,
+) -> bool {
     let Some(value) = value else {
-        return test(Found::Missing);
+        return test(PathValue::Missing);
     };
     let Some((part, rest)) = parts.split_first() else {
-        return test(Found::Field(value));
+        return test(PathValue::Field(value));
     };
     let Value::Array(items) = value else {
         return any(value.get(part), rest, test);
@@ -113,8 +121,8 @@ fn any(value: Option<&Value>, parts: &[String], test: &mut dyn FnMut(Found<'_>) 
     if objects.any(|item| any(Some(item), parts, test)) {
         return true;
     }
-    match position(part).and_then(|index| items.get(index)) {
-        Some(item) if rest.is_empty() => test(Found::Element(item)),
+    match parse_array_index(part).and_then(|index| items.get(index)) {
+        Some(item) if rest.is_empty() => test(PathValue::Element(item)),
         Some(item @ (Value::Object(_) | Value::Array(_))) => any(Some(item), rest, test),
         _ => false,
     }

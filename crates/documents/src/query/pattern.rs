@@ -3,8 +3,8 @@
 
 use regex_lite::{Regex, RegexBuilder};
 
-use super::budget::Clock;
-use super::syntax::{invalid, needs};
+use super::budget::QueryDeadline;
+use super::syntax::{invalid_query, operand_error};
 use super::value::Value;
 use crate::Error;
 
@@ -44,11 +44,11 @@ impl Pattern {
         let pattern = pattern
             .as_str()
             .filter(|text| text.len() <= BYTES_MAX)
-            .ok_or_else(|| needs("$regex", "a string of at most 4096 bytes"))?;
+            .ok_or_else(|| operand_error("$regex", "a string of at most 4096 bytes"))?;
         let options = options
             .map_or(Some(""), Value::as_str)
             .filter(|options| options.chars().all(|option| "imsxu".contains(option)))
-            .ok_or_else(|| needs("$options", "a string of the letters i, m, s, x and u"))?;
+            .ok_or_else(|| operand_error("$options", "a string of the letters i, m, s, x and u"))?;
 
         let mut builder = RegexBuilder::new(pattern);
         builder
@@ -59,7 +59,7 @@ impl Pattern {
         let unusable = |reason: String| {
             let start: String = pattern.chars().take(100).collect();
             let rest = if start == pattern { "" } else { "..." };
-            invalid(format!(
+            invalid_query(format!(
                 "$regex cannot use the pattern {start:?}{rest}: {reason}"
             ))
         };
@@ -104,18 +104,18 @@ impl Pattern {
 
     /// Whether the pattern matches a text. Also returns false if the query must end, in which case
     /// the clock has the reason.
-    pub(super) fn is_match(&self, text: &str, clock: &Clock) -> bool {
+    pub(super) fn is_match(&self, text: &str, clock: &QueryDeadline) -> bool {
         let is_short = text.len() <= UNCHECKED_VISITS_MAX / self.states;
-        if !is_short && !clock.passes(self.check(text, clock)) {
+        if !is_short && !clock.record_result(self.check(text, clock)) {
             return false;
         }
         self.regex.is_match(text)
     }
 
-    fn check(&self, text: &str, clock: &Clock) -> Result<(), Error> {
+    fn check(&self, text: &str, clock: &QueryDeadline) -> Result<(), Error> {
         let bytes_max = VISITS_MAX / self.states;
         if text.len() > bytes_max {
-            return Err(invalid(format!(
+            return Err(invalid_query(format!(
                 "a $regex of this size can search at most {} KiB, but a document has a string of \
                  {} bytes; shorten the pattern, or split it with $or",
                 bytes_max >> 10,

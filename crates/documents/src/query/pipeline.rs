@@ -5,7 +5,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Instant;
 
 use super::EachDocument;
-use super::budget::{Allowance, Budget};
+use super::budget::{Budget, MemoryQuota};
 use super::filter::Filter;
 use super::group::Grouper;
 use super::json::{Document, NeededFields};
@@ -76,8 +76,8 @@ impl<'a, 'b> Pipeline<'a, 'b> {
     /// order.
     pub(super) fn order_ties_by_id(&mut self) {
         match self.steps.first_mut() {
-            Some(Step::Sort(sorter)) => sorter.ties_by_id = true,
-            Some(Step::Group(grouper)) => grouper.ties_by_id = true,
+            Some(Step::Sort(sorter)) => sorter.breaks_ties_by_id = true,
+            Some(Step::Group(grouper)) => grouper.breaks_ties_by_id = true,
             _ => {}
         }
     }
@@ -95,7 +95,7 @@ impl<'a, 'b> Pipeline<'a, 'b> {
         while let Some((step, later)) = steps.split_first_mut() {
             let mut wanted = true;
             // Unwanted documents are taken too, which releases their memory for later stages.
-            while let Some(document) = step.pop(&mut self.output.budget.held) {
+            while let Some(document) = step.pop(&mut self.output.budget.stage_memory) {
                 if wanted {
                     wanted = push(later, document, &mut self.output)?.is_continue();
                 }
@@ -111,10 +111,10 @@ fn push(steps: &mut [Step<'_>], document: Document<'_>, output: &mut Output<'_, 
     let Some((step, later)) = steps.split_first_mut() else {
         return Ok((output.each)(&document.text()));
     };
-    output.budget.clock.check()?;
+    output.budget.deadline.check()?;
     match step {
         Step::Match(filter, needs) => {
-            if filter.matches(&*document.read(needs)?, &output.budget.clock)? {
+            if filter.matches(&*document.parse_fields(needs)?, &output.budget.deadline)? {
                 return push(later, document, output);
             }
         }
@@ -128,20 +128,20 @@ fn push(steps: &mut [Step<'_>], document: Document<'_>, output: &mut Output<'_, 
             }
         }
         Step::Project(projection) => {
-            let document = projection.apply(document, &output.budget.clock)?;
+            let document = projection.apply(document, &output.budget.deadline)?;
             return push(later, Document::Value(document), output);
         }
         Step::Unwind(unwind) => {
             let document = document.into_value(&NeededFields::ALL)?;
             let bytes = unwind.held_bytes(&document);
             let fix = "remove large fields with $project first, or use fewer $unwind stages";
-            output.budget.unwound.hold(bytes, "$unwind", fix)?;
+            output.budget.unwind_memory.reserve(bytes, "$unwind", fix)?;
             let mut each = |document| push(later, Document::Value(document), output);
             let flow = unwind.apply(document, &mut each);
-            output.budget.unwound.release(bytes);
+            output.budget.unwind_memory.release(bytes);
             return flow;
         }
-        Step::Sort(sorter) => sorter.push(document, &mut output.budget.held)?,
+        Step::Sort(sorter) => sorter.push(document, &mut output.budget.stage_memory)?,
         Step::Group(grouper) => grouper.push(&document, &mut output.budget)?,
         Step::Count(_, count) => *count.get_or_insert(0) += 1,
     }
@@ -152,7 +152,7 @@ impl<'a> Step<'a> {
     fn new(stage: &'a Stage, later: &[Stage]) -> Self {
         match stage {
             Stage::Match(filter, needs) => Self::Match(filter, needs),
-            Stage::Sort(sort) => Self::Sort(Sorter::new(sort, stage::documents_wanted(later))),
+            Stage::Sort(sort) => Self::Sort(Sorter::new(sort, stage::input_limit(later))),
             Stage::Skip(skip) => Self::Skip(*skip),
             Stage::Limit(limit) => Self::Limit(*limit),
             Stage::Project(projection) => Self::Project(projection),
@@ -163,7 +163,7 @@ impl<'a> Step<'a> {
     }
 
     /// Takes the next document that the step has held back until the end of its input.
-    fn pop(&mut self, budget: &mut Allowance) -> Option<Document<'static>> {
+    fn pop(&mut self, budget: &mut MemoryQuota) -> Option<Document<'static>> {
         match self {
             Self::Sort(sorter) => sorter.pop(budget),
             Self::Group(grouper) => grouper.pop(budget),

@@ -3,9 +3,9 @@
 //! The databases' planners are not asked, because `ORDER BY id LIMIT n` leads both to scan the
 //! primary key even where an index has the few documents that match.
 
-use super::filter::{Condition, Filter, Test};
-use super::geo::Latitudes;
-use super::keys::{self, Keys, Span};
+use super::filter::{Condition, Filter, Predicate};
+use super::geo::LatitudeRange;
+use super::keys::{self, ColumnRange, KeySet};
 use super::path::Path;
 use super::sort::SortKey;
 use super::stage::Stage;
@@ -16,7 +16,7 @@ const LOOKUPS_MAX: usize = 3;
 
 /// An order that the columns' indexes provide.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Order {
+pub(super) struct IndexOrder {
     /// Whether `received_at` descends, or `None` if the order is by `id` alone.
     pub(super) time_descending: Option<bool>,
     pub(super) id_descending: bool,
@@ -25,9 +25,9 @@ pub(super) struct Order {
 /// A search in the index of one path. Every matching document has one of these index keys, or an
 /// array on the path.
 #[derive(Clone)]
-pub(super) struct Lookup {
+pub(super) struct IndexLookup {
     pub(super) path: Path,
-    pub(super) keys: Keys,
+    pub(super) keys: KeySet,
     /// Whether all strings must be read as well as the range in `keys`. This is needed for a time
     /// field, which can hold a number or a string.
     pub(super) includes_texts: bool,
@@ -35,13 +35,13 @@ pub(super) struct Lookup {
 
 pub(super) struct Plan<'a> {
     pub(super) filter: Option<&'a Filter>,
-    pub(super) order: Order,
+    pub(super) order: IndexOrder,
     /// The first and last `_id` that can match.
-    pub(super) ids: Span,
+    pub(super) ids: ColumnRange,
     /// The lookups that an index can answer, with the most promising first.
-    pub(super) lookups: Vec<Lookup>,
+    pub(super) lookups: Vec<IndexLookup>,
     /// The stages after the filter and the order.
-    pub(super) rest: &'a [Stage],
+    pub(super) remaining_stages: &'a [Stage],
 }
 
 impl<'a> Plan<'a> {
@@ -52,10 +52,10 @@ impl<'a> Plan<'a> {
         };
 
         // A sort that the columns' indexes provide needs no stage.
-        let mut order = Order::default();
+        let mut order = IndexOrder::default();
         if let [Stage::Sort(sort), later @ ..] = rest
             && !sort.keys.is_empty()
-            && let Some(index_order) = Order::of(&sort.keys)
+            && let Some(index_order) = IndexOrder::from_sort_keys(&sort.keys)
         {
             order = index_order;
             rest = later;
@@ -63,13 +63,13 @@ impl<'a> Plan<'a> {
 
         let mut lookups = filter.map_or_else(Vec::new, |filter| lookups(filter, indexes));
         // A range of `_id` limits every statement, instead of being a lookup.
-        let mut ids = Span::ALL;
+        let mut ids = ColumnRange::ALL;
         lookups.retain(|lookup| match &lookup.keys {
-            Keys::Range(low, high) if lookup.path.is("_id") => {
-                ids = keys::integers(low, high);
+            KeySet::Range(low, high) if lookup.path.is_field("_id") => {
+                ids = keys::integer_bounds(low, high);
                 false
             }
-            Keys::Range(..) | Keys::Points(_) => true,
+            KeySet::Range(..) | KeySet::Points(_) => true,
         });
         lookups.truncate(LOOKUPS_MAX);
         Self {
@@ -77,32 +77,34 @@ impl<'a> Plan<'a> {
             order,
             ids,
             lookups,
-            rest,
+            remaining_stages: rest,
         }
     }
 
     /// Returns the sort order of a leading group, if the columns' indexes provide it.
-    pub(super) fn group_order(&self) -> Option<Order> {
-        let [Stage::Group(group), ..] = self.rest else {
+    pub(super) fn group_order(&self) -> Option<IndexOrder> {
+        let [Stage::Group(group), ..] = self.remaining_stages else {
             return None;
         };
-        if self.order != Order::default() {
+        if self.order != IndexOrder::default() {
             return None;
         }
-        Order::of(&group.order.as_ref()?.keys)
+        IndexOrder::from_sort_keys(&group.order.as_ref()?.keys)
     }
 }
 
-impl Order {
+impl IndexOrder {
     /// Returns the order of some sort keys, or `None` if the columns do not provide it. `_id` is
     /// unique, so keys after it have no effect.
-    pub(super) fn of(keys: &[SortKey]) -> Option<Self> {
+    pub(super) fn from_sort_keys(keys: &[SortKey]) -> Option<Self> {
         let (time_descending, rest) = match keys {
-            [time, rest @ ..] if time.path.is("_received_at") => (Some(time.descending), rest),
+            [time, rest @ ..] if time.path.is_field("_received_at") => {
+                (Some(time.descending), rest)
+            }
             keys => (None, keys),
         };
         let id_descending = match rest.first() {
-            Some(key) if key.path.is("_id") => key.descending,
+            Some(key) if key.path.is_field("_id") => key.descending,
             Some(_) => return None,
             None => false,
         };
@@ -114,12 +116,16 @@ impl Order {
 }
 
 /// Returns one lookup for each indexed path that the filter restricts, most selective first.
-fn lookups(filter: &Filter, indexes: &[String]) -> Vec<Lookup> {
+fn lookups(filter: &Filter, indexes: &[String]) -> Vec<IndexLookup> {
     let indexed = |path: &Path| {
-        translate::column(path).is_some() || indexes.contains(&path.parts().join("."))
+        translate::column_for_path(path).is_some() || indexes.contains(&path.parts().join("."))
     };
-    let mut lookups: Vec<Lookup> = Vec::new();
-    for new in filter.required().into_iter().filter_map(Lookup::of) {
+    let mut lookups: Vec<IndexLookup> = Vec::new();
+    for new in filter
+        .required_conditions()
+        .into_iter()
+        .filter_map(IndexLookup::of)
+    {
         match lookups.iter_mut().find(|old| old.path == new.path) {
             Some(old) => {
                 old.keys.narrow(new.keys);
@@ -131,14 +137,14 @@ fn lookups(filter: &Filter, indexes: &[String]) -> Vec<Lookup> {
     }
     // Equality on `_id` comes first, then other equalities by their number of keys, then ranges.
     lookups.sort_by_key(|lookup| match &lookup.keys {
-        Keys::Points(keys) => (!lookup.path.is("_id"), keys.len()),
-        Keys::Range(..) => (true, usize::MAX),
+        KeySet::Points(keys) => (!lookup.path.is_field("_id"), keys.len()),
+        KeySet::Range(..) => (true, usize::MAX),
     });
     lookups
 }
 
-impl Lookup {
-    pub(super) fn new(path: Path, keys: Keys) -> Self {
+impl IndexLookup {
+    pub(super) fn new(path: Path, keys: KeySet) -> Self {
         Self {
             path,
             keys,
@@ -148,14 +154,14 @@ impl Lookup {
 
     /// Returns a lookup of only the documents with an array on the path. It needs no keys, because
     /// every lookup includes those documents.
-    pub(super) fn arrays(path: &Path) -> Self {
-        Self::new(path.clone(), Keys::Points(Vec::new()))
+    pub(super) fn arrays_only(path: &Path) -> Self {
+        Self::new(path.clone(), KeySet::Points(Vec::new()))
     }
 
     fn of(condition: &Condition) -> Option<Self> {
         match condition {
-            Condition::Field(path, Test::Time(numbers, _)) => {
-                let (keys, _) = Keys::of(numbers)?;
+            Condition::Field(path, Predicate::Time(numbers, _)) => {
+                let (keys, _) = KeySet::from_predicate(numbers)?;
                 Some(Self {
                     path: path.clone(),
                     keys,
@@ -163,12 +169,15 @@ impl Lookup {
                 })
             }
             Condition::Field(path, test) => {
-                let (keys, _) = Keys::of(test)?;
+                let (keys, _) = KeySet::from_predicate(test)?;
                 Some(Self::new(path.clone(), keys))
             }
             Condition::Within(None, shape) => {
-                let Latitudes { south, north } = shape.latitudes();
-                Some(Self::new(Path::field("lat"), Keys::numbers(south, north)))
+                let LatitudeRange { south, north } = shape.latitudes();
+                Some(Self::new(
+                    Path::from_field("lat"),
+                    KeySet::numbers(south, north),
+                ))
             }
             Condition::Within(Some(_), _) | Condition::Expression(_) => None,
         }

@@ -3,8 +3,8 @@
 //! The edges of a `$geometry` are arcs of great circles. The gnomonic projection around the
 //! polygon's centre makes them straight, so the same test serves for both kinds.
 
-use super::geo::{Latitudes, MARGIN_DEGREES, Point};
-use super::syntax::needs;
+use super::geo::{LatitudeRange, MARGIN_DEGREES, Point};
+use super::syntax::operand_error;
 use super::value::Value;
 use crate::Error;
 
@@ -19,15 +19,15 @@ pub(super) struct Polygon {
     centre: Option<Point>,
     /// The outline and the holes.
     rings: Vec<Vec<[f64; 2]>>,
-    pub(super) latitudes: Latitudes,
+    pub(super) latitudes: LatitudeRange,
 }
 
 impl Polygon {
     /// Parses `$polygon`.
-    pub(super) fn flat(operand: &Value) -> Result<Self, Error> {
+    pub(super) fn parse_planar(operand: &Value) -> Result<Self, Error> {
         let corners = parse_ring(operand)
             .filter(|corners| (3..=CORNERS_MAX).contains(&corners.len()))
-            .ok_or_else(|| needs("$polygon", "3 to 10000 corners: [[lon, lat], ...]"))?;
+            .ok_or_else(|| operand_error("$polygon", "3 to 10000 corners: [[lon, lat], ...]"))?;
         let latitudes = || corners.iter().map(|corner| corner.lat);
         Ok(Self {
             centre: None,
@@ -37,7 +37,7 @@ impl Polygon {
                     .map(|corner| [corner.lon, corner.lat])
                     .collect(),
             ],
-            latitudes: Latitudes {
+            latitudes: LatitudeRange {
                 south: latitudes().fold(f64::MAX, f64::min) - MARGIN_DEGREES,
                 north: latitudes().fold(f64::MIN, f64::max) + MARGIN_DEGREES,
             },
@@ -45,7 +45,7 @@ impl Polygon {
     }
 
     /// Parses `$geometry`.
-    pub(super) fn of_geojson(geometry: &Value) -> Result<Vec<Self>, Error> {
+    pub(super) fn parse_geojson(geometry: &Value) -> Result<Vec<Self>, Error> {
         let coordinates = geometry.get("coordinates").unwrap_or(&Value::Null);
         let polygons = match geometry.get("type").and_then(Value::as_str) {
             Some("Polygon") => std::slice::from_ref(coordinates),
@@ -67,7 +67,7 @@ impl Polygon {
             let form = "a GeoJSON Polygon or MultiPolygon within one hemisphere, without crs and \
                         with at most 10000 corners [lon, lat]; each ring has at least 4, and ends \
                         with its first";
-            needs("$geometry", form)
+            operand_error("$geometry", form)
         })
     }
 
@@ -91,7 +91,7 @@ impl Polygon {
         (radius < RADIUS_DEGREES_MAX).then_some(Self {
             centre: Some(centre),
             rings: rings.iter().map(projected).collect::<Option<_>>()?,
-            latitudes: Latitudes {
+            latitudes: LatitudeRange {
                 south: centre.lat - radius,
                 north: centre.lat + radius,
             },
@@ -102,7 +102,7 @@ impl Polygon {
     /// edges.
     pub(super) fn contains(&self, point: Point) -> bool {
         let projected = match self.centre {
-            Some(_) if !point.is_on_earth() => None,
+            Some(_) if !point.has_valid_coordinates() => None,
             Some(centre) => project(centre, point),
             None => Some([point.lon, point.lat]),
         };
@@ -144,12 +144,12 @@ fn parse_closed_ring(corners: &Value) -> Option<Vec<Point>> {
     let ring = parse_ring(corners)?;
     let is_valid = ring.len() >= 4
         && ring.first() == ring.last()
-        && ring.iter().all(|corner| corner.is_on_earth());
+        && ring.iter().all(|corner| corner.has_valid_coordinates());
     is_valid.then_some(ring)
 }
 
 fn parse_ring(corners: &Value) -> Option<Vec<Point>> {
-    corners.as_array()?.iter().map(Point::of_pair).collect()
+    corners.as_array()?.iter().map(Point::from_pair).collect()
 }
 
 /// The direction of the sum of the corners, as vectors from the centre of the earth.

@@ -1,11 +1,11 @@
 //! Reshapes documents for `projection`, `$project`, `$addFields` and `$replaceRoot`.
 
-use super::budget::Clock;
+use super::budget::QueryDeadline;
 use super::expression::Expression;
 use super::json::{Document, NeededFields};
 use super::path::Path;
 use super::scope::Scope;
-use super::syntax::{self, invalid, mismatch, needs};
+use super::syntax::{self, invalid_query, operand_error, type_error};
 use super::value::{Fields, Value, set_field};
 use crate::Error;
 
@@ -51,11 +51,11 @@ impl Leaf<'_> {
     }
 
     fn is_id_flag(&self) -> bool {
-        self.path.is("_id") && syntax::flag(self.value).is_some()
+        self.path.is_field("_id") && syntax::parse_flag(self.value).is_some()
     }
 
     fn is_included(&self) -> bool {
-        syntax::flag(self.value) != Some(false)
+        syntax::parse_flag(self.value) != Some(false)
     }
 }
 
@@ -64,7 +64,7 @@ impl Projection {
         let mut leaves = Vec::new();
         flatten(operator, "", operand, &mut leaves)?;
         if leaves.is_empty() || leaves.iter().any(Leaf::is_empty_object) {
-            return Err(needs(operator, "at least one field in each object"));
+            return Err(operand_error(operator, "at least one field in each object"));
         }
 
         // The first field other than `_id` decides whether the listed fields are included or
@@ -79,7 +79,7 @@ impl Projection {
             leaves.insert(
                 0,
                 Leaf {
-                    path: Path::field("_id"),
+                    path: Path::from_field("_id"),
                     value: &Value::Bool(true),
                 },
             );
@@ -93,7 +93,7 @@ impl Projection {
                 if leaf.is_id_flag() {
                     continue;
                 }
-                return Err(invalid(format!(
+                return Err(invalid_query(format!(
                     "{operator} cannot both include and exclude fields other than _id; remove {:?}",
                     path.parts().join(".")
                 )));
@@ -110,7 +110,7 @@ impl Projection {
     }
 
     /// Parses `$addFields` or `$set`.
-    pub(super) fn adding(operator: &str, operand: &Value) -> Result<Self, Error> {
+    pub(super) fn parse_add_fields(operator: &str, operand: &Value) -> Result<Self, Error> {
         let mut leaves = Vec::new();
         let mut tree = Tree::default();
         flatten(operator, "", operand, &mut leaves)?;
@@ -124,7 +124,7 @@ impl Projection {
     }
 
     /// Creates the projection of `$replaceRoot` or `$replaceWith`.
-    pub(super) fn replacing(root: Expression) -> Self {
+    pub(super) fn replace_root(root: Expression) -> Self {
         let mut needs = NeededFields::default();
         root.add_needed_fields(&mut needs);
         Self {
@@ -133,7 +133,11 @@ impl Projection {
         }
     }
 
-    pub(super) fn apply(&self, document: Document<'_>, clock: &Clock) -> Result<Value, Error> {
+    pub(super) fn apply(
+        &self,
+        document: Document<'_>,
+        clock: &QueryDeadline,
+    ) -> Result<Value, Error> {
         let mut document = document.into_value(&self.needs)?;
         let mut scope = Scope::new(&document, clock);
         let (tree, mut result) = match &self.change {
@@ -147,7 +151,7 @@ impl Projection {
             Change::Replace(root) => {
                 let root = scope.evaluate_or_null(root)?;
                 if root.as_object().is_none() {
-                    return Err(mismatch("$replaceRoot", "an object", &root));
+                    return Err(type_error("$replaceRoot", "an object", &root));
                 }
                 return Ok(root);
             }
@@ -164,7 +168,7 @@ fn flatten<'a>(
     operand: &'a Value,
     leaves: &mut Vec<Leaf<'a>>,
 ) -> Result<(), Error> {
-    for (name, value) in syntax::object(operator, operand)? {
+    for (name, value) in syntax::require_object(operator, operand)? {
         let name = format!("{prefix}{name}");
         let path = Path::parse_plain(operator, &name)?;
         if matches!(value.as_object(), Some([_, ..])) && !syntax::is_operator(value) {
@@ -172,7 +176,7 @@ fn flatten<'a>(
         } else if leaves.len() < PATHS_MAX {
             leaves.push(Leaf { path, value });
         } else {
-            return Err(needs(operator, "at most 1000 fields"));
+            return Err(operand_error(operator, "at most 1000 fields"));
         }
     }
     Ok(())
@@ -180,7 +184,7 @@ fn flatten<'a>(
 
 impl Node {
     fn parse(value: &Value, needs: &mut NeededFields) -> Result<Self, Error> {
-        if syntax::flag(value).is_some() {
+        if syntax::parse_flag(value).is_some() {
             return Ok(Self::Listed);
         }
         let expression = Expression::parse(value)?;
@@ -199,7 +203,7 @@ impl Tree {
 
     fn add(&mut self, operator: &str, path: &Path, node: Node) -> Result<(), Error> {
         self.insert(path.parts(), node).ok_or_else(|| {
-            invalid(format!(
+            invalid_query(format!(
                 "{operator} has {:?} and a path that overlaps it; remove one of them",
                 path.parts().join(".")
             ))
@@ -287,7 +291,7 @@ impl Tree {
                 }
                 Node::Listed | Node::Nested(_) => continue,
             };
-            scope.charge(name.len())?;
+            scope.track_memory(name.len())?;
             set_field(&mut fields, name, computed);
         }
         *value = Value::Object(fields);

@@ -12,16 +12,16 @@ use std::ops::ControlFlow::{Break, Continue};
 use sea_query::{Expr, ExprTrait, SelectStatement};
 
 use super::json::{Document, NeededFields};
-use super::key::Key;
-use super::keys::{Keys, Span};
+use super::key::IndexKey;
+use super::keys::{ColumnRange, KeySet};
 use super::path::Path;
 use super::pipeline::Flow;
-use super::plan::{Lookup, Order};
-use super::table::{Table, column, direction, id_within, within};
+use super::plan::{IndexLookup, IndexOrder};
+use super::table::{Table, column_sql, id_range_condition, range_condition, sort_direction};
 use super::translate;
 use super::value::Value;
 use crate::Error;
-use crate::control::Memory;
+use crate::control::MemoryReservation;
 
 const FIRST_PAGE_ROWS_MAX: u64 = 256;
 const PAGE_ROWS_MAX: u64 = 8192;
@@ -41,12 +41,12 @@ type Each<'a> = dyn FnMut(Document<'_>) -> Flow + 'a;
 
 pub(super) struct Scan<'a> {
     table: Table<'a>,
-    order: Order,
+    order: IndexOrder,
     condition: Option<Expr>,
     /// The first and last id that remain to be read.
-    ids: Span,
+    ids: ColumnRange,
     /// In a scan by time, the values of `received_at` that remain to be read.
-    times: Span,
+    times: ColumnRange,
     /// In a scan by time, the last document that was read.
     position: Option<Position>,
     /// The row limit of the next statement, which adapts to the size of the documents.
@@ -62,9 +62,9 @@ struct Position {
 impl<'a> Scan<'a> {
     pub(super) fn new(
         table: Table<'a>,
-        order: Order,
+        order: IndexOrder,
         condition: Option<Expr>,
-        ids: Span,
+        ids: ColumnRange,
         documents_wanted: u64,
     ) -> Self {
         Self {
@@ -72,21 +72,21 @@ impl<'a> Scan<'a> {
             order,
             condition,
             ids,
-            times: Span::ALL,
+            times: ColumnRange::ALL,
             position: None,
             page_rows: documents_wanted.clamp(1, FIRST_PAGE_ROWS_MAX),
         }
     }
 
     /// Passes the documents to `each` in order, using the first lookup that is selective enough.
-    pub(super) fn run(mut self, lookups: &[Lookup], each: &mut Each<'_>) -> Flow {
+    pub(super) fn run(mut self, lookups: &[IndexLookup], each: &mut Each<'_>) -> Flow {
         if self.order.time_descending.is_some() {
             return self.read_by_time(lookups, each);
         }
         for lookup in lookups {
-            let mergeable_keys = if let Keys::Points(keys) = &lookup.keys
+            let mergeable_keys = if let KeySet::Points(keys) = &lookup.keys
                 && keys.len() <= MERGED_KEYS_MAX
-                && translate::column(&lookup.path).is_none()
+                && translate::column_for_path(&lookup.path).is_none()
             {
                 Some(keys)
             } else {
@@ -97,7 +97,7 @@ impl<'a> Scan<'a> {
             } else {
                 PROBED_IDS_MAX
             };
-            if let Some(mut ids) = self.table.probe(lookup, self.ids, ids_max)? {
+            if let Some(mut ids) = self.table.lookup_ids(lookup, self.ids, ids_max)? {
                 ids.sort_unstable();
                 if self.order.id_descending {
                     ids.reverse();
@@ -113,11 +113,14 @@ impl<'a> Scan<'a> {
 
     /// Reads in the order of `received_at`. If a lookup finds few ids, the database sorts only
     /// those documents. Otherwise it follows the index of `received_at`.
-    fn read_by_time(&mut self, lookups: &[Lookup], each: &mut Each<'_>) -> Flow {
+    fn read_by_time(&mut self, lookups: &[IndexLookup], each: &mut Each<'_>) -> Flow {
         for lookup in lookups {
-            if lookup.path.is("_received_at") {
-                self.times = lookup.keys.span();
-            } else if let Some(ids) = self.table.probe(lookup, self.ids, BATCH_IDS_MAX as u64)? {
+            if lookup.path.is_field("_received_at") {
+                self.times = lookup.keys.column_range();
+            } else if let Some(ids) =
+                self.table
+                    .lookup_ids(lookup, self.ids, BATCH_IDS_MAX as u64)?
+            {
                 if ids.is_empty() {
                     return Ok(Continue(()));
                 }
@@ -128,11 +131,13 @@ impl<'a> Scan<'a> {
     }
 
     /// Reads the documents with one of a few keys, by merging their ids from the index.
-    fn read_merged(&mut self, path: &Path, keys: &[Key], each: &mut Each<'_>) -> Flow {
+    fn read_merged(&mut self, path: &Path, keys: &[IndexKey], each: &mut Each<'_>) -> Flow {
         let descending = self.order.id_descending;
         let mut limit = self.page_rows;
         loop {
-            let ids = self.table.merge(path, keys, self.ids, descending, limit)?;
+            let ids = self
+                .table
+                .first_ids_for_keys(path, keys, self.ids, descending, limit)?;
             let flow = self.read_ids(&ids, each)?;
             match ids.last() {
                 Some(last) if flow.is_continue() && ids.len() as u64 == limit => {
@@ -159,7 +164,7 @@ impl<'a> Scan<'a> {
         loop {
             let (page, has_more) = self.page(id_filter)?;
             // A document is in memory three times: as text, parsed, and in the result.
-            let mut memory = Memory::new();
+            let mut memory = MemoryReservation::new();
             memory.grow(3 * page.iter().map(String::len).sum::<usize>())?;
             for text in page {
                 if each(Document::Text(Cow::Owned(text)))?.is_break() {
@@ -222,29 +227,29 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Builds the statement for the next page. The flags passed to `id_within` and `column` say
+    /// Builds the statement for the next page. The flags passed to `id_range_condition` and `column` say
     /// whether the database may use that column's index.
     fn statement(&self, id_filter: Option<&Expr>) -> SelectStatement {
         let by_id = id_filter.is_none() && self.order.time_descending.is_none();
         let mut query = self.table.statement();
-        query.column("id").expr(self.table.text());
-        query.and_where(id_within(self.ids, by_id));
+        query.column("id").expr(self.table.document_text_sql());
+        query.and_where(id_range_condition(self.ids, by_id));
         query.and_where_option(id_filter.cloned());
         if let Some(descending) = self.order.time_descending {
-            let time = column("received_at", id_filter.is_none());
-            query.and_where(within(time.clone(), self.times));
+            let time = column_sql("received_at", id_filter.is_none());
+            query.and_where(range_condition(time.clone(), self.times));
             query.and_where_option(self.position.map(|position| self.after(position)));
-            query.order_by_expr(time, direction(descending));
+            query.order_by_expr(time, sort_direction(descending));
         }
         query.and_where_option(self.condition.clone());
-        query.order_by("id", direction(self.order.id_descending));
+        query.order_by("id", sort_direction(self.order.id_descending));
         query.limit(self.page_rows).take()
     }
 
     /// Excludes the documents of the position's millisecond that have already been read.
     fn after(&self, position: Position) -> Expr {
         // Disable the index of `id`, so that the database keeps following `received_at`.
-        let column = column("id", false);
+        let column = column_sql("id", false);
         let beyond = if self.order.id_descending {
             column.lt(position.id)
         } else {
@@ -255,7 +260,7 @@ impl<'a> Scan<'a> {
 }
 
 fn received_at(text: &str) -> Result<i64, Error> {
-    let document = Document::Text(text.into()).into_value(&NeededFields::of("_received_at"))?;
+    let document = Document::Text(text.into()).into_value(&NeededFields::only("_received_at"))?;
     document
         .get("_received_at")
         .and_then(Value::as_i64)

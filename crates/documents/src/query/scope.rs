@@ -1,9 +1,9 @@
 //! Evaluates expressions for one document, within limits on the values that they build.
 
-use super::budget::Clock;
+use super::budget::QueryDeadline;
 use super::expression::{Conversion, Expression};
-use super::operator::is_true;
-use super::syntax::{invalid, needs};
+use super::operator::is_truthy;
+use super::syntax::{invalid_query, operand_error};
 use super::value::Value;
 use crate::Error;
 
@@ -15,12 +15,12 @@ const COPIED_DEPTH_MAX: usize = 150;
 /// The document that expressions read, and how much they have copied for it.
 pub(super) struct Scope<'a> {
     root: &'a Value,
-    clock: &'a Clock,
+    clock: &'a QueryDeadline,
     copied_bytes: usize,
 }
 
 impl<'a> Scope<'a> {
-    pub(super) fn new(root: &'a Value, clock: &'a Clock) -> Self {
+    pub(super) fn new(root: &'a Value, clock: &'a QueryDeadline) -> Self {
         Self {
             root,
             clock,
@@ -31,7 +31,7 @@ impl<'a> Scope<'a> {
     /// The value of an expression, or `None` for a missing field.
     pub(super) fn evaluate(&mut self, expression: &Expression) -> Result<Option<Value>, Error> {
         // `step` returns false once the query has timed out or been stopped.
-        if !self.clock.step() {
+        if !self.clock.try_step() {
             self.clock.result()?;
         }
         let value = match expression {
@@ -39,7 +39,7 @@ impl<'a> Scope<'a> {
             Expression::Missing => None,
             Expression::Root => Some(self.root.clone()),
             Expression::Field(path) => field(self.root, path.parts()),
-            Expression::Member(name) => self.root.get(name).cloned(),
+            Expression::GetField(name) => self.root.get(name).cloned(),
             Expression::Call(operator, arguments) => {
                 let arguments = arguments.iter().map(|argument| self.evaluate(argument));
                 operator.apply(&arguments.collect::<Result<Vec<_>, _>>()?)?
@@ -62,14 +62,14 @@ impl<'a> Scope<'a> {
         Ok(self.evaluate(expression)?.unwrap_or_default())
     }
 
-    pub(super) fn holds(&mut self, expression: &Expression) -> Result<bool, Error> {
-        Ok(is_true(&self.evaluate_or_null(expression)?))
+    pub(super) fn evaluate_condition(&mut self, expression: &Expression) -> Result<bool, Error> {
+        Ok(is_truthy(&self.evaluate_or_null(expression)?))
     }
 
     fn object(&mut self, fields: &[(String, Expression)]) -> Result<Value, Error> {
         let mut object = Vec::with_capacity(fields.len());
         for (name, expression) in fields {
-            self.charge(name.len())?;
+            self.track_memory(name.len())?;
             if let Some(value) = self.evaluate(expression)? {
                 object.push((name.clone(), value));
             }
@@ -78,7 +78,7 @@ impl<'a> Scope<'a> {
     }
 
     fn array(&mut self, items: &[Expression]) -> Result<Value, Error> {
-        self.charge(items.len() * size_of::<Value>())?;
+        self.track_memory(items.len() * size_of::<Value>())?;
         let items = items.iter().map(|item| self.evaluate_or_null(item));
         items.collect::<Result<_, _>>().map(Value::Array)
     }
@@ -86,7 +86,7 @@ impl<'a> Scope<'a> {
     /// Whether any of the expressions has this truth value. Later ones are not evaluated.
     fn any_is(&mut self, truth: bool, expressions: &[Expression]) -> Result<bool, Error> {
         for expression in expressions {
-            if self.holds(expression)? == truth {
+            if self.evaluate_condition(expression)? == truth {
                 return Ok(true);
             }
         }
@@ -99,12 +99,12 @@ impl<'a> Scope<'a> {
         default: Option<&Expression>,
     ) -> Result<Option<Value>, Error> {
         for (test, then) in branches {
-            if self.holds(test)? {
+            if self.evaluate_condition(test)? {
                 return self.evaluate(then);
             }
         }
         let form = "a default, because a document matches no branch";
-        self.evaluate(default.ok_or_else(|| needs("$switch", form))?)
+        self.evaluate(default.ok_or_else(|| operand_error("$switch", form))?)
     }
 
     /// The first value that is neither null nor missing, or else the last.
@@ -133,17 +133,17 @@ impl<'a> Scope<'a> {
     /// Counts a new value towards the limits on depth and size, and returns it.
     fn charge_copy(&mut self, value: Value) -> Result<Value, Error> {
         if value.depth() > COPIED_DEPTH_MAX {
-            return Err(invalid(format!(
+            return Err(invalid_query(format!(
                 "an expression is nested more than {COPIED_DEPTH_MAX} levels deep; simplify the \
                  pipeline"
             )));
         }
-        self.charge(value.bytes())?;
+        self.track_memory(value.memory_bytes())?;
         Ok(value)
     }
 
     /// Counts memory that the new document uses.
-    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), Error> {
+    pub(super) fn track_memory(&mut self, bytes: usize) -> Result<(), Error> {
         self.copied_bytes += bytes + size_of::<Value>();
         check_size(self.copied_bytes)
     }
@@ -152,7 +152,7 @@ impl<'a> Scope<'a> {
 /// Fails if a computed value may not have this size.
 pub(super) fn check_size(bytes: usize) -> Result<(), Error> {
     if bytes > COPIED_MIB_MAX << 20 {
-        return Err(invalid(format!(
+        return Err(invalid_query(format!(
             "a computed document needs more than {COPIED_MIB_MAX} MiB; compute fewer fields"
         )));
     }

@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::budget::Allowance;
-use super::geo::Near;
+use super::budget::MemoryQuota;
+use super::geo::DistanceSort;
 use super::json::{Document, NeededFields};
 use super::path::{self, Path};
-use super::syntax::{self, needs};
+use super::syntax::{self, operand_error};
 use super::value::Value;
 use crate::Error;
 
@@ -19,7 +19,7 @@ pub(super) struct Sort {
     /// The keys, which are empty in a sort by distance.
     pub(super) keys: Vec<SortKey>,
     /// The origin of a sort by distance, from `$near`.
-    near: Option<Near>,
+    near: Option<DistanceSort>,
     /// The top-level fields that must be parsed from each document.
     needs: NeededFields,
 }
@@ -31,7 +31,7 @@ pub(super) struct SortKey {
 
 /// A document's value for one sort key. `None` is an empty array, which comes before null.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rank {
+pub(super) enum SortValue {
     Ascending(Option<Value>),
     Descending(Reverse<Option<Value>>),
 }
@@ -43,23 +43,23 @@ pub(super) struct Sorter<'a> {
     documents_max: u64,
     arrivals: u64,
     /// Whether `_id` orders documents with equal keys, instead of their arrival.
-    pub(super) ties_by_id: bool,
+    pub(super) breaks_ties_by_id: bool,
     /// The documents with their sizes in memory, ordered by their ranks and then by arrival.
-    held: BTreeMap<(Vec<Rank>, u64), (Document<'static>, usize)>,
+    held: BTreeMap<(Vec<SortValue>, u64), (Document<'static>, usize)>,
 }
 
 impl Sort {
     pub(super) fn parse(operator: &str, keys: &Value) -> Result<Self, Error> {
-        let fields = syntax::object(operator, keys)?;
+        let fields = syntax::require_object(operator, keys)?;
         if !(1..=KEYS_MAX).contains(&fields.len()) {
-            return Err(needs(operator, "1 to 32 fields"));
+            return Err(operand_error(operator, "1 to 32 fields"));
         }
         let mut keys = Vec::new();
         for (name, direction) in fields {
             let path = Path::parse_plain(operator, name)?;
             let Some(direction @ (1 | -1)) = direction.as_i64() else {
                 let form = format!("1 (ascending) or -1 (descending) for {name:?}");
-                return Err(needs(operator, &form));
+                return Err(operand_error(operator, &form));
             };
             let descending = direction < 0;
             keys.push(SortKey { path, descending });
@@ -67,11 +67,11 @@ impl Sort {
         Ok(Self::new(keys, None))
     }
 
-    pub(super) fn by_distance(near: Near) -> Self {
+    pub(super) fn by_distance(near: DistanceSort) -> Self {
         Self::new(Vec::new(), Some(near))
     }
 
-    fn new(keys: Vec<SortKey>, near: Option<Near>) -> Self {
+    fn new(keys: Vec<SortKey>, near: Option<DistanceSort>) -> Self {
         let mut needs = NeededFields::default();
         let sort = Self {
             keys,
@@ -96,12 +96,12 @@ impl Sort {
     }
 
     /// Returns the values by which a document is sorted.
-    pub(super) fn ranks(&self, document: &Value, ties_by_id: bool) -> Vec<Rank> {
+    pub(super) fn sort_values(&self, document: &Value, ties_by_id: bool) -> Vec<SortValue> {
         let distance = self
             .near
             .as_ref()
-            .map(|near| Rank::Ascending(near.distance(document).map(Value::float)));
-        let id = ties_by_id.then(|| Rank::Ascending(document.get("_id").cloned()));
+            .map(|near| SortValue::Ascending(near.distance(document).map(Value::from_f64)));
+        let id = ties_by_id.then(|| SortValue::Ascending(document.get("_id").cloned()));
         self.keys
             .iter()
             .map(|key| key.rank(document))
@@ -113,13 +113,13 @@ impl Sort {
 
 impl SortKey {
     /// An array sorts by its lowest element when ascending, and by its highest when descending.
-    fn rank(&self, document: &Value) -> Rank {
+    fn rank(&self, document: &Value) -> SortValue {
         let mut found = Vec::new();
         collect(document, self.path.parts(), &mut found);
         if self.descending {
-            Rank::Descending(Reverse(found.into_iter().max().flatten().cloned()))
+            SortValue::Descending(Reverse(found.into_iter().max().flatten().cloned()))
         } else {
-            Rank::Ascending(found.into_iter().min().flatten().cloned())
+            SortValue::Ascending(found.into_iter().min().flatten().cloned())
         }
     }
 }
@@ -135,7 +135,7 @@ fn collect<'a>(value: &'a Value, parts: &[String], found: &mut Vec<Option<&'a Va
         (Some(items), None) => found.extend(items.iter().map(Some)),
         (Some(items), Some((part, rest))) => {
             // The part is either a position in the array, or a field of each element.
-            match path::position(part).and_then(|index| items.get(index)) {
+            match path::parse_array_index(part).and_then(|index| items.get(index)) {
                 Some(item @ Value::Array(nested)) if rest.is_empty() && !nested.is_empty() => {
                     found.push(Some(item));
                 }
@@ -150,15 +150,15 @@ fn collect<'a>(value: &'a Value, parts: &[String], found: &mut Vec<Option<&'a Va
     }
 }
 
-impl Rank {
+impl SortValue {
     fn bytes(&self) -> usize {
         let (Self::Ascending(value) | Self::Descending(Reverse(value))) = self;
-        size_of::<Self>() + value.as_ref().map_or(0, Value::bytes)
+        size_of::<Self>() + value.as_ref().map_or(0, Value::memory_bytes)
     }
 }
 
-pub(super) fn bytes(ranks: &[Rank]) -> usize {
-    ranks.iter().map(Rank::bytes).sum()
+pub(super) fn sort_values_bytes(ranks: &[SortValue]) -> usize {
+    ranks.iter().map(SortValue::bytes).sum()
 }
 
 impl<'a> Sorter<'a> {
@@ -167,7 +167,7 @@ impl<'a> Sorter<'a> {
             sort,
             documents_max,
             arrivals: 0,
-            ties_by_id: false,
+            breaks_ties_by_id: false,
             held: BTreeMap::new(),
         }
     }
@@ -175,10 +175,10 @@ impl<'a> Sorter<'a> {
     pub(super) fn push(
         &mut self,
         document: Document<'_>,
-        budget: &mut Allowance,
+        budget: &mut MemoryQuota,
     ) -> Result<(), Error> {
-        let fields = document.read(&self.sort.needs)?;
-        let ranks = self.sort.ranks(&fields, self.ties_by_id);
+        let fields = document.parse_fields(&self.sort.needs)?;
+        let ranks = self.sort.sort_values(&fields, self.breaks_ties_by_id);
         if self.held.len() as u64 >= self.documents_max {
             // The document replaces the last one, if it sorts before it.
             let Some(last) = self.held.last_entry() else {
@@ -192,8 +192,8 @@ impl<'a> Sorter<'a> {
             budget.release(last_bytes);
         }
 
-        let bytes = ENTRY_BYTES + document.bytes() + bytes(&ranks);
-        budget.hold(
+        let bytes = ENTRY_BYTES + document.memory_bytes() + sort_values_bytes(&ranks);
+        budget.reserve(
             bytes,
             "the sort",
             "lower the limit and skip, narrow the filter, or sort by _id or _received_at",
@@ -205,7 +205,7 @@ impl<'a> Sorter<'a> {
     }
 
     /// Takes the next document of the result.
-    pub(super) fn pop(&mut self, budget: &mut Allowance) -> Option<Document<'static>> {
+    pub(super) fn pop(&mut self, budget: &mut MemoryQuota) -> Option<Document<'static>> {
         let (_, (document, bytes)) = self.held.pop_first()?;
         budget.release(bytes);
         Some(document)

@@ -6,7 +6,7 @@ use super::group::Group;
 use super::json::NeededFields;
 use super::projection::Projection;
 use super::sort::Sort;
-use super::syntax::{self, invalid, needs, unknown};
+use super::syntax::{self, invalid_query, operand_error, unknown_name_error};
 use super::unwind::Unwind;
 use super::value::Value;
 use crate::Error;
@@ -28,33 +28,33 @@ pub(super) enum Stage {
 
 impl Stage {
     pub(super) fn parse(stage: &Value) -> Result<Self, Error> {
-        let (name, operand) = syntax::single(stage).ok_or_else(|| {
+        let (name, operand) = syntax::single_field(stage).ok_or_else(|| {
             let form = "to be an object with one key, such as {\"$limit\": 10}";
-            needs("each stage of the pipeline", form)
+            operand_error("each stage of the pipeline", form)
         })?;
         match name {
             "$match" => match Filter::parse(name, operand)? {
-                filter if filter.near()?.is_none() => Ok(Self::matching(filter)),
-                _ => Err(invalid(
+                filter if filter.near()?.is_none() => Ok(Self::from_filter(filter)),
+                _ => Err(invalid_query(
                     "$match does not support $near; use find, or $geoWithin",
                 )),
             },
             "$sort" => Sort::parse(name, operand).map(Self::Sort),
-            "$skip" => syntax::natural(name, operand).map(Self::Skip),
+            "$skip" => syntax::parse_unsigned(name, operand).map(Self::Skip),
             "$limit" => match operand.as_u64() {
                 Some(limit @ 1..) => Ok(Self::Limit(limit)),
-                _ => Err(needs(name, "a positive whole number")),
+                _ => Err(operand_error(name, "a positive whole number")),
             },
             "$project" => Projection::parse(name, operand).map(Self::Project),
-            "$addFields" | "$set" => Projection::adding(name, operand).map(Self::Project),
+            "$addFields" | "$set" => Projection::parse_add_fields(name, operand).map(Self::Project),
             "$replaceRoot" => {
-                syntax::options(name, operand, &["newRoot"])?;
-                let root = Expression::required(name, operand, "newRoot")?;
-                Ok(Self::Project(Projection::replacing(root)))
+                syntax::check_options(name, operand, &["newRoot"])?;
+                let root = Expression::parse_required(name, operand, "newRoot")?;
+                Ok(Self::Project(Projection::replace_root(root)))
             }
             "$replaceWith" => {
                 let root = Expression::parse(operand)?;
-                Ok(Self::Project(Projection::replacing(root)))
+                Ok(Self::Project(Projection::replace_root(root)))
             }
             "$bucket" => Group::parse_buckets(operand).map(Self::Group),
             "$unwind" => Unwind::parse(operand).map(Self::Unwind),
@@ -62,21 +62,21 @@ impl Stage {
             "$count" => {
                 let field = operand
                     .as_str()
-                    .ok_or_else(|| needs(name, "a field name"))?;
+                    .ok_or_else(|| operand_error(name, "a field name"))?;
                 Ok(Self::Count {
-                    name: syntax::field_name(name, field)?,
+                    name: syntax::check_field_name(name, field)?,
                     report_zero: false,
                 })
             }
             _ => {
                 let known = "$match, $group, $bucket, $sort, $skip, $limit, $project, $addFields, \
                              $set, $replaceRoot, $replaceWith, $unwind, $count";
-                Err(unknown("stage", name, known))
+                Err(unknown_name_error("stage", name, known))
             }
         }
     }
 
-    pub(super) fn matching(filter: Filter) -> Self {
+    pub(super) fn from_filter(filter: Filter) -> Self {
         let mut needs = NeededFields::default();
         filter.add_needed_fields(&mut needs);
         Self::Match(filter, needs)
@@ -98,7 +98,7 @@ pub(super) fn simplify(stages: Vec<Stage>) -> Vec<Stage> {
             if let Stage::Group(group) = &mut stage
                 && let Some(sort) = sorts.pop()
             {
-                let rejected = group.absorb(sort);
+                let rejected = group.try_merge_sort(sort);
                 sorts.extend(rejected);
             }
             flush(&mut conditions, &mut sorts, &mut simplified);
@@ -113,13 +113,13 @@ pub(super) fn simplify(stages: Vec<Stage>) -> Vec<Stage> {
 fn flush(conditions: &mut Vec<Filter>, sorts: &mut Vec<Sort>, stages: &mut Vec<Stage>) {
     if !conditions.is_empty() {
         let filter = Filter::All(std::mem::take(conditions));
-        stages.push(Stage::matching(filter));
+        stages.push(Stage::from_filter(filter));
     }
     stages.extend(sorts.drain(..).map(Stage::Sort));
 }
 
 /// How many documents `stages` read at most.
-pub(super) fn documents_wanted(stages: &[Stage]) -> u64 {
+pub(super) fn input_limit(stages: &[Stage]) -> u64 {
     stages.iter().rfold(u64::MAX, |wanted, stage| match stage {
         Stage::Skip(skip) => wanted.saturating_add(*skip),
         Stage::Limit(limit) => wanted.min(*limit),

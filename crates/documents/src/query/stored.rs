@@ -1,22 +1,22 @@
 //! Runs a pipeline on a stored collection.
 //!
-//! The filter is translated to SQL (a `Verdict`), which discards documents that cannot match. The
+//! The filter is translated to SQL (a `SqlFilter`), which discards documents that cannot match. The
 //! others are tested again here. A `Walk` reads only the start of an index for a limited sort or a
 //! group, and a `Scan` serves all other queries.
 
 use std::ops::ControlFlow::Continue;
 
 use super::EachDocument;
-use super::budget::Clock;
+use super::budget::QueryDeadline;
 use super::json::{Document, NeededFields};
-use super::key::sql;
-use super::keys::Span;
+use super::key::fill_sql_template;
+use super::keys::ColumnRange;
 use super::pipeline::Pipeline;
 use super::plan::Plan;
 use super::scan::Scan;
 use super::stage::{self, Stage};
 use super::table::Table;
-use super::translate::Verdict;
+use super::translate::SqlFilter;
 use super::walk::{Source, Walk};
 use crate::Error;
 use crate::sink::CollectionInfo;
@@ -26,14 +26,14 @@ pub(super) fn run(
     stages: &[Stage],
     each: &mut EachDocument<'_>,
 ) -> Result<(), Error> {
-    let collection = collection(table)?;
+    let collection = collection_info(table)?;
     let plan = Plan::new(stages, &collection.indexes);
-    let mut pipeline = Pipeline::new(plan.rest, table.deadline, each);
+    let mut pipeline = Pipeline::new(plan.remaining_stages, table.deadline, each);
     if plan.filter.is_none() && starts_with_count(&plan) {
         pipeline.add_count(collection.count);
     } else if let Some(last_id) = table.last_id()? {
         // Ignore documents that arrive during the query, so that it ends.
-        let ids = Span {
+        let ids = ColumnRange {
             first: plan.ids.first,
             last: plan.ids.last.min(last_id),
         };
@@ -42,7 +42,7 @@ pub(super) fn run(
     pipeline.finish()
 }
 
-pub(super) fn collection(table: Table<'_>) -> Result<CollectionInfo, Error> {
+pub(super) fn collection_info(table: Table<'_>) -> Result<CollectionInfo, Error> {
     table
         .sink
         .collections()?
@@ -52,7 +52,7 @@ pub(super) fn collection(table: Table<'_>) -> Result<CollectionInfo, Error> {
 }
 
 fn starts_with_count(plan: &Plan<'_>) -> bool {
-    matches!(plan.rest.first(), Some(Stage::Count { .. }))
+    matches!(plan.remaining_stages.first(), Some(Stage::Count { .. }))
 }
 
 /// Reads the documents that match the plan's filter, and pushes them into the pipeline.
@@ -60,7 +60,7 @@ fn feed(
     table: Table<'_>,
     collection: &CollectionInfo,
     plan: &Plan<'_>,
-    ids: Span,
+    ids: ColumnRange,
     pipeline: &mut Pipeline<'_, '_>,
 ) -> Result<(), Error> {
     let dialect = table.dialect();
@@ -68,8 +68,8 @@ fn feed(
     let mut condition = None;
     if let Some(filter) = plan.filter {
         filter.add_needed_fields(&mut needs);
-        let verdict = Verdict::of(dialect, filter);
-        condition = Some(if verdict.exact && starts_with_count(plan) {
+        let verdict = SqlFilter::from_filter(dialect, filter);
+        condition = Some(if verdict.is_exact && starts_with_count(plan) {
             // The database counts what it can decide, and only the other documents are read.
             let tally = table.count(&verdict, plan.lookups.first(), ids)?;
             pipeline.add_count(tally.matching);
@@ -77,15 +77,15 @@ fn feed(
                 return Ok(());
             }
             let undecided = "CASE WHEN {} IS NULL THEN TRUE ELSE FALSE END";
-            sql(dialect, undecided, [verdict.expression])
+            fill_sql_template(dialect, undecided, [verdict.expression])
         } else {
-            verdict.possible(dialect)
+            verdict.candidate_condition(dialect)
         });
     }
 
-    let clock = Clock::new(table.deadline);
+    let clock = QueryDeadline::new(table.deadline);
     let matches = |document: &Document<'_>| match plan.filter {
-        Some(filter) if !filter.matches(&*document.read(&needs)?, &clock)? => {
+        Some(filter) if !filter.matches(&*document.parse_fields(&needs)?, &clock)? => {
             // A rejected document never reaches the pipeline, so check the time limit here.
             clock.check().map(|()| false)
         }
@@ -122,7 +122,7 @@ fn feed(
             Ok(Continue(()))
         }
     };
-    let wanted = stage::documents_wanted(plan.rest);
+    let wanted = stage::input_limit(plan.remaining_stages);
     let scan = Scan::new(table, order.unwrap_or(plan.order), condition, ids, wanted);
     scan.run(&plan.lookups, &mut each).map(drop)
 }

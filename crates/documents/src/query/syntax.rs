@@ -8,25 +8,27 @@ const DEPTH_MAX: usize = 32;
 const REGEXES_MAX: usize = 32;
 
 /// Parses a body that is an object with some of `keys`, or is empty.
-pub(super) fn body(text: &str, keys: &[&str]) -> Result<Value, Error> {
+pub(super) fn parse_body(text: &str, keys: &[&str]) -> Result<Value, Error> {
     if text.len() > BODY_BYTES_MAX {
-        return Err(invalid("the query exceeds 1 MiB; split it into several"));
+        return Err(invalid_query(
+            "the query exceeds 1 MiB; split it into several",
+        ));
     }
     let text = if text.trim().is_empty() { "{}" } else { text };
     let mut body: Value = serde_json::from_str(text)
-        .map_err(|error| invalid(format!("the query is not valid JSON: {error}")))?;
+        .map_err(|error| invalid_query(format!("the query is not valid JSON: {error}")))?;
     if body.depth() > DEPTH_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_query(format!(
             "the query is nested more than {DEPTH_MAX} levels deep; simplify it"
         )));
     }
     if count_regexes(&body) > REGEXES_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_query(format!(
             "the query has more than {REGEXES_MAX} $regex operators; combine them with |"
         )));
     }
     check_duplicates(&body)?;
-    options("the query", &body, keys)?;
+    check_options("the query", &body, keys)?;
     // A top-level null is the same as a missing key.
     if let Value::Object(fields) = &mut body {
         fields.retain(|(_, value)| *value != Value::Null);
@@ -47,7 +49,7 @@ fn check_duplicates(value: &Value) -> Result<(), Error> {
     let mut seen = std::collections::BTreeSet::new();
     for (name, _) in value.as_object().unwrap_or_default() {
         if !seen.insert(name) {
-            return Err(invalid(format!(
+            return Err(invalid_query(format!(
                 "the key {name:?} appears twice in one object; merge the two, or use $and"
             )));
         }
@@ -55,26 +57,26 @@ fn check_duplicates(value: &Value) -> Result<(), Error> {
     value.children().try_for_each(check_duplicates)
 }
 
-pub(super) fn invalid(text: impl Into<String>) -> Error {
+pub(super) fn invalid_query(text: impl Into<String>) -> Error {
     Error::Invalid(text.into())
 }
 
 /// Returns the error for a malformed operand. `form` describes what the operator expects.
-pub(super) fn needs(operator: &str, form: &str) -> Error {
-    invalid(format!("{operator} needs {form}"))
+pub(super) fn operand_error(operator: &str, form: &str) -> Error {
+    invalid_query(format!("{operator} needs {form}"))
 }
 
 /// The error for a value that an expression cannot use.
-pub(super) fn mismatch(operator: &str, form: &str, value: &Value) -> Error {
-    invalid(format!(
+pub(super) fn type_error(operator: &str, form: &str, value: &Value) -> Error {
+    invalid_query(format!(
         "{operator} needs {form}, but got {}; select the documents first with $match, or use \
          $cond, or $convert with onError",
-        shown(value)
+        describe_value(value)
     ))
 }
 
 /// A short description of a value.
-pub(super) fn shown(value: &Value) -> String {
+pub(super) fn describe_value(value: &Value) -> String {
     match value {
         Value::Object(_) => "an object".to_owned(),
         Value::Array(_) => "an array".to_owned(),
@@ -86,18 +88,21 @@ pub(super) fn shown(value: &Value) -> String {
 }
 
 /// The error for a name that is not among `known`.
-pub(super) fn unknown(kind: &str, name: &str, known: &str) -> Error {
-    invalid(format!("unsupported {kind} {name:?}; use one of: {known}"))
+pub(super) fn unknown_name_error(kind: &str, name: &str, known: &str) -> Error {
+    invalid_query(format!("unsupported {kind} {name:?}; use one of: {known}"))
 }
 
-pub(super) fn object<'a>(operator: &str, value: &'a Value) -> Result<&'a [(String, Value)], Error> {
+pub(super) fn require_object<'a>(
+    operator: &str,
+    value: &'a Value,
+) -> Result<&'a [(String, Value)], Error> {
     value
         .as_object()
-        .ok_or_else(|| needs(operator, "a JSON object"))
+        .ok_or_else(|| operand_error(operator, "a JSON object"))
 }
 
 /// The name and operand of an object with one field.
-pub(super) fn single(value: &Value) -> Option<(&str, &Value)> {
+pub(super) fn single_field(value: &Value) -> Option<(&str, &Value)> {
     match value.as_object()? {
         [(name, operand)] => Some((name, operand)),
         _ => None,
@@ -110,10 +115,12 @@ pub(super) fn is_operator(value: &Value) -> bool {
 }
 
 /// Checks that `value` is an object with no keys other than `keys`.
-pub(super) fn options(operator: &str, value: &Value, keys: &[&str]) -> Result<(), Error> {
-    let mut names = object(operator, value)?.iter().map(|(name, _)| name);
+pub(super) fn check_options(operator: &str, value: &Value, keys: &[&str]) -> Result<(), Error> {
+    let mut names = require_object(operator, value)?
+        .iter()
+        .map(|(name, _)| name);
     match names.find(|name| !keys.contains(&name.as_str())) {
-        Some(name) => Err(invalid(format!(
+        Some(name) => Err(invalid_query(format!(
             "unknown key {name:?} in {operator}; use one of: {}",
             keys.join(", ")
         ))),
@@ -121,14 +128,14 @@ pub(super) fn options(operator: &str, value: &Value, keys: &[&str]) -> Result<()
     }
 }
 
-pub(super) fn natural(operator: &str, value: &Value) -> Result<u64, Error> {
+pub(super) fn parse_unsigned(operator: &str, value: &Value) -> Result<u64, Error> {
     value
         .as_u64()
-        .ok_or_else(|| needs(operator, "a whole number that is not negative"))
+        .ok_or_else(|| operand_error(operator, "a whole number that is not negative"))
 }
 
 /// A boolean, or a number that stands for one.
-pub(super) fn flag(value: &Value) -> Option<bool> {
+pub(super) fn parse_flag(value: &Value) -> Option<bool> {
     if let Value::Bool(flag) = value {
         return Some(*flag);
     }
@@ -136,9 +143,9 @@ pub(super) fn flag(value: &Value) -> Option<bool> {
 }
 
 /// Checks the name of a field that a stage creates.
-pub(super) fn field_name(operator: &str, name: &str) -> Result<String, Error> {
+pub(super) fn check_field_name(operator: &str, name: &str) -> Result<String, Error> {
     if name.is_empty() || name.starts_with('$') || name.contains(['.', '\0']) {
-        return Err(invalid(format!(
+        return Err(invalid_query(format!(
             "{operator} cannot create the field {name:?}; use a name without dots or a leading $"
         )));
     }

@@ -11,11 +11,11 @@ use menzil_model::CollectionName;
 use sea_query::{Expr, ExprTrait, Order, Query, SelectStatement, UnionType};
 
 use super::json::{Document, NeededFields};
-use super::key::{self, Key, sql};
-use super::keys::{Keys, Span};
+use super::key::{self, IndexKey, fill_sql_template};
+use super::keys::{ColumnRange, KeySet};
 use super::path::Path;
-use super::plan::Lookup;
-use super::translate::{self, Verdict};
+use super::plan::IndexLookup;
+use super::translate::{self, SqlFilter};
 use super::value::Value;
 use crate::Error;
 use crate::sink::{Dialect, EachRow, Sink};
@@ -31,7 +31,7 @@ pub(super) struct Table<'a> {
 }
 
 /// Documents that SQL has counted.
-pub(super) struct Tally {
+pub(super) struct MatchCounts {
     pub(super) matching: u64,
     /// Documents for which SQL cannot evaluate the filter, and which must be read and tested.
     pub(super) undecided: u64,
@@ -52,7 +52,7 @@ impl Table<'_> {
     }
 
     /// The document as JSON.
-    pub(super) fn text(self) -> Expr {
+    pub(super) fn document_text_sql(self) -> Expr {
         Expr::cust(match self.dialect() {
             Dialect::Sqlite => "json(doc)",
             Dialect::Postgres => "CAST(doc AS text)",
@@ -86,16 +86,18 @@ impl Table<'_> {
     }
 
     /// Returns the ids that a lookup finds, in any order, or `None` if there are more than `max`.
-    pub(super) fn probe(
+    pub(super) fn lookup_ids(
         self,
-        lookup: &Lookup,
-        ids: Span,
+        lookup: &IndexLookup,
+        ids: ColumnRange,
         max: u64,
     ) -> Result<Option<Vec<i64>>, Error> {
         let mut query = self.statement();
-        query.and_where(translate::lookup(self.dialect(), lookup));
+        query.and_where(translate::lookup_condition(self.dialect(), lookup));
         // Disable the index of `id`, so that the database uses the lookup's index.
-        query.and_where(id_within(ids, false)).limit(max + 1);
+        query
+            .and_where(id_range_condition(ids, false))
+            .limit(max + 1);
         let found = self.ids(&mut query)?;
         Ok((found.len() as u64 <= max).then_some(found))
     }
@@ -105,7 +107,7 @@ impl Table<'_> {
     pub(super) fn value_at(
         self,
         path: &Path,
-        keys: &Keys,
+        keys: &KeySet,
         descending: bool,
         offset: u64,
     ) -> Result<Option<Value>, Error> {
@@ -114,37 +116,40 @@ impl Table<'_> {
         let mut query = self.statement();
         id_query
             .column("id")
-            .and_where(translate::among(dialect, path, keys));
-        id_query.order_by_expr(translate::indexed(dialect, path), direction(descending));
-        query.column("id").expr(self.text());
+            .and_where(translate::key_condition(dialect, path, keys));
+        id_query.order_by_expr(
+            translate::index_expression(dialect, path),
+            sort_direction(descending),
+        );
+        query.column("id").expr(self.document_text_sql());
         query.and_where(Expr::col("id").eq(id_query.limit(1).offset(offset).take()));
 
         let mut document = None;
         self.select(&query, &mut |_, text| {
             document =
-                Some(Document::Text(text.into()).into_value(&NeededFields::of(path.first())));
+                Some(Document::Text(text.into()).into_value(&NeededFields::only(path.first())));
             ControlFlow::Continue(())
         })?;
         Ok(document
             .transpose()?
-            .map(|document| path.value(&document).clone()))
+            .map(|document| path.value_in(&document).clone()))
     }
 
     /// Returns the first `limit` ids of the documents that have one of `keys` or an array at a
     /// path. An index has the ids of each key in order, so one subquery reads each key and a union
     /// merges them.
-    pub(super) fn merge(
+    pub(super) fn first_ids_for_keys(
         self,
         path: &Path,
-        keys: &[Key],
-        ids: Span,
+        keys: &[IndexKey],
+        ids: ColumnRange,
         descending: bool,
         limit: u64,
     ) -> Result<Vec<i64>, Error> {
         let dialect = self.dialect();
-        let order = direction(descending);
-        let indexed = key::of_path(dialect, path);
-        let branch = |key: &Key| {
+        let order = sort_direction(descending);
+        let indexed = key::path_key_sql(dialect, path);
+        let branch = |key: &IndexKey| {
             let mut query = self.statement();
             let key = key.to_sql(dialect);
             match dialect {
@@ -155,7 +160,7 @@ impl Table<'_> {
                     .and_where(indexed.clone().between(key.clone(), key))
                     .order_by_expr(indexed.clone(), order.clone()),
             };
-            query.column("id").and_where(id_within(ids, true));
+            query.column("id").and_where(id_range_condition(ids, true));
             query.order_by("id", order.clone()).limit(limit);
             Query::select()
                 .column("id")
@@ -163,7 +168,7 @@ impl Table<'_> {
                 .take()
         };
 
-        let mut branches = branch(&Key::Array);
+        let mut branches = branch(&IndexKey::Array);
         branches.unions(keys.iter().map(|key| (UnionType::Distinct, branch(key))));
         let mut query = Query::select();
         self.ids(
@@ -178,22 +183,22 @@ impl Table<'_> {
     /// cannot decide, so `count(verdict)` omits those documents.
     pub(super) fn count(
         self,
-        verdict: &Verdict,
-        lookup: Option<&Lookup>,
-        ids: Span,
-    ) -> Result<Tally, Error> {
+        verdict: &SqlFilter,
+        lookup: Option<&IndexLookup>,
+        ids: ColumnRange,
+    ) -> Result<MatchCounts, Error> {
         let dialect = self.dialect();
         let mut query = self.statement();
-        let decided = sql(
+        let decided = fill_sql_template(
             dialect,
             "CAST(count({}) AS text)",
             [verdict.expression.clone()],
         );
         query
             .exprs([Expr::cust("count(*)"), decided])
-            .and_where_option(lookup.map(|lookup| translate::lookup(dialect, lookup)))
-            .and_where(id_within(ids, lookup.is_none()))
-            .and_where(verdict.possible(dialect));
+            .and_where_option(lookup.map(|lookup| translate::lookup_condition(dialect, lookup)))
+            .and_where(id_range_condition(ids, lookup.is_none()))
+            .and_where(verdict.candidate_condition(dialect));
 
         let mut possible = 0;
         let mut matching = 0;
@@ -202,7 +207,7 @@ impl Table<'_> {
             matching = decided.parse().unwrap_or(0);
             ControlFlow::Continue(())
         })?;
-        Ok(Tally {
+        Ok(MatchCounts {
             matching,
             undecided: possible.saturating_sub(matching),
         })
@@ -210,7 +215,7 @@ impl Table<'_> {
 }
 
 /// A column, or an equal expression for which the planners cannot use its index.
-pub(super) fn column(name: &'static str, use_index: bool) -> Expr {
+pub(super) fn column_sql(name: &'static str, use_index: bool) -> Expr {
     if use_index {
         Expr::col(name)
     } else {
@@ -220,21 +225,21 @@ pub(super) fn column(name: &'static str, use_index: bool) -> Expr {
 
 /// Restricts a column to a range. SQLite cannot evaluate `bound + 0` in advance, so it assumes that
 /// the range is narrow in every index, whether or not it has statistics.
-pub(super) fn within(column: Expr, span: Span) -> Expr {
+pub(super) fn range_condition(column: Expr, span: ColumnRange) -> Expr {
     column.between(
         plus_zero(Expr::val(span.first)),
         plus_zero(Expr::val(span.last)),
     )
 }
 
-pub(super) fn id_within(ids: Span, use_index: bool) -> Expr {
-    within(column("id", use_index), ids)
+pub(super) fn id_range_condition(ids: ColumnRange, use_index: bool) -> Expr {
+    range_condition(column_sql("id", use_index), ids)
 }
 
 fn plus_zero(number: Expr) -> Expr {
     number.add(Expr::cust("0"))
 }
 
-pub(super) fn direction(descending: bool) -> Order {
+pub(super) fn sort_direction(descending: bool) -> Order {
     if descending { Order::Desc } else { Order::Asc }
 }

@@ -1,6 +1,6 @@
 //! `$topic`: an MQTT topic filter (MQTT 5.0, section 4.7).
 
-use super::syntax::needs;
+use super::syntax::operand_error;
 use super::value::Value;
 use crate::Error;
 
@@ -13,7 +13,7 @@ impl TopicFilter {
         let filter = operand.as_str().filter(|text| is_valid(text)).ok_or_else(|| {
             let form = "an MQTT topic filter such as \"site/+/temp\" or \"site/s1/#\", in which + \
                         and # are whole levels and # is the last";
-            needs("$topic", form)
+            operand_error("$topic", form)
         })?;
         Ok(Self(filter.to_owned()))
     }
@@ -35,7 +35,7 @@ impl TopicFilter {
     }
 
     /// The only topic that matches, if there are no wildcards.
-    pub(super) fn exact(&self) -> Option<&str> {
+    pub(super) fn exact_topic(&self) -> Option<&str> {
         if self.0.contains(['+', '#']) {
             None
         } else {

@@ -8,12 +8,12 @@
 
 use sea_query::{Expr, ExprTrait};
 
-use super::filter::{Condition, Filter, Logic, Test};
-use super::geo::{Latitudes, Shape};
-use super::key::{self, Key, sql};
-use super::keys::{self, Keys};
+use super::filter::{Condition, Filter, LogicTree, Predicate};
+use super::geo::{LatitudeRange, Shape};
+use super::key::{self, IndexKey, fill_sql_template};
+use super::keys::{self, KeySet};
 use super::path::Path;
-use super::plan::Lookup;
+use super::plan::IndexLookup;
 use crate::sink::Dialect;
 
 /// The limits that keep a statement acceptable to the databases. The part of a filter that exceeds
@@ -23,10 +23,10 @@ const PATH_PARTS_MAX: usize = 128;
 const VALUES_MAX: usize = 2000;
 
 /// A filter in SQL.
-pub(super) struct Verdict {
+pub(super) struct SqlFilter {
     pub(super) expression: Expr,
     /// Whether it decides every document that has no arrays on the filter's paths.
-    pub(super) exact: bool,
+    pub(super) is_exact: bool,
 }
 
 /// A translation in progress, with counts of what it has used of the limits.
@@ -38,8 +38,8 @@ struct Translator {
     values: usize,
 }
 
-impl Verdict {
-    pub(super) fn of(dialect: Dialect, filter: &Filter) -> Self {
+impl SqlFilter {
+    pub(super) fn from_filter(dialect: Dialect, filter: &Filter) -> Self {
         let mut translator = Translator {
             dialect,
             exact: true,
@@ -49,27 +49,27 @@ impl Verdict {
         };
         Self {
             expression: translator.filter(filter),
-            exact: translator.exact,
+            is_exact: translator.exact,
         }
     }
 
     /// TRUE unless the document cannot match. The planners cannot see into it, so it does not
     /// change their choice of index.
-    pub(super) fn possible(&self, dialect: Dialect) -> Expr {
+    pub(super) fn candidate_condition(&self, dialect: Dialect) -> Expr {
         let template = "CASE WHEN NOT {} THEN FALSE ELSE TRUE END";
-        sql(dialect, template, [self.expression.clone()])
+        fill_sql_template(dialect, template, [self.expression.clone()])
     }
 }
 
 impl Translator {
     fn filter(&mut self, filter: &Filter) -> Expr {
         match filter {
-            Logic::All(parts) => self.join(parts, "{} AND {}", "TRUE"),
-            Logic::Any(parts) => self.join(parts, "{} OR {}", "FALSE"),
-            Logic::Not(part) => sql(self.dialect, "NOT {}", [self.filter(part)]),
-            Logic::Is(Condition::Field(path, test)) => self.test(path, test),
-            Logic::Is(Condition::Within(path, shape)) => self.within(path.as_ref(), shape),
-            Logic::Is(Condition::Expression(_)) => self.undecided(),
+            LogicTree::All(parts) => self.join(parts, "{} AND {}", "TRUE"),
+            LogicTree::Any(parts) => self.join(parts, "{} OR {}", "FALSE"),
+            LogicTree::Not(part) => fill_sql_template(self.dialect, "NOT {}", [self.filter(part)]),
+            LogicTree::Leaf(Condition::Field(path, test)) => self.test(path, test),
+            LogicTree::Leaf(Condition::Within(path, shape)) => self.within(path.as_ref(), shape),
+            LogicTree::Leaf(Condition::Expression(_)) => self.undecided(),
         }
     }
 
@@ -86,21 +86,21 @@ impl Translator {
         }
         let joined = terms
             .into_iter()
-            .reduce(|left, term| sql(self.dialect, template, [left, term]));
+            .reduce(|left, term| fill_sql_template(self.dialect, template, [left, term]));
         joined.unwrap_or_else(|| Expr::cust(empty))
     }
 
-    fn test(&mut self, path: &Path, test: &Test) -> Expr {
-        if matches!(test, Test::Exists) {
-            let missing = self.has_key(path, &Keys::Points(vec![Key::Missing]));
-            return sql(self.dialect, "NOT {}", [missing]);
+    fn test(&mut self, path: &Path, test: &Predicate) -> Expr {
+        if matches!(test, Predicate::Exists) {
+            let missing = self.has_key(path, &KeySet::Points(vec![IndexKey::Missing]));
+            return fill_sql_template(self.dialect, "NOT {}", [missing]);
         }
-        if let Test::Time(numbers, texts) = test {
+        if let Predicate::Time(numbers, texts) = test {
             let either = [self.test(path, numbers), self.test(path, texts)];
-            return sql(self.dialect, "{} OR {}", either);
+            return fill_sql_template(self.dialect, "{} OR {}", either);
         }
         // The flag says whether having one of the keys is sufficient for a match.
-        match Keys::of(test) {
+        match KeySet::from_predicate(test) {
             Some((keys, true)) => self.has_key(path, &keys),
             Some((keys, false)) => {
                 let necessary = self.has_key(path, &keys);
@@ -113,39 +113,39 @@ impl Translator {
     /// Translates a geographic condition. SQL only rules out documents by their field `lat`, and
     /// only if they have no position at `path`.
     fn within(&mut self, path: Option<&Path>, shape: &Shape) -> Expr {
-        let Latitudes { south, north } = shape.latitudes();
-        let mut necessary = self.has_key(&Path::field("lat"), &Keys::numbers(south, north));
+        let LatitudeRange { south, north } = shape.latitudes();
+        let mut necessary = self.has_key(&Path::from_field("lat"), &KeySet::numbers(south, north));
         if let Some(path) = path {
-            let exists = self.test(path, &Test::Exists);
-            necessary = sql(self.dialect, "{} OR {}", [necessary, exists]);
+            let exists = self.test(path, &Predicate::Exists);
+            necessary = fill_sql_template(self.dialect, "{} OR {}", [necessary, exists]);
         }
         self.undecided_if(necessary)
     }
 
     /// Whether the key of a path is among `keys`; NULL if there is an array on the path.
-    fn has_key(&mut self, path: &Path, keys: &Keys) -> Expr {
+    fn has_key(&mut self, path: &Path, keys: &KeySet) -> Expr {
         self.path_parts += path.parts().len();
-        self.values += keys.values();
+        self.values += keys.parameter_count();
         if self.path_parts > PATH_PARTS_MAX || self.values > VALUES_MAX {
             return self.undecided();
         }
-        if let Some(column) = column(path) {
+        if let Some(column) = column_for_path(path) {
             return column_in(self.dialect, column, keys);
         }
         let parts = [
-            key::of_path(self.dialect, path),
-            Key::Array.to_sql(self.dialect),
+            key::path_key_sql(self.dialect, path),
+            IndexKey::Array.to_sql(self.dialect),
         ];
         key_in(
             self.dialect,
-            sql(self.dialect, "NULLIF({}, {})", parts),
+            fill_sql_template(self.dialect, "NULLIF({}, {})", parts),
             keys,
         )
     }
 
     /// Returns an expression that is FALSE where a necessary condition fails, and NULL elsewhere.
     fn undecided_if(&mut self, necessary: Expr) -> Expr {
-        sql(self.dialect, "{} AND {}", [necessary, self.undecided()])
+        fill_sql_template(self.dialect, "{} AND {}", [necessary, self.undecided()])
     }
 
     fn undecided(&mut self) -> Expr {
@@ -155,10 +155,10 @@ impl Translator {
 }
 
 /// Returns the table column that holds a copy of the field at `path`, if there is one.
-pub(super) fn column(path: &Path) -> Option<&'static str> {
-    if path.is("_id") {
+pub(super) fn column_for_path(path: &Path) -> Option<&'static str> {
+    if path.is_field("_id") {
         Some("id")
-    } else if path.is("_received_at") {
+    } else if path.is_field("_received_at") {
         Some("received_at")
     } else {
         None
@@ -166,79 +166,79 @@ pub(super) fn column(path: &Path) -> Option<&'static str> {
 }
 
 /// What the index of a column or path is ordered by.
-pub(super) fn indexed(dialect: Dialect, path: &Path) -> Expr {
-    column(path).map_or_else(|| key::of_path(dialect, path), Expr::col)
+pub(super) fn index_expression(dialect: Dialect, path: &Path) -> Expr {
+    column_for_path(path).map_or_else(|| key::path_key_sql(dialect, path), Expr::col)
 }
 
 /// Whether a document has one of `keys`. With no keys, whether it has an array on the path.
-pub(super) fn among(dialect: Dialect, path: &Path, keys: &Keys) -> Expr {
-    match column(path) {
+pub(super) fn key_condition(dialect: Dialect, path: &Path, keys: &KeySet) -> Expr {
+    match column_for_path(path) {
         Some(column) => column_in(dialect, column, keys),
-        None => key_in(dialect, key::of_path(dialect, path), keys),
+        None => key_in(dialect, key::path_key_sql(dialect, path), keys),
     }
 }
 
 /// A condition that the index of a column or path can answer. It is TRUE for all documents that
 /// have one of the lookup's keys or an array.
-pub(super) fn lookup(dialect: Dialect, lookup: &Lookup) -> Expr {
-    let Lookup { path, keys, .. } = lookup;
-    if let Some(column) = column(path) {
+pub(super) fn lookup_condition(dialect: Dialect, lookup: &IndexLookup) -> Expr {
+    let IndexLookup { path, keys, .. } = lookup;
+    if let Some(column) = column_for_path(path) {
         return column_in(dialect, column, keys);
     }
-    let key = key::of_path(dialect, path);
-    if let Keys::Points(points) = keys {
+    let key = key::path_key_sql(dialect, path);
+    if let KeySet::Points(points) = keys {
         // With `OR`, PostgreSQL would read all of the index's matches before it applies a limit.
-        let wanted = points.iter().chain([&Key::Array]);
-        return sql(
+        let wanted = points.iter().chain([&IndexKey::Array]);
+        return fill_sql_template(
             dialect,
             "{}",
             [key.is_in(wanted.map(|point| point.to_sql(dialect)))],
         );
     }
-    let array = key.clone().eq(Key::Array.to_sql(dialect));
+    let array = key.clone().eq(IndexKey::Array.to_sql(dialect));
     let range = key_in(dialect, key.clone(), keys);
     if lookup.includes_texts {
-        let texts = key_in(dialect, key, &Keys::all_texts());
-        return sql(dialect, "{} OR {} OR {}", [array, range, texts]);
+        let texts = key_in(dialect, key, &KeySet::all_texts());
+        return fill_sql_template(dialect, "{} OR {} OR {}", [array, range, texts]);
     }
-    sql(dialect, "{} OR {}", [array, range])
+    fill_sql_template(dialect, "{} OR {}", [array, range])
 }
 
-fn column_in(dialect: Dialect, column: &'static str, keys: &Keys) -> Expr {
+fn column_in(dialect: Dialect, column: &'static str, keys: &KeySet) -> Expr {
     let condition = match keys {
-        Keys::Points(keys) => {
-            let values: Vec<_> = keys.iter().filter_map(keys::integer).collect();
+        KeySet::Points(keys) => {
+            let values: Vec<_> = keys.iter().filter_map(keys::key_to_integer).collect();
             if values.is_empty() {
                 return Expr::cust("FALSE");
             }
             Expr::col(column).is_in(values)
         }
-        Keys::Range(low, high) => {
-            let span = keys::integers(low, high);
+        KeySet::Range(low, high) => {
+            let span = keys::integer_bounds(low, high);
             Expr::col(column).between(span.first, span.last)
         }
     };
-    sql(dialect, "{}", [condition])
+    fill_sql_template(dialect, "{}", [condition])
 }
 
-fn key_in(dialect: Dialect, key: Expr, keys: &Keys) -> Expr {
+fn key_in(dialect: Dialect, key: Expr, keys: &KeySet) -> Expr {
     match keys {
         // `has_key` turns the key of an array into NULL. This comparison stays NULL then, whereas
         // an empty IN list would be FALSE.
-        Keys::Points(keys) if keys.is_empty() => {
-            sql(dialect, "{} = {}", [key, Key::Array.to_sql(dialect)])
+        KeySet::Points(keys) if keys.is_empty() => {
+            fill_sql_template(dialect, "{} = {}", [key, IndexKey::Array.to_sql(dialect)])
         }
-        Keys::Points(keys) => {
+        KeySet::Points(keys) => {
             let list = Expr::tuple(keys.iter().map(|key| key.to_sql(dialect)));
-            sql(dialect, "{} IN {}", [key, list])
+            fill_sql_template(dialect, "{} IN {}", [key, list])
         }
-        Keys::Range(low, high) => {
+        KeySet::Range(low, high) => {
             let low_operator = if low.included { ">=" } else { ">" };
             let high_operator = if high.included { "<=" } else { "<" };
             let low = low.key.to_sql(dialect);
             let high = high.key.to_sql(dialect);
             let template = format!("{{}} {low_operator} {{}} AND {{}} {high_operator} {{}}");
-            sql(dialect, &template, [key.clone(), low, key, high])
+            fill_sql_template(dialect, &template, [key.clone(), low, key, high])
         }
     }
 }

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use super::path::Path;
 use super::pipeline::Flow;
-use super::syntax::{self, needs};
+use super::syntax::{self, operand_error};
 use super::value::{Value, set_field};
 use crate::Error;
 
@@ -20,23 +20,35 @@ impl Unwind {
     pub(super) fn parse(operand: &Value) -> Result<Self, Error> {
         if operand.as_object().is_some() {
             let keys = ["path", "includeArrayIndex", "preserveNullAndEmptyArrays"];
-            syntax::options("$unwind", operand, &keys)?;
+            syntax::check_options("$unwind", operand, &keys)?;
         }
         let path = operand
             .get("path")
             .unwrap_or(operand)
             .as_str()
             .and_then(|path| path.strip_prefix('$'))
-            .ok_or_else(|| needs("$unwind", "a path that starts with $, such as \"$items\""))?;
+            .ok_or_else(|| {
+                operand_error("$unwind", "a path that starts with $, such as \"$items\"")
+            })?;
         let position = match operand.get("includeArrayIndex") {
             None => None,
             Some(Value::Text(name)) => Some(Path::parse_plain("$unwind", name)?),
-            Some(_) => return Err(needs("$unwind", "a field name for includeArrayIndex")),
+            Some(_) => {
+                return Err(operand_error(
+                    "$unwind",
+                    "a field name for includeArrayIndex",
+                ));
+            }
         };
         let preserve = match operand.get("preserveNullAndEmptyArrays") {
             None => false,
             Some(Value::Bool(preserve)) => *preserve,
-            Some(_) => return Err(needs("$unwind", "a boolean for preserveNullAndEmptyArrays")),
+            Some(_) => {
+                return Err(operand_error(
+                    "$unwind",
+                    "a boolean for preserveNullAndEmptyArrays",
+                ));
+            }
         };
         Ok(Self {
             path: Path::parse_plain("$unwind", path)?,
@@ -53,7 +65,7 @@ impl Unwind {
             .iter()
             .try_fold(document, |value, part| value.get(part));
         match found.and_then(Value::as_array) {
-            Some([_, ..]) => document.bytes(),
+            Some([_, ..]) => document.memory_bytes(),
             Some([]) | None => 0,
         }
     }

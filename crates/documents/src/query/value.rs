@@ -29,12 +29,12 @@ pub(super) enum Value {
 
 impl Value {
     /// A number, or null if it is not finite.
-    pub(super) fn float(number: f64) -> Self {
+    pub(super) fn from_f64(number: f64) -> Self {
         Number::from_f64(number).map_or(Self::Null, Self::Number)
     }
 
     /// Returns the position of the value's type in MongoDB's sort order.
-    pub(super) fn rank(&self) -> u8 {
+    pub(super) fn type_order(&self) -> u8 {
         match self {
             Self::Null => 0,
             Self::Number(_) => 1,
@@ -107,7 +107,7 @@ impl Value {
     }
 
     /// An estimate of the memory that it uses, including the allocator's overhead.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         let fields = self.as_object().unwrap_or_default();
         let names: usize = fields
             .iter()
@@ -116,11 +116,11 @@ impl Value {
         let text = self
             .as_str()
             .map_or(0, |text| text.len() + TEXT_OVERHEAD_BYTES);
-        size_of::<Self>() + names + text + self.children().map(Self::bytes).sum::<usize>()
+        size_of::<Self>() + names + text + self.children().map(Self::memory_bytes).sum::<usize>()
     }
 
     /// The same value with all objects sorted by field name.
-    pub(super) fn sorted(&self) -> Cow<'_, Self> {
+    pub(super) fn with_sorted_fields(&self) -> Cow<'_, Self> {
         if self.is_sorted() {
             return Cow::Borrowed(self);
         }
@@ -175,7 +175,7 @@ impl Ord for Value {
     fn cmp(&self, other: &Self) -> Ordering {
         /// MongoDB compares the fields of objects by type, then by name, then by value.
         fn by_type((name, value): &(String, Value)) -> (u8, &String, &Value) {
-            (value.rank(), name, value)
+            (value.type_order(), name, value)
         }
         match (self, other) {
             (Self::Number(a), Self::Number(b)) => compare_numbers(a, b),
@@ -183,7 +183,7 @@ impl Ord for Value {
             (Self::Object(a), Self::Object(b)) => a.iter().map(by_type).cmp(b.iter().map(by_type)),
             (Self::Array(a), Self::Array(b)) => a.cmp(b),
             (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
-            _ => self.rank().cmp(&other.rank()),
+            _ => self.type_order().cmp(&other.type_order()),
         }
     }
 }

@@ -18,10 +18,10 @@ use super::expression::Expression;
 use super::filter::Filter;
 use super::group::{DecidingDocument, Group};
 use super::json::{Document, NeededFields};
-use super::key::{Key, sql};
-use super::keys::{self, End, Keys, Span};
+use super::key::{IndexKey, fill_sql_template};
+use super::keys::{self, ColumnRange, KeyBound, KeySet};
 use super::path::Path;
-use super::plan::{Lookup, Order, Plan};
+use super::plan::{IndexLookup, IndexOrder, Plan};
 use super::scan::Scan;
 use super::stage::{self, Stage};
 use super::table::Table;
@@ -52,7 +52,7 @@ pub(super) struct Source<'a> {
     pub(super) collection: &'a CollectionInfo,
     pub(super) plan: &'a Plan<'a>,
     pub(super) condition: Option<&'a Expr>,
-    pub(super) ids: Span,
+    pub(super) ids: ColumnRange,
 }
 
 pub(super) struct Walk<'a> {
@@ -60,7 +60,7 @@ pub(super) struct Walk<'a> {
     path: &'a Path,
     descending: bool,
     /// The order of documents with equal values, if the sort orders them by `_id`.
-    ties: Option<Order>,
+    ties: Option<IndexOrder>,
     goal: Goal<'a>,
 }
 
@@ -76,12 +76,12 @@ impl<'a> Walk<'a> {
     pub(super) fn new(source: Source<'a>) -> Result<Option<Self>, Error> {
         // With a filter that can fail, skipping documents would hide errors.
         let can_fail = source.plan.filter.is_some_and(Filter::has_expression);
-        if can_fail || source.plan.order != Order::default() {
+        if can_fail || source.plan.order != IndexOrder::default() {
             return Ok(None);
         }
-        match source.plan.rest {
+        match source.plan.remaining_stages {
             [Stage::Sort(sort), later @ ..] => {
-                let wanted = stage::documents_wanted(later);
+                let wanted = stage::input_limit(later);
                 let Some((key, rest)) = sort.keys.split_first() else {
                     return Ok(None);
                 };
@@ -90,7 +90,8 @@ impl<'a> Walk<'a> {
                     source,
                     path: &key.path,
                     descending: key.descending,
-                    ties: Order::of(rest).filter(|order| order.time_descending.is_none()),
+                    ties: IndexOrder::from_sort_keys(rest)
+                        .filter(|order| order.time_descending.is_none()),
                     goal: Goal::Documents(wanted),
                 }))
             }
@@ -147,8 +148,8 @@ impl<'a> Walk<'a> {
 
     /// Offers documents to the pipeline, band by band, until the goal is met or none are left.
     pub(super) fn run(mut self, offer: &mut Offer<'_>) -> Result<(), Error> {
-        if translate::column(self.path).is_none() {
-            let arrays = Lookup::arrays(self.path);
+        if translate::column_for_path(self.path).is_none() {
+            let arrays = IndexLookup::arrays_only(self.path);
             let scan = self.scan(std::slice::from_ref(&arrays.keys), None);
             let _ = scan.run(&[arrays], &mut |document| {
                 offer(document)?;
@@ -173,16 +174,16 @@ impl<'a> Walk<'a> {
                 return self.read(remaining.make_contiguous(), &lookups, None, offer);
             }
             match remaining.pop_front() {
-                Some(Keys::Range(low, high)) => {
+                Some(KeySet::Range(low, high)) => {
                     if let Some(rest) = self.read_range(low, high, size, offer)? {
                         remaining.push_front(rest);
                         size *= BAND_GROWTH_FACTOR;
                     }
                 }
-                Some(Keys::Points(keys)) => {
+                Some(KeySet::Points(keys)) => {
                     // All objects share one key, although their values differ.
-                    let has_equal_values = !keys.contains(&Key::Object);
-                    self.read_band(Keys::Points(keys), has_equal_values, offer)?;
+                    let has_equal_values = !keys.contains(&IndexKey::Object);
+                    self.read_band(KeySet::Points(keys), has_equal_values, offer)?;
                 }
                 None => {}
             }
@@ -191,9 +192,9 @@ impl<'a> Walk<'a> {
     }
 
     /// The keys that can match, by type in the order of the sort.
-    fn types(&self) -> VecDeque<Keys> {
-        let mut numbers = Keys::all_numbers();
-        let mut texts = Keys::all_texts();
+    fn types(&self) -> VecDeque<KeySet> {
+        let mut numbers = KeySet::all_numbers();
+        let mut texts = KeySet::all_texts();
         let lookup = self.source.lookup(self.path);
         if let Some(lookup) = lookup {
             numbers.narrow(lookup.keys.clone());
@@ -201,18 +202,18 @@ impl<'a> Walk<'a> {
                 texts.narrow(lookup.keys.clone());
             }
         }
-        let mut types = if translate::column(self.path).is_some() {
+        let mut types = if translate::column_for_path(self.path).is_some() {
             vec![numbers]
         } else if lookup.is_some() {
             vec![numbers, texts]
         } else {
             vec![
-                Keys::Points(vec![Key::Missing, Key::Null]),
+                KeySet::Points(vec![IndexKey::Missing, IndexKey::Null]),
                 numbers,
                 texts,
-                Keys::Points(vec![Key::Object]),
-                Keys::Points(vec![Key::Bool(false)]),
-                Keys::Points(vec![Key::Bool(true)]),
+                KeySet::Points(vec![IndexKey::Object]),
+                KeySet::Points(vec![IndexKey::Bool(false)]),
+                KeySet::Points(vec![IndexKey::Bool(true)]),
             ]
         };
         if self.descending {
@@ -224,19 +225,22 @@ impl<'a> Walk<'a> {
     /// Reads about `size` documents at the start of a range, and returns the rest of it.
     fn read_range(
         &mut self,
-        low: End,
-        high: End,
+        low: KeyBound,
+        high: KeyBound,
         size: u64,
         offer: &mut Offer<'_>,
-    ) -> Result<Option<Keys>, Error> {
-        let whole_range = Keys::Range(low.clone(), high.clone());
+    ) -> Result<Option<KeySet>, Error> {
+        let whole_range = KeySet::Range(low.clone(), high.clone());
         let value =
             self.source
                 .table
                 .value_at(self.path, &whole_range, self.descending, size - 1)?;
-        let boundary = value.as_ref().and_then(keys::key_of).filter(|(key, _)| {
-            (low.included || *key > low.key) && (high.included || *key < high.key)
-        });
+        let boundary = value
+            .as_ref()
+            .and_then(keys::value_to_key)
+            .filter(|(key, _)| {
+                (low.included || *key > low.key) && (high.included || *key < high.key)
+            });
         let Some((key, is_exact)) = boundary else {
             self.read_band(whole_range, false, offer)?;
             return Ok(None);
@@ -244,22 +248,22 @@ impl<'a> Walk<'a> {
 
         // Split the range at the boundary key, which forms a band of its own. Only that band can be
         // known to have equal values.
-        let end = End::new(key.clone(), false);
-        let lower_range = Keys::Range(low, end.clone());
-        let upper_range = Keys::Range(end, high);
+        let end = KeyBound::new(key.clone(), false);
+        let lower_range = KeySet::Range(low, end.clone());
+        let upper_range = KeySet::Range(end, high);
         let (near, far) = if self.descending {
             (upper_range, lower_range)
         } else {
             (lower_range, upper_range)
         };
         self.read_band(near, false, offer)?;
-        self.read_band(Keys::Points(vec![key]), is_exact, offer)?;
+        self.read_band(KeySet::Points(vec![key]), is_exact, offer)?;
         Ok(Some(far))
     }
 
     /// The lookups with which to read all remaining documents, if that is cheaper than a band.
-    fn lookups_for_rest(&self, size: u64) -> Result<Option<Vec<Lookup>>, Error> {
-        let Span { first, last } = self.source.ids;
+    fn lookups_for_rest(&self, size: u64) -> Result<Option<Vec<IndexLookup>>, Error> {
+        let ColumnRange { first, last } = self.source.ids;
         let others = self.other_lookups();
         if size > BAND_DOCUMENTS_MAX || last.saturating_sub(first) < size.cast_signed() {
             return Ok(Some(others));
@@ -273,7 +277,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Lookups on other paths that include every document that is still wanted.
-    fn other_lookups(&self) -> Vec<Lookup> {
+    fn other_lookups(&self) -> Vec<IndexLookup> {
         let mut lookups: Vec<_> = self
             .source
             .plan
@@ -284,9 +288,9 @@ impl<'a> Walk<'a> {
             .collect();
         if let Goal::Groups(path, values) = &self.goal
             && values.len() <= LOOKUP_GROUPS_MAX
-            && let Some((keys, _)) = Keys::equal_to(values)
+            && let Some((keys, _)) = KeySet::equal_to(values)
         {
-            lookups.insert(0, Lookup::new((*path).clone(), keys));
+            lookups.insert(0, IndexLookup::new((*path).clone(), keys));
         }
         lookups
     }
@@ -294,18 +298,18 @@ impl<'a> Walk<'a> {
     /// Reads the documents of one band. `has_equal_values` says that they all have equal values.
     fn read_band(
         &mut self,
-        keys: Keys,
+        keys: KeySet,
         has_equal_values: bool,
         offer: &mut Offer<'_>,
     ) -> Result<(), Error> {
         if self.goal.size() == 0 {
             return Ok(());
         }
-        let band_lookup = Lookup::new(self.path.clone(), keys.clone());
+        let band_lookup = IndexLookup::new(self.path.clone(), keys.clone());
         let mut lookups = self.other_lookups();
         // A single key may cover most of the collection. Only then are the other lookups tried
         // first.
-        let is_points = matches!(keys, Keys::Points(_));
+        let is_points = matches!(keys, KeySet::Points(_));
         if !is_points || lookups.is_empty() || self.source.has_at_most(&band_lookup, FEW_IDS)? {
             lookups.clear();
         }
@@ -318,9 +322,9 @@ impl<'a> Walk<'a> {
     /// the goal.
     fn read(
         &mut self,
-        keys: &[Keys],
-        lookups: &[Lookup],
-        order: Option<Order>,
+        keys: &[KeySet],
+        lookups: &[IndexLookup],
+        order: Option<IndexOrder>,
         offer: &mut Offer<'_>,
     ) -> Result<(), Error> {
         let scan = self.scan(keys, order);
@@ -332,17 +336,17 @@ impl<'a> Walk<'a> {
         flow.map(drop)
     }
 
-    fn scan(&self, keys: &[Keys], order: Option<Order>) -> Scan<'a> {
+    fn scan(&self, keys: &[KeySet], order: Option<IndexOrder>) -> Scan<'a> {
         let Source { table, ids, .. } = self.source;
         let dialect = table.dialect();
         let among = keys
             .iter()
-            .map(|keys| translate::among(dialect, self.path, keys));
+            .map(|keys| translate::key_condition(dialect, self.path, keys));
         // `CASE` keeps the planners from choosing the index.
         let template = "CASE WHEN {} THEN TRUE ELSE FALSE END";
         let among = among
             .reduce(ExprTrait::or)
-            .map(|condition| sql(dialect, template, [condition]));
+            .map(|condition| fill_sql_template(dialect, template, [condition]));
         let conditions = among.into_iter().chain(self.source.condition.cloned());
         let wanted = if order.is_some() {
             self.goal.size()
@@ -356,12 +360,12 @@ impl<'a> Walk<'a> {
 
 impl<'a> Source<'a> {
     /// The filter's lookup on a path.
-    fn lookup(self, path: &Path) -> Option<&'a Lookup> {
+    fn lookup(self, path: &Path) -> Option<&'a IndexLookup> {
         self.plan.lookups.iter().find(|lookup| lookup.path == *path)
     }
 
-    fn has_at_most(self, lookup: &Lookup, ids_max: u64) -> Result<bool, Error> {
-        Ok(self.table.probe(lookup, self.ids, ids_max)?.is_some())
+    fn has_at_most(self, lookup: &IndexLookup, ids_max: u64) -> Result<bool, Error> {
+        Ok(self.table.lookup_ids(lookup, self.ids, ids_max)?.is_some())
     }
 
     fn has_index(self, path: &Path) -> bool {
@@ -372,18 +376,19 @@ impl<'a> Source<'a> {
     fn can_follow(self, path: &Path) -> Result<bool, Error> {
         if self
             .lookup(path)
-            .is_some_and(|lookup| matches!(lookup.keys, Keys::Points(_)))
+            .is_some_and(|lookup| matches!(lookup.keys, KeySet::Points(_)))
         {
             return Ok(false);
         }
-        Ok(translate::column(path).is_some()
-            || (self.has_index(path) && self.has_at_most(&Lookup::arrays(path), FEW_IDS)?))
+        Ok(translate::column_for_path(path).is_some()
+            || (self.has_index(path)
+                && self.has_at_most(&IndexLookup::arrays_only(path), FEW_IDS)?))
     }
 
     /// The values at a path that may match. `None` if its index cannot tell them all apart, or if
     /// reading the documents is cheaper.
     fn groups(self, path: &Path) -> Result<Option<BTreeSet<Value>>, Error> {
-        if !self.has_index(path) || !self.has_at_most(&Lookup::arrays(path), 0)? {
+        if !self.has_index(path) || !self.has_at_most(&IndexLookup::arrays_only(path), 0)? {
             return Ok(None);
         }
         let id_count = self.ids.last.saturating_sub(self.ids.first).unsigned_abs();
@@ -395,15 +400,15 @@ impl<'a> Source<'a> {
             }
         }
 
-        let mut low = End::new(Key::Number(f64::NEG_INFINITY), true);
-        let mut high = End::new(Key::Array, false);
+        let mut low = KeyBound::new(IndexKey::Number(f64::NEG_INFINITY), true);
+        let mut high = KeyBound::new(IndexKey::Array, false);
         if let Some(lookup) = self.lookup(path).filter(|lookup| !lookup.includes_texts) {
             match &lookup.keys {
-                Keys::Range(from, to) => {
+                KeySet::Range(from, to) => {
                     low = from.clone();
                     high = to.clone();
                 }
-                Keys::Points(keys) => return Ok(keys.iter().map(keys::value_of).collect()),
+                KeySet::Points(keys) => return Ok(keys.iter().map(keys::key_to_value).collect()),
             }
         }
 
@@ -411,14 +416,14 @@ impl<'a> Source<'a> {
         // the previous one. Give up at a key that several values can share.
         let mut values = BTreeSet::new();
         for _ in 0..=groups_max {
-            let rest = Keys::Range(low, high.clone());
+            let rest = KeySet::Range(low, high.clone());
             let Some(value) = self.table.value_at(path, &rest, false, 0)? else {
                 return Ok(Some(values));
             };
-            let Some((key, true)) = keys::key_of(&value) else {
+            let Some((key, true)) = keys::value_to_key(&value) else {
                 break;
             };
-            low = End::new(key, false);
+            low = KeyBound::new(key, false);
             values.insert(value);
         }
         Ok(None)
@@ -443,7 +448,7 @@ impl Goal<'_> {
             }
             Self::Groups(path, values) => {
                 let value = path
-                    .value(&*document.read(&NeededFields::of(path.first()))?)
+                    .value_in(&*document.parse_fields(&NeededFields::only(path.first()))?)
                     .clone();
                 if offer(document)? {
                     values.remove(&value);

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use super::readings;
 use super::state::State;
 use super::summary::{Reading, Resolution, Summary};
-use super::tables::{Entry, Rollup, Tables};
+use super::tables::{Entry, RollupKey, Tables};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::Dialect;
@@ -22,13 +22,13 @@ const FIELDS_MAX: usize = 1000;
 const FIELD_BYTES_MAX: usize = 255;
 const TOPIC_BYTES_MAX: usize = 1024;
 
-/// The number of topics in [`Skipped`], and the length of each.
+/// The number of topics in [`SkippedReadings`], and the length of each.
 const EXAMPLES_MAX: usize = 3;
 const EXAMPLE_CHARS_MAX: usize = 200;
 
 /// Readings that belong to no series, because of a limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Skipped {
+pub struct SkippedReadings {
     /// The number of skipped readings.
     pub readings: u64,
     /// Some of their topics.
@@ -36,7 +36,7 @@ pub struct Skipped {
 }
 
 /// The readings that have been counted but not yet written.
-pub(super) struct Fold {
+pub(super) struct Aggregator {
     pub(super) state: State,
     /// For each topic, the positions of its fields in `series`, in the order in which they
     /// appeared.
@@ -47,7 +47,7 @@ pub(super) struct Fold {
     /// Whether this is a replay. Readings are then not merged in memory, so that each rollup can
     /// skip those that it already has.
     is_replay: bool,
-    skipped: Skipped,
+    skipped: SkippedReadings,
     /// The earliest time of the readings in `series`.
     first_time: Option<i64>,
     /// A buffer for the path of a reading.
@@ -82,7 +82,7 @@ impl Pending {
     }
 }
 
-impl Skipped {
+impl SkippedReadings {
     fn add(&mut self, topic: &str, readings: u64) {
         self.readings += readings;
         if readings > 0 && self.topics.len() < EXAMPLES_MAX {
@@ -92,7 +92,7 @@ impl Skipped {
     }
 }
 
-impl Fold {
+impl Aggregator {
     pub(super) fn new(state: State) -> Self {
         Self {
             is_replay: state.replay_id > state.counted_id,
@@ -100,7 +100,7 @@ impl Fold {
             topics: HashMap::new(),
             series: Vec::new(),
             held: 0,
-            skipped: Skipped::default(),
+            skipped: SkippedReadings::default(),
             first_time: None,
             path: String::new(),
             values: Vec::new(),
@@ -163,7 +163,7 @@ impl Fold {
                 .filter(|pending| pending.last_id != row.id)
             {
                 pending.last_id = row.id;
-                let summary = Summary::of(Reading {
+                let summary = Summary::from_reading(Reading {
                     value,
                     time,
                     id: row.id.cast_signed(),
@@ -188,7 +188,10 @@ impl Fold {
         self.flush(tables)
     }
 
-    pub(super) fn finish(mut self, tables: &mut Tables<'_>) -> Result<(State, Skipped), Error> {
+    pub(super) fn finish(
+        mut self,
+        tables: &mut Tables<'_>,
+    ) -> Result<(State, SkippedReadings), Error> {
         self.flush(tables)?;
         Ok((self.state, self.skipped))
     }
@@ -200,7 +203,7 @@ impl Fold {
         let entries: Vec<_> = series.iter().filter_map(Pending::entry).collect();
         let series_max = self.state.details.series_max;
         // Get the number of each series, which is `None` if `series_max` prevents its creation.
-        let numbers = tables.register(&mut self.state, &entries, series_max)?;
+        let numbers = tables.upsert_series(&mut self.state, &entries, series_max)?;
 
         // Rollups after this time cannot exist yet. PostgreSQL inserts them much faster if it need
         // not look for a conflict.
@@ -246,7 +249,7 @@ impl Fold {
                 rollups.extend(
                     summaries
                         .iter()
-                        .map(|summary| Rollup::new(resolution, *number, *summary)),
+                        .map(|summary| RollupKey::new(resolution, *number, *summary)),
                 );
             }
             rollups.sort_by_key(|rollup| rollup.time);
@@ -267,9 +270,13 @@ impl Fold {
 
 /// Adds sorted single readings to their rollups. One PostgreSQL statement can change a row only
 /// once, so round n adds the nth reading of each rollup.
-fn replay(tables: &mut Tables<'_>, resolution: Resolution, rows: &[Rollup]) -> Result<(), Error> {
+fn replay(
+    tables: &mut Tables<'_>,
+    resolution: Resolution,
+    rows: &[RollupKey],
+) -> Result<(), Error> {
     let rows_by_rollup = rows.chunk_by(|a, b| a.time == b.time && a.series == b.series);
-    let mut rounds: Vec<Vec<Rollup>> = Vec::new();
+    let mut rounds: Vec<Vec<RollupKey>> = Vec::new();
     for (round, row) in rows_by_rollup.flat_map(|rollup_rows| rollup_rows.iter().enumerate()) {
         match rounds.get_mut(round) {
             Some(rows) => rows.push(*row),
@@ -291,7 +298,7 @@ fn merge(
     resolution: Resolution,
     is_replay: bool,
 ) -> bool {
-    let period = |summary: &Summary| resolution.start(summary.time());
+    let period = |summary: &Summary| resolution.period_start(summary.time());
     let found = match summaries.last().map(period) {
         Some(last) if !is_replay && last == period(new) => Ok(summaries.len() - 1),
         Some(last) if !is_replay && last > period(new) => {

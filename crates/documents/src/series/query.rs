@@ -19,10 +19,10 @@ use serde_json::Value;
 use super::state::State;
 use super::step::Step;
 use super::summary::{Reading, Resolution, Summary};
-use super::tables::{self, LATEST, SUMMARY, SUMMARY_COLUMNS};
+use super::tables::{self, LATEST_SELECT_LIST, SUMMARY_COLUMNS, SUMMARY_SELECT_LIST};
 use super::{Series, readings};
 use crate::Error;
-use crate::control::{Control, Memory};
+use crate::control::{MemoryReservation, QueryControl};
 
 /// The most buckets along the time axis of one query.
 const BUCKETS_MAX: i64 = 50_000;
@@ -49,7 +49,7 @@ const TIME_MAX: i64 = 221_845_392_000_000;
 
 /// A series with its latest reading.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Latest {
+pub struct LatestReading {
     /// The topic name or routing key.
     pub topic: String,
     /// The dotted path.
@@ -68,10 +68,10 @@ pub struct Range {
     pub from: Option<i64>,
     /// The end of the range, which is not included. By default, all later readings are included.
     pub to: Option<i64>,
-    /// The length of a bucket. The default is the shortest usual step that gives at most `buckets`.
+    /// The length of a bucket. The default is the shortest usual step that gives at most `buckets_max`.
     pub step: Option<Step>,
     /// The most buckets that a default step gives.
-    pub buckets: i64,
+    pub buckets_max: i64,
     /// The clock that buckets follow.
     pub zone: TimeZone,
 }
@@ -113,21 +113,25 @@ struct Reader<'a> {
     state: &'a State,
     deadline: Instant,
     /// The series of one field, each with the number of its group.
-    members: &'a [(&'a Latest, usize)],
+    members: &'a [(&'a LatestReading, usize)],
     groups: usize,
 }
 
 impl<'a> Series<'a> {
     /// Returns the latest reading of each series, sorted by topic and field. `field` restricts the
     /// result to one field.
-    pub fn latest(self, field: Option<&str>, deadline: Instant) -> Result<Vec<Latest>, Error> {
+    pub fn latest(
+        self,
+        field: Option<&str>,
+        deadline: Instant,
+    ) -> Result<Vec<LatestReading>, Error> {
         let mut series = Vec::new();
-        let mut memory = Memory::new();
+        let mut memory = MemoryReservation::new();
         self.read(deadline, |tables| {
             // `select` completes this condition by comparing the column with `keys`.
             let condition = if field.is_some() { "WHERE field" } else { "" };
             let select = format!(
-                "SELECT {LATEST}, series, topic, field FROM {} {condition}",
+                "SELECT {LATEST_SELECT_LIST}, series, topic, field FROM {} {condition}",
                 tables.series
             );
             // PostgreSQL refuses a NUL, which no stored name has.
@@ -137,17 +141,17 @@ impl<'a> Series<'a> {
                 &select,
                 keys.as_ref().map(<[&str; 1]>::as_slice),
                 &mut |row| {
-                    let Reading { value, time, .. } = tables::reading(row, 0)?;
+                    let Reading { value, time, .. } = tables::reading_from_row(row, 0)?;
                     let topic = row.text(4)?;
                     let field = row.text(5)?;
-                    series.push(Latest {
+                    series.push(LatestReading {
                         topic: topic.to_owned(),
                         field: field.to_owned(),
                         time,
                         value,
                         number: row.integer(3)?,
                     });
-                    memory.grow(size_of::<Latest>() + topic.len() + field.len())
+                    memory.grow(size_of::<LatestReading>() + topic.len() + field.len())
                 },
             )
         })?;
@@ -159,7 +163,7 @@ impl<'a> Series<'a> {
     pub fn plan(
         self,
         state: &'a State,
-        members: &'a [(&'a Latest, usize)],
+        members: &'a [(&'a LatestReading, usize)],
         range: &Range,
         deadline: Instant,
     ) -> Result<Plan<'a>, Error> {
@@ -182,11 +186,11 @@ impl<'a> Series<'a> {
             .min(CELLS_MAX / i64::try_from(groups).unwrap_or(i64::MAX))
             .max(1);
         let count = |step: Step| (span - 1) / step.milliseconds() + 1;
-        let fitting = |max: i64| Step::usual().filter(move |step| count(*step) <= max);
+        let fitting = |max: i64| Step::standard_steps().filter(move |step| count(*step) <= max);
         let candidates: Vec<_> = match range.step {
             Some(step) if count(step) <= buckets_max => vec![step],
             Some(_) => Vec::new(),
-            None => fitting(range.buckets.clamp(1, buckets_max)).collect(),
+            None => fitting(range.buckets_max.clamp(1, buckets_max)).collect(),
         };
 
         // Take the first step for which retention has deleted nothing. Beyond a day, longer steps
@@ -194,7 +198,8 @@ impl<'a> Series<'a> {
         let mut best = None;
         for step in candidates {
             let bounds = if from < to {
-                step.bounds(&range.zone, from, to).unwrap_or_default()
+                step.bucket_bounds(&range.zone, from, to)
+                    .unwrap_or_default()
             } else {
                 Vec::new()
             };
@@ -240,7 +245,7 @@ fn too_many_buckets(buckets_max: i64, groups: usize, suggestion: Option<Step>) -
     ))
 }
 
-impl Latest {
+impl LatestReading {
     /// Formats the latest reading as the HTTP API returns it.
     pub fn to_json(&self) -> String {
         let topic = Value::from(&*self.topic);
@@ -253,7 +258,7 @@ impl Latest {
 impl Bucket {
     /// Appends the bucket as a JSON object. `label` is a complete `"name":value` pair that
     /// identifies its group.
-    pub fn write(&self, label: Option<&str>, json: &mut String) {
+    pub fn write_json(&self, label: Option<&str>, json: &mut String) {
         let [min, max, avg, last] = [self.min, self.max, self.avg, self.last].map(Value::from);
         let time = self.time;
         let count = self.count;
@@ -279,7 +284,7 @@ impl Range {
                 "from is later than to: swap them".to_owned(),
             ));
         }
-        let stored = state.times();
+        let stored = state.time_range();
         let stored_start = stored.map(|(first, _)| first);
         let stored_end = stored.map(|(_, last)| last + 1);
         let from = self.from.or(stored_start).or(self.to).unwrap_or(0);
@@ -295,7 +300,7 @@ impl Plan<'_> {
         let Reader { groups, .. } = self.reader;
         let mut rest = self.bounds.as_slice();
         let at_once = (HELD_MAX / groups).max(1);
-        let mut memory = Memory::new();
+        let mut memory = MemoryReservation::new();
         memory.grow(at_once * groups * size_of::<Option<Summary>>())?;
         while rest.len() > 1 {
             let bounds = rest.get(..=at_once).unwrap_or(rest);
@@ -341,8 +346,11 @@ impl Reader<'_> {
     /// takes the one that reaches back furthest, and the coarsest in a tie. Returns `None` if none
     /// aligns.
     fn source(&self, bounds: &[i64]) -> Option<Resolution> {
-        let fits =
-            |resolution: &Resolution| bounds.iter().all(|time| resolution.start(*time) == *time);
+        let fits = |resolution: &Resolution| {
+            bounds
+                .iter()
+                .all(|time| resolution.period_start(*time) == *time)
+        };
         Resolution::ALL
             .into_iter()
             .filter(fits)
@@ -409,7 +417,7 @@ impl Reader<'_> {
         let (Some(from), Some(to)) = (bounds.first(), bounds.last()) else {
             return Ok(());
         };
-        let Some((first, last)) = self.state.times() else {
+        let Some((first, last)) = self.state.time_range() else {
             return Ok(());
         };
         if self.members.is_empty() {
@@ -423,7 +431,7 @@ impl Reader<'_> {
             .collect();
         let numbers = list(groups.keys().copied());
         let length = resolution.milliseconds();
-        let first_period = resolution.start(first.max(*from)) / length;
+        let first_period = resolution.period_start(first.max(*from)) / length;
         let last_period = last.min(to - 1) / length;
         let mut periods = (first_period..=last_period)
             .map(|period| period * length)
@@ -437,12 +445,12 @@ impl Reader<'_> {
             self.series.read(self.deadline, |tables| {
                 let table = tables.rollups(resolution);
                 let select = format!(
-                    "SELECT {SUMMARY}, series FROM {table} \
+                    "SELECT {SUMMARY_SELECT_LIST}, series FROM {table} \
                      WHERE time IN ({times}) AND series IN ({numbers})"
                 );
                 tables.db.select(&select, None, &mut |row| {
                     if let Some(group) = groups.get(&row.integer(SUMMARY_COLUMNS)?) {
-                        each(*group, &tables::summary(row)?);
+                        each(*group, &tables::summary_from_row(row)?);
                     }
                     Ok(())
                 })
@@ -477,7 +485,7 @@ impl Reader<'_> {
         while after < last {
             self.check()?;
             let (rows, reached_id) = self.series.read(self.deadline, |tables| {
-                tables.documents(after, last, PAGE_ROWS, topics.as_deref())
+                tables.read_documents(after, last, PAGE_ROWS, topics.as_deref())
             })?;
             after = reached_id;
             for row in &rows {
@@ -493,7 +501,7 @@ impl Reader<'_> {
                 if let Some(value) = found {
                     each(
                         *group,
-                        &Summary::of(Reading {
+                        &Summary::from_reading(Reading {
                             value,
                             time,
                             id: row.id.cast_signed(),
@@ -511,7 +519,7 @@ impl Reader<'_> {
                 "the query exceeded its time limit: narrow from and to, or use a step of 15m, 1h or 1d".to_owned(),
             ));
         }
-        Control::current().check()
+        QueryControl::current().check_not_stopped()
     }
 }
 

@@ -32,10 +32,10 @@ pub(super) fn visit(
     // The time in the first of `time_fields` that has one, with that field's position.
     let mut field_time = None;
     let plausible = |leaf: Leaf<'_>| {
-        leaf.time()
+        leaf.to_time_ms()
             .filter(|time| time::is_plausible(*time, row.received_at))
     };
-    leaves::visit(&row.doc, buffer, &mut |path, leaf| {
+    leaves::for_each_leaf(&row.doc, buffer, &mut |path, leaf| {
         if path == "_time" {
             document_time = plausible(leaf);
         } else if let Some(rank) = time_fields.iter().position(|field| field == path) {

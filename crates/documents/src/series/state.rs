@@ -51,7 +51,7 @@ pub(super) struct Details {
 
 impl State {
     /// The earliest and the latest time for which there can be rollups.
-    pub fn times(&self) -> Option<(i64, i64)> {
+    pub fn time_range(&self) -> Option<(i64, i64)> {
         let start = self.details.starts.into_iter().min()?;
         let (first, last) = self.details.times?;
         (start <= last).then_some((first.max(start), last))
@@ -63,7 +63,7 @@ impl State {
     }
 
     /// For each resolution, the time before which retention deletes rollups.
-    pub fn starts(&self) -> [i64; 3] {
+    pub fn retention_cutoffs(&self) -> [i64; 3] {
         self.details.starts
     }
 
@@ -80,7 +80,7 @@ impl State {
     }
 
     /// Takes the settings of another copy.
-    pub(super) fn follow(&mut self, source: &Self) {
+    pub(super) fn copy_settings_from(&mut self, source: &Self) {
         self.details
             .time_fields
             .clone_from(&source.details.time_fields);

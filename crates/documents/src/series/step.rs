@@ -72,7 +72,7 @@ impl Step {
         step.ok_or_else(|| invalid_length(name, text))
     }
 
-    pub(super) fn usual() -> impl Iterator<Item = Self> {
+    pub(super) fn standard_steps() -> impl Iterator<Item = Self> {
         USUAL
             .split(' ')
             .filter_map(|text| Self::parse("", text).ok())
@@ -85,7 +85,7 @@ impl Step {
 
     /// Returns the start of each bucket that overlaps `from..to`, and the end of the last. Returns
     /// `None` if a time is outside the calendar's range.
-    pub(super) fn bounds(self, zone: &TimeZone, from: i64, to: i64) -> Option<Vec<i64>> {
+    pub(super) fn bucket_bounds(self, zone: &TimeZone, from: i64, to: i64) -> Option<Vec<i64>> {
         let mut bounds = vec![self.earlier_start(zone, from)?];
         while let Some(&last) = bounds.last().filter(|last| **last < to) {
             let next = self.next(zone, last).filter(|next| *next > last)?;
@@ -228,10 +228,12 @@ mod tests {
                 "12-31T23:00 03-31T22:00 06-30T22:00",
             ),
         ] {
-            let zone = time::zone(zone).unwrap();
+            let zone = time::parse_zone(zone).unwrap();
             let start = time::parse(from, &zone).unwrap();
             let end = time::parse(to, &zone).unwrap();
-            let bounds = Step::parse("", step).unwrap().bounds(&zone, start, end);
+            let bounds = Step::parse("", step)
+                .unwrap()
+                .bucket_bounds(&zone, start, end);
             let text = |time| {
                 Timestamp::from_millisecond(time)
                     .unwrap()

@@ -19,7 +19,7 @@ impl Resolution {
     pub const ALL: [Self; 3] = [Self::QuarterHour, Self::Hour, Self::Day];
 
     /// The start of the period that contains a time.
-    pub fn start(self, time: i64) -> i64 {
+    pub fn period_start(self, time: i64) -> i64 {
         time - time.rem_euclid(self.milliseconds())
     }
 
@@ -86,7 +86,7 @@ pub(super) struct Summary {
 type Compact = (i64, f64, f64, f64, (f64, i64, i64), i64, i64);
 
 impl Summary {
-    pub(super) fn of(reading: Reading) -> Self {
+    pub(super) fn from_reading(reading: Reading) -> Self {
         Self {
             count: 1,
             min: reading.value,

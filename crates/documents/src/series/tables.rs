@@ -27,16 +27,17 @@ pub(super) const PAGE_BYTES: usize = 2 << 20;
 const INSERT_ROWS_MAX: usize = 16_384;
 
 /// The columns that [`summary`] reads.
-pub(super) const SUMMARY: &str = "count, min, max, sum, last, last_time, last_id, min_id, max_id";
+pub(super) const SUMMARY_SELECT_LIST: &str =
+    "count, min, max, sum, last, last_time, last_id, min_id, max_id";
 pub(super) const SUMMARY_COLUMNS: usize = 9;
 
-/// The columns that [`reading`] reads.
-pub(super) const LATEST: &str = "latest_value, latest_time, latest_id";
+/// The columns that [`reading_from_row`] reads.
+pub(super) const LATEST_SELECT_LIST: &str = "latest_value, latest_time, latest_id";
 pub(super) const LATEST_COLUMNS: usize = 3;
 
 /// The readings of one series in one period.
 #[derive(Clone, Copy)]
-pub(super) struct Rollup {
+pub(super) struct RollupKey {
     /// The start of the period.
     pub(super) time: i64,
     /// The number of the series.
@@ -60,10 +61,10 @@ pub(super) struct Entry<'a> {
     pub(super) latest: Reading,
 }
 
-impl Rollup {
+impl RollupKey {
     pub(super) fn new(resolution: Resolution, series: i64, summary: Summary) -> Self {
         Self {
-            time: resolution.start(summary.time()),
+            time: resolution.period_start(summary.time()),
             series,
             summary,
         }
@@ -110,7 +111,7 @@ impl<'a> Tables<'a> {
     }
 
     pub(super) fn existing_state(&mut self) -> Result<State, Error> {
-        self.state()?.ok_or_else(|| no_series(self.name))
+        self.state()?.ok_or_else(|| series_not_found(self.name))
     }
 
     /// Reads the state, or creates the series. New series are marked with `has_gap`, which means
@@ -127,7 +128,7 @@ impl<'a> Tables<'a> {
     }
 
     /// Whether all tables exist. Someone may have dropped one in PostgreSQL.
-    pub(super) fn are_present(&mut self) -> Result<bool, Error> {
+    pub(super) fn all_exist(&mut self) -> Result<bool, Error> {
         for table in names::series_tables(self.name) {
             if !self.db.has_table(&table)? {
                 return Ok(false);
@@ -189,7 +190,7 @@ impl<'a> Tables<'a> {
         for statement in &statements {
             self.db.execute(statement)?;
         }
-        self.db.mark_series()
+        self.db.upgrade_schema_for_series()
     }
 
     /// Updates the state with the series and rollups that the tables already have.
@@ -217,7 +218,7 @@ impl<'a> Tables<'a> {
     }
 
     /// Stores `state` if it differs from `before`, and returns it.
-    pub(super) fn save_change(&mut self, before: &State, state: State) -> Result<State, Error> {
+    pub(super) fn save_if_changed(&mut self, before: &State, state: State) -> Result<State, Error> {
         if state != *before {
             self.save(&state)?;
         }
@@ -241,7 +242,7 @@ impl<'a> Tables<'a> {
     /// Creates missing series while there are fewer than `series_max`, and keeps the latest
     /// readings. Returns the number of each entry's series. The number is `None` if the limit
     /// prevented the series' creation.
-    pub(super) fn register(
+    pub(super) fn upsert_series(
         &mut self,
         state: &mut State,
         entries: &[Entry<'_>],
@@ -252,14 +253,14 @@ impl<'a> Tables<'a> {
         }
         let topics: BTreeSet<_> = entries.iter().map(|entry| entry.topic).collect();
         let select = format!(
-            "SELECT {LATEST}, series, topic, field FROM {} WHERE topic",
+            "SELECT {LATEST_SELECT_LIST}, series, topic, field FROM {} WHERE topic",
             self.series
         );
         let mut found = Vec::new();
         self.db
             .select(&select, Some(&Vec::from_iter(topics)), &mut |row| {
                 let key = (row.text(4)?.to_owned(), row.text(5)?.to_owned());
-                found.push((key, (row.integer(3)?, reading(row, 0)?)));
+                found.push((key, (row.integer(3)?, reading_from_row(row, 0)?)));
                 Ok(())
             })?;
         let mut stored = HashMap::with_capacity(entries.len());
@@ -306,7 +307,7 @@ impl<'a> Tables<'a> {
         self.db.insert(
             &self.series,
             &columns,
-            &replace_on_conflict("series", LATEST),
+            &replace_on_conflict("series", LATEST_SELECT_LIST),
         )
     }
 
@@ -314,7 +315,7 @@ impl<'a> Tables<'a> {
     pub(super) fn add_rollups(
         &mut self,
         resolution: Resolution,
-        rows: &[Rollup],
+        rows: &[RollupKey],
     ) -> Result<(), Error> {
         let pick = |column: &str, condition: &str| {
             format!("{column} = CASE WHEN {condition} THEN excluded.{column} ELSE own.{column} END")
@@ -340,24 +341,24 @@ impl<'a> Tables<'a> {
     pub(super) fn replace_rollups(
         &mut self,
         resolution: Resolution,
-        rows: &[Rollup],
+        rows: &[RollupKey],
     ) -> Result<(), Error> {
-        let conflict =
-            replace_on_conflict("time, series", SUMMARY) + " WHERE excluded.max_id >= own.max_id";
+        let conflict = replace_on_conflict("time, series", SUMMARY_SELECT_LIST)
+            + " WHERE excluded.max_id >= own.max_id";
         self.insert_rollups(resolution, rows, &conflict)
     }
 
     pub(super) fn insert_rollups(
         &mut self,
         resolution: Resolution,
-        rows: &[Rollup],
+        rows: &[RollupKey],
         conflict: &str,
     ) -> Result<(), Error> {
         rows.chunks(INSERT_ROWS_MAX).try_for_each(|rows| {
             let integers =
-                |field: fn(&Rollup) -> i64| Column::Integers(rows.iter().map(field).collect());
+                |field: fn(&RollupKey) -> i64| Column::Integers(rows.iter().map(field).collect());
             let floats =
-                |field: fn(&Rollup) -> f64| Column::Floats(rows.iter().map(field).collect());
+                |field: fn(&RollupKey) -> f64| Column::Floats(rows.iter().map(field).collect());
             let columns = [
                 integers(|row| row.time),
                 integers(|row| row.series),
@@ -415,7 +416,7 @@ impl<'a> Tables<'a> {
 
     /// Reads a page of the documents whose ids are above `after` and at most `last`, and returns it
     /// with the id that it reaches. With `topics`, documents of other topics may be left out.
-    pub(super) fn documents(
+    pub(super) fn read_documents(
         &mut self,
         after: u64,
         last: u64,
@@ -486,20 +487,20 @@ pub(super) fn first_id(tables: &mut Tables<'_>) -> Result<i64, Error> {
     Ok(first)
 }
 
-/// Reads the columns [`SUMMARY`], which come first.
-pub(super) fn summary(row: &dyn Record) -> Result<Summary, Error> {
+/// Reads the columns [`SUMMARY_SELECT_LIST`], which come first.
+pub(super) fn summary_from_row(row: &dyn Record) -> Result<Summary, Error> {
     Ok(Summary {
         count: row.integer(0)?,
         min: row.float(1)?,
         max: row.float(2)?,
         sum: row.float(3)?,
-        last: reading(row, 4)?,
+        last: reading_from_row(row, 4)?,
         min_id: row.integer(7)?,
         max_id: row.integer(8)?,
     })
 }
 
-pub(super) fn reading(row: &dyn Record, first: usize) -> Result<Reading, Error> {
+pub(super) fn reading_from_row(row: &dyn Record, first: usize) -> Result<Reading, Error> {
     Ok(Reading {
         value: row.float(first)?,
         time: row.integer(first + 1)?,
@@ -507,7 +508,7 @@ pub(super) fn reading(row: &dyn Record, first: usize) -> Result<Reading, Error> 
     })
 }
 
-pub(super) fn no_series(name: &CollectionName) -> Error {
+pub(super) fn series_not_found(name: &CollectionName) -> Error {
     Error::Invalid(format!(
         "collection {name} has no series: set series = true in its ingest rule"
     ))

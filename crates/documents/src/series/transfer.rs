@@ -15,7 +15,8 @@ use super::Series;
 use super::state::State;
 use super::summary::{Resolution, Summary};
 use super::tables::{
-    self, Entry, LATEST, LATEST_COLUMNS, Rollup, SUMMARY, SUMMARY_COLUMNS, Tables,
+    self, Entry, LATEST_COLUMNS, LATEST_SELECT_LIST, RollupKey, SUMMARY_COLUMNS,
+    SUMMARY_SELECT_LIST, Tables,
 };
 use crate::Error;
 use crate::sink::pool::READ_TIMEOUT;
@@ -92,12 +93,12 @@ impl Position {
         let (time, number) = self.after.unwrap_or((i64::MIN + 1, 0));
         match self.resolution() {
             Some(resolution) => format!(
-                "SELECT {SUMMARY}, time, series, topic, field FROM {} CROSS JOIN {series} USING (series) \
+                "SELECT {SUMMARY_SELECT_LIST}, time, series, topic, field FROM {} CROSS JOIN {series} USING (series) \
                  WHERE (time, series) > ({time}, {number}) ORDER BY time, series LIMIT {PAGE_ROWS}",
                 tables.rollups(resolution)
             ),
             None => format!(
-                "SELECT {LATEST}, 0, series, topic, field FROM {series} WHERE series > {number} \
+                "SELECT {LATEST_SELECT_LIST}, 0, series, topic, field FROM {series} WHERE series > {number} \
                  ORDER BY series LIMIT {PAGE_ROWS}"
             ),
         }
@@ -153,7 +154,7 @@ impl Rewind {
 
 impl Series<'_> {
     /// Reads a page. Returns `None` if the collection has no series.
-    pub fn page(self, position: Position) -> Result<Option<Page>, Error> {
+    pub fn read_page(self, position: Position) -> Result<Option<Page>, Error> {
         self.read(Instant::now() + READ_TIMEOUT, |tables| {
             let Some(source) = tables.state()? else {
                 return Ok(None);
@@ -170,8 +171,11 @@ impl Series<'_> {
             let mut after = None;
             tables.db.select(&select, None, &mut |row| {
                 let (summary, time_column) = match position.resolution() {
-                    Some(_) => (tables::summary(row)?, SUMMARY_COLUMNS),
-                    None => (Summary::of(tables::reading(row, 0)?), LATEST_COLUMNS),
+                    Some(_) => (tables::summary_from_row(row)?, SUMMARY_COLUMNS),
+                    None => (
+                        Summary::from_reading(tables::reading_from_row(row, 0)?),
+                        LATEST_COLUMNS,
+                    ),
                 };
                 count += 1;
                 after = Some((row.integer(time_column)?, row.integer(time_column + 1)?));
@@ -200,7 +204,7 @@ impl Series<'_> {
     }
 
     /// Stores one page and returns the new state. Call it with the pages of a transfer in order.
-    pub fn put(self, page: &Page) -> Result<State, Error> {
+    pub fn write_page(self, page: &Page) -> Result<State, Error> {
         self.write(|tables| {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
@@ -210,12 +214,13 @@ impl Series<'_> {
                 latest: summary.last,
             });
             // The source has already applied the limit on the number of series.
-            let numbers = tables.register(&mut state, &entries.collect::<Vec<_>>(), u64::MAX)?;
+            let numbers =
+                tables.upsert_series(&mut state, &entries.collect::<Vec<_>>(), u64::MAX)?;
             if let Some(resolution) = page.position.resolution() {
                 let mut rollups = Vec::new();
                 for ((_, _, summary), number) in page.rows.iter().zip(numbers) {
                     if let Some(number) = number {
-                        rollups.push(Rollup::new(resolution, number, *summary));
+                        rollups.push(RollupKey::new(resolution, number, *summary));
                     }
                 }
                 tables.replace_rollups(resolution, &rollups)?;
@@ -230,7 +235,7 @@ impl Series<'_> {
             // The last page completes the transfer, unless the receiver has lost the progress with
             // which it began. That happens if its file was replaced meanwhile.
             if page.next.is_none() && before.counted_id >= page.position.since {
-                state.follow(&page.source);
+                state.copy_settings_from(&page.source);
                 let counted_id = page.position.counted_id.unwrap_or(0);
                 state.counted_id = state.counted_id.max(counted_id);
                 state.has_gap = false;
@@ -238,27 +243,27 @@ impl Series<'_> {
                     state.include_time(first);
                 }
             }
-            tables.save_change(&before, state)
+            tables.save_if_changed(&before, state)
         })
     }
 
     /// Brings a copy a bounded step closer to the state of its leader, from its own documents.
     /// Returns its state, which has a gap if it needs a transfer, and whether more is to be done.
-    pub fn follow(self, source: &State) -> Result<(State, bool), Error> {
+    pub fn catch_up_step(self, source: &State) -> Result<(State, bool), Error> {
         let (state, deleted) = self.write_even_if_full(|tables, rows_max| {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
-            state.follow(source);
+            state.copy_settings_from(source);
             if state.counted_id >= source.counted_id {
                 state.has_gap = false;
             }
             let deleted = tables.delete_expired(&mut state, rows_max)?;
-            Ok((tables.save_change(&before, state)?, deleted))
+            Ok((tables.save_if_changed(&before, state)?, deleted))
         })?;
         if state.has_gap || state.counted_id >= source.counted_id {
             return Ok((state, deleted > 0));
         }
-        let (filled, _) = self.fill(source.counted_id)?;
+        let (filled, _) = self.backfill(source.counted_id)?;
         let has_advanced = filled.counted_id > state.counted_id;
         let has_more = has_advanced && filled.counted_id < source.counted_id;
         Ok((filled, has_more || deleted > 0))

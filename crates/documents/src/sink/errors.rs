@@ -8,7 +8,7 @@ use menzil_model::CollectionName;
 use super::SERIES_SCHEMA_VERSION;
 use crate::Error;
 
-/// The phrase by which [`is_foreign`] recognizes its error.
+/// The phrase by which [`is_schema_not_owned`] recognizes its error.
 const FOREIGN: &str = "belongs to another broker";
 /// The prefix by which [`as_damage`] recognizes its error.
 const DAMAGE_PREFIX: &str = "the SQLite file ";
@@ -19,26 +19,26 @@ const LOCKED: &str = "another PostgreSQL session has locked the collection's tab
 const FULL: &str =
     "the disk is full: free some space, lower a rule's retention or delete a collection";
 
-pub(super) fn no_collection(name: &CollectionName) -> Error {
+pub(super) fn collection_not_found(name: &CollectionName) -> Error {
     Error::NotFound(format!("collection {name} does not exist"))
 }
 
-pub(super) fn no_table() -> Error {
+pub(super) fn table_not_found() -> Error {
     Error::NotFound("the collection does not exist".to_owned())
 }
 
-pub(super) fn no_index(name: &CollectionName, path: &str) -> Error {
+pub(super) fn index_not_found(name: &CollectionName, path: &str) -> Error {
     Error::NotFound(format!("collection {name} has no index on {path:?}"))
 }
 
-pub(super) fn foreign_table(name: &CollectionName, place: &str) -> Error {
+pub(super) fn table_not_owned(name: &CollectionName, place: &str) -> Error {
     Error::Invalid(format!(
         "{place} already has a table or index named {name} that Menzil did not create: rename it \
          or use another collection name"
     ))
 }
 
-pub(super) fn foreign_schema(schema: &str) -> Error {
+pub(super) fn schema_not_owned(schema: &str) -> Error {
     Error::Unavailable(format!(
         "PostgreSQL schema {schema} {FOREIGN}: give this one its own database in ingest_url or, if \
          it replaces that broker, run `menzil documents take-over`"
@@ -46,7 +46,7 @@ pub(super) fn foreign_schema(schema: &str) -> Error {
 }
 
 /// Whether the error says that another broker owns the PostgreSQL schema.
-pub fn is_foreign(error: &str) -> bool {
+pub fn is_schema_not_owned(error: &str) -> bool {
     error.contains(FOREIGN)
 }
 
@@ -58,11 +58,11 @@ pub(super) fn is_locked(error: &Error) -> bool {
     matches!(error, Error::Unavailable(text) if text == LOCKED)
 }
 
-pub(super) fn full() -> Error {
+pub(super) fn disk_full() -> Error {
     Error::Unavailable(FULL.to_owned())
 }
 
-pub(super) fn is_full(error: &Error) -> bool {
+pub(super) fn is_disk_full(error: &Error) -> bool {
     matches!(error, Error::Unavailable(text) if text == FULL)
 }
 
@@ -80,11 +80,11 @@ pub(super) fn as_sqlite_failure(error: &Error) -> Option<&str> {
 }
 
 /// The error for damage that was just found. `reason` follows the file's name in a sentence.
-pub(super) fn damage(reason: &str) -> Error {
+pub(super) fn damage_detected(reason: &str) -> Error {
     Error::Unavailable(format!("{DAMAGE_PREFIX}{reason}"))
 }
 
-/// Returns the reason of an error that [`damage`] made.
+/// Returns the reason of an error that [`damage_detected`] made.
 pub(super) fn as_damage(error: &Error) -> Option<&str> {
     match error {
         Error::Unavailable(text) => text.strip_prefix(DAMAGE_PREFIX),
@@ -99,7 +99,7 @@ pub(super) fn damaged_file(description: &str) -> Error {
     ))
 }
 
-pub(super) fn fetching() -> Error {
+pub(super) fn fetch_in_progress() -> Error {
     Error::Unavailable(
         "this node has lost its SQLite file, and is fetching the documents from other nodes: try \
          again later"

@@ -18,7 +18,7 @@ const SERIES_NAME_BYTES_MAX: usize = 50;
 const SERIES_PREFIX_BYTES: usize = 18;
 
 /// The schema or file name of a virtual host. Only names with a hash contain `__`.
-pub(super) fn of_vhost(vhost: &str) -> String {
+pub(super) fn vhost_storage_name(vhost: &str) -> String {
     let is_plain = |character: char| matches!(character, 'a'..='z' | '0'..='9' | '_' | '-');
     if vhost == "/" {
         return "menzil".to_owned();
@@ -67,7 +67,7 @@ pub(super) fn path_index(name: &CollectionName, path: &str) -> String {
 
 /// Renders an index's expression as SQL with its values inline, because `CREATE INDEX` takes no
 /// parameters. The expression is rendered as a `SELECT`, whose keyword is then removed.
-pub(super) fn key(key: &SimpleExpr, builder: impl QueryBuilder) -> String {
+pub(super) fn index_expression_sql(key: &SimpleExpr, builder: impl QueryBuilder) -> String {
     let select = Query::select().expr(key.clone()).to_string(builder);
     select.trim_start_matches("SELECT ").to_owned()
 }
@@ -87,18 +87,21 @@ mod tests {
 
     #[test]
     fn virtual_hosts_get_distinct_safe_names() {
-        assert_eq!(of_vhost("/"), "menzil");
-        assert_eq!(of_vhost("cold-chain"), "menzil_cold-chain");
-        assert_eq!(of_vhost("ABC"), format!("menzil_abc__{:032x}", hash("ABC")));
+        assert_eq!(vhost_storage_name("/"), "menzil");
+        assert_eq!(vhost_storage_name("cold-chain"), "menzil_cold-chain");
+        assert_eq!(
+            vhost_storage_name("ABC"),
+            format!("menzil_abc__{:032x}", hash("ABC"))
+        );
         assert_eq!(hash("abc"), 0xba78_16bf_8f01_cfea_4141_40de_5dae_2223);
-        let imitation = of_vhost("ABC").replace("menzil_", "");
+        let imitation = vhost_storage_name("ABC").replace("menzil_", "");
         let long = ["x".repeat(56), "x".repeat(57), "é".repeat(127)];
         let short = [
             "", "/", "//", "..", "a/b", "a_b", "abc", "ABC", "\"\0", &imitation,
         ];
         let mut names = HashSet::new();
         for vhost in short.into_iter().chain(long.iter().map(String::as_str)) {
-            let name = of_vhost(vhost);
+            let name = vhost_storage_name(vhost);
             assert!(name.len() <= 63 && !name.contains(['/', '.', '"', '\0']));
             assert!(names.insert(name), "{vhost}");
         }

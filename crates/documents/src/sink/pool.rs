@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use crate::Error;
-use crate::control::{CHECK_INTERVAL, Control};
+use crate::control::{CHECK_INTERVAL, QueryControl};
 
 /// The reads of one virtual host that run at once.
 const READERS_MAX: usize = 4;
@@ -58,8 +58,8 @@ impl<T> Pool<T> {
 
     /// Waits for a slot for the query on this thread. Fails at the deadline, or if the query is
     /// stopped.
-    pub(super) fn lease(&self, deadline: Instant) -> Result<Lease<'_, T>, Error> {
-        let control = Control::current();
+    pub(super) fn acquire(&self, deadline: Instant) -> Result<Lease<'_, T>, Error> {
+        let control = QueryControl::current();
         let user = control.user();
         let mut slots = self.slots.lock();
         slots.last_ticket += 1;
@@ -77,7 +77,7 @@ impl<T> Pool<T> {
         slots.waiting.retain(|(other, _)| *other != ticket);
         // With this ticket gone, another waiter may be next.
         self.changed.notify_all();
-        control.check()?;
+        control.check_not_stopped()?;
 
         let slot = if is_next { slots.free.pop() } else { None };
         let connection = slot.ok_or_else(|| {

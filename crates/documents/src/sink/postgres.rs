@@ -25,7 +25,7 @@ use sea_query::{SelectStatement, SimpleExpr};
 use tokio_postgres::error::SqlState;
 
 use self::connection::Connection;
-use self::owner::{ClaimStatus, Intent, Owner};
+use self::owner::{ClaimMode, ClaimStatus, SchemaOwner};
 pub(super) use self::server::Server;
 use self::session::Session;
 use super::pool::{Pool, READ_TIMEOUT};
@@ -47,7 +47,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 pub(super) struct Postgres {
     server: Arc<Server>,
     schema: String,
-    owner: Owner,
+    owner: SchemaOwner,
     readers: Pool<Connection>,
     writer: Mutex<Option<Connection>>,
     /// Held while an index is created or deleted.
@@ -58,7 +58,7 @@ pub(super) struct Postgres {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     Reader,
-    Writer(Intent),
+    Writer(ClaimMode),
     Indexer,
 }
 
@@ -67,7 +67,7 @@ impl Postgres {
     /// leads.
     pub(super) fn new(server: Arc<Server>, schema: String, fence: Option<Fence>) -> Self {
         Self {
-            owner: Owner::new(server.identity.clone(), fence),
+            owner: SchemaOwner::new(server.identity.clone(), fence),
             server,
             schema,
             readers: Pool::new(),
@@ -79,7 +79,7 @@ impl Postgres {
     /// Runs one transaction of the writer.
     fn write<T>(
         &self,
-        intent: Intent,
+        intent: ClaimMode,
         timeout: Duration,
         write: impl AsyncFnOnce(&Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -91,7 +91,7 @@ impl Postgres {
     /// Runs one transaction of the writer, in which `work` can make several blocking calls.
     fn transaction<T>(
         &self,
-        intent: Intent,
+        intent: ClaimMode,
         work: impl FnOnce(&mut Connection) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let owner = &self.owner;
@@ -169,20 +169,22 @@ impl Postgres {
         let mut connection = Connection::open(&self.server, &self.schema)?;
         connection.run(WRITE_TIMEOUT, async |db| {
             db.prepare().await?;
-            if role == Role::Writer(Intent::TakeOver) {
+            if role == Role::Writer(ClaimMode::TakeOver) {
                 return Ok(());
             }
-            owner.check(db).await
+            owner.check_ownership(db).await
         })?;
         match role {
             Role::Reader => return Ok(connection),
-            Role::Indexer => connection.run(WRITE_TIMEOUT, async |db| index::prepare(db).await)?,
+            Role::Indexer => {
+                connection.run(WRITE_TIMEOUT, async |db| index::disable_timeouts(db).await)?
+            }
             Role::Writer(_) => {
                 // A former leader must not evict its successor's session.
                 owner.check_leadership()?;
                 connection.run(WRITE_TIMEOUT, async |db| {
-                    owner.evict(db).await?;
-                    Owner::keep_lock(db).await
+                    owner.terminate_lock_holders(db).await?;
+                    SchemaOwner::hold_session_lock(db).await
                 })?;
             }
         }
@@ -198,7 +200,7 @@ impl Sink for Postgres {
     }
 
     fn open_collection(&self, name: &CollectionName) -> Result<Cursor, Error> {
-        self.write(Intent::Create, WRITE_TIMEOUT, async |client| {
+        self.write(ClaimMode::Create, WRITE_TIMEOUT, async |client| {
             write::open_collection(client, name).await
         })
     }
@@ -212,21 +214,21 @@ impl Sink for Postgres {
     ) -> Result<(), Error> {
         let bytes: u64 = rows.iter().map(|row| row.doc.len() as u64).sum();
         self.write(
-            Intent::Use,
+            ClaimMode::Use,
             WRITE_TIMEOUT + Duration::from_secs(bytes >> 20),
             async |client| write::append(client, name, rows, from, to).await,
         )
     }
 
     fn trim(&self, name: &CollectionName, retention: Retention) -> Result<u64, Error> {
-        self.write(Intent::Use, WRITE_TIMEOUT, async |client| {
+        self.write(ClaimMode::Use, WRITE_TIMEOUT, async |client| {
             // `i64::MAX` allows the deletion of any id.
             write::trim(client, name, retention, i64::MAX).await
         })
     }
 
     fn collections(&self) -> Result<Vec<CollectionInfo>, Error> {
-        let mut lease = self.readers.lease(Instant::now() + READ_TIMEOUT)?;
+        let mut lease = self.readers.acquire(Instant::now() + READ_TIMEOUT)?;
         self.run(
             &mut lease.connection,
             Role::Reader,
@@ -236,7 +238,7 @@ impl Sink for Postgres {
     }
 
     fn drop_collection(&self, name: &CollectionName) -> Result<(), Error> {
-        self.write(Intent::Use, WRITE_TIMEOUT, async |client| {
+        self.write(ClaimMode::Use, WRITE_TIMEOUT, async |client| {
             write::drop_collection(client, name).await
         })
     }
@@ -260,7 +262,7 @@ impl Sink for Postgres {
         deadline: Instant,
         each: &mut EachRow<'_>,
     ) -> Result<(), Error> {
-        let mut lease = self.readers.lease(deadline)?;
+        let mut lease = self.readers.acquire(deadline)?;
         let timeout = deadline.saturating_duration_since(Instant::now()) + CANCEL_TIMEOUT;
         let flow = self.run(
             &mut lease.connection,
@@ -268,13 +270,13 @@ impl Sink for Postgres {
             timeout,
             async |client| {
                 let select = read::select(client, query, deadline, each);
-                cancel::unless_stopped(&self.server, client, select).await
+                cancel::run_cancellable(&self.server, client, select).await
             },
         )?;
         if flow.is_break() {
             // The server still sends the remaining rows. Only closing stops a long result.
             if let Some(connection) = &lease.connection
-                && !connection.becomes_idle(DRAIN_TIMEOUT)
+                && !connection.wait_until_idle(DRAIN_TIMEOUT)
             {
                 lease.connection = None;
             }
@@ -299,7 +301,7 @@ impl Sink for Postgres {
 
     fn take_over(&self) -> Result<(), Error> {
         // The transaction itself records the new owner, so there is nothing else to do.
-        self.write(Intent::TakeOver, WRITE_TIMEOUT, async |_| Ok(()))
+        self.write(ClaimMode::TakeOver, WRITE_TIMEOUT, async |_| Ok(()))
     }
 }
 
@@ -308,9 +310,11 @@ impl Removable for Postgres {
     fn remove(&self) -> Result<(), Error> {
         loop {
             // Each step returns whether it was the last.
-            match self.write(Intent::Use, WRITE_TIMEOUT, schema::remove_some) {
+            match self.write(ClaimMode::Use, WRITE_TIMEOUT, schema::drop_step) {
                 Ok(false) => {}
-                Err(error) if !errors::is_foreign(&error.to_string()) => return Err(error),
+                Err(error) if !errors::is_schema_not_owned(&error.to_string()) => {
+                    return Err(error);
+                }
                 Ok(true) | Err(_) => break,
             }
         }

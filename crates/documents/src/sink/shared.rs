@@ -45,7 +45,7 @@ impl Store {
             return self.removable(vhost);
         };
         let server = Arc::clone(server);
-        let schema = names::of_vhost(vhost);
+        let schema = names::vhost_storage_name(vhost);
         Arc::new(postgres::Postgres::new(server, schema, Some(fence)))
     }
 

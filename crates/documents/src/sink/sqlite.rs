@@ -38,7 +38,7 @@ use super::{
     CollectionInfo, Cursor, Dialect, EachRow, Removable, Retention, Sink, SqlResult, errors,
 };
 use crate::Error;
-use crate::control::Control;
+use crate::control::QueryControl;
 use crate::document::Row;
 
 /// SQLite asks whether to interrupt a read after this many instructions.
@@ -89,7 +89,7 @@ impl Sqlite {
         condition: &dyn Fn() -> bool,
         change: impl FnOnce() -> Result<(), Error>,
     ) -> Result<(), Error> {
-        self.interrupt_check();
+        self.interrupt_integrity_check();
         let _files = self.files.write();
         let mut writer = self.writer.lock();
         if !condition() {
@@ -114,7 +114,7 @@ impl Sqlite {
     ) -> Result<T, Error> {
         let mut slot = self.writer.lock();
         self.check_writable()?;
-        self.recording_damage(|| {
+        self.run_and_record_damage(|| {
             let writer = match &mut *slot {
                 Some(writer) => writer,
                 None => slot.insert(self.open_writer()?),
@@ -126,7 +126,7 @@ impl Sqlite {
             {
                 // A file's first entry in the inventory needs space. On a full disk only a deletion
                 // can free it, so the write must not fail.
-                Err(error) if errors::is_full(&error) => Ok(result),
+                Err(error) if errors::is_disk_full(&error) => Ok(result),
                 listed => listed.map(|()| result),
             }
         })
@@ -135,13 +135,13 @@ impl Sqlite {
     fn open_writer(&self) -> Result<Writer, Error> {
         let writer = match Writer::open(&self.path) {
             // Opening needs some space, so give up the reserve and try once more.
-            Err(error) if errors::is_full(&error) => {
+            Err(error) if errors::is_disk_full(&error) => {
                 self.inventory.reserve.release();
                 Writer::open(&self.path)?
             }
             writer => writer?,
         };
-        self.check_commits(writer.commits)?;
+        self.check_commit_count(writer.commits)?;
         Ok(writer)
     }
 
@@ -152,7 +152,7 @@ impl Sqlite {
         change: impl FnOnce(&Transaction<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         if !self.exists()? {
-            return Err(errors::no_collection(name));
+            return Err(errors::collection_not_found(name));
         }
         self.write(change)
     }
@@ -165,17 +165,17 @@ impl Sqlite {
     ) -> Result<Option<T>, Error> {
         let _files = self.files.read();
         self.check_complete()?;
-        let mut lease = self.readers.lease(deadline)?;
+        let mut lease = self.readers.acquire(deadline)?;
         if lease.connection.is_none() {
-            lease.connection = self.recording_damage(|| file::open_reader(&self.path))?;
+            lease.connection = self.run_and_record_damage(|| file::open_reader(&self.path))?;
         }
         let Some(connection) = &mut lease.connection else {
             return Ok(None);
         };
-        let control = Control::current();
+        let control = QueryControl::current();
         let should_interrupt = move || control.is_stopped() || Instant::now() >= deadline;
         connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_interrupt))?;
-        self.recording_damage(|| read(connection)).map(Some)
+        self.run_and_record_damage(|| read(connection)).map(Some)
     }
 }
 
@@ -205,7 +205,7 @@ impl Sink for Sqlite {
 
     fn trim(&self, name: &CollectionName, retention: Retention) -> Result<u64, Error> {
         if !self.exists()? {
-            return Err(errors::no_collection(name));
+            return Err(errors::collection_not_found(name));
         }
         self.write_even_if_full(|transaction, rows_max| {
             // `i64::MAX` allows the deletion of any id.
@@ -241,7 +241,7 @@ impl Sink for Sqlite {
 
     fn drop_index(&self, name: &CollectionName, path: &str) -> Result<(), Error> {
         if !self.exists()? {
-            return Err(errors::no_collection(name));
+            return Err(errors::collection_not_found(name));
         }
         self.write_even_if_full(|transaction, _| index::remove(transaction, name, path))
     }
@@ -254,7 +254,7 @@ impl Sink for Sqlite {
     ) -> Result<(), Error> {
         self.check_undamaged()?;
         self.read(deadline, |connection| read::select(connection, query, each))?
-            .ok_or_else(errors::no_table)
+            .ok_or_else(errors::table_not_found)
     }
 
     fn sql(
@@ -267,7 +267,7 @@ impl Sink for Sqlite {
         self.check_undamaged()?;
         self.check_complete()?;
         // The statement takes a reader's slot, but has a new connection with limits of its own.
-        let _lease = self.readers.lease(deadline)?;
+        let _lease = self.readers.acquire(deadline)?;
         sql::run(file::open_reader(&self.path)?, query, may_read, deadline)
     }
 
@@ -293,9 +293,9 @@ impl From<rusqlite::Error> for Error {
                 || failure.extended_code.get() == rusqlite::ffi::SQLITE_IOERR_SHMSIZE
         };
         if is_corrupt(&error) {
-            errors::damage(&format!("is damaged: {}", message(&error)))
+            errors::damage_detected(&format!("is damaged: {}", message(&error)))
         } else if error.sqlite_error().is_some_and(is_full) {
-            errors::full()
+            errors::disk_full()
         } else {
             errors::sqlite_failure(&message(&error))
         }

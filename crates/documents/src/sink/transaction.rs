@@ -12,24 +12,24 @@ use crate::document::Row;
 /// Runs transactions.
 pub trait Database {
     /// Runs a transaction that changes nothing.
-    fn run_read(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error>;
+    fn run_read(&self, deadline: Instant, work: &mut TransactionBody<'_>) -> Result<(), Error>;
 
     /// Runs a transaction that stores documents or rollups.
-    fn run_write(&self, work: &mut Work<'_>) -> Result<(), Error>;
+    fn run_write(&self, work: &mut TransactionBody<'_>) -> Result<(), Error>;
 
     /// Runs a transaction that must also work on a full disk. It is repeated with fewer rows until
     /// it fits.
-    fn run_deletion(&self, work: &mut Freeing<'_>) -> Result<(), Error>;
+    fn run_deletion(&self, work: &mut DeletionBody<'_>) -> Result<(), Error>;
 }
 
 /// The statements of a transaction.
-pub type Work<'a> = dyn FnMut(&mut dyn Transaction) -> Result<(), Error> + 'a;
+pub type TransactionBody<'a> = dyn FnMut(&mut dyn Transaction) -> Result<(), Error> + 'a;
 
 /// The body of [`Database::run_deletion`]. Its second argument is the most rows that it may change.
-pub type Freeing<'a> = dyn FnMut(&mut dyn Transaction, u64) -> Result<(), Error> + 'a;
+pub type DeletionBody<'a> = dyn FnMut(&mut dyn Transaction, u64) -> Result<(), Error> + 'a;
 
 /// Receives the rows of a statement.
-pub type EachRecord<'a> = dyn FnMut(&dyn Record) -> Result<(), Error> + 'a;
+pub type RecordCallback<'a> = dyn FnMut(&dyn Record) -> Result<(), Error> + 'a;
 
 /// An open transaction.
 pub trait Transaction {
@@ -51,7 +51,7 @@ pub trait Transaction {
         &mut self,
         sql: &str,
         keys: Option<&[&str]>,
-        each: &mut EachRecord<'_>,
+        each: &mut RecordCallback<'_>,
     ) -> Result<(), Error>;
 
     /// Inserts rows in order. `conflict` is an optional `ON CONFLICT` clause, in which the table
@@ -59,7 +59,7 @@ pub trait Transaction {
     fn insert(&mut self, table: &str, columns: &[Column<'_>], conflict: &str) -> Result<(), Error>;
 
     /// Raises the schema version, so that a release without series refuses the database.
-    fn mark_series(&mut self) -> Result<(), Error>;
+    fn upgrade_schema_for_series(&mut self) -> Result<(), Error>;
 
     /// The cursor of a collection.
     fn cursor(&mut self, name: &CollectionName) -> Result<Cursor, Error>;

@@ -9,9 +9,9 @@ use super::{Retention, State};
 pub(super) const DOCUMENTS_MAX: u64 = 5000;
 const BYTES_MAX: u64 = 16 << 20;
 
-/// A selection in progress. The caller queries the candidates, passes each to [`Trim::add`], and
+/// A selection in progress. The caller queries the candidates, passes each to [`TrimBatch::add`], and
 /// then deletes `ids`.
-pub(super) struct Trim {
+pub(super) struct TrimBatch {
     /// The clauses after `FROM` that select the candidates, oldest first.
     pub(super) candidates: String,
     /// The documents to delete, and their size.
@@ -24,7 +24,7 @@ pub(super) struct Trim {
     id_max: i64,
 }
 
-impl Trim {
+impl TrimBatch {
     /// Starts a selection. Returns `None` if a collection in this state cannot exceed `retention`.
     pub(super) fn new(
         retention: Retention,

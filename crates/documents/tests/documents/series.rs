@@ -90,8 +90,8 @@ fn buckets(series: Series<'_>, step: &str) -> Buckets {
         from: None,
         to: None,
         step: Some(Step::parse("step", step).unwrap()),
-        buckets: 1,
-        zone: time::zone("UTC").unwrap(),
+        buckets_max: 1,
+        zone: time::parse_zone("UTC").unwrap(),
     };
     let mut found = Buckets::new();
     let plan = series.plan(&state, &members, &range, soon()).unwrap();
@@ -128,7 +128,7 @@ fn each_reading_counts_once_while_earlier_documents_are_filled_in(store: &Store)
     for until in (700..6000).step_by(700) {
         let (rows, from, to) = fleet.batch(200);
         series.append(&rows, from, to).unwrap();
-        series.fill(until).unwrap();
+        series.backfill(until).unwrap();
     }
     let (rows, from, to) = fleet.batch(200);
     let (state, _) = series.append(&rows, from, to).unwrap();
@@ -159,14 +159,18 @@ fn series_that_change_while_they_are_copied_count_each_reading_once() {
         let mut next = Some(Position::start(other.state().unwrap().as_ref()));
         let mut pages = 0;
         while let Some(position) = next {
-            let page = own.page(position).unwrap().unwrap();
-            other.put(&page).unwrap();
+            let page = own.read_page(position).unwrap().unwrap();
+            other.write_page(&page).unwrap();
             next = page.next;
             pages += 1;
             append(300);
         }
         assert!(pages > 4, "a table has several pages");
-        while other.follow(&own.state().unwrap().unwrap()).unwrap().1 {}
+        while other
+            .catch_up_step(&own.state().unwrap().unwrap())
+            .unwrap()
+            .1
+        {}
     }
     fleet.check(own);
     fleet.check(other);

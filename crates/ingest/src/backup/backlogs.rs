@@ -48,20 +48,20 @@ pub(super) struct Backlog {
     /// messages.
     pub(super) predates_journal: bool,
     /// The sequence of the last entry that was added to the backlog.
-    pub(super) last: u64,
-    pub(super) later: Later,
+    pub(super) last_sequence: u64,
+    pub(super) after_restore_point: LaterRecords,
 }
 
 /// What the backup's journal has after the restore point.
 #[derive(Default)]
-pub(super) struct Later {
+pub(super) struct LaterRecords {
     /// The index of the record that deletes the backlog.
-    pub(super) deleted: Option<u64>,
+    pub(super) deletion_index: Option<u64>,
     /// The number of later entries that the sink had stored when the snapshot began. It is
     /// `u64::MAX` if damage makes the number unknown.
     pub(super) in_snapshot: u64,
     /// The number of entries that the sink had not stored by then.
-    pub(super) others: u64,
+    pub(super) not_in_snapshot: u64,
     /// The last id that the later entries get in an empty collection.
     pub(super) last_id: u64,
     /// Whether a later entry arrived before the snapshot ended.
@@ -99,7 +99,7 @@ impl Backlog {
 
     /// Returns the collection's snapshot, if this backlog existed from its start to its end.
     pub(super) fn snapshot<'a>(&self, saved: &'a Saved) -> Option<&'a Snapshot> {
-        let deleted = self.later.deleted.unwrap_or(u64::MAX);
+        let deleted = self.after_restore_point.deletion_index.unwrap_or(u64::MAX);
         let snapshot = saved.snapshot(&self.key)?;
         (self.since_index <= snapshot.began && snapshot.ended < deleted).then_some(snapshot)
     }
@@ -129,8 +129,12 @@ impl Backlogs {
         Ok(Self { logs, ..backlogs })
     }
 
-    /// Fills in [`Backlog::later`] from the rest of the backup's journal.
-    pub(super) fn read_later(&mut self, backup: &OsDisk, saved: &Saved) -> io::Result<()> {
+    /// Fills in [`Backlog::after_restore_point`] from the rest of the backup's journal.
+    pub(super) fn read_after_restore_point(
+        &mut self,
+        backup: &OsDisk,
+        saved: &Saved,
+    ) -> io::Result<()> {
         let mut is_damaged = false;
         let logs = Logs::read(backup).map_err(io::Error::other)?;
         let read = dump_unlocked(backup, &mut |dumped| {
@@ -144,7 +148,7 @@ impl Backlogs {
         if is_damaged {
             // The count is unknown, so the ids alone must decide which rows are later.
             for backlog in self.by_id.values_mut() {
-                backlog.later.in_snapshot = u64::MAX;
+                backlog.after_restore_point.in_snapshot = u64::MAX;
             }
         }
         read.map_err(io::Error::other)
@@ -159,7 +163,7 @@ impl Backlogs {
             payload,
         } = intact_record(dumped)?;
         // Skip the records of entries that are incomplete or were superseded.
-        logs.fact_of(position)?;
+        logs.fact_index(position)?;
         let end = self.last_indexes.entry(position.shard).or_default();
         if position.index <= *end {
             return None;
@@ -190,8 +194,8 @@ impl Backlogs {
                 since_index: index,
                 checkpoint_sequences: view.head.map(|head| head.0..=view.last.0),
                 predates_journal: view.last.0 > 0,
-                last: view.last.0,
-                later: Later::default(),
+                last_sequence: view.last.0,
+                after_restore_point: LaterRecords::default(),
             };
             self.by_id.insert(BacklogId::new(shard, view.id), backlog);
         }
@@ -215,13 +219,13 @@ impl Backlogs {
                     since_index: index,
                     checkpoint_sequences: None,
                     predates_journal: false,
-                    last: 0,
-                    later: Later::default(),
+                    last_sequence: 0,
+                    after_restore_point: LaterRecords::default(),
                 });
         } else if let Fact::Published(published) = fact {
             for entry in &published.entries {
                 if let Some(backlog) = self.by_id.get_mut(&BacklogId::new(shard, entry.queue)) {
-                    backlog.last = backlog.last.max(entry.sequence.0);
+                    backlog.last_sequence = backlog.last_sequence.max(entry.sequence.0);
                 }
             }
         } else if is_deletion(fact) {
@@ -229,35 +233,40 @@ impl Backlogs {
         }
     }
 
-    /// Records a fact from after the restore point in [`Backlog::later`].
+    /// Records a fact from after the restore point in [`Backlog::after_restore_point`].
     fn note_later(&mut self, Position { shard, index }: Position, fact: &Fact, saved: &Saved) {
         if let Fact::Published(published) = fact {
             for entry in &published.entries {
                 if let Some(backlog) = self.by_id.get_mut(&BacklogId::new(shard, entry.queue))
-                    && backlog.later.deleted.is_none()
+                    && backlog.after_restore_point.deletion_index.is_none()
                 {
                     let snapshot = backlog.snapshot(saved);
-                    backlog.later.add(index, entry.sequence.0, snapshot);
+                    backlog
+                        .after_restore_point
+                        .add(index, entry.sequence.0, snapshot);
                 }
             }
         } else if is_deletion(fact) {
             for (id, backlog) in &mut self.by_id {
                 if id.is_deleted_by(shard, fact) {
-                    backlog.later.deleted.get_or_insert(index);
+                    backlog
+                        .after_restore_point
+                        .deletion_index
+                        .get_or_insert(index);
                 }
             }
         }
     }
 }
 
-impl Later {
+impl LaterRecords {
     /// Counts a later entry, which was published in the record at `index`.
     fn add(&mut self, index: u64, sequence: u64, snapshot: Option<&Snapshot>) {
         self.overlaps_snapshot |= snapshot.is_some_and(|snapshot| index <= snapshot.ended);
         if snapshot.is_some_and(|snapshot| sequence <= snapshot.sequence) {
             self.in_snapshot += 1;
         } else {
-            self.others += 1;
+            self.not_in_snapshot += 1;
         }
         self.last_id = sequence.max(self.last_id + 1);
     }

@@ -12,12 +12,12 @@ use menzil_node::cluster::state::Cluster;
 use crate::Ingest;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
-pub(super) const POLL_EVERY: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Blocks until this node's copies have the rows of all entries that are settled by now. Returns
 /// the collections that have ever had an entry. If any other collection has a copy, that copy is
 /// left over from a deleted collection of the same name.
-pub(super) fn wait(
+pub(super) fn wait_until_caught_up(
     ingest: &Ingest,
     cluster: &Cluster,
     vhost: &Name,
@@ -48,7 +48,7 @@ pub(super) fn wait(
                  `menzil doctor`, or use another node"
             )));
         }
-        std::thread::sleep(POLL_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -57,12 +57,12 @@ pub(super) fn wait(
 fn backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<BacklogView>> {
     if let Some(shard) = ingest.node.shards.get(vhost.as_bytes()) {
         let backlogs = shard.inspect(Shard::backlogs);
-        return (!shard.marks.is_over()).then_some(backlogs);
+        return (!shard.commit_progress.has_ended()).then_some(backlogs);
     }
     let group = cluster.group_of(vhost.as_bytes());
     let engine = cluster.engine();
     // `locate` serves only to test whether this node has a replica of the group.
-    match group.filter(|group| engine.locate(*group, 0).is_some()) {
+    match group.filter(|group| engine.locate_fact(*group, 0).is_some()) {
         Some(group) => {
             let (shard, ..) = engine.follower_shard(group)?;
             Some(shard.backlogs())

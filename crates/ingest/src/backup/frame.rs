@@ -150,7 +150,7 @@ impl Frame {
         let length = u32::from_be_bytes(read_word(source)?);
         let checksum = u32::from_be_bytes(read_word(source)?);
         if magic != MAGIC || length > BODY_BYTES_MAX {
-            return Err(damaged("a header is invalid"));
+            return Err(damage_error("a header is invalid"));
         }
 
         let mut body = Vec::new();
@@ -159,18 +159,18 @@ impl Frame {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         if crc_fast::crc32_iscsi(&body) != checksum {
-            return Err(damaged("a checksum does not match"));
+            return Err(damage_error("a checksum does not match"));
         }
 
         let frame = match body.split_first() {
             Some((&ROWS_TAG, rows)) => decode_rows(Reader::new(rows)).map(Self::Rows),
             _ => serde_json::from_slice(&body).ok(),
         };
-        frame.ok_or_else(|| damaged("this release cannot read the collections' format"))
+        frame.ok_or_else(|| damage_error("this release cannot read the collections' format"))
     }
 }
 
-pub(super) fn damaged(reason: &str) -> io::Error {
+pub(super) fn damage_error(reason: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason)
 }
 

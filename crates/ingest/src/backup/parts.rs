@@ -5,28 +5,28 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
 
-use super::frame::{Frame, HEADER_BYTES, ROWS_TAG, damaged};
+use super::frame::{Frame, HEADER_BYTES, ROWS_TAG, damage_error};
 use super::{INDEXES, RULES};
 use crate::sqlite_directory;
 
 /// The path of the documents in a backup directory.
-pub const DOCUMENTS: &str = "collections/documents";
+pub const DOCUMENTS_PATH: &str = "collections/documents";
 
 /// The kind of an encoded frame, which determines where it is stored.
-pub enum Part {
-    /// A frame of rows in [`DOCUMENTS`]. Its bytes change only if the documents do.
+pub enum FrameKind {
+    /// A frame of rows in [`DOCUMENTS_PATH`]. Its bytes change only if the documents do.
     Rows,
-    /// A frame in [`DOCUMENTS`] that has series or describes a snapshot.
+    /// A frame in [`DOCUMENTS_PATH`] that has series or describes a snapshot.
     Other,
-    /// The last frame of [`DOCUMENTS`], with the server's files that are missing or damaged.
+    /// The last frame of [`DOCUMENTS_PATH`], with the server's files that are missing or damaged.
     End(Vec<String>),
     /// A change of indexes or rules, as the JSON that [`write_changes`] takes.
     Change(String),
 }
 
-impl Part {
+impl FrameKind {
     /// Classifies an encoded frame. Frames of rows are recognized without decoding them.
-    pub fn of(mut frame: &[u8]) -> io::Result<Self> {
+    pub fn classify(mut frame: &[u8]) -> io::Result<Self> {
         if frame.get(HEADER_BYTES) == Some(&ROWS_TAG) {
             return Ok(Self::Rows);
         }
@@ -58,7 +58,7 @@ pub fn write_changes(backup: &Path, changes: &[String]) -> io::Result<()> {
             Frame::Indexes(more) => indexes.extend(more),
             Frame::Rules(more) => rules.extend(more),
             Frame::Rows(_) | Frame::Series(_) | Frame::Snapshot(_) | Frame::End { .. } => {
-                return Err(damaged("a change of indexes or rules is invalid"));
+                return Err(damage_error("a change of indexes or rules is invalid"));
             }
         }
     }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use menzil_documents::document::Row;
-use menzil_documents::document::description::element;
+use menzil_documents::document::description::element_index;
 use menzil_documents::series::{Rewind, Series};
 use menzil_documents::sink::{Cursor, Sink, Store};
 use menzil_documents::{Error, query};
@@ -22,7 +22,7 @@ use super::backlogs::{Backlog, BacklogId, Backlogs};
 use super::frame::{Frame, Snapshot};
 use super::receiver::{create, create_directory, sync_directory};
 use super::saved::Saved;
-use super::staging::Staging;
+use super::staging::StagingDatabase;
 use crate::rules::{Entry, Rules};
 use crate::{identity, sqlite_directory};
 
@@ -62,7 +62,7 @@ pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::R
         return Ok(vec![warning.to_owned()]);
     };
 
-    backlogs.read_later(backup, saved)?;
+    backlogs.read_after_restore_point(backup, saved)?;
     create_directory(&directory)?;
     let mut warnings = restore_collections(&directory, target, &backlogs, saved)?;
     for name in store.files().map_err(io::Error::other)? {
@@ -111,7 +111,7 @@ pub fn move_file(from: &Path, to: &Path, vhost: &Name) -> io::Result<()> {
 
 fn add_to_inventory(store: &Store, file_name: &str) -> io::Result<()> {
     match store.closed_file(file_name) {
-        Some(file) => file.list().map_err(io::Error::other),
+        Some(file) => file.record_in_inventory().map_err(io::Error::other),
         None => Ok(()),
     }
 }
@@ -127,7 +127,7 @@ pub fn finish_restore(node: &Node) -> Result<(), String> {
     if !marker.exists() {
         return Ok(());
     }
-    let unmarked = changes::change(node, &Name::from("menzil"), |draft| {
+    let unmarked = changes::change_catalog(node, &Name::from("menzil"), |draft| {
         Ok(draft.catalog.deleted_collections.remove_where(|_| true))
     });
     unmarked.map_err(|error| format!("cannot finish the restore of collections: {error}"))?;
@@ -145,7 +145,8 @@ fn restore_collections(
 ) -> io::Result<Vec<String>> {
     let path = directory.join(STAGING);
     create(&path)?;
-    let staging = Staging::fill(&path, journal, backlogs).map_err(io::Error::other)?;
+    let staging =
+        StagingDatabase::load_from_journal(&path, journal, backlogs).map_err(io::Error::other)?;
     let mut warnings = Vec::new();
     for (id, backlog) in &backlogs.by_id {
         let vhost = &backlog.key.vhost;
@@ -170,12 +171,12 @@ fn restore_collection(
     id: BacklogId,
     backlog: &Backlog,
     saved: &Saved,
-    staging: &Staging,
+    staging: &StagingDatabase,
 ) -> Result<Option<&'static str>, Error> {
     let name = backlog.key.collection.parse().map_err(Error::Invalid)?;
     let mut table = Table::open(sink, name)?;
     let snapshot = backlog.snapshot(saved);
-    let later = &backlog.later;
+    let later = &backlog.after_restore_point;
     if let Some(snapshot) = snapshot {
         table
             .copy_rows(saved, snapshot, backlog)
@@ -187,16 +188,16 @@ fn restore_collection(
         is_damaged,
     } = table.replay(staging, id, snapshot, &saved.rules(&backlog.key))?;
     table.commit(Cursor {
-        sequence: backlog.last,
+        sequence: backlog.last_sequence,
         // The ids of the documents after the restore point stay used.
-        last_id: later.last_id.max(last_id + later.others),
+        last_id: later.last_id.max(last_id + later.not_in_snapshot),
     })?;
 
     let has_later_readings = snapshot.is_some()
         && table
             .copy_series(saved, backlog, last_id)
             .map_err(|error| Error::Unavailable(error.to_string()))?;
-    for path in saved.paths(&backlog.key, later.deleted.unwrap_or(u64::MAX)) {
+    for path in saved.indexed_paths(&backlog.key, later.deletion_index.unwrap_or(u64::MAX)) {
         query::create_index(sink, &table.name, path)?;
     }
 
@@ -265,19 +266,19 @@ impl<'a> Table<'a> {
         backlog: &Backlog,
     ) -> io::Result<()> {
         let messages = snapshot.rows.saturating_sub(snapshot.continuations);
-        let mut earlier_messages = messages.saturating_sub(backlog.later.in_snapshot);
+        let mut earlier_messages = messages.saturating_sub(backlog.after_restore_point.in_snapshot);
         let mut is_kept = None;
-        saved.pages(&backlog.key, &mut |frame| {
+        saved.read_pages(&backlog.key, &mut |frame| {
             let Frame::Rows(rows) = frame else {
                 return Ok(());
             };
             for row in rows {
                 // All rows of one message are kept or dropped together. If the message was a split
                 // array, `element` returns the row's position in that array.
-                let starts_message =
-                    snapshot.continuations == 0 || element(&row).is_none_or(|number| number == 0);
+                let starts_message = snapshot.continuations == 0
+                    || element_index(&row).is_none_or(|number| number == 0);
                 if is_kept.is_none() || starts_message {
-                    is_kept = Some(earlier_messages > 0 || row.id <= backlog.last);
+                    is_kept = Some(earlier_messages > 0 || row.id <= backlog.last_sequence);
                     earlier_messages = earlier_messages.saturating_sub(1);
                 }
                 if is_kept == Some(true) {
@@ -292,7 +293,7 @@ impl<'a> Table<'a> {
     /// each with the time from which they apply.
     fn replay(
         &mut self,
-        staging: &Staging,
+        staging: &StagingDatabase,
         backlog: BacklogId,
         snapshot: Option<&Snapshot>,
         history: &[(u64, Rules)],
@@ -308,7 +309,7 @@ impl<'a> Table<'a> {
             };
             let entry = Entry {
                 receipt: staged.receipt,
-                is_split: staged.is_split,
+                splits_arrays: staged.splits_arrays,
                 message: &message,
             };
             let rules = history
@@ -320,7 +321,7 @@ impl<'a> Table<'a> {
             let mut rows = Vec::new();
             // The last argument collects problems with the payload, which a restore does not
             // report.
-            rules.rows(first_id, entry, &mut rows, &mut Vec::new());
+            rules.append_rows(first_id, entry, &mut rows, &mut Vec::new());
             last_id = rows.last().map_or(first_id, |row| row.id);
             rows.into_iter().try_for_each(|row| self.push(row))
         })?;
@@ -336,13 +337,13 @@ impl<'a> Table<'a> {
         let series = Series::new(self.sink.database().map_err(io::Error::other)?, &self.name);
         // Without rows, use an empty range of ids.
         let (first_id, kept_id) = self.ids.unwrap_or((i64::MAX.cast_unsigned(), 0));
-        let precedes_snapshot = backlog.later.in_snapshot > 0;
+        let precedes_snapshot = backlog.after_restore_point.in_snapshot > 0;
         let last_id = if precedes_snapshot { kept_id } else { last_id };
-        let mut rewind = Rewind::new(first_id, last_id.max(backlog.last));
-        saved.pages(&backlog.key, &mut |frame| {
+        let mut rewind = Rewind::new(first_id, last_id.max(backlog.last_sequence));
+        saved.read_pages(&backlog.key, &mut |frame| {
             if let Frame::Series(mut page) = frame {
                 rewind.apply(&mut page);
-                series.put(&page).map_err(io::Error::other)?;
+                series.write_page(&page).map_err(io::Error::other)?;
             }
             Ok(())
         })?;

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use menzil_journal::backup::MANIFEST;
 
-use super::frame::{Frame, Indexes, Key, RuleChange, Snapshot, damaged};
+use super::frame::{Frame, Indexes, Key, RuleChange, Snapshot, damage_error};
 use super::{DOCUMENTS, INDEXES, RULES};
 use crate::rules::Rules;
 use crate::sqlite_directory;
@@ -92,7 +92,7 @@ impl Saved {
                     });
                 }
                 Frame::Snapshot(_) | Frame::End { .. } | Frame::Indexes(_) | Frame::Rules(_) => {
-                    return Err(damaged("documents are missing"));
+                    return Err(damage_error("documents are missing"));
                 }
             }
         }
@@ -103,7 +103,7 @@ impl Saved {
     }
 
     /// Reads the rows and the series of a snapshot, page by page.
-    pub(super) fn pages(
+    pub(super) fn read_pages(
         &self,
         key: &Key,
         visit: &mut dyn FnMut(Frame) -> io::Result<()>,
@@ -130,7 +130,7 @@ impl Saved {
     /// Returns the paths that were last indexed in a collection. `deleted` is the index of the
     /// journal record that deletes the collection; later changes belong to a successor of the same
     /// name.
-    pub(super) fn paths(&self, key: &Key, deleted: u64) -> &[String] {
+    pub(super) fn indexed_paths(&self, key: &Key, deleted: u64) -> &[String] {
         self.indexes
             .iter()
             .rfind(|change| change.key == *key && change.seen < deleted)
@@ -142,7 +142,7 @@ fn read_indexes(directory: &Path) -> io::Result<Vec<Indexes>> {
     if let Frame::Indexes(indexes) = Frame::read(&mut File::open(directory.join(INDEXES))?)? {
         return Ok(indexes);
     }
-    Err(damaged("it has other contents"))
+    Err(damage_error("it has other contents"))
 }
 
 fn read_rules(directory: &Path) -> io::Result<Vec<RuleChange>> {
@@ -153,5 +153,5 @@ fn read_rules(directory: &Path) -> io::Result<Vec<RuleChange>> {
     if let Frame::Rules(rules) = Frame::read(&mut file)? {
         return Ok(rules);
     }
-    Err(damaged("it has other contents"))
+    Err(damage_error("it has other contents"))
 }

@@ -12,12 +12,12 @@ use menzil_base::config::IngestRule;
 use menzil_cluster::GroupId;
 use menzil_core::Shard;
 use menzil_documents::Error;
-use menzil_documents::document::description::element;
+use menzil_documents::document::description::element_index;
 use menzil_documents::series::{Position, Series};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
 use menzil_node::metadata::ingest_rules;
 
-use super::copies::{POLL_EVERY, TIMEOUT};
+use super::copies::{POLL_INTERVAL, TIMEOUT};
 use super::frame::{Frame, Indexes, Key, RuleChange, Snapshot};
 use crate::Ingest;
 use crate::rules::Rules;
@@ -53,7 +53,7 @@ struct Vhost {
 impl<'a> Sender<'a> {
     /// Returns a sender that sends no documents, only each change of indexes and rules from now on.
     #[doc(hidden)]
-    pub fn follow(ingest: &'a Ingest) -> Self {
+    pub fn changes_only(ingest: &'a Ingest) -> Self {
         let clock = &ingest.node.clock;
         Self {
             ingest,
@@ -84,7 +84,7 @@ impl<'a> Sender<'a> {
             // The first rules that are sent apply to all earlier messages.
             rules_read_ms: 0,
             continues_log: false,
-            ..Self::follow(ingest)
+            ..Self::changes_only(ingest)
         };
         sender.send_rules(send)?;
 
@@ -155,7 +155,7 @@ impl<'a> Sender<'a> {
                 );
                 let is_change = match self.rules.iter().rfind(|change| change.key == key) {
                     Some(last) => last.rules != rules,
-                    None => self.continues_log || rules.iter().any(IngestRule::describes_readings),
+                    None => self.continues_log || rules.iter().any(IngestRule::has_sensor_options),
                 };
                 if is_change {
                     self.rules.push(RuleChange {
@@ -186,7 +186,7 @@ impl<'a> Sender<'a> {
         let sink = self.ingest.store.sink(&text_of(vhost.name.as_bytes()));
         let series = Series::new(sink.database().map_err(io::Error::other)?, name);
         let is_expected =
-            rules.has_series() && ingest_rules::supports_readings(&node.catalog.read());
+            rules.has_series() && ingest_rules::supports_sensor_readings(&node.catalog.read());
 
         // A cluster member may not have received the series yet, or they may have a gap (documents
         // that were deleted before they were counted). Wait for the leader to send them.
@@ -195,7 +195,7 @@ impl<'a> Sender<'a> {
             match self.default_if_damaged(vhost, series.state())? {
                 Some(state) if !state.has_gap || node.cluster.is_none() => break,
                 None if !is_expected || node.cluster.is_none() => return Ok(true),
-                Some(_) | None if Instant::now() < deadline => std::thread::sleep(POLL_EVERY),
+                Some(_) | None if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
                 Some(_) | None => {
                     return Err(io::Error::other(format!(
                         "this node's series of collection {name} are behind: try again, or use another node"
@@ -206,7 +206,7 @@ impl<'a> Sender<'a> {
 
         let mut next = Some(Position::default());
         while let Some(position) = next {
-            let Some(page) = self.default_if_damaged(vhost, series.page(position))? else {
+            let Some(page) = self.default_if_damaged(vhost, series.read_page(position))? else {
                 return Ok(false);
             };
             next = page.next;
@@ -236,7 +236,7 @@ impl<'a> Sender<'a> {
         let replicas = catalog.groups.iter().filter_map(|([name], group)| {
             Some(Vhost {
                 // Fact 0 always counts as applied, so this finds the shard of any local replica.
-                id: cluster.engine().locate(GroupId(group.id), 0)?.shard,
+                id: cluster.engine().locate_fact(GroupId(group.id), 0)?.shard,
                 name: name.clone(),
             })
         });
@@ -247,7 +247,7 @@ impl<'a> Sender<'a> {
     fn collections(&self, vhost: &Vhost) -> io::Result<Vec<CollectionName>> {
         let node = &self.ingest.node;
         if let Some(cluster) = &node.cluster {
-            return super::copies::wait(self.ingest, cluster, &vhost.name);
+            return super::copies::wait_until_caught_up(self.ingest, cluster, &vhost.name);
         }
         let shard = node.shards.get(vhost.name.as_bytes());
         let backlogs = shard.map_or_else(Vec::new, |shard| shard.inspect(Shard::backlogs));
@@ -345,7 +345,7 @@ impl<'a> Sender<'a> {
             };
             for row in &rows {
                 // Later elements of a split array come from the same message as the preceding row.
-                if count > 0 && element(row).is_some_and(|number| number > 0) {
+                if count > 0 && element_index(row).is_some_and(|number| number > 0) {
                     continuations += 1;
                 }
                 count += 1;

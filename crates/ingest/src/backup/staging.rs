@@ -28,24 +28,28 @@ const SCHEMA: &str = "
     CREATE TABLE chunks (shard, position, record, PRIMARY KEY (shard, position));";
 
 /// The temporary database.
-pub(super) struct Staging {
+pub(super) struct StagingDatabase {
     connection: Connection,
 }
 
 /// An entry of a backlog.
-pub(super) struct Staged {
+pub(super) struct StagedEntry {
     pub(super) sequence: u64,
     /// When the message arrived, and whether an ingest rule matched it by its MQTT topic name.
     pub(super) receipt: Receipt,
     /// Whether a payload that is an array becomes one document for each element.
-    pub(super) is_split: bool,
+    pub(super) splits_arrays: bool,
     /// The message, or `None` if a part of its body is damaged.
     pub(super) message: Option<Arc<Message>>,
 }
 
-impl Staging {
+impl StagingDatabase {
     /// Copies the messages of the backlogs from the journal, whether they are settled or not.
-    pub(super) fn fill(path: &Path, journal: &OsDisk, backlogs: &Backlogs) -> Result<Self, Error> {
+    pub(super) fn load_from_journal(
+        path: &Path,
+        journal: &OsDisk,
+        backlogs: &Backlogs,
+    ) -> Result<Self, Error> {
         let staging = Self {
             connection: Connection::open(path)?,
         };
@@ -80,7 +84,7 @@ impl Staging {
     ) -> Result<(), Error> {
         let logs = &backlogs.logs;
         // Skip the records of Raft entries that are incomplete or were superseded.
-        if logs.fact_of(Position { shard, index }).is_none() {
+        if logs.fact_index(Position { shard, index }).is_none() {
             return Ok(());
         }
         let Ok(fact) = Fact::decode(payload, Content::Keep) else {
@@ -100,7 +104,7 @@ impl Staging {
                 let body = published.extent.chunks;
                 let mut bytes = Vec::new();
                 part.encode(&mut bytes);
-                let indexes = body.indexes().map(|fact| logs.record_of(shard, fact));
+                let indexes = body.indexes().map(|fact| logs.record_index(shard, fact));
                 chunks.extend(indexes.map(|index| Position { shard, index }));
                 let insert = "INSERT OR IGNORE INTO messages VALUES (?, ?, ?, ?, ?, ?, ?)";
                 self.connection.prepare_cached(insert)?.execute(params![
@@ -109,7 +113,7 @@ impl Staging {
                     entry.sequence.0,
                     // A backlog entry keeps its encoded receipt in the field for the expiry time.
                     entry.expires_at.unwrap_or_default(),
-                    logs.record_of(shard, body.first),
+                    logs.record_index(shard, body.first),
                     body.count,
                     bytes
                 ])?;
@@ -123,7 +127,7 @@ impl Staging {
         &self,
         backlog: BacklogId,
         after: u64,
-        visit: &mut dyn FnMut(Staged) -> Result<(), Error>,
+        visit: &mut dyn FnMut(StagedEntry) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let BacklogId { shard, queue } = backlog;
         let mut select = self.connection.prepare(
@@ -148,10 +152,10 @@ impl Staging {
                 let record: Option<Vec<u8>> = found.optional()?;
                 chunks.extend(record.and_then(|record| read_chunk(&record).ok()));
             }
-            visit(Staged {
+            visit(StagedEntry {
                 sequence,
                 receipt: Receipt::decode(receipt),
-                is_split: Receipt::is_split(receipt),
+                splits_arrays: Receipt::is_split(receipt),
                 // `add` stored each part of a fact separately, so the message is part 0.
                 message: read_message(&fact, 0, chunks).ok(),
             })?;

@@ -68,7 +68,7 @@ impl Leader {
         let generation = self.generation(backlog.id);
         let opened = copies.open(&backlog.collection, generation);
         let mut local = opened.inspect_err(|error| {
-            let invalid = &mut self.followers.lock().invalid;
+            let invalid = &mut self.followers.lock().invalid_collections;
             if matches!(error, Error::Invalid(_)) && !invalid.contains(&generation) {
                 invalid.push(generation);
             }
@@ -109,13 +109,13 @@ impl Leader {
         local: &CopyState,
         settled: u64,
     ) -> Result<Vec<(NodeId, CopyState)>, Error> {
-        let local_id = self.cluster()?.me();
+        let local_id = self.cluster()?.local_id();
         let is_fetching = self.is_fetching();
         // Wait for reports from a majority, whatever their content.
         let followers = self.wait_for_majority(&|_| true, TIMEOUT)?;
         let mut others = Vec::new();
         let mut answered = vec![local_id];
-        for (id, report) in &followers.reports {
+        for (id, report) in &followers.copy_states {
             let Ok(copies) = report else { continue };
             let same = copies
                 .iter()
@@ -141,7 +141,7 @@ impl Leader {
         let members = self.members().ok_or_else(not_leader)?;
         let is_unknown = |id: NodeId| {
             !answered.contains(&id)
-                || followers.fetching.contains(&id)
+                || followers.fetching_members.contains(&id)
                 || (id == local_id && is_fetching)
         };
         // Every settled row was on a majority, so a row can be missed only if those nodes are all
@@ -180,7 +180,9 @@ impl Leader {
             if Instant::now() >= deadline {
                 return Err(failed(&"not finished yet"));
             }
-            let page = connection.read(&local).map_err(|reason| failed(&reason))?;
+            let page = connection
+                .read_page(&local)
+                .map_err(|reason| failed(&reason))?;
             if page.source.generation != local.generation {
                 return Err(not_leader());
             }

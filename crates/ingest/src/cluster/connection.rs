@@ -16,7 +16,7 @@ use super::{Leader, not_leader};
 
 pub(super) struct Connection<'a> {
     leader: &'a Leader,
-    pub(super) to: NodeId,
+    pub(super) peer: NodeId,
     /// The open stream. It is `None` at first and after an error, and the next call then connects.
     stream: Option<Box<PeerStream>>,
 }
@@ -25,13 +25,13 @@ impl<'a> Connection<'a> {
     pub(super) fn new(leader: &'a Leader, to: NodeId) -> Self {
         Self {
             leader,
-            to,
+            peer: to,
             stream: None,
         }
     }
 
     /// Reads the page that continues this node's copy.
-    pub(super) fn read(&mut self, local: &CopyState) -> Result<Page, Error> {
+    pub(super) fn read_page(&mut self, local: &CopyState) -> Result<Page, Error> {
         match self.call(&Request::Read(local.name.clone(), local.position))? {
             Reply::Page(page) => Ok(page),
             Reply::Refused(reason) => Err(Error::Unavailable(reason)),
@@ -57,7 +57,7 @@ impl<'a> Connection<'a> {
         }
     }
 
-    pub(super) fn series(&mut self, request: SeriesRequest) -> Result<SeriesReply, Error> {
+    pub(super) fn request_series(&mut self, request: SeriesRequest) -> Result<SeriesReply, Error> {
         match self.call(&Request::Series(request.into()))? {
             Reply::Series(reply) => Ok(*reply),
             Reply::Refused(reason) => Err(Error::Unavailable(reason)),
@@ -66,7 +66,10 @@ impl<'a> Connection<'a> {
     }
 
     /// Sends a request whose reply is a list of copies.
-    pub(super) fn states(&mut self, request: &Request) -> Result<Vec<CopyState>, Error> {
+    pub(super) fn request_copy_states(
+        &mut self,
+        request: &Request,
+    ) -> Result<Vec<CopyState>, Error> {
         match self.call(request)? {
             Reply::States(states) => Ok(states),
             Reply::Refused(reason) => Err(Error::Unavailable(reason)),
@@ -79,7 +82,7 @@ impl<'a> Connection<'a> {
     /// leading.
     fn call(&mut self, request: &Request) -> Result<Reply, Error> {
         let leader = self.leader;
-        let to = self.to;
+        let to = self.peer;
         let stream = self.stream.take();
         let cluster = leader.cluster()?;
         let leadership = Arc::clone(&leader.leadership);
@@ -102,7 +105,7 @@ impl<'a> Connection<'a> {
         };
         let lost = async move {
             let _ = view
-                .wait_for(|view| !view.alive.contains(&to) || leadership.is_over())
+                .wait_for(|view| !view.live_nodes.contains(&to) || leadership.is_log_closed())
                 .await;
         };
 

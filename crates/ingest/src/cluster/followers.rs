@@ -30,17 +30,17 @@ const RECHECK_EVERY: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(super) struct Followers {
     /// For each member with a link: its copies, or why they are unknown.
-    pub(super) reports: BTreeMap<NodeId, Result<Vec<CopyState>, String>>,
+    pub(super) copy_states: BTreeMap<NodeId, Result<Vec<CopyState>, String>>,
     /// The members whose file replaces a lost one, so that they may lack rows that they once had.
-    pub(super) fetching: BTreeSet<NodeId>,
+    pub(super) fetching_members: BTreeSet<NodeId>,
     /// For each member with a link: the id up to which the series of each copy are counted.
-    pub(super) counted: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
+    pub(super) counted_ids: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
     /// The unfinished transfers of series to this node, each with its source.
-    pub(super) pulls: BTreeMap<Generation, (NodeId, Position)>,
+    pub(super) incoming_transfers: BTreeMap<Generation, (NodeId, Position)>,
     /// The collections that this leader has brought up to date, which are the ones it sends.
-    pub(super) opened: BTreeMap<CollectionName, Opened>,
+    pub(super) open_collections: BTreeMap<CollectionName, OpenCollection>,
     /// Collections that SQLite cannot create, and which therefore have no documents.
-    pub(super) invalid: Vec<Generation>,
+    pub(super) invalid_collections: Vec<Generation>,
     /// Counts the changes that links have to send.
     pub(super) revision: u64,
     /// Whether the feeder has ended.
@@ -49,7 +49,7 @@ pub(super) struct Followers {
 
 /// A collection that the leader has brought up to date.
 #[derive(Clone, Copy)]
-pub(super) struct Opened {
+pub(super) struct OpenCollection {
     pub(super) generation: Generation,
     /// The value of [`Followers::revision`] at the collection's last change.
     pub(super) revision: u64,
@@ -85,7 +85,8 @@ impl Followers {
         condition: &dyn Fn(&[CopyState]) -> bool,
     ) -> bool {
         voters.has_quorum(|id| {
-            id == local_id || matches!(self.reports.get(&id), Some(Ok(copies)) if condition(copies))
+            id == local_id
+                || matches!(self.copy_states.get(&id), Some(Ok(copies)) if condition(copies))
         })
     }
 }
@@ -109,22 +110,25 @@ impl Leader {
             sequence: cursor.sequence,
             index_version,
         };
-        let opened = Opened {
+        let opened = OpenCollection {
             generation,
             revision: 0,
             settled,
             counted_id,
         };
-        self.followers.lock().opened.insert(name.clone(), opened);
-        self.send(name);
+        self.followers
+            .lock()
+            .open_collections
+            .insert(name.clone(), opened);
+        self.notify_changed(name);
         Ok(())
     }
 
     /// Forgets which collections are up to date, after this node's file has been replaced.
-    pub(crate) fn forget_opened(&self) {
+    pub(crate) fn clear_open_collections(&self) {
         let mut followers = self.followers.lock();
-        followers.opened.clear();
-        followers.pulls.clear();
+        followers.open_collections.clear();
+        followers.incoming_transfers.clear();
     }
 
     /// Whether this node's file has all settled rows of every collection.
@@ -133,28 +137,28 @@ impl Leader {
         let followers = self.followers.lock();
         generations.iter().all(|(name, generation)| {
             followers
-                .opened
+                .open_collections
                 .get(name)
                 .is_some_and(|opened| opened.generation == *generation)
-                || followers.invalid.contains(generation)
+                || followers.invalid_collections.contains(generation)
         })
     }
 
     /// Makes the links send the changes of a collection.
-    pub(crate) fn send(&self, name: &CollectionName) {
+    pub(crate) fn notify_changed(&self, name: &CollectionName) {
         let mut followers = self.followers.lock();
         followers.revision += 1;
         let revision = followers.revision;
-        if let Some(opened) = followers.opened.get_mut(name) {
+        if let Some(opened) = followers.open_collections.get_mut(name) {
             opened.revision = revision;
         }
         self.changed.notify_all();
     }
 
     /// Makes the links delete the other copies of a collection whose backlog was deleted.
-    pub(crate) fn deleted(&self, name: &CollectionName) {
-        self.followers.lock().opened.remove(name);
-        self.send(name);
+    pub(crate) fn notify_deleted(&self, name: &CollectionName) {
+        self.followers.lock().open_collections.remove(name);
+        self.notify_changed(name);
     }
 
     /// Ends the links.
@@ -173,12 +177,12 @@ impl Leader {
         if !self.has_copies() {
             return Ok(());
         }
-        self.send(name);
-        let opened = self.followers.lock().opened.get(name).copied();
+        self.notify_changed(name);
+        let opened = self.followers.lock().open_collections.get(name).copied();
         let generation = opened.ok_or_else(not_prepared)?.generation;
         let condition = |copies: &[CopyState]| wanted.is_reached(copies, generation);
         let mut followers = self.wait_for_majority(&condition, timeout)?;
-        if let Some(Opened { settled, .. }) = followers.opened.get_mut(name) {
+        if let Some(OpenCollection { settled, .. }) = followers.open_collections.get_mut(name) {
             settled.sequence = settled.sequence.max(wanted.sequence);
             settled.index_version = settled.index_version.max(wanted.index_version);
         }
@@ -196,10 +200,10 @@ impl Leader {
         timeout: Duration,
     ) -> Result<MutexGuard<'_, Followers>, Error> {
         let deadline = Instant::now() + timeout;
-        let local_id = self.cluster()?.me();
+        let local_id = self.cluster()?.local_id();
         let mut followers = self.followers.lock();
-        while !self.is_over() {
-            let approved = self.leadership.approved_voters().map(Members::voting);
+        while !self.has_ended() {
+            let approved = self.leadership.approved_voters().map(Members::from_voters);
             let is_majority = |voters: Members| followers.is_majority(&voters, local_id, condition);
             if self.members().is_some_and(is_majority) && approved.is_none_or(is_majority) {
                 return Ok(followers);
@@ -214,7 +218,7 @@ impl Leader {
 
     fn no_majority_error(&self, followers: &Followers) -> Error {
         let mut reason = followers
-            .reports
+            .copy_states
             .iter()
             .filter_map(|(id, report)| {
                 let reason = report.as_ref().err()?;
@@ -245,26 +249,26 @@ impl Leader {
             return;
         }
 
-        let voters = Members::voting(voters);
+        let voters = Members::from_voters(voters);
         let followers = self.followers.lock();
         let is_safe = |(name, generation): (CollectionName, Generation)| {
             if !self.has_copies() {
                 // With PostgreSQL, any successful report shows that the member shares the database.
-                return followers.is_majority(&voters, cluster.me(), &|_| true);
+                return followers.is_majority(&voters, cluster.local_id(), &|_| true);
             }
-            match followers.opened.get(&name) {
+            match followers.open_collections.get(&name) {
                 Some(opened) if opened.generation == generation => {
                     let condition =
                         |copies: &[CopyState]| opened.settled.is_reached(copies, generation);
-                    followers.is_majority(&voters, cluster.me(), &condition)
-                        && followers.counted_by(
+                    followers.is_majority(&voters, cluster.local_id(), &condition)
+                        && followers.majority_counted_id(
                             &voters,
-                            cluster.me(),
+                            cluster.local_id(),
                             opened.counted_id,
                             generation,
                         ) == opened.counted_id
                 }
-                Some(_) | None => followers.invalid.contains(&generation),
+                Some(_) | None => followers.invalid_collections.contains(&generation),
             }
         };
         if self.generations().into_iter().all(is_safe) {

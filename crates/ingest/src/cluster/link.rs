@@ -43,14 +43,14 @@ impl Leader {
     /// Starts a link to each live member that has none, and wakes the links that are to end.
     pub(super) fn start_links(self: &Arc<Self>) {
         let mut followers = self.followers.lock();
-        if followers.reports.keys().any(|to| !self.needs_link(*to)) {
+        if followers.copy_states.keys().any(|to| !self.needs_link(*to)) {
             followers.revision += 1;
             self.changed.notify_all();
         }
         for to in self.members().unwrap_or_default().all() {
-            if !followers.reports.contains_key(&to) && self.needs_link(to) {
+            if !followers.copy_states.contains_key(&to) && self.needs_link(to) {
                 followers
-                    .reports
+                    .copy_states
                     .insert(to, Err("it has not answered yet".to_owned()));
                 let leader = Arc::clone(self);
                 spawn("ingest-link", move || Link::run(&leader, to));
@@ -59,10 +59,10 @@ impl Leader {
     }
 
     fn needs_link(&self, to: NodeId) -> bool {
-        let is_other = self
-            .cluster()
-            .is_ok_and(|cluster| to != cluster.me() && cluster.view().alive.contains(&to));
-        is_other && !self.is_over() && self.members().is_some_and(|members| members.contains(to))
+        let is_other = self.cluster().is_ok_and(|cluster| {
+            to != cluster.local_id() && cluster.view().live_nodes.contains(&to)
+        });
+        is_other && !self.has_ended() && self.members().is_some_and(|members| members.contains(to))
     }
 }
 
@@ -94,8 +94,8 @@ impl<'a> Link<'a> {
         }
 
         let mut followers = leader.followers.lock();
-        followers.reports.remove(&to);
-        followers.counted.remove(&to);
+        followers.copy_states.remove(&to);
+        followers.counted_ids.remove(&to);
     }
 
     fn is_needed(&self) -> bool {
@@ -105,14 +105,14 @@ impl<'a> Link<'a> {
     /// Asks for the member's copies, and then sends changes until it is time to ask again.
     fn serve(&mut self) -> Result<(), Error> {
         let leader = self.leader;
-        let listed = self.connection.states(&Request::List)?;
+        let listed = self.connection.request_copy_states(&Request::List)?;
         if listed != self.remote_copies {
             // The copies have changed unexpectedly, so every collection must be compared again.
             self.sent.clear();
             self.series = Sender::default();
         }
         self.remote_copies = listed;
-        Sender::list(leader, &mut self.connection)?;
+        Sender::request_progress(leader, &mut self.connection)?;
         let mut is_fetching = self.connection.is_fetching()?;
         self.report_fetching(is_fetching);
         self.report(Ok(self.remote_copies.clone()));
@@ -130,7 +130,7 @@ impl<'a> Link<'a> {
                 }
             }
             if can_finish_fetch {
-                self.connection.states(&Request::FinishFetch)?;
+                self.connection.request_copy_states(&Request::FinishFetch)?;
                 is_fetching = false;
                 self.report_fetching(false);
             }
@@ -171,14 +171,14 @@ impl<'a> Link<'a> {
             self.sent.remove(&copy.generation);
             self.remote_copies.retain(|other| other.name != copy.name);
             self.connection
-                .states(&Request::Remove(copy.name, copy.generation))?;
+                .request_copy_states(&Request::Remove(copy.name, copy.generation))?;
         }
         Ok(())
     }
 
     /// Sends one page of each collection that has changed. Returns whether more may be left.
     fn send_pages(&mut self, copies: &Copies) -> Result<bool, Error> {
-        let collections = self.leader.followers.lock().opened.clone();
+        let collections = self.leader.followers.lock().open_collections.clone();
         let mut has_more = false;
         for (name, opened) in collections {
             if self.sent.get(&opened.generation) == Some(&opened.revision) {
@@ -199,7 +199,10 @@ impl<'a> Link<'a> {
             let is_last = page.is_last;
             let mut after = before.clone();
             if before.as_ref() != Some(&source) {
-                after = self.connection.states(&Request::Write(page))?.pop();
+                after = self
+                    .connection
+                    .request_copy_states(&Request::Write(page))?
+                    .pop();
                 self.remote_copies.retain(|copy| copy.name != name);
                 self.remote_copies.extend(after.clone());
                 self.report(Ok(self.remote_copies.clone()));
@@ -230,7 +233,7 @@ impl<'a> Link<'a> {
     }
 
     fn report_fetching(&self, is_fetching: bool) {
-        let fetching = &mut self.leader.followers.lock().fetching;
+        let fetching = &mut self.leader.followers.lock().fetching_members;
         if is_fetching {
             fetching.insert(self.to);
         } else {
@@ -241,7 +244,11 @@ impl<'a> Link<'a> {
     /// Publishes the member's copies, or why they are unknown. The report may complete a majority
     /// for a waiting write or for a change of voters.
     fn report(&self, report: Result<Vec<CopyState>, String>) {
-        self.leader.followers.lock().reports.insert(self.to, report);
+        self.leader
+            .followers
+            .lock()
+            .copy_states
+            .insert(self.to, report);
         self.leader.changed.notify_all();
         self.leader.approve_voters();
     }

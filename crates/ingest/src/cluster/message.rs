@@ -95,7 +95,7 @@ impl Request {
             reader: Reader::new(bytes),
         };
         let address = Address {
-            vhost: Name::cut(input.reader.long_string().ok()?),
+            vhost: Name::truncated_from(input.reader.long_string().ok()?),
             group: input.number()?,
             location: input.text()?,
         };

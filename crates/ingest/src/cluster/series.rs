@@ -53,7 +53,10 @@ pub(super) struct Sender {
 }
 
 /// Executes a leader's request on this node's copies.
-pub(super) fn answer(copies: &Copies, request: &SeriesRequest) -> Result<SeriesReply, Error> {
+pub(super) fn handle_request(
+    copies: &Copies,
+    request: &SeriesRequest,
+) -> Result<SeriesReply, Error> {
     let (SeriesRequest::Follow(key, _)
     | SeriesRequest::Read(key, _)
     | SeriesRequest::Write(key, _)) = request
@@ -71,12 +74,12 @@ pub(super) fn answer(copies: &Copies, request: &SeriesRequest) -> Result<SeriesR
     Ok(match request {
         SeriesRequest::List => list(copies)?,
         SeriesRequest::Follow(_, source) => {
-            let (state, has_more) = series.follow(source)?;
+            let (state, has_more) = series.catch_up_step(source)?;
             SeriesReply::State(state, has_more)
         }
-        SeriesRequest::Read(_, position) => SeriesReply::Page(series.page(*position)?),
+        SeriesRequest::Read(_, position) => SeriesReply::Page(series.read_page(*position)?),
         // After a page, the member always needs another request.
-        SeriesRequest::Write(_, page) => SeriesReply::State(series.put(page)?, true),
+        SeriesRequest::Write(_, page) => SeriesReply::State(series.write_page(page)?, true),
     })
 }
 
@@ -93,11 +96,14 @@ fn list(copies: &Copies) -> Result<SeriesReply, Error> {
 
 impl Sender {
     /// Asks a member how far its series are counted.
-    pub(super) fn list(leader: &Leader, connection: &mut Connection<'_>) -> Result<(), Error> {
+    pub(super) fn request_progress(
+        leader: &Leader,
+        connection: &mut Connection<'_>,
+    ) -> Result<(), Error> {
         if !leader.has_copies() || !leader.node.has_feature_level(feature_level::RELEASE_0_3) {
             return Ok(());
         }
-        let SeriesReply::Counted(counts) = connection.series(SeriesRequest::List)? else {
+        let SeriesReply::Counted(counts) = connection.request_series(SeriesRequest::List)? else {
             return Err(malformed());
         };
         let counted_ids = counts
@@ -106,8 +112,8 @@ impl Sender {
         leader
             .followers
             .lock()
-            .counted
-            .insert(connection.to, counted_ids.collect());
+            .counted_ids
+            .insert(connection.peer, counted_ids.collect());
         Ok(())
     }
 
@@ -131,7 +137,7 @@ impl Sender {
         let key = key(name, generation);
         let series = Series::new(&database, name);
         let request = if let Some(position) = self.transfers.remove(&generation) {
-            let page = series.page(position)?.ok_or_else(not_leader)?;
+            let page = series.read_page(position)?.ok_or_else(not_leader)?;
             if let Some(next) = page.next {
                 self.transfers.insert(generation, next);
             }
@@ -145,7 +151,7 @@ impl Sender {
             return Ok(false);
         };
 
-        let SeriesReply::State(state, has_more) = connection.series(request)? else {
+        let SeriesReply::State(state, has_more) = connection.request_series(request)? else {
             return Err(malformed());
         };
         if state.has_gap {
@@ -156,8 +162,8 @@ impl Sender {
 
         let mut followers = leader.followers.lock();
         followers
-            .counted
-            .entry(connection.to)
+            .counted_ids
+            .entry(connection.peer)
             .or_default()
             .insert(generation, state.counted_id);
         drop(followers);
@@ -170,7 +176,7 @@ impl Sender {
 impl Followers {
     /// Returns the highest id up to which a majority has counted. No member is credited with more
     /// than `local_counted`, which is how far this node has counted.
-    pub(super) fn counted_by(
+    pub(super) fn majority_counted_id(
         &self,
         voters: &Members,
         local_node: NodeId,
@@ -186,7 +192,7 @@ impl Followers {
                 .min(local_counted)
         };
         let mut highest = 0;
-        for node in self.counted.keys().chain([&local_node]) {
+        for node in self.counted_ids.keys().chain([&local_node]) {
             let candidate = counted_on(*node);
             if voters.has_quorum(|voter| counted_on(voter) >= candidate) {
                 highest = highest.max(candidate);
@@ -196,14 +202,14 @@ impl Followers {
     }
 
     fn counted_id(&self, node: NodeId, generation: Generation) -> Option<u64> {
-        self.counted.get(&node)?.get(&generation).copied()
+        self.counted_ids.get(&node)?.get(&generation).copied()
     }
 }
 
 impl Leader {
     /// The id up to which a majority has counted, if this node has counted up to `local_counted`.
     /// New voters are approved only once they have counted as far.
-    pub(crate) fn counted_by_majority(&self, backlog: &BacklogView, local_counted: u64) -> u64 {
+    pub(crate) fn majority_counted_id(&self, backlog: &BacklogView, local_counted: u64) -> u64 {
         if !self.has_copies() || local_counted == 0 {
             return local_counted;
         }
@@ -211,15 +217,20 @@ impl Leader {
             return 0;
         };
         let mut followers = self.followers.lock();
-        let approved = self.leadership.approved_voters().map(Members::voting);
+        let approved = self.leadership.approved_voters().map(Members::from_voters);
         let generation = self.generation(backlog.id);
-        let mut counted = followers.counted_by(&members, cluster.me(), local_counted, generation);
+        let mut counted =
+            followers.majority_counted_id(&members, cluster.local_id(), local_counted, generation);
         if let Some(approved) = &approved {
-            let by_approved =
-                followers.counted_by(approved, cluster.me(), local_counted, generation);
+            let by_approved = followers.majority_counted_id(
+                approved,
+                cluster.local_id(),
+                local_counted,
+                generation,
+            );
             counted = counted.min(by_approved);
         }
-        if let Some(opened) = followers.opened.get_mut(&backlog.collection) {
+        if let Some(opened) = followers.open_collections.get_mut(&backlog.collection) {
             opened.counted_id = opened.counted_id.max(counted);
         }
         counted
@@ -240,7 +251,7 @@ impl Leader {
         let local = series.state()?;
         let mut followers = self.followers.lock();
         let furthest = followers
-            .counted
+            .counted_ids
             .iter()
             .filter_map(|(node, counted_ids)| Some((*counted_ids.get(&generation)?, *node)))
             .max();
@@ -255,7 +266,7 @@ impl Leader {
         }
 
         let unfinished = followers
-            .pulls
+            .incoming_transfers
             .remove(&generation)
             .filter(|(id, _)| *id == from && local.is_some());
         drop(followers);
@@ -268,17 +279,17 @@ impl Leader {
         let mut connection = Connection::new(self, from);
         while let Some(position) = next {
             let read = SeriesRequest::Read(key(name, generation), position);
-            let SeriesReply::Page(Some(page)) = connection.series(read)? else {
+            let SeriesReply::Page(Some(page)) = connection.request_series(read)? else {
                 return Err(malformed());
             };
-            series.put(&page)?;
+            series.write_page(&page)?;
             next = page.next;
             if let Some(position) = next
                 && Instant::now() >= deadline
             {
                 self.followers
                     .lock()
-                    .pulls
+                    .incoming_transfers
                     .insert(generation, (from, position));
                 return Err(Error::Unavailable(
                     "copying the series from another node: not finished yet".to_owned(),

@@ -63,7 +63,9 @@ fn answer(
         Request::Read(name, after) => Reply::Page(copies.read(&name, after)?),
         Request::Write(page) => Reply::States(vec![copies.write(&page)?]),
         Request::IsFetching => Reply::IsFetching(copies.is_fetching()),
-        Request::Series(request) => Reply::Series(super::series::answer(&copies, &request)?.into()),
+        Request::Series(request) => {
+            Reply::Series(super::series::handle_request(&copies, &request)?.into())
+        }
         Request::FinishFetch => {
             copies.finish_fetch()?;
             Reply::States(Vec::new())
@@ -90,7 +92,9 @@ fn check_address(ingest: &Ingest, cluster: &Cluster, address: &Address) -> Resul
         return Err("its catalog does not have the virtual host".to_owned());
     }
     match ingest.node.shards.get(vhost) {
-        Some(shard) if !shard.marks.is_over() => Err("it leads the virtual host".to_owned()),
+        Some(shard) if !shard.commit_progress.has_ended() => {
+            Err("it leads the virtual host".to_owned())
+        }
         Some(_) | None => Ok(()),
     }
 }

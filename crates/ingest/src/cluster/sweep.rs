@@ -15,7 +15,7 @@ use menzil_documents::sink::Store;
 use menzil_model::{Name, text_of};
 use menzil_node::cluster::state::Cluster;
 use menzil_node::metadata::changes;
-use menzil_node::storage::commit_log::CommitMarks;
+use menzil_node::storage::commit_log::ShardCommitProgress;
 
 use super::{cluster_id, fence};
 use crate::Ingest;
@@ -72,7 +72,7 @@ impl Sweep {
         // Wait for a current catalog. After a restart, it may lack virtual hosts whose files must
         // stay.
         if cluster
-            .check_catalog(ingest.node.clock.uptime_ms())
+            .check_catalog_current(ingest.node.clock.uptime_ms())
             .is_err()
         {
             return false;
@@ -131,7 +131,7 @@ fn replicas(ingest: &Ingest, cluster: &Cluster) -> BTreeMap<String, (String, u64
     let catalog = ingest.node.catalog.read();
     let mut replicas = BTreeMap::new();
     for ([vhost], group) in catalog.groups.iter() {
-        if group.voters.contains(&cluster.me())
+        if group.voters.contains(&cluster.local_id())
             || cluster.engine().status(GroupId(group.id)).is_some()
         {
             let vhost = text_of(vhost.as_bytes());
@@ -166,16 +166,16 @@ fn remove_listed(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
         return Ok(false);
     }
 
-    let marks = CommitMarks::Leader(leadership);
+    let marks = ShardCommitProgress::Leader(leadership);
     for ([vhost], ()) in catalog.deleted_collections.iter() {
         // The fence makes the deletion fail if this node no longer leads the catalog.
         let fence = fence(node, cluster, &marks);
         ingest
             .store
             .drop_vhost_fenced(&text_of(vhost.as_bytes()), fence)?;
-        let forgotten = changes::change(node, &Name::from("menzil"), |draft| {
+        let forgotten = changes::change_catalog(node, &Name::from("menzil"), |draft| {
             // After a change of leader, the entry may be that of a later deletion.
-            Ok(!marks.is_over() && draft.catalog.deleted_collections.remove([vhost]))
+            Ok(!marks.has_ended() && draft.catalog.deleted_collections.remove([vhost]))
         });
         forgotten.map_err(|error| Error::Unavailable(error.to_string()))?;
     }

@@ -31,7 +31,7 @@ pub(crate) struct WriteTarget {
     pub(crate) salt: u64,
     pub(crate) offset: u64,
     /// Bytes from `offset` to the end of the segment.
-    pub(crate) room: u64,
+    pub(crate) bytes_left: u64,
 }
 
 /// A byte range of one chunk of the record buffer.
@@ -116,7 +116,7 @@ impl BatchBuilder {
         while let Some(rest) = chunk.get(cursor.at..)
             && let Some(header) = record::RecordHeader::decode_unchecked(rest)
         {
-            if self.length + header.size() > target.room || self.length >= BATCH_BYTES_MAX {
+            if self.length + header.size() > target.bytes_left || self.length >= BATCH_BYTES_MAX {
                 self.overflow_bytes = header.size();
                 return;
             }
@@ -194,14 +194,14 @@ impl BatchBuilder {
             salt: target.salt,
             segment: target.segment,
             number,
-            previous,
+            previous_segment: previous,
             length: to_u32(to_usize(self.length)),
-            count: self.records,
+            record_count: self.records,
             offset: target.offset,
             seconds,
-            fills_page: self.length >= batch::PAGE_PADDED_BYTES_MIN
+            is_page_padded: self.length >= batch::PAGE_PADDED_BYTES_MIN
                 && (target.offset + self.length).next_multiple_of(PAGE)
-                    <= target.offset + target.room,
+                    <= target.offset + target.bytes_left,
         }
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct RecordProperties {
 
 /// Where a record starts.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct ChunkPosition {
     pub(crate) chunk: usize,
     pub(crate) offset: usize,
 }
@@ -59,11 +59,11 @@ impl Chunks {
         index: u64,
         properties: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
-    ) -> (Place, u64) {
+    ) -> (ChunkPosition, u64) {
         if self.open_chunk().is_none() {
             self.start_chunk();
         }
-        let mut place = Place {
+        let mut place = ChunkPosition {
             chunk: self.used - 1,
             offset: 0,
         };
@@ -108,7 +108,7 @@ impl Chunks {
 
     /// Appends the records of one chunk of `source`, and returns the place of the first. A short
     /// chunk is copied. A longer one is moved, and `source` gets an empty chunk in exchange.
-    pub(crate) fn take_chunk(&mut self, source: &mut Self, number: usize) -> Option<Place> {
+    pub(crate) fn take_chunk(&mut self, source: &mut Self, number: usize) -> Option<ChunkPosition> {
         // `open_chunk` is called here only to discard a partial record at the end of `source`.
         source.open_chunk();
         let records = source.chunks.get_mut(number)?;
@@ -119,7 +119,7 @@ impl Chunks {
             chunk.extend_from_slice(records);
             self.tail = chunk.len();
             let chunk = self.used - 1;
-            return Some(Place { chunk, offset });
+            return Some(ChunkPosition { chunk, offset });
         }
 
         // Discard any partial record before another chunk is placed after it.
@@ -131,7 +131,7 @@ impl Chunks {
             None => self.chunks.push(std::mem::take(records)),
         }
         self.used += 1;
-        Some(Place { chunk, offset: 0 })
+        Some(ChunkPosition { chunk, offset: 0 })
     }
 
     /// Removes all records, and keeps enough empty chunks for about `kept_bytes` of future records.

@@ -10,7 +10,7 @@ use menzil_model::{Map, ShardId};
 
 /// The last appended and the last committed index of one shard.
 #[derive(Debug, Default)]
-pub struct Marks {
+pub struct ShardIndexes {
     appended: AtomicU64,
     committed: AtomicU64,
     /// The lock that a `ShardBatch` holds while it has records that it has not yet handed over to
@@ -18,7 +18,7 @@ pub struct Marks {
     staging: Mutex<()>,
 }
 
-impl Marks {
+impl ShardIndexes {
     /// The index of the shard's last appended record, or 0 if there is none.
     pub fn appended(&self) -> u64 {
         self.appended.load(Ordering::Acquire)
@@ -56,12 +56,12 @@ impl Marks {
 /// The appended and committed indexes of all shards.
 #[derive(Debug, Default)]
 pub(crate) struct CommitProgress {
-    shards: RwLock<Map<ShardId, Arc<Marks>>>,
+    shards: RwLock<Map<ShardId, Arc<ShardIndexes>>>,
 }
 
 impl CommitProgress {
     /// Returns the shard's appended and committed indexes, creating them if necessary.
-    pub(crate) fn get_or_create(&self, shard: ShardId) -> Arc<Marks> {
+    pub(crate) fn get_or_create(&self, shard: ShardId) -> Arc<ShardIndexes> {
         if let Some(marks) = self.find(shard) {
             return marks;
         }
@@ -69,7 +69,7 @@ impl CommitProgress {
         Arc::clone(shards.entry(shard).or_default())
     }
 
-    pub(crate) fn find(&self, shard: ShardId) -> Option<Arc<Marks>> {
+    pub(crate) fn find(&self, shard: ShardId) -> Option<Arc<ShardIndexes>> {
         let shards = self.shards.read().unwrap_or_else(PoisonError::into_inner);
         shards.get(&shard).map(Arc::clone)
     }

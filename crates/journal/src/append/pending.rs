@@ -15,7 +15,7 @@ use std::sync::Arc;
 use menzil_model::{Map, Position, ShardId};
 
 use crate::append::chunks::{Chunks, RecordProperties};
-use crate::append::marks::{CommitProgress, Marks};
+use crate::append::marks::{CommitProgress, ShardIndexes};
 use crate::append::sparse_index::SparseIndex;
 use crate::append::staged::StagedAppends;
 use crate::format::record::{self, RecordHeader};
@@ -33,12 +33,12 @@ pub(crate) struct PendingAppends {
     /// uses too.
     recent: usize,
     /// Changes to the reference counts of records, to apply with the next commit.
-    pub(crate) releases: ReferenceChangeQueue,
+    pub(crate) reference_changes: ReferenceChangeQueue,
     /// The number of buffered records whose commit a caller is waiting for.
-    pub(crate) awaited: u64,
+    pub(crate) awaited_records: u64,
     /// Whether to commit at once, even if no caller is waiting for a record.
     pub(crate) commit_requested: bool,
-    pub(crate) waiting: WriterWaitCondition,
+    pub(crate) writer_wait: WriterWaitCondition,
     pub(crate) closed: bool,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct PendingAppends {
 pub(crate) enum WriterWaitCondition {
     /// The writer is not waiting.
     #[default]
-    No,
+    NotWaiting,
     /// The writer waits for any record.
     Idle,
     /// No caller is waiting for the pending records. The writer sleeps until one does, `bytes`
@@ -63,7 +63,7 @@ struct ShardIndexCounter {
     shard: ShardId,
     index: u64,
     /// The shard's last appended and last committed index, which other threads read.
-    marks: Arc<Marks>,
+    marks: Arc<ShardIndexes>,
 }
 
 impl PendingAppends {
@@ -90,13 +90,13 @@ impl PendingAppends {
 
     /// Moves staged records and their reference count changes into this buffer. `first` is the
     /// position of the first staged record.
-    pub(crate) fn accept(
+    pub(crate) fn append_staged(
         &mut self,
         progress: &CommitProgress,
         first: Position,
         staged: &mut StagedAppends,
     ) {
-        self.releases.extend(&staged.releases);
+        self.reference_changes.extend(&staged.reference_changes);
         self.buffer.chunks.is_corrupted |= staged.chunks.is_corrupted;
         if staged.bytes == 0 {
             return;
@@ -113,10 +113,10 @@ impl PendingAppends {
     /// Notes that a caller waits for the commit of the record at `position`. `deferred` is the
     /// number of records that the caller appended without requesting a commit, which now count as
     /// awaited. Returns false if the writer has already taken the record from this buffer.
-    pub(crate) fn wait_for(&mut self, position: Position, deferred: u64) -> bool {
+    pub(crate) fn mark_awaited(&mut self, position: Position, deferred: u64) -> bool {
         let is_pending = self.buffer.contains(position);
         if is_pending {
-            self.awaited = (self.awaited + deferred).max(1);
+            self.awaited_records = (self.awaited_records + deferred).max(1);
         }
         is_pending
     }
@@ -125,7 +125,7 @@ impl PendingAppends {
     /// if the batch has only changed references.
     pub(crate) fn end_batch(&mut self, has_work: bool) -> bool {
         if !has_work {
-            if self.releases.len() < REFERENCE_CHANGES_MAX {
+            if self.reference_changes.len() < REFERENCE_CHANGES_MAX {
                 return false;
             }
             self.commit_requested = true;
@@ -135,24 +135,24 @@ impl PendingAppends {
 
     /// Whether a commit should start without delay.
     pub(crate) fn should_commit_now(&self) -> bool {
-        self.awaited > 0 || self.commit_requested
+        self.awaited_records > 0 || self.commit_requested
     }
 
     /// Returns whether the writer must be woken for the records just appended. If so, this clears
     /// the wait condition, so that only one caller wakes the writer.
     pub(crate) fn should_wake_writer(&mut self) -> bool {
-        let wake = match self.waiting {
-            WriterWaitCondition::No => false,
+        let wake = match self.writer_wait {
+            WriterWaitCondition::NotWaiting => false,
             WriterWaitCondition::Idle => true,
             WriterWaitCondition::Lazy { bytes } => {
                 self.should_commit_now() || self.buffer.bytes >= bytes
             }
             WriterWaitCondition::GroupCommit { awaited } => {
-                self.awaited >= awaited || self.commit_requested
+                self.awaited_records >= awaited || self.commit_requested
             }
         };
         if wake {
-            self.waiting = WriterWaitCondition::No;
+            self.writer_wait = WriterWaitCondition::NotWaiting;
         }
         wake
     }
@@ -380,22 +380,22 @@ mod tests {
         let marks = CommitProgress::default();
         append(&mut pending, &marks, 1, b"settled");
         assert!(!pending.should_wake_writer(), "the writer is not waiting");
-        pending.waiting = WriterWaitCondition::Idle;
+        pending.writer_wait = WriterWaitCondition::Idle;
         assert!(pending.should_wake_writer());
         let bytes = pending.buffer.bytes() + 1;
-        pending.waiting = WriterWaitCondition::Lazy { bytes };
+        pending.writer_wait = WriterWaitCondition::Lazy { bytes };
         assert!(!pending.should_wake_writer());
         append(&mut pending, &marks, 1, b"settled");
         assert!(pending.should_wake_writer(), "the byte limit is reached");
-        pending.waiting = WriterWaitCondition::Lazy { bytes: 1 << 20 };
-        pending.awaited = 1;
+        pending.writer_wait = WriterWaitCondition::Lazy { bytes: 1 << 20 };
+        pending.awaited_records = 1;
         assert!(pending.should_wake_writer(), "a record is awaited");
-        pending.waiting = WriterWaitCondition::GroupCommit { awaited: 3 };
-        pending.awaited = 2;
+        pending.writer_wait = WriterWaitCondition::GroupCommit { awaited: 3 };
+        pending.awaited_records = 2;
         assert!(!pending.should_wake_writer());
-        pending.awaited = 3;
+        pending.awaited_records = 3;
         assert!(pending.should_wake_writer());
-        assert_eq!(pending.waiting, WriterWaitCondition::No);
+        assert_eq!(pending.writer_wait, WriterWaitCondition::NotWaiting);
     }
 
     #[test]

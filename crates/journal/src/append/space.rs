@@ -1,7 +1,7 @@
 //! Tracks how many bytes can still be appended to the prepared segments.
 //!
 //! The counters are read without locks and may be a few records out of date. The *reserve*, which
-//! is the last prepared segment, absorbs that error. Invariant: while `has_room` returns true,
+//! is the last prepared segment, absorbs that error. Invariant: while `has_space_for` returns true,
 //! appends fit without using the reserve.
 //!
 //! Once the reserve is used up, the log continues in the *emergency segment*, a small file that is
@@ -120,7 +120,7 @@ impl SegmentSpace {
 
     /// Whether payloads of this total size fit without the segment reserved for a full disk. If no
     /// segment is prepared, the rest of the active segment is reserved instead.
-    pub(crate) fn has_room(&self, bytes: u64, segment_bytes: u64) -> bool {
+    pub(crate) fn has_space_for(&self, bytes: u64, segment_bytes: u64) -> bool {
         if self.reserve.load(Ordering::Acquire) == 0 {
             return false;
         }
@@ -157,19 +157,19 @@ impl SegmentSpace {
     pub(crate) fn reserve_bytes(&self, bytes: u64) -> Reservation<'_> {
         // Add the same allowance for wasted space as `fits_in_prepared_segments` does.
         let bytes = bytes.saturating_add(bytes / 4);
-        self.promise_bytes(bytes);
+        self.add_reservation(bytes);
         Reservation {
             space_counters: self,
             bytes,
         }
     }
 
-    /// Sets `bytes` of the free space aside until `withdraw_promise` returns them.
-    pub(crate) fn promise_bytes(&self, bytes: u64) {
+    /// Sets `bytes` of the free space aside until `release_reservation` returns them.
+    pub(crate) fn add_reservation(&self, bytes: u64) {
         self.promised.fetch_add(bytes, Ordering::AcqRel);
     }
 
-    pub(crate) fn withdraw_promise(&self, bytes: u64) {
+    pub(crate) fn release_reservation(&self, bytes: u64) {
         self.promised.fetch_sub(bytes, Ordering::AcqRel);
     }
 
@@ -184,7 +184,7 @@ impl SegmentSpace {
             + self.reserve.load(Ordering::Acquire)
     }
 
-    /// As [`has_room`](Self::has_room), but also counts the segment reserved for a full disk.
+    /// As [`has_space_for`](Self::has_room), but also counts the segment reserved for a full disk.
     pub(crate) fn has_room_including_reserve(&self, bytes: u64) -> bool {
         self.unwritten_bytes() + disk_space_for_payload(bytes) <= self.free_bytes()
     }
@@ -200,7 +200,7 @@ pub struct Reservation<'a> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.space_counters.withdraw_promise(self.bytes);
+        self.space_counters.release_reservation(self.bytes);
     }
 }
 

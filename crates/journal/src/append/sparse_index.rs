@@ -4,7 +4,7 @@
 //! preceding point. Invariant: the shard's first record in each chunk has a point, so a search
 //! never leaves a chunk.
 
-use crate::append::chunks::Place;
+use crate::append::chunks::ChunkPosition;
 
 /// The places of some of a shard's consecutive records, which are numbered from 0.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub(crate) struct SparseIndex {
 #[derive(Debug)]
 struct Point {
     number: u64,
-    place: Place,
+    place: ChunkPosition,
 }
 
 impl SparseIndex {
@@ -27,7 +27,7 @@ impl SparseIndex {
 
     /// Adds a record. It gets a point unless a record shortly before it has one.
     #[inline]
-    pub(crate) fn push(&mut self, place: Place) {
+    pub(crate) fn push(&mut self, place: ChunkPosition) {
         let is_near = |point: &Point| {
             point.place.chunk == place.chunk && self.records - point.number < RECORDS_PER_POINT_MAX
         };
@@ -45,7 +45,7 @@ impl SparseIndex {
     pub(crate) fn extend(
         &mut self,
         later: &Self,
-        mut relocate: impl FnMut(usize) -> Option<Place>,
+        mut relocate: impl FnMut(usize) -> Option<ChunkPosition>,
     ) {
         for points in later.points.chunk_by(|a, b| a.place.chunk == b.place.chunk) {
             let Some(start) = points.first().and_then(|first| relocate(first.place.chunk)) else {
@@ -53,7 +53,7 @@ impl SparseIndex {
             };
             self.points.extend(points.iter().map(|point| Point {
                 number: self.records + point.number,
-                place: Place {
+                place: ChunkPosition {
                     chunk: start.chunk,
                     offset: start.offset + point.place.offset,
                 },
@@ -63,7 +63,7 @@ impl SparseIndex {
     }
 
     /// The place from which to search for the record with that number, if there is such a record.
-    pub(crate) fn find(&self, number: u64) -> Option<Place> {
+    pub(crate) fn find(&self, number: u64) -> Option<ChunkPosition> {
         if number >= self.records {
             return None;
         }

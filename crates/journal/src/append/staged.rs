@@ -15,7 +15,7 @@ pub(crate) struct StagedAppends {
     pub(crate) chunks: Chunks,
     pub(crate) index: SparseIndex,
     pub(crate) bytes: u64,
-    pub(crate) releases: ReferenceChangeQueue,
+    pub(crate) reference_changes: ReferenceChangeQueue,
 }
 
 thread_local! {
@@ -39,7 +39,7 @@ impl StagedAppends {
         self.chunks.clear(KEPT_BYTES);
         self.index.clear();
         self.bytes = 0;
-        self.releases.clear();
+        self.reference_changes.clear();
         // This fails only while the thread ends.
         let _ = SPARE.try_with(|spare| spare.set(Some(self)));
     }

@@ -11,9 +11,9 @@ use crate::format::names::{MANIFEST, write_atomic};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Manifest {
     /// The total number of checkpoints, cold files and segments.
-    pub(super) files: usize,
+    pub(super) file_count: usize,
     /// The number of the last complete batch. Later data may be partly written.
-    pub(super) batch: u64,
+    pub(super) last_batch: u64,
 }
 
 impl Manifest {
@@ -29,7 +29,7 @@ impl Manifest {
     pub(super) fn write<D: Disk>(self, disk: &D) -> io::Result<()> {
         let text = format!(
             "menzil backup 1\nfiles {}\nbatch {}\n",
-            self.files, self.batch
+            self.file_count, self.last_batch
         );
         write_atomic(disk, MANIFEST, &[text.as_bytes()])
     }
@@ -48,8 +48,8 @@ impl Manifest {
             .strip_suffix('\n')?;
         let (files, batch) = numbers.split_once("\nbatch ")?;
         Some(Self {
-            files: files.parse().ok()?,
-            batch: batch.parse().ok()?,
+            file_count: files.parse().ok()?,
+            last_batch: batch.parse().ok()?,
         })
     }
 }

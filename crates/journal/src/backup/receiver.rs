@@ -50,8 +50,8 @@ impl<'a, D: Disk> Receiver<'a, D> {
             self.sync_current_file()?;
             self.disk.sync_folder()?;
             Manifest {
-                files: self.files,
-                batch,
+                file_count: self.files,
+                last_batch: batch,
             }
             .write(self.disk)?;
         }

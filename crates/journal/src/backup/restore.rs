@@ -43,11 +43,11 @@ pub fn restore_with<D: Disk>(
         }
     }
 
-    for cold in &listing.cold {
+    for cold in &listing.cold_files {
         copy(&FileName::Cold(cold.segment.id).to_string())?;
     }
     if let Some(last_batch) = &last_batch {
-        for segment_file in &listing.used {
+        for segment_file in &listing.used_segments {
             if segment_file.segment.id == last_batch.segment {
                 copy_last_segment(segment_file, last_batch, target)?;
                 break;

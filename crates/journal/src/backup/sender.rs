@@ -78,7 +78,7 @@ impl<D: Disk> Journal<D> {
                 file,
                 length,
                 range: 0..length,
-                floor: 0,
+                first_pinned_batch: 0,
             });
         }
 
@@ -87,7 +87,7 @@ impl<D: Disk> Journal<D> {
             .file_entries()
             .filter(|entry| entry.kind == FileKind::Cold);
         // Cold files are sent from offset 0. Their floor is 0 too, so every segment stays pinned.
-        extents.extend(cold.map(|entry| Extent::of(entry, 0, 0)));
+        extents.extend(cold.map(|entry| Extent::from_file(entry, 0, 0)));
         Ok(Sender {
             journal: self,
             pin: locations.pins.add_pin(),
@@ -134,7 +134,7 @@ impl<D: Disk> Sender<'_, D> {
 
         // Check after the read: if the backup still protects the segment, it was not reused
         // meanwhile.
-        self.unpin_segments_before(extent.floor)?;
+        self.unpin_segments_before(extent.first_pinned_batch)?;
         if !extent.range.is_empty() {
             self.extents.push_front(extent);
         }
@@ -161,22 +161,23 @@ impl<D: Disk> Sender<'_, D> {
             .file_entries()
             .filter(may_have_unsent_data)
             .collect();
-        segments.sort_by_key(|entry| entry.contents.first_number);
+        segments.sort_by_key(|entry| entry.contents.first_batch);
         for entry in segments {
-            let floor = entry.contents.first_number;
-            let offset = entry.contents.end;
+            let floor = entry.contents.first_batch;
+            let offset = entry.contents.end_offset;
             let start = if floor == self.end.floor {
                 self.end.offset
             } else {
                 0
             };
             if start < offset {
-                self.extents.push_back(Extent::of(entry, start, floor));
+                self.extents
+                    .push_back(Extent::from_file(entry, start, floor));
             }
             self.end = LogEnd {
                 floor,
                 offset,
-                batch: entry.contents.last_number,
+                batch: entry.contents.last_batch,
             };
         }
     }

@@ -81,13 +81,13 @@ pub(super) fn search_restore_points<D: Disk>(
         seconds: 0,
         span: Span::default(),
     };
-    let mut files = listing.checkpoints.newest.len() + listing.cold.len();
+    let mut files = listing.checkpoints.newest.len() + listing.cold_files.len();
     let mut bytes = Vec::new();
     let mut is_past_end = false;
     for segment_file in listing
-        .used
+        .used_segments
         .iter()
-        .filter(|segment_file| segment_file.number <= manifest.batch)
+        .filter(|segment_file| segment_file.first_batch <= manifest.last_batch)
     {
         files += 1;
         segment_file.read_into(&mut bytes)?;
@@ -95,17 +95,24 @@ pub(super) fn search_restore_points<D: Disk>(
             .scanner(&bytes)
             .scan(false, &mut |event| match event {
                 _ if is_past_end => {}
-                ScanEvent::Batch(header) if header.number > manifest.batch => is_past_end = true,
+                ScanEvent::Batch(header) if header.number > manifest.last_batch => {
+                    is_past_end = true
+                }
                 ScanEvent::Batch(header) => search.visit_batch(header),
-                ScanEvent::Record(found) | ScanEvent::Payload(found, _) => {
+                ScanEvent::Record(found) | ScanEvent::DamagedPayload(found, _) => {
                     search.visit_record(found);
                 }
-                ScanEvent::Missing(_) | ScanEvent::Harmless(_) => {}
+                ScanEvent::Missing(_) | ScanEvent::HarmlessDamage(_) => {}
             });
     }
 
     let batch = search.last.map_or(0, |last| last.number);
-    if manifest != (Manifest { files, batch }) {
+    if manifest
+        != (Manifest {
+            file_count: files,
+            last_batch: batch,
+        })
+    {
         return Err(BackupError::Incomplete);
     }
     Ok((listing, search))
@@ -143,7 +150,7 @@ impl RestorePointSearch {
         let length = to_u32(to_usize(batch::HEADER_BYTES));
         self.current = Some(BatchHeader {
             length,
-            count: 0,
+            record_count: 0,
             ..*header
         });
     }
@@ -158,7 +165,7 @@ impl RestorePointSearch {
             return;
         }
         current.length = to_u32(to_usize(length));
-        current.count += 1;
+        current.record_count += 1;
         if found.is_filler_record() {
             return;
         }

@@ -1,7 +1,7 @@
-//! Reads a journal for a continuous backup: a [`Tail`] follows the log, and a [`Base`] has the
+//! Reads a journal for a continuous backup: a [`LogTail`] follows the log, and a [`BaseBackup`] has the
 //! files of one moment.
 //!
-//! Invariant: the bytes of a segment before a [`Mark`] never change, so a base and the log may
+//! Invariant: the bytes of a segment before a [`TailPosition`] never change, so a base and the log may
 //! overlap. A tail fails if batches or records are missing after its mark, or if a shard's state
 //! was imported and so cannot be rebuilt from the log.
 //!
@@ -32,21 +32,21 @@ const CHECKSUM_BYTES: u64 = 16 << 10;
 
 /// A place in the log, after a committed batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mark {
+pub struct TailPosition {
     /// The segment's number; 0 if the log is empty.
     pub segment: u64,
     /// The number of the segment's first batch.
-    pub floor: u64,
+    pub first_batch: u64,
     /// Where the next batch begins.
     pub offset: u64,
     /// The number of the last batch.
-    pub batch: u64,
+    pub last_batch: u64,
     /// The checksum of the bytes just before the mark. It detects diverged copies of a directory.
     pub checksum: u32,
     /// The index of each shard's last record, by shard ID.
-    pub ends: BTreeMap<u32, u64>,
+    pub last_indexes: BTreeMap<u32, u64>,
     /// The shards that have records in the segment.
-    pub open: BTreeSet<u32>,
+    pub shards_in_segment: BTreeSet<u32>,
 }
 
 /// A byte range of a file.
@@ -62,30 +62,30 @@ pub struct Extent<F> {
     pub range: Range<u64>,
     pub(super) file: Arc<F>,
     /// While this range is read, segments from this batch number on must not be reused.
-    pub(super) floor: u64,
+    pub(super) first_pinned_batch: u64,
 }
 
 /// The new batches of one segment.
 #[derive(Debug)]
-pub struct Step<F> {
+pub struct TailStep<F> {
     /// The byte range of the batches.
     pub extent: Extent<F>,
     /// The position after the last batch.
-    pub mark: Mark,
+    pub end_position: TailPosition,
 }
 
 /// Follows the log, and keeps the segments that it has not passed from being reused.
-pub struct Tail<'a, D: Disk> {
+pub struct LogTail<'a, D: Disk> {
     journal: &'a Journal<D>,
     pin: u64,
-    mark: Mark,
+    position: TailPosition,
     buffer: AlignedBuffer,
 }
 
 /// The files that a restore starts from.
-pub struct Base<'a, D: Disk> {
+pub struct BaseBackup<'a, D: Disk> {
     /// The tail through which the base's extents are read.
-    pub tail: Tail<'a, D>,
+    pub tail: LogTail<'a, D>,
     checkpoints: VecDeque<Extent<D::File>>,
     cold: Vec<Extent<D::File>>,
 }
@@ -93,42 +93,42 @@ pub struct Base<'a, D: Disk> {
 impl<D: Disk> Journal<D> {
     /// Creates a tail at the end of the log. No segment is reused until the tail advances.
     #[doc(hidden)]
-    pub fn tail(&self) -> Tail<'_, D> {
+    pub fn tail(&self) -> LogTail<'_, D> {
         let checkpoints = lock_mutex(&self.checkpoints);
         let mut locations = write_lock(&self.locations);
         let mut ends: BTreeMap<u32, u64> = BTreeMap::new();
         ends.extend(checkpoints.iter().map(|(shard, index)| (shard.0, *index)));
         for (shard, run) in locations
             .file_entries()
-            .flat_map(|entry| &entry.contents.runs)
+            .flat_map(|entry| &entry.contents.shards)
         {
             let end = ends.entry(shard.0).or_default();
             *end = run.last.max(*end);
         }
 
-        let last = segments_from(&locations, 0).max_by_key(|entry| entry.contents.first_number);
-        let mark = Mark {
-            ends,
-            ..last.map(Mark::after).unwrap_or_default()
+        let last = segments_from(&locations, 0).max_by_key(|entry| entry.contents.first_batch);
+        let mark = TailPosition {
+            last_indexes: ends,
+            ..last.map(TailPosition::after).unwrap_or_default()
         };
-        Tail {
+        LogTail {
             journal: self,
             pin: locations.pins.add_pin(),
-            mark,
+            position: mark,
             buffer: AlignedBuffer::new(to_usize(READ_BYTES + 2 * PAGE)),
         }
     }
 
     /// Starts a base that includes at least everything committed so far.
     #[doc(hidden)]
-    pub fn base(&self) -> Result<Base<'_, D>, BackupError> {
+    pub fn start_base_backup(&self) -> Result<BaseBackup<'_, D>, BackupError> {
         let tail = self.tail();
         // Start an ordinary backup only to obtain its open checkpoints and cold files.
         let files = std::mem::take(&mut self.backup()?.extents).into_iter();
         let is_cold =
             |extent: &Extent<_>| matches!(FileName::parse(&extent.name), FileName::Cold(_));
         let (cold, checkpoints): (Vec<_>, _) = files.partition(is_cold);
-        Ok(Base {
+        Ok(BaseBackup {
             tail,
             checkpoints: checkpoints.into(),
             cold,
@@ -139,23 +139,23 @@ impl<D: Disk> Journal<D> {
     #[doc(hidden)]
     pub fn last_batch(&self) -> u64 {
         let locations = read_lock(&self.locations);
-        let numbers = segments_from(&locations, 0).map(|entry| entry.contents.last_number);
+        let numbers = segments_from(&locations, 0).map(|entry| entry.contents.last_batch);
         numbers.max().unwrap_or(0)
     }
 }
 
-impl<D: Disk> Tail<'_, D> {
+impl<D: Disk> LogTail<'_, D> {
     /// Returns the tail's position in the log.
-    pub fn mark(&self) -> &Mark {
-        &self.mark
+    pub fn position(&self) -> &TailPosition {
+        &self.position
     }
 
     /// Moves the tail to a mark of an earlier tail. Returns false if this journal's log is shorter,
     /// or has other contents there.
-    pub fn resume(&mut self, mark: Mark) -> io::Result<bool> {
+    pub fn resume(&mut self, mark: TailPosition) -> io::Result<bool> {
         let locations = read_lock(&self.journal.locations);
         let entry = locations.file_entry(mark.segment);
-        let extent = entry.map(|entry| Extent::of(entry, 0, mark.floor));
+        let extent = entry.map(|entry| Extent::from_file(entry, 0, mark.first_batch));
         drop(locations);
         let is_same_log = match extent {
             Some(extent) => {
@@ -163,17 +163,17 @@ impl<D: Disk> Tail<'_, D> {
                     && self.checksum(&extent, mark.offset)? == mark.checksum
             }
             // The segment is no longer present, so only the batch numbers can be compared.
-            None => mark.batch <= self.journal.last_batch(),
+            None => mark.last_batch <= self.journal.last_batch(),
         };
         if is_same_log {
-            self.mark = mark;
+            self.position = mark;
         }
         Ok(is_same_log)
     }
 
     /// Limits the size of the segments that are kept only for this tail. Above the limit they are
     /// freed, and reads fail with [`BackupError::Overtaken`].
-    pub fn limit(&self, bytes_max: u64) {
+    pub fn set_retained_bytes_max(&self, bytes_max: u64) {
         if let Some(pin) = write_lock(&self.journal.locations).pins.get_mut(self.pin) {
             pin.bytes_max = bytes_max;
         }
@@ -182,43 +182,55 @@ impl<D: Disk> Tail<'_, D> {
     /// Returns the size of the log after the tail's mark.
     pub fn bytes_behind(&self) -> u64 {
         let locations = read_lock(&self.journal.locations);
-        let unread = segments_from(&locations, self.mark.floor);
+        let unread = segments_from(&locations, self.position.first_batch);
         unread
-            .map(|entry| entry.contents.end.saturating_sub(self.mark.start_in(entry)))
+            .map(|entry| {
+                entry
+                    .contents
+                    .end_offset
+                    .saturating_sub(self.position.start_in(entry))
+            })
             .sum()
     }
 
     /// Returns the next committed batches of one segment, or `None` at the end of the log.
     /// [`BackupError::Overtaken`] means that the log cannot be continued from here.
-    pub fn next_step(&mut self) -> Result<Option<Step<D::File>>, BackupError> {
+    pub fn next_step(&mut self) -> Result<Option<TailStep<D::File>>, BackupError> {
         let locations = read_lock(&self.journal.locations);
-        let Some(entry) = segments_from(&locations, self.mark.floor)
-            .filter(|entry| self.mark.start_in(entry) < entry.contents.end)
-            .min_by_key(|entry| entry.contents.first_number)
+        let Some(entry) = segments_from(&locations, self.position.first_batch)
+            .filter(|entry| self.position.start_in(entry) < entry.contents.end_offset)
+            .min_by_key(|entry| entry.contents.first_batch)
         else {
             return Ok(None);
         };
         let mut mark = self
-            .mark
+            .position
             .advanced_through(entry, &locations)
             .ok_or(BackupError::Overtaken)?;
-        let extent = Extent::of(entry, self.mark.start_in(entry), mark.floor);
+        let extent = Extent::from_file(entry, self.position.start_in(entry), mark.first_batch);
         drop(locations);
         mark.checksum = self.checksum(&extent, mark.offset)?;
-        Ok(Some(Step { extent, mark }))
+        Ok(Some(TailStep {
+            extent,
+            end_position: mark,
+        }))
     }
 
     /// Moves the tail to the end of a step that has been copied.
-    pub fn advance(&mut self, mark: Mark) {
+    pub fn advance(&mut self, mark: TailPosition) {
         // If the pin was revoked, the next read fails.
-        let _ = self.release_before(mark.floor);
-        self.mark = mark;
+        let _ = self.release_before(mark.first_batch);
+        self.position = mark;
     }
 
     /// Returns the time of the first batch after the mark, in seconds since 1970, or `None` at the
     /// end of the log.
-    pub fn next_seconds(&mut self) -> Result<Option<u32>, BackupError> {
-        let Some(Step { extent, mark }) = self.next_step()? else {
+    pub fn next_batch_seconds(&mut self) -> Result<Option<u32>, BackupError> {
+        let Some(TailStep {
+            extent,
+            end_position: mark,
+        }) = self.next_step()?
+        else {
             return Ok(None);
         };
         // The first sector of a segment holds the segment's header, not a batch.
@@ -241,7 +253,7 @@ impl<D: Disk> Tail<'_, D> {
             out.extend_from_slice(read_pages(&mut self.buffer, extent, part)?);
         }
         // Check after the read: if the segment is still pinned, it was not reused meanwhile.
-        self.release_before(extent.floor)
+        self.release_before(extent.first_pinned_batch)
     }
 
     fn release_before(&self, floor: u64) -> Result<(), BackupError> {
@@ -259,13 +271,13 @@ impl<D: Disk> Tail<'_, D> {
     }
 }
 
-impl<D: Disk> Drop for Tail<'_, D> {
+impl<D: Disk> Drop for LogTail<'_, D> {
     fn drop(&mut self) {
         write_lock(&self.journal.locations).pins.remove(self.pin);
     }
 }
 
-impl<D: Disk> Base<'_, D> {
+impl<D: Disk> BaseBackup<'_, D> {
     /// Returns the name and contents of the next checkpoint, or `None` after the last one.
     pub fn next_checkpoint(&mut self) -> io::Result<Option<(String, Vec<u8>)>> {
         let Some(Extent { name, file, .. }) = self.checkpoints.pop_front() else {
@@ -287,8 +299,11 @@ impl<D: Disk> Base<'_, D> {
     pub fn close(&mut self) -> Result<Vec<Extent<D::File>>, BackupError> {
         let last = self.tail.journal.last_batch();
         let tail = &mut self.tail;
-        while tail.mark.batch < last {
-            tail.mark = tail.next_step()?.ok_or(BackupError::Overtaken)?.mark;
+        while tail.position.last_batch < last {
+            tail.position = tail
+                .next_step()?
+                .ok_or(BackupError::Overtaken)?
+                .end_position;
         }
 
         let mut locations = write_lock(&tail.journal.locations);
@@ -297,16 +312,16 @@ impl<D: Disk> Base<'_, D> {
             .get_mut(tail.pin)
             .ok_or(BackupError::Overtaken)?;
         // The base does not include later segments, so they need not be pinned.
-        pin.ceiling = tail.mark.floor;
+        pin.last_batch = tail.position.first_batch;
         let mut segments: Vec<_> = segments_from(&locations, 0)
-            .map(|entry| Extent::of(entry, 0, entry.contents.first_number))
-            .filter(|extent| extent.floor <= tail.mark.floor)
+            .map(|entry| Extent::from_file(entry, 0, entry.contents.first_batch))
+            .filter(|extent| extent.first_pinned_batch <= tail.position.first_batch)
             .collect();
         drop(locations);
-        segments.sort_by_key(|extent| extent.floor);
+        segments.sort_by_key(|extent| extent.first_pinned_batch);
         if let Some(extent) = segments.last_mut() {
-            extent.range.end = tail.mark.offset;
-            tail.mark.checksum = tail.checksum(extent, tail.mark.offset)?;
+            extent.range.end = tail.position.offset;
+            tail.position.checksum = tail.checksum(extent, tail.position.offset)?;
         }
         Ok(self.cold.drain(..).chain(segments).collect())
     }
@@ -319,7 +334,7 @@ impl<D: Disk> Base<'_, D> {
         };
         let locations = read_lock(&self.tail.journal.locations);
         let entry = locations.file_entry(id)?;
-        if id == self.tail.mark.segment {
+        if id == self.tail.position.segment {
             return None;
         }
         let bytes = sidecar::encode(id, extent.salt, &entry.contents);
@@ -327,15 +342,15 @@ impl<D: Disk> Base<'_, D> {
     }
 }
 
-impl Mark {
+impl TailPosition {
     /// Returns the mark at the end of a segment, without the checksum and the shards' ends.
     fn after<F>(entry: &FileEntry<F>) -> Self {
         Self {
             segment: entry.segment.id,
-            floor: entry.contents.first_number,
-            offset: entry.contents.end,
-            batch: entry.contents.last_number,
-            open: entry.contents.runs.keys().map(|shard| shard.0).collect(),
+            first_batch: entry.contents.first_batch,
+            offset: entry.contents.end_offset,
+            last_batch: entry.contents.last_batch,
+            shards_in_segment: entry.contents.shards.keys().map(|shard| shard.0).collect(),
             ..Self::default()
         }
     }
@@ -357,10 +372,10 @@ impl Mark {
         locations: &LocationIndex<F>,
     ) -> Option<Self> {
         let is_same_segment = entry.segment.id == self.segment;
-        if !is_same_segment && entry.contents.first_number != self.batch + 1 {
+        if !is_same_segment && entry.contents.first_batch != self.last_batch + 1 {
             return None;
         }
-        let mut ends = self.ends.clone();
+        let mut ends = self.last_indexes.clone();
 
         // An import is complete only once its shard has a record. Forget the end of an imported
         // shard, so that this record fails the check below and the backup starts a new base.
@@ -370,15 +385,15 @@ impl Mark {
             }
         }
 
-        for (shard, run) in &entry.contents.runs {
+        for (shard, run) in &entry.contents.shards {
             let end = ends.insert(shard.0, run.last).unwrap_or(0);
-            let is_same_run = is_same_segment && self.open.contains(&shard.0);
+            let is_same_run = is_same_segment && self.shards_in_segment.contains(&shard.0);
             if !is_same_run && run.first != end + 1 {
                 return None;
             }
         }
         Some(Self {
-            ends,
+            last_indexes: ends,
             ..Self::after(entry)
         })
     }
@@ -387,7 +402,7 @@ impl Mark {
     /// needs are updated, so a tail cannot resume from the result.
     pub fn advance(&mut self, chunk: &Chunk) {
         if chunk.name.is_empty() {
-            self.batch = chunk.offset;
+            self.last_batch = chunk.offset;
         } else if let FileName::Segment(id) = FileName::parse(&chunk.name) {
             self.segment = id;
             self.offset = chunk.offset + chunk.data.len() as u64;
@@ -402,14 +417,14 @@ impl Mark {
 
 impl<F> Extent<F> {
     /// Returns the extent of a file from offset `start` to the end of its last batch.
-    pub(super) fn of(entry: &FileEntry<F>, start: u64, floor: u64) -> Self {
+    pub(super) fn from_file(entry: &FileEntry<F>, start: u64, floor: u64) -> Self {
         Self {
             name: file_name(entry.segment.id, entry.kind).to_string(),
             salt: entry.segment.salt,
             file: Arc::clone(&entry.segment.file),
             length: entry.segment.length,
-            range: start..entry.contents.end,
-            floor,
+            range: start..entry.contents.end_offset,
+            first_pinned_batch: floor,
         }
     }
 }

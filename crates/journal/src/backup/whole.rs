@@ -9,7 +9,7 @@ use std::io::{self, Read as _};
 use super::BackupError;
 use super::manifest::Manifest;
 use super::restore::finish;
-use super::tail::Mark;
+use super::tail::TailPosition;
 use crate::disk::os::{OsDisk, OsFile};
 use crate::disk::{Disk, DiskFile};
 use crate::format::checkpoint_file;
@@ -18,24 +18,27 @@ use crate::format::version::{FORMAT_WITHOUT_INVENTORY, format_file_content};
 use crate::recovery::listing::{SegmentFile, list_files};
 
 /// Writes the format file and the manifest, so that downloaded files form a backup up to `end`.
-pub fn seal(backup: &OsDisk, end: &Mark) -> Result<(), BackupError> {
+pub fn finalize_download(backup: &OsDisk, end: &TailPosition) -> Result<(), BackupError> {
     write_format(backup)?;
     let listing = list_files(backup)?;
-    let segments = listing.used.iter().filter(|file| file.number <= end.batch);
+    let segments = listing
+        .used_segments
+        .iter()
+        .filter(|file| file.first_batch <= end.last_batch);
     let manifest = Manifest {
-        files: listing.checkpoints.newest.len() + listing.cold.len() + segments.count(),
-        batch: end.batch,
+        file_count: listing.checkpoints.newest.len() + listing.cold_files.len() + segments.count(),
+        last_batch: end.last_batch,
     };
     Ok(manifest.write(backup)?)
 }
 
-/// Restores a backup that [`seal`] has completed, as [`super::restore_with`] does. Complete files
+/// Restores a backup that [`finalize_download`] has completed, as [`super::restore_with`] does. Complete files
 /// are hard-linked rather than copied. Delete the backup afterwards, because a server that reuses
 /// such a file also overwrites it in the backup.
 pub fn restore_downloaded(
     backup: &OsDisk,
     target: &OsDisk,
-    end: &Mark,
+    end: &TailPosition,
     complete: &mut dyn FnMut() -> io::Result<()>,
 ) -> Result<(), BackupError> {
     let listing = list_files(backup)?;
@@ -51,16 +54,17 @@ pub fn restore_downloaded(
         checkpoint_file::write(target, copy, &[&checkpoint.payload])?;
     }
 
-    for file in &listing.cold {
+    for file in &listing.cold_files {
         link_with_sidecar(backup, target, file, FileName::Cold(file.segment.id))?;
     }
-    for file in &listing.used {
-        let is_complete_segment = file.number <= end.batch && file.segment.id != end.segment;
+    for file in &listing.used_segments {
+        let is_complete_segment =
+            file.first_batch <= end.last_batch && file.segment.id != end.segment;
         if is_complete_segment {
             link_with_sidecar(backup, target, file, FileName::Segment(file.segment.id))?;
         }
     }
-    if end.batch > 0 {
+    if end.last_batch > 0 {
         copy_last_segment(backup, target, end)?;
     }
     finish(target, complete)
@@ -92,7 +96,7 @@ fn link_or_copy(backup: &OsDisk, target: &OsDisk, name: FileName) -> io::Result<
 }
 
 /// Copies the last segment up to `end`. The log continues in it, so its whole length is allocated.
-fn copy_last_segment(backup: &OsDisk, target: &OsDisk, end: &Mark) -> io::Result<()> {
+fn copy_last_segment(backup: &OsDisk, target: &OsDisk, end: &TailPosition) -> io::Result<()> {
     let name = end.file_name();
     let source = File::open(backup.path().join(&name))?;
     target.create(&name)?.allocate(source.metadata()?.len())?;

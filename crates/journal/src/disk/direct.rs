@@ -113,7 +113,7 @@ impl AlignedBuffer {
 pub(crate) struct FileVersion {
     pub(crate) file: u64,
     /// The file's modification count, incremented by every write that is not an append.
-    pub(crate) changes: u64,
+    pub(crate) modification_count: u64,
 }
 
 /// The current state of a file, as needed for a direct read.
@@ -122,7 +122,7 @@ pub(crate) struct DirectReadSource<'a> {
     pub(crate) direct: &'a File,
     pub(crate) version: FileVersion,
     /// The offset at which appends start. Earlier bytes change only with the file's `version`.
-    pub(crate) stable: u64,
+    pub(crate) append_offset: u64,
     pub(crate) history: &'a ReadRegionTracker,
 }
 
@@ -183,7 +183,7 @@ impl BlockCache {
             target.copy_from_slice(available.get(..count).unwrap_or_default());
             rest = after;
             offset += count as u64;
-            block.truncate_at(source.stable);
+            block.truncate_at(source.append_offset);
             self.lock_blocks().push(block);
         }
         Ok(true)
@@ -201,7 +201,7 @@ impl BlockCache {
         };
         let is_cached = cached.iter().any(|block| block.contains(version, next));
         let is_near_end = next - offset <= BLOCK_BYTES as u64 / 2;
-        if is_cached || !is_near_end || !next.is_multiple_of(PAGE) || next >= source.stable {
+        if is_cached || !is_near_end || !next.is_multiple_of(PAGE) || next >= source.append_offset {
             return;
         }
         drop(cached);
@@ -212,7 +212,7 @@ impl BlockCache {
 
         let mut block = self.allocate_or_evict_block(version);
         if block.load_from_file(source, next, BLOCK_BYTES).is_ok() {
-            block.truncate_at(source.stable);
+            block.truncate_at(source.append_offset);
             self.lock_blocks().push(block);
         }
     }
@@ -305,7 +305,7 @@ impl CachedBlock {
         };
         source
             .history
-            .mark_read(start, self.end().min(source.stable));
+            .mark_read(start, self.end().min(source.append_offset));
         Ok(())
     }
 }

@@ -211,9 +211,9 @@ impl OsFile {
             direct,
             version: FileVersion {
                 file: self.number,
-                changes,
+                modification_count: changes,
             },
-            stable: self.end.load(Ordering::SeqCst),
+            append_offset: self.end.load(Ordering::SeqCst),
             history: &self.history,
         })
     }

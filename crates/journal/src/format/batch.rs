@@ -8,7 +8,7 @@
 //! ┌───────┬────┬────┬────────┬─────────┬─────────┬──────────┬───────┬───────┬────────┬───┬───┐
 //! │ magic │ver.│cls.│ salt   │ segment │ number  │ previous │length │ count │ offset │sec│crc│
 //! └───────┴────┴────┴────────┴─────────┴─────────┴──────────┴───────┴───────┴────────┴───┴───┘
-//! then `count` records up to `length`, then zeros to the end of the sector
+//! then `record_count` records up to `length`, then zeros to the end of the sector
 //! ver.      1, or 2 if the zeros continue to the end of the page
 //! cls.      one bit for each class present
 //! number    the sequence number of the batch in the journal
@@ -39,21 +39,21 @@ pub(crate) struct BatchHeader {
     pub(crate) salt: u64,
     pub(crate) segment: u64,
     pub(crate) number: u64,
-    pub(crate) previous: u64,
+    pub(crate) previous_segment: u64,
     /// The length of the batch, including this header and excluding the padding.
     pub(crate) length: u32,
-    pub(crate) count: u32,
+    pub(crate) record_count: u32,
     pub(crate) offset: u64,
     pub(crate) seconds: u32,
     /// Whether the batch is padded to a page boundary instead of a sector boundary.
-    pub(crate) fills_page: bool,
+    pub(crate) is_page_padded: bool,
 }
 
 impl BatchHeader {
     pub(crate) fn encode(&self) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
         write_field(&mut bytes, 0, &MAGIC);
-        let version = if self.fills_page {
+        let version = if self.is_page_padded {
             VERSION_PAGE_PADDED
         } else {
             VERSION
@@ -63,9 +63,9 @@ impl BatchHeader {
         write_field(&mut bytes, 8, &self.salt.to_le_bytes());
         write_field(&mut bytes, 16, &self.segment.to_le_bytes());
         write_field(&mut bytes, 24, &self.number.to_le_bytes());
-        write_field(&mut bytes, 32, &self.previous.to_le_bytes());
+        write_field(&mut bytes, 32, &self.previous_segment.to_le_bytes());
         write_field(&mut bytes, 40, &self.length.to_le_bytes());
-        write_field(&mut bytes, 44, &self.count.to_le_bytes());
+        write_field(&mut bytes, 44, &self.record_count.to_le_bytes());
         write_field(&mut bytes, 48, &self.offset.to_le_bytes());
         write_field(&mut bytes, 56, &self.seconds.to_le_bytes());
         let crc = checksum(bytes.get(..CRC_OFFSET).unwrap_or_default());
@@ -118,12 +118,12 @@ impl BatchHeader {
             salt: u64_at(header, 8)?,
             segment: u64_at(header, 16)?,
             number: u64_at(header, 24)?,
-            previous: u64_at(header, 32)?,
+            previous_segment: u64_at(header, 32)?,
             length: u32_at(header, 40)?,
-            count: u32_at(header, 44)?,
+            record_count: u32_at(header, 44)?,
             offset: u64_at(header, 48)?,
             seconds: u32_at(header, 56)?,
-            fills_page: version == VERSION_PAGE_PADDED,
+            is_page_padded: version == VERSION_PAGE_PADDED,
         };
         let is_at_expected_location = batch.segment == segment && batch.offset == offset;
         (is_at_expected_location && u64::from(batch.length) >= HEADER_BYTES).then_some(batch)
@@ -136,7 +136,7 @@ impl BatchHeader {
 
     /// Returns the offset at which the next batch starts.
     pub(crate) fn next_batch_offset(&self) -> u64 {
-        if self.fills_page {
+        if self.is_page_padded {
             self.end_offset().next_multiple_of(PAGE)
         } else {
             round_up_to_sector(self.end_offset())

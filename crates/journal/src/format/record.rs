@@ -30,9 +30,9 @@ pub(crate) const ALIGNMENT: u64 = 8;
 
 /// The flag of a placeholder for records that a repair dropped. Its payload starts with the number
 /// (u64) of consecutive indexes that it covers. Without a payload it covers one.
-pub(crate) const DROPPED: u8 = 1;
+pub(crate) const FLAG_DROPPED: u8 = 1;
 /// The flag of a record that only fills the space of damaged bytes after a repair. It has no index.
-pub(crate) const FILLER: u8 = 2;
+pub(crate) const FLAG_FILLER: u8 = 2;
 
 /// A record that was read: its header and its payload.
 pub(crate) type Record = (RecordHeader, Vec<u8>);
@@ -218,7 +218,7 @@ pub(crate) fn write_header_checksum(record: &mut [u8], offset: u64, salt: u64) -
 /// Returns the number of record indexes that the record stands for: one, unless it is a placeholder
 /// that a repair wrote for several lost records.
 pub(crate) fn covered_index_count(header: &RecordHeader, payload: &[u8]) -> u64 {
-    if header.flags & DROPPED == 0 {
+    if header.flags & FLAG_DROPPED == 0 {
         1
     } else {
         u64_at(payload, 0).unwrap_or(1).max(1)

@@ -50,9 +50,9 @@ pub(crate) struct SegmentHeader {
     pub(crate) salt: u64,
     pub(crate) length: u64,
     /// Whether the file was newly allocated, and so contains no stale data.
-    pub(crate) fresh: bool,
+    pub(crate) is_newly_allocated: bool,
     /// Whether this is a cold (compacted) file rather than a log segment.
-    pub(crate) cold: bool,
+    pub(crate) is_cold: bool,
 }
 
 impl SegmentHeader {
@@ -61,10 +61,10 @@ impl SegmentHeader {
         write_field(&mut bytes, 0, &MAGIC);
         write_field(&mut bytes, 4, &VERSION.to_le_bytes());
         let mut flags = 0_u16;
-        if self.fresh {
+        if self.is_newly_allocated {
             flags |= FLAG_FRESH;
         }
-        if self.cold {
+        if self.is_cold {
             flags |= FLAG_COLD;
         }
         write_field(&mut bytes, 6, &flags.to_le_bytes());
@@ -102,8 +102,8 @@ impl SegmentHeader {
             id,
             salt: u64_at(bytes, 16)?,
             length: u64_at(bytes, 24)?,
-            fresh: flags & FLAG_FRESH != 0,
-            cold: flags & FLAG_COLD != 0,
+            is_newly_allocated: flags & FLAG_FRESH != 0,
+            is_cold: flags & FLAG_COLD != 0,
         })
     }
 }

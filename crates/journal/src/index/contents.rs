@@ -4,7 +4,7 @@
 //! A *run* is the records of one shard in the file, a record's *rank* is its ordinal in the run,
 //! and an *index point* is an entry of the sparse index. Invariant: the index points of a run
 //! ascend in index, offset and rank. Every record either has an index point or starts less than
-//! [`POINT_DISTANCE_MAX`] bytes after the previous one.
+//! [`INDEX_INTERVAL_BYTES_MAX`] bytes after the previous one.
 //!
 //! ```text
 //! run:   first ── 64 records ── point ── 64 records ── point …    (offset, index, rank, bytes)
@@ -25,14 +25,14 @@ use crate::layout::to_u32;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileIndex {
     /// The offset at which the last batch ends.
-    pub(crate) end: u64,
+    pub(crate) end_offset: u64,
     /// The number of the file's first batch.
-    pub(crate) first_number: u64,
+    pub(crate) first_batch: u64,
     /// The number of the file's last batch.
-    pub(crate) last_number: u64,
+    pub(crate) last_batch: u64,
     /// The number of the segment that holds the batch written just before this file's first batch.
-    pub(crate) previous: u64,
-    pub(crate) runs: BTreeMap<ShardId, ShardRecords>,
+    pub(crate) previous_segment: u64,
+    pub(crate) shards: BTreeMap<ShardId, ShardRecords>,
 }
 
 /// The locations and reference counts of one shard's records in one file.
@@ -43,16 +43,16 @@ pub(crate) struct ShardRecords {
     /// The shard's last record index in this file. A repair may have dropped that record.
     pub(crate) last: u64,
     pub(crate) records: u32,
-    pub(crate) points: Vec<SparseIndexEntry>,
+    pub(crate) sparse_index: Vec<SparseIndexEntry>,
     /// Only in a cold (compacted) file: each record's index minus the previous record's, or 0 for a
     /// record that has its own entry in the sparse index.
-    pub(crate) deltas: Vec<u8>,
+    pub(crate) index_deltas: Vec<u8>,
     pub(crate) references: ReferenceCounts,
     /// The approximate size of the referenced records, or `None` while the file is being written.
     /// It is maintained incrementally, because recounting is slow.
     pub(crate) sealed_live_bytes: Option<u64>,
     /// Whether the shard's current checkpoint needs none of these records, so they may be freed.
-    pub(crate) free: bool,
+    pub(crate) is_unneeded: bool,
 }
 
 /// An entry of the sparse index: a record whose offset is known without scanning.
@@ -60,7 +60,7 @@ pub(crate) struct ShardRecords {
 pub(crate) struct SparseIndexEntry {
     pub(crate) index: u64,
     pub(crate) offset: u32,
-    pub(crate) rank: u32,
+    pub(crate) ordinal: u32,
     /// The total size of this record and the following ones, up to the next entry of the sparse
     /// index.
     pub(crate) bytes: u32,
@@ -69,13 +69,13 @@ pub(crate) struct SparseIndexEntry {
 impl FileIndex {
     /// Adds the next record of its shard, with a reference count of 0.
     pub(crate) fn push(&mut self, position: Position, offset: u32, size: u64) {
-        let run = self.runs.entry(position.shard).or_default();
+        let run = self.shards.entry(position.shard).or_default();
         run.push(position.index, offset, size, 0);
     }
 
     /// Adds `count` indexes whose records a repair dropped.
     pub(crate) fn push_lost_record_placeholder(&mut self, position: Position, count: u64) {
-        let run = self.runs.entry(position.shard).or_default();
+        let run = self.shards.entry(position.shard).or_default();
         if run.is_empty() {
             run.first = position.index;
         }
@@ -83,20 +83,20 @@ impl FileIndex {
     }
 
     pub(crate) fn record_count(&self) -> u64 {
-        self.runs.values().map(|run| u64::from(run.records)).sum()
+        self.shards.values().map(|run| u64::from(run.records)).sum()
     }
 
     pub(crate) fn live_record_count(&self) -> u64 {
-        self.runs
+        self.shards
             .values()
             .map(|run| run.references.live_record_count())
             .sum()
     }
 
     pub(crate) fn record_bytes(&self) -> u64 {
-        self.runs
+        self.shards
             .values()
-            .flat_map(|run| &run.points)
+            .flat_map(|run| &run.sparse_index)
             .map(|point| u64::from(point.bytes))
             .sum()
     }
@@ -104,7 +104,7 @@ impl FileIndex {
     /// Returns the approximate size of the referenced records. Records between two entries of the
     /// sparse index are assumed to be of equal size.
     pub(crate) fn live_bytes(&self) -> u64 {
-        self.runs.values().map(ShardRecords::live_bytes).sum()
+        self.shards.values().map(ShardRecords::live_bytes).sum()
     }
 }
 
@@ -118,7 +118,7 @@ impl ShardRecords {
     /// cold (compacted) file.
     pub(crate) fn has_dropped_records(&self) -> bool {
         let indexes = self.last.saturating_sub(self.first).saturating_add(1);
-        self.deltas.is_empty() && !self.is_empty() && u64::from(self.records) != indexes
+        self.index_deltas.is_empty() && !self.is_empty() && u64::from(self.records) != indexes
     }
 
     /// Adds the shard's next record in a log segment.
@@ -128,14 +128,14 @@ impl ShardRecords {
             self.first = index;
         }
         let size = u32::try_from(size).unwrap_or(u32::MAX);
-        match self.points.last_mut() {
+        match self.sparse_index.last_mut() {
             Some(point) if point.can_include_next_record(index, self.records, offset, size) => {
                 point.bytes = point.bytes.saturating_add(size);
             }
-            _ => self.points.push(SparseIndexEntry {
+            _ => self.sparse_index.push(SparseIndexEntry {
                 index,
                 offset,
-                rank: self.records,
+                ordinal: self.records,
                 bytes: size,
             }),
         }
@@ -158,19 +158,19 @@ impl ShardRecords {
         }
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         let delta = u8::try_from(index.saturating_sub(self.last)).ok();
-        match (self.points.last_mut(), delta) {
+        match (self.sparse_index.last_mut(), delta) {
             (Some(point), Some(delta)) if point.can_include_record(self.records, offset, size) => {
                 point.bytes = point.bytes.saturating_add(size);
-                self.deltas.push(delta);
+                self.index_deltas.push(delta);
             }
             _ => {
-                self.points.push(SparseIndexEntry {
+                self.sparse_index.push(SparseIndexEntry {
                     index,
                     offset,
-                    rank: self.records,
+                    ordinal: self.records,
                     bytes: size,
                 });
-                self.deltas.push(0);
+                self.index_deltas.push(0);
             }
         }
 
@@ -187,9 +187,9 @@ impl ShardRecords {
             self.first = batch.first;
         }
         let mut end = self.last + 1;
-        for point in &batch.points {
-            let rank = self.records + point.rank;
-            match self.points.last_mut() {
+        for point in &batch.sparse_index {
+            let rank = self.records + point.ordinal;
+            match self.sparse_index.last_mut() {
                 Some(last)
                     if point.index == end
                         && last.can_include_next_record(
@@ -201,7 +201,10 @@ impl ShardRecords {
                 {
                     last.bytes = last.bytes.saturating_add(point.bytes);
                 }
-                _ => self.points.push(SparseIndexEntry { rank, ..*point }),
+                _ => self.sparse_index.push(SparseIndexEntry {
+                    ordinal: rank,
+                    ..*point
+                }),
             }
             end = point.index + u64::from(batch.point_record_count(point));
         }
@@ -214,13 +217,13 @@ impl ShardRecords {
     /// Removes all records, and keeps the allocations of the index points and reference counts.
     pub(crate) fn clear(&mut self) {
         let Self {
-            mut points,
+            sparse_index: mut points,
             mut references,
             ..
         } = std::mem::take(self);
         points.clear();
         references.clear();
-        self.points = points;
+        self.sparse_index = points;
         self.references = references;
     }
 
@@ -234,8 +237,8 @@ impl ShardRecords {
     /// Records that no more records will be added, and releases unused memory.
     pub(crate) fn finish_and_shrink(&mut self) {
         self.sealed_live_bytes = Some(self.count_live_bytes());
-        self.points.shrink_to_fit();
-        self.deltas.shrink_to_fit();
+        self.sparse_index.shrink_to_fit();
+        self.index_deltas.shrink_to_fit();
         self.references.shrink_to_fit();
     }
 
@@ -243,14 +246,16 @@ impl ShardRecords {
     /// absent.
     pub(crate) fn ordinal_in_file(&self, index: u64) -> Option<u32> {
         let at = self.point_at_or_before(index)?;
-        let point = self.points.get(at)?;
+        let point = self.sparse_index.get(at)?;
         let end = self.end_rank_of_point(at);
-        if self.deltas.is_empty() {
-            let rank = u64::from(point.rank) + (index - point.index);
+        if self.index_deltas.is_empty() {
+            let rank = u64::from(point.ordinal) + (index - point.index);
             return u32::try_from(rank).ok().filter(|rank| *rank < end);
         }
-        let deltas = self.deltas.get(point.rank as usize + 1..end as usize)?;
-        let mut rank = point.rank;
+        let deltas = self
+            .index_deltas
+            .get(point.ordinal as usize + 1..end as usize)?;
+        let mut rank = point.ordinal;
         let mut current = point.index;
         for delta in deltas {
             if current >= index {
@@ -267,14 +272,14 @@ impl ShardRecords {
     pub(crate) fn byte_range_of(&self, index: u64, end: u64) -> Option<(Range<u64>, u64)> {
         let rank = self.ordinal_in_file(index)?;
         let at = self.point_at_or_before(index)?;
-        let next = self.points.get(at + 1);
+        let next = self.sparse_index.get(at + 1);
         let end = next.map_or(end, |next| u64::from(next.offset));
-        let last = if self.deltas.is_empty() {
+        let last = if self.index_deltas.is_empty() {
             index + u64::from(self.end_rank_of_point(at) - rank - 1)
         } else {
             index
         };
-        Some((u64::from(self.points.get(at)?.offset)..end, last))
+        Some((u64::from(self.sparse_index.get(at)?.offset)..end, last))
     }
 
     /// Iterates over the journal index and the ordinal in this file of each record from `first` to
@@ -285,7 +290,7 @@ impl ShardRecords {
         last: u64,
     ) -> impl Iterator<Item = (u64, u32)> + '_ {
         let from = self.point_at_or_before(first).unwrap_or(0);
-        let points = self.points.get(from..).unwrap_or_default();
+        let points = self.sparse_index.get(from..).unwrap_or_default();
         (from..)
             .zip(points)
             .take_while(move |(_, point)| point.index <= last)
@@ -301,10 +306,10 @@ impl ShardRecords {
         point: &SparseIndexEntry,
     ) -> impl Iterator<Item = (u64, u32)> {
         let mut index = point.index;
-        (point.rank..self.end_rank_of_point(at)).map(move |rank| {
-            if rank > point.rank {
+        (point.ordinal..self.end_rank_of_point(at)).map(move |rank| {
+            if rank > point.ordinal {
                 // A log segment stores no deltas, because its indexes are consecutive.
-                let delta = self.deltas.get(rank as usize).copied().unwrap_or(1);
+                let delta = self.index_deltas.get(rank as usize).copied().unwrap_or(1);
                 index += u64::from(delta);
             }
             (index, rank)
@@ -443,7 +448,7 @@ impl ShardRecords {
             let at = self.point_at_or_before(index).unwrap_or(0);
             // In a log segment, the records up to the next entry of the sparse index have
             // consecutive indexes, so one lookup serves them all.
-            let end = if self.deltas.is_empty() {
+            let end = if self.index_deltas.is_empty() {
                 self.end_rank_of_point(at)
             } else {
                 rank + 1
@@ -470,8 +475,8 @@ impl ShardRecords {
             return 0;
         }
         let mut bytes = 0;
-        for (at, point) in self.points.iter().enumerate() {
-            let ranks = point.rank..self.end_rank_of_point(at);
+        for (at, point) in self.sparse_index.iter().enumerate() {
+            let ranks = point.ordinal..self.end_rank_of_point(at);
             bytes +=
                 self.average_record_bytes(at) * self.references.count_referenced_in_range(ranks);
         }
@@ -480,34 +485,37 @@ impl ShardRecords {
 
     /// Returns the average size of the records that one entry of the sparse index covers.
     fn average_record_bytes(&self, point: usize) -> u64 {
-        let Some(first) = self.points.get(point) else {
+        let Some(first) = self.sparse_index.get(point) else {
             return 0;
         };
-        u64::from(first.bytes) / u64::from(self.end_rank_of_point(point) - first.rank).max(1)
+        u64::from(first.bytes) / u64::from(self.end_rank_of_point(point) - first.ordinal).max(1)
     }
 
     fn point_at_or_before(&self, index: u64) -> Option<usize> {
         if index > self.last {
             return None;
         }
-        self.points
+        self.sparse_index
             .partition_point(|point| point.index <= index)
             .checked_sub(1)
     }
 
     /// Returns the rank after the last record that the index point at position `point` covers.
     fn end_rank_of_point(&self, point: usize) -> u32 {
-        self.points
+        self.sparse_index
             .get(point + 1)
-            .map_or(self.records, |next| next.rank)
+            .map_or(self.records, |next| next.ordinal)
     }
 
     fn point_record_count(&self, point: &SparseIndexEntry) -> u32 {
         let next = self
-            .points
-            .partition_point(|other| other.rank <= point.rank);
-        let end = self.points.get(next).map_or(self.records, |next| next.rank);
-        end - point.rank
+            .sparse_index
+            .partition_point(|other| other.ordinal <= point.ordinal);
+        let end = self
+            .sparse_index
+            .get(next)
+            .map_or(self.records, |next| next.ordinal);
+        end - point.ordinal
     }
 }
 
@@ -516,14 +524,14 @@ impl SparseIndexEntry {
     /// and no record index in between is missing.
     #[inline]
     fn can_include_next_record(&self, index: u64, rank: u32, offset: u32, bytes: u32) -> bool {
-        self.index + u64::from(rank - self.rank) == index
+        self.index + u64::from(rank - self.ordinal) == index
             && self.can_include_record(rank, offset, bytes)
     }
 
     /// Whether a record is near and small enough to share this entry of the sparse index.
     #[inline]
     fn can_include_record(&self, rank: u32, offset: u32, bytes: u32) -> bool {
-        let records = rank - self.rank;
+        let records = rank - self.ordinal;
         // A large record shares its point neither with earlier records nor with later ones.
         let is_large = bytes >= OWN_POINT_BYTES || (records == 1 && self.bytes >= OWN_POINT_BYTES);
         records < POINT_RECORDS_MAX && offset - self.offset < BATCH_DISTANCE_MAX && !is_large
@@ -536,7 +544,7 @@ const POINT_RECORDS_MAX: u32 = 64;
 /// may also share the last entry of the previous batch.
 const BATCH_DISTANCE_MAX: u32 = 16 << 10;
 /// The maximum distance in bytes of any record from the sparse index entry that covers it.
-pub(crate) const POINT_DISTANCE_MAX: u64 = 2 * BATCH_DISTANCE_MAX as u64;
+pub(crate) const INDEX_INTERVAL_BYTES_MAX: u64 = 2 * BATCH_DISTANCE_MAX as u64;
 /// A record of at least this size gets its own entry in the sparse index, so that its size is
 /// counted exactly.
 const OWN_POINT_BYTES: u32 = 4 << 10;
@@ -600,7 +608,7 @@ mod tests {
             }
         }
 
-        let mut run = contents.runs.remove(&shard).unwrap();
+        let mut run = contents.shards.remove(&shard).unwrap();
         let mut batch = ShardRecords::default();
         batch.push(25, offset(25), 64, 0);
         batch.push(26, offset(26), 64, 0);
@@ -644,7 +652,11 @@ mod tests {
             }
             parts.extend(&part);
         }
-        assert!(parts.points.len() < 10, "{} marks", parts.points.len());
+        assert!(
+            parts.sparse_index.len() < 10,
+            "{} marks",
+            parts.sparse_index.len()
+        );
         for index in 1..=280 {
             assert_eq!(parts.ordinal_in_file(index), whole.ordinal_in_file(index));
         }

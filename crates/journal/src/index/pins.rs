@@ -19,11 +19,11 @@ pub(crate) struct BackupSegmentPins {
 }
 
 /// The segments that one backup needs: those whose first batch has a number from `floor` to
-/// `ceiling`, inclusive.
+/// `last_batch`, inclusive.
 #[derive(Debug)]
 pub(crate) struct Pin {
-    floor: u64,
-    pub(crate) ceiling: u64,
+    first_batch: u64,
+    pub(crate) last_batch: u64,
     /// The maximum size of the otherwise unneeded files that the pin may keep before it is revoked.
     pub(crate) bytes_max: u64,
 }
@@ -33,8 +33,8 @@ impl BackupSegmentPins {
     pub(crate) fn add_pin(&mut self) -> u64 {
         self.last_id += 1;
         let pin = Pin {
-            floor: 0,
-            ceiling: u64::MAX,
+            first_batch: 0,
+            last_batch: u64::MAX,
             bytes_max: u64::MAX,
         };
         self.pins.insert(self.last_id, pin);
@@ -52,7 +52,7 @@ impl BackupSegmentPins {
         let Some(pin) = self.get_mut(pin) else {
             return false;
         };
-        pin.floor = floor;
+        pin.first_batch = floor;
         true
     }
 
@@ -79,10 +79,11 @@ impl BackupSegmentPins {
 
 impl Pin {
     fn covers<F>(&self, entry: &FileEntry<F>) -> bool {
-        segment_starts_at_or_after(self.floor, entry) && entry.contents.first_number <= self.ceiling
+        segment_starts_at_or_after(self.first_batch, entry)
+            && entry.contents.first_batch <= self.last_batch
     }
 }
 
 pub(crate) fn segment_starts_at_or_after<F>(floor: u64, entry: &FileEntry<F>) -> bool {
-    entry.kind != FileKind::Cold && entry.contents.first_number >= floor
+    entry.kind != FileKind::Cold && entry.contents.first_batch >= floor
 }

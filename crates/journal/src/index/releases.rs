@@ -10,9 +10,9 @@ use menzil_model::ShardId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReferenceDirection {
     /// References are removed.
-    Down,
+    Decrement,
     /// References are added to a record that already has some.
-    Up,
+    Increment,
 }
 
 /// A change of `count` references to each of a range of consecutive records.
@@ -132,10 +132,15 @@ mod tests {
             direction,
         };
         for (index, count) in [(5, 1), (6, 1), (6, 1), (7, 2), (7, 1), (9, 1), (9, 0)] {
-            releases.push(single_change(1, index, count, ReferenceDirection::Down));
+            releases.push(single_change(
+                1,
+                index,
+                count,
+                ReferenceDirection::Decrement,
+            ));
         }
-        releases.push(single_change(2, 10, 1, ReferenceDirection::Down));
-        releases.push(single_change(2, 11, 1, ReferenceDirection::Up));
+        releases.push(single_change(2, 10, 1, ReferenceDirection::Decrement));
+        releases.push(single_change(2, 11, 1, ReferenceDirection::Increment));
         let changes: Vec<_> = releases
             .take_all()
             .iter()
@@ -160,7 +165,7 @@ mod tests {
             first: 5,
             records: 4,
             count: 2,
-            direction: ReferenceDirection::Up,
+            direction: ReferenceDirection::Increment,
         };
         for committed in 0..12 {
             let (before, after) = run.split_at_committed_index(committed);

@@ -38,10 +38,10 @@ impl<F> LocationIndex<F> {
         let mut stored_bytes = 0;
         let mut live_bytes = 0;
         for entry in self.files.values() {
-            if let Some(run) = entry.contents.runs.get(&shard) {
+            if let Some(run) = entry.contents.shards.get(&shard) {
                 if entry.is_immutable() {
                     stored_bytes += run
-                        .points
+                        .sparse_index
                         .iter()
                         .map(|point| u64::from(point.bytes))
                         .sum::<u64>();
@@ -54,7 +54,7 @@ impl<F> LocationIndex<F> {
 
     pub(crate) fn clear_references(&mut self, shard: ShardId) {
         let entries = self.files.values_mut();
-        for run in entries.filter_map(|entry| entry.contents.runs.get_mut(&shard)) {
+        for run in entries.filter_map(|entry| entry.contents.shards.get_mut(&shard)) {
             run.clear_references();
         }
     }

@@ -28,31 +28,31 @@ pub(crate) fn encode(segment: u64, salt: u64, contents: &FileIndex) -> Vec<u8> {
     for field in [
         segment,
         salt,
-        contents.end,
-        contents.first_number,
-        contents.last_number,
-        contents.previous,
-        contents.runs.len() as u64,
+        contents.end_offset,
+        contents.first_batch,
+        contents.last_batch,
+        contents.previous_segment,
+        contents.shards.len() as u64,
     ] {
         bytes.extend_from_slice(&field.to_le_bytes());
     }
 
-    for (shard, run) in &contents.runs {
-        let points = to_u32(run.points.len());
-        let deltas = to_u32(run.deltas.len());
+    for (shard, run) in &contents.shards {
+        let points = to_u32(run.sparse_index.len());
+        let deltas = to_u32(run.index_deltas.len());
         for field in [shard.0, points, run.records, deltas] {
             bytes.extend_from_slice(&field.to_le_bytes());
         }
         for field in [run.first, run.last] {
             bytes.extend_from_slice(&field.to_le_bytes());
         }
-        for point in &run.points {
+        for point in &run.sparse_index {
             bytes.extend_from_slice(&point.index.to_le_bytes());
-            for field in [point.offset, point.rank, point.bytes] {
+            for field in [point.offset, point.ordinal, point.bytes] {
                 bytes.extend_from_slice(&field.to_le_bytes());
             }
         }
-        bytes.extend_from_slice(&run.deltas);
+        bytes.extend_from_slice(&run.index_deltas);
     }
     bytes.extend_from_slice(&checksum(&bytes).to_le_bytes());
     bytes
@@ -76,10 +76,10 @@ pub(crate) fn decode(
     }
 
     let mut contents = FileIndex {
-        end: u64_at(bytes, 24)?,
-        first_number: u64_at(bytes, 32)?,
-        last_number: u64_at(bytes, 40)?,
-        previous: u64_at(bytes, 48)?,
+        end_offset: u64_at(bytes, 24)?,
+        first_batch: u64_at(bytes, 32)?,
+        last_batch: u64_at(bytes, 40)?,
+        previous_segment: u64_at(bytes, 48)?,
         ..FileIndex::default()
     };
     let mut at = HEADER_BYTES;
@@ -87,7 +87,7 @@ pub(crate) fn decode(
     for _ in 0..shard_count {
         let (shard, run) =
             decode_shard_records(bytes, &mut at, max_sparse_index_entries(segment_bytes))?;
-        contents.runs.insert(shard, run);
+        contents.shards.insert(shard, run);
     }
     let version = u32_at(bytes, 4)?;
     (at == crc_offset as u64 && version == format_version_for(&contents)).then_some(contents)
@@ -98,7 +98,10 @@ pub(crate) fn decode(
 pub(crate) fn decode_orphaned_index_file(bytes: &[u8], id: u64) -> Option<(FileName, FileIndex)> {
     // The data file is missing, so accept the sidecar's own salt and any file size.
     let contents = decode(bytes, id, u64_at(bytes, 16)?, u32::MAX.into())?;
-    let is_cold = contents.runs.values().any(|run| !run.deltas.is_empty());
+    let is_cold = contents
+        .shards
+        .values()
+        .any(|run| !run.index_deltas.is_empty());
     let name = if is_cold {
         FileName::Cold(id)
     } else {
@@ -109,7 +112,7 @@ pub(crate) fn decode_orphaned_index_file(bytes: &[u8], id: u64) -> Option<(FileN
 
 fn format_version_for(contents: &FileIndex) -> u32 {
     if contents
-        .runs
+        .shards
         .values()
         .any(ShardRecords::has_dropped_records)
     {
@@ -139,11 +142,11 @@ fn decode_shard_records(
         first: u64_at(header, 16)?,
         last: u64_at(header, 24)?,
         records: u32_at(header, 8)?,
-        points: byte_range(bytes, points_start, deltas_start)?
+        sparse_index: byte_range(bytes, points_start, deltas_start)?
             .chunks_exact(POINT_BYTES)
             .map(decode_point)
             .collect::<Option<_>>()?,
-        deltas: byte_range(bytes, deltas_start, end)?.to_vec(),
+        index_deltas: byte_range(bytes, deltas_start, end)?.to_vec(),
         ..ShardRecords::default()
     };
     *offset = end;
@@ -154,7 +157,7 @@ fn decode_point(bytes: &[u8]) -> Option<SparseIndexEntry> {
     Some(SparseIndexEntry {
         index: u64_at(bytes, 0)?,
         offset: u32_at(bytes, 8)?,
-        rank: u32_at(bytes, 12)?,
+        ordinal: u32_at(bytes, 12)?,
         bytes: u32_at(bytes, 16)?,
     })
 }
@@ -176,10 +179,10 @@ mod tests {
     #[test]
     fn a_sidecar_round_trips_and_every_flipped_byte_is_detected() {
         let mut contents = FileIndex {
-            end: 4096,
-            first_number: 7,
-            last_number: 9,
-            previous: 3,
+            end_offset: 4096,
+            first_batch: 7,
+            last_batch: 9,
+            previous_segment: 3,
             ..FileIndex::default()
         };
         for index in 1..5 {
@@ -191,9 +194,9 @@ mod tests {
         let mut cold = ShardRecords::default();
         cold.push_nonconsecutive_record(70, 900, 64, 0);
         cold.push_nonconsecutive_record(90, 964, 64, 0);
-        contents.runs.insert(ShardId(9), cold);
+        contents.shards.insert(ShardId(9), cold);
         contents
-            .runs
+            .shards
             .values_mut()
             .for_each(|run| run.references = ReferenceCounts::default());
         let bytes = encode(4, 77, &contents);

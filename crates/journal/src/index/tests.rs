@@ -25,8 +25,8 @@ fn shard_records(indexes: impl Iterator<Item = u64>, references: u32) -> ShardRe
 
 fn file_index(run: ShardRecords) -> FileIndex {
     FileIndex {
-        end: 4096,
-        runs: [(SHARD, run)].into_iter().collect(),
+        end_offset: 4096,
+        shards: [(SHARD, run)].into_iter().collect(),
         ..FileIndex::default()
     }
 }
@@ -37,13 +37,13 @@ fn release_refs(first: u64, records: u64) -> ReferenceChange {
         first,
         records,
         count: 1,
-        direction: ReferenceDirection::Down,
+        direction: ReferenceDirection::Decrement,
     }
 }
 
 fn retain_refs(first: u64, records: u64) -> ReferenceChange {
     ReferenceChange {
-        direction: ReferenceDirection::Up,
+        direction: ReferenceDirection::Increment,
         ..release_refs(first, records)
     }
 }

@@ -72,7 +72,7 @@ impl std::error::Error for CheckpointError {}
 pub struct Freeze {
     pub(crate) shard: ShardId,
     pub(crate) index: u64,
-    pub(crate) unneeded: Vec<u64>,
+    pub(crate) unneeded_files: Vec<u64>,
 }
 
 impl Freeze {
@@ -83,7 +83,7 @@ impl Freeze {
 
     /// Whether installing the checkpoint would free a file.
     pub fn frees_files(&self) -> bool {
-        !self.unneeded.is_empty()
+        !self.unneeded_files.is_empty()
     }
 }
 
@@ -101,7 +101,7 @@ impl<D: Disk> Journal<D> {
         let index = self.appended(shard);
         self.apply_committed_ref_changes();
         // Until the caller has restored the reference counts, every file would appear unneeded.
-        let unneeded = if self.needs_known.load(Ordering::Acquire) {
+        let unneeded = if self.finish_restoring_references.load(Ordering::Acquire) {
             read_lock(&self.locations).unneeded_files(shard, index)
         } else {
             Vec::new()
@@ -109,7 +109,7 @@ impl<D: Disk> Journal<D> {
         Freeze {
             shard,
             index,
-            unneeded,
+            unneeded_files: unneeded,
         }
     }
 
@@ -124,7 +124,7 @@ impl<D: Disk> Journal<D> {
         let Freeze {
             shard,
             index,
-            unneeded,
+            unneeded_files: unneeded,
         } = freeze;
         match self.check_not_failed() {
             Ok(()) | Err(StorageError::Closed) => {}
@@ -147,7 +147,7 @@ impl<D: Disk> Journal<D> {
         checkpoints.insert(shard, index);
         drop(checkpoints);
         let bytes = payload.iter().map(|part| part.len() as u64).sum();
-        self.counts.count_checkpoint(bytes);
+        self.counters.count_checkpoint(bytes);
         // The checkpoint may have used one of the files that reserve space for a full disk.
         self.schedule_reserve_file_check();
         self.wake_reclamation_thread();
@@ -203,7 +203,7 @@ impl<D: Disk> Journal<D> {
 
     /// Returns the total size of the files that the next checkpoints would free.
     pub fn unneeded_bytes(&self) -> u64 {
-        if !self.needs_known.load(Ordering::Acquire) {
+        if !self.finish_restoring_references.load(Ordering::Acquire) {
             return 0;
         }
         read_lock(&self.locations).unneeded_bytes(|shard| self.committed(shard))
@@ -232,8 +232,8 @@ impl<D: Disk> Journal<D> {
             deferred
         };
         *in_flight = keep_uncommitted(&in_flight);
-        let deferred = keep_uncommitted(&pending.releases.take_all());
-        pending.releases.put_back(deferred);
+        let deferred = keep_uncommitted(&pending.reference_changes.take_all());
+        pending.reference_changes.put_back(deferred);
         drop(pending);
         self.apply_reference_changes(&applicable);
     }
@@ -289,7 +289,7 @@ impl<D: Disk> Journal<D> {
         payload: &[&[u8]],
     ) -> io::Result<bool> {
         let bytes: u64 = payload.iter().map(|part| part.len() as u64).sum();
-        let wanted = bytes + self.checkpoint_reserved.load(Ordering::Relaxed);
+        let wanted = bytes + self.checkpoint_reserved_bytes.load(Ordering::Relaxed);
         let lacks_space =
             self.space() == Space::Full && self.free_bytes().is_none_or(|free| free < wanted);
         if lacks_space {
@@ -336,7 +336,7 @@ mod tests {
             ..Options::default()
         };
         let journal = Journal::open(MemoryDisk::new(1), options, &mut NoReplay).unwrap();
-        journal.needs_known();
+        journal.finish_restoring_references();
         journal.append(SHARD, Class::Message, 1, |bytes| bytes.extend(b"live"));
         journal.step().unwrap();
 

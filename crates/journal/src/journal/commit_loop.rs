@@ -78,7 +78,7 @@ impl<D: Disk> Journal<D> {
                 has_more = is_partial;
                 if commit.records > 0 {
                     on_commit(&commit);
-                    let waiting = lock_mutex(&self.pending).awaited;
+                    let waiting = lock_mutex(&self.pending).awaited_records;
                     group = GroupCommit::predict_next_commit(
                         &commit,
                         waiting,
@@ -113,10 +113,10 @@ impl<D: Disk> Journal<D> {
                 return WakeReason::Work;
             }
             let now = Instant::now();
-            let is_awaited = pending.awaited > 0;
+            let is_awaited = pending.awaited_records > 0;
             // The group commit delays awaited records only until it is due or the journal closes.
             let group = group.filter(|group| {
-                is_awaited && !pending.closed && !group.is_due(pending.awaited, now)
+                is_awaited && !pending.closed && !group.is_due(pending.awaited_records, now)
             });
             if is_awaited && group.is_none() {
                 return WakeReason::Work;
@@ -133,7 +133,7 @@ impl<D: Disk> Journal<D> {
             if deadline.is_some_and(|deadline| deadline <= now) {
                 return WakeReason::TimedOut;
             }
-            pending.waiting = match (group, lazy_until) {
+            pending.writer_wait = match (group, lazy_until) {
                 (Some(GroupCommit { awaited, .. }), _) => {
                     WriterWaitCondition::GroupCommit { awaited }
                 }
@@ -146,18 +146,18 @@ impl<D: Disk> Journal<D> {
             let deadlines = [group_deadline, lazy_until, deadline];
             pending = match deadlines.into_iter().flatten().min() {
                 None => self
-                    .wake
+                    .writer_wakeup
                     .wait(pending)
                     .unwrap_or_else(PoisonError::into_inner),
                 Some(until) => {
                     let (guard, _) = self
-                        .wake
+                        .writer_wakeup
                         .wait_timeout(pending, until - now)
                         .unwrap_or_else(PoisonError::into_inner);
                     guard
                 }
             };
-            pending.waiting = WriterWaitCondition::No;
+            pending.writer_wait = WriterWaitCondition::NotWaiting;
         }
     }
 }

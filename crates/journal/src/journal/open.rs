@@ -60,7 +60,7 @@ impl<D: Disk> Journal<D> {
 
         // A directory without a lock file was read unlocked. Lock it before the first change.
         let lock = ensure_locked(&disk, lock)?;
-        let last = listing.used.last();
+        let last = listing.used_segments.last();
         if let Some(segment_file) = last {
             let name = FileName::Segment(segment_file.segment.id).to_string();
             truncate_torn_tail(segment_file, walk.report.torn).map_err(OpenError::io(name))?;
@@ -85,17 +85,18 @@ impl<D: Disk> Journal<D> {
             marks.set_recovered_index(shard, index);
         }
         let active = match (last, walk.contents.last()) {
-            (Some(file), Some(contents)) => {
-                Some(ActiveSegment::new(file.segment.clone(), contents.end))
-            }
+            (Some(file), Some(contents)) => Some(ActiveSegment::new(
+                file.segment.clone(),
+                contents.end_offset,
+            )),
             _ => None,
         };
         let writer = Writer {
-            previous: last_nonempty_segment(&listing, &walk),
+            previous_segment: last_nonempty_segment(&listing, &walk),
             active,
-            number: walk.last_number + 1,
+            next_batch: walk.last_batch + 1,
             builder: BatchBuilder::default(),
-            typical_bytes: crate::layout::SECTOR,
+            average_batch_bytes: crate::layout::SECTOR,
             progress: None,
         };
         let next_id = listing.next_id;
@@ -112,7 +113,7 @@ impl<D: Disk> Journal<D> {
             disk,
             options,
             pending: Mutex::new(PendingAppends::default()),
-            wake: Condvar::new(),
+            writer_wakeup: Condvar::new(),
             in_flight: RwLock::new(RecordBuffer::default()),
             in_flight_changes: Mutex::default(),
             writer: Mutex::new(writer),
@@ -120,21 +121,21 @@ impl<D: Disk> Journal<D> {
             preparer: SegmentPreparer::new(ready, spares, needs_sidecar, next_id),
             checkpoints: Mutex::new(found.newest_index_by_shard()),
             inventory: Mutex::new(inventory),
-            needs_known: AtomicBool::new(false),
+            finish_restoring_references: AtomicBool::new(false),
             marks,
-            room: SegmentSpace::default(),
-            counts: AtomicCounters::default(),
-            offsets: crate::journal::sparse::RecordOffsetCache::default(),
+            segment_space: SegmentSpace::default(),
+            counters: AtomicCounters::default(),
+            offset_cache: crate::journal::sparse::RecordOffsetCache::default(),
             checkpoint_bytes: AtomicU64::new(0),
             reclamation: Reclamation::default(),
-            room_hook: OnceLock::new(),
-            debt: AtomicU64::new(0),
+            space_available_hook: OnceLock::new(),
+            reclamation_backlog_bytes: AtomicU64::new(0),
             records_at_estimate: AtomicU64::new(0),
             checkpoint_estimate: AtomicU64::new(0),
-            checkpoint_added: AtomicU64::new(0),
-            checkpoint_reserved: AtomicU64::new(0),
+            checkpoint_added_bytes: AtomicU64::new(0),
+            checkpoint_reserved_bytes: AtomicU64::new(0),
             checkpoint_record_bytes: AtomicU64::new(0),
-            resumed_at: AtomicU64::new(0),
+            bytes_at_resume_point: AtomicU64::new(0),
             failure: OnceLock::new(),
             report,
             warnings,
@@ -178,7 +179,7 @@ impl<D: Disk> Journal<D> {
         let mut writer = lock_mutex(&self.writer);
         self.recount_preallocated_space();
         match &writer.active {
-            Some(active) => self.room.set_active_segment_bytes_left(
+            Some(active) => self.segment_space.set_active_segment_bytes_left(
                 active.bytes_left(),
                 active.is_below_configured_size(&self.options),
             ),
@@ -191,7 +192,7 @@ impl<D: Disk> Journal<D> {
         // Prepare only one segment now, as the reserve for a full disk.
         let space = self.prepare_segments_up_to(1)?;
         self.write_end_marker(&mut writer)?;
-        self.room.set_disk_space_state(space);
+        self.segment_space.set_disk_space_state(space);
         debug_assert!(matches!(space, Space::Ample | Space::Full));
         Ok(())
     }
@@ -275,12 +276,12 @@ fn remove_obsolete_files<D: Disk>(
     }
     // The last segment will be written again, so its sidecar (index file) would become stale.
     let sealed = listing
-        .used
+        .used_segments
         .split_last()
         .map_or(&[][..], |(_, sealed)| sealed);
     for id in &listing.sidecars {
         let has_id = |segment_file: &SegmentFile<D::File>| segment_file.segment.id == *id;
-        if !sealed.iter().any(has_id) && !listing.cold.iter().any(has_id) {
+        if !sealed.iter().any(has_id) && !listing.cold_files.iter().any(has_id) {
             disk.remove(&FileName::Sidecar(*id).to_string())?;
         }
     }
@@ -290,7 +291,7 @@ fn remove_obsolete_files<D: Disk>(
     // a crash.
     disk.sync_folder()?;
     let mut ready = VecDeque::new();
-    for segment_file in &listing.unused {
+    for segment_file in &listing.unused_segments {
         let Segment { id, length, .. } = segment_file.segment;
         let name = FileName::Segment(id).to_string();
         if segment_file.has_damaged_header {
@@ -326,10 +327,10 @@ fn remove_obsolete_files<D: Disk>(
 /// crash interrupted its first batch.
 fn last_nonempty_segment<F>(listing: &DirectoryListing<F>, walk: &FullLogScan) -> u64 {
     listing
-        .used
+        .used_segments
         .iter()
         .zip(&walk.contents)
-        .rfind(|(_, contents)| contents.end > segment::HEADER_BYTES)
+        .rfind(|(_, contents)| contents.end_offset > segment::HEADER_BYTES)
         .map_or(0, |(segment_file, _)| segment_file.segment.id)
 }
 
@@ -341,10 +342,14 @@ fn build_location_index<F>(
 ) -> (LocationIndex<F>, Vec<u64>) {
     let mut locations = LocationIndex::default();
     let mut needs_sidecar = Vec::new();
-    let mut used = listing.used.into_iter().zip(walk.contents).peekable();
+    let mut used = listing
+        .used_segments
+        .into_iter()
+        .zip(walk.contents)
+        .peekable();
     while let Some((segment_file, contents)) = used.next() {
         let last = used.peek().is_none();
-        if contents.end <= segment::HEADER_BYTES {
+        if contents.end_offset <= segment::HEADER_BYTES {
             continue;
         }
         if !last && segment_file.contents.is_none() {

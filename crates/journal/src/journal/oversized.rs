@@ -36,7 +36,7 @@ impl<D: Disk> Journal<D> {
             return true;
         }
         // This lock keeps the preparer thread from creating files at the same time.
-        let _busy = lock_mutex(&self.preparer.busy);
+        let _busy = lock_mutex(&self.preparer.allocation_lock);
         let created = self.remove_unused_large_segments().and_then(|()| {
             let length = segment_length_for_payload(bytes);
             // Delete the freed segments that are kept for reuse until the new segment fits.
@@ -92,7 +92,7 @@ impl<D: Disk> Journal<D> {
         let mut prepared = lock_mutex(&self.preparer.oversized);
         let is_unused = |oversized: &mut OversizedSegment<D::File>| {
             oversized.after < self.committed(oversized.shard)
-                && !self.is_longer_than_segment(self.room.unwritten_bytes())
+                && !self.is_longer_than_segment(self.segment_space.unwritten_bytes())
         };
         let unused: Vec<FileName> = prepared
             .extract_if(.., is_unused)

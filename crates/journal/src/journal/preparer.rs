@@ -40,11 +40,11 @@ pub(crate) struct SegmentPreparer<F> {
     state: Mutex<PreparerState<F>>,
     wake: Condvar,
     /// Locked while a segment, or a file that reserves space for a full disk, is being created.
-    pub(crate) busy: Mutex<()>,
+    pub(crate) allocation_lock: Mutex<()>,
     /// Segments prepared for records longer than a regular segment.
     pub(crate) oversized: Mutex<Vec<OversizedSegment<F>>>,
     /// Whether the preparer thread is running.
-    pub(crate) background: AtomicBool,
+    pub(crate) is_thread_running: AtomicBool,
     /// The number of times that the writer may still retry on a full disk.
     waits_left: AtomicI64,
 }
@@ -83,9 +83,9 @@ impl<F> SegmentPreparer<F> {
         Self {
             state: Mutex::new(state),
             wake: Condvar::new(),
-            busy: Mutex::new(()),
+            allocation_lock: Mutex::new(()),
             oversized: Mutex::new(Vec::new()),
-            background: AtomicBool::new(false),
+            is_thread_running: AtomicBool::new(false),
             waits_left: AtomicI64::new(i64::MAX),
         }
     }
@@ -99,7 +99,7 @@ impl<D: Disk> Journal<D> {
     }
 
     pub(crate) fn prepare_segments_up_to(&self, count: usize) -> Result<Space, StorageError> {
-        let _busy = lock_mutex(&self.preparer.busy);
+        let _busy = lock_mutex(&self.preparer.allocation_lock);
         self.check_not_failed()?;
         self.write_index_files();
         if lock_mutex(&self.preparer.state).reserve_due {
@@ -112,7 +112,7 @@ impl<D: Disk> Journal<D> {
         if space == Space::Ample && lock_mutex(&self.preparer.state).reserve_due {
             space = self.allocate_reserve_files()?;
         }
-        self.room.set_disk_space_state(space);
+        self.segment_space.set_disk_space_state(space);
         Ok(space)
     }
 
@@ -122,7 +122,8 @@ impl<D: Disk> Journal<D> {
             // First reserve the checkpoint space that the new segment's records will need, because
             // a small disk may fill before the caller next estimates the checkpoint size. The
             // segment reserved for a full disk is exempt: it holds no messages.
-            let is_reserve = self.room.is_in_emergency_segment() && !self.has_prepared_segment();
+            let is_reserve =
+                self.segment_space.is_in_emergency_segment() && !self.has_prepared_segment();
             if !is_reserve && self.grow_checkpoint_reserve_files() == Space::Full {
                 return Ok(Space::Full);
             }
@@ -144,11 +145,11 @@ impl<D: Disk> Journal<D> {
         drop(state);
 
         self.notify_space_available();
-        if self.room.is_in_emergency_segment() {
+        if self.segment_space.is_in_emergency_segment() {
             // Wake the writer, so that it moves from the emergency segment, used on a full disk, to
             // the new one.
             lock_mutex(&self.pending).commit_requested = true;
-            self.wake.notify_all();
+            self.writer_wakeup.notify_all();
         }
     }
 
@@ -185,7 +186,7 @@ impl<D: Disk> Journal<D> {
     /// are cheaper to write.
     fn target_prepared_segment_count(&self) -> usize {
         let count = self.options.prepared_segments;
-        if self.room.active_segment_bytes_left() > self.options.segment_bytes / 2 {
+        if self.segment_space.active_segment_bytes_left() > self.options.segment_bytes / 2 {
             count.saturating_sub(1).max(1)
         } else {
             count
@@ -196,7 +197,7 @@ impl<D: Disk> Journal<D> {
     /// to half. `before` is the previous value.
     pub(crate) fn update_active_segment_space(&self, active: &ActiveSegment<D::File>, before: u64) {
         let left = active.bytes_left();
-        self.room
+        self.segment_space
             .set_active_segment_bytes_left(left, active.is_below_configured_size(&self.options));
         let half = self.options.segment_bytes / 2;
         if left <= half && half < before {
@@ -232,7 +233,7 @@ impl<D: Disk> Journal<D> {
                 segments_used
             }
         };
-        let busy = lock_mutex(&self.preparer.busy);
+        let busy = lock_mutex(&self.preparer.allocation_lock);
 
         // Passing `true` allows the reserve files to shrink. Ignore a failure: if there is no space
         // to create a smaller file, the existing one stays.
@@ -287,7 +288,7 @@ impl<D: Disk> Journal<D> {
 
     /// Whether the writer may retry on a full disk. Each retry counts against `waits_left`.
     fn may_wait_for_space(&self) -> bool {
-        self.preparer.background.load(Ordering::Acquire)
+        self.preparer.is_thread_running.load(Ordering::Acquire)
             && !lock_mutex(&self.pending).closed
             && self.preparer.waits_left.fetch_sub(1, Ordering::Relaxed) > 0
     }
@@ -296,7 +297,7 @@ impl<D: Disk> Journal<D> {
         if let Some(segment) = self.pop_prepared_segment(length) {
             return Ok(segment);
         }
-        let _busy = lock_mutex(&self.preparer.busy);
+        let _busy = lock_mutex(&self.preparer.allocation_lock);
         // The preparer thread may have finished a segment while this thread waited for the lock.
         if let Some(segment) = self.pop_prepared_segment(length) {
             return Ok(segment);
@@ -309,7 +310,7 @@ impl<D: Disk> Journal<D> {
             if !is_disk_full(&error) {
                 return Err(error);
             }
-            self.room.set_disk_space_state(Space::Full);
+            self.segment_space.set_disk_space_state(Space::Full);
             self.make_segment_from_reserve_file(length)?.ok_or(error)
         });
         created.map_err(|error| {
@@ -336,7 +337,7 @@ impl<D: Disk> Journal<D> {
             // Hold the lock, or a segment that the writer is just taking could count as neither
             // prepared nor active.
             let state = lock_mutex(&self.preparer.state);
-            if self.room.fits_in_prepared_segments(bytes) {
+            if self.segment_space.fits_in_prepared_segments(bytes) {
                 return true;
             }
             let ready = state.ready.len();
@@ -355,7 +356,7 @@ impl<D: Disk> Journal<D> {
         if !self.make_room(bytes) {
             return None;
         }
-        let reservation = self.room.reserve_bytes(bytes);
+        let reservation = self.segment_space.reserve_bytes(bytes);
         // Check again, because another caller may have reserved the same space meanwhile. The
         // reservation is already counted, so no additional bytes are requested.
         self.make_room(0).then_some(reservation)
@@ -378,10 +379,10 @@ impl<D: Disk> Journal<D> {
     /// records. It learns the growth per record from successive estimates, because a record that is
     /// routed to many queues adds more.
     pub fn expect_checkpoint_bytes(&self, bytes: u64) {
-        let records = self.counts.snapshot().records;
+        let records = self.counters.snapshot().records;
         let records_at_estimate = self.records_at_estimate.swap(records, Ordering::Relaxed);
         let estimate = self.checkpoint_estimate.swap(bytes, Ordering::Relaxed);
-        self.checkpoint_added.store(0, Ordering::Relaxed);
+        self.checkpoint_added_bytes.store(0, Ordering::Relaxed);
         let new_records = records.saturating_sub(records_at_estimate);
         if new_records >= SAMPLE_RECORDS_MIN {
             let growth_per_record = bytes.saturating_sub(estimate).div_ceil(new_records);
@@ -412,13 +413,13 @@ impl<D: Disk> Journal<D> {
         if estimate == 0 {
             return 0;
         }
-        let counters = self.counts.snapshot();
+        let counters = self.counters.snapshot();
         let records_at_estimate = self.records_at_estimate.load(Ordering::Relaxed);
         let record_bytes = (counters.bytes / counters.records.max(1)).max(AVERAGE_RECORD_BYTES_MIN);
         let records = counters.records.saturating_sub(records_at_estimate)
-            + self.room.free_bytes() / record_bytes;
+            + self.segment_space.free_bytes() / record_bytes;
         let growth_per_record = self.checkpoint_record_bytes.load(Ordering::Relaxed);
-        let known = estimate + self.checkpoint_added.load(Ordering::Relaxed);
+        let known = estimate + self.checkpoint_added_bytes.load(Ordering::Relaxed);
         known.saturating_add(
             records.saturating_mul(growth_per_record.max(CHECKPOINT_RECORD_BYTES_MIN)),
         )
@@ -468,7 +469,7 @@ impl<D: Disk> Journal<D> {
             lock_mutex(&self.preparer.state)
                 .sealed
                 .retain(|sealed| *sealed != id);
-            self.counts.count_recycled_segment();
+            self.counters.count_recycled_segment();
         }
 
         // Sync the renames before the files are reused. Otherwise a crash could restore a segment's
@@ -514,12 +515,16 @@ impl<D: Disk> Journal<D> {
 
     pub(crate) fn start_segment_preparer(&self) {
         lock_mutex(&self.preparer.state).stop = false;
-        self.preparer.background.store(true, Ordering::Release);
+        self.preparer
+            .is_thread_running
+            .store(true, Ordering::Release);
     }
 
     pub(crate) fn stop_segment_preparer(&self) {
         lock_mutex(&self.preparer.state).stop = true;
-        self.preparer.background.store(false, Ordering::Release);
+        self.preparer
+            .is_thread_running
+            .store(false, Ordering::Release);
         self.preparer.wake.notify_all();
     }
 
@@ -535,7 +540,7 @@ impl<D: Disk> Journal<D> {
         state.segments_used += 1;
         self.update_preallocated_space(&state);
         let left = segment.length.saturating_sub(HEADER_BYTES);
-        self.room
+        self.segment_space
             .set_active_segment_bytes_left(left, segment.length < self.options.segment_bytes);
         self.preparer.wake.notify_one();
         Some(segment)
@@ -551,7 +556,7 @@ impl<D: Disk> Journal<D> {
     }
 
     fn update_preallocated_space(&self, state: &PreparerState<D::File>) {
-        self.room
+        self.segment_space
             .set_prepared_segment_lengths(state.ready.iter().map(|segment| segment.length));
     }
 
@@ -588,8 +593,8 @@ impl<D: Disk> Journal<D> {
             id,
             salt: self.disk.entropy(),
             length,
-            fresh: spare.is_none(),
-            cold: false,
+            is_newly_allocated: spare.is_none(),
+            is_cold: false,
         };
         let created = match spare {
             Some(spare) => self.reuse_segment_file(&FileName::Spare(spare).to_string(), header),
@@ -602,7 +607,7 @@ impl<D: Disk> Journal<D> {
         }
 
         let file = Arc::new(created?);
-        self.counts.count_prepared_segment();
+        self.counters.count_prepared_segment();
         Ok(Segment {
             id,
             salt: header.salt,
@@ -626,12 +631,12 @@ impl<D: Disk> Journal<D> {
             id: self.next_file_id(),
             salt: self.disk.entropy(),
             length: reserve_length,
-            fresh: false,
-            cold: false,
+            is_newly_allocated: false,
+            is_cold: false,
         };
         let file = Arc::new(self.reuse_segment_file(LOG_RESERVE, header)?);
-        self.room.set_log_reserve_file_missing(true);
-        self.counts.count_prepared_segment();
+        self.segment_space.set_log_reserve_file_missing(true);
+        self.counters.count_prepared_segment();
         self.schedule_reserve_file_check();
         Ok(Some(Segment {
             id: header.id,
@@ -644,7 +649,7 @@ impl<D: Disk> Journal<D> {
     fn allocate_segment_file(&self, header: SegmentHeader) -> io::Result<D::File> {
         let temporary = temporary_name(&FileName::Segment(header.id).to_string());
         let created = self.disk.create(&temporary).and_then(|file| {
-            self.counts
+            self.counters
                 .count_zeroed_bytes(file.allocate(header.length)?);
             self.install_segment_file(file, &temporary, header)
         });
@@ -668,7 +673,7 @@ impl<D: Disk> Journal<D> {
     ) -> io::Result<D::File> {
         // A second copy of the header tells recovery that a reused file has no batches, without a
         // scan.
-        let copies = if header.fresh { 1 } else { 2 };
+        let copies = if header.is_newly_allocated { 1 } else { 2 };
         file.write_at(&header.encode().repeat(copies), 0)?;
         file.sync_data()?;
         // Evict the file from the page cache, except for the header's page, which the first batch

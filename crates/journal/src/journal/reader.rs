@@ -14,10 +14,10 @@ use menzil_model::{Position, RecordIndex, ShardId};
 use crate::disk::{Disk, DiskFile};
 use crate::error::ReadError;
 use crate::format::batch;
-use crate::format::record::{self, DROPPED, Record, RecordHeader};
+use crate::format::record::{self, FLAG_DROPPED, Record, RecordHeader};
 use crate::format::segment::Segment;
 use crate::index::RecordLocation;
-use crate::index::contents::POINT_DISTANCE_MAX;
+use crate::index::contents::INDEX_INTERVAL_BYTES_MAX;
 use crate::journal::sparse::are_record_indexes_dense;
 use crate::journal::{Journal, lock_mutex, read_lock};
 use crate::layout::{PAGE, SECTOR, checksum, to_usize};
@@ -284,7 +284,7 @@ impl<D: Disk> Journal<D> {
         each: &mut impl FnMut(usize, RecordResult<'_>),
     ) {
         group.read(buffer, each);
-        self.counts.count_read(
+        self.counters.count_read(
             group.wanted.len() as u64,
             group.extent.end - group.extent.start,
         );
@@ -399,7 +399,7 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
         position: Position,
     ) -> Result<Cow<'a, [u8]>, ReadError> {
         let offset = self.extent.start + at;
-        if header.flags & DROPPED != 0 {
+        if header.flags & FLAG_DROPPED != 0 {
             return Err(ReadError::Gone(position));
         }
         let rest = bytes.get(to_usize(at)..).unwrap_or_default();
@@ -464,7 +464,7 @@ impl RecordCursor<'_> {
         let rest = self.bytes.get(to_usize(at)..)?;
         let header = RecordHeader::decode_if_magic_matches(rest)?;
         if header.position != position
-            || header.flags & DROPPED != 0
+            || header.flags & FLAG_DROPPED != 0
             || !record::has_valid_header_checksum(rest, self.start + at, self.salt)
         {
             return None;
@@ -530,7 +530,7 @@ fn covers_position(record: &[u8], header: &RecordHeader, position: Position) -> 
     if index == position.index {
         return true;
     }
-    header.flags & DROPPED != 0
+    header.flags & FLAG_DROPPED != 0
         && index < position.index
         && position.index - index < covered_index_count(record, header)
 }
@@ -546,14 +546,14 @@ pub(crate) fn limit_read_range(extent: &Range<u64>) -> Range<u64> {
     if end - start <= GROUP_BYTES_MAX {
         return start..end;
     }
-    start..(start + POINT_DISTANCE_MAX + record::HEADER_BYTES).min(end)
+    start..(start + INDEX_INTERVAL_BYTES_MAX + record::HEADER_BYTES).min(end)
 }
 
 /// Returns the last record index known to start in the byte range to be read, or 0 if
 /// `limit_read_range` shortens that range.
 fn last_record_index_in_range<F>(location: &RecordLocation<F>) -> u64 {
     if limit_read_range(&location.extent) == location.extent {
-        location.last
+        location.last_index
     } else {
         0
     }

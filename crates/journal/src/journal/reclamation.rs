@@ -123,7 +123,7 @@ impl<D: Disk> Journal<D> {
     /// referenced records. Returns `None` if no file qualifies or there is no space for the copy.
     pub fn reclaim_step(&self) -> Result<Option<Reclaimed>, StorageError> {
         // Until the caller has restored the reference counts, every record appears to be dead.
-        if !self.needs_known.load(Ordering::Acquire) {
+        if !self.finish_restoring_references.load(Ordering::Acquire) {
             return Ok(None);
         }
         let mut state = lock_mutex(&self.reclamation.state);
@@ -159,7 +159,7 @@ impl<D: Disk> Journal<D> {
             Err(error) if is_disk_full(&error) || error.kind() == io::ErrorKind::NotFound => {
                 // Compaction cannot proceed, so report no reclaimable bytes. Otherwise publishers
                 // would stay throttled.
-                self.debt.store(0, Ordering::Relaxed);
+                self.reclamation_backlog_bytes.store(0, Ordering::Relaxed);
                 self.notify_space_available();
                 Ok(None)
             }
@@ -171,7 +171,7 @@ impl<D: Disk> Journal<D> {
     /// amount, as of the last step. Only reclaimable bytes count, so publishers that are throttled
     /// on this value always resume.
     pub fn reclamation_debt_bytes(&self) -> u64 {
-        self.debt.load(Ordering::Relaxed)
+        self.reclamation_backlog_bytes.load(Ordering::Relaxed)
     }
 
     /// Wakes the reclamation thread, because a checkpoint may have made files eligible.
@@ -244,7 +244,7 @@ impl<D: Disk> Journal<D> {
             .map(|source| source.length - source.live_bytes);
         let tolerated = live_bytes(&locations) + TOLERATED_SEGMENTS * self.options.segment_bytes;
         let debt = dead.sum::<u64>().saturating_sub(tolerated);
-        let previous_debt = self.debt.swap(debt, Ordering::Relaxed);
+        let previous_debt = self.reclamation_backlog_bytes.swap(debt, Ordering::Relaxed);
         if debt < previous_debt {
             self.notify_space_available();
         }
@@ -292,7 +292,7 @@ impl<D: Disk> Journal<D> {
             .inspect_err(|_| cold::discard_compacted_file(&self.disk, &cold))?;
         self.add_to_file_inventory(FileName::Cold(segment.id))?;
         let records = contents.record_count();
-        let bytes = contents.end;
+        let bytes = contents.end_offset;
         let mut locations = write_lock(&self.locations);
         let file = segment.id;
         locations.add_file(segment, contents, FileKind::Cold);
@@ -316,8 +316,8 @@ impl<D: Disk> Journal<D> {
         let files = plan.sources.iter().filter(is_emptied).count() as u64;
         drop(locations);
 
-        self.counts.count_reclaimed_records(records, bytes);
-        self.counts.count_reclaimed_files(files);
+        self.counters.count_reclaimed_records(records, bytes);
+        self.counters.count_reclaimed_files(files);
         Ok(Reclaimed {
             records,
             bytes,
@@ -375,7 +375,7 @@ fn select_records_to_copy<F>(
     budget_bytes: &mut u64,
     record_sets: &mut Vec<RecordsToCopy>,
 ) {
-    for (shard, run) in &entry.contents.runs {
+    for (shard, run) in &entry.contents.shards {
         let live = run.references.live_record_count();
         if live == 0 || *budget_bytes == 0 {
             continue;
@@ -431,7 +431,7 @@ fn reclaimable_files<F>(
         {
             continue;
         }
-        let is_covered = entry.contents.runs.iter().all(|(shard, run)| {
+        let is_covered = entry.contents.shards.iter().all(|(shard, run)| {
             checkpoints
                 .get(shard)
                 .is_some_and(|index| run.last <= *index)
@@ -507,7 +507,7 @@ mod tests {
     fn a_step_that_can_read_no_record_on_a_full_disk_leaves_no_cold_file() {
         let disk = MemoryDisk::new(1);
         let journal = open(&disk);
-        journal.needs_known();
+        journal.finish_restoring_references();
         journal.append(SHARD, Class::Message, 1, |bytes| bytes.extend(LIVE));
         for _ in 0..100 {
             journal.append(SHARD, Class::Message, 0, |bytes| bytes.extend([0; 8000]));

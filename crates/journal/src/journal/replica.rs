@@ -28,9 +28,9 @@ use crate::layout::{checksum, to_u32};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ShardBytes {
     /// The size of the shard's records in files that are no longer written.
-    pub held: u64,
+    pub stored: u64,
     /// The approximate size of the shard's records that have references.
-    pub needed: u64,
+    pub live: u64,
 }
 
 impl<D: Disk> Journal<D> {
@@ -38,11 +38,14 @@ impl<D: Disk> Journal<D> {
     #[doc(hidden)]
     pub fn shard_bytes(&self, shard: ShardId) -> ShardBytes {
         let (held, needed) = read_lock(&self.locations).stored_and_live_bytes(shard);
-        ShardBytes { held, needed }
+        ShardBytes {
+            stored: held,
+            live: needed,
+        }
     }
 
     /// Adds references to consecutive records that already have some, or removes references if
-    /// `change` is negative. Use [`Journal::need`] for a record that has none.
+    /// `change` is negative. Use [`Journal::restore_references`] for a record that has none.
     pub fn adjust(&self, shard: ShardId, first: u64, records: u64, change: i64) {
         self.apply_reference_changes(&[ReferenceChange {
             shard,
@@ -50,14 +53,14 @@ impl<D: Disk> Journal<D> {
             records,
             count: u32::try_from(change.unsigned_abs()).unwrap_or(u32::MAX),
             direction: if change < 0 {
-                ReferenceDirection::Down
+                ReferenceDirection::Decrement
             } else {
-                ReferenceDirection::Up
+                ReferenceDirection::Increment
             },
         }]);
     }
 
-    /// Replaces all references of a shard with those that `count` adds through [`Journal::need`].
+    /// Replaces all references of a shard with those that `count` adds through [`Journal::restore_references`].
     /// Space reclamation is suspended meanwhile, and the caller must not start a checkpoint of the
     /// shard.
     pub fn recount<T>(&self, shard: ShardId, count: impl FnOnce() -> T) -> T {
@@ -73,7 +76,7 @@ impl<D: Disk> Journal<D> {
     pub fn references(&self, shard: ShardId) -> Vec<(u64, u32)> {
         let mut counts = Vec::new();
         for entry in read_lock(&self.locations).file_entries() {
-            if let Some(run) = entry.contents.runs.get(&shard) {
+            if let Some(run) = entry.contents.shards.get(&shard) {
                 let records = run
                     .record_indexes_and_ordinals(0, u64::MAX)
                     .map(|(index, rank)| (index, run.references.count_of(rank)));
@@ -96,7 +99,7 @@ impl<D: Disk> Journal<D> {
         Freeze {
             shard,
             index,
-            unneeded: read_lock(&self.locations).unneeded_files(shard, index),
+            unneeded_files: read_lock(&self.locations).unneeded_files(shard, index),
         }
     }
 

@@ -35,14 +35,15 @@ impl<D: Disk> Journal<D> {
     /// create the space.
     pub fn admit_checkpoint_bytes(&self, bytes: u64) -> bool {
         let total_bytes = self.checkpoint_estimate.load(Ordering::Relaxed)
-            + self.checkpoint_added.load(Ordering::Relaxed)
+            + self.checkpoint_added_bytes.load(Ordering::Relaxed)
             + bytes;
-        let is_reserved = total_bytes <= self.checkpoint_reserved.load(Ordering::Relaxed);
+        let is_reserved = total_bytes <= self.checkpoint_reserved_bytes.load(Ordering::Relaxed);
         let is_ample = |free| AMPLE_FREE_BYTES <= free && total_bytes <= free / AMPLE_FACTOR;
         if !is_reserved && !self.free_bytes().is_some_and(is_ample) {
             return false;
         }
-        self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
+        self.checkpoint_added_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
         if !is_reserved {
             self.schedule_reserve_file_check();
         }
@@ -55,12 +56,13 @@ impl<D: Disk> Journal<D> {
         if self.space() == Space::Full {
             return false;
         }
-        let _busy = lock_mutex(&self.preparer.busy);
-        self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
+        let _busy = lock_mutex(&self.preparer.allocation_lock);
+        self.checkpoint_added_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
         let trim = false;
         let is_reserved = ensure_checkpoint_reserve_files(self, trim).is_ok();
         if !is_reserved {
-            self.room.set_disk_space_state(Space::Full);
+            self.segment_space.set_disk_space_state(Space::Full);
             self.schedule_reserve_file_check();
         }
         is_reserved
@@ -69,7 +71,7 @@ impl<D: Disk> Journal<D> {
     /// Whether there is space for a checkpoint of this size, and for the one after it.
     pub fn holds_checkpoint(&self, bytes: u64) -> bool {
         let (longest, _) = self.checkpoint_reserve_files().pop().unwrap_or_default();
-        bytes <= longest.max(self.checkpoint_reserved.load(Ordering::Relaxed))
+        bytes <= longest.max(self.checkpoint_reserved_bytes.load(Ordering::Relaxed))
             || self.free_bytes().is_none_or(|free| bytes <= free / 2)
     }
 
@@ -81,7 +83,7 @@ impl<D: Disk> Journal<D> {
     ) -> io::Result<()> {
         // Block the preparer thread, whose attempt to allocate a segment briefly takes all free
         // space.
-        let _busy = lock_mutex(&self.preparer.busy);
+        let _busy = lock_mutex(&self.preparer.allocation_lock);
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let lacks_space = |written: &io::Result<()>| written.as_ref().is_err_and(is_disk_full);
         let reserves = self.checkpoint_reserve_files();
@@ -142,7 +144,7 @@ impl<D: Disk> Journal<D> {
         // Check again under the lock, because the preparer thread may be enlarging the reserve
         // file. The first check avoids waiting for that thread in the common case.
         if find_smaller_reserve().is_some() {
-            let _busy = lock_mutex(&self.preparer.busy);
+            let _busy = lock_mutex(&self.preparer.allocation_lock);
             if let Some(reserve) = find_smaller_reserve() {
                 return self.disk.rename(name, reserve);
             }
@@ -188,7 +190,9 @@ impl<D: Disk> Journal<D> {
 pub(crate) fn ensure_log_reserve_file<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.log_reserve_bytes;
     let result = ensure_reserve_file(journal, LOG_RESERVE, wanted..=wanted, wanted);
-    journal.room.set_log_reserve_file_missing(result.is_err());
+    journal
+        .segment_space
+        .set_log_reserve_file_missing(result.is_err());
     result
 }
 
@@ -232,7 +236,7 @@ pub(crate) fn ensure_checkpoint_reserve_files<D: Disk>(
     }
     if let Some((length, _)) = journal.checkpoint_reserve_files().first() {
         journal
-            .checkpoint_reserved
+            .checkpoint_reserved_bytes
             .store(*length, Ordering::Relaxed);
     }
     Ok(())
@@ -251,7 +255,7 @@ fn ensure_reserve_file<D: Disk>(
     }
     let temporary = temporary_name(name);
     let created = journal.disk.create(&temporary).and_then(|file| {
-        journal.counts.count_zeroed_bytes(file.allocate(bytes)?);
+        journal.counters.count_zeroed_bytes(file.allocate(bytes)?);
         file.sync_data()?;
         journal.disk.rename(&temporary, name)
     });

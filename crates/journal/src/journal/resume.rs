@@ -31,14 +31,14 @@ impl<D: Disk> Journal<D> {
     /// Returns the committed end of the log as a position from which recovery could start reading.
     /// Call it before checkpointing all shards. Returns `None` if recovery would skip too little.
     pub fn resume_point(&self) -> Option<ResumePoint> {
-        let bytes = self.counts.snapshot().bytes;
-        if bytes < self.resumed_at.load(Ordering::Relaxed) + SKIPPED_BYTES_MIN {
+        let bytes = self.counters.snapshot().bytes;
+        if bytes < self.bytes_at_resume_point.load(Ordering::Relaxed) + SKIPPED_BYTES_MIN {
             return None;
         }
         let locations = read_lock(&self.locations);
         let entry = locations.active_segment_entry()?;
         let segment = entry.segment.id;
-        let end = entry.contents.end;
+        let end = entry.contents.end_offset;
         if end < SKIPPED_BYTES_MIN {
             return None;
         }
@@ -68,7 +68,8 @@ impl<D: Disk> Journal<D> {
                     .map_err(|error| self.mark_failed(error))?;
             }
         }
-        self.resumed_at.store(point.bytes, Ordering::Relaxed);
+        self.bytes_at_resume_point
+            .store(point.bytes, Ordering::Relaxed);
         let file = self.disk.create(RESUME);
         // Ignore a failure: without the file, recovery only reads more of the log.
         drop(file.and_then(|file| file.write_at(&point.sidecar, 0)));

@@ -6,7 +6,7 @@
 //! way meanwhile.
 //!
 //! ```text
-//! lock order: the shard's `Marks` → pending
+//! lock order: the shard's `ShardIndexes` → pending
 //! ```
 
 use std::sync::{Condvar, Mutex, MutexGuard};
@@ -14,7 +14,7 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 use menzil_model::{Class, Position, ShardId};
 
 use crate::append::chunks::RecordProperties;
-use crate::append::marks::{CommitProgress, Marks};
+use crate::append::marks::{CommitProgress, ShardIndexes};
 use crate::append::pending::PendingAppends;
 use crate::append::space::SegmentSpace;
 use crate::append::staged::StagedAppends;
@@ -24,12 +24,12 @@ use crate::journal::{Journal, lock_mutex};
 
 /// Several appends to one shard, which are handed over to the writer when this is dropped. Its
 /// methods act as those of [`Batch`](crate::Batch) do. The records cannot be read before
-/// [`Marks::wait_for_hand_over`] has returned.
+/// [`ShardIndexes::wait_for_hand_over`] has returned.
 #[derive(Debug)]
 pub struct ShardBatch<'a> {
     shard: ShardId,
     /// The shard's last appended and last committed index.
-    marks: &'a Marks,
+    marks: &'a ShardIndexes,
     /// `Some` until the batch is dropped.
     staged: Option<Box<StagedAppends>>,
     /// The index of the first record.
@@ -55,7 +55,7 @@ pub struct ShardBatch<'a> {
 impl<D: Disk> Journal<D> {
     /// Starts a batch of appends to one shard. `marks` must be [`Journal::marks`] of that shard.
     #[doc(hidden)]
-    pub fn shard_batch<'a>(&'a self, shard: ShardId, marks: &'a Marks) -> ShardBatch<'a> {
+    pub fn shard_batch<'a>(&'a self, shard: ShardId, marks: &'a ShardIndexes) -> ShardBatch<'a> {
         let staging = marks.lock_staging();
         ShardBatch {
             shard,
@@ -68,9 +68,9 @@ impl<D: Disk> Journal<D> {
             wanted: 0,
             payload_max: self.options.record_bytes_max,
             pending: &self.pending,
-            wake: &self.wake,
+            wake: &self.writer_wakeup,
             progress: &self.marks,
-            room: &self.room,
+            room: &self.segment_space,
             _staging: staging,
         }
     }
@@ -123,17 +123,17 @@ impl ShardBatch<'_> {
 
     /// Removes `count` references from a record.
     pub fn release(&mut self, index: u64, count: u32) {
-        self.change_references(index, 1, count, ReferenceDirection::Down);
+        self.change_references(index, 1, count, ReferenceDirection::Decrement);
     }
 
     /// Removes one reference from each of `records` consecutive records.
     pub fn release_run(&mut self, first: u64, records: u64) {
-        self.change_references(first, records, 1, ReferenceDirection::Down);
+        self.change_references(first, records, 1, ReferenceDirection::Decrement);
     }
 
     /// Adds one reference to each of `records` consecutive records, which must still have some.
     pub fn retain_run(&mut self, first: u64, records: u64) {
-        self.change_references(first, records, 1, ReferenceDirection::Up);
+        self.change_references(first, records, 1, ReferenceDirection::Increment);
     }
 
     fn change_references(
@@ -144,7 +144,7 @@ impl ShardBatch<'_> {
         direction: ReferenceDirection,
     ) {
         if let Some(staged) = &mut self.staged {
-            staged.releases.push(ReferenceChange {
+            staged.reference_changes.push(ReferenceChange {
                 shard: self.shard,
                 first,
                 records,
@@ -175,7 +175,7 @@ impl ShardBatch<'_> {
         self.marks.set_appended_index(index);
         let uncounted = staged.bytes - self.promised_bytes;
         if uncounted >= UNCOUNTED_BYTES_MAX {
-            self.room.promise_bytes(uncounted);
+            self.room.add_reservation(uncounted);
             self.promised_bytes = staged.bytes;
         }
         index
@@ -195,9 +195,9 @@ impl ShardBatch<'_> {
         };
 
         let mut pending = lock_mutex(self.pending);
-        pending.accept(self.progress, first, staged);
-        pending.awaited += self.awaited;
-        let is_awaited = pending.wait_for(wanted, self.deferred);
+        pending.append_staged(self.progress, first, staged);
+        pending.awaited_records += self.awaited;
+        let is_awaited = pending.mark_awaited(wanted, self.deferred);
         self.room.add_unwritten_bytes(staged.bytes);
         pending.end_batch(staged.bytes > 0 || is_awaited)
     }
@@ -213,7 +213,7 @@ impl Drop for ShardBatch<'_> {
         }
         // The bytes now count as pending, so they need no longer be set aside.
         if self.promised_bytes > 0 {
-            self.room.withdraw_promise(self.promised_bytes);
+            self.room.release_reservation(self.promised_bytes);
         }
         staged.recycle();
     }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use menzil_model::{Map, Position, ShardId};
 
 use crate::disk::{Disk, DiskFile};
-use crate::format::record::{self, DROPPED, RecordHeader};
+use crate::format::record::{self, FLAG_DROPPED, RecordHeader};
 use crate::format::segment::Segment;
 use crate::journal::reader::{RecordCallback, RecordCursor, limit_read_range};
 use crate::journal::{Journal, lock_mutex, read_lock};
@@ -130,19 +130,22 @@ impl<D: Disk> Journal<D> {
         let locations = read_lock(&self.locations);
         let location = locations.find_record(position)?;
         let contents = &locations.file_entry(location.segment.id)?.contents;
-        let run = contents.runs.get(&position.shard)?;
+        let run = contents.shards.get(&position.shard)?;
         // Find the entry of the sparse index at which the extent starts. An entry's `rank` is the
         // ordinal of its record among the shard's records in the file.
         let after = run
-            .points
+            .sparse_index
             .partition_point(|point| point.index <= position.index);
-        let point = run.points.get(after.checked_sub(1)?)?;
-        let end = run.points.get(after).map_or(run.records, |next| next.rank);
+        let point = run.sparse_index.get(after.checked_sub(1)?)?;
+        let end = run
+            .sparse_index
+            .get(after)
+            .map_or(run.records, |next| next.ordinal);
         Some(RecordExtent {
             segment: location.segment,
             bytes: limit_read_range(&location.extent),
-            ordinal: run.ordinal_in_file(position.index)? - point.rank,
-            records: end - point.rank,
+            ordinal: run.ordinal_in_file(position.index)? - point.ordinal,
+            records: end - point.ordinal,
             record_bytes: point.bytes,
         })
     }
@@ -159,7 +162,7 @@ impl<D: Disk> Journal<D> {
         let mut missed = Vec::new();
         for request in wanted {
             match self
-                .offsets
+                .offset_cache
                 .take_cached_byte_range(&request.extent)
                 .or_else(|| request.extent.predict_record_byte_range())
             {
@@ -194,7 +197,7 @@ impl<D: Disk> Journal<D> {
                     missed.push(request);
                 }
             }
-            self.counts.count_read(found, range.end - range.start);
+            self.counters.count_read(found, range.end - range.start);
         }
         missed.sort_unstable_by_key(|request| request.request_offset);
         missed
@@ -203,9 +206,12 @@ impl<D: Disk> Journal<D> {
     /// Evicts the cached record offsets of freed files. This runs once for each new segment that is
     /// read.
     fn evict_offsets_of_deleted_files(&self, segment: u64) {
-        let newest = self.offsets.newest.fetch_max(segment, Ordering::Relaxed);
+        let newest = self
+            .offset_cache
+            .newest
+            .fetch_max(segment, Ordering::Relaxed);
         if newest < segment {
-            let mut by_extent = lock_mutex(&self.offsets.by_extent);
+            let mut by_extent = lock_mutex(&self.offset_cache.by_extent);
             let locations = read_lock(&self.locations);
             by_extent.retain(|key, _| locations.file_entry(key.segment).is_some());
         }
@@ -239,11 +245,11 @@ impl<D: Disk> Journal<D> {
             }
         }
 
-        self.counts.count_read(found, buffer.len() as u64);
+        self.counters.count_read(found, buffer.len() as u64);
         let reads_left = records.len().saturating_sub(wanted.len());
         if reads_left > 0 {
             self.evict_offsets_of_deleted_files(extent.segment.id);
-            self.offsets.insert(
+            self.offset_cache.insert(
                 extent.cache_key(),
                 CachedRecordOffsets {
                     records: records.into(),
@@ -269,7 +275,7 @@ impl<F> RecordReadRequest<F> {
         else {
             return false;
         };
-        if header.position != self.position || header.flags & DROPPED != 0 {
+        if header.position != self.position || header.flags & FLAG_DROPPED != 0 {
             return false;
         }
         let Some(payload) = record::payload(rest, &header) else {

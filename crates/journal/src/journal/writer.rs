@@ -50,12 +50,12 @@ pub struct Commit {
 pub(crate) struct Writer<F> {
     pub(crate) active: Option<ActiveSegment<F>>,
     /// Number of the next batch.
-    pub(crate) number: u64,
+    pub(crate) next_batch: u64,
     /// The segment of the previous batch, or 0 if none.
-    pub(crate) previous: u64,
+    pub(crate) previous_segment: u64,
     pub(crate) builder: BatchBuilder,
     /// A moving average of the length of batches.
-    pub(crate) typical_bytes: u64,
+    pub(crate) average_batch_bytes: u64,
     /// `Some` while the current commit has records left that need further batches.
     pub(crate) progress: Option<FlushProgress>,
 }
@@ -130,7 +130,7 @@ impl<F> ActiveSegment<F> {
             segment: self.segment.id,
             salt: self.segment.salt,
             offset: self.offset,
-            room: self.bytes_left(),
+            bytes_left: self.bytes_left(),
         }
     }
 
@@ -164,7 +164,7 @@ impl<D: Disk> Journal<D> {
             .commit_pending_records(&mut writer)
             .map_err(|error| self.mark_failed(error))?;
         drop(writer);
-        if !self.preparer.background.load(Ordering::Acquire) {
+        if !self.preparer.is_thread_running.load(Ordering::Acquire) {
             self.prepare()?;
         }
         Ok(commit)
@@ -206,7 +206,7 @@ impl<D: Disk> Journal<D> {
             return Ok(());
         };
         let target = active.next_write_location();
-        if writer.previous == 0 || target.room < SECTOR {
+        if writer.previous_segment == 0 || target.bytes_left < SECTOR {
             return Ok(());
         }
         writer.builder = BatchBuilder::empty();
@@ -224,7 +224,7 @@ impl<D: Disk> Journal<D> {
     /// Switches from the emergency segment, used on a full disk, to a regular one as soon as that
     /// is prepared, so that the emergency segment can be reused.
     fn leave_emergency_segment(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
-        if self.room.is_in_emergency_segment() && self.has_prepared_segment() {
+        if self.segment_space.is_in_emergency_segment() && self.has_prepared_segment() {
             self.roll_segment(writer, 0)?;
         }
         Ok(())
@@ -290,7 +290,8 @@ impl<D: Disk> Journal<D> {
         }
         commit.awaited += progress.awaited;
         let mut in_flight = write_lock(&self.in_flight);
-        self.room.subtract_unwritten_bytes(in_flight.bytes());
+        self.segment_space
+            .subtract_unwritten_bytes(in_flight.bytes());
         in_flight.clear();
         drop(in_flight);
         let mut changes = lock_mutex(&self.in_flight_changes);
@@ -302,7 +303,7 @@ impl<D: Disk> Journal<D> {
     pub(crate) fn apply_reference_changes(&self, releases: &[ReferenceChange]) {
         if !releases.is_empty() {
             let unknown = write_lock(&self.locations).apply_reference_changes(releases);
-            self.counts.count_invalid_reference_changes(unknown);
+            self.counters.count_invalid_reference_changes(unknown);
         }
     }
 
@@ -316,9 +317,9 @@ impl<D: Disk> Journal<D> {
             return Err(StorageError::Encoder);
         }
         pending.commit_requested = false;
-        *changes = pending.releases.take_all();
+        *changes = pending.reference_changes.take_all();
         let progress = FlushProgress {
-            awaited: std::mem::take(&mut pending.awaited),
+            awaited: std::mem::take(&mut pending.awaited_records),
             cursor: BufferCursor::default(),
         };
         if pending.buffer.is_empty() {
@@ -339,10 +340,10 @@ impl<D: Disk> Journal<D> {
     ) -> Result<u64, StorageError> {
         let Writer {
             active: Some(active),
-            number,
-            previous,
+            next_batch: number,
+            previous_segment: previous,
             builder,
-            typical_bytes,
+            average_batch_bytes: typical_bytes,
             ..
         } = writer
         else {
@@ -381,7 +382,7 @@ impl<D: Disk> Journal<D> {
 
         if write_end > active.written_end {
             active.written_end = write_end;
-            self.counts
+            self.counters
                 .count_zeroed_bytes(write_end.saturating_sub(next));
         }
 
@@ -397,7 +398,7 @@ impl<D: Disk> Journal<D> {
         *number += 1;
         *previous = segment;
         self.update_active_segment_space(active, before);
-        self.counts.count_batch(
+        self.counters.count_batch(
             u64::from(builder.records),
             next - target.offset,
             start.elapsed(),
@@ -427,7 +428,7 @@ impl<D: Disk> Journal<D> {
         let next = self.take_prepared_segment(length)?;
         let active = ActiveSegment::new(next, segment::HEADER_BYTES);
         let target = active.next_write_location();
-        self.room.set_active_segment_bytes_left(
+        self.segment_space.set_active_segment_bytes_left(
             active.bytes_left(),
             active.is_below_configured_size(&self.options),
         );

@@ -26,14 +26,14 @@ pub(crate) struct RecoveredCompactedFile<F> {
 pub(crate) fn is_unreadable<F>(segment_file: &SegmentFile<F>) -> bool {
     let is_empty =
         !segment_file.has_damaged_header && segment_file.segment.length == segment::HEADER_BYTES;
-    segment_file.contents.is_none() && segment_file.number == 0 && !is_empty
+    segment_file.contents.is_none() && segment_file.first_batch == 0 && !is_empty
 }
 
 /// Whether the file is shorter than when it was written.
 pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
     let length = segment_file.segment.length;
     match &segment_file.contents {
-        Some(contents) => length < contents.end,
+        Some(contents) => length < contents.end_offset,
         // A cold file is written in whole sectors.
         None => length < round_up_to_sector(length),
     }
@@ -47,7 +47,7 @@ pub(crate) fn load_compacted_files<F: DiskFile>(
     report: &mut Report,
 ) -> Result<Vec<RecoveredCompactedFile<F>>, OpenError> {
     let mut found = Vec::new();
-    for segment_file in &listing.cold {
+    for segment_file in &listing.cold_files {
         if is_unreadable(segment_file) {
             continue;
         }
@@ -91,7 +91,7 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
         .scan(is_last_segment, &mut |event| {
             let found = match event {
                 ScanEvent::Record(found) => found,
-                ScanEvent::Payload(found, damage) => {
+                ScanEvent::DamagedPayload(found, damage) => {
                     let position = found.position();
                     let class = found.header.class;
                     report.quarantined.push(Quarantined {
@@ -108,14 +108,14 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
                     report.segments_damaged.push(line);
                     return;
                 }
-                ScanEvent::Harmless(damage) => {
+                ScanEvent::HarmlessDamage(damage) => {
                     report.harmless.push(*damage);
                     return;
                 }
                 ScanEvent::Batch(_) => return,
             };
             let offset = to_u32(to_usize(found.offset));
-            let run = contents.runs.entry(found.position().shard).or_default();
+            let run = contents.shards.entry(found.position().shard).or_default();
             // The index needs ascending records. Their reference counts start at 0.
             if found.position().index > run.last {
                 run.push_nonconsecutive_record(
@@ -126,8 +126,8 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
                 );
             }
         });
-    contents.end = scan.end;
-    contents.first_number = 1;
-    contents.last_number = scan.last_number;
+    contents.end_offset = scan.end;
+    contents.first_batch = 1;
+    contents.last_batch = scan.last_batch;
     Ok(contents)
 }

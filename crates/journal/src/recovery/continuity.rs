@@ -48,7 +48,7 @@ pub(crate) enum Discontinuity {
         found: u64,
     },
     /// A record comes after one with a higher index.
-    Order { position: Position, last: u64 },
+    OutOfOrder { position: Position, last: u64 },
     /// Records are lost and cannot be identified.
     Unidentified {
         damage: Damage,
@@ -90,10 +90,13 @@ impl ContinuityChecker {
         if let Some(last) = seen
             && position.index <= last
         {
-            return Err(Discontinuity::Order { position, last });
+            return Err(Discontinuity::OutOfOrder { position, last });
         }
 
-        let end = position.index.saturating_add(found.span).saturating_sub(1);
+        let end = position
+            .index
+            .saturating_add(found.index_count)
+            .saturating_sub(1);
         self.last.insert(position.shard, end);
         // Segments before the checkpoint may have been freed, so missing records there count as
         // lost only if damage explains them.

@@ -38,19 +38,19 @@ pub(crate) struct DirectoryListing<F> {
     pub(crate) inventory: FileInventory,
     /// The record indexes of missing data files, read from the sidecars (index files) that they
     /// left behind.
-    pub(crate) orphans: BTreeMap<FileName, FileIndex>,
+    pub(crate) orphaned_sidecars: BTreeMap<FileName, FileIndex>,
     /// Segments with batches, in log order.
-    pub(crate) used: Vec<SegmentFile<F>>,
+    pub(crate) used_segments: Vec<SegmentFile<F>>,
     /// Segments without batches, by number.
-    pub(crate) unused: Vec<SegmentFile<F>>,
+    pub(crate) unused_segments: Vec<SegmentFile<F>>,
     /// Cold (compacted) files, ordered by file number.
-    pub(crate) cold: Vec<SegmentFile<F>>,
+    pub(crate) cold_files: Vec<SegmentFile<F>>,
     /// The file numbers of the freed segments that are kept for reuse.
     pub(crate) spares: Vec<u64>,
     pub(crate) sidecars: Vec<u64>,
-    /// The content of the `resume` file, which tells recovery how much of the last segment it can
+    /// The content of the `resume_file` file, which tells recovery how much of the last segment it can
     /// skip.
-    pub(crate) resume: Vec<u8>,
+    pub(crate) resume_file: Vec<u8>,
     pub(crate) temporaries: Vec<String>,
     pub(crate) checkpoints: FoundCheckpoints,
     /// A number higher than that of any file.
@@ -63,13 +63,13 @@ pub(crate) struct DirectoryListing<F> {
 pub(crate) struct SegmentFile<F> {
     pub(crate) segment: Segment<F>,
     /// Whether the file was newly allocated, and so contains no stale data.
-    pub(crate) fresh: bool,
+    pub(crate) is_newly_allocated: bool,
     /// Whether the header is damaged. The salt then comes from a batch header.
     pub(crate) has_damaged_header: bool,
     /// The header of the first batch, if it is intact.
-    pub(crate) first: Option<BatchHeader>,
+    pub(crate) first_batch_header: Option<BatchHeader>,
     /// The number of the first batch, or 0 if the file has none.
-    pub(crate) number: u64,
+    pub(crate) first_batch: u64,
     /// The index of the file's records, if it has a valid sidecar (index file).
     pub(crate) contents: Option<FileIndex>,
 }
@@ -112,11 +112,14 @@ impl<F> DirectoryListing<F> {
         is_kept: impl Fn(&SegmentFile<F>) -> bool,
     ) -> BTreeSet<FileName> {
         let unused = self
-            .unused
+            .unused_segments
             .iter()
             .filter(|segment_file| is_kept(segment_file));
-        let segments = self.used.iter().chain(unused);
-        let cold = self.cold.iter().map(|file| FileName::Cold(file.segment.id));
+        let segments = self.used_segments.iter().chain(unused);
+        let cold = self
+            .cold_files
+            .iter()
+            .map(|file| FileName::Cold(file.segment.id));
         self.checkpoints
             .newest
             .iter()
@@ -142,20 +145,23 @@ impl<F> DirectoryListing<F> {
         shard: ShardId,
         index: u64,
     ) -> Option<FileName> {
-        self.orphans.iter().rev().find_map(|(name, contents)| {
-            contents.runs.get(&shard)?.ordinal_in_file(index)?;
-            Some(*name)
-        })
+        self.orphaned_sidecars
+            .iter()
+            .rev()
+            .find_map(|(name, contents)| {
+                contents.shards.get(&shard)?.ordinal_in_file(index)?;
+                Some(*name)
+            })
     }
 
     /// Returns the last segment if its successor is missing. A segment gets its sidecar (index
     /// file) only once the log has moved to another segment, which must then exist, even if it is
     /// empty.
     pub(crate) fn segment_with_missing_successor(&self) -> Option<u64> {
-        let last = self.used.last()?;
+        let last = self.used_segments.last()?;
         let is_missing =
             |id| !self.has_file(FileName::Segment(id)) && !self.has_file(FileName::Cold(id));
-        let is_next_missing = self.unused.first().is_none_or(|unused| {
+        let is_next_missing = self.unused_segments.first().is_none_or(|unused| {
             // Without an inventory (the list of required files), a gap in the file numbers is the
             // only sign of a missing segment.
             self.inventory.required_files().is_none()
@@ -198,11 +204,11 @@ impl<F: DiskFile> SegmentFile<F> {
             bytes,
             segment: self.segment.id,
             salt: self.segment.salt,
-            fresh: self.fresh,
+            is_newly_allocated: self.is_newly_allocated,
             known_end: self
                 .contents
                 .as_ref()
-                .map(|known| (known.end, known.last_number)),
+                .map(|known| (known.end_offset, known.last_batch)),
         }
     }
 }
@@ -305,13 +311,13 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>,
     let mut listing = DirectoryListing {
         names: names.iter().cloned().collect(),
         inventory: FileInventory::read(disk, has_inventory).map_err(OpenError::io("inventory"))?,
-        orphans: BTreeMap::new(),
-        used: Vec::new(),
-        unused: Vec::new(),
-        cold: Vec::new(),
+        orphaned_sidecars: BTreeMap::new(),
+        used_segments: Vec::new(),
+        unused_segments: Vec::new(),
+        cold_files: Vec::new(),
         spares: Vec::new(),
         sidecars: Vec::new(),
-        resume: resume_file::read(disk),
+        resume_file: resume_file::read(disk),
         temporaries: Vec::new(),
         checkpoints: FoundCheckpoints::default(),
         next_id: 1,
@@ -323,17 +329,17 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>,
             FileName::Segment(id) => {
                 let segment_file =
                     open_segment_file(disk, parsed, id).map_err(OpenError::io(name))?;
-                let has_batches = segment_file.number > 0;
+                let has_batches = segment_file.first_batch > 0;
                 if has_batches {
-                    listing.used.push(segment_file);
+                    listing.used_segments.push(segment_file);
                 } else {
-                    listing.unused.push(segment_file);
+                    listing.unused_segments.push(segment_file);
                 }
             }
             FileName::Cold(id) => {
                 let segment_file =
                     open_segment_file(disk, parsed, id).map_err(OpenError::io(name))?;
-                listing.cold.push(segment_file);
+                listing.cold_files.push(segment_file);
             }
             FileName::Spare(id) => listing.spares.push(id),
             FileName::Sidecar(id) => listing.sidecars.push(id),
@@ -351,7 +357,9 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>,
             listing.next_id = listing.next_id.max(id.saturating_add(1));
         }
     }
-    listing.used.sort_by_key(|segment_file| segment_file.number);
+    listing
+        .used_segments
+        .sort_by_key(|segment_file| segment_file.first_batch);
     for (shard, std::cmp::Reverse(index)) in checkpoints {
         load_checkpoint(disk, &mut listing, shard, index)?;
     }
@@ -375,7 +383,7 @@ fn load_orphaned_sidecars<D: Disk>(disk: &D, listing: &mut DirectoryListing<D::F
         if let Some(bytes) = read_sidecar(disk, id)
             && let Some((name, contents)) = sidecar::decode_orphaned_index_file(&bytes, id)
         {
-            listing.orphans.insert(name, contents);
+            listing.orphaned_sidecars.insert(name, contents);
         }
     }
 }
@@ -445,7 +453,7 @@ fn open_segment_file<D: Disk>(
     let mut head = vec![0; to_usize(length.min(segment::HEADER_BYTES + SECTOR))];
     file.read_at(&mut head, 0)?;
     let is_cold = matches!(name, FileName::Cold(_));
-    let header = SegmentHeader::decode(&head, id).filter(|header| header.cold == is_cold);
+    let header = SegmentHeader::decode(&head, id).filter(|header| header.is_cold == is_cold);
 
     // If the segment header is damaged, the first valid batch header supplies the salt.
     let salt = header.map(|header| header.salt);
@@ -464,7 +472,7 @@ fn open_segment_file<D: Disk>(
     let contents =
         read_sidecar(disk, id).and_then(|bytes| sidecar::decode(&bytes, id, salt, length_max));
     let number = match &contents {
-        Some(contents) => contents.first_number,
+        Some(contents) => contents.first_batch,
         None => first.map_or(0, |first| first.number),
     };
     Ok(SegmentFile {
@@ -474,10 +482,10 @@ fn open_segment_file<D: Disk>(
             length,
             file,
         },
-        fresh: header.is_some_and(|header| header.fresh),
+        is_newly_allocated: header.is_some_and(|header| header.is_newly_allocated),
         has_damaged_header: header.is_none(),
-        first: first.filter(|first| first.offset == segment::HEADER_BYTES),
-        number,
+        first_batch_header: first.filter(|first| first.offset == segment::HEADER_BYTES),
+        first_batch: number,
         contents,
     })
 }
@@ -495,7 +503,7 @@ fn is_unwritten_segment(head: &[u8], header: Option<SegmentHeader>) -> bool {
     let (Some(header), Some(sector)) = (header, sector) else {
         return false;
     };
-    if header.fresh {
+    if header.is_newly_allocated {
         sector.iter().all(|byte| *byte == 0)
     } else {
         sector == header.encode()

@@ -40,9 +40,9 @@ pub(crate) fn required_file_problems<F: DiskFile>(
             .iter()
             .map(|name| describe_missing_file(listing, *name)),
     );
-    for segment_file in listing.used.iter().chain(&listing.unused) {
+    for segment_file in listing.used_segments.iter().chain(&listing.unused_segments) {
         let name = FileName::Segment(segment_file.segment.id).to_string();
-        let has_batches = segment_file.number > 0;
+        let has_batches = segment_file.first_batch > 0;
         let problem = describe_file_problem(segment_file, has_batches)
             .map_err(OpenError::io(name.as_str()))?;
         let is_harmless =
@@ -54,7 +54,7 @@ pub(crate) fn required_file_problems<F: DiskFile>(
         }
     }
 
-    for segment_file in &listing.cold {
+    for segment_file in &listing.cold_files {
         let name = FileName::Cold(segment_file.segment.id);
         let length = segment_file.segment.length;
         if cold_scan::is_unreadable(segment_file) {
@@ -144,11 +144,11 @@ pub(crate) fn describe_missing_file<F>(listing: &DirectoryListing<F>, name: File
         return format!("{name} is missing ({})", describe_shard_state(shard));
     }
     // The index file of a missing data file may remain, and then says which records it held.
-    let Some(contents) = listing.orphans.get(&name) else {
+    let Some(contents) = listing.orphaned_sidecars.get(&name) else {
         return format!("{name} is missing");
     };
     let runs: Vec<String> = contents
-        .runs
+        .shards
         .iter()
         .map(|(shard, run)| format!("{shard}:{} to {shard}:{}", run.first, run.last))
         .collect();
@@ -201,7 +201,7 @@ pub(crate) fn shards_without_checkpoint(
 ) -> BTreeMap<ShardId, u64> {
     let known = walk.last_record_indexes();
     let mut shards: BTreeMap<ShardId, u64> = BTreeMap::new();
-    for (shard, run) in cold.iter().flat_map(|contents| &contents.runs) {
+    for (shard, run) in cold.iter().flat_map(|contents| &contents.shards) {
         if known.get(shard).is_none_or(|last| *last < run.last) {
             let last = shards.entry(*shard).or_default();
             *last = run.last.max(*last);
@@ -235,7 +235,7 @@ fn describe_missing_records<F>(
 ) -> Vec<String> {
     // For each shard, the first and the last index of its records in each segment.
     let mut log: Map<ShardId, BTreeMap<u64, u64>> = Map::default();
-    for (shard, run) in walk.contents.iter().flat_map(|contents| &contents.runs) {
+    for (shard, run) in walk.contents.iter().flat_map(|contents| &contents.shards) {
         log.entry(*shard).or_default().insert(run.first, run.last);
     }
 
@@ -248,7 +248,7 @@ fn describe_missing_records<F>(
                 .and_then(|runs| runs.range(..=index).next_back());
             let end = before.map_or(0, |(_, last)| *last);
             let has_record = |contents: &&FileIndex| {
-                let run = contents.runs.get(&shard);
+                let run = contents.shards.get(&shard);
                 run.is_some_and(|run| run.ordinal_in_file(index).is_some())
             };
             if index <= end || cold.iter().any(has_record) {

@@ -31,11 +31,11 @@ pub(crate) fn decode<F: DiskFile>(
         return Ok(None);
     };
     // Reference counts are not stored. Allocate them now, because later records are appended.
-    for run in contents.runs.values_mut() {
+    for run in contents.shards.values_mut() {
         run.references.resize(run.records);
     }
-    let next = segment_file.read_batch_header_at(contents.end)?;
-    let is_followed = next.is_some_and(|next| next.number == contents.last_number + 1);
+    let next = segment_file.read_batch_header_at(contents.end_offset)?;
+    let is_followed = next.is_some_and(|next| next.number == contents.last_batch + 1);
     Ok(is_followed.then_some(contents))
 }
 

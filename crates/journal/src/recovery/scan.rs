@@ -17,7 +17,7 @@ use menzil_model::{Class, Position};
 
 use crate::damage::{Damage, DamageKind};
 use crate::format::batch::{self, BatchHeader, RecordClassSet};
-use crate::format::record::{self, DROPPED, FILLER, RecordHeader};
+use crate::format::record::{self, FLAG_DROPPED, FLAG_FILLER, RecordHeader};
 use crate::format::segment;
 use crate::layout::{SECTOR, byte_range, checksum};
 
@@ -28,7 +28,7 @@ pub(crate) struct ScanSummary {
     /// The offset at which the next batch would start.
     pub(crate) end: u64,
     pub(crate) first: Option<BatchHeader>,
-    pub(crate) last_number: u64,
+    pub(crate) last_batch: u64,
     /// The number of bytes after `end` that look like an incompletely written batch.
     pub(crate) torn_bytes: u64,
 }
@@ -45,7 +45,7 @@ impl ScanSummary {
     pub(crate) fn add_batch(&mut self, batch: BatchHeader) {
         self.batches += 1;
         self.first.get_or_insert(batch);
-        self.last_number = batch.number;
+        self.last_batch = batch.number;
         self.end = batch.next_batch_offset();
     }
 }
@@ -56,11 +56,11 @@ pub(crate) enum ScanEvent {
     Batch(BatchHeader),
     Record(ScannedRecord),
     /// A record with a valid header and a damaged payload.
-    Payload(ScannedRecord, Damage),
+    DamagedPayload(ScannedRecord, Damage),
     /// Records that were written but cannot be read.
     Missing(MissingRecords),
     /// Damage that affects no record.
-    Harmless(Damage),
+    HarmlessDamage(Damage),
 }
 
 impl ScanEvent {
@@ -82,7 +82,7 @@ pub(crate) struct ScannedRecord {
     pub(crate) offset: u64,
     /// The number of record indexes that this stands for: one, unless it is a placeholder for
     /// several lost records.
-    pub(crate) span: u64,
+    pub(crate) index_count: u64,
 }
 
 impl ScannedRecord {
@@ -92,12 +92,12 @@ impl ScannedRecord {
 
     /// Whether this is a placeholder for records that a repair dropped.
     pub(crate) fn is_lost_record_placeholder(&self) -> bool {
-        self.header.flags & DROPPED != 0
+        self.header.flags & FLAG_DROPPED != 0
     }
 
     /// Whether this record only fills the space of damaged bytes after a repair.
     pub(crate) fn is_filler_record(&self) -> bool {
-        self.header.flags & FILLER != 0
+        self.header.flags & FLAG_FILLER != 0
     }
 }
 
@@ -110,7 +110,7 @@ pub(crate) struct MissingRecords {
     /// The number of records, if their batch header is intact.
     pub(crate) count: Option<u64>,
     /// The offset of their batch.
-    pub(crate) batch: u64,
+    pub(crate) batch_offset: u64,
     /// The offset and length of each damaged region.
     pub(crate) regions: Vec<(u64, u64)>,
     /// The damaged record headers, to be trusted only if there is no better evidence.
@@ -132,7 +132,7 @@ pub(crate) struct Scanner<'a> {
     pub(crate) segment: u64,
     pub(crate) salt: u64,
     /// Whether the file was newly allocated, and so contains no stale data.
-    pub(crate) fresh: bool,
+    pub(crate) is_newly_allocated: bool,
     /// The end offset and number of the last batch, if known from the segment's sidecar (index
     /// file).
     pub(crate) known_end: Option<(u64, u64)>,
@@ -161,7 +161,7 @@ impl Scanner<'_> {
                     start + batch::HEADER_BYTES,
                     end,
                     header.classes,
-                    Some(header.count),
+                    Some(header.record_count),
                 );
                 // A later batch would prove that this one was synced. Without one, this is a torn
                 // write.
@@ -190,7 +190,7 @@ impl Scanner<'_> {
                     .iter()
                     .for_each(&mut *emit);
                 scan.batches += 1;
-                scan.last_number = number;
+                scan.last_batch = number;
                 scan.end = end;
             } else {
                 scan.torn_bytes = self.estimate_torn_write_bytes(start);
@@ -230,7 +230,7 @@ impl Scanner<'_> {
                 length: batch::HEADER_BYTES,
                 ..damage
             };
-            events.insert(0, ScanEvent::Harmless(damage));
+            events.insert(0, ScanEvent::HarmlessDamage(damage));
         }
         events
     }
@@ -291,7 +291,7 @@ impl Scanner<'_> {
                 .collect();
             let missing = MissingRecords {
                 damage,
-                batch: start - batch::HEADER_BYTES,
+                batch_offset: start - batch::HEADER_BYTES,
                 classes,
                 count: missing,
                 regions,
@@ -301,7 +301,7 @@ impl Scanner<'_> {
         } else {
             // No record is missing. Insert from the back, so that earlier positions stay valid.
             for (at, damage) in damages.into_iter().rev() {
-                events.insert(at, ScanEvent::Harmless(damage));
+                events.insert(at, ScanEvent::HarmlessDamage(damage));
             }
         }
         (events, is_intact)
@@ -313,7 +313,7 @@ impl Scanner<'_> {
         let found = ScannedRecord {
             header,
             offset,
-            span: record::covered_index_count(&header, payload),
+            index_count: record::covered_index_count(&header, payload),
         };
         let actual = checksum(payload);
         if actual == header.payload_crc {
@@ -325,7 +325,13 @@ impl Scanner<'_> {
         };
         let damage = self.new_damage(offset, header.size(), kind);
         // A placeholder stores its span in the payload, which cannot be trusted here.
-        ScanEvent::Payload(ScannedRecord { span: 1, ..found }, damage)
+        ScanEvent::DamagedPayload(
+            ScannedRecord {
+                index_count: 1,
+                ..found
+            },
+            damage,
+        )
     }
 
     fn decode_damaged_header(&self, record: &[u8], offset: u64) -> Option<DamagedHeaderHint> {
@@ -374,7 +380,7 @@ impl Scanner<'_> {
 
     /// Estimates how many bytes were written past the end of the log since the file was prepared.
     fn estimate_torn_write_bytes(&self, end: u64) -> u64 {
-        if self.fresh {
+        if self.is_newly_allocated {
             let rest = byte_range(self.bytes, end, self.bytes.len() as u64).unwrap_or_default();
             let zero_pages = rest
                 .rchunks(PAGE)
@@ -416,7 +422,7 @@ mod tests {
             bytes: &[0; 100],
             segment: 1,
             salt: 1,
-            fresh: true,
+            is_newly_allocated: true,
             known_end: None,
         };
         assert!(source.is_padding(0, SECTOR - 8, SECTOR));

@@ -91,7 +91,7 @@ pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, Op
     let listing = list_files(disk)?;
     let mut renames: BTreeMap<u64, u64> = BTreeMap::new();
     // Batches contain their segment's number, so a wrongly named file appears to be unused.
-    for segment_file in &listing.unused {
+    for segment_file in &listing.unused_segments {
         let id = segment_file.segment.id;
         let name = FileName::Segment(segment_file.segment.id);
         let original =
@@ -103,7 +103,7 @@ pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, Op
         }
     }
 
-    let files = listing.used.iter().chain(&listing.unused);
+    let files = listing.used_segments.iter().chain(&listing.unused_segments);
     let ids: Vec<u64> = files.map(|segment_file| segment_file.segment.id).collect();
     // Cancel each rename whose target name belongs to a file that is not being renamed. That may
     // block further renames.
@@ -150,7 +150,7 @@ pub(crate) fn quarantine_unreadable_segments<D: Disk>(
     listing: &DirectoryListing<D::File>,
 ) -> Result<Vec<String>, OpenError> {
     let mut actions = Vec::new();
-    for segment_file in &listing.unused {
+    for segment_file in &listing.unused_segments {
         let name = FileName::Segment(segment_file.segment.id).to_string();
         let move_file = || -> io::Result<Option<String>> {
             let has_batches = false;
@@ -193,7 +193,7 @@ pub(crate) fn damaged_unused_segments<F: DiskFile>(
     listing: &DirectoryListing<F>,
 ) -> impl Iterator<Item = Damage> {
     let repairable = listing
-        .unused
+        .unused_segments
         .iter()
         .filter(|segment_file| segment_file.has_damaged_header)
         .filter(|segment_file| has_minor_header_damage(segment_file).unwrap_or(false));

@@ -82,7 +82,7 @@ impl ReadWindow {
             offset += header.size();
             count += 1;
         }
-        offset == batch.end_offset() && count == batch.count
+        offset == batch.end_offset() && count == batch.record_count
     }
 
     fn emit_records(&self, scan: &mut ScanSummary, emit: &mut impl FnMut(&ScanEvent, &[u8])) {
@@ -98,7 +98,7 @@ impl ReadWindow {
                 let found = ScannedRecord {
                     header,
                     offset,
-                    span,
+                    index_count: span,
                 };
                 emit(&ScanEvent::Record(found), payload);
                 offset += header.size();
@@ -205,14 +205,14 @@ impl<F: DiskFile> SegmentFile<F> {
     ) -> io::Result<bool> {
         // If the segment has an index file, that says where its data ends.
         if let Some(known) = &self.contents {
-            return Ok(known.end == offset);
+            return Ok(known.end_offset == offset);
         }
         while offset < written.min(self.segment.length) {
             window.read(self, offset, written.min(offset + WINDOW_BYTES))?;
             // A newly allocated file is zero where it is unwritten. A reused file contains old
             // data, so only a batch header with the current salt shows a write.
             let is_written = |sector: &[u8]| {
-                if self.fresh {
+                if self.is_newly_allocated {
                     sector.iter().fold(0, |any, byte| any | byte) != 0
                 } else {
                     BatchHeader::is_partly_written(sector, 0, self.segment.salt)

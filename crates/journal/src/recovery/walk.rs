@@ -84,7 +84,7 @@ pub(crate) struct FullLogScan {
     pub(crate) replayed: u64,
     pub(crate) replayed_bytes: u64,
     /// The number of the last batch found.
-    pub(crate) last_number: u64,
+    pub(crate) last_batch: u64,
     /// The time at which the last batch read was written, in seconds since 1970.
     pub(crate) last_seconds: u32,
     /// The record index of each non-empty segment, in log order.
@@ -125,7 +125,7 @@ impl FullLogScan {
             segments_read: 0,
             replayed: 0,
             replayed_bytes: 0,
-            last_number: 0,
+            last_batch: 0,
             last_seconds: 0,
             contents: Vec::new(),
             gaps: Vec::new(),
@@ -138,7 +138,7 @@ impl FullLogScan {
         listing: &DirectoryListing<F>,
         visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
-        let mut used = listing.used.iter().peekable();
+        let mut used = listing.used_segments.iter().peekable();
         while let Some(segment_file) = used.next() {
             let next = used.peek().copied();
             // Skip a complete segment if it has an index file and checkpoints cover all its
@@ -151,7 +151,7 @@ impl FullLogScan {
                 self.skip_segment(contents);
                 self.contents.push(contents.clone());
             } else {
-                self.read_segment(segment_file, next, &listing.resume, visitor)?;
+                self.read_segment(segment_file, next, &listing.resume_file, visitor)?;
             }
             self.report.segments += 1;
         }
@@ -196,11 +196,11 @@ impl FullLogScan {
     /// Whether the log still has every batch since the journal was created.
     pub(crate) fn is_log_complete(&self) -> bool {
         let mut last_number = 0;
-        for file in self.contents.iter().filter(|file| file.last_number > 0) {
-            if file.first_number > last_number + 1 {
+        for file in self.contents.iter().filter(|file| file.last_batch > 0) {
+            if file.first_batch > last_number + 1 {
                 return false;
             }
-            last_number = file.last_number;
+            last_number = file.last_batch;
         }
         true
     }
@@ -208,16 +208,16 @@ impl FullLogScan {
     /// Whether checkpoints of their shards already include all records of the segment.
     fn is_covered_by_checkpoints(&self, contents: &FileIndex) -> bool {
         contents
-            .runs
+            .shards
             .iter()
             .all(|(shard, run)| run.last <= self.continuity.checkpoint_index(*shard))
     }
 
     fn skip_segment(&mut self, contents: &FileIndex) {
-        for (shard, run) in &contents.runs {
+        for (shard, run) in &contents.shards {
             self.continuity.skip_records(*shard, run.last);
         }
-        self.last_number = contents.last_number;
+        self.last_batch = contents.last_batch;
     }
 
     /// Replays and indexes one segment, except for the part that the `resume` file lets it skip.
@@ -235,13 +235,13 @@ impl FullLogScan {
             .filter(|contents| !self.lenient && self.is_covered_by_checkpoints(contents))
             .unwrap_or_default();
         let mut scan = ScanSummary::new();
-        if contents.end > 0 {
+        if contents.end_offset > 0 {
             // Continue from the resume point. The skipped batches are counted as one.
             self.skip_segment(&contents);
             scan.batches = 1;
-            scan.end = contents.end;
-            scan.first = segment_file.first;
-            scan.last_number = contents.last_number;
+            scan.end = contents.end_offset;
+            scan.first = segment_file.first_batch_header;
+            scan.last_batch = contents.last_batch;
         }
 
         let mut bytes = std::mem::take(&mut self.buffer);
@@ -301,13 +301,13 @@ impl FullLogScan {
             });
         }
 
-        let first = scan.first.or(segment_file.first);
-        contents.end = scan.end;
-        contents.first_number = first.map_or(0, |first| first.number);
-        contents.last_number = scan.last_number;
-        contents.previous = first.map_or(0, |first| first.previous);
+        let first = scan.first.or(segment_file.first_batch_header);
+        contents.end_offset = scan.end;
+        contents.first_batch = first.map_or(0, |first| first.number);
+        contents.last_batch = scan.last_batch;
+        contents.previous_segment = first.map_or(0, |first| first.previous_segment);
         if scan.batches > 0 {
-            self.last_number = scan.last_number;
+            self.last_batch = scan.last_batch;
         }
 
         match next {
@@ -341,7 +341,7 @@ impl FullLogScan {
                 self.last_seconds = header.seconds;
                 Ok(())
             }
-            ScanEvent::Harmless(damage) => {
+            ScanEvent::HarmlessDamage(damage) => {
                 self.report.harmless.push(*damage);
                 Ok(())
             }
@@ -353,15 +353,15 @@ impl FullLogScan {
             ScanEvent::Record(found) => {
                 self.check_record_continuity(found, segment, visitor)?;
                 if found.is_lost_record_placeholder() {
-                    self.report.dropped += found.span;
-                    contents.push_lost_record_placeholder(found.position(), found.span);
+                    self.report.dropped += found.index_count;
+                    contents.push_lost_record_placeholder(found.position(), found.index_count);
                     return Ok(());
                 }
                 let offset = to_u32(to_usize(found.offset));
                 contents.push(found.position(), offset, found.header.size());
                 self.replay_record(found, segment, payload, visitor)
             }
-            ScanEvent::Payload(found, damage) => {
+            ScanEvent::DamagedPayload(found, damage) => {
                 self.check_record_continuity(found, segment, visitor)?;
                 let offset = to_u32(to_usize(found.offset));
                 contents.push(found.position(), offset, found.header.size());
@@ -470,10 +470,13 @@ impl FullLogScan {
         visitor: &mut dyn LogVisitor,
     ) {
         // Segments in between may have been freed, so only a direct successor can be compared.
-        let Some(first) = next.first.filter(|first| first.previous == id) else {
+        let Some(first) = next
+            .first_batch_header
+            .filter(|first| first.previous_segment == id)
+        else {
             return;
         };
-        if scan.batches == 0 || first.number != scan.last_number + 1 {
+        if scan.batches == 0 || first.number != scan.last_batch + 1 {
             let rest = length.saturating_sub(scan.end);
             let missing = MissingRecords {
                 damage: Damage {
@@ -482,7 +485,7 @@ impl FullLogScan {
                     length: rest,
                     kind: DamageKind::MissingBatches,
                 },
-                batch: scan.end,
+                batch_offset: scan.end,
                 classes: RecordClassSet::ALL,
                 count: None,
                 regions: vec![(scan.end, rest)],
@@ -538,7 +541,7 @@ impl FullLogScan {
                     }
                 }
             }
-            Discontinuity::Order { position, last } => {
+            Discontinuity::OutOfOrder { position, last } => {
                 let what = format!("record {position} comes after record {last} of its shard");
                 OpenError::Corrupt {
                     segment,

@@ -35,7 +35,9 @@ pub(crate) fn repair_compacted_file<D: Disk>(
                 last_position = Some(found.position());
             }
             ScanEvent::Batch(_) | ScanEvent::Record(_) => {}
-            ScanEvent::Payload(..) | ScanEvent::Missing(_) | ScanEvent::Harmless(_) => {
+            ScanEvent::DamagedPayload(..)
+            | ScanEvent::Missing(_)
+            | ScanEvent::HarmlessDamage(_) => {
                 damaged = true;
             }
         });

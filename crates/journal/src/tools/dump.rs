@@ -97,7 +97,7 @@ pub fn dump_unlocked<D: Disk>(
         });
     }
 
-    let mut used = listing.used.iter().peekable();
+    let mut used = listing.used_segments.iter().peekable();
     while let Some(segment_file) = used.next() {
         let segment = segment_file.segment.id;
         emit(&Dumped::Segment {
@@ -119,7 +119,7 @@ pub fn dump_unlocked<D: Disk>(
         }
     }
 
-    for segment_file in &listing.cold {
+    for segment_file in &listing.cold_files {
         let file = segment_file.segment.id;
         emit(&Dumped::Cold {
             file,
@@ -142,7 +142,7 @@ fn emit_event(event: &ScanEvent, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)
             number: header.number,
             offset: header.offset,
             length: u64::from(header.length),
-            records: u64::from(header.count),
+            records: u64::from(header.record_count),
         }),
         ScanEvent::Record(found) if found.is_filler_record() => {}
         ScanEvent::Record(found) => emit(&Dumped::Record {
@@ -150,13 +150,13 @@ fn emit_event(event: &ScanEvent, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)
             class: found.header.class,
             offset: found.offset,
             dropped: if found.is_lost_record_placeholder() {
-                found.span
+                found.index_count
             } else {
                 0
             },
             payload: event.payload(bytes),
         }),
-        ScanEvent::Payload(found, damage) => {
+        ScanEvent::DamagedPayload(found, damage) => {
             emit(&Dumped::Damaged {
                 position: Some(found.position()),
                 damage: *damage,
@@ -168,7 +168,7 @@ fn emit_event(event: &ScanEvent, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)
                 damage: missing.damage,
             });
         }
-        ScanEvent::Harmless(damage) => emit(&Dumped::Damaged {
+        ScanEvent::HarmlessDamage(damage) => emit(&Dumped::Damaged {
             position: None,
             damage: *damage,
         }),

@@ -68,7 +68,7 @@ impl<D: Disk> Inspection<D> {
         let cold = cold_scan::load_compacted_files(&listing, &mut counter, &mut walk.report)?;
         let classes = counter.classes;
         let folder_bytes = total_file_bytes(disk)?;
-        let prepared = listing.unused.len() as u64;
+        let prepared = listing.unused_segments.len() as u64;
         let spares = listing.spares.len() as u64;
         let mut locations = build_location_index(listing, walk);
         for file in cold {
@@ -132,7 +132,11 @@ impl LogVisitor for RecordClassCounter<'_> {
 
 fn build_location_index<F>(listing: DirectoryListing<F>, walk: FullLogScan) -> LocationIndex<F> {
     let mut locations = LocationIndex::default();
-    let mut used = listing.used.into_iter().zip(walk.contents).peekable();
+    let mut used = listing
+        .used_segments
+        .into_iter()
+        .zip(walk.contents)
+        .peekable();
     while let Some((segment_file, contents)) = used.next() {
         let kind = match used.peek() {
             Some(_) => FileKind::Sealed,

@@ -22,7 +22,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
 use crate::format::batch::{self, BatchHeader, RecordClassSet};
 use crate::format::names::{FileName, quarantine_name, write_atomic};
-use crate::format::record::{self, DROPPED, FILLER, RecordHeader};
+use crate::format::record::{self, FLAG_DROPPED, FLAG_FILLER, RecordHeader};
 use crate::format::segment::{self, SegmentHeader};
 use crate::layout::{SECTOR, byte_range, round_up_to_sector, to_u32, to_usize};
 use crate::recovery::continuity::LostRecords;
@@ -63,15 +63,15 @@ fn repair_directory<D: Disk>(
     walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
     walk.run(&listing, &mut plan)?;
     walk.check_last_segment(&listing)?;
-    let last = walk.last_number;
+    let last = walk.last_batch;
     let mut report = walk.into_report();
     report.actions = renamed;
 
-    for (at, segment_file) in listing.used.iter().enumerate() {
+    for (at, segment_file) in listing.used_segments.iter().enumerate() {
         let last_batch_number = listing
-            .used
+            .used_segments
             .get(at + 1)
-            .map_or(last, |next| next.number.saturating_sub(1));
+            .map_or(last, |next| next.first_batch.saturating_sub(1));
         let id = segment_file.segment.id;
         let outcome = repair_segment(disk, segment_file, &plan, last_batch_number)
             .map_err(OpenError::io(FileName::Segment(id).to_string()))?;
@@ -79,7 +79,7 @@ fn repair_directory<D: Disk>(
         report.unmended.extend(outcome.unrepaired);
     }
 
-    for (segment_file, id) in listing.cold.iter().zip(listing.next_id..) {
+    for (segment_file, id) in listing.cold_files.iter().zip(listing.next_id..) {
         let name = FileName::Cold(segment_file.segment.id).to_string();
         let actions = repair_compacted_file(disk, segment_file, id).map_err(OpenError::io(name))?;
         report.actions.extend(actions);
@@ -144,12 +144,12 @@ impl LogVisitor for RepairPlan {
             ScanEvent::Record(found) => {
                 findings.records.insert(found.offset, found.header);
             }
-            ScanEvent::Payload(found, damage) => {
+            ScanEvent::DamagedPayload(found, damage) => {
                 findings.records.insert(found.offset, found.header);
                 findings.payloads.push((*found, *damage));
             }
             ScanEvent::Missing(missing) => findings.missing.push(missing.clone()),
-            ScanEvent::Harmless(damage) => findings.harmless.push(*damage),
+            ScanEvent::HarmlessDamage(damage) => findings.harmless.push(*damage),
         }
     }
 
@@ -185,7 +185,10 @@ fn repair_segment<D: Disk>(
         return Ok(RepairOutcome::default());
     };
     let mut bytes = segment_file.read()?;
-    let known = segment_file.contents.as_ref().map_or(0, |known| known.end);
+    let known = segment_file
+        .contents
+        .as_ref()
+        .map_or(0, |known| known.end_offset);
     let full_length = segment_length_in_header(segment_file)?
         .unwrap_or(0)
         .max(known)
@@ -364,8 +367,8 @@ impl<F> SegmentPatch<'_, F> {
                 id: segment.id,
                 salt: segment.salt,
                 length: segment.length,
-                fresh: false,
-                cold: false,
+                is_newly_allocated: false,
+                is_cold: false,
             };
             self.write(0, &header.encode());
         }
@@ -433,7 +436,7 @@ impl<F> SegmentPatch<'_, F> {
                 }
                 // An unknown record count means that the batch header is damaged too.
                 if missing.count.is_none() {
-                    self.restore_batch_header(missing.batch, last_batch_number);
+                    self.restore_batch_header(missing.batch_offset, last_batch_number);
                 }
                 Some(())
             }
@@ -543,12 +546,12 @@ impl<F> SegmentPatch<'_, F> {
             salt,
             segment,
             number,
-            previous,
+            previous_segment: previous,
             length: to_u32(to_usize(offset - start)),
-            count,
+            record_count: count,
             offset: start,
             seconds: 0,
-            fills_page: round_up_to_sector(offset) < end
+            is_page_padded: round_up_to_sector(offset) < end
                 && offset.next_multiple_of(crate::layout::PAGE) == end,
         };
         self.write(start, &header.encode());
@@ -577,7 +580,11 @@ pub(crate) fn encode_placeholder(
     let header = RecordHeader {
         position,
         class,
-        flags: if run.is_some() { DROPPED } else { FILLER },
+        flags: if run.is_some() {
+            FLAG_DROPPED
+        } else {
+            FLAG_FILLER
+        },
         term: 0,
         length: to_u32(to_usize(length)),
         payload_crc: 0,

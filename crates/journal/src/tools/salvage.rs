@@ -172,7 +172,7 @@ fn find_unrecoverable_shards<F>(
 fn has_first_record(walk: &FullLogScan, shard: ShardId) -> bool {
     walk.contents
         .iter()
-        .filter_map(|file| file.runs.get(&shard))
+        .filter_map(|file| file.shards.get(&shard))
         .any(|run| run.ordinal_in_file(1).is_some())
 }
 
@@ -185,7 +185,7 @@ fn replace_lost_shard_state<D: Disk>(
     salvage: &mut Salvage<'_>,
 ) -> io::Result<Vec<String>> {
     let mut locations = BTreeMap::new();
-    for segment_file in listing.used.iter().chain(&listing.cold) {
+    for segment_file in listing.used_segments.iter().chain(&listing.cold_files) {
         let bytes = segment_file.read()?;
         let may_end_in_torn_write = false;
         segment_file
@@ -265,11 +265,11 @@ fn write_lost_record_placeholders<'a, D: Disk>(
     let mut unused = BTreeMap::new();
     let mut unused_number = None;
     let mut previous_number = 0;
-    for (segment_file, contents) in listing.used.iter().zip(&walk.contents) {
-        if previous_number + 1 < segment_file.number {
-            unused_number = Some(segment_file.number - 1);
+    for (segment_file, contents) in listing.used_segments.iter().zip(&walk.contents) {
+        if previous_number + 1 < segment_file.first_batch {
+            unused_number = Some(segment_file.first_batch - 1);
         }
-        previous_number = contents.last_number;
+        previous_number = contents.last_batch;
         if let Some(number) = unused_number {
             unused.insert(segment_file.segment.id, number);
         }
@@ -279,12 +279,12 @@ fn write_lost_record_placeholders<'a, D: Disk>(
     for gap in gaps {
         // The placeholder for lost records must come after the earlier records of its shard.
         let has_earlier = |file: &&FileIndex| {
-            let run = file.runs.get(&gap.shard);
+            let run = file.shards.get(&gap.shard);
             run.is_some_and(|run| run.first < gap.first)
         };
         let earlier = walk.contents.iter().rev().find(has_earlier);
         if let Some(number) = unused.get(&gap.segment)
-            && earlier.is_none_or(|file| file.last_number < *number)
+            && earlier.is_none_or(|file| file.last_batch < *number)
         {
             gap_segments.entry(*number).or_default().push(gap);
         }
@@ -332,19 +332,19 @@ fn encode_placeholder_segment(id: u64, salt: u64, number: u64, gaps: &[&RecordGa
         salt,
         segment: id,
         number,
-        previous: 0,
+        previous_segment: 0,
         length: to_u32(to_usize(batch::HEADER_BYTES) + records.len()),
-        count: to_u32(gaps.len()),
+        record_count: to_u32(gaps.len()),
         offset: segment::HEADER_BYTES,
         seconds: 0,
-        fills_page: false,
+        is_page_padded: false,
     };
     let header = SegmentHeader {
         id,
         salt,
         length: round_up_to_sector(start + records.len() as u64),
-        fresh: true,
-        cold: false,
+        is_newly_allocated: true,
+        is_cold: false,
     };
     let mut bytes = [&header.encode()[..], &batch.encode(), &records].concat();
     bytes.resize(to_usize(header.length), 0);

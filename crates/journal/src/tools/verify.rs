@@ -35,7 +35,7 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
     // Scan every cold file for damage, even if it has a valid index file.
     let mut cold = Vec::new();
     for segment_file in listing
-        .cold
+        .cold_files
         .iter()
         .filter(|file| !cold_scan::is_unreadable(file))
     {

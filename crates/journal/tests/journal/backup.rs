@@ -8,8 +8,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use menzil_journal::backup::{BackupError, Extent, Next, Receiver, Sender, Tail, Until};
-use menzil_journal::backup::{restore, restore_downloaded, seal, span};
+use menzil_journal::backup::{BackupError, Extent, LogTail, Next, Receiver, Sender, Until};
+use menzil_journal::backup::{finalize_download, restore, restore_downloaded, span};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Disk, Journal, Options, OsDisk, Space, verify};
 use menzil_model::{Position, ShardId};
@@ -199,7 +199,11 @@ fn a_full_disk_aborts_a_backup_that_pins_dead_segments() {
     assert!(matches!(sender.read(), Err(BackupError::Overtaken)));
 }
 
-fn copy(tail: &mut Tail<'_, MemoryDisk>, extent: &Extent<<MemoryDisk as Disk>::File>, to: &Path) {
+fn copy(
+    tail: &mut LogTail<'_, MemoryDisk>,
+    extent: &Extent<<MemoryDisk as Disk>::File>,
+    to: &Path,
+) {
     let mut bytes = Vec::new();
     tail.read(extent, extent.range.clone(), &mut bytes).unwrap();
     let mut options = File::options();
@@ -222,7 +226,7 @@ fn a_base_and_the_log_that_overlaps_it_are_restored_whole() {
         let mut tail = journal.tail();
         let before = journal.counters();
         load.run(5);
-        let mut base = journal.base().unwrap();
+        let mut base = journal.start_base_backup().unwrap();
         while let Some((name, bytes)) = base.next_checkpoint().unwrap() {
             fs::write(backup.path().join(name), bytes).unwrap();
         }
@@ -239,19 +243,19 @@ fn a_base_and_the_log_that_overlaps_it_are_restored_whole() {
             load.run(3);
             while let Some(step) = tail.next_step().unwrap() {
                 copy(&mut tail, &step.extent, backup.path());
-                tail.advance(step.mark);
+                tail.advance(step.end_position);
             }
             assert_eq!(tail.bytes_behind(), 0);
         }
         assert!(journal.counters().segments_recycled > before.segments_recycled);
 
         // Bytes after the mark belong to an object that was not complete.
-        let end = tail.mark().clone();
+        let end = tail.position().clone();
         let count = load.history.len();
         load.run(1);
         let step = tail.next_step().unwrap().unwrap();
         copy(&mut tail, &step.extent, backup.path());
-        seal(&backup, &end).unwrap();
+        finalize_download(&backup, &end).unwrap();
         restore_downloaded(&backup, &target, &end, &mut || Ok(())).unwrap();
         assert!(verify(&target).unwrap().is_sound(), "seed {seed}");
         let restored = Journal::open(target, options(), &mut Replayed::default()).unwrap();
@@ -272,19 +276,19 @@ fn a_tail_resumes_only_in_the_log_that_it_has_followed() {
     let mut load = Load::new(&ours, 0);
     load.run(3);
     while let Some(step) = tail.next_step().unwrap() {
-        tail.advance(step.mark);
+        tail.advance(step.end_position);
     }
     load.run(1);
     Load::new(&other, 1).run(4);
     Load::new(&shorter, 0).run(1);
-    assert!(!other.tail().resume(tail.mark().clone()).unwrap());
-    assert!(!shorter.tail().resume(tail.mark().clone()).unwrap());
+    assert!(!other.tail().resume(tail.position().clone()).unwrap());
+    assert!(!shorter.tail().resume(tail.position().clone()).unwrap());
     let mut resumed = ours.tail();
-    assert!(resumed.resume(tail.mark().clone()).unwrap());
+    assert!(resumed.resume(tail.position().clone()).unwrap());
     let [expected, next] = [tail, resumed].map(|mut one| one.next_step().unwrap().unwrap());
     assert_eq!(
-        (next.extent.range, next.mark),
-        (expected.extent.range, expected.mark)
+        (next.extent.range, next.end_position),
+        (expected.extent.range, expected.end_position)
     );
 }
 
@@ -293,7 +297,7 @@ fn a_tail_keeps_segments_only_up_to_its_limit() {
     for (bytes_max, is_kept) in [(u64::MAX, true), (2 * SEGMENT, false)] {
         let (journal, _) = open_with(&MemoryDisk::new(0), options()).unwrap();
         let mut tail = journal.tail();
-        tail.limit(bytes_max);
+        tail.set_retained_bytes_max(bytes_max);
         Load::new(&journal, 0).run(60);
         assert_eq!(journal.counters().segments_recycled == 0, is_kept);
         let step = tail.next_step();

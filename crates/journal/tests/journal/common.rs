@@ -71,9 +71,9 @@ pub(crate) fn open_with(
     let mut replayed = Replayed::default();
     let journal = Journal::open(disk.clone(), options, &mut replayed)?;
     for shard in (0..10).map(ShardId) {
-        journal.need(shard, 1, journal.committed(shard), 1);
+        journal.restore_references(shard, 1, journal.committed(shard), 1);
     }
-    journal.needs_known();
+    journal.finish_restoring_references();
     Ok((journal, replayed))
 }
 

@@ -376,7 +376,7 @@ impl World {
                 (last as u64, last as u64)
             );
             for (index, references) in (1..).zip(&model.references) {
-                let found = journal.need(id, index, 1, *references);
+                let found = journal.restore_references(id, index, 1, *references);
                 assert_eq!(
                     found,
                     u64::from(*references > 0),
@@ -393,7 +393,7 @@ impl World {
                 assert!(read.unwrap() == *expected, "{shard}:{index}");
             }
         }
-        journal.needs_known();
+        journal.finish_restoring_references();
         self.journal = Some(journal);
         self.check_counts();
     }

@@ -120,7 +120,10 @@ fn a_start_skips_what_checkpoints_cover() {
 
         // References of old and new records are counted separately.
         write(&journal, &[5]);
-        assert_eq!(journal.need(SHARD, 1, 1000 + later, 1), 1000 + later);
+        assert_eq!(
+            journal.restore_references(SHARD, 1, 1000 + later, 1),
+            1000 + later
+        );
         journal.batch().release_run(SHARD, 1001 + later, 5);
         journal.step().unwrap();
         assert_eq!(journal.segments()[0].live_records, 1000 + later);
@@ -147,7 +150,10 @@ fn a_repair_removes_the_resume_point() {
     write_and_checkpoint(&directory.open().0);
     directory.damage(100_000, b"damage");
     repair(&OsDisk::new(&directory.0).unwrap()).unwrap();
-    assert_eq!(directory.open().0.need(SHARD, 1, 1000, 1), 999);
+    assert_eq!(
+        directory.open().0.restore_references(SHARD, 1, 1000, 1),
+        999
+    );
 }
 
 #[test]

@@ -34,9 +34,13 @@ fn open(disk: &MemoryDisk) -> Journal<MemoryDisk> {
     let journal = Journal::open(disk.clone(), options(), &mut Replayed::default()).unwrap();
     let committed = journal.committed(SHARD);
     for index in LIVE.into_iter().filter(|index| *index <= committed) {
-        assert_eq!(journal.need(SHARD, index, 1, 1), 1, "record {index}");
+        assert_eq!(
+            journal.restore_references(SHARD, index, 1, 1),
+            1,
+            "record {index}"
+        );
     }
-    journal.needs_known();
+    journal.finish_restoring_references();
     journal
 }
 
@@ -274,7 +278,7 @@ fn live_records_stay_readable_during_concurrent_reclamation_and_checkpoints() {
         ..options()
     };
     let journal = Journal::open(disk, options, &mut Replayed::default()).unwrap();
-    journal.needs_known();
+    journal.finish_restoring_references();
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| journal.run(|_| {}));
         let mut live = Vec::new();

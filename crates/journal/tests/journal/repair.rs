@@ -119,14 +119,14 @@ impl Workload {
         let journal = opened.unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
         for (shard, index) in self.needed.keys() {
             let shard = ShardId(*shard);
-            let there = journal.need(shard, *index, 1, 1);
+            let there = journal.restore_references(shard, *index, 1, 1);
             let position = Position {
                 shard,
                 index: *index,
             };
             assert_eq!(there, 1, "seed {}: {position} is not there", self.seed);
         }
-        journal.needs_known();
+        journal.finish_restoring_references();
         for shard in 1..=SHARDS as u32 {
             self.read_together(&journal, shard);
         }

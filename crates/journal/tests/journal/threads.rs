@@ -207,7 +207,7 @@ fn a_real_directory_is_locked_and_checkpoints_recycle_its_files() {
         &mut Replayed::default(),
     );
     assert!(matches!(second.map(|_| ()), Err(OpenError::Locked)));
-    journal.needs_known();
+    journal.finish_restoring_references();
     for round in 1..=6_u64 {
         for _ in 0..300 {
             journal.append(ShardId(1), Class::Message, 1, |bytes| {

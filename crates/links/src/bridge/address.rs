@@ -7,14 +7,14 @@ use menzil_client::raw::Transport;
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 
 use super::Bridge;
-use crate::end::Fault;
+use crate::end::LinkError;
 
 #[derive(Clone, PartialEq)]
 pub(super) struct Address {
     host: String,
     port: u16,
     /// The address as a URI, for the status and the log.
-    pub(super) shown: String,
+    pub(super) display_uri: String,
 }
 
 impl Address {
@@ -44,11 +44,15 @@ impl Address {
             format!("{scheme}://{host}:{port}")
         };
         let host = host.to_owned();
-        Ok(Self { host, port, shown })
+        Ok(Self {
+            host,
+            port,
+            display_uri: shown,
+        })
     }
 
     /// Connects without a time limit.
-    pub(super) async fn open(&self, bridge: &Bridge) -> Result<Transport, Fault> {
+    pub(super) async fn connect(&self, bridge: &Bridge) -> Result<Transport, LinkError> {
         let socket = async {
             let socket = match &bridge.bind_address {
                 Some(source) => self.connect_from(source).await?,
@@ -107,7 +111,7 @@ mod tests {
             ("::1:2", "mqtt://[::1]:2"),
             ("[::1]", "mqtt://[::1]:1883"),
         ] {
-            assert_eq!(Address::read(text, false).unwrap().shown, shown);
+            assert_eq!(Address::read(text, false).unwrap().display_uri, shown);
         }
         for text in ["", ":1", "hub:0", "hub:x", "u:secret@hub", "mqtt://hub:1"] {
             assert!(Address::read(text, false).is_err(), "{text}");

@@ -10,9 +10,9 @@ use menzil_mqtt::codec::{
 use menzil_node::driver::Node;
 
 use super::address::Address;
-use super::packets::{decode, explanation, shared_state_topic};
+use super::packets::{decode, describe_reason, remote_state_topic};
 use super::{Bridge, Direction};
-use crate::end::Fault;
+use crate::end::LinkError;
 use crate::status::Link;
 
 /// The most messages that a bridge keeps in flight.
@@ -33,7 +33,7 @@ pub(super) struct Limits {
     pub(super) qos_max: Qos,
     pub(super) packet_bytes_max: usize,
     /// Whether outgoing messages may have the retain flag.
-    pub(super) retains: bool,
+    pub(super) is_retain_available: bool,
     pub(super) has_wildcards: bool,
     pub(super) has_shared_subscriptions: bool,
     pub(super) is_session_present: bool,
@@ -45,7 +45,7 @@ pub(super) struct Limits {
 impl Limits {
     /// Checks the packet that was just appended to `out`, which has `bytes` bytes. If it exceeds
     /// the size limit, this removes it and returns false.
-    pub(super) fn keeps_packet(&self, out: &mut Vec<u8>, bytes: usize) -> bool {
+    pub(super) fn keep_packet_if_fits(&self, out: &mut Vec<u8>, bytes: usize) -> bool {
         let fits = bytes <= self.packet_bytes_max;
         if !fits {
             out.truncate(out.len() - bytes);
@@ -101,9 +101,9 @@ impl<'a> Handshake<'a> {
         &mut self,
         link: &Link,
         node: &Node,
-    ) -> Result<(Transport, Limits), Fault> {
+    ) -> Result<(Transport, Limits), LinkError> {
         loop {
-            let mut transport = self.address.open(self.bridge).await?;
+            let mut transport = self.address.connect(self.bridge).await?;
             self.encode(node, transport.output())?;
             // An MQTT 3 broker refuses MQTT 5.0 in its own format, which the decoder would reject.
             while !transport.input().starts_with(&VERSION_REFUSED)
@@ -146,7 +146,7 @@ impl<'a> Handshake<'a> {
         }
     }
 
-    fn encode(&self, node: &Node, out: &mut Vec<u8>) -> Result<(), Fault> {
+    fn encode(&self, node: &Node, out: &mut Vec<u8>) -> Result<(), LinkError> {
         let bridge = self.bridge;
         let mut properties = PropertyList::default();
         let default_max = IN_FLIGHT_MAX.min(node.settings.mqtt_receive_max);
@@ -174,7 +174,7 @@ impl<'a> Handshake<'a> {
             keep_alive_s: bridge.keepalive_seconds,
             properties: properties.as_properties(),
             client_id: self.client_id(),
-            will: shared_state_topic(bridge)?.map(will),
+            will: remote_state_topic(bridge)?.map(will),
             user_name: bridge.user.as_deref().map(str::as_bytes),
             password: bridge.password.as_deref().map(str::as_bytes),
         };
@@ -254,7 +254,7 @@ impl<'a> Handshake<'a> {
                 .map_or(default_max, |count| count.clamp(1, IN_FLIGHT_MAX)),
             qos_max,
             packet_bytes_max: bytes_max.min(bridge.packet_bytes_max) as usize,
-            retains: self.retains && number(PropertyId::RetainAvailable) != Some(0),
+            is_retain_available: self.retains && number(PropertyId::RetainAvailable) != Some(0),
             has_wildcards: number(PropertyId::WildcardSubscriptionAvailable) != Some(0),
             has_shared_subscriptions: number(PropertyId::SharedSubscriptionAvailable) != Some(0),
             is_session_present: connack.is_session_present,
@@ -274,7 +274,7 @@ impl<'a> Handshake<'a> {
         if bridge.routes.iter().any(|route| route.qos > limits.qos_max) {
             warnings.push(format!("its maximum QoS is {}", limits.qos_max.number()));
         }
-        if bridge.keeps_retain && !limits.retains {
+        if bridge.keeps_retain && !limits.is_retain_available {
             warnings.push("it retains no messages".to_owned());
         }
         let expiry = connack.properties.number(PropertyId::SessionExpiryInterval);
@@ -307,7 +307,7 @@ fn u16_property(connack: &ConnAck<'_>, id: PropertyId) -> Option<u16> {
     connack.properties.number(id)?.try_into().ok()
 }
 
-fn refusal(connack: &ConnAck<'_>) -> Fault {
+fn refusal(connack: &ConnAck<'_>) -> LinkError {
     // Codes below 0x80 are those of MQTT 3, and the others are those of MQTT 5.0.
     let advice = match connack.code {
         1 | 0x84 => "check bridge_protocol_version",
@@ -318,6 +318,6 @@ fn refusal(connack: &ConnAck<'_>) -> Fault {
         _ => "see its log",
     };
     let code = connack.code;
-    let details = explanation(&connack.properties);
+    let details = describe_reason(&connack.properties);
     format!("the broker refused the connection with code {code}{details}: {advice}").into()
 }

@@ -17,13 +17,13 @@ use super::topic::Route;
 use super::{Bridge, Direction};
 
 /// What a bridge knows of its local session from one connection to the next.
-pub(super) struct Local<'a> {
+pub(super) struct LocalSession<'a> {
     pub(super) bridge: &'a Bridge,
     pub(super) node: &'a Arc<Node>,
     shard: &'a Arc<ShardDriver>,
     /// Whether the other broker may lack retained messages that the session will not deliver by
     /// itself.
-    pub(super) is_remote_behind: bool,
+    pub(super) needs_retained_sync: bool,
     /// Whether the session was created after the bridge last subscribed on the other broker.
     pub(super) is_new: bool,
     /// Whether the next connection waits before it sends the retained messages. This is set if the
@@ -34,7 +34,7 @@ pub(super) struct Local<'a> {
     dropped_offline: u64,
 }
 
-impl<'a> Local<'a> {
+impl<'a> LocalSession<'a> {
     pub(super) fn new(
         bridge: &'a Bridge,
         node: &'a Arc<Node>,
@@ -44,7 +44,7 @@ impl<'a> Local<'a> {
             bridge,
             node,
             shard,
-            is_remote_behind: false,
+            needs_retained_sync: false,
             is_new: false,
             delays_retained: false,
             dropped_offline: 0,
@@ -82,7 +82,7 @@ impl<'a> Local<'a> {
         let is_for = |route: &Route, filter: &Bytes| route.filter.as_bytes() == filter;
         let has_new_route =
             routes().any(|route| !old_filters.iter().any(|filter| is_for(route, filter)));
-        self.is_remote_behind |= dropped != self.dropped_offline || has_new_route;
+        self.needs_retained_sync |= dropped != self.dropped_offline || has_new_route;
         self.dropped_offline = dropped;
 
         old_filters.retain(|filter| !routes().any(|route| is_for(route, filter)));
@@ -99,7 +99,7 @@ impl<'a> Local<'a> {
 
     /// Queues the retained messages in the session, by subscribing again.
     pub(super) fn send_retained(&mut self, session: &Session) {
-        let is_behind = std::mem::take(&mut self.is_remote_behind);
+        let is_behind = std::mem::take(&mut self.needs_retained_sync);
         let routes = self
             .bridge
             .routes(Direction::Out)
@@ -108,7 +108,7 @@ impl<'a> Local<'a> {
     }
 
     /// Publishes the bridge's state on this broker: `1` if it is connected, and `0` if not.
-    pub(super) fn announce(&self, session: &Session, state: &[u8]) {
+    pub(super) fn publish_state(&self, session: &Session, state: &[u8]) {
         if let Some((topic, _)) = &self.bridge.state_topic {
             session.publish(&TopicPublish {
                 packet_id: 0,

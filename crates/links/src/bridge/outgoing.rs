@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_core::{OwnedCopy, SessionRequest};
+use menzil_core::{OwnedTopicDelivery, SessionRequest};
 use menzil_model::ConnectionId;
 use menzil_mqtt::codec::{
     Ack, Packet, PacketId, Place, Properties, Property, PropertyId, Publish, Qos, ReasonCode,
@@ -20,20 +20,20 @@ use menzil_node::client::Session;
 use tokio::time::Instant;
 
 use super::handshake::Limits;
-use super::packets::{explanation, id, quoted, topic_name};
+use super::packets::{describe_reason, quote_for_error, to_packet_id, topic_name};
 use super::{Bridge, Direction};
-use crate::end::Fault;
+use crate::end::LinkError;
 use crate::status::Link;
 
 /// The shortest time between two log lines about dropped messages.
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
-pub(super) struct Outgoing<'a> {
+pub(super) struct OutgoingPublishes<'a> {
     bridge: &'a Bridge,
     link: &'a Link,
     limits: &'a Limits,
     /// The messages without PUBACK or PUBREC, by packet identifier.
-    unanswered: BTreeMap<u16, OwnedCopy>,
+    unanswered: BTreeMap<u16, OwnedTopicDelivery>,
     /// Whether the broker has answered any message on this connection.
     has_answers: bool,
     /// Whether the broker has answered a message of QoS 2 with PUBACK, which is logged once.
@@ -42,7 +42,7 @@ pub(super) struct Outgoing<'a> {
     logged_at: Option<Instant>,
 }
 
-impl<'a> Outgoing<'a> {
+impl<'a> OutgoingPublishes<'a> {
     pub(super) fn new(bridge: &'a Bridge, link: &'a Link, limits: &'a Limits) -> Self {
         Self {
             bridge,
@@ -59,12 +59,17 @@ impl<'a> Outgoing<'a> {
         self.unanswered.len() as u64
     }
 
-    pub(super) fn uses(&self, packet_id: u16) -> bool {
+    pub(super) fn uses_packet_id(&self, packet_id: u16) -> bool {
         self.unanswered.contains_key(&packet_id)
     }
 
     /// Appends a message to `out` as a PUBLISH, or discards it if it can never be sent.
-    pub(super) fn publish(&mut self, session: &Session, copy: OwnedCopy, out: &mut Vec<u8>) {
+    pub(super) fn publish(
+        &mut self,
+        session: &Session,
+        copy: OwnedTopicDelivery,
+        out: &mut Vec<u8>,
+    ) {
         // The notes are the message's MQTT topic and properties. Only they are read, so the
         // connection and the journal index are placeholders.
         let borrowed = copy.borrowed(ConnectionId(0), 0);
@@ -94,7 +99,7 @@ impl<'a> Outgoing<'a> {
         let packet = Packet::Publish(Publish {
             dup: copy.dup && needs_ack,
             qos,
-            retain: copy.retain && self.limits.retains,
+            retain: copy.retain && self.limits.is_retain_available,
             topic,
             packet_id: if needs_ack {
                 PacketId::new(copy.packet_id)
@@ -106,7 +111,7 @@ impl<'a> Outgoing<'a> {
         });
 
         let encoded = packet.encode(self.limits.version, out);
-        if !encoded.is_ok_and(|bytes| self.limits.keeps_packet(out, bytes)) {
+        if !encoded.is_ok_and(|bytes| self.limits.keep_packet_if_fits(out, bytes)) {
             self.discard_oversized(session, &copy);
         } else if needs_ack {
             self.unanswered.insert(copy.packet_id, copy);
@@ -118,14 +123,15 @@ impl<'a> Outgoing<'a> {
 
     /// Sends PUBREL. If the broker no longer supports QoS 2, the message is completed locally
     /// instead.
-    pub(super) fn release(
+    pub(super) fn send_pubrel(
         &self,
         session: &Session,
         packet_id: u16,
         out: &mut Vec<u8>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), LinkError> {
         if self.limits.qos_max == Qos::ExactlyOnce {
-            Packet::PubRel(Ack::success(id(packet_id)?)).encode(self.limits.version, out)?;
+            Packet::PubRel(Ack::success(to_packet_id(packet_id)?))
+                .encode(self.limits.version, out)?;
         } else {
             session.send([SessionRequest::Complete { packet_id }]);
         }
@@ -133,7 +139,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Handles PUBACK or PUBREC. Returns the error if the message is refused and stays in the session.
-    pub(super) fn on_answer(
+    pub(super) fn on_ack(
         &mut self,
         session: &Session,
         ack: &Ack<'_>,
@@ -148,7 +154,7 @@ impl<'a> Outgoing<'a> {
             }
             Some(copy) if ack.reason.is_error() => {
                 let reason = ack.reason.name();
-                let details = explanation(&ack.properties);
+                let details = describe_reason(&ack.properties);
                 let message = describe(copy);
                 return Some(format!(
                     "the broker refuses a message: {reason}{details}: {message}"
@@ -174,7 +180,7 @@ impl<'a> Outgoing<'a> {
 
     /// Adds the first unanswered message to a connection error, because before MQTT 5.0 a broker
     /// refuses a message by closing the connection.
-    pub(super) fn explain(&self, error: String) -> Fault {
+    pub(super) fn add_error_context(&self, error: String) -> LinkError {
         match self.unanswered.values().next() {
             Some(copy) if !self.has_answers => format!(
                 "{error}, without answering {}; if that repeats, check the QoS of the topic line, \
@@ -188,7 +194,7 @@ impl<'a> Outgoing<'a> {
 
     /// Warns once about a PUBACK for QoS 2. RabbitMQ treats QoS 2 as QoS 1, and cannot announce
     /// that before MQTT 5.0.
-    fn check_qos(&mut self, copy: &OwnedCopy) {
+    fn check_qos(&mut self, copy: &OwnedTopicDelivery) {
         if copy.qos == 2 && self.limits.qos_max == Qos::ExactlyOnce && !self.lacks_qos_2 {
             self.lacks_qos_2 = true;
             let reason = "it answers QoS 2 with PUBACK, so its maximum QoS is 1";
@@ -197,13 +203,13 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    fn discard_oversized(&mut self, session: &Session, copy: &OwnedCopy) {
+    fn discard_oversized(&mut self, session: &Session, copy: &OwnedTopicDelivery) {
         session.report_oversized();
         let reason = "it exceeds the broker's size limit or bridge_max_packet_size";
         self.discard(session, copy, reason);
     }
 
-    fn discard(&mut self, session: &Session, copy: &OwnedCopy, reason: &str) {
+    fn discard(&mut self, session: &Session, copy: &OwnedTopicDelivery, reason: &str) {
         let reason = format!("dropped {}: {reason}", describe(copy));
         if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_PERIOD) {
             self.logged_at = Some(Instant::now());
@@ -217,7 +223,7 @@ impl<'a> Outgoing<'a> {
 }
 
 /// Removes a message from the session, without the PUBREL of QoS 2.
-fn settle(session: &Session, copy: &OwnedCopy) {
+fn settle(session: &Session, copy: &OwnedTopicDelivery) {
     let packet_id = copy.packet_id;
     match copy.qos {
         0 => {}
@@ -230,8 +236,8 @@ fn settle(session: &Session, copy: &OwnedCopy) {
     }
 }
 
-fn describe(copy: &OwnedCopy) -> String {
-    let topic = quoted(copy.borrowed(ConnectionId(0), 0).notes().topic);
+fn describe(copy: &OwnedTopicDelivery) -> String {
+    let topic = quote_for_error(copy.borrowed(ConnectionId(0), 0).notes().topic);
     let qos = copy.qos;
     let bytes = copy.message.body_bytes();
     let retained = if copy.retain { ", retained" } else { "" };

@@ -11,7 +11,7 @@ use menzil_mqtt::codec::{
 use menzil_node::driver::Node;
 
 use super::Bridge;
-use crate::end::Fault;
+use crate::end::LinkError;
 
 /// The most characters of a topic, or of the other broker's text, that an error quotes.
 const QUOTED_CHARACTERS_MAX: usize = 200;
@@ -21,29 +21,29 @@ const PUBREC: u8 = 0x50;
 /// The reason code "Packet too large".
 const TOO_LARGE: u8 = 0x95;
 
-impl From<Oversize> for Fault {
+impl From<Oversize> for LinkError {
     fn from(_: Oversize) -> Self {
         "a packet is too large for MQTT".into()
     }
 }
 
-pub(super) fn id(number: u16) -> Result<PacketId, Fault> {
+pub(super) fn to_packet_id(number: u16) -> Result<PacketId, LinkError> {
     PacketId::new(number).ok_or_else(|| "a packet has no identifier".into())
 }
 
 /// Shortens and quotes text for an error message.
-pub(super) fn quoted(text: &[u8]) -> String {
+pub(super) fn quote_for_error(text: &[u8]) -> String {
     let text: String = text_of(text).chars().take(QUOTED_CHARACTERS_MAX).collect();
     format!("{text:?}")
 }
 
-pub(super) fn topic_name(topic: &[u8]) -> Result<TopicName<'_>, Fault> {
+pub(super) fn topic_name(topic: &[u8]) -> Result<TopicName<'_>, LinkError> {
     TopicName::parse(topic, TextPolicy::default(), u16::MAX)
-        .map_err(|_| format!("{} is not a valid topic", quoted(topic)).into())
+        .map_err(|_| format!("{} is not a valid topic", quote_for_error(topic)).into())
 }
 
 /// Returns the topic for the bridge's connection state, if that is published on the other broker.
-pub(super) fn shared_state_topic(bridge: &Bridge) -> Result<Option<TopicName<'_>>, Fault> {
+pub(super) fn remote_state_topic(bridge: &Bridge) -> Result<Option<TopicName<'_>>, LinkError> {
     match &bridge.state_topic {
         Some((topic, is_shared)) if *is_shared => topic_name(topic.as_bytes()).map(Some),
         _ => Ok(None),
@@ -51,11 +51,11 @@ pub(super) fn shared_state_topic(bridge: &Bridge) -> Result<Option<TopicName<'_>
 }
 
 /// The reason string and the server reference of a packet, each in parentheses after a space.
-pub(super) fn explanation(properties: &Properties<'_>) -> String {
+pub(super) fn describe_reason(properties: &Properties<'_>) -> String {
     let mut details = String::new();
     for id in [PropertyId::ReasonString, PropertyId::ServerReference] {
         if let Some(text) = properties.bytes(id) {
-            let _ = write!(details, " ({})", quoted(text));
+            let _ = write!(details, " ({})", quote_for_error(text));
         }
     }
     details
@@ -67,7 +67,7 @@ pub(super) fn decode<'a>(
     input: &'a [u8],
     version: Version,
     node: &Node,
-) -> Result<Option<(Packet<'a>, usize)>, Fault> {
+) -> Result<Option<(Packet<'a>, usize)>, LinkError> {
     let rules = Rules {
         peer: Peer::Server,
         packet_bytes_max: node.settings.mqtt_packet_bytes_max.as_u32(),
@@ -85,7 +85,7 @@ pub(super) fn decode<'a>(
     if let [PUBACK | PUBREC, length @ 3..0x80, high, low, TOO_LARGE, ..] = *input
         && input.len() >= 2 + usize::from(length)
     {
-        let mut ack = Ack::success(id(u16::from_be_bytes([high, low]))?);
+        let mut ack = Ack::success(to_packet_id(u16::from_be_bytes([high, low]))?);
         ack.reason = ReasonCode::PacketTooLarge;
         return Ok(Some((Packet::PubAck(ack), 2 + usize::from(length))));
     }

@@ -21,16 +21,16 @@ use menzil_node::driver::Node;
 use tokio::time::{Instant, timeout};
 
 use super::handshake::{IN_FLIGHT_QOS_2_MAX, Limits};
-use super::local::Local;
-use super::outgoing::Outgoing;
-use super::packets::{decode, explanation, id, shared_state_topic, topic_name};
+use super::local::LocalSession;
+use super::outgoing::OutgoingPublishes;
+use super::packets::{decode, describe_reason, remote_state_topic, to_packet_id, topic_name};
 use super::subscriptions::Subscriptions;
-use super::waiting::Waiting;
+use super::waiting::RateLimitedQueue;
 use super::{Bridge, Direction};
-use crate::end::Fault;
-use crate::pump::Ending;
-use crate::status::{Link, Sample, State};
-use crate::task::until;
+use crate::end::LinkError;
+use crate::pump::DisconnectReason;
+use crate::status::{Link, RateSample, State};
+use crate::task::sleep_until_or_forever;
 
 /// How long a stopping bridge may take to finish the messages in flight and disconnect.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,12 +42,12 @@ pub(super) struct Relay<'a, 'b> {
     bridge: &'a Bridge,
     link: &'a Link,
     node: &'a Node,
-    local: &'a mut Local<'b>,
+    local: &'a mut LocalSession<'b>,
     limits: &'a Limits,
     transport: Transport,
     session: Session,
     subscriptions: Subscriptions<'a>,
-    outgoing: Outgoing<'a>,
+    outgoing: OutgoingPublishes<'a>,
     /// The number of incoming messages of QoS 1 and 2 that the local session has not answered.
     incoming: u64,
     /// Incoming messages of QoS 2 that were published and have no PUBCOMP yet.
@@ -66,20 +66,20 @@ pub(super) struct Relay<'a, 'b> {
     retained_at: Option<Instant>,
     /// The messages that wait in each direction. They are buffered here, so that a blocked
     /// direction does not hold up the acknowledgements of the other.
-    waiting_out: Waiting<SessionOutput>,
-    waiting_in: Waiting<Bytes>,
+    waiting_out: RateLimitedQueue<SessionOutput>,
+    waiting_in: RateLimitedQueue<Bytes>,
 }
 
 impl<'a, 'b> Relay<'a, 'b> {
     pub(super) fn new(
-        local: &'a mut Local<'b>,
+        local: &'a mut LocalSession<'b>,
         link: &'a Link,
         transport: Transport,
         limits: &'a Limits,
     ) -> Self {
         let bridge = local.bridge;
         let session = local.open(limits.in_flight_max);
-        local.is_remote_behind |= !limits.is_session_present;
+        local.needs_retained_sync |= !limits.is_session_present;
         let delay = if local.delays_retained {
             SAMPLE_PERIOD
         } else {
@@ -94,7 +94,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             limits,
             transport,
             session,
-            outgoing: Outgoing::new(bridge, link, limits),
+            outgoing: OutgoingPublishes::new(bridge, link, limits),
             incoming: 0,
             incomplete: BTreeSet::new(),
             own_releases: 0,
@@ -102,8 +102,8 @@ impl<'a, 'b> Relay<'a, 'b> {
             refusal: None,
             is_running: false,
             retained_at: Some(Instant::now() + delay),
-            waiting_out: Waiting::new(bridge.rate_limit),
-            waiting_in: Waiting::new(bridge.rate_limit),
+            waiting_out: RateLimitedQueue::new(bridge.rate_limit),
+            waiting_in: RateLimitedQueue::new(bridge.rate_limit),
         }
     }
 
@@ -111,38 +111,38 @@ impl<'a, 'b> Relay<'a, 'b> {
     /// refused message caused it.
     pub(super) async fn run(
         mut self,
-        stop: &mut (impl Future<Output = Ending> + Unpin),
-    ) -> (Ending, bool) {
+        stop: &mut (impl Future<Output = DisconnectReason> + Unpin),
+    ) -> (DisconnectReason, bool) {
         let started = Instant::now();
         let relayed = match self.start() {
             Ok(()) => tokio::select! {
                 ending = stop => Ok(ending),
                 relayed = self.relay() => {
-                    relayed.map(|()| Ending::Failed(self.refusal.take().unwrap_or_default().into()))
+                    relayed.map(|()| DisconnectReason::Failed(self.refusal.take().unwrap_or_default().into()))
                 }
             },
             Err(fault) => Err(fault),
         };
 
-        let is_refused = matches!(relayed, Ok(Ending::Failed(_)));
+        let is_refused = matches!(relayed, Ok(DisconnectReason::Failed(_)));
         self.local.delays_retained =
             (is_refused || self.outgoing.in_flight() > 0) && started.elapsed() < SAMPLE_PERIOD;
         if relayed.is_ok() {
             self.is_stopping = true;
-            self.waiting_out.lift_limit();
-            self.waiting_in.lift_limit();
+            self.waiting_out.remove_rate_limit();
+            self.waiting_in.remove_rate_limit();
             let _ = timeout(DRAIN_TIMEOUT, self.disconnect()).await;
         }
 
-        self.local.announce(&self.session, b"0");
+        self.local.publish_state(&self.session, b"0");
         let mut status = self.link.status.lock();
         status.pending = 0;
         status.rate = 0;
-        let ending = relayed.unwrap_or_else(Ending::Failed);
+        let ending = relayed.unwrap_or_else(DisconnectReason::Failed);
         (ending, is_refused)
     }
 
-    fn start(&mut self) -> Result<(), Fault> {
+    fn start(&mut self) -> Result<(), LinkError> {
         // A broker that has lost the session reuses the identifiers of unfinished messages of QoS
         // 2, and the local session would take the new messages for repetitions. All identifiers are
         // therefore released first.
@@ -157,7 +157,7 @@ impl<'a, 'b> Relay<'a, 'b> {
     }
 
     /// Makes the subscriptions that are due on both brokers, and returns when more are due.
-    fn subscribe(&mut self) -> Result<Option<Instant>, Fault> {
+    fn subscribe(&mut self) -> Result<Option<Instant>, LinkError> {
         if self.is_stopping {
             return Ok(None);
         }
@@ -165,28 +165,28 @@ impl<'a, 'b> Relay<'a, 'b> {
             self.retained_at = None;
             self.local.send_retained(&self.session);
         }
-        let is_in_use = |packet_id| self.outgoing.uses(packet_id);
+        let is_in_use = |packet_id| self.outgoing.uses_packet_id(packet_id);
         let retry_at = self
             .subscriptions
             .subscribe(is_in_use, self.transport.output())?;
-        if !self.is_running && self.subscriptions.is_settled() {
-            self.local.announce(&self.session, b"1");
+        if !self.is_running && self.subscriptions.are_all_acknowledged() {
+            self.local.publish_state(&self.session, b"1");
             self.send_state(b"1")?;
-            self.link.enter(State::Running);
+            self.link.set_state(State::Running);
             self.is_running = true;
             self.local.is_new = false;
         }
         Ok([self.retained_at, retry_at].into_iter().flatten().min())
     }
 
-    fn send_state(&mut self, payload: &[u8]) -> Result<(), Fault> {
-        let Some(topic) = shared_state_topic(self.bridge)? else {
+    fn send_state(&mut self, payload: &[u8]) -> Result<(), LinkError> {
+        let Some(topic) = remote_state_topic(self.bridge)? else {
             return Ok(());
         };
         self.send(&Packet::Publish(Publish {
             dup: false,
             qos: Qos::AtMostOnce,
-            retain: self.limits.retains,
+            retain: self.limits.is_retain_available,
             topic,
             packet_id: None,
             properties: Properties::EMPTY,
@@ -194,28 +194,28 @@ impl<'a, 'b> Relay<'a, 'b> {
         }))
     }
 
-    fn send(&mut self, packet: &Packet<'_>) -> Result<(), Fault> {
+    fn send(&mut self, packet: &Packet<'_>) -> Result<(), LinkError> {
         let out = self.transport.output();
         let bytes = packet.encode(self.limits.version, out)?;
         // This removes the packet again if it exceeds the broker's size limit.
-        self.limits.keeps_packet(out, bytes);
+        self.limits.keep_packet_if_fits(out, bytes);
         Ok(())
     }
 
     /// Moves packets in both directions. Returns `Ok` after a refusal, or when the bridge is
     /// stopping and nothing is in flight. It is cancel safe.
-    async fn relay(&mut self) -> Result<(), Fault> {
-        let mut sample = Sample {
+    async fn relay(&mut self) -> Result<(), LinkError> {
+        let mut sample = RateSample {
             at: Instant::now(),
             forwarded: self.link.status.lock().forwarded,
         };
         loop {
             // Wait if too many published bytes have yet to be committed.
-            self.session.wait_for_turn().await;
+            self.session.wait_until_publish_allowed().await;
             self.read()?;
-            while self.waiting_out.has_room()
+            while self.waiting_out.has_capacity()
                 && !self.transport.is_full()
-                && let Some(output) = self.session.try_next()
+                && let Some(output) = self.session.try_next_output()
             {
                 self.on_output(output)?;
             }
@@ -231,7 +231,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                 return Ok(());
             }
 
-            let may_read = self.waiting_in.has_room();
+            let may_read = self.waiting_in.has_capacity();
             // The input may hold packets for which there was no room.
             if may_read && decode(self.transport.input(), self.limits.version, self.node)?.is_some()
             {
@@ -241,7 +241,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             let report_at = self.update_status(&mut sample, blocked);
             let times = [report_at, subscribe_at, publish_at, forward_at];
             let wake_at = times.into_iter().flatten().min();
-            let may_take_output = self.waiting_out.has_room() && !self.transport.is_full();
+            let may_take_output = self.waiting_out.has_capacity() && !self.transport.is_full();
             let transport = &mut self.transport;
             let transfer = async {
                 if may_read {
@@ -252,22 +252,22 @@ impl<'a, 'b> Relay<'a, 'b> {
                 }
             };
             tokio::select! {
-                result = transfer => result.map_err(|error| self.outgoing.explain(error.text))?,
-                output = self.session.next(), if may_take_output => self.on_output(output?)?,
-                () = until(wake_at) => {}
+                result = transfer => result.map_err(|error| self.outgoing.add_error_context(error.text))?,
+                output = self.session.next_output(), if may_take_output => self.on_output(output?)?,
+                () = sleep_until_or_forever(wake_at) => {}
             }
         }
     }
 
     /// Updates the status, and returns when to do so again.
-    fn update_status(&self, sample: &mut Sample, blocked: Option<&str>) -> Option<Instant> {
+    fn update_status(&self, sample: &mut RateSample, blocked: Option<&str>) -> Option<Instant> {
         let now = Instant::now();
         let mut status = self.link.status.lock();
         let waiting = self.waiting_out.len() + self.waiting_in.len();
         status.pending = self.outgoing.in_flight() + self.incoming + waiting as u64;
-        let problem = self.subscriptions.problem();
+        let problem = self.subscriptions.failure_reason();
         status.lacks_subscription = blocked.is_none() && problem.is_some();
-        status.blocked = blocked.or(problem).map(str::to_owned);
+        status.blocked_reason = blocked.or(problem).map(str::to_owned);
         if now >= sample.at + SAMPLE_PERIOD {
             status.set_rate(sample.forwarded, now - sample.at);
             sample.at = now;
@@ -279,7 +279,7 @@ impl<'a, 'b> Relay<'a, 'b> {
 
     /// Finishes the messages in flight, and sends DISCONNECT. It ends with an error when the socket
     /// closes.
-    async fn disconnect(&mut self) -> Result<(), Fault> {
+    async fn disconnect(&mut self) -> Result<(), LinkError> {
         self.relay().await?;
         self.send_state(b"0")?;
         self.send(&Packet::Disconnect(Disconnect {
@@ -295,9 +295,9 @@ impl<'a, 'b> Relay<'a, 'b> {
 
     /// Handles the packets that have arrived. Each PUBLISH is queued, and other packets take effect
     /// at once.
-    fn read(&mut self) -> Result<(), Fault> {
+    fn read(&mut self) -> Result<(), LinkError> {
         let mut input = std::mem::take(self.transport.input());
-        while self.waiting_in.has_room()
+        while self.waiting_in.has_capacity()
             && let Some((packet, bytes)) = decode(&input, self.limits.version, self.node)?
         {
             if let Packet::Publish(_) = packet {
@@ -314,15 +314,15 @@ impl<'a, 'b> Relay<'a, 'b> {
 
     /// Publishes the incoming messages that wait. Returns the reason if this node blocks
     /// publishers, and the time at which to continue.
-    fn publish_waiting(&mut self) -> Result<(Option<&'static str>, Option<Instant>), Fault> {
+    fn publish_waiting(&mut self) -> Result<(Option<&'static str>, Option<Instant>), LinkError> {
         while self.waiting_in.len() > 0 && !self.awaits_release() {
-            if let Some(reason) = self.session.why_blocked() {
+            if let Some(reason) = self.session.blocked_reason() {
                 return Ok((Some(reason), Some(Instant::now() + BLOCKED_POLL)));
             }
             if self.session.must_wait_for_turn() {
                 return Ok((None, Some(Instant::now())));
             }
-            if let Some(at) = self.waiting_in.pause() {
+            if let Some(at) = self.waiting_in.throttled_until() {
                 return Ok((None, Some(at)));
             }
             // Every item here is a message, and so counts against the rate limit.
@@ -343,20 +343,20 @@ impl<'a, 'b> Relay<'a, 'b> {
     /// full, because it could then not read as far as the PUBREL.
     fn awaits_release(&self) -> bool {
         self.incomplete.len() >= IN_FLIGHT_QOS_2_MAX.into()
-            && self.waiting_in.has_room()
+            && self.waiting_in.has_capacity()
             && !self.is_stopping
     }
 
     /// Sends the outgoing messages that wait. Returns when to continue if the rate limit is
     /// reached.
-    fn forward_waiting(&mut self) -> Result<Option<Instant>, Fault> {
+    fn forward_waiting(&mut self) -> Result<Option<Instant>, LinkError> {
         // Messages wait until all subscriptions are answered, because a message could have the same
         // packet identifier as a SUBSCRIBE.
-        while self.subscriptions.is_settled()
+        while self.subscriptions.are_all_acknowledged()
             && !self.transport.is_full()
             && self.waiting_out.len() > 0
         {
-            if let Some(at) = self.waiting_out.pause() {
+            if let Some(at) = self.waiting_out.throttled_until() {
                 return Ok(Some(at));
             }
             match self
@@ -371,7 +371,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                 }
                 Some(SessionOutput::Release { packet_id, .. }) => {
                     self.outgoing
-                        .release(&self.session, packet_id, self.transport.output())?;
+                        .send_pubrel(&self.session, packet_id, self.transport.output())?;
                 }
                 _ => {}
             }
@@ -379,11 +379,11 @@ impl<'a, 'b> Relay<'a, 'b> {
         Ok(None)
     }
 
-    fn on_packet(&mut self, packet: &Packet<'_>) -> Result<(), Fault> {
+    fn on_packet(&mut self, packet: &Packet<'_>) -> Result<(), LinkError> {
         let request = match packet {
             Packet::PubAck(ack) | Packet::PubRec(ack) => {
                 let is_pubrec = matches!(packet, Packet::PubRec(_));
-                let refusal = self.outgoing.on_answer(&self.session, ack, is_pubrec);
+                let refusal = self.outgoing.on_ack(&self.session, ack, is_pubrec);
                 if self.refusal.is_none() {
                     self.refusal = refusal;
                 }
@@ -396,13 +396,13 @@ impl<'a, 'b> Relay<'a, 'b> {
                 packet_id: ack.packet_id.number(),
             },
             Packet::SubAck(answer) | Packet::UnsubAck(answer) => {
-                return self.subscriptions.on_answer(answer);
+                return self.subscriptions.on_ack(answer);
             }
             Packet::Disconnect(disconnect) => {
                 let reason = disconnect.reason.name();
-                let details = explanation(&disconnect.properties);
+                let details = describe_reason(&disconnect.properties);
                 let error = format!("the broker disconnected: {reason}{details}");
-                return Err(self.outgoing.explain(error));
+                return Err(self.outgoing.add_error_context(error));
             }
             _ => return Ok(()),
         };
@@ -410,7 +410,7 @@ impl<'a, 'b> Relay<'a, 'b> {
         Ok(())
     }
 
-    fn on_publish(&mut self, publish: &Publish<'_>) -> Result<(), Fault> {
+    fn on_publish(&mut self, publish: &Publish<'_>) -> Result<(), LinkError> {
         // The broker sends an unanswered message again on the next connection.
         if self.is_stopping && publish.packet_id.is_some() {
             return Ok(());
@@ -469,14 +469,14 @@ impl<'a, 'b> Relay<'a, 'b> {
     }
 
     /// Handles a message or an acknowledgement from the local session.
-    fn on_output(&mut self, output: SessionOutput) -> Result<(), Fault> {
-        let ack = |packet_id| id(packet_id).map(Ack::success);
+    fn on_output(&mut self, output: SessionOutput) -> Result<(), LinkError> {
+        let ack = |packet_id| to_packet_id(packet_id).map(Ack::success);
         match output {
             SessionOutput::Copy(ref copy) => {
                 // A retained message that is sent with QoS 0 may be lost, so the next connection
                 // must send the retained messages again.
                 let is_unconfirmed = copy.qos.min(self.limits.qos_max.number()) == 0;
-                self.local.is_remote_behind |= copy.retain && is_unconfirmed;
+                self.local.needs_retained_sync |= copy.retain && is_unconfirmed;
                 let bytes = copy.message.total_bytes();
                 self.waiting_out.push(output, bytes);
                 Ok(())

@@ -14,10 +14,10 @@ use menzil_mqtt::codec::{
 use tokio::time::Instant;
 
 use super::handshake::Limits;
-use super::packets::{explanation, id, quoted};
+use super::packets::{describe_reason, quote_for_error, to_packet_id};
 use super::topic::Route;
 use super::{Bridge, Direction};
-use crate::end::Fault;
+use crate::end::LinkError;
 use crate::status::Link;
 
 pub(super) struct Subscriptions<'a> {
@@ -55,17 +55,17 @@ impl<'a> Subscriptions<'a> {
     }
 
     /// Whether every SUBSCRIBE and UNSUBSCRIBE has been answered.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn are_all_acknowledged(&self) -> bool {
         self.unanswered.is_empty()
     }
 
     /// Returns why a route has no subscription, if there is such a route.
-    pub(super) fn problem(&self) -> Option<&str> {
+    pub(super) fn failure_reason(&self) -> Option<&str> {
         self.problems.values().next().map(String::as_str)
     }
 
     /// Ends the subscriptions of lines that have changed from `in` or `both` to `out`.
-    pub(super) fn unsubscribe(&mut self, out: &mut Vec<u8>) -> Result<(), Fault> {
+    pub(super) fn unsubscribe(&mut self, out: &mut Vec<u8>) -> Result<(), LinkError> {
         let bridge = self.bridge;
         if !bridge.unsubscribes || !self.limits.may_be_resumed {
             return Ok(());
@@ -82,9 +82,14 @@ impl<'a> Subscriptions<'a> {
                 continue;
             };
             let version = self.limits.version;
-            let bytes =
-                codec::unsubscribe(id(number)?, &Properties::EMPTY, [filter], version, out)?;
-            if self.limits.keeps_packet(out, bytes) {
+            let bytes = codec::unsubscribe(
+                to_packet_id(number)?,
+                &Properties::EMPTY,
+                [filter],
+                version,
+                out,
+            )?;
+            if self.limits.keep_packet_if_fits(out, bytes) {
                 self.unanswered.insert(number, None);
             }
         }
@@ -97,7 +102,7 @@ impl<'a> Subscriptions<'a> {
         &mut self,
         is_in_use: impl Fn(u16) -> bool,
         out: &mut Vec<u8>,
-    ) -> Result<Option<Instant>, Fault> {
+    ) -> Result<Option<Instant>, LinkError> {
         if self.due_at.is_none_or(|at| at > Instant::now()) {
             return Ok(self.due_at);
         }
@@ -118,9 +123,14 @@ impl<'a> Subscriptions<'a> {
             let options = self.options(route, &filter);
             let subscriptions = [Subscription { filter, options }];
             let version = self.limits.version;
-            let bytes =
-                codec::subscribe(id(number)?, &Properties::EMPTY, subscriptions, version, out)?;
-            if self.limits.keeps_packet(out, bytes) {
+            let bytes = codec::subscribe(
+                to_packet_id(number)?,
+                &Properties::EMPTY,
+                subscriptions,
+                version,
+                out,
+            )?;
+            if self.limits.keep_packet_if_fits(out, bytes) {
                 self.unanswered.insert(number, Some(route));
             } else {
                 self.fail(route, "it exceeds the maximum packet size")?;
@@ -130,7 +140,7 @@ impl<'a> Subscriptions<'a> {
     }
 
     /// Handles SUBACK or UNSUBACK.
-    pub(super) fn on_answer(&mut self, answer: &SubAck<'_>) -> Result<(), Fault> {
+    pub(super) fn on_ack(&mut self, answer: &SubAck<'_>) -> Result<(), LinkError> {
         // The answer to an UNSUBSCRIBE, or to an unknown request, needs no action.
         let Some(Some(route)) = self.unanswered.remove(&answer.packet_id.number()) else {
             return Ok(());
@@ -142,7 +152,7 @@ impl<'a> Subscriptions<'a> {
         };
         self.due.push(route);
         self.due_at = Some(Instant::now() + self.bridge.pause_max);
-        let details = explanation(&answer.properties);
+        let details = describe_reason(&answer.properties);
         self.fail(
             route,
             &format!("code {code}{details}; check its permissions"),
@@ -180,8 +190,8 @@ impl<'a> Subscriptions<'a> {
 
     /// Records that a route has no subscription. This fails the connection if the bridge needs all
     /// subscriptions, or if it has no working route left.
-    fn fail(&mut self, route: &'a Route, reason: &str) -> Result<(), Fault> {
-        let filter = quoted(route.filter.as_bytes());
+    fn fail(&mut self, route: &'a Route, reason: &str) -> Result<(), LinkError> {
+        let filter = quote_for_error(route.filter.as_bytes());
         let reason = format!("the broker refuses the subscription {filter}: {reason}");
         let is_new = self
             .problems

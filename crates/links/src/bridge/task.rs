@@ -12,11 +12,11 @@ use tokio::time::{sleep, timeout};
 
 use super::Bridge;
 use super::handshake::Handshake;
-use super::local::Local;
+use super::local::LocalSession;
 use super::relay::{Relay, SAMPLE_PERIOD};
-use crate::pump::Ending;
+use crate::pump::DisconnectReason;
 use crate::status::{Link, State};
-use crate::task::{Backoff, Order, interrupted};
+use crate::task::{Backoff, TaskCommand, wait_for_interrupt};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a bridge that is connected to a fallback address checks its first, primary address.
@@ -29,16 +29,20 @@ pub(crate) async fn run(
     is_paused: bool,
     node: &Arc<Node>,
     shard: &Arc<ShardDriver>,
-    order: &watch::Receiver<Order>,
+    order: &watch::Receiver<TaskCommand>,
 ) {
     // A bridge that already has a stored session keeps that session's client identifier.
     let bridge = &Box::new(Bridge {
-        local_client_id: Bridges::of(node, shard).session_of(&bridge.local_client_id),
+        local_client_id: Bridges::from_settings(node, shard)
+            .session_client_id(&bridge.local_client_id),
         ..bridge.clone()
     });
     let work = async {
         if is_paused {
-            let _ = order.clone().wait_for(|order| *order != Order::Run).await;
+            let _ = order
+                .clone()
+                .wait_for(|order| *order != TaskCommand::Run)
+                .await;
         } else {
             keep_connected(link, bridge, node, shard, order).await;
         }
@@ -67,14 +71,14 @@ async fn keep_connected(
     bridge: &Bridge,
     node: &Arc<Node>,
     shard: &Arc<ShardDriver>,
-    order: &watch::Receiver<Order>,
+    order: &watch::Receiver<TaskCommand>,
 ) {
-    let mut local = Local::new(bridge, node, shard);
+    let mut local = LocalSession::new(bridge, node, shard);
     // Open the local session once, so that it collects messages even while the other broker is
     // down. No message is taken, so a Receive Maximum of 1 is enough. The state `0` means
     // disconnected.
     let session = local.open(1);
-    local.announce(&session, b"0");
+    local.publish_state(&session, b"0");
     drop(session);
 
     let mut handshakes: Vec<_> = bridge
@@ -85,20 +89,20 @@ async fn keep_connected(
     let mut backoff = Backoff::new(bridge.pause_max);
     let mut next = 0;
     while let Some(handshake) = handshakes.get_mut(next) {
-        let uri = &handshake.address.shown;
+        let uri = &handshake.address.display_uri;
         let is_primary = next == 0;
         next = (next + 1) % bridge.addresses.len();
         uri.clone_into(&mut link.status.lock().destination_uri);
 
-        let mut stop = Box::pin(interrupted(link, order, None));
+        let mut stop = Box::pin(wait_for_interrupt(link, order, None));
         // The guard tells a test that controls the clock that timed work is in progress.
-        let round = node.clock.begin_round();
+        let round = node.clock.begin_timer_work();
         let connected = tokio::select! {
             biased;
             ending = &mut stop => Err(ending),
             result = timeout(CONNECT_TIMEOUT, Box::pin(handshake.connect(link, node))) => {
                 let result = result.unwrap_or_else(|_| Err("no answer to CONNECT".into()));
-                result.map_err(Ending::Failed)
+                result.map_err(DisconnectReason::Failed)
             }
         };
         drop(round);
@@ -108,7 +112,7 @@ async fn keep_connected(
                 let mut leave = Box::pin(async {
                     tokio::select! {
                         ending = &mut stop => ending,
-                        () = primary_is_back(bridge), if !is_primary && !bridge.is_round_robin => Ending::Restarted,
+                        () = primary_is_back(bridge), if !is_primary && !bridge.is_round_robin => DisconnectReason::Restarted,
                     }
                 });
                 let started_ms = node.clock.now_ms();
@@ -119,7 +123,7 @@ async fn keep_connected(
                 // so the next attempt follows soon. Progress before other failures does not count,
                 // because it may be the same messages on every connection.
                 let has_progress = is_refused && link.status.lock().forwarded > forwarded;
-                if has_progress || node.clock.since(started_ms) > SAMPLE_PERIOD {
+                if has_progress || node.clock.elapsed_since(started_ms) > SAMPLE_PERIOD {
                     backoff.reset();
                 }
                 ending
@@ -127,26 +131,26 @@ async fn keep_connected(
             Err(ending) => ending,
         };
 
-        if let Ending::Failed(fault) = &ending {
+        if let DisconnectReason::Failed(fault) = &ending {
             let note = if bridge.reconnects {
                 ""
             } else {
                 "; start_type is once, so pause and resume the bridge to connect again"
             };
             link.fail(fault.cause, &format!("{uri}: {}{note}", fault.text));
-            let pause = backoff.pause().max(bridge.pause_min);
+            let pause = backoff.next_delay().max(bridge.pause_min);
             ending = tokio::select! {
                 ending = &mut stop => ending,
                 _ = node.clock.sleep(pause), if bridge.reconnects => continue,
             };
         }
-        if matches!(ending, Ending::Stopped) {
+        if matches!(ending, DisconnectReason::Stopped) {
             return;
         }
         if !bridge.is_round_robin {
             next = 0;
         }
-        link.enter(State::Starting);
+        link.set_state(State::Starting);
     }
 }
 
@@ -155,7 +159,7 @@ async fn primary_is_back(bridge: &Bridge) {
     // This repeats the first address forever.
     for primary in bridge.addresses.iter().take(1).cycle() {
         sleep(PRIMARY_PERIOD).await;
-        if let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, Box::pin(primary.open(bridge))).await {
+        if let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, Box::pin(primary.connect(bridge))).await {
             return;
         }
     }

@@ -30,7 +30,7 @@ pub(super) struct Route {
 
 impl Route {
     /// Parses a line into one route, or into two for the direction `both`.
-    pub(super) fn read(line: &str) -> Result<Vec<Self>, String> {
+    pub(super) fn parse(line: &str) -> Result<Vec<Self>, String> {
         let invalid = |reason: &str| {
             format!(
                 "{line:?}: {reason}; write PATTERN [out|in|both [QOS [LOCAL-PREFIX REMOTE-PREFIX]]]"
@@ -101,7 +101,10 @@ impl Route {
 
 /// Returns the topic under which a message is forwarded, or `None` if no route matches. The first
 /// matching route that has a prefix renames the topic.
-pub(super) fn map<'a>(routes: impl Iterator<Item = &'a Route>, topic: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn map_topic<'a>(
+    routes: impl Iterator<Item = &'a Route>,
+    topic: &[u8],
+) -> Option<Vec<u8>> {
     let mut matching = routes.filter(|route| route.matches(topic)).peekable();
     matching.peek()?;
     let Some(route) = matching.find(|route| route.is_remapping()) else {
@@ -143,15 +146,15 @@ mod tests {
             ("# both\n# both 1 a/ b/", "a/1", "b/1"),
             ("$share/group/a/# both", "a/1", "a/1"),
         ] {
-            let routes = lines.lines().flat_map(|line| Route::read(line).unwrap());
+            let routes = lines.lines().flat_map(|line| Route::parse(line).unwrap());
             let (out, into): (Vec<_>, Vec<_>) =
                 routes.partition(|route| route.direction == Direction::Out);
             let mapped = [(out, local), (into, remote)]
-                .map(|(routes, topic)| map(routes.iter(), topic.as_bytes()).unwrap());
+                .map(|(routes, topic)| map_topic(routes.iter(), topic.as_bytes()).unwrap());
             assert_eq!(mapped, [remote.as_bytes(), local.as_bytes()], "{lines}");
         }
         for line in ["", "a/#/b", "a sideways", "a in 3", "a in 1 x/+/ y/"] {
-            assert!(Route::read(line).is_err(), "{line}");
+            assert!(Route::parse(line).is_err(), "{line}");
         }
     }
 }

@@ -4,26 +4,26 @@ use std::collections::VecDeque;
 
 use tokio::time::Instant;
 
-use crate::pace::Pace;
+use crate::pace::Throttle;
 
 /// No more messages are taken from the source while this many bytes are waiting.
 const BYTES_MAX: u64 = 16 << 20;
 /// The estimated memory that a queued message uses in addition to its own size.
 const OVERHEAD_BYTES: u64 = 256;
 
-pub(super) struct Waiting<T> {
+pub(super) struct RateLimitedQueue<T> {
     /// The items, oldest first, each with the number of bytes that was counted for it.
     items: VecDeque<(T, u64)>,
     bytes: u64,
-    pace: Pace,
+    pace: Throttle,
 }
 
-impl<T> Waiting<T> {
+impl<T> RateLimitedQueue<T> {
     pub(super) fn new(rate_limit: Option<u32>) -> Self {
         Self {
             items: VecDeque::new(),
             bytes: 0,
-            pace: Pace::new(rate_limit),
+            pace: Throttle::new(rate_limit),
         }
     }
 
@@ -31,7 +31,7 @@ impl<T> Waiting<T> {
         self.items.len()
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.bytes < BYTES_MAX
     }
 
@@ -41,21 +41,21 @@ impl<T> Waiting<T> {
     }
 
     /// Returns when the rate limit allows the next message, or `None` if it allows one now.
-    pub(super) fn pause(&self) -> Option<Instant> {
-        self.pace.pause()
+    pub(super) fn throttled_until(&self) -> Option<Instant> {
+        self.pace.throttled_until()
     }
 
     /// Removes the oldest item, which counts against the rate limit if it `is_message`.
     pub(super) fn pop(&mut self, is_message: impl FnOnce(&T) -> bool) -> Option<T> {
         let (item, bytes) = self.items.pop_front()?;
         self.bytes -= bytes;
-        self.pace.spend(is_message(&item).into());
+        self.pace.record_sent(is_message(&item).into());
         Some(item)
     }
 
     /// Removes the rate limit when the bridge stops, because waiting messages of QoS 0 are stored
     /// nowhere else.
-    pub(super) fn lift_limit(&mut self) {
-        self.pace = Pace::new(None);
+    pub(super) fn remove_rate_limit(&mut self) {
+        self.pace = Throttle::new(None);
     }
 }

@@ -7,11 +7,11 @@ use menzil_core::forwarding::{MessageId, is_transient};
 use menzil_core::{Publish, Request};
 use menzil_model::{Name, Properties};
 
-use super::{Event, Fault, Opener};
+use super::{ConnectContext, Event, LinkError};
 use crate::spec::Queue;
 use crate::uri::Uri;
 
-pub(crate) struct Remote {
+pub(crate) struct Amqp091Connection {
     pub(super) channel: Channel,
 }
 
@@ -21,10 +21,10 @@ pub(crate) struct QueueCounts {
     pub(crate) consumers: u32,
 }
 
-impl Remote {
-    pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
+impl Amqp091Connection {
+    pub(super) async fn open(uri: &Uri, opener: &ConnectContext) -> Result<Self, LinkError> {
         let mut options = uri.load_options().await?;
-        options.name = Some(opener.title.clone());
+        options.name = Some(opener.connection_name.clone());
         let mut channel = Channel::open(&options, usize::MAX).await?;
         channel.discard_bodies_over(opener.body_bytes_max());
         Ok(Self { channel })
@@ -32,8 +32,8 @@ impl Remote {
 
     /// Sends a request and waits for its reply. Returns the message count for a queue's
     /// declaration, and otherwise 0.
-    pub(super) async fn call(&mut self, request: &Request) -> Result<u32, Fault> {
-        let reply = self.channel.call(&method(request)?).await?;
+    pub(super) async fn call(&mut self, request: &Request) -> Result<u32, LinkError> {
+        let reply = self.channel.call(&request_to_method(request)?).await?;
         Ok(match raw::decode(&reply)? {
             Method::QueueDeclareOk(reply) => reply.message_count,
             _ => 0,
@@ -42,9 +42,9 @@ impl Remote {
 
     /// Returns the queue's counts from a passive declaration. This may be used only before messages
     /// flow.
-    pub(crate) async fn counts(&mut self, queue: &Queue) -> Result<QueueCounts, Fault> {
-        let request = Request::QueueDeclare(queue.declare(true));
-        let reply = self.channel.call(&method(&request)?).await?;
+    pub(crate) async fn queue_counts(&mut self, queue: &Queue) -> Result<QueueCounts, LinkError> {
+        let request = Request::QueueDeclare(queue.declare_request(true));
+        let reply = self.channel.call(&request_to_method(&request)?).await?;
         match raw::decode(&reply)? {
             Method::QueueDeclareOk(reply) => Ok(QueueCounts {
                 messages: reply.message_count,
@@ -54,9 +54,9 @@ impl Remote {
         }
     }
 
-    pub(super) async fn call_all(&mut self, requests: &[Request]) -> Result<(), Fault> {
+    pub(super) async fn call_all(&mut self, requests: &[Request]) -> Result<(), LinkError> {
         for request in requests {
-            self.channel.send(&method(request)?);
+            self.channel.send(&request_to_method(request)?);
         }
         for _ in requests {
             self.channel.reply().await?;
@@ -65,7 +65,7 @@ impl Remote {
     }
 
     /// Queues a request without waiting for its reply.
-    pub(super) fn send(&mut self, request: &Request) -> Result<(), Fault> {
+    pub(super) fn send(&mut self, request: &Request) -> Result<(), LinkError> {
         let ids: Vec<u8>;
         self.channel.send(&match request {
             // This Menzil extension announces the identifiers of the next publishes, so that the
@@ -82,12 +82,12 @@ impl Remote {
                     ids: &ids,
                 })
             }
-            other => method(other)?,
+            other => request_to_method(other)?,
         });
         Ok(())
     }
 
-    pub(super) fn publish(&mut self, message: &Publish) -> Result<(), Fault> {
+    pub(super) fn publish(&mut self, message: &Publish) -> Result<(), LinkError> {
         let method = m::BasicPublish {
             ticket: 0,
             exchange: message.exchange.as_bytes(),
@@ -106,7 +106,10 @@ impl Remote {
     }
 
     /// Appends the events that have arrived. If there are none, it first waits for socket I/O.
-    pub(super) async fn events(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
+    pub(super) async fn receive_events(
+        &mut self,
+        events: &mut Vec<Event>,
+    ) -> Result<(), LinkError> {
         // Input that was read while waiting for an earlier reply may still be buffered.
         self.collect_events(events)?;
         if events.is_empty() {
@@ -115,7 +118,7 @@ impl Remote {
         self.collect_events(events)
     }
 
-    fn collect_events(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
+    fn collect_events(&mut self, events: &mut Vec<Event>) -> Result<(), LinkError> {
         while let Some(received) = self.channel.receive()? {
             events.push(match received {
                 Received::Confirm {
@@ -133,9 +136,9 @@ impl Remote {
                     body,
                 } => message(&method, properties, body, self.channel.is_body_discarded())?,
                 Received::Other(method) => match raw::decode(&method)? {
-                    Method::BasicConsumeOk(_) => Event::Consuming,
-                    Method::QueueDeclareOk(reply) => Event::Length(reply.message_count),
-                    Method::BasicCancel(_) => return Err(Fault::consumer_cancelled()),
+                    Method::BasicConsumeOk(_) => Event::ConsumerStarted,
+                    Method::QueueDeclareOk(reply) => Event::QueueLength(reply.message_count),
+                    Method::BasicCancel(_) => return Err(LinkError::consumer_cancelled()),
                     _ => continue,
                 },
             });
@@ -145,7 +148,7 @@ impl Remote {
 
     /// Closes the channel before the connection. RabbitMQ handles a channel's methods in order, but
     /// may close the connection before it has handled them.
-    pub(super) async fn close(mut self) -> Result<(), Fault> {
+    pub(super) async fn close(mut self) -> Result<(), LinkError> {
         let close = m::ChannelClose {
             reply_code: 200,
             reply_text: b"OK",
@@ -173,10 +176,10 @@ fn message(
     properties: Bytes,
     body: Bytes,
     is_too_large: bool,
-) -> Result<Event, Fault> {
+) -> Result<Event, LinkError> {
     let message = |exchange, key| Publish {
-        exchange: Name::cut(exchange),
-        routing_key: Name::cut(key),
+        exchange: Name::truncated_from(exchange),
+        routing_key: Name::truncated_from(key),
         mandatory: false,
         properties,
         body: if body.is_empty() {
@@ -208,7 +211,7 @@ fn message(
 }
 
 /// Converts a link's request to a method. No method has `nowait` set.
-pub(super) fn method(request: &Request) -> Result<Method<'_>, Fault> {
+pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkError> {
     let ticket = 0;
     let nowait = false;
     macro_rules! binding {

@@ -20,9 +20,9 @@ use menzil_core::forwarding::{ARGUMENT, Identify, MessageId, is_transient};
 use menzil_core::{Consume, Publish, Request};
 use menzil_model::{Name, Properties, Value as Field};
 
-use self::frames::{Frame, Opened, Performative, number};
-use super::local::publish_of;
-use super::{Event, Fault, Opener};
+use self::frames::{Frame, PeerCapabilities, Performative, as_u32};
+use super::local::message_to_publish;
+use super::{ConnectContext, Event, LinkError};
 use crate::spec::Queue;
 use crate::uri::Uri;
 
@@ -36,10 +36,10 @@ const IDENTIFY_BYTES: usize = 128;
 /// The size limit for the sections of a message other than its body.
 const ENVELOPE_BYTES_MAX: usize = 1 << 20;
 
-pub(crate) struct Remote {
+pub(crate) struct Amqp10Connection {
     pub(super) transport: Transport,
     /// Whether the broker is Menzil, which recognizes duplicates by message identifiers.
-    pub(super) has_ids: bool,
+    pub(super) supports_message_ids: bool,
     /// Whether the broker has RabbitMQ's management node, through which queues are declared.
     has_management: bool,
     frame_bytes_max: usize,
@@ -103,29 +103,29 @@ fn is_first_acquirer(message: &[u8]) -> bool {
 }
 
 /// Begins a session. Returns the peer's first transfer number and its window.
-async fn begin(transport: &mut Transport) -> Result<(u32, u32), Fault> {
+async fn begin(transport: &mut Transport) -> Result<(u32, u32), LinkError> {
     let window = Value::U32(WINDOW);
     // The fields are remote-channel, next-outgoing-id, incoming-window and outgoing-window.
-    Performative::of(code::BEGIN, &[Value::Null, Value::U32(0), window, window])
+    Performative::new(code::BEGIN, &[Value::Null, Value::U32(0), window, window])
         .write(transport.output());
-    let begin = frames::expect(transport, code::BEGIN).await?;
+    let begin = frames::wait_for_frame(transport, code::BEGIN).await?;
     let (fields, _) = begin.fields()?;
-    let [_, first, window] = fields.fields().map(number);
+    let [_, first, window] = fields.fields().map(as_u32);
     Ok((first.unwrap_or(0), window.unwrap_or(0).min(WINDOW)))
 }
 
-impl Remote {
-    pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
+impl Amqp10Connection {
+    pub(super) async fn open(uri: &Uri, opener: &ConnectContext) -> Result<Self, LinkError> {
         let mut transport = Transport::open(&uri.load_options().await?).await?;
-        let Opened {
+        let PeerCapabilities {
             frame_bytes_max,
-            has_ids,
+            supports_message_ids: has_ids,
             has_management,
-        } = frames::handshake(&mut transport, uri, &opener.title).await?;
+        } = frames::handshake(&mut transport, uri, &opener.connection_name).await?;
         let (next_incoming, outgoing_end) = begin(&mut transport).await?;
         Ok(Self {
             transport,
-            has_ids,
+            supports_message_ids: has_ids,
             has_management,
             frame_bytes_max,
             message_bytes_max: ENVELOPE_BYTES_MAX.saturating_add(opener.body_bytes_max()),
@@ -141,7 +141,7 @@ impl Remote {
 
     /// Declares a missing queue, if the broker has RabbitMQ's management node. The declaration ends
     /// the session, so a new session is begun afterwards.
-    pub(super) async fn ensure(&mut self, queue: &Queue) -> Result<(), Fault> {
+    pub(super) async fn ensure_queue(&mut self, queue: &Queue) -> Result<(), LinkError> {
         let address = queue.name.as_bytes();
         let is_queue = Address::parse(address).is_some_and(|address| address.exchange.is_empty());
         if queue.is_predeclared || !is_queue || !self.has_management {
@@ -157,18 +157,18 @@ impl Remote {
     }
 
     /// Attaches a sending link, with an empty source, and waits for the broker's answer.
-    pub(super) async fn attach_sender(&mut self, address: Option<&Name>) -> Result<(), Fault> {
+    pub(super) async fn attach_sender(&mut self, address: Option<&Name>) -> Result<(), LinkError> {
         let name = format!("shovel-{:016x}", fastrand::u64(..));
         let target = [Value::String(address.map_or(b"", Name::as_bytes))];
         Self::attach(name.as_bytes(), false, &[], &target).write(self.transport.output());
         let attached = async {
-            let attach = frames::expect(&mut self.transport, code::ATTACH).await?;
+            let attach = frames::wait_for_frame(&mut self.transport, code::ATTACH).await?;
             let (fields, _) = attach.fields()?;
             let [.., target] = fields.fields::<7>();
             if target == Value::Null {
                 // The broker has refused the link. No second attach will come, so this wait fails
                 // with the error of the detach that follows.
-                frames::expect(&mut self.transport, code::ATTACH).await?;
+                frames::wait_for_frame(&mut self.transport, code::ATTACH).await?;
             }
             Ok(())
         };
@@ -192,10 +192,10 @@ impl Remote {
             unsettled,
             first,
         ];
-        Performative::of(code::ATTACH, &start)
-            .list(code::SOURCE, source)
-            .list(code::TARGET, target)
-            .values(&[Value::Null, Value::Bool(false), Value::U32(0)])
+        Performative::new(code::ATTACH, &start)
+            .with_described_list(code::SOURCE, source)
+            .with_described_list(code::TARGET, target)
+            .with_fields(&[Value::Null, Value::Bool(false), Value::U32(0)])
     }
 
     /// Translates an AMQP 0-9-1 request into AMQP 1.0 frames, if it has an equivalent.
@@ -226,8 +226,8 @@ impl Remote {
                 let id = |tag: u64| Value::U32(receiver.first_id.wrapping_add(serial(tag - 1)));
                 // The fields are role (receiver), first, last and settled.
                 let fields = [Value::Bool(true), id(first), id(last), Value::Bool(true)];
-                Performative::of(code::DISPOSITION, &fields)
-                    .list(code::ACCEPTED, &[])
+                Performative::new(code::DISPOSITION, &fields)
+                    .with_described_list(code::ACCEPTED, &[])
                     .write(self.transport.output());
                 if *multiple {
                     receiver.settled = last;
@@ -241,7 +241,7 @@ impl Remote {
     }
 
     fn attach_receiver(&mut self, consume: &Consume) {
-        let filters = filters::of_arguments(&consume.arguments);
+        let filters = filters::encode_filter_set(&consume.arguments);
         let mut source = [Value::Null; 8];
         let [address, .., filter] = &mut source;
         *address = Value::String(consume.queue.as_bytes());
@@ -250,8 +250,8 @@ impl Remote {
         if let Some(Field::LongString(name)) = consume.arguments.find(ARGUMENT.as_bytes()) {
             // The nulls skip max-message-size and the two lists of capabilities.
             attach = attach
-                .values(&[Value::Null; 3])
-                .property(ARGUMENT, Value::String(name));
+                .with_fields(&[Value::Null; 3])
+                .with_property(ARGUMENT, Value::String(name));
         }
         attach.write(self.transport.output());
         self.is_consuming = true;
@@ -272,28 +272,28 @@ impl Remote {
             .prefetch
             .saturating_sub(serial(self.count - receiver.settled));
         self.flow()
-            .values(&[Value::U32(delivery_count), Value::U32(credit)])
+            .with_fields(&[Value::U32(delivery_count), Value::U32(credit)])
             .write(self.transport.output());
     }
 
     /// Sends the identifiers of the next messages, in the properties of a `flow`. That frame cannot
-    /// overtake a transfer, because the backlog is empty whenever [`Remote::room`] is not 0.
+    /// overtake a transfer, because the backlog is empty whenever [`Amqp10Connection::publish_capacity`] is not 0.
     fn identify(&mut self, identify: &Identify) {
         self.flow()
-            .values(&[Value::U32(serial(self.count))])
-            .values(&[Value::Null; 4])
-            .property(ARGUMENT, Value::Binary(&identify.encode()))
+            .with_fields(&[Value::U32(serial(self.count))])
+            .with_fields(&[Value::Null; 4])
+            .with_property(ARGUMENT, Value::Binary(&identify.encode()))
             .write(self.transport.output());
     }
 
     /// Starts a flow performative, with its fields up to the link's handle.
     fn flow(&self) -> Performative {
         let fields = [self.next_incoming, WINDOW, self.next_outgoing, WINDOW, 0];
-        Performative::of(code::FLOW, &fields.map(Value::U32))
+        Performative::new(code::FLOW, &fields.map(Value::U32))
     }
 
     /// Returns how many messages may be published now. Their identifiers must fit into one frame.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn publish_capacity(&self) -> usize {
         match self.role {
             Role::Sender(end) if self.backlog.is_empty() && !self.transport.is_full() => {
                 let ids_max = (self.frame_bytes_max - IDENTIFY_BYTES) / size_of::<u64>();
@@ -303,13 +303,13 @@ impl Remote {
         }
     }
 
-    pub(super) fn publish(&mut self, message: &Publish) -> Result<(), Fault> {
+    pub(super) fn publish(&mut self, message: &Publish) -> Result<(), LinkError> {
         let mut wrapping = Wrapping::default();
         let mut encoded = Vec::new();
         // A message that was published over AMQP 1.0 keeps its original sections. If they exceed
         // Menzil's limit, a Menzil broker gets the converted properties instead.
         let (original, converted) = Properties::split(&message.properties);
-        let is_refused = self.has_ids && original.len() > SECTIONS_BYTES_MAX;
+        let is_refused = self.supports_message_ids && original.len() > SECTIONS_BYTES_MAX;
         wrapping.fill(&Envelope {
             exchange: message.exchange.as_bytes(),
             routing_key: message.routing_key.as_bytes(),
@@ -347,7 +347,7 @@ impl Remote {
                 more,
             ];
             let mut frame = Vec::new();
-            Performative::of(code::TRANSFER, &fields).write_with(part, &mut frame);
+            Performative::new(code::TRANSFER, &fields).write_with_payload(part, &mut frame);
             self.backlog.push_back(frame);
         }
         self.count += 1;
@@ -365,7 +365,7 @@ impl Remote {
         }
     }
 
-    pub(super) async fn events(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
+    pub(super) async fn events(&mut self, events: &mut Vec<Event>) -> Result<(), LinkError> {
         if !self.take(events)? {
             self.transport.transfer().await?;
         }
@@ -373,28 +373,28 @@ impl Remote {
     }
 
     /// Handles the frames that have arrived, and returns whether there were any.
-    fn take(&mut self, events: &mut Vec<Event>) -> Result<bool, Fault> {
+    fn take(&mut self, events: &mut Vec<Event>) -> Result<bool, LinkError> {
         let mut has_frame = false;
-        while let Some(frame) = frames::next(&mut self.transport)? {
+        while let Some(frame) = frames::take_frame_checked(&mut self.transport)? {
             has_frame = true;
             self.handle(&frame, events)?;
         }
         Ok(has_frame)
     }
 
-    fn handle(&mut self, frame: &Frame, events: &mut Vec<Event>) -> Result<(), Fault> {
+    fn handle(&mut self, frame: &Frame, events: &mut Vec<Event>) -> Result<(), LinkError> {
         let (fields, payload) = frame.fields()?;
         match (frame.code, &mut self.role) {
             (code::ATTACH, Role::Receiver(receiver)) => {
                 let [_, _, _, _, _, source, _, _, _, count] = fields.fields();
                 if source != Value::Null {
-                    receiver.first_count = number(count).unwrap_or(0);
-                    events.push(Event::Consuming);
+                    receiver.first_count = as_u32(count).unwrap_or(0);
+                    events.push(Event::ConsumerStarted);
                     self.grant_credit();
                 }
             }
             (code::FLOW, Role::Sender(end)) => {
-                let [next, window, _, _, handle, count, credit] = fields.fields().map(number);
+                let [next, window, _, _, handle, count, credit] = fields.fields().map(as_u32);
                 self.outgoing_end = next
                     .unwrap_or(0)
                     .wrapping_add(window.unwrap_or(0).min(WINDOW));
@@ -408,7 +408,7 @@ impl Remote {
                 let [_, id, tag, _, _, more, _, _, _, aborted] = fields.fields();
                 self.next_incoming = self.next_incoming.wrapping_add(1);
                 if receiver.partial.is_none() {
-                    let id = number(id).ok_or("a delivery has no id")?;
+                    let id = as_u32(id).ok_or("a delivery has no id")?;
                     if self.count == 0 {
                         receiver.first_id = id;
                     }
@@ -416,7 +416,7 @@ impl Remote {
                         return Err("the broker's delivery ids are not consecutive".into());
                     }
                     receiver.tag.clear();
-                    if self.has_ids
+                    if self.supports_message_ids
                         && let Value::Binary(tag) = tag
                     {
                         receiver.tag.extend(tag);
@@ -440,7 +440,7 @@ impl Remote {
                 {
                     self.count += 1;
                     receiver.partial_bytes = 0;
-                    let message = publish_of(&to_basic(&whole, b""), None);
+                    let message = message_to_publish(&to_basic(&whole, b""), None);
                     let body_bytes_max = (self.message_bytes_max - ENVELOPE_BYTES_MAX) as u64;
                     events.push(Event::Delivery {
                         tag: self.count,
@@ -459,7 +459,7 @@ impl Remote {
     }
 
     /// Converts a `disposition` into one confirm for each delivery in its range.
-    fn confirm(&mut self, mut fields: Items<'_>, events: &mut Vec<Event>) -> Result<(), Fault> {
+    fn confirm(&mut self, mut fields: Items<'_>, events: &mut Vec<Event>) -> Result<(), LinkError> {
         let mut start = [Value::Null; 4];
         for field in &mut start {
             *field = fields.field()?;
@@ -479,8 +479,8 @@ impl Remote {
             self.count
                 .checked_sub(serial(self.count).wrapping_sub(id).into())
         };
-        let from = number(first).and_then(sequence);
-        let to = number(last).or_else(|| number(first)).and_then(sequence);
+        let from = as_u32(first).and_then(sequence);
+        let to = as_u32(last).or_else(|| as_u32(first)).and_then(sequence);
         let (Some(from), Some(to)) = (from, to) else {
             return Err("the broker settled a delivery that was not sent".into());
         };
@@ -496,24 +496,27 @@ impl Remote {
         if is_settled != Value::Bool(true) {
             // The fields are role (sender), first, last and settled.
             let fields = [Value::Bool(false), first, last, Value::Bool(true)];
-            Performative::of(code::DISPOSITION, &fields).write(self.transport.output());
+            Performative::new(code::DISPOSITION, &fields).write(self.transport.output());
         }
         Ok(())
     }
 
     /// Closes the connection. The session is ended first, to be sure that the broker has handled
     /// the dispositions.
-    pub(super) async fn close(mut self) -> Result<(), Fault> {
+    pub(super) async fn close(mut self) -> Result<(), LinkError> {
         // Unlike the end of its session, a detach does not count against a delivery limit.
         if self.is_consuming {
             let is_released =
                 matches!(&self.role, Role::Receiver(receiver) if receiver.is_released);
             // The fields are handle and closed.
-            let fields = [Value::U32(0), Value::Bool(is_released || !self.has_ids)];
-            Performative::of(code::DETACH, &fields).write(self.transport.output());
+            let fields = [
+                Value::U32(0),
+                Value::Bool(is_released || !self.supports_message_ids),
+            ];
+            Performative::new(code::DETACH, &fields).write(self.transport.output());
         }
         for code in [code::END, code::CLOSE] {
-            Performative::of(code, &[]).write(self.transport.output());
+            Performative::new(code, &[]).write(self.transport.output());
             frames::skip_to(&mut self.transport, code).await?;
         }
         Ok(())

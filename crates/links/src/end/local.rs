@@ -9,38 +9,38 @@ use menzil_core::{Output, Publish, Reply, Request};
 use menzil_model::{Message, Name};
 use menzil_node::auth::access::{self, Identity, PermissionCheck};
 use menzil_node::auth::users::Tag;
-use menzil_node::client::{Client, Failure};
+use menzil_node::client::{Client, ClientError};
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 
-use super::{Event, Fault, Opener};
-use crate::cause::{Cause, NO_VHOST_ACCESS};
+use super::{ConnectContext, Event, LinkError};
+use crate::cause::{ErrorCause, NO_VHOST_ACCESS_TEXT};
 
-pub(crate) struct Local {
+pub(crate) struct LocalConnection {
     pub(super) client: Client,
     node: Arc<Node>,
     pub(super) shard: Arc<ShardDriver>,
     creator: Option<Name>,
 }
 
-impl From<Failure> for Fault {
-    fn from(failure: Failure) -> Self {
+impl From<ClientError> for LinkError {
+    fn from(failure: ClientError) -> Self {
         match failure {
-            Failure::Refused(violation) => {
+            ClientError::Refused(violation) => {
                 let code = violation.code.number();
                 let text = violation.text();
                 // Released versions of `menzil migrate` depend on the wording "404 NOT_FOUND".
                 let text = format!("{code} {}", String::from_utf8_lossy(&text));
                 Self::of_reply(Some(code), text)
             }
-            Failure::Unavailable(reason) => reason.into(),
+            ClientError::Unavailable(reason) => reason.into(),
         }
     }
 }
 
-impl Local {
-    pub(super) async fn open(vhost: &Name, opener: &Opener) -> Result<Self, Fault> {
+impl LocalConnection {
+    pub(super) async fn open(vhost: &Name, opener: &ConnectContext) -> Result<Self, LinkError> {
         let node = Arc::clone(&opener.node);
         let identity = current_identity(&node, opener.creator.as_ref(), vhost)?;
         let shard = node.shards.get(vhost.as_bytes()).ok_or_else(|| {
@@ -60,18 +60,18 @@ impl Local {
     }
 
     /// Replaces the client after a refused request has closed its channel.
-    pub(super) async fn reopen(&mut self) -> Result<(), Fault> {
+    pub(super) async fn reopen_channel(&mut self) -> Result<(), LinkError> {
         let identity = self.identity()?;
         self.client = open_client(&self.node, &self.shard, &identity).await?;
         Ok(())
     }
 
-    fn identity(&self) -> Result<Identity, Fault> {
+    fn identity(&self) -> Result<Identity, LinkError> {
         current_identity(&self.node, self.creator.as_ref(), &self.shard.name)
     }
 
     pub(super) fn cluster_name(&self) -> Name {
-        Name::cut(self.node.catalog.read().cluster_name().as_bytes())
+        Name::truncated_from(self.node.catalog.read().cluster_name().as_bytes())
     }
 
     pub(super) fn is_stream(&self, queue: &Name) -> bool {
@@ -80,25 +80,25 @@ impl Local {
     }
 
     /// Executes a request. Returns the message count for a queue's declaration, and otherwise 0.
-    pub(super) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
-        Ok(match self.client.ask(request).await? {
+    pub(super) async fn call(&mut self, request: Request) -> Result<u32, LinkError> {
+        Ok(match self.client.call(request).await? {
             Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => message_count,
             _ => 0,
         })
     }
 
-    pub(super) async fn call_all(&mut self, requests: &[Request]) -> Result<(), Fault> {
+    pub(super) async fn call_all(&mut self, requests: &[Request]) -> Result<(), LinkError> {
         for request in requests {
             self.client.send(request.clone()).await?;
             tokio::task::consume_budget().await;
         }
         for _ in requests {
-            self.client.next().await?;
+            self.client.next_output().await?;
         }
         Ok(())
     }
 
-    pub(super) async fn publish(&mut self, mut messages: Vec<Publish>) -> Result<(), Fault> {
+    pub(super) async fn publish(&mut self, mut messages: Vec<Publish>) -> Result<(), LinkError> {
         // Most links restart when their creator's permissions change. A shovel that imports from
         // another broker does not, so its permissions are reloaded for each batch.
         let is_import = |message: &Publish| {
@@ -129,7 +129,10 @@ impl Local {
         Ok(self.client.publish_all(messages).await?)
     }
 
-    pub(super) async fn events(&mut self, events: &mut Vec<Event>) -> Result<(), Fault> {
+    pub(super) async fn receive_events(
+        &mut self,
+        events: &mut Vec<Event>,
+    ) -> Result<(), LinkError> {
         let mut is_cancelled = false;
         let on_output = |output| match output {
             Output::Deliver {
@@ -147,7 +150,7 @@ impl Local {
                     // For a link, the consumer tag carries the message's identifier and durability.
                     id: MessageId::of_tag(consumer_tag.as_bytes()),
                     is_transient: is_transient(consumer_tag.as_bytes()),
-                    message: publish_of(&message, properties),
+                    message: message_to_publish(&message, properties),
                 });
             }
             Output::Confirm { sequence, accepted } => {
@@ -157,17 +160,19 @@ impl Local {
                     is_accepted: accepted,
                 });
             }
-            Output::Return { message } => events.push(Event::Returned(publish_of(&message, None))),
-            Output::Reply(Reply::ConsumeOk { .. }) => events.push(Event::Consuming),
+            Output::Return { message } => {
+                events.push(Event::Returned(message_to_publish(&message, None)))
+            }
+            Output::Reply(Reply::ConsumeOk { .. }) => events.push(Event::ConsumerStarted),
             Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => {
-                events.push(Event::Length(message_count));
+                events.push(Event::QueueLength(message_count));
             }
             Output::Cancelled { .. } => is_cancelled = true,
             _ => {}
         };
         self.client.next_batch(on_output).await?;
         if is_cancelled {
-            Err(Fault::consumer_cancelled())
+            Err(LinkError::consumer_cancelled())
         } else {
             Ok(())
         }
@@ -176,19 +181,24 @@ impl Local {
 
 /// Returns the creator's identity with its current permissions, or an unrestricted identity if the
 /// link has no creator. Fails if the creator has no access to the virtual host.
-fn current_identity(node: &Node, creator: Option<&Name>, vhost: &Name) -> Result<Identity, Fault> {
-    let mut identity =
-        creator.map_or_else(Identity::owner, |user| access::absent(&node.users, user));
-    identity.tags = identity.tags_now();
+fn current_identity(
+    node: &Node,
+    creator: Option<&Name>,
+    vhost: &Name,
+) -> Result<Identity, LinkError> {
+    let mut identity = creator.map_or_else(Identity::data_dir_owner, |user| {
+        access::offline_identity(&node.users, user)
+    });
+    identity.tags = identity.current_tags();
     // An administrator's link keeps the `user_id` of other users' messages.
     if identity.tags.has(Tag::Administrator) {
         let tags = identity.tags.names().iter().map(String::as_str);
         identity.tags = tags.chain(["impersonator"]).collect();
     }
-    if !identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes())) {
+    if !identity.try_check_permission(PermissionCheck::virtual_host(vhost.as_bytes())) {
         let user = &identity.name;
-        let text = format!("the link's creator '{user}' {NO_VHOST_ACCESS} '{vhost}'");
-        return Err(Fault::new(Cause::AccessDenied, text));
+        let text = format!("the link's creator '{user}' {NO_VHOST_ACCESS_TEXT} '{vhost}'");
+        return Err(LinkError::new(ErrorCause::AccessDenied, text));
     }
     Ok(identity)
 }
@@ -199,7 +209,7 @@ async fn open_client(
     node: &Arc<Node>,
     shard: &Arc<ShardDriver>,
     identity: &Identity,
-) -> Result<Client, Failure> {
+) -> Result<Client, ClientError> {
     let mut client = Client::open(Arc::clone(node), Arc::clone(shard), identity).await?;
     client.send(Request::Identify(Identify::default())).await?;
     Ok(client)
@@ -207,10 +217,10 @@ async fn open_client(
 
 /// Converts a stored message into a publish. If `properties` is given, it replaces the message's
 /// own.
-pub(super) fn publish_of(message: &Message, properties: Option<Bytes>) -> Publish {
+pub(super) fn message_to_publish(message: &Message, properties: Option<Bytes>) -> Publish {
     Publish {
-        exchange: Name::cut(message.exchange()),
-        routing_key: Name::cut(message.routing_key()),
+        exchange: Name::truncated_from(message.exchange()),
+        routing_key: Name::truncated_from(message.routing_key()),
         mandatory: false,
         properties: properties.unwrap_or_else(|| Bytes::copy_from_slice(message.properties())),
         body: message.body_parts().collect(),

@@ -19,11 +19,11 @@ static TOTAL_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// One link's part of the total.
 #[derive(Default)]
-pub(super) struct Excess {
+pub(super) struct SharedMemoryUsage {
     bytes: u64,
 }
 
-impl Excess {
+impl SharedMemoryUsage {
     pub(super) fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
             // If the size has fallen, the difference wraps around, and adding it lowers the total.
@@ -33,7 +33,7 @@ impl Excess {
     }
 
     /// Whether the link may read more: it is within its own limit, or the shared memory has room.
-    pub(super) fn may_grow(&self, cx: &Context) -> bool {
+    pub(super) fn has_capacity(&self, cx: &Context) -> bool {
         if self.bytes == 0 {
             return true;
         }
@@ -41,11 +41,12 @@ impl Excess {
             Some(target) if target.disconnects_max.is_some() => RESERVE_WATERMARK_DIVISOR,
             Some(_) | None => WATERMARK_DIVISOR,
         };
-        TOTAL_BYTES.load(Ordering::Relaxed) < cx.opener.node.alarms.reading().memory_limit / divisor
+        TOTAL_BYTES.load(Ordering::Relaxed)
+            < cx.connect_context.node.alarms.usage().memory_limit / divisor
     }
 }
 
-impl Drop for Excess {
+impl Drop for SharedMemoryUsage {
     fn drop(&mut self) {
         self.set(0);
     }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use menzil_base::log;
 use tokio::time::{Instant, sleep};
 
-use crate::cause::Cause;
-use crate::end::{End, Fault};
+use crate::cause::ErrorCause;
+use crate::end::{BrokerConnection, LinkError};
 use crate::spec::Queue;
 use crate::task::Context;
 
@@ -27,7 +27,7 @@ pub(super) struct OrderCheck {
 }
 
 impl OrderCheck {
-    pub(super) fn note_delivery(&mut self, cx: &Context, is_redelivered: bool) {
+    pub(super) fn record_delivery(&mut self, cx: &Context, is_redelivered: bool) {
         if !is_redelivered {
             self.has_new_message = true;
         } else if self.has_new_message && !self.has_warned && cx.spec.consumer_wait().is_some() {
@@ -41,21 +41,21 @@ impl OrderCheck {
 
 /// Waits until the queue has no consumer or the time is over, and returns its length then.
 /// Returns `None` for a link that does not wait.
-pub(super) async fn wait_until_unused(
+pub(super) async fn wait_for_no_consumers(
     cx: &Context,
-    source: &mut End,
+    source: &mut BrokerConnection,
     queue: &Queue,
-) -> Result<Option<u32>, Fault> {
-    let (Some(wait), End::Amqp091(source)) = (cx.spec.consumer_wait(), source) else {
+) -> Result<Option<u32>, LinkError> {
+    let (Some(wait), BrokerConnection::Amqp091(source)) = (cx.spec.consumer_wait(), source) else {
         return Ok(None);
     };
     let deadline = Instant::now() + wait;
-    let mut counts = source.counts(queue).await?;
+    let mut counts = source.queue_counts(queue).await?;
     if counts.consumers > 0 {
         // The error shows the wait in the link's status. Released versions of `menzil migrate`
         // depend on the prefix `src-consumer-wait`.
         cx.link.fail(
-            Cause::Other,
+            ErrorCause::Other,
             &format!(
                 "src-consumer-wait: the source queue has another consumer, which may hold earlier \
              messages; if it stays for {} seconds, the shovel starts and may not keep the order",
@@ -65,7 +65,7 @@ pub(super) async fn wait_until_unused(
     }
     while counts.consumers > 0 && Instant::now() < deadline {
         sleep(CONSUMER_POLL).await;
-        counts = source.counts(queue).await?;
+        counts = source.queue_counts(queue).await?;
     }
     check_leadership(cx)?;
     if counts.consumers > 0 {
@@ -78,8 +78,8 @@ pub(super) async fn wait_until_unused(
 /// Fails if the shovel must keep the order and this node has lost its leadership. Such a shovel
 /// runs until its supervisor stops it. Meanwhile, it must neither start a consumer nor send the
 /// messages that it holds to the new leader.
-pub(super) fn check_leadership(cx: &Context) -> Result<(), Fault> {
-    if cx.spec.consumer_wait().is_some() && cx.shard.marks.is_over() {
+pub(super) fn check_leadership(cx: &Context) -> Result<(), LinkError> {
+    if cx.spec.consumer_wait().is_some() && cx.shard.commit_progress.has_ended() {
         return Err("this node no longer leads the shovel's virtual host".into());
     }
     Ok(())

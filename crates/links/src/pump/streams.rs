@@ -4,8 +4,8 @@
 use menzil_core::Publish;
 use menzil_model::{Name, Properties, Value};
 
-use crate::cause::Cause;
-use crate::end::{End, Fault, NOT_FOUND};
+use crate::cause::ErrorCause;
+use crate::end::{BrokerConnection, LinkError, NOT_FOUND};
 use crate::headers::{Headers, find};
 use crate::spec::Queue;
 use crate::task::{Context, Side};
@@ -31,26 +31,26 @@ impl KnownStreams {
 }
 
 /// Declares the queue unless it exists or is a stream, and returns its length.
-pub(super) async fn ensure(
+pub(super) async fn ensure_queue(
     cx: &Context,
     side: Side,
-    end: &mut End,
+    end: &mut BrokerConnection,
     queue: &Queue,
-) -> Result<u32, Fault> {
+) -> Result<u32, LinkError> {
     // A definition that gives the queue's type can safely declare the stream itself.
     let must_exist = is_stream(cx, side, queue) && queue.arguments.find(b"x-queue-type").is_none();
     let wanted = Queue {
         is_predeclared: queue.is_predeclared || must_exist,
         ..queue.clone()
     };
-    let mut result = end.ensure(&wanted).await;
+    let mut result = end.ensure_queue(&wanted).await;
     match (&mut result, end.is_stream(&queue.name)) {
         (Ok(_), Some(is_stream)) => {
             *cx.link.streams.lock().at(side) = is_stream.then(|| queue.name.clone());
         }
-        (Err(fault), _) if must_exist && fault.code == Some(NOT_FOUND) => {
+        (Err(fault), _) if must_exist && fault.reply_code == Some(NOT_FOUND) => {
             if matches!(side, Side::Source) {
-                note_fault(cx, queue, fault);
+                detect_deleted_stream(cx, queue, fault);
             }
             fault.text += "; a link does not declare a stream by itself: declare it";
         }
@@ -67,7 +67,12 @@ fn is_stream(cx: &Context, side: Side, queue: &Queue) -> bool {
 }
 
 /// Records whether a remote source is a stream, which adds an offset header to its messages.
-pub(super) fn note_delivery(cx: &Context, source: &End, queue: &Queue, message: &Publish) {
+pub(super) fn detect_stream(
+    cx: &Context,
+    source: &BrokerConnection,
+    queue: &Queue,
+    message: &Publish,
+) {
     if source.is_stream(&queue.name).is_none() {
         let headers = Properties::of_stored(&message.properties).header_fields();
         cx.link.streams.lock().source = find(headers, OFFSET).map(|_| queue.name.clone());
@@ -75,8 +80,9 @@ pub(super) fn note_delivery(cx: &Context, source: &End, queue: &Queue, message: 
 }
 
 /// Records that the source stream is gone, if the source's fault shows that.
-pub(super) fn note_fault(cx: &Context, queue: &Queue, fault: &Fault) {
-    let is_gone = fault.code == Some(NOT_FOUND) || fault.cause == Cause::ConsumerCancelled;
+pub(super) fn detect_deleted_stream(cx: &Context, queue: &Queue, fault: &LinkError) {
+    let is_gone =
+        fault.reply_code == Some(NOT_FOUND) || fault.cause == ErrorCause::ConsumerCancelled;
     if is_gone && is_stream(cx, Side::Source, queue) {
         cx.link.streams.lock().deleted = Some(queue.name.clone());
     }
@@ -85,7 +91,7 @@ pub(super) fn note_fault(cx: &Context, queue: &Queue, fault: &Fault) {
 /// Makes the consumer start at the first offset if the source stream was deleted and declared
 /// again. The default, `next`, would skip what was published before the link reconnected. If it is
 /// still the old stream, the link's stored offset takes precedence.
-pub(super) fn set_start(cx: &Context, queue: &Queue, arguments: &mut Headers) {
+pub(super) fn reset_offset_if_recreated(cx: &Context, queue: &Queue, arguments: &mut Headers) {
     let is_new = cx.link.streams.lock().deleted.take().as_ref() == Some(&queue.name);
     if is_new
         && matches!(

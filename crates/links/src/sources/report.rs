@@ -6,17 +6,17 @@ use menzil_model::{Name, text_of};
 
 use super::{Claim, of_spec};
 use crate::plan::Plan;
-use crate::status::{Key, Kind};
+use crate::status::{Kind, LinkKey};
 
 /// The source queues of each virtual host's federation links, with the creators of those links.
 pub(crate) type Reports = BTreeMap<Name, Vec<Claim>>;
 
 /// [`Reports`] as nodes exchange them. Each item is a downstream virtual host with its sources, and
 /// each source is `([virtual host, queue], creator)`.
-pub(crate) type Encoded = Vec<(Vec<u8>, Vec<([Vec<u8>; 2], Option<String>)>)>;
+pub(crate) type EncodedReports = Vec<(Vec<u8>, Vec<([Vec<u8>; 2], Option<String>)>)>;
 
 /// The local sources of a link, if it is a federation link.
-pub(crate) fn of_link(key: &Key, plan: &Plan) -> Vec<Claim> {
+pub(crate) fn local_sources(key: &LinkKey, plan: &Plan) -> Vec<Claim> {
     if key.kind != Kind::Queue && key.kind != Kind::Exchange {
         return Vec::new();
     }
@@ -28,7 +28,7 @@ pub(crate) fn of_link(key: &Key, plan: &Plan) -> Vec<Claim> {
         .collect()
 }
 
-pub(crate) fn encode(reports: &Reports) -> Encoded {
+pub(crate) fn encode(reports: &Reports) -> EncodedReports {
     let bytes = |name: &Name| name.as_bytes().to_vec();
     let source = |((vhost, queue), creator): &Claim| ([vhost, queue].map(bytes), creator.clone());
     reports
@@ -37,12 +37,17 @@ pub(crate) fn encode(reports: &Reports) -> Encoded {
         .collect()
 }
 
-pub(crate) fn decode(encoded: Encoded) -> Reports {
+pub(crate) fn decode(encoded: EncodedReports) -> Reports {
     let mut reports = Reports::new();
     for (downstream, sources) in encoded {
-        let report = reports.entry(Name::cut(&downstream)).or_default();
+        let report = reports
+            .entry(Name::truncated_from(&downstream))
+            .or_default();
         for ([vhost, queue], creator) in sources {
-            report.push(((Name::cut(&vhost), Name::cut(&queue)), creator));
+            report.push((
+                (Name::truncated_from(&vhost), Name::truncated_from(&queue)),
+                creator,
+            ));
         }
     }
     reports

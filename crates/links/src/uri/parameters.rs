@@ -11,7 +11,7 @@ const NAME_BYTES_MAX: usize = 64;
 
 impl Uri {
     /// Applies `NAME=VALUE`.
-    pub(super) fn set(&mut self, parameter: &str) -> Result<(), String> {
+    pub(super) fn set_parameter(&mut self, parameter: &str) -> Result<(), String> {
         let is_name = |name: &str| {
             name.len() <= NAME_BYTES_MAX
                 && name
@@ -81,8 +81,8 @@ fn set_tls_file_or_name(tls: &mut LinkTls, name: &str, value: &str) -> bool {
         "keyfile" => tls.key = file,
         // The parameter is `server_name_indication`.
         _ => {
-            tls.ignores_name = value == "disable";
-            return !tls.ignores_name;
+            tls.ignores_host_name = value == "disable";
+            return !tls.ignores_host_name;
         }
     }
     true
@@ -90,8 +90,8 @@ fn set_tls_file_or_name(tls: &mut LinkTls, name: &str, value: &str) -> bool {
 
 fn set_tls_option(tls: &mut LinkTls, name: &str, value: &str) -> Result<(), &'static str> {
     match (name, value) {
-        ("verify", "verify_peer") => tls.is_unverified = false,
-        ("verify", "verify_none") => tls.is_unverified = true,
+        ("verify", "verify_peer") => tls.skips_verification = false,
+        ("verify", "verify_none") => tls.skips_verification = true,
         ("verify", _) => return Err("must be verify_peer or verify_none"),
         ("versions", _) => {
             let has = |version| value.split(',').any(|listed| listed == version);

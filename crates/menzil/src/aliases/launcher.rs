@@ -10,7 +10,7 @@ use menzil_server::log;
 #[derive(Default)]
 pub(crate) struct Launcher {
     /// Default values for environment variables that are unset or empty.
-    pub(super) variables: Vec<(&'static str, String)>,
+    pub(super) default_variables: Vec<(&'static str, String)>,
     pub(super) pid_file: Option<PathBuf>,
     /// The log line that scripts and Testcontainers wait for.
     pub(super) ready_line: Option<String>,
@@ -35,14 +35,14 @@ impl Launcher {
         let pid_file = std::env::var_os("RABBITMQ_PID_FILE").filter(|path| !path.is_empty());
         let version = env!("CARGO_PKG_VERSION");
         Self {
-            variables: vec![("RABBITMQ_CONFIG_FILE", config_file)],
+            default_variables: vec![("RABBITMQ_CONFIG_FILE", config_file)],
             pid_file: pid_file.map(PathBuf::from),
             ready_line: Some(format!("Server startup complete; Menzil {version}")),
         }
     }
 
     pub(crate) fn with_defaults(&self, mut sources: Sources) -> Sources {
-        for (name, value) in &self.variables {
+        for (name, value) in &self.default_variables {
             let environment = &mut sources.environment;
             environment.retain(|(key, text)| key != name || !text.is_empty());
             if !environment.iter().any(|(key, _)| key == name) {
@@ -73,7 +73,7 @@ impl Launcher {
     }
 
     /// Writes the ready line to standard error, regardless of the log level and format.
-    pub(crate) fn announce(&self) {
+    pub(crate) fn print_ready_line(&self) {
         if let Some(line) = &self.ready_line {
             let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
         }

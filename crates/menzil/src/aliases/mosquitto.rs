@@ -57,7 +57,7 @@ pub(super) fn run() -> Result<(), Failure> {
     // Without a configuration file, mosquitto stores no data and opens only its MQTT port. Menzil
     // does the same, so that several instances can run at once.
     let data = tempfile::tempdir().map_err(Failure::new)?;
-    launcher.variables = vec![
+    launcher.default_variables = vec![
         ("MENZIL_DATA_DIR", data.path().display().to_string()),
         ("MENZIL_MQTT", "127.0.0.1:1883".to_owned()),
         ("MENZIL_AMQP", "off".to_owned()),
@@ -102,7 +102,7 @@ impl Arguments {
 fn may_have_listener(file: &Path) -> bool {
     let bytes = std::fs::read(file).unwrap_or_default();
     let text = Text::decode(&bytes);
-    text.lossy()
+    text.as_str_lossy()
         .lines()
         .filter_map(|line| line.split_whitespace().next())
         .any(|key| matches!(key, "listener" | "port" | "include_dir"))

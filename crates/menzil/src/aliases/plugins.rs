@@ -15,7 +15,7 @@ use menzil_ctl::Exit;
 use menzil_server::config::plugins::{self, Support};
 use serde_json::{Value, json};
 
-use self::enabled::{Enabled, State};
+use self::enabled::{EnabledPlugins, State};
 use crate::{Failure, print};
 
 /// List and enable the RabbitMQ plugins whose features Menzil has
@@ -114,7 +114,7 @@ struct List {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let before = Enabled::read(arguments.enabled_plugins_file.as_deref())?;
+    let before = EnabledPlugins::read(arguments.enabled_plugins_file.as_deref())?;
     let mut names = before.baseline();
     match &arguments.verb {
         Verb::List(list) => return arguments.list(list, &before),
@@ -144,7 +144,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
 
 impl Arguments {
     /// Writes the new set of plugins, prints the difference, and warns if a restart is needed.
-    fn change(&self, before: &Enabled, names: &BTreeSet<String>) -> Result<(), Failure> {
+    fn change(&self, before: &EnabledPlugins, names: &BTreeSet<String>) -> Result<(), Failure> {
         let after = before.write(names)?;
         let added: Vec<_> = names.difference(&before.names).collect();
         let baseline = before.baseline();
@@ -181,7 +181,7 @@ impl Arguments {
         Ok(())
     }
 
-    fn list(&self, list: &List, enabled: &Enabled) -> Result<(), Failure> {
+    fn list(&self, list: &List, enabled: &EnabledPlugins) -> Result<(), Failure> {
         let pattern = regex_lite::Regex::new(&list.pattern)
             .map_err(|error| failure(Exit::Usage, format!("invalid pattern: {error}")))?;
         let is_wanted = |state| match state {
@@ -229,7 +229,7 @@ impl Arguments {
         Ok(())
     }
 
-    fn is_enabled(&self, names: &[String], enabled: &Enabled) -> Result<(), Failure> {
+    fn is_enabled(&self, names: &[String], enabled: &EnabledPlugins) -> Result<(), Failure> {
         let mut lines = Vec::new();
         for name in
             require_supported(names).map_err(|error| failure(Exit::Unavailable, error.text))?

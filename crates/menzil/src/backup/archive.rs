@@ -11,7 +11,8 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use menzil_backup::{
-    Archive, Error, Note, Progress, Restore, Selection, Until, UploadedBackup, time_text,
+    Archive, Error, Progress, Restore, RestoreMessage, Selection, Until, UploadedBackup,
+    format_time,
 };
 use menzil_ctl::Client;
 use serde_json::Value;
@@ -40,7 +41,7 @@ impl Access {
     /// Checks that `directory` can be used as a plain backup. It fails if the directory is one
     /// backup inside an archive, or if `--key-file` or `--from` is given, which only archives
     /// support.
-    pub(super) fn refuse_for(&self, directory: &Path) -> Result<(), Failure> {
+    pub(super) fn check_plain_backup(&self, directory: &Path) -> Result<(), Failure> {
         if let Some((store, id)) = directory.parent().zip(directory.file_name())
             && let store = Path::new(".").join(store)
             && directory.join("base").is_dir()
@@ -67,7 +68,7 @@ impl Access {
 }
 
 /// Opens the archive for a new backup. Returns `None` if the backup goes into a plain directory.
-pub(super) fn destination(
+pub(super) fn open_destination(
     location: &Path,
     key_file: Option<&Path>,
     follows: bool,
@@ -100,9 +101,15 @@ pub(super) fn backup(
         .and_then(Value::as_str)
         .unwrap_or("a server");
     let is_member = cluster.get("enabled") == Some(&Value::Bool(true));
-    let (UploadedBackup { id, damage }, bytes) = with_bar("{bytes} uploaded", |progress, _| {
+    let (
+        UploadedBackup {
+            id,
+            damaged_files: damage,
+        },
+        bytes,
+    ) = with_bar("{bytes} uploaded", |progress, _| {
         let uploaded = menzil_backup::upload_stream(archive, stream, node, is_member, progress)?;
-        Ok((uploaded, progress.done.load(Ordering::Relaxed)))
+        Ok((uploaded, progress.downloaded_bytes.load(Ordering::Relaxed)))
     })
     .map_err(Failure::new)?;
     print(&format!("{archive}: {bytes} bytes copied as backup {id}\n"));
@@ -136,7 +143,7 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     }
 
     let until = arguments.until();
-    let note = |line: Note| {
+    let note = |line: RestoreMessage| {
         print(&format!("{line}\n"));
     };
     // Without `--data-dir` and `--list`, the command is `--verify`.
@@ -156,7 +163,7 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     print(&format!(
         "{}: restored; the last write was at {}\n",
         data_dir.display(),
-        time_text(restored.time_ms)
+        format_time(restored.time_ms)
     ));
     for warning in &restored.warnings {
         print(&format!("warning: {warning}\n"));
@@ -176,7 +183,7 @@ pub(crate) fn with_directory(
     work: fn(&Path) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     if !access.is_archive(location) {
-        access.refuse_for(location)?;
+        access.check_plain_backup(location)?;
         if to_time.is_some() {
             return Err(failed(
                 location,
@@ -187,7 +194,7 @@ pub(crate) fn with_directory(
     }
     let archive = open(location, access.key_file.as_deref())?;
     let parent = tempfile::tempdir().map_err(|error| failed(&std::env::temp_dir(), error))?;
-    let note = |line: Note| drop(writeln!(std::io::stderr(), "{line}"));
+    let note = |line: RestoreMessage| drop(writeln!(std::io::stderr(), "{line}"));
     let until = to_time.map_or(Until::End, Until::Time);
     work(&run_restore(&archive, until, false, &note, |restore| {
         restore.into_backup(&access.select(restore)?, parent.path())
@@ -209,24 +216,24 @@ fn run_restore<T>(
     archive: &Archive,
     until: Until,
     is_partial: bool,
-    note: &dyn Fn(Note),
+    note: &dyn Fn(RestoreMessage),
     work: impl FnOnce(&Restore<'_>) -> Result<T, Error>,
 ) -> Result<T, Failure> {
     let done = with_bar(
         "Downloading {wide_bar} {bytes}/{total_bytes}, {elapsed}",
         |progress, bar| {
-            let note = &|line: Note| bar.suspend(|| note(line));
+            let note = &|line: RestoreMessage| bar.suspend(|| note(line));
             work(&Restore {
                 archive,
                 until,
-                is_partial,
+                allows_partial: is_partial,
                 progress,
-                note,
+                on_message: note,
             })
         },
     );
     match done {
-        Err(Error::Outside) => Err(Failure::new(format!(
+        Err(Error::PointNotCovered) => Err(Failure::new(format!(
             "the selected backup does not cover that point: omit it to restore the end, or select another backup. {archive} has:\n{}",
             restore_points(archive)?
         ))),
@@ -265,10 +272,10 @@ fn with_bar<T>(
     let done = thread::scope(|scope| {
         scope.spawn(move || {
             while ended.recv_timeout(REDRAW_EVERY) == Err(RecvTimeoutError::Timeout) {
-                let done = progress.done.load(Ordering::Relaxed);
+                let done = progress.downloaded_bytes.load(Ordering::Relaxed);
                 if done > 0 {
                     bar.update(|state| {
-                        state.set_len(progress.total.load(Ordering::Relaxed));
+                        state.set_len(progress.total_bytes.load(Ordering::Relaxed));
                         state.set_pos(done);
                     });
                 }

@@ -4,14 +4,14 @@ use std::fmt::Display;
 use std::path::Path;
 
 use menzil_ingest::backup::Saved;
-use menzil_ingest::files::Files;
+use menzil_ingest::files::CollectionFiles;
 use menzil_journal::backup::MANIFEST;
 
-use super::needed::Needed;
+use super::needed::RecoveredState;
 use crate::{Failure, print};
 
 /// Prints which collections are damaged or missing, and fails if any of that damage is certain.
-pub(super) fn verify(dir: &Path, needed: &Needed) -> Result<(), Failure> {
+pub(super) fn verify(dir: &Path, needed: &RecoveredState) -> Result<(), Failure> {
     // Only a backup has a manifest.
     if dir.join(MANIFEST).exists() {
         return verify_backup(dir);
@@ -30,7 +30,7 @@ pub(super) fn verify(dir: &Path, needed: &Needed) -> Result<(), Failure> {
     if !problems.iter().any(|problem| problem.is_certain) {
         return Ok(());
     }
-    let advice = if needed.is_member {
+    let advice = if needed.is_cluster_member {
         "Start the node, and it fetches them from the other nodes".to_owned()
     } else {
         format!(
@@ -47,7 +47,7 @@ pub(super) fn verify(dir: &Path, needed: &Needed) -> Result<(), Failure> {
 
 /// Repairs the collections, and returns whether any was damaged or missing. A backup is not
 /// changed.
-pub(super) fn repair(dir: &Path, needed: &Needed) -> Result<bool, Failure> {
+pub(super) fn repair(dir: &Path, needed: &RecoveredState) -> Result<bool, Failure> {
     if dir.join(MANIFEST).exists() {
         return Ok(false);
     }
@@ -74,8 +74,9 @@ fn verify_backup(dir: &Path) -> Result<(), Failure> {
     Err(failed(dir, reason))
 }
 
-fn files(dir: &Path, needed: &Needed) -> Result<Files, Failure> {
-    Files::open(dir, needed.is_member, needed.backlogs()).map_err(|error| failed(dir, error))
+fn files(dir: &Path, needed: &RecoveredState) -> Result<CollectionFiles, Failure> {
+    CollectionFiles::open(dir, needed.is_cluster_member, needed.backlogs())
+        .map_err(|error| failed(dir, error))
 }
 
 fn failed(dir: &Path, reason: impl Display) -> Failure {

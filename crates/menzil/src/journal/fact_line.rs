@@ -7,14 +7,14 @@ use std::fmt::Write as _;
 
 use menzil_core::Receipt;
 use menzil_model::fact::{
-    Binding, Content, Destination, Entries, Extent, Keys, Packed, Ranges, Returned, SeenKey,
-    SessionChange, StreamChange, Why,
+    Binding, Content, Destination, Entries, Extent, Keys, Packed, Ranges, RemovalReason, Returned,
+    SeenKey, SessionChange, StreamChange,
 };
 use menzil_model::table::{Fields, Value};
 use menzil_model::{Class, Escaped, Fact, QueueId, Table};
 
 /// Returns the name of a record class, as the output shows it.
-pub(crate) fn class_word(class: Class) -> &'static str {
+pub(crate) fn class_name(class: Class) -> &'static str {
     match class {
         Class::Topology => "topology",
         Class::Message => "message",
@@ -24,7 +24,7 @@ pub(crate) fn class_word(class: Class) -> &'static str {
 
 /// Formats the class, size and content of an encoded fact. If `class` is `None`, it is taken from
 /// the decoded fact.
-pub(crate) fn fact_line(class: Option<Class>, payload: &[u8]) -> String {
+pub(crate) fn format_fact(class: Option<Class>, payload: &[u8]) -> String {
     if let Some(text) = menzil_cluster::describe_record(payload) {
         return format!("replication {} bytes {text}", payload.len());
     }
@@ -34,7 +34,7 @@ pub(crate) fn fact_line(class: Option<Class>, payload: &[u8]) -> String {
         Ok(fact) => describe(fact),
         Err(error) => format!("cannot be decoded: {error}"),
     };
-    let class = class.map_or("unknown", class_word);
+    let class = class.map_or("unknown", class_name);
     format!("{class} {} bytes {text}", payload.len())
 }
 
@@ -383,15 +383,15 @@ fn comma_separated(parts: impl Iterator<Item = String>) -> String {
     parts.collect::<Vec<_>>().join(",")
 }
 
-fn reason(why: Why) -> &'static str {
+fn reason(why: RemovalReason) -> &'static str {
     match why {
-        Why::Acknowledged => "acknowledged",
-        Why::Rejected => "rejected",
-        Why::Expired => "expired",
-        Why::Overflow => "overflowed",
-        Why::Purged => "purged",
-        Why::Damaged => "damaged",
-        Why::DeliveryLimit => "limited",
+        RemovalReason::Acknowledged => "acknowledged",
+        RemovalReason::Rejected => "rejected",
+        RemovalReason::Expired => "expired",
+        RemovalReason::Overflow => "overflowed",
+        RemovalReason::Purged => "purged",
+        RemovalReason::Damaged => "damaged",
+        RemovalReason::DeliveryLimit => "limited",
     }
 }
 
@@ -454,7 +454,7 @@ mod tests {
     fn line(fact: &Fact) -> String {
         let mut bytes = Vec::new();
         fact.encode(&mut bytes);
-        let line = fact_line(None, &bytes);
+        let line = format_fact(None, &bytes);
         let (start, rest) = line.split_once(" bytes ").unwrap();
         assert!(start.ends_with(&format!(" {}", bytes.len())), "{line}");
         rest.to_owned()
@@ -539,10 +539,10 @@ mod tests {
         let settled = Fact::Settled {
             queue: QueueId(3),
             ranges: [range(1, 4), range(6, 6)].into_iter().collect(),
-            why: Why::Acknowledged,
+            why: RemovalReason::Acknowledged,
         };
         assert_eq!(line(&settled), "Settled queue=3 acknowledged=1..4,6");
-        let unreadable = fact_line(Some(Class::Message), &[0xff, 0xff]);
+        let unreadable = format_fact(Some(Class::Message), &[0xff, 0xff]);
         assert!(unreadable.starts_with("message 2 bytes cannot be decoded"));
     }
 }

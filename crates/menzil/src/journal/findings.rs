@@ -3,8 +3,8 @@
 use menzil_journal::{Quarantined, Report};
 use menzil_model::{Class, Position, ShardId};
 
-use super::fact_line::class_word;
-use super::lost::Lost;
+use super::fact_line::class_name;
+use super::lost::LostRecordDescriptions;
 use super::needed::VirtualHosts;
 
 /// Formats a report: first the totals, then one line for each finding and for its effect.
@@ -15,20 +15,23 @@ pub(crate) fn describe(
     report: &Report,
     missing: &[Position],
     names: &VirtualHosts,
-    lost: &Lost,
+    lost: &LostRecordDescriptions,
 ) -> String {
     let damaged_checkpoints = match report.checkpoints_damaged.len() {
         0 => String::new(),
-        count => format!(" and {} damaged", counted(count as u64, "checkpoint file")),
+        count => format!(
+            " and {} damaged",
+            format_count(count as u64, "checkpoint file")
+        ),
     };
     let mut text = format!(
         "{}, {}, {} ({}), {} dropped by earlier repairs, {}{damaged_checkpoints}\n",
-        counted(report.segments, "segment"),
-        counted(report.batches, "batch"),
-        counted(report.records, "record"),
-        counted(report.bytes, "byte"),
+        format_count(report.segments, "segment"),
+        format_count(report.batches, "batch"),
+        format_count(report.records, "record"),
+        format_count(report.bytes, "byte"),
         report.dropped,
-        counted(report.checkpoints.len() as u64, "checkpoint"),
+        format_count(report.checkpoints.len() as u64, "checkpoint"),
     );
     let mut add_line = |line: String| {
         text.push_str(&line);
@@ -66,7 +69,7 @@ pub(crate) fn describe(
             "effect: {} that queues need {} missing, lost with a file or removed by a repair. \
              Each held a message or a whole transaction, which is lost from every queue it was \
              in. The server logs and drops such a message when it is due for delivery",
-            counted(missing.len() as u64, "record"),
+            format_count(missing.len() as u64, "record"),
             if missing.len() == 1 { "is" } else { "are" }
         ));
     }
@@ -83,7 +86,7 @@ pub(crate) fn describe(
 }
 
 /// Formats a count with its noun, as in `1 batch` or `2 batches`.
-pub(crate) fn counted(count: u64, what: &str) -> String {
+pub(crate) fn format_count(count: u64, what: &str) -> String {
     match count {
         1 => format!("1 {what}"),
         _ if what.ends_with('h') => format!("{count} {what}es"),
@@ -91,7 +94,11 @@ pub(crate) fn counted(count: u64, what: &str) -> String {
     }
 }
 
-fn damaged(quarantined: &Quarantined, names: &VirtualHosts, lost: &Lost) -> String {
+fn damaged(
+    quarantined: &Quarantined,
+    names: &VirtualHosts,
+    lost: &LostRecordDescriptions,
+) -> String {
     let Quarantined {
         position,
         class,
@@ -100,7 +107,7 @@ fn damaged(quarantined: &Quarantined, names: &VirtualHosts, lost: &Lost) -> Stri
     let host = host(position.shard, names);
     format!(
         "{} record {position} of {host} is damaged: {damage}{}",
-        class_word(*class),
+        class_name(*class),
         lost.get(position)
             .map_or_else(String::new, |text| format!("; {text}"))
     )
@@ -188,7 +195,8 @@ mod tests {
             },
             position(3),
         ];
-        let lost = Lost::from([(position(1), "it appears to be a queue".to_owned())]);
+        let lost =
+            LostRecordDescriptions::from([(position(1), "it appears to be a queue".to_owned())]);
         let text = describe(&report, &missing, &names, &lost);
         for part in [
             "message record 1:12 of virtual host \"shop\" is damaged: damaged record header in",

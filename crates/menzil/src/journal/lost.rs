@@ -14,11 +14,11 @@ use menzil_model::{Class, Escaped, ExchangeId, Fact, Name, Position, QueueId, Sh
 use super::fact_line::describe;
 
 /// A description of each damaged record that is partly readable.
-pub(crate) type Lost = BTreeMap<Position, String>;
+pub(crate) type LostRecordDescriptions = BTreeMap<Position, String>;
 
 /// The names of all declared objects, including those that were deleted later.
 #[derive(Debug, Default)]
-pub(crate) struct Names {
+pub(crate) struct ObjectNames {
     queues: BTreeMap<(ShardId, QueueId), Name>,
     exchanges: BTreeMap<(ShardId, ExchangeId), Name>,
     /// The names of each shard's virtual hosts. A shard can be reused after its virtual host is
@@ -26,12 +26,12 @@ pub(crate) struct Names {
     virtual_hosts: BTreeMap<ShardId, BTreeSet<Name>>,
     /// Whether the dump contains replication records, and so belongs to a cluster member. A member
     /// stores all facts in the class `Message`, so declarations cannot be found by their class.
-    pub(crate) is_member: bool,
+    pub(crate) is_cluster_member: bool,
 }
 
-impl Names {
+impl ObjectNames {
     /// Records the names that an intact fact declares.
-    pub(crate) fn learn(&mut self, shard: ShardId, fact: &Fact) {
+    pub(crate) fn record_fact(&mut self, shard: ShardId, fact: &Fact) {
         match fact {
             Fact::QueueDeclared(queue) => {
                 self.queues.insert((shard, queue.id), queue.name.clone());
@@ -40,7 +40,7 @@ impl Names {
                 let name = exchange.name.clone();
                 self.exchanges.insert((shard, exchange.id), name);
             }
-            Fact::Group(facts) => facts.iter().for_each(|fact| self.learn(shard, fact)),
+            Fact::Group(facts) => facts.iter().for_each(|fact| self.record_fact(shard, fact)),
             Fact::VirtualHostCreated { name } => {
                 self.virtual_hosts
                     .entry(shard)
@@ -77,30 +77,30 @@ impl Names {
 
     /// Records the names in one item of a dump. Returns descriptions of the objects that it
     /// deletes.
-    pub(crate) fn follow(&mut self, dumped: &Dumped<'_>) -> Vec<String> {
+    pub(crate) fn record_dump_item(&mut self, dumped: &Dumped<'_>) -> Vec<String> {
         let read = |bytes| Fact::decode(bytes, Content::Skip).ok();
         if let Dumped::Checkpoint { shard, payload, .. } = *dumped {
             let mut reader = Reader::new(payload);
             while let Ok(item) = reader.long_string() {
-                self.is_member |= is_replica_record(item);
+                self.is_cluster_member |= is_replica_record(item);
                 if let Some(fact) = read(item) {
-                    self.learn(shard, &fact);
+                    self.record_fact(shard, &fact);
                 }
             }
         } else if let Dumped::Record { payload, .. } = *dumped
             && is_replica_record(payload)
         {
-            self.is_member = true;
+            self.is_cluster_member = true;
         } else if let Dumped::Record {
             position,
             class,
             payload,
             ..
         } = *dumped
-            && (class == Class::Topology || self.is_member)
+            && (class == Class::Topology || self.is_cluster_member)
             && let Some(fact) = read(payload)
         {
-            self.learn(position.shard, &fact);
+            self.record_fact(position.shard, &fact);
             let parts = fact.parts().iter();
             return parts
                 .filter_map(|part| self.deleted(position.shard, part))
@@ -134,7 +134,7 @@ impl Names {
     }
 
     /// Describes the virtual host or catalog that a shard stores.
-    pub(crate) fn of_shard(&self, shard: ShardId) -> String {
+    pub(crate) fn describe_shard(&self, shard: ShardId) -> String {
         match self.virtual_hosts.get(&shard) {
             Some(names) => {
                 let names: Vec<_> = names.iter().map(|name| quoted(name.as_bytes())).collect();
@@ -146,7 +146,11 @@ impl Names {
     }
 
     /// Describes the likely content of each damaged record in the report that is partly readable.
-    pub(crate) fn lost(&self, disk: &impl Disk, report: &Report) -> Lost {
+    pub(crate) fn describe_lost_records(
+        &self,
+        disk: &impl Disk,
+        report: &Report,
+    ) -> LostRecordDescriptions {
         report
             .quarantined
             .iter()
@@ -291,14 +295,14 @@ mod tests {
 
     #[test]
     fn a_name_that_still_reads_is_told_and_numbers_get_theirs_from_sound_records() {
-        let mut names = Names::default();
+        let mut names = ObjectNames::default();
         let text = names.guess(SHARD, Class::Topology, &bytes(&declared("orders")));
         assert!(
             text.unwrap()
                 .contains("QueueDeclared queue=7 name=\"orders\"")
         );
 
-        names.learn(SHARD, &Fact::Group(vec![declared("orders")]));
+        names.record_fact(SHARD, &Fact::Group(vec![declared("orders")]));
         let bound = Fact::Bound(Binding {
             source: ExchangeId(2),
             destination: Destination::Queue(QueueId(7)),
@@ -311,7 +315,7 @@ mod tests {
 
     #[test]
     fn of_what_does_not_read_the_texts_are_told_but_of_no_body() {
-        let names = Names::default();
+        let names = ObjectNames::default();
         let mut damaged = bytes(&declared("orders"));
         damaged[0] = 0xff;
         let text = names.guess(SHARD, Class::Topology, &damaged).unwrap();

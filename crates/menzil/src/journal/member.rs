@@ -9,16 +9,21 @@ use menzil_journal::Report;
 use menzil_model::{Escaped, Name, Position};
 
 use super::findings;
-use super::lost::Lost;
-use super::needed::Needed;
+use super::lost::LostRecordDescriptions;
+use super::needed::RecoveredState;
 use crate::Failure;
 
 /// Formats the findings without the lines about their effects, which apply only to a single node.
-pub(super) fn describe(report: &Report, missing: &[Position], needed: &Needed) -> String {
-    let text = findings::describe(report, missing, &needed.virtual_hosts(), &Lost::new());
+pub(super) fn describe(report: &Report, missing: &[Position], needed: &RecoveredState) -> String {
+    let text = findings::describe(
+        report,
+        missing,
+        &needed.virtual_hosts(),
+        &LostRecordDescriptions::new(),
+    );
     let lines = text.split_inclusive('\n');
     let mut text: String = lines.filter(|line| !line.starts_with("effect: ")).collect();
-    if let Some(names) = quoted_names(&needed.elsewhere) {
+    if let Some(names) = quoted_names(&needed.remote_vhosts) {
         text.push_str(
             "warning: this copy lacks the virtual hosts whose replicas are on other nodes: ",
         );
@@ -33,7 +38,7 @@ pub(super) fn is_repairable(report: &Report, missing: &[Position]) -> bool {
     report.quarantined.is_empty() && report.refusals.is_empty() && missing.is_empty()
 }
 
-pub(super) fn damaged(dir: &Path) -> Failure {
+pub(super) fn unrepairable_error(dir: &Path) -> Failure {
     Failure::new(format!(
         "{}: damaged (see above), and the records of a cluster member cannot be repaired. Remove \
          the node with `menzil ctl forget_cluster_node`, then join again with an empty data \

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use menzil_cluster::{Offline, Offsets, Recovery, is_replica_record};
+use menzil_cluster::{OfflineReplicas, Offsets, Recovery, is_replica_record};
 use menzil_core::{BacklogView, Shard, ShardSettings};
 use menzil_journal::{Damage, OpenError, Quarantined, Replay, Report};
 use menzil_model::fact::Content;
@@ -14,29 +14,29 @@ use menzil_model::wire::Reader;
 use menzil_model::{Class, Fact, Name, Position, ShardId};
 use menzil_server::Census;
 
-use super::lost::Names;
+use super::lost::ObjectNames;
 
 /// The virtual host of each shard whose creation can still be read.
 pub(crate) type VirtualHosts = BTreeMap<ShardId, Name>;
 
 /// The state that a server would recover from the directory.
 #[derive(Default)]
-pub(crate) struct Needed {
+pub(crate) struct RecoveredState {
     shards: BTreeMap<ShardId, Shard>,
-    names: Names,
+    names: ObjectNames,
     /// Tracks which shards should exist, to detect those that are missing entirely.
     census: Census,
     /// Whether the directory has replication records.
-    pub(crate) is_member: bool,
+    pub(crate) is_cluster_member: bool,
     /// Replays the Raft logs of a cluster member. It is set only during the second pass of `read`.
     recovery: Option<Recovery>,
     /// For a cluster member, each shard's mapping from fact indexes to record indexes.
     offsets: BTreeMap<ShardId, Offsets>,
     /// The virtual hosts of a member's cluster that it has no replica of.
-    pub(crate) elsewhere: Vec<Name>,
+    pub(crate) remote_vhosts: Vec<Name>,
 }
 
-impl Needed {
+impl RecoveredState {
     /// Calls `replay` to read a directory. The first pass assumes a single node. If it finds
     /// replication records, a second pass reads the directory as that of a cluster member.
     pub(crate) fn read<T>(
@@ -44,13 +44,13 @@ impl Needed {
     ) -> Result<(T, Self), OpenError> {
         let mut needed = Self::default();
         let first = replay(&mut needed)?;
-        if !needed.is_member {
+        if !needed.is_cluster_member {
             return Ok((first, needed));
         }
         // The first result may hold the directory's lock.
         drop(first);
         needed = Self {
-            is_member: true,
+            is_cluster_member: true,
             recovery: Some(Recovery::new(ShardSettings::default())),
             ..Self::default()
         };
@@ -69,7 +69,8 @@ impl Needed {
         let Some(recovery) = self.recovery.take() else {
             return Ok(());
         };
-        let replicas = Offline::new(recovery.finish()).map_err(|error| error.to_string())?;
+        let replicas =
+            OfflineReplicas::new(recovery.finish()).map_err(|error| error.to_string())?;
         let catalog = replicas.catalog();
         for (id, shard, offsets) in replicas.into_shards() {
             self.shards.insert(id, shard);
@@ -81,7 +82,7 @@ impl Needed {
             if let Fact::Catalogued { section, key, .. } = fact
                 && section.as_bytes() == b"group"
             {
-                self.elsewhere
+                self.remote_vhosts
                     .extend(key.into_iter().filter(|name| !here.contains(name)));
             }
         }
@@ -104,12 +105,12 @@ impl Needed {
     }
 
     /// The names of objects, from the intact records.
-    pub(crate) fn names(&self) -> &Names {
+    pub(crate) fn names(&self) -> &ObjectNames {
         &self.names
     }
 
     /// Returns the positions of the records that queued messages need, but that are in no segment.
-    pub(crate) fn missing(&self, report: &Report) -> Vec<Position> {
+    pub(crate) fn missing_records(&self, report: &Report) -> Vec<Position> {
         let of_shard = |id: &ShardId| {
             let shard = *id;
             let missing = report.missing(shard, &self.needed(shard));
@@ -122,7 +123,7 @@ impl Needed {
 
     /// Corrects the class of damaged records. A record without a readable header is reported as
     /// topology, but it must be a message if a queue needs it.
-    pub(crate) fn classify(&self, damaged: &mut [Quarantined]) {
+    pub(crate) fn reclassify_damaged_records(&self, damaged: &mut [Quarantined]) {
         let mut of_shards = BTreeMap::new();
         for record in damaged
             .iter_mut()
@@ -138,7 +139,7 @@ impl Needed {
 
     /// Calls `each` for every range of needed records, with the shard, the first record index, the
     /// number of records and their reference count.
-    pub(crate) fn needs(&self, each: &mut dyn FnMut(ShardId, u64, u64, u32)) {
+    pub(crate) fn for_each_referenced_range(&self, each: &mut dyn FnMut(ShardId, u64, u64, u32)) {
         for id in self.shards.keys() {
             self.needs_of(*id, &mut |first, count, references| {
                 each(*id, first, count, references);
@@ -148,9 +149,11 @@ impl Needed {
 
     fn needs_of(&self, shard: ShardId, each: &mut dyn FnMut(u64, u64, u32)) {
         let offsets = self.offsets.get(&shard);
-        let record_of = |fact| offsets.map_or(fact, |offsets| offsets.record_of(fact));
+        let record_of = |fact| offsets.map_or(fact, |offsets| offsets.record_index(fact));
         if let Some(state) = self.shards.get(&shard) {
-            state.needs(&mut |first, count, references| each(record_of(first), count, references));
+            state.for_each_reference(&mut |first, count, references| {
+                each(record_of(first), count, references)
+            });
         }
     }
 
@@ -172,13 +175,13 @@ impl Needed {
         bytes: &[u8],
         is_checkpoint: bool,
     ) -> Result<(), String> {
-        self.is_member |= is_replica_record(bytes);
+        self.is_cluster_member |= is_replica_record(bytes);
         // The first pass skips a member's records, which the second pass replays.
-        if self.is_member {
+        if self.is_cluster_member {
             return Ok(());
         }
         let fact = Fact::decode(bytes, Content::Skip).map_err(|error| error.to_string())?;
-        self.names.learn(shard, &fact);
+        self.names.record_fact(shard, &fact);
         self.census.learn(shard, &fact, is_checkpoint);
         self.shards
             .entry(shard)
@@ -188,7 +191,7 @@ impl Needed {
     }
 }
 
-impl Replay for Needed {
+impl Replay for RecoveredState {
     fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String> {
         if let Some(recovery) = &mut self.recovery {
             return recovery.checkpoint(shard, index, payload);
@@ -211,7 +214,7 @@ impl Replay for Needed {
     }
 
     fn needed_records(&self, each: &mut dyn FnMut(ShardId, u64, u64)) {
-        self.needs(&mut |shard, first, count, _| each(shard, first, count));
+        self.for_each_referenced_range(&mut |shard, first, count, _| each(shard, first, count));
     }
 
     fn missing_shards(&self) -> Vec<ShardId> {

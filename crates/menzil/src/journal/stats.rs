@@ -4,17 +4,17 @@ use std::fmt::Write as _;
 
 use menzil_journal::{Inspection, OpenError, OsDisk, SegmentUse};
 
-use super::fact_line::class_word;
-use super::findings::counted;
-use super::needed::Needed;
+use super::fact_line::class_name;
+use super::findings::format_count;
+use super::needed::RecoveredState;
 
 /// Formats a table of the journal's files, followed by the totals.
-pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
-    let (mut inspection, needed) = Needed::read(|needed| Inspection::new(disk, needed))?;
+pub(crate) fn format_stats(disk: &OsDisk) -> Result<String, OpenError> {
+    let (mut inspection, needed) = RecoveredState::read(|needed| Inspection::new(disk, needed))?;
     let mut records = 0;
     let mut found = 0;
     // Attribute each needed record to its file. `need` returns how many of the records exist.
-    needed.needs(&mut |shard, first, count, references| {
+    needed.for_each_referenced_range(&mut |shard, first, count, references| {
         records += count;
         found += inspection.need(shard, first, count, references);
     });
@@ -35,8 +35,8 @@ pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
     let _ = writeln!(
         text,
         "\n{} in use, {}, {} prepared, {} spare; the directory holds {} bytes",
-        counted((files.len() - cold) as u64, "segment"),
-        counted(cold as u64, "cold file"),
+        format_count((files.len() - cold) as u64, "segment"),
+        format_count(cold as u64, "cold file"),
         inspection.prepared,
         inspection.spares,
         inspection.folder_bytes,
@@ -45,8 +45,8 @@ pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
     let _ = writeln!(text, "about {live} bytes are needed, {dead} are not");
 
     for (class, (records, bytes)) in &inspection.classes {
-        let class = class_word(*class);
-        let records = counted(*records, "record");
+        let class = class_name(*class);
+        let records = format_count(*records, "record");
         let _ = writeln!(text, "{class}: {records}, {bytes} bytes in the log");
     }
     for (shard, (index, bytes)) in &inspection.checkpoints {
@@ -58,7 +58,7 @@ pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
         );
     }
     if found < records {
-        let missing = counted(records - found, "needed record");
+        let missing = format_count(records - found, "needed record");
         let _ = writeln!(
             text,
             "missing: {missing}; `menzil journal verify` lists them"

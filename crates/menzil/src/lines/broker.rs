@@ -16,8 +16,8 @@ pub(crate) struct Probe {
 }
 
 /// Finds the broker, and returns the options for a connection with the name `name`.
-pub(super) fn options(server: &AmqpTarget, name: &str) -> Result<ConnectOptions, Failure> {
-    options_of(&urls(server)?, name)
+pub(super) fn resolve_options(server: &AmqpTarget, name: &str) -> Result<ConnectOptions, Failure> {
+    options_from_urls(&urls(server)?, name)
 }
 
 fn urls(server: &AmqpTarget) -> Result<Vec<String>, Failure> {
@@ -33,7 +33,7 @@ pub(crate) fn selection_failure(error: menzil_ctl::Error) -> Failure {
 }
 
 /// Returns options that connect to the first URL, and fail over to the others.
-pub(super) fn options_of(urls: &[String], name: &str) -> Result<ConnectOptions, Failure> {
+pub(super) fn options_from_urls(urls: &[String], name: &str) -> Result<ConnectOptions, Failure> {
     let mut urls = urls.iter().map(String::as_str);
     let first = ConnectOptions::new(urls.next().unwrap_or_default());
     let mut options = first

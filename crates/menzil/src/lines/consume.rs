@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::coop::unconstrained;
 
-use super::notices::{self, note};
+use super::notices::{self, print_notice};
 use super::output::Output;
 use super::{AFTER_HELP, Format, Signals, block_on, broker, queue_name};
 use crate::Failure;
@@ -62,7 +62,7 @@ struct Printer {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let broker = broker::options(&arguments.server, "menzil consume")?;
+    let broker = broker::resolve_options(&arguments.server, "menzil consume")?;
     let output = Output::new(arguments.format).map_err(|error| write_failure(&error))?;
     let mut options = SubscriptionOptions::new(&arguments.queue);
     options.prefetch = PREFETCH;
@@ -74,7 +74,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         options.arguments.insert("x-stream-offset", start.clone());
     }
     options.limit = arguments.count;
-    options.on_stream_gap = Some(|gap| note(&format!("warning: {gap}")));
+    options.on_stream_gap = Some(|gap| print_notice(&format!("warning: {gap}")));
     block_on(async {
         let mut signals = Signals::new()?;
         // While SIGXFSZ has a handler, exceeding the file size limit fails the write instead of
@@ -181,7 +181,7 @@ impl Printer {
         if !self.is_interrupted {
             return Err(Failure::new(problem));
         }
-        note(&format!("warning: {problem}"));
+        print_notice(&format!("warning: {problem}"));
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 //! A line that Menzil has exported is *marked*: it has an additional field with the metadata that
 //! is needed to restore the message.
 
-use menzil_admin::message_lines::{self, MARKED_LINE_START, ParsedLine};
+use menzil_admin::message_lines::{self, EXPORT_LINE_PREFIX, ParsedLine};
 use menzil_client::{Bytes, Message, ShortString};
 
 use super::Format;
@@ -30,7 +30,7 @@ impl Decoder {
     pub(super) fn bytes_max(&self, start: &[u8]) -> u64 {
         match self.line_bytes_max {
             Some(given) => given,
-            None if self.format == Format::Json && start.starts_with(MARKED_LINE_START) => {
+            None if self.format == Format::Json && start.starts_with(EXPORT_LINE_PREFIX) => {
                 MARKED_LINE_BYTES_MAX
             }
             None => LINE_BYTES_MAX,
@@ -47,7 +47,7 @@ impl Decoder {
             )),
             Format::Text => Ok(ParsedLine {
                 message: Message::new("", "", Bytes::copy_from_slice(text)),
-                mark: None,
+                metadata: None,
             }),
             Format::Json if text.trim_ascii().is_empty() => return None,
             Format::Json => message_lines::read(text),
@@ -56,22 +56,22 @@ impl Decoder {
 
     /// Prepares a parsed line for sending. A marked line is restored if the broker supports that.
     /// Otherwise the exchange and routing key from the flags replace those of the line.
-    pub(super) fn content_of(
+    pub(super) fn prepare_content(
         &self,
         number: u64,
         text: &[u8],
         parsed: ParsedLine,
     ) -> Result<Content, String> {
         if let Some(restore) = &self.restore
-            && parsed.mark.is_some()
+            && parsed.metadata.is_some()
             && restore.is_supported()
         {
             return restore
-                .content_of(number, text, &parsed)
+                .prepare_content(number, text, &parsed)
                 .map_err(|error| error.to_string());
         }
         let mut message = parsed.message;
-        if parsed.mark.is_some_and(|mark| mark.durable) {
+        if parsed.metadata.is_some_and(|mark| mark.durable) {
             // Delivery mode 2 is persistent.
             message.properties.delivery_mode = Some(2);
         }

@@ -31,7 +31,7 @@ pub(super) struct Input {
     /// The size of a regular file.
     pub(super) bytes: Option<u64>,
     pub(super) is_terminal: bool,
-    pub(super) tally: Arc<Tally>,
+    pub(super) stats: Arc<InputStats>,
 }
 
 /// A line, or an object of indented JSON or of an array.
@@ -45,7 +45,7 @@ pub(super) struct Line {
 
 /// What the thread has learned about the input.
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct InputStats {
     /// Whether the input is indented JSON or an array. Its messages are then numbered instead of
     /// its lines.
     has_objects: AtomicBool,
@@ -66,7 +66,7 @@ struct Source {
 struct Splitter {
     reader: BufReader<Source>,
     decoder: Decoder,
-    tally: Arc<Tally>,
+    tally: Arc<InputStats>,
 }
 
 impl Input {
@@ -82,7 +82,7 @@ impl Input {
         let metadata = file.metadata().map_err(failure)?;
         let is_terminal = file.is_terminal();
         let (sender, batches) = mpsc::channel(1);
-        let tally = Arc::<Tally>::default();
+        let tally = Arc::<InputStats>::default();
         let shared = Arc::clone(&tally);
         let read = move || {
             let source = Source {
@@ -106,7 +106,7 @@ impl Input {
             batches,
             name,
             is_terminal,
-            tally,
+            stats: tally,
             bytes: metadata.is_file().then_some(metadata.len()),
         })
     }
@@ -121,9 +121,9 @@ impl Input {
     }
 }
 
-impl Tally {
+impl InputStats {
     /// Returns the word for an item of the input in reports: `line` or `message`.
-    pub(super) fn noun(&self) -> &'static str {
+    pub(super) fn item_noun(&self) -> &'static str {
         if self.has_objects.load(Relaxed) {
             "message"
         } else {
@@ -318,7 +318,7 @@ impl Splitter {
         source.batch.push(Line {
             number,
             bytes,
-            content: parsed.and_then(|parsed| self.decoder.content_of(number, text, parsed)),
+            content: parsed.and_then(|parsed| self.decoder.prepare_content(number, text, parsed)),
         });
         if source.batch.len() >= BATCH_LINES_MAX {
             source.hand_over()?;

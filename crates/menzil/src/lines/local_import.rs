@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use menzil_ctl::{ImportBatch, Importer};
 
 use super::input::{Input, Line};
-use super::notices::note;
+use super::notices::print_notice;
 use super::report::Report;
 use super::restore::Content;
 use super::{Signals, counted};
@@ -42,9 +42,9 @@ pub(super) async fn run(
     };
     let mut report = import.report;
     report.bar.finish_and_clear();
-    report.flush();
-    let noun = report.tally.noun();
-    note(&format!("{} confirmed", counted(report.delivered, noun)));
+    report.print_failures();
+    let noun = report.input_stats.item_noun();
+    print_notice(&format!("{} confirmed", counted(report.delivered, noun)));
     result.map_err(|failure| {
         if is_interrupted.load(Relaxed) {
             Failure::interrupted(failure.text)
@@ -66,7 +66,7 @@ impl LocalImport {
                 self.add(line)?;
             }
             self.send_batch()?;
-            self.report.draw();
+            self.report.draw_progress();
             // The requests block this thread, so yield to let `run` check for signals.
             tokio::task::yield_now().await;
         }
@@ -75,20 +75,20 @@ impl LocalImport {
 
     fn add(&mut self, line: Line) -> Result<(), Failure> {
         // Send the batch before a line that cannot join it, so that results are reported in order.
-        if !self.batch.accepts(line.number) || !matches!(line.content, Ok(Content::Export(_))) {
+        if !self.batch.can_add(line.number) || !matches!(line.content, Ok(Content::Export(_))) {
             self.send_batch()?;
         }
         self.report.bytes += line.bytes;
         match line.content {
             Ok(Content::Export(text)) => self.batch.push(line.number, &text),
             Ok(Content::Message(_)) => {
-                let noun = self.report.tally.noun();
+                let noun = self.report.input_stats.item_noun();
                 return Err(Failure::new(format!(
                     "{noun} {} and later: not sent: {}; `menzil messages import` needs no AMQP login",
                     line.number, self.login_error
                 )));
             }
-            Err(reason) => self.report.fail(line.number, &reason),
+            Err(reason) => self.report.record_failure(line.number, &reason),
         }
         Ok(())
     }
@@ -97,7 +97,7 @@ impl LocalImport {
         let outcome = self.importer.send(std::mem::take(&mut self.batch));
         self.report.delivered += outcome.stored;
         for (number, reason) in outcome.failures {
-            self.report.fail(number, &reason);
+            self.report.record_failure(number, &reason);
         }
         outcome.error.map(Failure::new).map_or(Ok(()), Err)
     }

@@ -26,16 +26,18 @@ pub(super) async fn report(mut events: Events, bar: ProgressBar) {
             count = 0;
         }
         if count < NOTICES_MAX {
-            bar.suspend(|| note(&text));
+            bar.suspend(|| print_notice(&text));
         } else if count == NOTICES_MAX {
-            bar.suspend(|| note("further connection changes are not shown for up to a minute"));
+            bar.suspend(|| {
+                print_notice("further connection changes are not shown for up to a minute")
+            });
         }
         count = count.saturating_add(1);
     }
 }
 
 /// Writes a line to standard error, which may be closed.
-pub(super) fn note(text: &str) {
+pub(super) fn print_notice(text: &str) {
     let text = text.replace(char::is_control, " ");
     let _ = std::io::stderr().write_all(format!("menzil: {text}\n").as_bytes());
 }

@@ -17,10 +17,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::input::{Input, Line};
-use super::publish::{Run, Stop, TICK};
+use super::publish::{PublishRun, StopReason, TICK_INTERVAL};
 use super::restore::Content;
-use super::rows::{PAGE_ROWS, Rows};
-use super::{Signals, counted, notices::note};
+use super::rows::{PAGE_ROWS, RowReporter};
+use super::{Signals, counted, notices::print_notice};
 use crate::Failure;
 
 /// How long the input waits for the first attempt to connect.
@@ -28,7 +28,7 @@ const LOGIN_WAIT: Duration = Duration::from_secs(2);
 
 /// Moves the input into the outbox.
 struct Writer<'a> {
-    run: &'a Run,
+    run: &'a PublishRun,
     outbox: &'a SqliteOutbox,
     totals: &'a Totals,
     /// The insertion in progress. It runs as a task, so it completes even after an interrupt.
@@ -55,7 +55,7 @@ pub(super) struct Totals {
 }
 
 pub(super) async fn publish(
-    run: &Run,
+    run: &PublishRun,
     input: Input,
     path: &Path,
     discards_failed: bool,
@@ -82,7 +82,7 @@ pub(super) async fn publish(
             },
         )
         .map_err(Failure::new)?;
-    let mut rows = Rows::new(run, &totals, receiver);
+    let mut rows = RowReporter::new(run, &totals, receiver);
     let mut writer = Writer {
         run,
         outbox: &outbox,
@@ -92,9 +92,9 @@ pub(super) async fn publish(
 
     let result = tokio::select! {
         biased;
-        stop = run.watch(&mut signals) => Err(stop),
-        result = writer.send_all(input, events, &relay) => result.map_err(Stop::Failed),
-        never = rows.follow() => match never {},
+        stop = run.wait_for_stop(&mut signals) => Err(stop),
+        result = writer.send_all(input, events, &relay) => result.map_err(StopReason::Failed),
+        never = rows.report_events() => match never {},
         never = totals.show(run, &relay) => match never {},
     };
 
@@ -103,14 +103,14 @@ pub(super) async fn publish(
     // The error is ignored: after an early end, it only says that the publisher has stopped.
     let _ = relay.stop(Duration::MAX).await;
     run.report.borrow_mut().delivered = relay.counts().confirmed;
-    let listed = rows.report_kept(&outbox, path).await;
+    let listed = rows.report_remaining(&outbox, path).await;
     if is_new && result.is_ok() && totals.rows.get() == 0 {
         let path = path.display();
-        note(&format!(
+        print_notice(&format!(
             "warning: {path} did not exist, so there was nothing to resume"
         ));
     }
-    let recorded = added.and(listed).map_err(Stop::Failed);
+    let recorded = added.and(listed).map_err(StopReason::Failed);
     run.finish(result.and(recorded))
 }
 
@@ -131,10 +131,10 @@ async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Err
         }
     }
     if discards_failed {
-        note(&format!("discarded {}", counted(discarded, "failed line")));
+        print_notice(&format!("discarded {}", counted(discarded, "failed line")));
     }
     if let Some(line) = outbox.last_number().await? {
-        note(&format!(
+        print_notice(&format!(
             "an earlier run stored its input only up to line {line}; the rest is tail -n +{} \
              (in indented JSON or an array, these numbers count messages)",
             line.saturating_add(1)
@@ -142,7 +142,7 @@ async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Err
     }
     let waiting = outbox.counts().await?.waiting;
     if waiting > 0 {
-        note(&format!(
+        print_notice(&format!(
             "sending {} of an earlier run first",
             counted(waiting, "line")
         ));
@@ -162,7 +162,11 @@ impl Writer<'_> {
         self.await_login(events).await?;
         let end = self.add_all(input).await;
         if let Err(reason) = &end {
-            self.run.report.borrow().bar.suspend(|| note(reason));
+            self.run
+                .report
+                .borrow()
+                .bar
+                .suspend(|| print_notice(reason));
         }
         self.run.has_input_ended.set(true);
         relay.run_until_empty().await.map_err(|error| error.text)?;
@@ -247,7 +251,7 @@ impl Writer<'_> {
 
         let mut report = self.run.report.borrow_mut();
         for (line, reason) in added.invalid {
-            report.fail(line, &reason);
+            report.record_failure(line, &reason);
         }
         report.next_line = Some(added.next_line);
         Ok(())
@@ -263,9 +267,9 @@ fn row_of(content: Content) -> Result<NewRow, String> {
 
 impl Totals {
     /// Updates the progress bar forever. It estimates the finished bytes from the finished rows.
-    async fn show(&self, run: &Run, relay: &Relay) -> std::convert::Infallible {
+    async fn show(&self, run: &PublishRun, relay: &Relay) -> std::convert::Infallible {
         loop {
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(TICK_INTERVAL).await;
             let counts = relay.counts();
             let done = u128::from(counts.confirmed + counts.failed);
             let share =

@@ -11,7 +11,7 @@ use menzil_admin::message_lines;
 use menzil_client::Message;
 
 use super::Format;
-use super::notices::note;
+use super::notices::print_notice;
 
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -55,7 +55,7 @@ impl Output {
             Format::Text => {
                 if !self.has_warned && message.body.contains(&b'\n') {
                     self.has_warned = true;
-                    note(
+                    print_notice(
                         "warning: a body contains a newline, so it spans several lines; use --format json",
                     );
                 }
@@ -87,7 +87,7 @@ impl Output {
             if whole < bytes
                 && let Err(error) = remove_end(&file, (bytes - whole) as u64)
             {
-                note(&format!(
+                print_notice(&format!(
                     "warning: cannot remove a partial line from the output: {error}"
                 ));
             }

@@ -18,7 +18,7 @@ use menzil_parse::duration;
 
 use super::decoder::Decoder;
 use super::input::Input;
-use super::notices::{self, note};
+use super::notices::{self, print_notice};
 use super::report::Report;
 use super::restore::Restore;
 use super::window::Window;
@@ -29,7 +29,7 @@ use super::{
 use crate::Failure;
 
 /// How often the progress bar is drawn and the timeout is checked.
-pub(super) const TICK: Duration = Duration::from_millis(100);
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Collected failures are printed after this long without an outcome.
 const QUIET: Duration = Duration::from_secs(1);
 /// How long a run waits for the broker's answers after an interrupt, or for its last retry.
@@ -87,7 +87,7 @@ pub(crate) struct Arguments {
 }
 
 /// The state of one run, with or without an outbox.
-pub(super) struct Run {
+pub(super) struct PublishRun {
     pub(super) publisher: Publisher,
     pub(super) report: RefCell<Report>,
     pub(super) has_input_ended: Cell<bool>,
@@ -100,7 +100,7 @@ pub(super) struct Run {
 }
 
 /// Why a run ends before its work is done.
-pub(super) enum Stop {
+pub(super) enum StopReason {
     Interrupted,
     Failed(String),
 }
@@ -142,14 +142,14 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         }
     };
 
-    let broker = broker::options_of(&urls, "menzil publish")?;
+    let broker = broker::options_from_urls(&urls, "menzil publish")?;
     let input = open_input(arguments, &urls, importer.is_some())?;
     block_on(async {
         let signals = Signals::new()?;
         let mut options = PublisherOptions::default();
-        // Messages do not expire one by one: `Run::watch` ends the run as a whole.
+        // Messages do not expire one by one: `PublishRun::wait_for_stop` ends the run as a whole.
         options.timeout = Duration::MAX;
-        let run = Run {
+        let run = PublishRun {
             publisher: Publisher::start(broker, options),
             report: RefCell::new(Report::new(&input)),
             has_input_ended: Cell::new(false),
@@ -196,7 +196,7 @@ fn open_input(arguments: &Arguments, urls: &[String], uses_socket: bool) -> Resu
 }
 
 async fn publish(
-    run: &Run,
+    run: &PublishRun,
     input: Input,
     importer: Option<Importer>,
     mut signals: Signals,
@@ -204,26 +204,26 @@ async fn publish(
     let mut window = Window::new(run, importer);
     let result = tokio::select! {
         biased;
-        stop = run.watch(&mut signals) => Err(stop),
-        result = window.send_all(input) => result.map_err(Stop::Failed),
+        stop = run.wait_for_stop(&mut signals) => Err(stop),
+        result = window.send_all(input) => result.map_err(StopReason::Failed),
     };
     // If an import is still running, stop it and print which of its lines remain.
     if let Ok(Err(remaining)) = tokio::time::timeout(IMPORT_GRACE, window.interrupt_import()).await
     {
-        note(&remaining);
+        print_notice(&remaining);
     }
     run.close(&result).await;
     window.drain().await;
     run.finish(result)
 }
 
-impl Run {
+impl PublishRun {
     /// Draws the progress, and returns when the run must stop.
-    pub(super) async fn watch(&self, signals: &mut Signals) -> Stop {
+    pub(super) async fn wait_for_stop(&self, signals: &mut Signals) -> StopReason {
         tokio::select! {
-            () = signals.next() => Stop::Interrupted,
-            error = self.publisher.stopped() => Stop::Failed(error.text),
-            text = self.wait_for_timeout() => Stop::Failed(text),
+            () = signals.next() => StopReason::Interrupted,
+            error = self.publisher.stopped() => StopReason::Failed(error.text),
+            text = self.wait_for_timeout() => StopReason::Failed(text),
         }
     }
 
@@ -235,11 +235,11 @@ impl Run {
         let mut outcome_at = Instant::now();
         let mut waiting_since = Instant::now();
         loop {
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(TICK_INTERVAL).await;
             let now = Instant::now();
             let counts = self.publisher.counts();
             let mut report = self.report.borrow_mut();
-            report.draw();
+            report.draw_progress();
 
             // An outbox resends a rejected message, so a rejection does not count as progress.
             let repeated = if self.has_outbox { counts.rejected } else { 0 };
@@ -249,7 +249,7 @@ impl Run {
                 outcome_at = now;
                 waiting_since = now;
             } else if now - outcome_at >= QUIET {
-                report.flush();
+                report.print_failures();
             }
 
             // After the input has ended, the run may still wait for its first connection.
@@ -310,28 +310,28 @@ impl Run {
 
     /// Closes the publisher, which fails all messages that have no outcome yet. After an interrupt
     /// or during a retry, it first waits briefly for the broker's answers.
-    pub(super) async fn close(&self, result: &Result<(), Stop>) {
+    pub(super) async fn close(&self, result: &Result<(), StopReason>) {
         let snapshot = self.publisher.snapshot();
         let is_retrying = snapshot.error.and_then(|error| error.reply_code) == Some(NO_ROOM);
-        let is_interrupted = matches!(result, Err(Stop::Interrupted));
+        let is_interrupted = matches!(result, Err(StopReason::Interrupted));
         let waits = snapshot.is_connected && (is_interrupted || is_retrying);
         let grace = if waits { GRACE } else { Duration::ZERO };
         let _ = self.publisher.close(grace).await;
     }
 
     /// Prints the remaining failures and the summary.
-    pub(super) fn finish(&self, result: Result<(), Stop>) -> Result<(), Failure> {
+    pub(super) fn finish(&self, result: Result<(), StopReason>) -> Result<(), Failure> {
         let mut report = self.report.borrow_mut();
         report.bar.finish_and_clear();
-        report.flush();
-        let noun = report.tally.noun();
+        report.print_failures();
+        let noun = report.input_stats.item_noun();
         if let Some(number) = report.next_line {
-            note(&format!("{noun} {number} and later: not read"));
+            print_notice(&format!("{noun} {number} and later: not read"));
         }
-        if let Some(text) = report.tally.describe_empty() {
-            note(&text);
+        if let Some(text) = report.input_stats.describe_empty() {
+            print_notice(&text);
         }
-        report.advice.iter().for_each(|text| note(text));
+        report.advice.iter().for_each(|text| print_notice(text));
 
         let mut summary = format!("{} confirmed", counted(report.delivered, noun));
         if report.failed > 0 {
@@ -339,12 +339,14 @@ impl Run {
         }
         match result {
             Ok(()) if report.failed == 0 => {
-                note(&summary);
+                print_notice(&summary);
                 Ok(())
             }
             Ok(()) => Err(Failure::new(summary)),
-            Err(Stop::Interrupted) => Err(Failure::interrupted(format!("{summary}; interrupted"))),
-            Err(Stop::Failed(reason)) => Err(Failure::new(format!("{summary}; {reason}"))),
+            Err(StopReason::Interrupted) => {
+                Err(Failure::interrupted(format!("{summary}; interrupted")))
+            }
+            Err(StopReason::Failed(reason)) => Err(Failure::new(format!("{summary}; {reason}"))),
         }
     }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use indicatif::{HumanCount, ProgressBar, ProgressFinish, ProgressStyle};
 use menzil_client::{Failure, PublishError};
 
-use super::input::{Input, Tally};
-use super::notices::note;
+use super::input::{Input, InputStats};
+use super::notices::print_notice;
 
 /// The maximum number of groups of failures that are collected before they are printed.
 const REASONS_MAX: usize = 32;
@@ -28,7 +28,7 @@ pub(super) struct Report {
     pub(super) next_line: Option<u64>,
     /// What to do next, printed before the summary.
     pub(super) advice: Vec<String>,
-    pub(super) tally: Arc<Tally>,
+    pub(super) input_stats: Arc<InputStats>,
     groups: Vec<Group>,
 }
 
@@ -63,12 +63,12 @@ impl Report {
             bytes: 0,
             next_line: Some(1),
             advice: Vec::new(),
-            tally: Arc::clone(&input.tally),
+            input_stats: Arc::clone(&input.stats),
             groups: Vec::new(),
         }
     }
 
-    pub(super) fn draw(&self) {
+    pub(super) fn draw_progress(&self) {
         let mut parts = vec![format!("{} confirmed", HumanCount(self.delivered))];
         for (count, state) in [(self.failed, "failed"), (self.in_outbox, "in the outbox")] {
             if count > 0 {
@@ -80,11 +80,11 @@ impl Report {
     }
 
     /// Records a line of this run that was not delivered.
-    pub(super) fn fail(&mut self, line: u64, reason: &str) {
-        self.fail_as((self.tally.noun(), ""), line, reason);
+    pub(super) fn record_failure(&mut self, line: u64, reason: &str) {
+        self.record_labeled_failure((self.input_stats.item_noun(), ""), line, reason);
     }
 
-    pub(super) fn fail_as(&mut self, label: Label, number: u64, reason: &str) {
+    pub(super) fn record_labeled_failure(&mut self, label: Label, number: u64, reason: &str) {
         self.failed += 1;
         let is_same = |group: &&mut Group| group.label == label && group.reason == reason;
         if let Some(group) = self.groups.iter_mut().find(is_same) {
@@ -100,7 +100,7 @@ impl Report {
             return;
         }
         if self.groups.len() == REASONS_MAX {
-            self.flush();
+            self.print_failures();
         }
         let ranges = vec![number..=number];
         self.groups.push(Group {
@@ -111,7 +111,7 @@ impl Report {
     }
 
     /// Prints the failures that have been collected.
-    pub(super) fn flush(&mut self) {
+    pub(super) fn print_failures(&mut self) {
         for mut group in self.groups.drain(..) {
             self.bar.suspend(|| group.print());
         }
@@ -132,13 +132,13 @@ impl Group {
             .join(", ");
         let plural = if is_one { "" } else { "s" };
         let (noun, after) = self.label;
-        note(&format!("{noun}{plural} {ranges}{after}: {}", self.reason));
+        print_notice(&format!("{noun}{plural} {ranges}{after}: {}", self.reason));
     }
 }
 
 /// Describes why a message failed, and whether it may have been stored anyway. `delivered` is the
 /// number of lines that have been confirmed so far.
-pub(super) fn reason(error: &PublishError, delivered: u64) -> String {
+pub(super) fn failure_reason(error: &PublishError, delivered: u64) -> String {
     // A refusal closes the channel, so other messages in flight get no answer and are sent again.
     // If such a message is then refused, its first attempt was not stored either. The exception is
     // a 403 or 404 after earlier successes: a permission or exchange may have been removed between

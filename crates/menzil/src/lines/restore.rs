@@ -11,7 +11,7 @@ use menzil_client::{Message, ShortString};
 use menzil_core::import::{CAPABILITY, LineId};
 
 use super::broker::Probe;
-use super::notices::note;
+use super::notices::print_notice;
 
 /// What is sent for a line.
 #[expect(clippy::large_enum_variant, reason = "most lines are messages")]
@@ -54,7 +54,7 @@ impl Restore {
                 .find_map(|url| Probe::open(url, "menzil publish").ok());
             let is_supported = probe.is_none_or(|probe| probe.has_capability(CAPABILITY));
             if !is_supported {
-                note(
+                print_notice(
                     "warning: this broker cannot import, so the messages are published: they lose \
                      their exchange, routing key and MQTT or AMQP 1.0 metadata, and CC headers and \
                      deduplication apply",
@@ -64,7 +64,7 @@ impl Restore {
         })
     }
 
-    pub(super) fn content_of(
+    pub(super) fn prepare_content(
         &self,
         line: u64,
         text: &[u8],
@@ -75,11 +75,11 @@ impl Restore {
         }
         // Warn in advance. A connection can survive a change of leader, so the command would not
         // notice the loss of transient messages. Delivery mode 2 is persistent.
-        let is_durable = parsed.mark.as_ref().is_some_and(|mark| mark.durable)
+        let is_durable = parsed.metadata.as_ref().is_some_and(|mark| mark.durable)
             || parsed.message.properties.delivery_mode == Some(2);
         if !is_durable && !self.has_transient.get() {
             self.has_transient.set(true);
-            note(
+            print_notice(
                 "warning: the input has transient messages, and this command cannot detect a \
                  restart or failover that loses them; `menzil messages import` can",
             );

@@ -12,15 +12,15 @@ use menzil_client::outbox::{RelayEvent, SqliteOutbox};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::counted;
-use super::notices::note;
+use super::notices::print_notice;
 use super::outbox::Totals;
-use super::publish::Run;
+use super::publish::PublishRun;
 
 pub(super) const PAGE_ROWS: u32 = 10_000;
 
 /// Collects the relay's events about rows that failed or were not answered.
-pub(super) struct Rows<'a> {
-    run: &'a Run,
+pub(super) struct RowReporter<'a> {
+    run: &'a PublishRun,
     totals: &'a Totals,
     events: UnboundedReceiver<RelayEvent>,
     failed: u64,
@@ -30,9 +30,9 @@ pub(super) struct Rows<'a> {
     warning: String,
 }
 
-impl<'a> Rows<'a> {
+impl<'a> RowReporter<'a> {
     pub(super) fn new(
-        run: &'a Run,
+        run: &'a PublishRun,
         totals: &'a Totals,
         events: UnboundedReceiver<RelayEvent>,
     ) -> Self {
@@ -47,7 +47,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Reports the relay's events as they arrive. It never returns, so the caller must cancel it.
-    pub(super) async fn follow(&mut self) -> Infallible {
+    pub(super) async fn report_events(&mut self) -> Infallible {
         while let Some(event) = self.events.recv().await {
             self.apply(event);
         }
@@ -55,7 +55,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Reports the rows that are left after the relay has ended.
-    pub(super) async fn report_kept(
+    pub(super) async fn report_remaining(
         &mut self,
         outbox: &SqliteOutbox,
         path: &Path,
@@ -114,7 +114,11 @@ impl<'a> Rows<'a> {
             _ => return,
         };
         if self.warning != warning {
-            self.run.report.borrow().bar.suspend(|| note(&warning));
+            self.run
+                .report
+                .borrow()
+                .bar
+                .suspend(|| print_notice(&warning));
             self.warning = warning;
         }
     }
@@ -129,9 +133,15 @@ impl<'a> Rows<'a> {
             .is_some_and(|first| row_id >= first);
         let mut report = self.run.report.borrow_mut();
         match line {
-            Some(line) if is_new => report.fail(line, reason),
-            Some(line) => report.fail_as(("line", " of an earlier run"), line, reason),
-            None => report.fail_as(("row", " of the outbox"), row_id.unsigned_abs(), reason),
+            Some(line) if is_new => report.record_failure(line, reason),
+            Some(line) => {
+                report.record_labeled_failure(("line", " of an earlier run"), line, reason)
+            }
+            None => report.record_labeled_failure(
+                ("row", " of the outbox"),
+                row_id.unsigned_abs(),
+                reason,
+            ),
         }
     }
 
@@ -142,7 +152,7 @@ impl<'a> Rows<'a> {
         let input = match report.next_line {
             Some(1) | None if kept == 0 => return,
             Some(1) => "the same input".to_owned(),
-            Some(number) if report.tally.noun() != "line" => {
+            Some(number) if report.input_stats.item_noun() != "line" => {
                 format!("only message {number} and later as its input")
             }
             Some(line) => format!("only the unread lines (tail -n +{line}) as its input"),

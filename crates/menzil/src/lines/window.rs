@@ -13,8 +13,8 @@ use menzil_ctl::{ImportBatch, ImportOutcome, Importer};
 use tokio::task::JoinHandle;
 
 use super::input::{Input, Line};
-use super::publish::Run;
-use super::report::reason;
+use super::publish::PublishRun;
+use super::report::failure_reason;
 use super::restore::Content;
 
 /// The maximum number of open lines. The publisher's own limit does not bound memory, because a
@@ -23,7 +23,7 @@ const LINES_MAX: usize = 8192;
 const BYTES_MAX: u64 = 64 << 20;
 
 pub(super) struct Window<'a> {
-    run: &'a Run,
+    run: &'a PublishRun,
     open: VecDeque<OpenLine>,
     /// The total input size of the open lines.
     bytes: u64,
@@ -46,7 +46,7 @@ struct OpenLine {
 }
 
 impl<'a> Window<'a> {
-    pub(super) fn new(run: &'a Run, importer: Option<Importer>) -> Self {
+    pub(super) fn new(run: &'a PublishRun, importer: Option<Importer>) -> Self {
         Self {
             run,
             open: VecDeque::new(),
@@ -96,7 +96,7 @@ impl<'a> Window<'a> {
     async fn send(&mut self, line: Line) -> Result<(), String> {
         let message = match line.content {
             Ok(Content::Export(text)) => {
-                if !self.exports.accepts(line.number) {
+                if !self.exports.can_add(line.number) {
                     self.send_exports().await?;
                 }
                 self.exports.push(line.number, &text);
@@ -128,7 +128,7 @@ impl<'a> Window<'a> {
 
     /// Imports the waiting lines after the open ones are confirmed, so that they keep their order.
     async fn send_exports(&mut self) -> Result<(), String> {
-        if self.exports.numbers().is_empty() {
+        if self.exports.line_numbers().is_empty() {
             return Ok(());
         }
         let Some(mut importer) = self.importer.take() else {
@@ -137,7 +137,7 @@ impl<'a> Window<'a> {
         self.drain().await;
         let batch = std::mem::take(&mut self.exports);
         // Add placeholder failures, which are reported if the command ends before the response.
-        for &number in batch.numbers() {
+        for &number in batch.line_numbers() {
             self.add(OpenLine {
                 number,
                 bytes: 0,
@@ -173,7 +173,7 @@ impl<'a> Window<'a> {
         let mut report = self.run.report.borrow_mut();
         report.delivered += outcome.stored;
         for (number, reason) in outcome.failures {
-            report.fail(number, &reason);
+            report.record_failure(number, &reason);
         }
         if let Some(error) = outcome.error {
             // The error already names the lines that were not sent.
@@ -199,12 +199,12 @@ impl<'a> Window<'a> {
             Ok(confirmation) => confirmation
                 .await
                 .err()
-                .map(|error| reason(&error, delivered)),
+                .map(|error| failure_reason(&error, delivered)),
             Err(reason) => Some(std::mem::take(reason)),
         };
         let mut report = self.run.report.borrow_mut();
         match failure {
-            Some(reason) => report.fail(line.number, &reason),
+            Some(reason) => report.record_failure(line.number, &reason),
             None => report.delivered += 1,
         }
         report.bytes += line.bytes;

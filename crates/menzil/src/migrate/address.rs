@@ -4,7 +4,7 @@
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::Arguments;
-use super::source::{Source, items, number, text};
+use super::source::{Source, items, number_field, text_field};
 use crate::Failure;
 
 /// The default heartbeat timeout of a link.
@@ -21,16 +21,20 @@ pub(super) struct Address {
 impl Address {
     /// Uses `--from-amqp`, or else derives the address from the management `url` and the source's
     /// listeners.
-    pub(super) fn of(url: &str, arguments: &Arguments, source: &Source) -> Result<Self, Failure> {
+    pub(super) fn resolve(
+        url: &str,
+        arguments: &Arguments,
+        source: &Source,
+    ) -> Result<Self, Failure> {
         let UrlParts {
             scheme,
             login,
             host,
-        } = split(url);
+        } = split_url(url);
         let is_tls = scheme.eq_ignore_ascii_case("https");
         if let Some(given) = &arguments.from_amqp {
             let (given, query) = given.split_at(given.find('?').unwrap_or(given.len()));
-            let amqp = split(given);
+            let amqp = split_url(given);
             let login = if amqp.login.is_empty() {
                 login
             } else {
@@ -49,8 +53,8 @@ impl Address {
         };
         let port = items(&source.overview, "listeners")
             .iter()
-            .find(|listener| text(listener, "protocol") == protocol)
-            .and_then(|listener| number(listener, "port"))
+            .find(|listener| text_field(listener, "protocol") == protocol)
+            .and_then(|listener| number_field(listener, "port"))
             .ok_or_else(|| {
                 Failure::usage(format!(
                     "the source lists no {scheme} listener: pass --from-amqp"
@@ -66,7 +70,7 @@ impl Address {
             && let Some(file) = &arguments.from_ca_file
             && let Ok(path) = std::path::absolute(file)
         {
-            format!("?cacertfile={}", escaped(&path.to_string_lossy()))
+            format!("?cacertfile={}", percent_encode(&path.to_string_lossy()))
         } else {
             String::new()
         };
@@ -78,7 +82,7 @@ impl Address {
 
     /// The URI of a virtual host on the source.
     pub(super) fn uri(&self, vhost: &str) -> String {
-        format!("{}/{}{}", self.base, escaped(vhost), self.query)
+        format!("{}/{}{}", self.base, percent_encode(vhost), self.query)
     }
 
     /// Returns how long a shovel waits for other consumers to leave the source queue. Such a
@@ -103,7 +107,7 @@ pub(super) struct UrlParts<'a> {
     pub(super) host: &'a str,
 }
 
-pub(super) fn split(url: &str) -> UrlParts<'_> {
+pub(super) fn split_url(url: &str) -> UrlParts<'_> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let (login, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
     UrlParts {
@@ -113,6 +117,6 @@ pub(super) fn split(url: &str) -> UrlParts<'_> {
     }
 }
 
-pub(super) fn escaped(text: &str) -> String {
+pub(super) fn percent_encode(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }

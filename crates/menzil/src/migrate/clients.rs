@@ -8,7 +8,7 @@ use menzil_server::config::plugins::{Support, support};
 use serde_json::Value;
 
 use super::report::{Check, Object, Report};
-use super::source::{Source, items, number, text};
+use super::source::{Source, items, number_field, text_field};
 
 pub(super) fn check(source: &Source, report: &mut Report) {
     nodes(source, report);
@@ -39,9 +39,12 @@ const INACTIVE_PLUGINS: Check = Check {
 
 fn nodes(source: &Source, report: &mut Report) {
     if source.nodes.len() > 1 {
-        report.difference(
+        report.add_difference(
             CLUSTER,
-            source.nodes.iter().map(|node| Object::of("node", node)),
+            source
+                .nodes
+                .iter()
+                .map(|node| Object::from_json("node", node)),
         );
     }
     let mut missing = Vec::new();
@@ -53,8 +56,8 @@ fn nodes(source: &Source, report: &mut Report) {
             Support::Missing => missing.push(Object::named("plugin", name)),
         }
     }
-    report.blocker(MISSING_PLUGINS, missing);
-    report.difference(INACTIVE_PLUGINS, inactive);
+    report.add_blocker(MISSING_PLUGINS, missing);
+    report.add_difference(INACTIVE_PLUGINS, inactive);
 }
 
 const PROTOCOLS: Check = Check {
@@ -72,19 +75,18 @@ const AMQP1_ADDRESSES: Check = Check {
 
 fn protocols(source: &Source, report: &mut Report) {
     let unsupported = source.connections.iter().filter_map(|connection| {
-        let protocol = text(connection, "protocol");
+        let protocol = text_field(connection, "protocol");
         let is_missing = protocol.to_lowercase().contains("web amqp");
-        let detail = || format!("{protocol}, user '{}'", text(connection, "user"));
-        is_missing.then(|| Object::of("connection", connection).with(detail()))
+        let detail = || format!("{protocol}, user '{}'", text_field(connection, "user"));
+        is_missing.then(|| Object::from_json("connection", connection).with_detail(detail()))
     });
-    report.blocker(PROTOCOLS, unsupported);
-    let amqp1 = source
-        .connections
-        .iter()
-        .filter(|connection| ["AMQP 1-0", "AMQP 1.0"].contains(&text(connection, "protocol")));
-    report.difference(
+    report.add_blocker(PROTOCOLS, unsupported);
+    let amqp1 = source.connections.iter().filter(|connection| {
+        ["AMQP 1-0", "AMQP 1.0"].contains(&text_field(connection, "protocol"))
+    });
+    report.add_difference(
         AMQP1_ADDRESSES,
-        amqp1.map(|connection| Object::of("connection", connection)),
+        amqp1.map(|connection| Object::from_json("connection", connection)),
     );
 }
 
@@ -120,9 +122,9 @@ fn listeners(source: &Source, report: &mut Report) {
     let settings = listeners.filter_map(|listener| {
         let (name, setting, default_port) = LISTENER_SETTINGS
             .iter()
-            .find(|(protocol, ..)| *protocol == text(listener, "protocol"))?;
-        let address = text(listener, "ip_address");
-        let port = number(listener, "port")?;
+            .find(|(protocol, ..)| *protocol == text_field(listener, "protocol"))?;
+        let address = text_field(listener, "ip_address");
+        let port = number_field(listener, "port")?;
         let host = match address {
             "::" | "0.0.0.0" => "*".to_owned(),
             _ if address.contains(':') => format!("[{address}]"),
@@ -135,8 +137,8 @@ fn listeners(source: &Source, report: &mut Report) {
     let objects = settings
         .collect::<BTreeSet<_>>()
         .into_iter()
-        .map(|(name, setting)| Object::named("listener", name).with(setting));
-    report.difference(LISTENERS, objects);
+        .map(|(name, setting)| Object::named("listener", name).with_detail(setting));
+    report.add_difference(LISTENERS, objects);
 }
 
 const AUTH_BACKENDS: Check = Check {
@@ -163,46 +165,46 @@ const NO_GUEST: Check = Check {
 
 fn users(source: &Source, report: &mut Report) {
     let users = source.section("users").iter();
-    let names: BTreeSet<&str> = users.clone().map(|user| text(user, "name")).collect();
+    let names: BTreeSet<&str> = users.clone().map(|user| text_field(user, "name")).collect();
     // Shovels and federation links connect inside the broker, and need no login.
     let clients = source
         .connections
         .iter()
-        .filter(|connection| !text(connection, "protocol").starts_with("Direct"));
+        .filter(|connection| !text_field(connection, "protocol").starts_with("Direct"));
     let logins: BTreeSet<&str> = clients
         .clone()
-        .map(|connection| text(connection, "user"))
+        .map(|connection| text_field(connection, "user"))
         .collect();
     let external = logins
         .difference(&names)
         .filter(|name| !name.is_empty())
         .map(|name| {
-            Object::named("user", name).with("connected, but not among the imported users")
+            Object::named("user", name).with_detail("connected, but not among the imported users")
         });
     let backends = source
         .plugins()
         .into_iter()
         .filter(|name| name.starts_with("rabbitmq_auth_backend_"))
         .map(|name| Object::named("plugin", name));
-    report.difference(AUTH_BACKENDS, backends.chain(external));
+    report.add_difference(AUTH_BACKENDS, backends.chain(external));
 
-    let passwordless = users.filter(|user| text(user, "password_hash").is_empty());
-    report.difference(
+    let passwordless = users.filter(|user| text_field(user, "password_hash").is_empty());
+    report.add_difference(
         NO_PASSWORD,
-        passwordless.map(|user| Object::of("user", user)),
+        passwordless.map(|user| Object::from_json("user", user)),
     );
-    let guests =
-        clients.filter(|connection| text(connection, "user") == "guest" && is_remote(connection));
-    report.difference(
+    let guests = clients
+        .filter(|connection| text_field(connection, "user") == "guest" && is_remote(connection));
+    report.add_difference(
         REMOTE_GUEST,
-        guests.map(|connection| Object::of("connection", connection)),
+        guests.map(|connection| Object::from_json("connection", connection)),
     );
     let added = (!names.contains("guest")).then(|| Object::named("user", "guest"));
-    report.difference(NO_GUEST, added);
+    report.add_difference(NO_GUEST, added);
 }
 
 fn is_remote(connection: &Value) -> bool {
-    let address = text(connection, "peer_host").parse::<IpAddr>();
+    let address = text_field(connection, "peer_host").parse::<IpAddr>();
     address.is_ok_and(|address| !address.to_canonical().is_loopback())
 }
 
@@ -219,16 +221,18 @@ fn statistics(source: &Source, report: &mut Report) {
         .nodes
         .iter()
         .filter(|node| node.get("enabled_plugins").is_none())
-        .map(|node| Object::of("node", node).with("its plugins are unknown"));
+        .map(|node| Object::from_json("node", node).with_detail("its plugins are unknown"));
     let queues = source
         .queues
         .iter()
-        .filter(|queue| number(queue, "messages").is_none())
-        .map(|queue| Object::of("queue", queue).with("its messages are unknown"));
+        .filter(|queue| number_field(queue, "messages").is_none())
+        .map(|queue| Object::from_json("queue", queue).with_detail("its messages are unknown"));
     let clients = source
         .connections
         .iter()
-        .filter(|connection| text(connection, "protocol").is_empty())
-        .map(|connection| Object::of("connection", connection).with("its protocol is unknown"));
-    report.difference(NOT_CHECKED, nodes.chain(clients).chain(queues));
+        .filter(|connection| text_field(connection, "protocol").is_empty())
+        .map(|connection| {
+            Object::from_json("connection", connection).with_detail("its protocol is unknown")
+        });
+    report.add_difference(NOT_CHECKED, nodes.chain(clients).chain(queues));
 }

@@ -7,7 +7,7 @@
 
 use serde_json::{Value, json};
 
-use super::source::{Source, number, text};
+use super::source::{Source, number_field, text_field};
 
 /// The default delivery limit of RabbitMQ 4 and Menzil. RabbitMQ 3 has no default limit.
 const DEFAULT_DELIVERY_LIMIT: u64 = 20;
@@ -33,7 +33,7 @@ impl DeliveryLimit {
     /// `definition` is the queue in the source's definitions, and `listed` is its entry in the
     /// source's list of queues. `imported` is the queue on the target, whose policy is used if the
     /// source reports none.
-    pub(super) fn of(
+    pub(super) fn from_queue(
         source: &Source,
         definition: &Value,
         listed: &Value,
@@ -44,7 +44,8 @@ impl DeliveryLimit {
         let queue = json!({"arguments": definition.get("arguments"), POLICY: policy});
         let count = if values_of(&queue, "delivery-limit").next().is_some() {
             limit(&queue, "delivery-limit")?
-        } else if source.is_menzil || !text(&source.overview, "rabbitmq_version").starts_with("3.")
+        } else if source.is_menzil
+            || !text_field(&source.overview, "rabbitmq_version").starts_with("3.")
         {
             DEFAULT_DELIVERY_LIMIT
         } else {
@@ -67,8 +68,8 @@ pub(super) fn prefetch_count(listed: &Value, has_delivery_limit: bool) -> u64 {
         PREFETCH_COUNT_MAX
     };
     PREFETCH_BYTES
-        .saturating_mul(number(listed, "messages").unwrap_or(0))
-        .checked_div(number(listed, "message_bytes").unwrap_or(0))
+        .saturating_mul(number_field(listed, "messages").unwrap_or(0))
+        .checked_div(number_field(listed, "message_bytes").unwrap_or(0))
         .unwrap_or(count_max)
         .clamp(1, count_max)
 }
@@ -76,10 +77,10 @@ pub(super) fn prefetch_count(listed: &Value, has_delivery_limit: bool) -> u64 {
 /// Returns how many more messages fit into the queue. Returns `None` if it has no length limit, or
 /// has consumers that will free space.
 pub(super) fn free_capacity(queue: &Value) -> Option<u64> {
-    if number(queue, "consumers") > Some(0) {
+    if number_field(queue, "consumers") > Some(0) {
         return None;
     }
-    let ready = number(queue, "messages_ready").unwrap_or(0);
+    let ready = number_field(queue, "messages_ready").unwrap_or(0);
     Some(limit(queue, "max-length")?.saturating_sub(ready))
 }
 

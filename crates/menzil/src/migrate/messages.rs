@@ -13,8 +13,8 @@ use menzil_ctl::Client;
 
 use super::address::Address;
 use super::reconciliation::{Attempts, movable_queues};
-use super::shovel::{Outcome, QueueMove, has_clients, print_leftover_shovels};
-use super::source::{Source, describe, describe_listed, number};
+use super::shovel::{Outcome, QueueMove, has_other_consumers, print_leftover_shovels};
+use super::source::{Source, describe, describe_queue, number_field};
 use crate::lines::Signals;
 use crate::{Failure, print};
 
@@ -39,9 +39,11 @@ pub(super) fn move_all(
 
     let mut total = 0;
     for queue in movable_queues(&source) {
-        total += number(queue.listed, "messages").unwrap_or(0);
-        if number(queue.listed, "consumers") > Some(0) && has_clients(queue.listed, from, target) {
-            let name = describe_listed(queue.listed);
+        total += number_field(queue.list_entry, "messages").unwrap_or(0);
+        if number_field(queue.list_entry, "consumers") > Some(0)
+            && has_other_consumers(queue.list_entry, from, target)
+        {
+            let name = describe_queue(queue.list_entry);
             print(&format!(
                 "Clients use {name}, and may take some of its messages.\n"
             ));
@@ -79,7 +81,7 @@ pub(super) fn move_all(
         }
         Err(failure) => {
             print(&format!("Messages moved: {moved}.\n"));
-            Err(migration.attempts.abandon(failure))
+            Err(migration.attempts.add_failure_context(failure))
         }
     }
 }
@@ -163,9 +165,9 @@ impl Migration<'_> {
 
             if moving.len() < QUEUES_AT_ONCE
                 && let Some(queue) =
-                    waiting.find(|queue| self.attempts.should_attempt(queue.listed))
+                    waiting.find(|queue| self.attempts.should_attempt(queue.list_entry))
             {
-                let is_unused = !has_clients(queue.listed, from, self.target);
+                let is_unused = !has_other_consumers(queue.list_entry, from, self.target);
                 match QueueMove::start(
                     queue,
                     self.address,
@@ -174,7 +176,7 @@ impl Migration<'_> {
                     is_unused,
                 ) {
                     Ok(shovel) => moving.push(shovel),
-                    Err(outcome) => self.attempts.record_refusal(queue.listed, outcome),
+                    Err(outcome) => self.attempts.record_refusal(queue.list_entry, outcome),
                 }
                 continue;
             }
@@ -197,14 +199,14 @@ impl Migration<'_> {
     /// shovel is their only evidence, and the command may be killed before its report.
     fn finish(&mut self, moving: &QueueMove<'_>, outcome: Outcome) {
         // The shovel of a quorum queue is kept if deleting it could requeue messages.
-        let must_stay = moving.must_stay(&outcome, self.target);
+        let must_stay = moving.must_keep_shovel(&outcome, self.target);
         let stayed_connected = moving.has_stayed_connected(must_stay, self.target);
         self.is_lower_bound |=
             moving.progress.has_restarted || !stayed_connected || outcome == Outcome::Busy;
 
         if moving.is_quorum && !stayed_connected {
             self.attempts.record_possible_loss(moving);
-            let condition = if moving.had_limit {
+            let condition = if moving.had_delivery_limit {
                 ""
             } else {
                 " if it has a delivery limit by now"

@@ -16,7 +16,7 @@ use menzil_ctl::Client;
 use menzil_mqtt::mosquitto_db::{Database, digest};
 use serde::Serialize;
 
-use super::report::{Finding, counted};
+use super::report::{Finding, format_count};
 use super::{EXIT_BLOCKERS, output, target_client};
 use crate::{Failure, print};
 use owners::SessionPort;
@@ -103,7 +103,7 @@ pub(super) fn run(arguments: &super::Arguments, path: &Path) -> Result<(), Failu
         imported_before: false,
         messages_left_out: 0,
         blockers: Vec::new(),
-        differences: findings::of_file(&database, path),
+        differences: findings::check_file(&database, path),
     };
     if arguments.apply {
         let target = target_client(&arguments.target, "--apply")?;
@@ -116,11 +116,11 @@ pub(super) fn run(arguments: &super::Arguments, path: &Path) -> Result<(), Failu
         )?;
     }
     if arguments.json {
-        print(&output::json(&report));
+        print(&output::format_json(&report));
     } else {
         print(&report.text());
     }
-    let messages = counted(report.messages_left_out, "message");
+    let messages = format_count(report.messages_left_out, "message");
     let text = match (report.messages_left_out, report.blockers.is_empty()) {
         (0, true) => return Ok(()),
         (_, true) => format!("the import left out {messages}; see the differences"),
@@ -172,7 +172,7 @@ fn import(
     let left_out = progress.finish(&left_out).map_err(failed)?;
     report.messages_left_out = left_out.values().sum();
     report.import = Some(counts);
-    findings::add_left_out(report, &left_out);
+    findings::add_skipped(report, &left_out);
     Ok(())
 }
 
@@ -183,7 +183,7 @@ impl Report {
         output::section(&mut out, "Differences", &self.differences);
         let _ = match &self.import {
             Some(counts) if self.messages_left_out > 0 => {
-                let messages = counted(self.messages_left_out, "message");
+                let messages = format_count(self.messages_left_out, "message");
                 writeln!(out, "\nImported {counts}.\nLeft out {messages}.")
             }
             Some(counts) => writeln!(out, "\nImported {counts}."),
@@ -215,10 +215,10 @@ impl std::fmt::Display for Counts {
         write!(
             f,
             "{}, {}, {} and {}",
-            counted(self.retained, "retained message"),
-            counted(self.sessions, "session"),
-            counted(self.subscriptions, "subscription"),
-            counted(self.messages, "queued message"),
+            format_count(self.retained, "retained message"),
+            format_count(self.sessions, "session"),
+            format_count(self.subscriptions, "subscription"),
+            format_count(self.messages, "queued message"),
         )
     }
 }

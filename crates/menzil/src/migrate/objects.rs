@@ -7,8 +7,10 @@ use menzil_core::{Setting, SettingOrigin, SettingValue};
 use menzil_server::definitions::Screened;
 use serde_json::Value;
 
-use super::report::{Check, Object, Report, counted};
-use super::source::{Source, flag, is_link, is_mqtt_session, key, number, text};
+use super::report::{Check, Object, Report, format_count};
+use super::source::{
+    Source, bool_field, is_link, is_mqtt_session, number_field, object_key, text_field,
+};
 
 pub(super) fn check(source: &Source, screened: &Screened, report: &mut Report) {
     import_rules(screened, report);
@@ -51,15 +53,15 @@ const IGNORED: Check = Check {
 };
 
 fn import_rules(screened: &Screened, report: &mut Report) {
-    let refused = screened.refused.iter().map(Object::of_objection);
+    let refused = screened.refused.iter().map(Object::from_objection);
     let (bindings, others): (Vec<_>, Vec<_>) = refused.partition(|object| object.kind == "binding");
-    report.blocker(REFUSED, others);
-    report.blocker(REFUSED_BINDINGS, bindings);
-    let ignored = screened.ignored.iter().map(Object::of_objection);
+    report.add_blocker(REFUSED, others);
+    report.add_blocker(REFUSED_BINDINGS, bindings);
+    let ignored = screened.ignored.iter().map(Object::from_objection);
     let (inactive, others): (Vec<_>, Vec<_>) =
         ignored.partition(|object| matches!(object.kind, "parameter" | "policy"));
-    report.blocker(INACTIVE, inactive);
-    report.difference(IGNORED, others);
+    report.add_blocker(INACTIVE, inactive);
+    report.add_difference(IGNORED, others);
 }
 
 const MESSAGES: Check = Check {
@@ -86,8 +88,8 @@ const AUTO_DELETE: Check = Check {
 fn contents(source: &Source, report: &mut Report) {
     let holding = |kind, field, noun| {
         move |object: &Value| {
-            let count = number(object, field).filter(|count| *count > 0)?;
-            Some(Object::of(kind, object).with(counted(count, noun)))
+            let count = number_field(object, field).filter(|count| *count > 0)?;
+            Some(Object::from_json(kind, object).with_detail(format_count(count, noun)))
         }
     };
     let queues = source.queues.iter();
@@ -96,37 +98,36 @@ fn contents(source: &Source, report: &mut Report) {
         .clone()
         .filter_map(holding("queue", "messages", "message"));
     let delayed = exchanges.filter_map(holding("exchange", "messages_delayed", "delayed message"));
-    report.difference(MESSAGES, queued.chain(delayed));
+    report.add_difference(MESSAGES, queued.chain(delayed));
 
     let links = source
         .section("parameters")
         .iter()
         .filter(|parameter| is_link(parameter));
-    report.difference(
+    report.add_difference(
         PAUSED,
-        links.map(|parameter| Object::of("parameter", parameter)),
+        links.map(|parameter| Object::from_json("parameter", parameter)),
     );
 
-    let sessions = queues.filter(|session| is_mqtt_session(text(session, "name")));
+    let sessions = queues.filter(|session| is_mqtt_session(text_field(session, "name")));
     let menzil_sessions = source.sessions.iter().map(|session| {
         let named =
-            serde_json::json!({"vhost": text(session, "vhost"), "name": text(session, "client_id")});
-        Object::of("session", &named)
+            serde_json::json!({"vhost": text_field(session, "vhost"), "name": text_field(session, "client_id")});
+        Object::from_json("session", &named)
     });
-    report.difference(
+    report.add_difference(
         MQTT_SESSIONS,
         sessions
-            .map(|session| Object::of("queue", session))
+            .map(|session| Object::from_json("queue", session))
             .chain(menzil_sessions),
     );
 
-    let temporary = source
-        .section("queues")
-        .iter()
-        .filter(|queue| flag(queue, "auto_delete") && !text(queue, "name").starts_with("amq."));
-    report.difference(
+    let temporary = source.section("queues").iter().filter(|queue| {
+        bool_field(queue, "auto_delete") && !text_field(queue, "name").starts_with("amq.")
+    });
+    report.add_difference(
         AUTO_DELETE,
-        temporary.map(|queue| Object::of("queue", queue)),
+        temporary.map(|queue| Object::from_json("queue", queue)),
     );
 }
 
@@ -145,10 +146,10 @@ fn exchanges(source: &Source, report: &mut Report) {
     let exchanges = source.section("exchanges").iter();
     let hashing = exchanges
         .clone()
-        .filter(|exchange| text(exchange, "type").ends_with("-hash"));
-    report.difference(
+        .filter(|exchange| text_field(exchange, "type").ends_with("-hash"));
+    report.add_difference(
         HASH,
-        hashing.map(|exchange| Object::of("exchange", exchange)),
+        hashing.map(|exchange| Object::from_json("exchange", exchange)),
     );
 
     let extended = exchanges.filter_map(|exchange| {
@@ -165,11 +166,11 @@ fn exchanges(source: &Source, report: &mut Report) {
                 )
         });
         listed(
-            Object::of("exchange", exchange),
+            Object::from_json("exchange", exchange),
             extensions.map(str::to_owned),
         )
     });
-    report.difference(EXCHANGE_ARGUMENTS, extended);
+    report.add_difference(EXCHANGE_ARGUMENTS, extended);
 }
 
 const UNROUTABLE: Check = Check {
@@ -188,16 +189,19 @@ fn shovels(source: &Source, report: &mut Report) {
     let shovels = source
         .section("parameters")
         .iter()
-        .filter(|parameter| text(parameter, "component") == "shovel")
+        .filter(|parameter| text_field(parameter, "component") == "shovel")
         .filter_map(|parameter| {
-            Some((Object::of("parameter", parameter), parameter.get("value")?))
+            Some((
+                Object::from_json("parameter", parameter),
+                parameter.get("value")?,
+            ))
         });
     let to_exchanges = shovels.clone().filter(|(_, value)| {
         value.get("dest-uri").is_some()
-            && text(value, "dest-queue").is_empty()
-            && text(value, "dest-address").is_empty()
+            && text_field(value, "dest-queue").is_empty()
+            && text_field(value, "dest-address").is_empty()
     });
-    report.difference(UNROUTABLE, to_exchanges.map(|(object, _)| object));
+    report.add_difference(UNROUTABLE, to_exchanges.map(|(object, _)| object));
 
     let with_keys = shovels.filter_map(|(object, value)| {
         let keys = [
@@ -208,7 +212,7 @@ fn shovels(source: &Source, report: &mut Report) {
         let given = keys.into_iter().filter(|key| value.get(key).is_some());
         listed(object, given.map(str::to_owned))
     });
-    report.difference(SHOVEL_KEYS, with_keys);
+    report.add_difference(SHOVEL_KEYS, with_keys);
 }
 
 /// A queue of the source, with the settings that it would have on Menzil.
@@ -254,28 +258,28 @@ fn queues(source: &Source, screened: &Screened, report: &mut Report) {
         .queues
         .iter()
         .filter_map(|listed| {
-            let (vhost, name) = key(listed);
+            let (vhost, name) = object_key(listed);
             let settings = screened.settings_of_queue(vhost, name)?.settings;
             Some(Queue { listed, settings })
         })
         .collect();
     let found = |check: fn(&Queue<'_>) -> Option<Object>| accepted.iter().filter_map(check);
-    report.blocker(DEDUPLICATION, found(uses_deduplication_plugin));
-    report.difference(QUEUE_SETTINGS, found(ignored_settings));
-    report.difference(OTHER_POLICY, found(other_policy));
+    report.add_blocker(DEDUPLICATION, found(uses_deduplication_plugin));
+    report.add_difference(QUEUE_SETTINGS, found(ignored_settings));
+    report.add_difference(OTHER_POLICY, found(other_policy));
     if report.source.version.starts_with("3.") {
-        report.difference(DELIVERY_LIMIT, found(gains_delivery_limit));
+        report.add_difference(DELIVERY_LIMIT, found(gains_delivery_limit));
     }
-    report.difference(CONSUMER_TIMEOUT, found(consumer_timeout));
+    report.add_difference(CONSUMER_TIMEOUT, found(consumer_timeout));
 }
 
 impl Queue<'_> {
     fn object(&self) -> Object {
-        Object::of("queue", self.listed)
+        Object::from_json("queue", self.listed)
     }
 
     fn is_quorum(&self) -> bool {
-        text(self.listed, "type") == "quorum"
+        text_field(self.listed, "type") == "quorum"
     }
 
     fn setting(&self, key: &str) -> Option<&SettingValue> {
@@ -317,7 +321,7 @@ fn ignored_settings(queue: &Queue<'_>) -> Option<Object> {
 }
 
 fn other_policy(queue: &Queue<'_>) -> Option<Object> {
-    let before = text(queue.listed, "policy");
+    let before = text_field(queue.listed, "policy");
     let after = queue
         .settings
         .iter()
@@ -329,7 +333,7 @@ fn other_policy(queue: &Queue<'_>) -> Option<Object> {
     differs.then(|| {
         queue
             .object()
-            .with(format!("'{after}' instead of '{before}'"))
+            .with_detail(format!("'{after}' instead of '{before}'"))
     })
 }
 
@@ -339,14 +343,14 @@ fn gains_delivery_limit(queue: &Queue<'_>) -> Option<Object> {
 
 fn consumer_timeout(queue: &Queue<'_>) -> Option<Object> {
     if queue.setting("consumer-timeout").is_some() {
-        return Some(queue.object().with("has its own timeout"));
+        return Some(queue.object().with_detail("has its own timeout"));
     }
-    let count = number(queue.listed, "consumers").filter(|count| *count > 0)?;
-    Some(queue.object().with(counted(count, "consumer")))
+    let count = number_field(queue.listed, "consumers").filter(|count| *count > 0)?;
+    Some(queue.object().with_detail(format_count(count, "consumer")))
 }
 
 /// Returns the object with `names` as its detail, or `None` if there are no names.
 fn listed(object: Object, names: impl Iterator<Item = String>) -> Option<Object> {
     let names: Vec<String> = names.collect();
-    (!names.is_empty()).then(|| object.with(names.join(", ")))
+    (!names.is_empty()).then(|| object.with_detail(names.join(", ")))
 }

@@ -4,33 +4,33 @@
 
 use std::fmt::Write as _;
 
-use super::report::{Finding, Imported, Object, Report, counted};
+use super::report::{Finding, Imported, Object, Report, format_count};
 
 /// The maximum number of objects that the text shows for one finding. JSON lists all of them.
 const OBJECTS_SHOWN_MAX: usize = 10;
 const COLUMNS: usize = 80;
 
-pub(super) fn json(report: &impl serde::Serialize) -> String {
+pub(super) fn format_json(report: &impl serde::Serialize) -> String {
     // JSON itself escapes only the characters below U+0020.
     escaped(&serde_json::to_string(report).unwrap_or_default()) + "\n"
 }
 
-pub(super) fn text(report: &Report) -> String {
+pub(super) fn format_text(report: &Report) -> String {
     let source = &report.source;
     let mut out = escaped(&format!(
         "{} {} ({}): {}, {}, {}",
         source.product,
         source.version,
         source.cluster_name,
-        counted(source.queues, "queue"),
-        counted(source.exchanges, "exchange"),
-        counted(source.connections, "connection"),
+        format_count(source.queues, "queue"),
+        format_count(source.exchanges, "exchange"),
+        format_count(source.connections, "connection"),
     ));
     out.push('\n');
     section(&mut out, "Blockers", &report.blockers);
     section(&mut out, "Differences", &report.differences);
-    let blockers = counted(report.blockers.len(), "blocker");
-    let differences = counted(report.differences.len(), "difference");
+    let blockers = format_count(report.blockers.len(), "blocker");
+    let differences = format_count(report.differences.len(), "difference");
     let _ = writeln!(out, "\n{blockers}, {differences}.");
     if let Some(imported) = &report.import {
         import(&mut out, imported);

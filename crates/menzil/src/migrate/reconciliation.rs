@@ -15,7 +15,9 @@ use serde_json::Value;
 use super::EXIT_BLOCKERS;
 use super::limits::DeliveryLimit;
 use super::shovel::{Outcome, QueueMove, SourceQueue};
-use super::source::{Source, describe, describe_listed, flag, key, number, text};
+use super::source::{
+    Source, bool_field, describe, describe_queue, number_field, object_key, text_field,
+};
 use crate::{Failure, print};
 
 const RUN_AGAIN: &str = "run the command again for the messages that are still in the source";
@@ -60,9 +62,9 @@ impl Attempts {
     ) {
         let attempt = self.entry(moving.vhost, moving.queue);
         attempt.outcome = outcome;
-        attempt.expected.get_or_insert(moving.expected);
+        attempt.expected.get_or_insert(moving.expected_messages);
         attempt.moved += moving.progress.moved;
-        attempt.had_limit |= moving.had_limit;
+        attempt.had_limit |= moving.had_delivery_limit;
         attempt.shovel_notice = shovel_notice;
     }
 
@@ -74,12 +76,16 @@ impl Attempts {
     /// Records which of the attempted quorum queues have a delivery limit in this listing.
     pub(super) fn record_limits(&mut self, source: &Source) {
         for queue in movable_queues(source) {
-            if text(queue.listed, "type") == "quorum"
-                && let Some(attempt) = self.get_mut(queue.listed)
+            if text_field(queue.list_entry, "type") == "quorum"
+                && let Some(attempt) = self.get_mut(queue.list_entry)
             {
-                attempt.had_limit |=
-                    DeliveryLimit::of(source, queue.definition, queue.listed, &Value::Null)
-                        .is_some();
+                attempt.had_limit |= DeliveryLimit::from_queue(
+                    source,
+                    queue.definition,
+                    queue.list_entry,
+                    &Value::Null,
+                )
+                .is_some();
             }
         }
     }
@@ -88,7 +94,7 @@ impl Attempts {
     /// must wait for the `last` listing, which alone is newer than every lost connection.
     pub(super) fn rule_out_losses(&mut self, last: &Source) {
         for queue in movable_queues(last) {
-            if let Some(attempt) = self.get_mut(queue.listed)
+            if let Some(attempt) = self.get_mut(queue.list_entry)
                 && !attempt.had_limit
                 && attempt.may_have_lost_messages
             {
@@ -96,7 +102,7 @@ impl Attempts {
                 print(&format!(
                     "No delivery limit is listed for {}. Check for missing messages only if it \
                      had one while its shovel ran.\n",
-                    describe_listed(queue.listed)
+                    describe_queue(queue.list_entry)
                 ));
             }
         }
@@ -113,14 +119,14 @@ impl Attempts {
         for ((vhost, queue), attempt) in &mut self.0 {
             if let Some(first) = &attempt.transient_since {
                 attempt.may_have_lost_transient = !target
-                    .leadership(vhost, queue)
+                    .leadership_token(vhost, queue)
                     .is_ok_and(|current| current == *first);
             }
         }
     }
 
     pub(super) fn record_refusal(&mut self, listed: &Value, outcome: Outcome) {
-        let (vhost, queue) = key(listed);
+        let (vhost, queue) = object_key(listed);
         self.entry(vhost, queue).outcome = outcome;
     }
 
@@ -136,9 +142,9 @@ impl Attempts {
     /// Whether the source has a new queue, or ready messages in one that was drained.
     pub(super) fn has_more_to_move(&self, source: &Source) -> bool {
         movable_queues(source).iter().any(|queue| {
-            self.get(queue.listed).is_none_or(|attempt| {
+            self.get(queue.list_entry).is_none_or(|attempt| {
                 attempt.outcome == Outcome::Drained
-                    && number(queue.listed, "messages_ready") > Some(0)
+                    && number_field(queue.list_entry, "messages_ready") > Some(0)
             })
         })
     }
@@ -148,7 +154,7 @@ impl Attempts {
             .queues
             .iter()
             .filter(|queue| messages_in(queue) == Some(0))
-            .map(key)
+            .map(object_key)
             .collect();
         let mut result = Reconciliation {
             failures: self.failures(&empty),
@@ -157,12 +163,12 @@ impl Attempts {
         };
         let exported = exported_queues(source);
         for queue in &source.queues {
-            let obstacle = obstacle(queue, exported.contains_key(&key(queue)));
+            let obstacle = obstacle(queue, exported.contains_key(&object_key(queue)));
             result.add_queue(queue, self.get(queue), obstacle);
         }
         // A paged listing skips a queue if an earlier one is deleted meanwhile, so look for queues
         // that only the definitions have.
-        let listed: BTreeSet<_> = source.queues.iter().map(key).collect();
+        let listed: BTreeSet<_> = source.queues.iter().map(object_key).collect();
         for (vhost, queue) in exported.keys().filter(|queue| !listed.contains(*queue)) {
             result.add_remainder(&describe(vhost, queue), None, NO_COUNT);
         }
@@ -176,7 +182,7 @@ impl Attempts {
     }
 
     /// Adds what is known to a failure that prevents the reconciliation.
-    pub(super) fn abandon(&self, failure: Failure) -> Failure {
+    pub(super) fn add_failure_context(&self, failure: Failure) -> Failure {
         let mut lines = self.failures(&BTreeSet::new());
         lines.extend(self.shovel_notices());
         lines.extend([failure.text, RUN_AGAIN.to_owned()]);
@@ -219,12 +225,12 @@ impl Attempts {
     }
 
     fn get(&self, listed: &Value) -> Option<&Attempt> {
-        let (vhost, queue) = key(listed);
+        let (vhost, queue) = object_key(listed);
         self.0.get(&(vhost.to_owned(), queue.to_owned()))
     }
 
     fn get_mut(&mut self, listed: &Value) -> Option<&mut Attempt> {
-        let (vhost, queue) = key(listed);
+        let (vhost, queue) = object_key(listed);
         self.0.get_mut(&(vhost.to_owned(), queue.to_owned()))
     }
 
@@ -248,7 +254,7 @@ pub(super) struct Reconciliation {
 
 impl Reconciliation {
     fn add_queue(&mut self, queue: &Value, attempt: Option<&Attempt>, obstacle: Option<&str>) {
-        let name = describe_listed(queue);
+        let name = describe_queue(queue);
         let count = messages_in(queue);
         if let (Some(attempt), Some(left)) = (attempt, count) {
             self.check_total(&name, attempt, left);
@@ -267,7 +273,7 @@ impl Reconciliation {
                 "its shovel was not started"
             }
             (_, None) => NO_COUNT,
-            _ if number(queue, "messages_ready") > Some(0) => "new messages have arrived",
+            _ if number_field(queue, "messages_ready") > Some(0) => "new messages have arrived",
             _ => "its messages are unacknowledged, or wait for a retry or to be dead-lettered",
         };
         self.add_remainder(&name, count, obstacle.unwrap_or(reason));
@@ -276,30 +282,30 @@ impl Reconciliation {
     fn add_session(&mut self, session: &Value) {
         let count: u64 = ["queued", "in_flight"]
             .iter()
-            .filter_map(|part| number(session, part))
+            .filter_map(|part| number_field(session, part))
             .sum();
         if count > 0 {
             let name = format!(
                 "MQTT session {:?} in vhost {:?}",
-                text(session, "client_id"),
-                text(session, "vhost")
+                text_field(session, "client_id"),
+                text_field(session, "vhost")
             );
             self.add_remainder(&name, Some(count), "only its client can take its messages");
         }
     }
 
     fn add_exchange(&mut self, exchange: &Value) {
-        let is_delayed = text(exchange, "type") == "x-delayed-message"
+        let is_delayed = text_field(exchange, "type") == "x-delayed-message"
             || exchange
                 .get("arguments")
-                .is_some_and(|arguments| flag(arguments, "x-delayed"));
-        let count = number(exchange, "messages_delayed");
+                .is_some_and(|arguments| bool_field(arguments, "x-delayed"));
+        let count = number_field(exchange, "messages_delayed");
         let reason = match count {
             Some(1..) => "its delayed messages have not reached a queue yet",
             None if is_delayed => "the source does not count its delayed messages",
             Some(0) | None => return,
         };
-        let (vhost, name) = key(exchange);
+        let (vhost, name) = object_key(exchange);
         self.add_remainder(
             &format!("exchange {name:?} in vhost {vhost:?}"),
             count,
@@ -369,12 +375,12 @@ pub(super) fn movable_queues(source: &Source) -> Vec<SourceQueue<'_>> {
     source
         .queues
         .iter()
-        .filter(|listed| obstacle(listed, exported.contains_key(&key(listed))).is_none())
+        .filter(|listed| obstacle(listed, exported.contains_key(&object_key(listed))).is_none())
         .filter_map(|listed| {
             Some(SourceQueue {
                 broker: source,
-                listed,
-                definition: exported.get(&key(listed)).copied()?,
+                list_entry: listed,
+                definition: exported.get(&object_key(listed)).copied()?,
             })
         })
         .collect()
@@ -386,15 +392,15 @@ fn exported_queues(source: &Source) -> BTreeMap<(&str, &str), &Value> {
     source
         .section("queues")
         .iter()
-        .filter(|queue| !flag(queue, "auto_delete"))
-        .map(|queue| (key(queue), queue))
+        .filter(|queue| !bool_field(queue, "auto_delete"))
+        .map(|queue| (object_key(queue), queue))
         .collect()
 }
 
 /// Returns the reason why a shovel cannot empty the queue, or `None` if it can.
 fn obstacle(queue: &Value, is_exported: bool) -> Option<&'static str> {
-    let name = text(queue, "name");
-    if text(queue, "type") == "stream" {
+    let name = text_field(queue, "name");
+    if text_field(queue, "type") == "stream" {
         Some("reading does not empty a stream")
     } else if !is_exported || name.starts_with("amq.") {
         Some("it is temporary, or belongs to the broker or an MQTT session")
@@ -408,11 +414,11 @@ fn obstacle(queue: &Value, is_exported: bool) -> Option<&'static str> {
 /// The messages of a queue in any state, if the source reports them.
 fn messages_in(queue: &Value) -> Option<u64> {
     // This type of queue stores nothing.
-    if text(queue, "type") == "rabbit_mqtt_qos0_queue" {
+    if text_field(queue, "type") == "rabbit_mqtt_qos0_queue" {
         return Some(0);
     }
     // A queue that is not running is listed with its last counts.
-    if ["down", "crashed", "stopped", "minority"].contains(&text(queue, "state")) {
+    if ["down", "crashed", "stopped", "minority"].contains(&text_field(queue, "state")) {
         return None;
     }
     let parts = [
@@ -421,6 +427,9 @@ fn messages_in(queue: &Value) -> Option<u64> {
         "messages_dlx",
         "messages_delayed",
     ];
-    let sum: u64 = parts.iter().filter_map(|part| number(queue, part)).sum();
-    Some(number(queue, "messages")?.max(sum))
+    let sum: u64 = parts
+        .iter()
+        .filter_map(|part| number_field(queue, part))
+        .sum();
+    Some(number_field(queue, "messages")?.max(sum))
 }

@@ -4,7 +4,7 @@ use menzil_server::definitions::{Objection, Screened};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::source::{Source, number, text};
+use super::source::{Source, number_field, text_field};
 
 #[derive(Serialize)]
 pub(super) struct Report {
@@ -60,7 +60,7 @@ pub(super) struct Imported {
 
 impl Report {
     pub(super) fn new(source: &Source) -> Self {
-        let field = |name| text(&source.overview, name).to_owned();
+        let field = |name| text_field(&source.overview, name).to_owned();
         Self {
             source: Summary {
                 product: field("product_name"),
@@ -77,12 +77,16 @@ impl Report {
     }
 
     /// Adds a blocker, unless there are no objects.
-    pub(super) fn blocker(&mut self, check: Check, objects: impl IntoIterator<Item = Object>) {
+    pub(super) fn add_blocker(&mut self, check: Check, objects: impl IntoIterator<Item = Object>) {
         self.blockers.extend(check.finding(objects));
     }
 
     /// Adds a difference, unless there are no objects.
-    pub(super) fn difference(&mut self, check: Check, objects: impl IntoIterator<Item = Object>) {
+    pub(super) fn add_difference(
+        &mut self,
+        check: Check,
+        objects: impl IntoIterator<Item = Object>,
+    ) {
         self.differences.extend(check.finding(objects));
     }
 }
@@ -108,8 +112,8 @@ impl Object {
     }
 
     /// Describes an entry of an API response or of the definitions.
-    pub(super) fn of(kind: &'static str, object: &Value) -> Self {
-        let field = |name| text(object, name);
+    pub(super) fn from_json(kind: &'static str, object: &Value) -> Self {
+        let field = |name| text_field(object, name);
         let name = match kind {
             "binding" => format!("{} -> {}", field("source"), field("destination")),
             "permission" | "topic permission" => field("user").to_owned(),
@@ -128,8 +132,8 @@ impl Object {
 
     /// Describes a definition that the import refuses or ignores. It copies only the names, because
     /// the definitions of users and shovels contain credentials.
-    pub(super) fn of_objection(objection: &Objection) -> Self {
-        let kind = match (objection.section, text(&objection.entry, "component")) {
+    pub(super) fn from_objection(objection: &Objection) -> Self {
+        let kind = match (objection.section, text_field(&objection.entry, "component")) {
             ("vhosts", _) => "virtual host",
             ("users", _) => "user",
             ("permissions", _) => "permission",
@@ -148,10 +152,10 @@ impl Object {
             Some((code, rest)) if !code.contains(char::is_lowercase) => rest,
             Some(_) | None => reason,
         };
-        Self::of(kind, &objection.entry).with(reason)
+        Self::from_json(kind, &objection.entry).with_detail(reason)
     }
 
-    pub(super) fn with(self, detail: impl Into<String>) -> Self {
+    pub(super) fn with_detail(self, detail: impl Into<String>) -> Self {
         Self {
             detail: Some(detail.into()),
             ..self
@@ -162,15 +166,19 @@ impl Object {
 impl Imported {
     pub(super) fn new(result: &Value, screened: &Screened) -> Self {
         Self {
-            new: number(result, "new").unwrap_or_default(),
-            kept: number(result, "kept").unwrap_or_default(),
-            skipped: screened.refused.iter().map(Object::of_objection).collect(),
+            new: number_field(result, "new").unwrap_or_default(),
+            kept: number_field(result, "kept").unwrap_or_default(),
+            skipped: screened
+                .refused
+                .iter()
+                .map(Object::from_objection)
+                .collect(),
         }
     }
 }
 
 /// Formats a count with its noun, such as `1 queue` or `2 queues`.
-pub(super) fn counted(count: impl std::fmt::Display, noun: &str) -> String {
+pub(super) fn format_count(count: impl std::fmt::Display, noun: &str) -> String {
     let count = count.to_string();
     format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }

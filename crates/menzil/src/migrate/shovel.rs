@@ -17,7 +17,7 @@ use sha2::{Digest as _, Sha256};
 
 use self::progress::Progress;
 use super::reconciliation::movable_queues;
-use super::source::{Source, key, number, text};
+use super::source::{Source, number_field, object_key, text_field};
 use crate::print;
 
 const NOT_IMPORTED: &str =
@@ -36,7 +36,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct SourceQueue<'a> {
     pub(super) broker: &'a Source,
     /// The queue's entry in the source's list of queues.
-    pub(super) listed: &'a Value,
+    pub(super) list_entry: &'a Value,
     /// The queue's entry in the source's exported definitions.
     pub(super) definition: &'a Value,
 }
@@ -100,7 +100,7 @@ pub(super) struct QueueMove<'a> {
     /// its shovel must not return messages.
     pub(super) is_quorum: bool,
     /// Whether a delivery limit was listed when the shovel was created or taken over.
-    pub(super) had_limit: bool,
+    pub(super) had_delivery_limit: bool,
     /// Whether the shovel may have filled a queue that is not durable.
     pub(super) is_transient: bool,
     /// The target's leadership token when the shovel was created. The token changes with each
@@ -108,7 +108,7 @@ pub(super) struct QueueMove<'a> {
     pub(super) leadership: String,
     /// The number of messages that must be accounted for afterwards. It is 0 unless the queue has a
     /// delivery limit and no consumers.
-    pub(super) expected: u64,
+    pub(super) expected_messages: u64,
     pub(super) progress: Progress,
 }
 
@@ -118,7 +118,7 @@ impl QueueMove<'_> {
         let status = target
             .get(&["shovels", "vhost", self.vhost, &self.shovel])
             .unwrap_or_else(|error| json!({"reason": error.to_string()}));
-        self.progress.count(&status, bar).or_else(|| {
+        self.progress.count_moved(&status, bar).or_else(|| {
             self.progress
                 .check_wait(&status, self.vhost, self.queue, target, bar)
         })
@@ -132,8 +132,8 @@ impl QueueMove<'_> {
         // The leadership is read last, so that it also covers the time of the status.
         target
             .get(&["shovels", "vhost", self.vhost, &self.shovel])
-            .is_ok_and(|status| number(&status, "src_disconnects") == Some(0))
-            && match target.leadership(self.vhost, self.queue) {
+            .is_ok_and(|status| number_field(&status, "src_disconnects") == Some(0))
+            && match target.leadership_token(self.vhost, self.queue) {
                 Ok(current) => current == self.leadership,
                 Err(error) => must_stay && error.status == Some(404),
             }
@@ -141,7 +141,7 @@ impl QueueMove<'_> {
 
     /// Whether the shovel must be kept, because deleting it would return messages that the source
     /// could discard.
-    pub(super) fn must_stay(&self, outcome: &Outcome, target: &Client) -> bool {
+    pub(super) fn must_keep_shovel(&self, outcome: &Outcome, target: &Client) -> bool {
         self.is_quorum
             && match outcome {
                 Outcome::Drained | Outcome::NotStarted(_) => false,
@@ -173,10 +173,10 @@ impl QueueMove<'_> {
         let Ok(status) = target.get(&["shovels", "vhost", self.vhost, &self.shovel]) else {
             return true;
         };
-        text(&status, "state") == "starting"
-            || number(&status, "lag") > Some(0)
-            || number(&status, "src_disconnects") > Some(0)
-            || StallCause::of_reason(text(&status, "reason")) == StallCause::OtherConsumer
+        text_field(&status, "state") == "starting"
+            || number_field(&status, "lag") > Some(0)
+            || number_field(&status, "src_disconnects") > Some(0)
+            || StallCause::of_reason(text_field(&status, "reason")) == StallCause::OtherConsumer
     }
 
     /// Deletes the shovel and waits until it is gone, so that the next pass does not read its
@@ -198,14 +198,14 @@ pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
     let parameters = target.get(&["parameters", "shovel"]).unwrap_or_default();
     let movable = movable_queues(source);
     for parameter in parameters.as_array().into_iter().flatten() {
-        let (vhost, name) = key(parameter);
+        let (vhost, name) = object_key(parameter);
         let queue = parameter
             .get("value")
-            .map_or("", |value| text(value, "src-queue"));
+            .map_or("", |value| text_field(value, "src-queue"));
         if name == shovel_name(queue)
             && !movable
                 .iter()
-                .any(|movable| key(movable.listed) == (vhost, queue))
+                .any(|movable| object_key(movable.list_entry) == (vhost, queue))
         {
             print(&format!(
                 "Shovel {name:?} in vhost {vhost:?} remains, but the source does not list its \
@@ -235,20 +235,20 @@ fn shovel_name(queue: &str) -> String {
 }
 
 fn is_connected(status: &Value) -> bool {
-    text(status, "state") == "running" || number(status, "pending") > Some(0)
+    text_field(status, "state") == "running" || number_field(status, "pending") > Some(0)
 }
 
 /// Whether a queue of the source has a consumer other than the shovel of an earlier run or pass.
 /// The listed count decides if the consumers cannot be read.
-pub(super) fn has_clients(listed: &Value, from: &Client, target: &Client) -> bool {
-    let (vhost, queue) = key(listed);
+pub(super) fn has_other_consumers(listed: &Value, from: &Client, target: &Client) -> bool {
+    let (vhost, queue) = object_key(listed);
     let details = from.get(&["queues", vhost, queue]).unwrap_or_default();
     if let Some(Value::Array(consumers)) = details.get("consumer_details") {
         return consumers
             .iter()
-            .any(|consumer| !text(consumer, "consumer_tag").starts_with("shovel-migrate-"));
+            .any(|consumer| !text_field(consumer, "consumer_tag").starts_with("shovel-migrate-"));
     }
-    match number(listed, "consumers") {
+    match number_field(listed, "consumers") {
         None | Some(0) => false,
         Some(1) => !target
             .get(&["shovels", "vhost", vhost, &shovel_name(queue)])

@@ -40,7 +40,7 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn read(client: &Client) -> Result<Self, String> {
         let overview: Value = get(client, "overview")?;
-        if text(&overview, "rabbitmq_version").is_empty() {
+        if text_field(&overview, "rabbitmq_version").is_empty() {
             return Err(NOT_AN_API.to_owned());
         }
         let definitions: Map<String, Value> = get(client, "definitions")?;
@@ -86,11 +86,11 @@ impl Source {
     /// Adds the internal exchanges to the definitions, because RabbitMQ exports only their
     /// bindings.
     fn add_internal_exchanges(&mut self) {
-        let exported: BTreeSet<_> = self.section("exchanges").iter().map(key).collect();
+        let exported: BTreeSet<_> = self.section("exchanges").iter().map(object_key).collect();
         let is_missing = |exchange: &&Value| {
-            flag(exchange, "internal")
-                && !text(exchange, "name").starts_with("amq.")
-                && !exported.contains(&key(exchange))
+            bool_field(exchange, "internal")
+                && !text_field(exchange, "name").starts_with("amq.")
+                && !exported.contains(&object_key(exchange))
         };
         let missing: Vec<Value> = self.exchanges.iter().filter(is_missing).cloned().collect();
         if let Some(Value::Array(exchanges)) = self.definitions.get_mut("exchanges") {
@@ -113,12 +113,12 @@ impl Source {
     /// them, so they would only grow.
     fn remove_mqtt_sessions(&mut self) {
         if let Some(Value::Array(queues)) = self.definitions.get_mut("queues") {
-            queues.retain(|queue| !is_mqtt_session(text(queue, "name")));
+            queues.retain(|queue| !is_mqtt_session(text_field(queue, "name")));
         }
         if let Some(Value::Array(bindings)) = self.definitions.get_mut("bindings") {
             bindings.retain(|binding| {
-                text(binding, "destination_type") != "queue"
-                    || !is_mqtt_session(text(binding, "destination"))
+                text_field(binding, "destination_type") != "queue"
+                    || !is_mqtt_session(text_field(binding, "destination"))
             });
         }
     }
@@ -133,10 +133,11 @@ fn add_delayed_counts(client: &Client, exchanges: &mut [Value]) -> Result<(), St
         other => parse(other.map_err(|error| explained(&error))?, PATH)?,
     };
     for entry in &delayed {
-        if let Some(Value::Object(exchange)) =
-            exchanges.iter_mut().find(|other| key(other) == key(entry))
+        if let Some(Value::Object(exchange)) = exchanges
+            .iter_mut()
+            .find(|other| object_key(other) == object_key(entry))
         {
-            let count = number(entry, "waiting");
+            let count = number_field(entry, "waiting");
             exchange.insert("messages_delayed".to_owned(), count.into());
         }
     }
@@ -151,29 +152,29 @@ pub(super) fn is_mqtt_session(queue: &str) -> bool {
 }
 
 /// The virtual host and name of an object.
-pub(super) fn key(object: &Value) -> (&str, &str) {
-    (text(object, "vhost"), text(object, "name"))
+pub(super) fn object_key(object: &Value) -> (&str, &str) {
+    (text_field(object, "vhost"), text_field(object, "name"))
 }
 
 /// Names an entry of the source's list of queues, for a message.
-pub(super) fn describe_listed(queue: &Value) -> String {
-    describe(text(queue, "vhost"), text(queue, "name"))
+pub(super) fn describe_queue(queue: &Value) -> String {
+    describe(text_field(queue, "vhost"), text_field(queue, "name"))
 }
 
 pub(super) fn describe(vhost: &str, queue: &str) -> String {
     format!("queue {queue:?} in vhost {vhost:?}")
 }
 
-pub(super) fn text<'a>(object: &'a Value, field: &str) -> &'a str {
+pub(super) fn text_field<'a>(object: &'a Value, field: &str) -> &'a str {
     let value = object.get(field).and_then(Value::as_str);
     value.unwrap_or_default()
 }
 
-pub(super) fn number(object: &Value, field: &str) -> Option<u64> {
+pub(super) fn number_field(object: &Value, field: &str) -> Option<u64> {
     object.get(field)?.as_u64()
 }
 
-pub(super) fn flag(object: &Value, field: &str) -> bool {
+pub(super) fn bool_field(object: &Value, field: &str) -> bool {
     object.get(field).and_then(Value::as_bool) == Some(true)
 }
 
@@ -268,5 +269,5 @@ fn explained(error: &menzil_ctl::Error) -> String {
 
 /// Whether a parameter is a shovel or a federation upstream.
 pub(super) fn is_link(parameter: &Value) -> bool {
-    ["shovel", "federation-upstream"].contains(&text(parameter, "component"))
+    ["shovel", "federation-upstream"].contains(&text_field(parameter, "component"))
 }

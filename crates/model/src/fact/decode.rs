@@ -13,8 +13,9 @@ use smallvec::SmallVec;
 
 use super::{
     Binding, Chunks, Content, Destination, Entries, Entry, ExchangeDefinition, ExchangeKind,
-    Extent, FORMAT_VERSION, Fact, Kept, Keys, MessageKey, Packed, PolicyDefinition, Published,
-    QueueDefinition, Range, Ranges, SeenKey, SessionChange, Why, flag, requeued, tag,
+    Extent, FORMAT_VERSION, Fact, Keys, MessageKey, Packed, PolicyDefinition, Published,
+    QueueDefinition, Range, Ranges, RemovalReason, RetainedRecord, SeenKey, SessionChange, flag,
+    requeued, tag,
 };
 use crate::table::TableError;
 use crate::wire::{Reader, Truncated};
@@ -192,7 +193,7 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
         tag::RETAINED => Fact::Retained {
             kept: match reader.u8()? {
                 0 => None,
-                1 => Some(Kept::decode(&mut reader)?),
+                1 => Some(RetainedRecord::decode(&mut reader)?),
                 _ => return Err(FactError::Invalid("retained flag")),
             },
             topic: Bytes::copy_from_slice(reader.bytes(reader.rest().len())?),
@@ -260,8 +261,8 @@ fn decode_without_envelope(bytes: &[u8], notes: &[u8]) -> Option<Published> {
     })
 }
 
-fn decode_removal_reason(reader: &mut Reader<'_>) -> Result<Why, FactError> {
-    Why::from_byte(reader.u8()?).ok_or(FactError::Invalid("settle reason"))
+fn decode_removal_reason(reader: &mut Reader<'_>) -> Result<RemovalReason, FactError> {
+    RemovalReason::from_byte(reader.u8()?).ok_or(FactError::Invalid("settle reason"))
 }
 
 fn decode_packed(reader: &mut Reader<'_>) -> Result<(QueueId, Packed), FactError> {

@@ -42,8 +42,15 @@ pub use keyed::{Keys, MessageKey, SeenKey};
 pub use packed::{Packed, PackedEntries, PackedSummary, StoredEntry};
 pub use packing::Packing;
 pub use policy::{ApplyTo, PolicyDefinition};
-pub use session::{GivenBack, Kept, Lent, SessionChange, SessionState, Shift, Subscription, Will};
+pub use session::{
+    AssignedEntry, GivenBack, RetainedRecord, SessionChange, SessionState, Shift, Subscription,
+    Will,
+};
 pub use stream::{LastPublish, StreamChange};
+
+// The former names of released items.
+#[doc(hidden)]
+pub use self::{AssignedEntry as Lent, RemovalReason as Why, RetainedRecord as Kept};
 
 use crate::{Class, ExchangeId, Message, Name, QueueId, Sequence, Table, Value};
 
@@ -306,7 +313,7 @@ pub struct PublishedRef<'a> {
 /// Why entries left a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
-pub enum Why {
+pub enum RemovalReason {
     /// Acknowledged, or delivered with automatic acknowledgement.
     Acknowledged = 1,
     /// Rejected without requeue.
@@ -323,9 +330,11 @@ pub enum Why {
     DeliveryLimit = 7,
 }
 
-impl Why {
+impl RemovalReason {
     fn from_byte(byte: u8) -> Option<Self> {
-        use Why::{Acknowledged, Damaged, DeliveryLimit, Expired, Overflow, Purged, Rejected};
+        use RemovalReason::{
+            Acknowledged, Damaged, DeliveryLimit, Expired, Overflow, Purged, Rejected,
+        };
         let known = [
             Acknowledged,
             Rejected,
@@ -424,7 +433,7 @@ pub enum Fact {
         /// The sequences of the entries.
         ranges: Ranges,
         /// The reason for the removal.
-        why: Why,
+        why: RemovalReason,
     },
     /// Entries with a sequence lower than `below` may have been delivered.
     Delivering {
@@ -455,7 +464,7 @@ pub enum Fact {
         /// The queue.
         queue: QueueId,
         /// The reason for dead-lettering.
-        why: Why,
+        why: RemovalReason,
         /// The sequences of the entries.
         ranges: Ranges,
     },
@@ -480,7 +489,7 @@ pub enum Fact {
         /// The topic.
         topic: Bytes,
         /// The retained message, or `None` if it was removed.
-        kept: Option<Kept>,
+        kept: Option<RetainedRecord>,
     },
     /// A stream's state changed, apart from its entries. Also written in checkpoints.
     Stream {

@@ -24,7 +24,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use super::runs::{Column, Runs, unzigzag, zigzag};
+use super::runs::{ColumnReader, ColumnWriter, unzigzag, zigzag};
 use super::{Chunks, Extent, FactError, Origin};
 use crate::Sequence;
 use crate::wire::{Reader, Writer};
@@ -73,15 +73,15 @@ pub struct PackedSummary {
 /// A cursor for each column of packed entries.
 struct Columns<'a> {
     count: u64,
-    sequences: Column<'a>,
-    records: Column<'a>,
-    bodies: Column<'a>,
+    sequences: ColumnReader<'a>,
+    records: ColumnReader<'a>,
+    bodies: ColumnReader<'a>,
     /// The total size of each message minus the size of its body.
-    overheads: Column<'a>,
-    parts: Option<Column<'a>>,
+    overheads: ColumnReader<'a>,
+    parts: Option<ColumnReader<'a>>,
     /// The chunk counts, and the indexes of the first chunks.
-    chunks: Option<(Column<'a>, Column<'a>)>,
-    expiries: Option<Column<'a>>,
+    chunks: Option<(ColumnReader<'a>, ColumnReader<'a>)>,
+    expiries: Option<ColumnReader<'a>>,
 }
 
 impl<'a> Columns<'a> {
@@ -89,9 +89,9 @@ impl<'a> Columns<'a> {
         let mut reader = Reader::new(bytes);
         let count = reader.varint()?;
         let flags = reader.u8()?;
-        let mut column = || -> Result<Column<'a>, FactError> {
+        let mut column = || -> Result<ColumnReader<'a>, FactError> {
             let length = usize::try_from(reader.varint()?).map_err(|_| FactError::Truncated)?;
-            Ok(Column::new(reader.bytes(length)?))
+            Ok(ColumnReader::new(reader.bytes(length)?))
         };
         let mut columns = Self {
             count,
@@ -126,7 +126,7 @@ impl Packed {
     pub fn pack(entries: impl Iterator<Item = StoredEntry>) -> Option<Self> {
         let mut writer = PackWriter::default();
         entries.for_each(|entry| writer.add(&entry));
-        writer.packed()
+        writer.to_packed()
     }
 
     /// Validates bytes from [`Packed::as_bytes`], and returns the entries with their summary.
@@ -202,8 +202,8 @@ impl Packed {
         let count = reader.varint().ok()?;
         let flags = reader.u8().ok()?;
         let length = usize::try_from(reader.varint().ok()?).ok()?;
-        let mut column = Column::new(reader.bytes(length).ok()?);
-        let mut sequences = Runs::default();
+        let mut column = ColumnReader::new(reader.bytes(length).ok()?);
+        let mut sequences = ColumnWriter::default();
         let mut is_first = true;
         while let Some((step, mut times)) = column.next_run() {
             // Only the first step is absolute. The others are differences and do not change.
@@ -240,14 +240,14 @@ impl Packed {
             columns: Columns::read(&self.0).ok(),
             sequence: 0,
             record: 0,
-            expiry: Expiry::default(),
+            expiry: ExpiryCodec::default(),
         }
     }
 
     /// Calls `each` with the first index and the length of every range of consecutive journal
     /// records that the entries refer to, including body chunks. A record is reported once for each
     /// entry that refers to it.
-    pub fn needs(&self, each: &mut dyn FnMut(u64, u64)) {
+    pub fn for_each_reference(&self, each: &mut dyn FnMut(u64, u64)) {
         let Ok(columns) = Columns::read(&self.0) else {
             return;
         };
@@ -302,7 +302,7 @@ impl std::fmt::Debug for Packed {
 }
 
 /// Returns the first and last sequence, or `None` unless the column has `count` ascending ones.
-fn check_sequences(mut column: Column<'_>, count: u64) -> Option<(Sequence, Sequence)> {
+fn check_sequences(mut column: ColumnReader<'_>, count: u64) -> Option<(Sequence, Sequence)> {
     let mut first = None;
     let mut last = 0_u64;
     let mut seen = 0_u64;
@@ -322,12 +322,12 @@ fn check_sequences(mut column: Column<'_>, count: u64) -> Option<(Sequence, Sequ
 }
 
 /// Returns the earliest time in a column of expiry times, or `None` if no entry expires.
-fn earliest_expiry(column: Column<'_>, count: u64) -> Result<Option<u64>, FactError> {
+fn earliest_expiry(column: ColumnReader<'_>, count: u64) -> Result<Option<u64>, FactError> {
     let mut earliest: Option<u64> = None;
-    let mut expiry = Expiry::default();
+    let mut expiry = ExpiryCodec::default();
     for_each_run(column, count, |symbol, times| {
         // A run of equal steps is monotonic, so its minimum is at one end.
-        let ends = [expiry.next(symbol), expiry.skip(symbol, times - 1)];
+        let ends = [expiry.decode(symbol), expiry.decode_run(symbol, times - 1)];
         for time in ends.into_iter().flatten() {
             earliest = Some(earliest.map_or(time, |known| known.min(time)));
         }
@@ -335,13 +335,13 @@ fn earliest_expiry(column: Column<'_>, count: u64) -> Result<Option<u64>, FactEr
     Ok(earliest)
 }
 
-fn check_length(column: Column<'_>, count: u64) -> Result<(), FactError> {
+fn check_length(column: ColumnReader<'_>, count: u64) -> Result<(), FactError> {
     for_each_run(column, count, |_, _| {})
 }
 
 /// Calls `each` with the runs of a column that must have exactly `count` symbols.
 fn for_each_run(
-    mut column: Column<'_>,
+    mut column: ColumnReader<'_>,
     count: u64,
     mut each: impl FnMut(u64, u64),
 ) -> Result<(), FactError> {
@@ -363,13 +363,13 @@ fn for_each_run(
 /// Encodes expiry times as symbols: 0 for none, otherwise 1 plus the zigzag difference from the
 /// previous time.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Expiry {
+pub(super) struct ExpiryCodec {
     last: u64,
 }
 
-impl Expiry {
+impl ExpiryCodec {
     /// Encodes an expiry time and makes it the base for the next one.
-    pub(super) fn symbol(&mut self, at: Option<u64>) -> u64 {
+    pub(super) fn encode(&mut self, at: Option<u64>) -> u64 {
         let symbol = self.peek(at);
         self.last = at.unwrap_or(self.last);
         symbol
@@ -381,7 +381,7 @@ impl Expiry {
     }
 
     /// Decodes an expiry time and makes it the base for the next one.
-    pub(super) fn next(&mut self, symbol: u64) -> Option<u64> {
+    pub(super) fn decode(&mut self, symbol: u64) -> Option<u64> {
         if symbol == 0 {
             return None;
         }
@@ -390,7 +390,7 @@ impl Expiry {
     }
 
     /// Decodes `symbol` `times` times and returns the final expiry time.
-    pub(super) fn skip(&mut self, symbol: u64, times: u64) -> Option<u64> {
+    pub(super) fn decode_run(&mut self, symbol: u64, times: u64) -> Option<u64> {
         if symbol == 0 {
             return None;
         }
@@ -405,7 +405,7 @@ pub struct PackedEntries<'a> {
     columns: Option<Columns<'a>>,
     sequence: u64,
     record: u64,
-    expiry: Expiry,
+    expiry: ExpiryCodec,
 }
 
 impl Iterator for PackedEntries<'_> {
@@ -442,7 +442,7 @@ impl Iterator for PackedEntries<'_> {
             None => Chunks::default(),
         };
         let expires_at = match &mut columns.expiries {
-            Some(column) => self.expiry.next(column.next_symbol()?),
+            Some(column) => self.expiry.decode(column.next_symbol()?),
             None => None,
         };
         Some(StoredEntry {
@@ -464,20 +464,20 @@ impl Iterator for PackedEntries<'_> {
 /// Builds the run-length encoded columns of [`Packed`].
 #[derive(Default)]
 pub(super) struct PackWriter {
-    sequences: Runs,
-    records: Runs,
-    bodies: Runs,
-    overheads: Runs,
-    parts: Runs,
-    chunk_counts: Runs,
-    chunk_firsts: Runs,
-    expiries: Runs,
+    sequences: ColumnWriter,
+    records: ColumnWriter,
+    bodies: ColumnWriter,
+    overheads: ColumnWriter,
+    parts: ColumnWriter,
+    chunk_counts: ColumnWriter,
+    chunk_firsts: ColumnWriter,
+    expiries: ColumnWriter,
     count: u64,
     flags: u8,
     /// The sequence of the last entry. It and the next two fields are the bases for differences.
     sequence: u64,
     record: u64,
-    expiry: Expiry,
+    expiry: ExpiryCodec,
 }
 
 impl PackWriter {
@@ -505,7 +505,7 @@ impl PackWriter {
             0 => 0,
             _ => zigzag(origin.index, chunks.first),
         });
-        self.expiries.push(self.expiry.symbol(expires_at));
+        self.expiries.push(self.expiry.encode(expires_at));
 
         if origin.part > 0 {
             self.flags |= HAS_PARTS;
@@ -525,7 +525,7 @@ impl PackWriter {
         self.sequence = self.sequence.wrapping_add(step.wrapping_mul(times));
         let step = unzigzag(0, self.records.repeat(times));
         self.record = self.record.wrapping_add(step.wrapping_mul(times));
-        self.expiry.skip(self.expiries.repeat(times), times);
+        self.expiry.decode_run(self.expiries.repeat(times), times);
         for column in [
             &mut self.bodies,
             &mut self.overheads,
@@ -538,7 +538,7 @@ impl PackWriter {
     }
 
     /// Returns the packed entries, or `None` if there are none.
-    pub(super) fn packed(&self) -> Option<Packed> {
+    pub(super) fn to_packed(&self) -> Option<Packed> {
         (self.count > 0).then(|| Packed(self.finish().into()))
     }
 
@@ -547,7 +547,7 @@ impl PackWriter {
         out.put_varint(self.count);
         out.put_u8(self.flags);
         let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
-        let mut put = |column: &Runs, out: &mut Vec<u8>| {
+        let mut put = |column: &ColumnWriter, out: &mut Vec<u8>| {
             bytes.clear();
             column.write(&mut bytes);
             out.put_varint(bytes.len() as u64);

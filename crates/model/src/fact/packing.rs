@@ -18,7 +18,7 @@
 //! A *step* is the difference between the values of successive entries. A *symbol* is a signed
 //! difference in zigzag encoding: `zigzag(from, to)` computes it, and `unzigzag` applies it.
 
-use super::packed::{Expiry, PackWriter};
+use super::packed::{ExpiryCodec, PackWriter};
 use super::runs::{unzigzag, zigzag};
 use super::{Chunks, Extent, Origin, Packed, StoredEntry};
 use crate::Sequence;
@@ -61,7 +61,7 @@ struct PreviousEntry {
     body_bytes: u64,
     /// The message's total size minus its body size, as a symbol.
     overhead_symbol: u64,
-    expiry: Expiry,
+    expiry: ExpiryCodec,
     expiry_symbol: u64,
 }
 
@@ -83,7 +83,7 @@ impl Packing {
         last.record = entry.origin.index;
         last.body_bytes = entry.extent.body_bytes;
         last.overhead_symbol = zigzag(entry.extent.body_bytes, entry.extent.total_bytes);
-        last.expiry_symbol = last.expiry.symbol(entry.expires_at);
+        last.expiry_symbol = last.expiry.encode(entry.expires_at);
     }
 
     /// Returns the flags of the fields that differ from their predicted values.
@@ -204,7 +204,7 @@ impl Packing {
             writer.repeat(times - 1);
             rows.skip(times - 1);
         }
-        writer.packed()
+        writer.to_packed()
     }
 }
 
@@ -306,7 +306,7 @@ impl<'a> Rows<'a> {
                     },
                 },
             },
-            expires_at: last.expiry.next(last.expiry_symbol),
+            expires_at: last.expiry.decode(last.expiry_symbol),
         }
     }
 
@@ -316,6 +316,6 @@ impl<'a> Rows<'a> {
         last.sequence = last.sequence.wrapping_add(times);
         let step = unzigzag(0, last.record_symbol);
         last.record = last.record.wrapping_add(step.wrapping_mul(times));
-        last.expiry.skip(last.expiry_symbol, times);
+        last.expiry.decode_run(last.expiry_symbol, times);
     }
 }

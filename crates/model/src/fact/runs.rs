@@ -15,9 +15,9 @@ const RUN_LENGTH_MIN: u64 = 3;
 
 /// A column under construction, as pairs of symbol and count.
 #[derive(Debug, Default)]
-pub(super) struct Runs(SmallVec<[(u64, u64); 4]>);
+pub(super) struct ColumnWriter(SmallVec<[(u64, u64); 4]>);
 
-impl Runs {
+impl ColumnWriter {
     /// Adds a symbol.
     #[inline]
     pub(super) fn push(&mut self, symbol: u64) {
@@ -68,7 +68,7 @@ fn write_literals(runs: &[(u64, u64)], out: &mut Vec<u8>) {
 
 /// A cursor over an encoded column.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Column<'a> {
+pub(super) struct ColumnReader<'a> {
     reader: Reader<'a>,
     symbol: u64,
     /// The number of unread symbols in the current group.
@@ -76,7 +76,7 @@ pub(super) struct Column<'a> {
     is_literal: bool,
 }
 
-impl<'a> Column<'a> {
+impl<'a> ColumnReader<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self {
             reader: Reader::new(bytes),
@@ -156,8 +156,8 @@ mod tests {
         prop_oneof![4 => 0..3_u64, 1 => any::<u64>()]
     }
 
-    fn column(symbols: &[u64]) -> Runs {
-        let mut runs = Runs::default();
+    fn column(symbols: &[u64]) -> ColumnWriter {
+        let mut runs = ColumnWriter::default();
         for symbol in symbols {
             runs.push(*symbol);
         }
@@ -169,11 +169,11 @@ mod tests {
         fn a_column_round_trips(symbols in prop::collection::vec(symbol(), 0..60)) {
             let mut bytes = Vec::new();
             column(&symbols).write(&mut bytes);
-            let mut one_by_one = Column::new(&bytes);
+            let mut one_by_one = ColumnReader::new(&bytes);
             let read: Vec<u64> = std::iter::from_fn(|| one_by_one.next_symbol()).collect();
             prop_assert_eq!(&read, &symbols);
             prop_assert!(one_by_one.is_at_end());
-            let mut by_runs = Column::new(&bytes);
+            let mut by_runs = ColumnReader::new(&bytes);
             let runs = std::iter::from_fn(|| by_runs.next_run());
             let read: Vec<u64> = runs
                 .flat_map(|(symbol, count)| std::iter::repeat_n(symbol, usize::try_from(count).unwrap()))

@@ -64,7 +64,7 @@ pub enum SessionChange {
         /// The shared subscription's queue.
         group: QueueId,
         /// The assigned entries.
-        entries: Vec<Lent>,
+        entries: Vec<AssignedEntry>,
     },
     /// Assigned entries were removed from the session and requeued in their shared subscriptions.
     GivenBack {
@@ -104,7 +104,7 @@ pub struct Shift {
 
 /// An entry of a shared subscription's queue that is assigned to a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lent {
+pub struct AssignedEntry {
     /// The sequence in the session's queue.
     pub here: Sequence,
     /// The sequence in the shared subscription's queue.
@@ -122,7 +122,7 @@ pub struct GivenBack {
 
 /// A retained message, by reference.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Kept {
+pub struct RetainedRecord {
     /// The record that holds the message. Index 0 means the record that contains this fact.
     pub origin: Origin,
     /// The message's size.
@@ -287,7 +287,7 @@ impl SessionChange {
             ENDED => Self::Ended,
             STATE => Self::State(SessionState::decode(reader, None)?),
             STATE_WITH_EXCHANGE => {
-                let exchange = Name::cut(reader.short_string()?);
+                let exchange = Name::truncated_from(reader.short_string()?);
                 Self::State(SessionState::decode(reader, Some(exchange))?)
             }
             SUBSCRIBED => Self::Subscribed(Subscription {
@@ -310,7 +310,7 @@ impl SessionChange {
             LENT => Self::Lent {
                 group: QueueId(reader.varint()?),
                 entries: decode_list(reader, |reader| {
-                    Ok(Lent {
+                    Ok(AssignedEntry {
                         here: Sequence(reader.varint()?),
                         there: Sequence(reader.varint()?),
                     })
@@ -409,7 +409,7 @@ impl Will {
     }
 }
 
-impl Kept {
+impl RetainedRecord {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.origin.index);
         out.put_varint(self.origin.part.into());

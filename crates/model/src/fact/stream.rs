@@ -90,7 +90,7 @@ impl StreamChange {
                 last_entry: reader.varint()?,
             },
             PUBLISHER => Self::Publisher {
-                name: Name::cut(reader.short_string()?),
+                name: Name::truncated_from(reader.short_string()?),
                 last: match reader.u8()? {
                     0 => None,
                     _ => Some(LastPublish {
@@ -100,7 +100,7 @@ impl StreamChange {
                 },
             },
             CONSUMER => Self::Consumer {
-                name: Name::cut(reader.short_string()?),
+                name: Name::truncated_from(reader.short_string()?),
                 offset: match reader.u8()? {
                     0 => None,
                     _ => Some(reader.varint()?),

@@ -88,7 +88,7 @@ fn samples() -> Vec<Fact> {
                 last: Sequence(9)
             },
         ],
-        why: Why::Overflow,
+        why: RemovalReason::Overflow,
     };
     vec![
         Fact::VirtualHostCreated {
@@ -198,7 +198,7 @@ fn samples() -> Vec<Fact> {
         },
         Fact::Dying {
             queue: QueueId(9),
-            why: Why::DeliveryLimit,
+            why: RemovalReason::DeliveryLimit,
             ranges: [(3, 3), (7, 900)]
                 .map(|(first, last)| Range {
                     first: Sequence(first),
@@ -270,7 +270,7 @@ fn session_facts() -> Vec<Fact> {
             exchange: None,
         }),
         SessionChange::State(SessionState {
-            exchange: Some(Name::cut(b"plant")),
+            exchange: Some(Name::truncated_from(b"plant")),
             ..SessionState::default()
         }),
         SessionChange::Subscribed(Subscription {
@@ -287,11 +287,11 @@ fn session_facts() -> Vec<Fact> {
         SessionChange::Lent {
             group: QueueId(4),
             entries: vec![
-                Lent {
+                AssignedEntry {
                     here: Sequence(1 << 40),
                     there: Sequence(33),
                 },
-                Lent {
+                AssignedEntry {
                     here: Sequence(65),
                     there: Sequence(2),
                 },
@@ -318,7 +318,7 @@ fn session_facts() -> Vec<Fact> {
             }],
         },
     ];
-    let kept = Kept {
+    let kept = RetainedRecord {
         origin: Origin { index: 0, part: 3 },
         extent: Extent {
             body_bytes: 1,

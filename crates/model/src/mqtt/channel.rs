@@ -17,7 +17,7 @@ const EMPTY_CHANNEL: char = '\u{F100}';
 const ESCAPE_LEAD_BYTE: u8 = 0xEF;
 
 /// Returns the topic name of a channel.
-pub fn topic_of_channel(channel: &[u8]) -> Cow<'_, [u8]> {
+pub fn channel_to_topic(channel: &[u8]) -> Cow<'_, [u8]> {
     let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'+' | b'#');
     let is_shared = channel.starts_with(b"$share/");
     if channel.is_empty() {
@@ -48,9 +48,9 @@ pub fn topic_of_channel(channel: &[u8]) -> Cow<'_, [u8]> {
     topic.into_bytes().into()
 }
 
-/// Returns the channel name for a topic name. A topic that [`topic_of_channel`] cannot produce is
+/// Returns the channel name for a topic name. A topic that [`channel_to_topic`] cannot produce is
 /// returned unchanged.
-pub fn channel_of_topic(topic: &[u8]) -> Cow<'_, [u8]> {
+pub fn topic_to_channel(topic: &[u8]) -> Cow<'_, [u8]> {
     if !topic.contains(&ESCAPE_LEAD_BYTE) {
         return topic.into();
     }
@@ -66,7 +66,7 @@ pub fn channel_of_topic(topic: &[u8]) -> Cow<'_, [u8]> {
     }
     // Accept only the canonical escapes. Otherwise an MQTT client could escape `/` or a letter, and
     // so publish to a channel for which it has no permission.
-    if topic_of_channel(&channel) == topic {
+    if channel_to_topic(&channel) == topic {
         channel.into()
     } else {
         topic.into()
@@ -102,22 +102,22 @@ mod tests {
     proptest! {
         #[test]
         fn every_channel_has_its_own_valid_topic_with_the_same_levels(channel in channel()) {
-            let topic = topic_of_channel(&channel);
+            let topic = channel_to_topic(&channel);
             let text = str::from_utf8(&topic).unwrap();
             prop_assert!(!text.is_empty() && !text.starts_with("$share/"));
             prop_assert!(!text.contains(['+', '#']) && !text.contains(char::is_control));
             prop_assert_eq!(text.split('/').count(), channel.split(|byte| *byte == b'/').count());
-            prop_assert_eq!(&*channel_of_topic(&topic), channel.as_slice());
+            prop_assert_eq!(&*topic_to_channel(&topic), channel.as_slice());
         }
     }
 
     #[test]
     fn other_names_are_unchanged() {
         for name in ["a/b", "é/%23", "$SYS/x"] {
-            assert_eq!(topic_of_channel(name.as_bytes()), name.as_bytes());
+            assert_eq!(channel_to_topic(name.as_bytes()), name.as_bytes());
         }
         for topic in ["a\u{F02F}b", "\u{F061}", "a\u{F100}", "\u{F024}SYS/x"] {
-            assert_eq!(channel_of_topic(topic.as_bytes()), topic.as_bytes());
+            assert_eq!(topic_to_channel(topic.as_bytes()), topic.as_bytes());
         }
     }
 }

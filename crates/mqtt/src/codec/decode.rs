@@ -54,7 +54,7 @@ impl Default for Rules {
 impl Rules {
     /// Returns the property context of a PUBLISH from this peer.
     #[inline]
-    pub(super) fn publish_place(&self) -> Place {
+    pub(super) fn publish_property_context(&self) -> Place {
         match self.peer {
             Peer::Client => Place::PublishFromClient,
             Peer::Server => Place::PublishFromServer,

@@ -160,7 +160,7 @@ pub fn fixed_header(input: &[u8]) -> Result<Option<FixedHeader>, Rule> {
 /// Decodes a fixed header whose remaining length takes more than one byte.
 #[inline]
 fn long_header(first: u8, rest: &[u8]) -> Result<Option<FixedHeader>, Rule> {
-    let (remaining_bytes, length_bytes, is_minimal) = match integer(rest) {
+    let (remaining_bytes, length_bytes, is_minimal) = match decode_integer(rest) {
         Ok((value, length)) => (value, length, true),
         Err(IntegerError::NotMinimal(value, length)) => (value, length, false),
         Err(IntegerError::Truncated) => return Ok(None),
@@ -187,7 +187,7 @@ pub(super) enum IntegerError {
 
 /// Decodes a variable byte integer (§1.5.5). Returns its value and encoded size.
 #[inline]
-pub(super) fn integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
+pub(super) fn decode_integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
     match bytes.first() {
         Some(&byte) if byte < 0x80 => Ok((u32::from(byte), 1)),
         _ => long_integer(bytes),
@@ -215,7 +215,7 @@ fn long_integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
 /// Reads a variable byte integer in a packet's body.
 #[inline]
 pub(super) fn read_integer(reader: &mut Reader<'_>) -> Result<u32, Rule> {
-    let (value, length) = integer(reader.rest()).map_err(|error| match error {
+    let (value, length) = decode_integer(reader.rest()).map_err(|error| match error {
         IntegerError::Truncated => Rule::Truncated,
         IntegerError::TooLong => Rule::IntegerTooLong,
         IntegerError::NotMinimal(..) => Rule::IntegerNotMinimal,
@@ -230,20 +230,23 @@ mod tests {
 
     #[test]
     fn variable_byte_integer_is_minimal_and_at_most_four_bytes() {
-        assert_eq!(integer(&[0x7F]), Ok((127, 1)));
-        assert_eq!(integer(&[0x80, 0x01]), Ok((128, 2)));
+        assert_eq!(decode_integer(&[0x7F]), Ok((127, 1)));
+        assert_eq!(decode_integer(&[0x80, 0x01]), Ok((128, 2)));
         assert_eq!(
-            integer(&[0xFF, 0xFF, 0xFF, 0x7F]),
+            decode_integer(&[0xFF, 0xFF, 0xFF, 0x7F]),
             Ok((REMAINING_BYTES_MAX, 4))
         );
-        assert_eq!(integer(&[0x80, 0x00]), Err(IntegerError::NotMinimal(0, 2)));
-        assert_eq!(integer(&[0x80, 0x80]), Err(IntegerError::Truncated));
         assert_eq!(
-            integer(&[0x80, 0x80, 0x80, 0x80]),
+            decode_integer(&[0x80, 0x00]),
+            Err(IntegerError::NotMinimal(0, 2))
+        );
+        assert_eq!(decode_integer(&[0x80, 0x80]), Err(IntegerError::Truncated));
+        assert_eq!(
+            decode_integer(&[0x80, 0x80, 0x80, 0x80]),
             Err(IntegerError::TooLong)
         );
         assert_eq!(
-            integer(&[0x80, 0x80, 0x80, 0x80, 0x01]),
+            decode_integer(&[0x80, 0x80, 0x80, 0x80, 0x01]),
             Err(IntegerError::TooLong)
         );
     }

@@ -14,7 +14,7 @@ use super::text::TextPolicy;
 use super::violation::Rule;
 
 pub(super) use check::check;
-use id::Kind;
+use id::ValueType;
 pub use id::{Place, PropertyId};
 pub use list::{Property, PropertyList};
 
@@ -161,13 +161,13 @@ impl<'a> Iterator for PropertiesIter<'a> {
         let id = PropertyId::new(read_integer(&mut self.rest).ok()?)?;
         let rest = &mut self.rest;
         Some(match id.kind() {
-            Kind::Flag => Property::Flag(id, rest.u8().ok()? != 0),
-            Kind::Short => Property::Short(id, rest.u16().ok()?),
-            Kind::Long => Property::Long(id, rest.u32().ok()?),
-            Kind::Variable => Property::Variable(id, read_integer(rest).ok()?),
-            Kind::Text => Property::Text(id, field(rest)?),
-            Kind::Binary => Property::Binary(id, field(rest)?),
-            Kind::Pair => Property::User {
+            ValueType::Flag => Property::Flag(id, rest.u8().ok()? != 0),
+            ValueType::Short => Property::Short(id, rest.u16().ok()?),
+            ValueType::Long => Property::Long(id, rest.u32().ok()?),
+            ValueType::Variable => Property::Variable(id, read_integer(rest).ok()?),
+            ValueType::Text => Property::Text(id, field(rest)?),
+            ValueType::Binary => Property::Binary(id, field(rest)?),
+            ValueType::Pair => Property::User {
                 name: field(rest)?,
                 value: field(rest)?,
             },

@@ -10,7 +10,7 @@ use super::decode::{
     Decoded, Rules, check_length, header_bytes_needed, read_field, read_packet_id, read_properties,
     violation,
 };
-use super::header::{FixedHeader, IntegerError, PacketType, fixed_header, integer};
+use super::header::{FixedHeader, IntegerError, PacketType, decode_integer, fixed_header};
 use super::packet::{PacketId, Version};
 use super::property::{Properties, PropertyId};
 use super::topic::TopicName;
@@ -123,7 +123,7 @@ pub(super) fn read_publish<'a>(
         Qos::AtMostOnce => None,
         Qos::AtLeastOnce | Qos::ExactlyOnce => Some(read_packet_id(reader)?),
     };
-    let properties = read_properties(reader, rules.publish_place(), version, rules)?;
+    let properties = read_properties(reader, rules.publish_property_context(), version, rules)?;
     let topic = if topic.is_empty() && properties.has(PropertyId::TopicAlias) {
         TopicName::ALIASED
     } else {
@@ -205,7 +205,7 @@ fn variable_header_bytes(
         end += 2;
     }
     if version.is_5() {
-        match integer(body.get(end..).ok_or(end + 1)?) {
+        match decode_integer(body.get(end..).ok_or(end + 1)?) {
             Ok((bytes, length)) if end + length + bytes as usize <= remaining => {
                 end += length + bytes as usize;
             }

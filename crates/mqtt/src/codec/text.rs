@@ -18,7 +18,7 @@ pub enum TextPolicy {
 /// policy and in any topic name. Checks eight bytes at a time, so most topics take two or three
 /// steps.
 #[inline]
-pub(super) fn is_simple(bytes: &[u8]) -> bool {
+pub(super) fn is_plain_ascii(bytes: &[u8]) -> bool {
     let Some(last) = bytes.last_chunk::<8>() else {
         return special_byte_flags(short_word(bytes)) & HIGH_BITS == 0;
     };
@@ -71,7 +71,7 @@ const FILLER: u64 = 0x61 * ONES;
 /// The string is ill-formed (MQTT-1.5.4-1), contains U+0000 (MQTT-1.5.4-2) or violates the policy.
 #[inline]
 pub(super) fn check_text(bytes: &[u8], policy: TextPolicy) -> Result<(), Rule> {
-    if is_simple(bytes) {
+    if is_plain_ascii(bytes) {
         return Ok(());
     }
     check_text_slow(bytes, policy)
@@ -105,7 +105,7 @@ mod tests {
     proptest! {
         #[test]
         fn word_check_matches_the_reference_check(bytes in "[ -~é]{0,40}") {
-            prop_assert_eq!(is_simple(bytes.as_bytes()), reference_is_simple(bytes.as_bytes()));
+            prop_assert_eq!(is_plain_ascii(bytes.as_bytes()), reference_is_simple(bytes.as_bytes()));
         }
     }
 
@@ -118,7 +118,7 @@ mod tests {
                     let mut bytes = vec![filler; length];
                     bytes[target] = byte;
                     assert_eq!(
-                        is_simple(&bytes),
+                        is_plain_ascii(&bytes),
                         reference_is_simple(&bytes),
                         "{byte} at {target} of {length}"
                     );

@@ -1,6 +1,6 @@
 //! Topic names and topic filters (§4.7, §4.8.2). Levels are separated by `/` and may be empty.
 
-use super::text::{TEXT_BYTES_MAX, TextPolicy, check_text, check_text_slow, is_simple};
+use super::text::{TEXT_BYTES_MAX, TextPolicy, check_text, check_text_slow, is_plain_ascii};
 use super::violation::Rule;
 
 /// The topic a message was published to: at least one character, no wildcard (MQTT-4.7.3-1,
@@ -20,7 +20,7 @@ impl<'a> TopicName<'a> {
     #[inline]
     pub fn parse(bytes: &'a [u8], policy: TextPolicy, levels_max: u16) -> Result<Self, Rule> {
         // Printable ASCII without wildcards needs no further check of its characters.
-        if !is_simple(bytes) {
+        if !is_plain_ascii(bytes) {
             check_text_slow(bytes, policy)?;
             if bytes.iter().any(|byte| is_wildcard(*byte)) {
                 return Err(Rule::TopicWildcard);

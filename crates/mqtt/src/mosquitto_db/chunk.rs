@@ -8,7 +8,7 @@
 //! `old_` read formats 3 and 4.
 
 use menzil_core::Options;
-use menzil_core::mqtt_import::Stage;
+use menzil_core::mqtt_import::DeliveryStage;
 use menzil_model::wire::{Reader, Truncated};
 
 use super::{Client, Entry, Message, Session, Subscription};
@@ -38,7 +38,7 @@ pub(super) enum Chunk<'a> {
 
 /// The reason why a chunk is invalid. The text completes a sentence about the chunk, as in "has an
 /// unknown type".
-pub(super) struct Invalid(pub(super) &'static str);
+pub(super) struct ChunkError(pub(super) &'static str);
 
 const WRONG_LENGTH: &str = "has the wrong length for its content";
 
@@ -54,7 +54,7 @@ const SUBSCRIPTION: u32 = 5;
 const SESSION: u32 = 6;
 
 /// Reads the type and the content of the next chunk.
-pub(super) fn split<'a>(
+pub(super) fn read_next<'a>(
     reader: &mut Reader<'a>,
     format: u32,
 ) -> Result<(u32, &'a [u8]), Truncated> {
@@ -70,7 +70,7 @@ pub(super) fn split<'a>(
     // message is parsed to find its end.
     let _stated_length = reader.u32()?;
     let mut probe = Reader::new(reader.rest());
-    if let Err(Invalid(WRONG_LENGTH)) = old_message(&mut probe, format) {
+    if let Err(ChunkError(WRONG_LENGTH)) = old_message(&mut probe, format) {
         return Err(Truncated);
     }
     let length = reader.rest().len() - probe.rest().len();
@@ -78,7 +78,7 @@ pub(super) fn split<'a>(
 }
 
 impl<'a> Chunk<'a> {
-    pub(super) fn parse(kind: u32, content: &'a [u8], format: u32) -> Result<Self, Invalid> {
+    pub(super) fn parse(kind: u32, content: &'a [u8], format: u32) -> Result<Self, ChunkError> {
         let reader = &mut Reader::new(content);
         let is_structured = format >= STRUCTURED;
         let chunk = match kind {
@@ -92,14 +92,14 @@ impl<'a> Chunk<'a> {
             SUBSCRIPTION => old_subscription(reader)?,
             SESSION if is_structured => session(reader, format)?,
             SESSION => old_session(reader)?,
-            _ => return Err(Invalid("has an unknown type")),
+            _ => return Err(ChunkError("has an unknown type")),
         };
         require(reader.is_empty(), WRONG_LENGTH)?;
         Ok(chunk)
     }
 }
 
-fn settings<'a>(reader: &mut Reader<'a>, is_structured: bool) -> Result<Chunk<'a>, Invalid> {
+fn settings<'a>(reader: &mut Reader<'a>, is_structured: bool) -> Result<Chunk<'a>, ChunkError> {
     // The last message number is not needed. It comes first from format 5, and last before that.
     if is_structured {
         reader.u64()?;
@@ -119,7 +119,7 @@ fn settings<'a>(reader: &mut Reader<'a>, is_structured: bool) -> Result<Chunk<'a
     Ok(Chunk::Settings { is_final })
 }
 
-fn old_message<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, Invalid> {
+fn old_message<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, ChunkError> {
     let id = reader.u64()?;
     let mut publisher = Client {
         id: string(reader)?,
@@ -143,7 +143,7 @@ fn old_message<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, In
     Ok(Chunk::Message(id, message))
 }
 
-fn message<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+fn message<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let id = reader.u64()?;
     let expires_at = time(reader)?;
     let payload_bytes = reader.u32()?;
@@ -185,7 +185,7 @@ struct EntryFields {
 /// The retain flag and the duplicate flag have four bits each.
 const FLAG_MASK: u8 = 0x0F;
 
-fn old_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+fn old_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let client_id = string(reader)?;
     let id = reader.u64()?;
     let packet_id = reader.u16()?;
@@ -202,7 +202,7 @@ fn old_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     entry_chunk(client_id, id, &fields)
 }
 
-fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let id = reader.u64()?;
     let packet_id = reader.u16()?;
     let id_bytes = reader.u16()?;
@@ -226,7 +226,7 @@ fn entry_chunk<'a>(
     client_id: &'a [u8],
     id: MessageId,
     fields: &EntryFields,
-) -> Result<Chunk<'a>, Invalid> {
+) -> Result<Chunk<'a>, ChunkError> {
     const INCOMING: u8 = 0;
     const OUTGOING: u8 = 1;
     const RESEND_PUBREL: u8 = 6;
@@ -238,9 +238,9 @@ fn entry_chunk<'a>(
         "has an unknown state",
     )?;
     let stage = match fields.state {
-        RESEND_PUBREL | WAIT_FOR_PUBCOMP => Stage::Released,
-        QUEUED if !fields.is_duplicate => Stage::Queued,
-        _ => Stage::Sent,
+        RESEND_PUBREL | WAIT_FOR_PUBCOMP => DeliveryStage::Released,
+        QUEUED if !fields.is_duplicate => DeliveryStage::Queued,
+        _ => DeliveryStage::Sent,
     };
     let entry = Entry {
         message: 0,
@@ -257,7 +257,7 @@ fn entry_chunk<'a>(
     })
 }
 
-fn old_subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+fn old_subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let client_id = string(reader)?;
     let subscription = Subscription {
         filter: string(reader)?,
@@ -267,7 +267,7 @@ fn old_subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     Ok(Chunk::Subscription(client_id, subscription))
 }
 
-fn subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+fn subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let id = reader.u32()?;
     let lengths = [reader.u16()?, reader.u16()?];
     let level = reader.u8()?;
@@ -283,7 +283,7 @@ fn subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     Ok(Chunk::Subscription(client_id, subscription))
 }
 
-fn old_session<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+fn old_session<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let id = string(reader)?;
     let _last_packet_id = reader.u16()?;
     // The time of the disconnection is not used. Its size depends on the platform.
@@ -299,7 +299,7 @@ fn old_session<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     }))
 }
 
-fn session<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, Invalid> {
+fn session<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, ChunkError> {
     let expires_at = time(reader)?;
     let expiry = reader.u32()?;
     let _last_packet_id = reader.u16()?;
@@ -322,7 +322,7 @@ fn session<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, Invali
 fn after_padding<'a, const N: usize>(
     reader: &mut Reader<'a>,
     lengths: [u16; N],
-) -> Result<[&'a [u8]; N], Invalid> {
+) -> Result<[&'a [u8]; N], ChunkError> {
     let total: usize = lengths.into_iter().map(usize::from).sum();
     let padding = reader.rest().len().checked_sub(total).ok_or(Truncated)?;
     require(padding < 8 && padding.is_multiple_of(2), WRONG_LENGTH)?;
@@ -352,20 +352,20 @@ fn time(reader: &mut Reader<'_>) -> Result<Option<u64>, Truncated> {
     Ok((seconds > 0).then_some(seconds))
 }
 
-fn qos(level: u8) -> Result<u8, Invalid> {
+fn qos(level: u8) -> Result<u8, ChunkError> {
     require(level <= 2, "has a QoS above 2")?;
     Ok(level)
 }
 
-pub(super) fn require(condition: bool, reason: &'static str) -> Result<(), Invalid> {
+pub(super) fn require(condition: bool, reason: &'static str) -> Result<(), ChunkError> {
     if condition {
         Ok(())
     } else {
-        Err(Invalid(reason))
+        Err(ChunkError(reason))
     }
 }
 
-impl From<Truncated> for Invalid {
+impl From<Truncated> for ChunkError {
     fn from(_: Truncated) -> Self {
         Self(WRONG_LENGTH)
     }

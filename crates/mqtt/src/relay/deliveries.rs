@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use menzil_core::{ClientInFlight, HeldDelivery};
+use menzil_core::{ClientDelivery, ClientInFlight};
 
 use super::packet::PublishHead;
 use crate::codec::PacketType;
@@ -14,8 +14,8 @@ pub(super) struct Deliveries {
     /// The packet identifier of each delivery and the packet that it awaits, oldest first.
     held: VecDeque<(u16, Awaited)>,
     /// Whether the client has already been sent every PUBREL that its earlier connections left in
-    /// flight. See [`ClientInFlight::has_earlier_releases`].
-    pub(super) has_earlier_releases: bool,
+    /// flight. See [`ClientInFlight::has_resent_all_pubrels`].
+    pub(super) has_resent_pubrels: bool,
 }
 
 /// The next packet of a delivery.
@@ -32,7 +32,7 @@ enum Awaited {
 }
 
 impl Deliveries {
-    pub(super) fn of(in_flight: &ClientInFlight) -> Self {
+    pub(super) fn from_in_flight(in_flight: &ClientInFlight) -> Self {
         let held = in_flight.deliveries.iter().map(|delivery| {
             let awaited = if delivery.qos == 1 {
                 Awaited::Ack
@@ -45,7 +45,7 @@ impl Deliveries {
         });
         Self {
             held: held.collect(),
-            has_earlier_releases: in_flight.has_earlier_releases,
+            has_resent_pubrels: in_flight.has_resent_all_pubrels,
         }
     }
 
@@ -62,7 +62,7 @@ impl Deliveries {
         // The leader resends the packets of earlier connections before any new message, so a
         // PUBLISH without DUP shows that all of them have been sent.
         if !head.is_duplicate {
-            self.has_earlier_releases = true;
+            self.has_resent_pubrels = true;
         }
         self.held.push_back((head.packet_id, awaited));
     }
@@ -109,9 +109,9 @@ impl Deliveries {
 
     /// Describes the deliveries for a new leader, and repeats each PUBREC that awaits its PUBREL.
     pub(super) fn resume(&self, in_flight: &mut ClientInFlight, to_leader: &mut Vec<u8>) {
-        in_flight.has_earlier_releases = self.has_earlier_releases;
+        in_flight.has_resent_all_pubrels = self.has_resent_pubrels;
         for (packet_id, awaited) in self.held.iter().copied() {
-            in_flight.deliveries.push(HeldDelivery {
+            in_flight.deliveries.push(ClientDelivery {
                 packet_id,
                 qos: if awaited == Awaited::Ack { 1 } else { 2 },
                 is_released: awaited == Awaited::Comp,

@@ -19,7 +19,7 @@ use crate::codec::{Ack, PacketId, PacketType, Properties, ReasonCode, Version};
 use crate::session::{Denied, MqttConfig, SuspendedState};
 
 #[derive(Debug, Default)]
-pub(super) struct KeptInput {
+pub(super) struct InputBuffer {
     /// The number of publishes that were executed.
     executed: u64,
     /// The publishes that are not known to be executed, oldest first.
@@ -69,13 +69,13 @@ struct KeptRequest {
     bytes: Box<[u8]>,
 }
 
-impl KeptInput {
+impl InputBuffer {
     /// Creates the state for a client whose own node was the leader until a planned leader change.
     pub(super) fn after_move(aliases: &[(u16, Box<[u8]>)], in_flight: &ClientInFlight) -> Self {
         Self {
             executed: in_flight.publishes,
             aliases: aliases.iter().cloned().collect(),
-            received: in_flight.received.iter().copied().collect(),
+            received: in_flight.incoming_qos2_ids.iter().copied().collect(),
             requests_answered: in_flight.requests,
             ..Self::default()
         }
@@ -95,7 +95,7 @@ impl KeptInput {
     }
 
     #[inline]
-    pub(super) fn keep_publish(&mut self, bytes: &[u8], head: &PublishHead<'_>, version: Version) {
+    pub(super) fn push_publish(&mut self, bytes: &[u8], head: &PublishHead<'_>, version: Version) {
         let new_alias = if version.is_5() {
             head.new_alias()
         } else {
@@ -110,7 +110,7 @@ impl KeptInput {
         });
     }
 
-    pub(super) fn keep_request(&mut self, kind: PacketType, packet: &RawPacket<'_>) {
+    pub(super) fn push_request(&mut self, kind: PacketType, packet: &RawPacket<'_>) {
         self.request_bytes += packet.bytes.len();
         self.requests.push_back(KeptRequest {
             kind,
@@ -227,7 +227,7 @@ impl KeptInput {
         state.aliases = self.aliases.clone().into_iter().collect();
         state.open_publishes = self.received.len() as u64;
         let in_flight = &mut state.in_flight;
-        in_flight.received = self.received.iter().copied().collect();
+        in_flight.incoming_qos2_ids = self.received.iter().copied().collect();
         in_flight.publishes = self.executed;
         in_flight.resent_publishes = self.publishes.len() as u64;
         in_flight.requests = self.requests_answered;
@@ -305,7 +305,7 @@ fn reason_of(progress: &ChannelProgress, number: u64) -> Option<ReasonCode> {
         .partition_point(|outcome| outcome.last < number);
     match progress.outcomes.get(index) {
         Some(outcome) if outcome.first <= number => ReasonCode::new(outcome.code),
-        _ if number > progress.forgotten => Some(ReasonCode::Success),
+        _ if number > progress.outcomes_dropped_through => Some(ReasonCode::Success),
         _ => None,
     }
 }

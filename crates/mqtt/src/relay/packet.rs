@@ -16,7 +16,7 @@ const FAILURE_CODE_MIN: u8 = 0x80;
 pub(super) struct RawPacket<'a> {
     pub(super) bytes: &'a [u8],
     /// The first byte, with the packet type and the flags.
-    pub(super) first: u8,
+    pub(super) first_byte: u8,
     /// What follows the fixed header.
     pub(super) body: &'a [u8],
 }
@@ -34,12 +34,12 @@ pub(super) struct PublishHead<'a> {
 impl<'a> RawPacket<'a> {
     /// Returns the first packet, unless it is incomplete or its length is malformed.
     #[inline]
-    pub(super) fn first_of(input: &'a [u8]) -> Option<Self> {
+    pub(super) fn parse_first(input: &'a [u8]) -> Option<Self> {
         let header = fixed_header(input).ok()??;
         let bytes = input.get(..header.packet_bytes())?;
         Some(Self {
             bytes,
-            first: header.first,
+            first_byte: header.first,
             body: bytes.get(header.header_bytes..)?,
         })
     }
@@ -62,13 +62,13 @@ impl<'a> RawPacket<'a> {
     #[inline]
     pub(super) fn publish_head(&self) -> Option<PublishHead<'a>> {
         let mut reader = Reader::new(self.body);
-        let qos = (self.first >> 1) & 0b11;
+        let qos = (self.first_byte >> 1) & 0b11;
         let length = reader.u16().ok()?;
         let topic = reader.bytes(length.into()).ok()?;
         let packet_id = if qos == 0 { 0 } else { reader.u16().ok()? };
         Some(PublishHead {
             qos,
-            is_duplicate: self.first & DUP != 0,
+            is_duplicate: self.first_byte & DUP != 0,
             packet_id,
             topic,
             rest: reader.rest(),

@@ -16,7 +16,7 @@ fn open(config: MqttConfig) -> MqttRelay {
     relay.on_client_input(0, b"\x10\x0D\0\x04MQTT\x04\x02\0\x0A\0\x01c", out);
     relay.on_leader_output(0, b"\x20\x02\0\0", out);
     assert!(relay.is_open() && relay.buffered_bytes() == 0);
-    assert_eq!(relay.silence_ms_max(), Some(15_000));
+    assert_eq!(relay.idle_timeout_ms(), Some(15_000));
     relay
 }
 
@@ -32,7 +32,7 @@ fn progress(publishes: u64, forgotten: u64, refused: Option<u64>) -> Progress {
     };
     let channels = vec![ChannelProgress {
         publishes,
-        forgotten,
+        outcomes_dropped_through: forgotten,
         outcomes: refused.map(outcome).into_iter().collect(),
         ..ChannelProgress::default()
     }];

@@ -36,7 +36,7 @@ use menzil_core::{EndReason, Options, SessionRequest};
 use menzil_model::{ConnectionId, Name};
 
 use self::alias::TopicAliases;
-use self::assembly::Assembly;
+use self::assembly::PartialPublish;
 use self::auth::Authentication;
 use self::connect::PendingConnect;
 use self::resource_alarm::AlarmState;
@@ -74,11 +74,11 @@ pub struct Inbound {
     authentication: Option<Box<Authentication>>,
     aliases: TopicAliases,
     /// A PUBLISH whose payload is partially received.
-    assembly: Option<Box<Assembly>>,
+    assembly: Option<Box<PartialPublish>>,
     /// A reusable buffer for the properties that are forwarded to subscribers.
     scratch: Vec<u8>,
     /// The number of QoS 1 and 2 messages received.
-    published: u64,
+    publish_count: u64,
     /// The last value of [`Sink::answered`]: the number of those messages that are complete.
     answered: u64,
     /// The keep alive timeout, which is 1.5 times the interval; 0 disables it.
@@ -120,7 +120,7 @@ impl Inbound {
         let rules = rules_for(&config, config.connect_bytes_max);
         Self {
             connect_deadline_ms: Some(now_ms + config.connect_ms),
-            throttle: Throttle::of(&config),
+            throttle: Throttle::from_config(&config),
             config,
             connection,
             phase: Phase::Connect,
@@ -138,7 +138,7 @@ impl Inbound {
             aliases: TopicAliases::default(),
             assembly: None,
             scratch: Vec::new(),
-            published: 0,
+            publish_count: 0,
             answered: 0,
             keep_alive_timeout_ms: 0,
             now_ms,
@@ -225,20 +225,22 @@ impl Inbound {
                 }
             }
             // Stop if the permissions for the next packet have not been fetched yet.
-            if self.precheck != precheck::Precheck::Disabled && self.must_wait(rest, out) {
+            if self.precheck != precheck::Precheck::Disabled
+                && self.must_wait_for_permission(rest, out)
+            {
                 break;
             }
             let result = match self.phase {
                 Phase::Authenticating | Phase::Reauthenticating => break,
                 Phase::Ended => return input.len(),
-                Phase::Connect => self.first_packet(rest, entropy, out),
+                Phase::Connect => self.handle_first_packet(rest, entropy, out),
                 Phase::Challenged | Phase::Running if self.assembly.is_some() => {
-                    self.payload(rest, out)
+                    self.append_payload(rest, out)
                 }
                 Phase::Running if self.alarm != AlarmState::Clear => {
-                    self.packet_during_alarm(rest, out)
+                    self.handle_packet_during_alarm(rest, out)
                 }
-                Phase::Challenged | Phase::Running => self.packet(rest, out),
+                Phase::Challenged | Phase::Running => self.handle_packet(rest, out),
             };
             let length = match result {
                 Ok(length) => length,
@@ -251,7 +253,7 @@ impl Inbound {
                 break;
             }
             if let Some(throttle) = &mut self.throttle {
-                throttle.count(self.now_ms, is_publish, length);
+                throttle.charge(self.now_ms, is_publish, length);
             }
             used += length;
         }

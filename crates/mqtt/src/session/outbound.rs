@@ -26,8 +26,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::{
-    Body, Copy, CopyContent, Effect, Outbox, OwnedCopy, SendBuffer, SessionOutput, SessionRequest,
-    TopicRights, Verdict,
+    Body, CopyContent, Effect, Outbox, OwnedTopicDelivery, SendBuffer, SessionOutput,
+    SessionRequest, TopicDelivery, TopicRights, Verdict,
 };
 use menzil_model::ConnectionId;
 use menzil_model::wire::Writer;
@@ -109,7 +109,7 @@ enum Phase {
 /// A delivery, or an entry that is ordered with the deliveries.
 #[derive(Debug)]
 enum PendingDelivery {
-    Copy(OwnedCopy),
+    Copy(OwnedTopicDelivery),
     /// A PUBREL. If `is_known` is false, it has the reason code "Packet Identifier not found".
     Release {
         packet_id: u16,
@@ -164,7 +164,7 @@ impl Outbound {
     fn output(&mut self, to: ConnectionId, after: u64, output: SessionOutput) {
         match output {
             SessionOutput::Opened { session_present } => {
-                self.response(after, Response::Opened { session_present });
+                self.response(after, Response::ConnAck { session_present });
             }
             SessionOutput::Copy(copy) => self.deliver_copy(&copy.borrowed(to, after)),
             SessionOutput::Published {
@@ -188,14 +188,14 @@ impl Outbound {
                 packet_id,
                 is_known,
             } => {
-                let response = Response::Completed {
+                let response = Response::PubComp {
                     packet_id,
                     is_known: is_known || !self.optional_codes,
                 };
                 self.response(after, response);
             }
             SessionOutput::Subscribed { packet_id, codes } => {
-                self.response(after, Response::Subscribed { packet_id, codes });
+                self.response(after, Response::SubAck { packet_id, codes });
                 if !self.responses.is_empty() {
                     self.deliveries
                         .push_back((self.responses_after, PendingDelivery::Subscribed));
@@ -206,9 +206,9 @@ impl Outbound {
                 were_there,
             } => {
                 let codes = self.unsub_ack_codes(were_there);
-                self.response(after, Response::Unsubscribed { packet_id, codes });
+                self.response(after, Response::UnsubAck { packet_id, codes });
             }
-            SessionOutput::Ended(reason) => self.ended(reason),
+            SessionOutput::Ended(reason) => self.on_session_ended(reason),
         }
     }
 
@@ -236,7 +236,7 @@ impl Outbound {
 
     /// Encodes a delivery immediately if it may be sent now; otherwise buffers it.
     #[inline]
-    pub fn deliver_copy(&mut self, copy: &Copy<'_>) {
+    pub fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
         if copy.after <= self.committed && self.deliveries.is_empty() && self.is_open() {
             self.write_delivery(copy);
         } else if self.is_closed_or_failed() {
@@ -264,7 +264,7 @@ impl Outbound {
     fn published(&mut self, after: u64, packet_id: u16, qos: u8, reason: ReasonCode) {
         self.response(
             after,
-            Response::Published {
+            Response::PublishAck {
                 packet_id,
                 qos,
                 reason,
@@ -478,7 +478,7 @@ impl Outbound {
     fn write_ready_responses(&mut self) {
         while let Some((after, response)) = self.responses.front() {
             let is_conn_ack = matches!(self.phase, Phase::Accepted(_))
-                && matches!(response, Response::Opened { .. });
+                && matches!(response, Response::ConnAck { .. });
             if *after > self.committed || !(self.is_open() || is_conn_ack) {
                 return;
             }
@@ -505,7 +505,7 @@ impl Outbound {
                         packet_id,
                         is_known,
                     },
-                )) => self.write_response(&Response::Release {
+                )) => self.write_response(&Response::PubRel {
                     packet_id,
                     is_known,
                 }),
@@ -515,7 +515,7 @@ impl Outbound {
     }
 
     #[inline]
-    fn write_delivery(&mut self, copy: &Copy<'_>) {
+    fn write_delivery(&mut self, copy: &TopicDelivery<'_>) {
         if let Some(rights) = &self.rights
             && !rights.may_read(copy.notes().topic)
         {
@@ -544,7 +544,7 @@ impl Outbound {
         );
         let packet_bytes = template.packet_bytes(payload_bytes);
         if packet_bytes > self.packet_bytes_max.min(PACKET_BYTES_MAX) as usize {
-            template.drop_unsent(self.aliases.as_deref_mut());
+            template.undo_new_alias(self.aliases.as_deref_mut());
             self.traffic.oversized += 1;
             self.withhold(copy);
             return;
@@ -568,7 +568,7 @@ impl Outbound {
 
     /// Drops a delivery and acknowledges it on the client's behalf.
     #[cold]
-    fn withhold(&mut self, copy: &Copy<'_>) {
+    fn withhold(&mut self, copy: &TopicDelivery<'_>) {
         self.credit += copy.credit_bytes();
         self.requests
             .extend(acknowledgement_of_withheld(copy.packet_id, copy.qos));
@@ -577,14 +577,14 @@ impl Outbound {
     #[inline]
     fn write_response(&mut self, response: &Response) {
         self.reasons.count_response(response);
-        if let Response::Published { reason, .. } = response
+        if let Response::PublishAck { reason, .. } = response
             && reason.is_error()
             && !self.version.is_5()
         {
             self.refuse_before_5();
             return;
         }
-        if response.ends_publish() {
+        if response.completes_publish() {
             self.answered += 1;
         }
         self.traffic.packets += 1;
@@ -592,8 +592,8 @@ impl Outbound {
         let mut is_sent = true;
         self.outbox.write(|out| {
             is_sent = match (response, &self.phase) {
-                (Response::Opened { session_present }, Phase::Accepted(accepted)) => {
-                    response::conn_ack(*session_present, accepted, out)
+                (Response::ConnAck { session_present }, Phase::Accepted(accepted)) => {
+                    response::encode_conn_ack(*session_present, accepted, out)
                 }
                 _ => response.encode(
                     self.version,
@@ -606,7 +606,7 @@ impl Outbound {
         if !is_sent {
             let text = "a response exceeds the client's Maximum Packet Size [MQTT-3.1.2-24]";
             self.fail(Fault::new(ReasonCode::PacketTooLarge, text));
-        } else if let Response::Opened { .. } = response {
+        } else if let Response::ConnAck { .. } = response {
             self.phase = Phase::Open;
             self.write_ready_responses();
             // Many clients never have another pending response, so free the buffer.
@@ -670,7 +670,7 @@ enum Payload<'a> {
 
 impl<'a> Payload<'a> {
     #[inline]
-    fn of(copy: &Copy<'a>) -> Self {
+    fn of(copy: &TopicDelivery<'a>) -> Self {
         match copy.content {
             CopyContent::Stored(message)
                 if message.chunks().is_empty()

@@ -34,7 +34,7 @@ pub struct Parameters {
     /// Whether the session expiry interval is above 0.
     pub(super) has_expiry: bool,
     /// Whether negative acknowledgements include a reason string.
-    pub(super) explains: bool,
+    pub(super) sends_reason_strings: bool,
     pub(super) authentication_method: Option<Bytes>,
     pub(super) peer_packet_bytes_max: u32,
     pub(super) topic_alias_out_max: u16,
@@ -104,7 +104,7 @@ impl Parameters {
         if self.has_expiry {
             flags |= HAS_EXPIRY;
         }
-        if self.explains {
+        if self.sends_reason_strings {
             flags |= SENDS_REASON_STRINGS;
         }
         if self.authentication_method.is_some() {
@@ -129,7 +129,7 @@ impl Parameters {
                 .find(|version| version.level() == *level)?,
             implied_options: Options(*options),
             has_expiry: flags & HAS_EXPIRY != 0,
-            explains: flags & SENDS_REASON_STRINGS != 0,
+            sends_reason_strings: flags & SENDS_REASON_STRINGS != 0,
             client_id,
             keep_alive_s,
             authentication_method: has_method.then_some(method),
@@ -150,9 +150,9 @@ impl Parameters {
     ///
     /// # Errors
     /// The listener would treat the client's topics differently, or refuse its protocol version.
-    pub fn config_on(&self, listener: &Arc<MqttConfig>) -> Result<Arc<MqttConfig>, String> {
+    pub fn resumed_config(&self, listener: &Arc<MqttConfig>) -> Result<Arc<MqttConfig>, String> {
         let previous = &self.listener;
-        let current = ListenerParameters::of(listener);
+        let current = ListenerParameters::from_config(listener);
         if previous.mount_point != current.mount_point || previous.exchange != current.exchange {
             return Err("the new leader's listener has another mount point or exchange".to_owned());
         }
@@ -172,7 +172,7 @@ impl Parameters {
 }
 
 impl ListenerParameters {
-    pub(super) fn of(config: &MqttConfig) -> Self {
+    pub(super) fn from_config(config: &MqttConfig) -> Self {
         Self {
             receive_max: config.receive_max,
             topic_alias_max: config.topic_alias_max,

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use menzil_core::{
-    Command, Copy, Effect, Effects, Log, SendBuffer, SessionOutput, SessionRequest, Shard,
-    ShardSettings, TopicPublish,
+    Command, Effect, Effects, Log, SendBuffer, SessionOutput, SessionRequest, Shard, ShardSettings,
+    TopicDelivery, TopicPublish,
 };
 use menzil_model::fact::{read_chunk, read_message, read_short_message};
 use menzil_model::{ConnectionId, Fact, Name};
@@ -288,7 +288,7 @@ impl Broker {
         let requests = outbound.take_requests();
         outbound.take_traffic();
         std::mem::take(outbound.reasons());
-        peer.outbound.compact_if_sparse();
+        peer.outbound.compact_if_low_traffic();
         (requests, drained, failure)
     }
 
@@ -414,7 +414,7 @@ impl Effects for Dispatcher<'_> {
         }
     }
 
-    fn deliver_copy(&mut self, copy: &Copy<'_>) {
+    fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
         if let Some(peer) = self.peers.get_mut(&copy.to.0) {
             peer.outbound.expand().deliver_copy(copy);
         }

@@ -356,8 +356,8 @@ fn a_connection_is_compact_between_packets_unless_it_writes_often() {
     let is_busy = |clients: &Clients| {
         let peer = &clients.broker.peers[&id];
         (
-            peer.inbound.busy().is_some(),
-            peer.outbound.busy().is_some(),
+            peer.inbound.as_expanded().is_some(),
+            peer.outbound.as_expanded().is_some(),
         )
     };
     assert_eq!(is_busy(&clients), (false, false));
@@ -369,10 +369,10 @@ fn a_connection_is_compact_between_packets_unless_it_writes_often() {
 
     let outbound = &mut clients.broker.peers.get_mut(&id).unwrap().outbound;
     outbound.expand();
-    (5000..5020).for_each(|now_ms| outbound.has_sent(now_ms));
-    assert!(!outbound.compact_if_sparse());
-    outbound.compact_if_paused(5100);
-    assert!(outbound.busy().is_some());
-    outbound.compact_if_paused(6000);
-    assert!(outbound.busy().is_none());
+    (5000..5020).for_each(|now_ms| outbound.record_write(now_ms));
+    assert!(!outbound.compact_if_low_traffic());
+    outbound.compact_if_idle(5100);
+    assert!(outbound.as_expanded().is_some());
+    outbound.compact_if_idle(6000);
+    assert!(outbound.as_expanded().is_none());
 }

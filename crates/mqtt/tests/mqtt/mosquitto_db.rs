@@ -1,7 +1,7 @@
 //! Mosquitto's persistence file. The fuzzer's seeds were written by the versions in their names,
 //! after `fill` in `tests/interop/cases/migration/test_mqtt_migration.py`.
 
-use menzil_core::mqtt_import::Stage;
+use menzil_core::mqtt_import::DeliveryStage;
 use menzil_mqtt::mosquitto_db::{Database, Error};
 use proptest::prelude::*;
 
@@ -16,7 +16,10 @@ const FILES: [(u32, &[u8]); 4] = [
 fn every_format_gives_the_same_state() {
     for (format, file) in FILES {
         let database = Database::parse(file).unwrap();
-        assert_eq!((database.format, database.is_final), (format, true));
+        assert_eq!(
+            (database.format, database.is_clean_shutdown),
+            (format, true)
+        );
         assert!(database.retained.keys().eq(&[b"r/0", b"r/1"]));
         let busy = &database.sessions[&b"busy"[..]];
         let queue = busy.queue.iter().map(|entry| {
@@ -27,15 +30,15 @@ fn every_format_gives_the_same_state() {
             )
         });
         let expected: [(&[u8], _, _); 6] = [
-            (b"unacknowledged", 1, Stage::Sent),
-            (b"released", 2, Stage::Released),
-            (b"unreceived", 2, Stage::Sent),
-            (b"first", 1, Stage::Queued),
-            (b"second", 2, Stage::Queued),
-            (b"incoming", 2, Stage::Queued),
+            (b"unacknowledged", 1, DeliveryStage::Sent),
+            (b"released", 2, DeliveryStage::Released),
+            (b"unreceived", 2, DeliveryStage::Sent),
+            (b"first", 1, DeliveryStage::Queued),
+            (b"second", 2, DeliveryStage::Queued),
+            (b"incoming", 2, DeliveryStage::Queued),
         ];
         assert_eq!(queue.collect::<Vec<_>>(), expected, "{format}");
-        assert_eq!(busy.received, [77]);
+        assert_eq!(busy.awaiting_pubrel, [77]);
         assert_eq!(busy.client.user == b"sensor", format == 6);
     }
 }
@@ -93,7 +96,7 @@ proptest! {
         }
         if let Ok(database) = Database::parse(&file) {
             for session in database.sessions.values() {
-                prop_assert!(session.queue.is_sorted_by_key(|entry| entry.stage == Stage::Queued));
+                prop_assert!(session.queue.is_sorted_by_key(|entry| entry.stage == DeliveryStage::Queued));
                 prop_assert!(session.queue.iter().all(|entry| entry.qos <= 2 && entry.message < database.messages.len()));
             }
         }

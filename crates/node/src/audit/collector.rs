@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::audit::state::DeferredRecords;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
-use crate::metadata::catalog::audit::{Record, Stage, Trail};
+use crate::metadata::catalog::audit::{AuditTrail, Record, Stage};
 use crate::metadata::changes::{CatalogLock, ChangeError};
 
 /// The name of the request with which one node asks the others to collect their records.
@@ -55,7 +55,7 @@ pub fn append(node: &Node, shard: Option<&ShardDriver>, record: &Record) -> bool
     } else if record.stage() != Stage::Begun {
         // A request that has only begun does not wake the collector, because another record follows
         // when it ends.
-        node.audit.added.notify_one();
+        node.audit.record_added.notify_one();
     }
     is_added
 }
@@ -67,7 +67,7 @@ pub async fn commit(node: &Arc<Node>, shard: Option<&ShardDriver>, record: Recor
         if append(node, shard, &record)
             && let Some(shard) = shard
         {
-            if node.log.sync(&shard.marks).await.is_ok() {
+            if node.log.sync(&shard.commit_progress).await.is_ok() {
                 return true;
             }
             node.defer_audit_record(record);
@@ -86,7 +86,11 @@ pub fn discard_deferred(node: &Node) {
 
 fn has_current_catalog(node: &Node) -> bool {
     let cluster = node.cluster.as_ref();
-    cluster.is_none_or(|cluster| cluster.check_catalog(node.clock.uptime_ms()).is_ok())
+    cluster.is_none_or(|cluster| {
+        cluster
+            .check_catalog_current(node.clock.uptime_ms())
+            .is_ok()
+    })
 }
 
 /// Waits briefly until the catalog has the records of all actions so far, from every node.
@@ -95,8 +99,10 @@ pub async fn collect(node: &Arc<Node>) {
         if let Some(cluster) = &node.cluster
             && node.is_auditing()
         {
-            let nodes = cluster.view().alive.clone();
-            cluster.ask::<bool>(&nodes, SERVICE, &(), TIMEOUT).await;
+            let nodes = cluster.view().live_nodes.clone();
+            cluster
+                .query_nodes::<bool>(&nodes, SERVICE, &(), TIMEOUT)
+                .await;
         }
     };
     let both = async { tokio::join!(collect_local(node), others) };
@@ -114,7 +120,7 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
     }
 
     while node
-        .until_stopped(node.audit.added.notified())
+        .until_stopped(node.audit.record_added.notified())
         .await
         .is_some()
     {
@@ -126,7 +132,7 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
         };
         if !is_done {
             // Records remain, so this task wakes itself for another round.
-            node.audit.added.notify_one();
+            node.audit.record_added.notify_one();
         }
         if !node.sleep(if is_done { PAUSE } else { RETRY_PAUSE }).await {
             break;
@@ -137,7 +143,7 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
 /// Moves this node's records to the catalog. Returns false if records remain. The work runs in a
 /// separate task, so it finishes even if the caller stops waiting.
 async fn collect_local(node: &Arc<Node>) -> bool {
-    let turn = Arc::clone(&node.audit.turn).lock_owned().await;
+    let turn = Arc::clone(&node.audit.collect_lock).lock_owned().await;
     let node = Arc::clone(node);
     let round = tokio::spawn(async move {
         let _turn = turn;
@@ -173,7 +179,7 @@ async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
         if records.is_empty() {
             continue;
         }
-        let synced = timeout(TIMEOUT, node.log.sync(&shard.marks)).await;
+        let synced = timeout(TIMEOUT, node.log.sync(&shard.commit_progress)).await;
         if matches!(synced, Ok(Ok(()))) {
             outboxes.push(Outbox { shard, records });
         } else {
@@ -193,11 +199,11 @@ fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result
         .sum();
     let bytes = (outbox_count + deferred_count + SPARE_RECORDS) * RECORD_BYTES;
     if !node.journal.make_room(bytes as u64) {
-        return Err(ChangeError::NoRoom);
+        return Err(ChangeError::DiskFull);
     }
 
     // No user makes this change, so the user name is empty.
-    let lock = CatalogLock::take(node, &Name::empty());
+    let lock = CatalogLock::acquire(node, &Name::empty());
     lock.check_granted()?;
     let mut draft = lock.draft();
     let trail = &mut draft.catalog.audit;
@@ -231,7 +237,7 @@ fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result
 }
 
 /// Adds the records after the outbox's cursor to `new`, and advances the cursor.
-fn take_new_records(trail: &mut Trail, outbox: &Outbox, new: &mut Vec<Record>) {
+fn take_new_records(trail: &mut AuditTrail, outbox: &Outbox, new: &mut Vec<Record>) {
     let Outbox { shard, records } = outbox;
     let cursor = trail.cursors.get([&shard.name]).copied().unwrap_or(0);
     for (number, bytes) in records.iter().filter(|(number, _)| *number > cursor) {

@@ -17,9 +17,9 @@ use crate::metadata::catalog::audit::{Actor, Category, Counts, Record, Stage};
 #[derive(Default)]
 pub(crate) struct AuditState {
     /// Notified when a record waits for the catalog.
-    pub(crate) added: Notify,
+    pub(crate) record_added: Notify,
     /// Held while records move to the catalog.
-    pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) collect_lock: Arc<tokio::sync::Mutex<()>>,
     /// The users of the in-process clients that serve HTTP requests.
     pub(crate) actors: Mutex<Map<ConnectionId, Actor>>,
     pub(crate) deferred: Mutex<DeferredRecords>,
@@ -103,7 +103,7 @@ impl DeferredCategory {
     }
 
     fn trim(&mut self, records_max: u64) {
-        let evicted: BTreeSet<_> = eviction::choose(self.records.iter(), records_max)
+        let evicted: BTreeSet<_> = eviction::select_evictions(self.records.iter(), records_max)
             .into_iter()
             .collect();
         for (position, record) in std::mem::take(&mut self.records).into_iter().enumerate() {

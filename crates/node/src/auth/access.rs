@@ -13,13 +13,13 @@ mod owner;
 mod recheck;
 mod review;
 
-pub(crate) use attempts::Logins;
+pub(crate) use attempts::LoginTracker;
 #[cfg(feature = "auth-http")]
 pub(crate) use authority::Lookup;
 pub use authority::{Authority, AuthorityKind, PermissionCheck};
 pub use cache::PermissionCache;
 pub use identity::Identity;
-pub use internal::{absent, anonymous, known};
-pub(crate) use internal::{certificate_only, restore_account};
+pub use internal::{anonymous_identity, authenticated_identity, offline_identity};
+pub(crate) use internal::{certificate_identity, restore_account};
 pub use menzil_core::{Right, Subject};
 pub use owner::{Denial, Owner};

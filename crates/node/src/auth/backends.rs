@@ -23,16 +23,16 @@ use menzil_base::login::LoginRefused;
 
 use crate::auth::access::{Authority, AuthorityKind, Identity};
 use crate::auth::users::Users;
-use internal::Internal;
+use internal::InternalBackend;
 pub use oauth2::{AuthorizationServer, Grant, TokenError, Tokens};
-use rehash::Rehashes;
+use rehash::RehashQueue;
 
 /// The configured authentication and authorization backends, in order.
 pub(crate) struct Backends {
     steps: Vec<Step>,
     /// The chain of `http_auth_backends`. If it is empty, HTTP logins use `steps`.
     http_steps: Vec<Step>,
-    internal: Internal,
+    internal: InternalBackend,
     pub(crate) authorization_servers: Vec<AuthorizationServer>,
 }
 
@@ -45,32 +45,32 @@ struct Step {
 
 /// The user name and credentials that a client presents. They are not verified yet.
 #[derive(Clone, Copy)]
-pub(crate) struct Claim<'a> {
+pub(crate) struct LoginRequest<'a> {
     pub(crate) user: &'a [u8],
-    pub(crate) proof: Proof<'a>,
-    pub(crate) from: IpAddr,
+    pub(crate) credential: Credential<'a>,
+    pub(crate) peer: IpAddr,
     pub(crate) protocol: Protocol,
     #[cfg_attr(
         not(feature = "auth-http"),
         expect(dead_code, reason = "only the HTTP backend reads it")
     )]
-    pub(crate) session: Option<Session<'a>>,
+    pub(crate) mqtt: Option<MqttLoginContext<'a>>,
 }
 
 /// What an MQTT client names along with its credentials. The HTTP backend passes it on.
 #[derive(Clone, Copy)]
-pub struct Session<'a> {
+pub struct MqttLoginContext<'a> {
     pub client_id: &'a [u8],
     pub vhost: &'a [u8],
 }
 
 /// The credentials of a login.
 #[derive(Clone, Copy)]
-pub(crate) enum Proof<'a> {
+pub(crate) enum Credential<'a> {
     /// A password or a token.
     Password(&'a Secret),
     /// The user was authenticated by a certificate or another backend, and only has to exist.
-    AlreadyGiven,
+    Preauthenticated,
 }
 
 /// The future result of a login at one backend.
@@ -78,7 +78,7 @@ type Verdict<'a> = Pin<Box<dyn Future<Output = Result<Identity, LoginRefused>> +
 
 trait Backend: Send + Sync {
     /// Verifies the credentials, and returns the user's identity.
-    fn identify<'a>(&'a self, clock: &'a Clock, claim: Claim<'a>) -> Verdict<'a>;
+    fn identify<'a>(&'a self, clock: &'a Clock, claim: LoginRequest<'a>) -> Verdict<'a>;
 
     /// The inverse of [`Authority::encode`]. `None` unless the backend grants that kind.
     fn restore(&self, _kind: AuthorityKind, _encoded: &[u8]) -> Option<Arc<dyn Authority>> {
@@ -98,9 +98,9 @@ impl Backends {
         if settings.auth_backends.is_empty() {
             return Err("auth_backends is empty: name at least one, such as [\"internal\"]".into());
         }
-        let internal = Internal {
+        let internal = InternalBackend {
             users: Arc::clone(users),
-            rehashes: Arc::new(Rehashes::new(settings)),
+            rehash_queue: Arc::new(RehashQueue::new(settings)),
         };
 
         let chain = |entries: &[String]| -> Result<Vec<Step>, String> {
@@ -117,12 +117,12 @@ impl Backends {
             steps,
             http_steps,
             internal,
-            authorization_servers: AuthorizationServer::all(settings)?,
+            authorization_servers: AuthorizationServer::all_from_settings(settings)?,
         })
     }
 
-    pub(crate) fn rehashes(&self) -> &Rehashes {
-        &self.internal.rehashes
+    pub(crate) fn rehash_queue(&self) -> &RehashQueue {
+        &self.internal.rehash_queue
     }
 
     /// Adds a key for verifying tokens to every OAuth 2.0 backend. Fails if there is no such
@@ -153,10 +153,10 @@ impl Backends {
 
     /// Tries the backends in order. If all refuse, a temporary refusal is returned, because that
     /// backend might have accepted the login. Otherwise the first specific reason is returned.
-    pub(crate) async fn identify(
+    pub(crate) async fn authenticate(
         &self,
         clock: &Clock,
-        claim: Claim<'_>,
+        claim: LoginRequest<'_>,
     ) -> Result<Identity, LoginRefused> {
         let mut refused = LoginRefused::Credentials;
         let is_separate = claim.protocol == Protocol::Http && !self.http_steps.is_empty();
@@ -171,7 +171,7 @@ impl Backends {
                 Ok(identity) => {
                     self.internal
                         .users
-                        .check_source_address(identity.name.as_bytes(), claim.from)?;
+                        .check_source_address(identity.name.as_bytes(), claim.peer)?;
                     return Ok(identity);
                 }
                 // `Credentials` is the generic refusal, which any other reason replaces.
@@ -186,7 +186,7 @@ impl Backends {
 }
 
 impl Step {
-    fn new(entry: &str, settings: &Settings, internal: &Internal) -> Result<Self, String> {
+    fn new(entry: &str, settings: &Settings, internal: &InternalBackend) -> Result<Self, String> {
         let (first, second) = match entry.split_once('+') {
             Some((_, "oauth2")) => {
                 return Err(format!(
@@ -205,20 +205,26 @@ impl Step {
         })
     }
 
-    async fn identify(&self, clock: &Clock, claim: Claim<'_>) -> Result<Identity, LoginRefused> {
+    async fn identify(
+        &self,
+        clock: &Clock,
+        claim: LoginRequest<'_>,
+    ) -> Result<Identity, LoginRefused> {
         let authenticated = self.authentication.identify(clock, claim).await?;
         let Some(authorization) = &self.authorization else {
             return Ok(authenticated);
         };
-        let claim = Claim {
+        let claim = LoginRequest {
             user: authenticated.name.as_bytes(),
-            proof: Proof::AlreadyGiven,
+            credential: Credential::Preauthenticated,
             ..claim
         };
         let mut identity = authorization.identify(clock, claim).await?;
         // The login still ends when its token expires or its password changes.
         identity.expires_at_ms = authenticated.expires_at_ms;
-        identity.stamp = identity.stamp.or(authenticated.stamp);
+        identity.password_fingerprint = identity
+            .password_fingerprint
+            .or(authenticated.password_fingerprint);
         Ok(identity)
     }
 }
@@ -226,15 +232,15 @@ impl Step {
 fn new_backend(
     name: &str,
     settings: &Settings,
-    internal: &Internal,
+    internal: &InternalBackend,
 ) -> Result<Box<dyn Backend>, String> {
     match name {
         "internal" => Ok(Box::new(internal.clone())),
-        "oauth2" => Ok(Box::new(oauth2::OAuth2::new(settings)?)),
+        "oauth2" => Ok(Box::new(oauth2::OAuth2Backend::new(settings)?)),
         #[cfg(feature = "auth-http")]
-        "http" => Ok(Box::new(http::WebService::new(settings)?)),
+        "http" => Ok(Box::new(http::HttpBackend::new(settings)?)),
         #[cfg(feature = "auth-ldap")]
-        "ldap" => Ok(Box::new(ldap::Directory::new(settings)?)),
+        "ldap" => Ok(Box::new(ldap::LdapBackend::new(settings)?)),
         _ if ["http", "ldap"].contains(&name) => Err(format!(
             "auth_backends has {name:?}, but this build does not include it: build with \
              `--features auth-{name}`"

@@ -11,9 +11,9 @@ use menzil_base::login::{Attempt, LoginRefused};
 use menzil_base::tls::Certificate;
 use menzil_model::Name;
 
-use crate::auth::access::{Identity, certificate_only};
-pub use crate::auth::backends::{AuthorizationServer, Grant, Session, TokenError, Tokens};
-use crate::auth::backends::{Claim, Proof};
+use crate::auth::access::{Identity, certificate_identity};
+pub use crate::auth::backends::{AuthorizationServer, Grant, MqttLoginContext, TokenError, Tokens};
+use crate::auth::backends::{Credential, LoginRequest};
 use crate::auth::users::address_group;
 use crate::driver::Node;
 
@@ -27,7 +27,7 @@ pub async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginR
 pub async fn login_to(
     node: &Node,
     attempt: Attempt<'_>,
-    session: Option<Session<'_>>,
+    session: Option<MqttLoginContext<'_>>,
 ) -> Result<Identity, LoginRefused> {
     let pending = PendingLogin::begin(node, &attempt)?;
     let verdict = tokio::select! {
@@ -35,7 +35,7 @@ pub async fn login_to(
         verdict = authenticate(node, attempt, session) => verdict,
         () = node.stopped() => Err(LoginRefused::Busy),
     };
-    pending.end(verdict)
+    pending.finish(verdict)
 }
 
 /// Where browsers log in with OAuth 2, if that is configured.
@@ -57,36 +57,36 @@ pub fn add_signing_key(node: &Node, id: &str, text: &str) -> Result<(), &'static
 async fn authenticate(
     node: &Node,
     attempt: Attempt<'_>,
-    session: Option<Session<'_>>,
+    session: Option<MqttLoginContext<'_>>,
 ) -> Result<Identity, LoginRefused> {
-    let claim = Claim {
+    let claim = LoginRequest {
         user: attempt.user,
-        proof: Proof::Password(&attempt.password),
-        from: attempt.from,
+        credential: Credential::Password(&attempt.password),
+        peer: attempt.from,
         protocol: attempt.protocol,
-        session,
+        mqtt: session,
     };
-    node.backends.identify(&node.clock, claim).await
+    node.backends.authenticate(&node.clock, claim).await
 }
 
 /// Logs in a user who is already authenticated, and therefore needs no password.
-pub async fn login_proved(
+pub async fn login_preauthenticated(
     node: &Node,
     user: &[u8],
     from: IpAddr,
     protocol: Protocol,
 ) -> Result<Identity, LoginRefused> {
-    let claim = Claim {
+    let claim = LoginRequest {
         user,
-        proof: Proof::AlreadyGiven,
-        from,
+        credential: Credential::Preauthenticated,
+        peer: from,
         protocol,
-        session: None,
+        mqtt: None,
     };
-    let verdict = node.backends.identify(&node.clock, claim).await;
+    let verdict = node.backends.authenticate(&node.clock, claim).await;
     record(
         node,
-        &Name::cut(user),
+        &Name::truncated_from(user),
         from,
         protocol,
         verdict.as_ref().err().copied(),
@@ -96,12 +96,12 @@ pub async fn login_proved(
 
 /// Logs in under the first name in a verified certificate that a backend knows. If there is none
 /// and `any_user` is set, an MQTT client is accepted under the certificate's first name.
-pub async fn login_certified(
+pub async fn login_with_certificate(
     node: &Node,
     certificate: &Certificate,
     from: IpAddr,
     protocol: Protocol,
-    session: Option<Session<'_>>,
+    session: Option<MqttLoginContext<'_>>,
     any_user: bool,
 ) -> Result<Identity, LoginRefused> {
     let first = certificate
@@ -113,14 +113,14 @@ pub async fn login_certified(
         ))?;
     let mut verdict = Err(LoginRefused::Credentials);
     for name in &certificate.user_names {
-        let claim = Claim {
+        let claim = LoginRequest {
             user: name.as_bytes(),
-            proof: Proof::AlreadyGiven,
-            from,
+            credential: Credential::Preauthenticated,
+            peer: from,
             protocol,
-            session,
+            mqtt: session,
         };
-        verdict = node.backends.identify(&node.clock, claim).await;
+        verdict = node.backends.authenticate(&node.clock, claim).await;
         if !matches!(verdict, Err(LoginRefused::Credentials)) {
             break;
         }
@@ -132,7 +132,7 @@ pub async fn login_certified(
     let is_unknown = matches!(verdict, Err(LoginRefused::Credentials));
     if is_unknown && any_user && protocol.is_mqtt() && is_storable {
         let allowed = node.users.check_source_address(first.as_bytes(), from);
-        verdict = allowed.map(|()| certificate_only(&node.users, first));
+        verdict = allowed.map(|()| certificate_identity(&node.users, first));
     }
     let user = verdict.as_ref().map_or(first, |identity| &identity.name);
     record(node, user, from, protocol, verdict.as_ref().err().copied());
@@ -163,7 +163,7 @@ impl<'a> PendingLogin<'a> {
         let pending = Self {
             node,
             protocol: attempt.protocol,
-            user: Name::cut(attempt.user),
+            user: Name::truncated_from(attempt.user),
             from: attempt.from,
             guesser: is_limited.then(|| {
                 hasher.hash_one((address_group(attempt.from), normalize_user(attempt.user)))
@@ -174,24 +174,24 @@ impl<'a> PendingLogin<'a> {
         let Some(guesser) = pending.guesser else {
             return Ok(pending);
         };
-        let is_allowed = node.logins.count_guess(
+        let is_allowed = node.logins.record_guess(
             guesser,
             pending.password,
             node.clock.now_ms(),
             node.settings.login_failures_max,
         );
         if !is_allowed {
-            return pending.end(Err(LoginRefused::Guessing));
+            return pending.finish(Err(LoginRefused::Guessing));
         }
         Ok(pending)
     }
 
     /// Records the verdict and returns it.
-    pub fn end<T>(self, verdict: Result<T, LoginRefused>) -> Result<T, LoginRefused> {
+    pub fn finish<T>(self, verdict: Result<T, LoginRefused>) -> Result<T, LoginRefused> {
         if let Some(guesser) = self.guesser
             && verdict.is_ok()
         {
-            self.node.logins.forget_guess(guesser, self.password);
+            self.node.logins.remove_guess(guesser, self.password);
         }
         let refused = verdict.as_ref().err().copied();
         record(self.node, &self.user, self.from, self.protocol, refused);
@@ -211,9 +211,9 @@ fn record(
         refused,
         Some(LoginRefused::Busy | LoginRefused::Unreachable)
     ) {
-        node.logins.count(protocol, refused.is_none());
+        node.logins.record_attempt(protocol, refused.is_none());
         node.logins
-            .count_source(from, user, protocol, refused.is_none());
+            .record_source(from, user, protocol, refused.is_none());
         node.events
             .raise_login_event(user, from, protocol, refused.is_none());
     }

@@ -23,15 +23,15 @@ use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::link::{CAPTURE, INGEST_RULE};
-use crate::metadata::ingest_rules::{Checker, by_collection};
+use crate::metadata::ingest_rules::{RuleChecker, group_by_collection};
 
 /// Serializes the updates of ingest rules. A reload runs beside changes of the catalog, and must
 /// not set rules that are out of date.
 static RULES_LOCK: Mutex<()> = Mutex::new(());
 
 /// The checks of ingest rules on a running node.
-pub fn rule_checker(node: &Node) -> Checker<'_> {
-    Checker {
+pub fn rule_checker(node: &Node) -> RuleChecker<'_> {
+    RuleChecker {
         settings: &node.settings,
         users: &node.users,
         has_topic_rules: node.topic_rules.lock().is_some(),
@@ -43,7 +43,7 @@ pub fn rule_checker(node: &Node) -> Checker<'_> {
 pub fn capture_name(exchange: &Name) -> Name {
     Name::new(&[CAPTURE_PREFIX.as_bytes(), exchange.as_bytes()].concat()).unwrap_or_else(|| {
         let hash = Base64UrlUnpadded::encode_string(digest(&SHA256, exchange.as_bytes()).as_ref());
-        Name::cut(format!("{CAPTURE_PREFIX}{hash}").as_bytes())
+        Name::truncated_from(format!("{CAPTURE_PREFIX}{hash}").as_bytes())
     })
 }
 
@@ -52,12 +52,12 @@ pub fn capture_name(exchange: &Name) -> Name {
 pub fn check_capture(owner: &Owner, vhost: &Name, exchange: &Name) -> Result<(), Denial> {
     let vhost = vhost.as_bytes();
     let name = capture_name(exchange);
-    owner.check_defines(vhost)?;
+    owner.check_can_create_definitions(vhost)?;
     for right in [Right::Configure, Right::Write, Right::Read] {
         owner.check(vhost, Subject::Queue(name.as_bytes(), right))?;
         owner.check(vhost, Subject::exchange(name.as_bytes(), right))?;
     }
-    owner.check_binds(vhost, exchange.as_bytes(), b"#")
+    owner.check_can_bind(vhost, exchange.as_bytes(), b"#")
 }
 
 /// The exchanges whose captures have a creator who could not start them now.
@@ -66,7 +66,7 @@ pub fn denied_captures(node: &Node, vhost: &Name) -> Vec<(Name, Denial)> {
     catalog
         .creators(vhost, CAPTURE)
         .filter_map(|(exchange, creator)| {
-            let owner = Owner::stored(&node.users, Some(creator));
+            let owner = Owner::from_creator(&node.users, Some(creator));
             let denial = check_capture(&owner, vhost, exchange).err()?;
             Some((exchange.clone(), denial))
         })
@@ -132,7 +132,7 @@ fn apply_changed_rights(node: &Node, changed: &Catalog) {
             state
                 .creator
                 .as_ref()
-                .is_some_and(|user| users.contains(&Name::cut(user.as_bytes())))
+                .is_some_and(|user| users.contains(&Name::truncated_from(user.as_bytes())))
         })
         .map(|([vhost, ..], _)| vhost)
         .collect();
@@ -159,7 +159,7 @@ pub(crate) fn review(node: &Node, shard: &ShardDriver) {
         set_ingest_rules(node, shard);
     }
 
-    for (rule, denial) in rule_checker(node).suspended(vhost) {
+    for (rule, denial) in rule_checker(node).suspended_rules(vhost) {
         log::warn(
             "an ingest rule is suspended, and stores no messages",
             &[
@@ -178,7 +178,7 @@ pub(crate) fn review(node: &Node, shard: &ShardDriver) {
         });
         if was_running {
             // The exchange captures messages until its settings are recomputed.
-            shard.finish_policies(node);
+            shard.finish_applying_policies(node);
             log::warn(
                 "a capture was stopped; its queue keeps its messages",
                 &[
@@ -194,7 +194,7 @@ pub(crate) fn review(node: &Node, shard: &ShardDriver) {
 /// Applies a change that only adds one permitted rule, without rebuilding the other rules. Returns
 /// false, and does nothing, for any other change.
 fn try_add_ingest_rule(node: &Node, shard: &ShardDriver, changed: &Catalog) -> bool {
-    let Some(([vhost, name], rule)) = changed.ingest_rules.only_addition() else {
+    let Some(([vhost, name], rule)) = changed.ingest_rules.single_addition() else {
         return false;
     };
     let key = [vhost.clone(), Name::from(INGEST_RULE), name.clone()];
@@ -204,12 +204,12 @@ fn try_add_ingest_rule(node: &Node, shard: &ShardDriver, changed: &Catalog) -> b
     }
 
     let _guard = RULES_LOCK.lock();
-    let owner = Owner::stored(&node.users, changed.creator(key));
+    let owner = Owner::from_creator(&node.users, changed.creator(key));
     if rule_checker(node).check(&owner, vhost, rule).is_err() {
         return false;
     }
 
-    let Some(collection_rules) = by_collection(&[rule]).pop() else {
+    let Some(collection_rules) = group_by_collection(&[rule]).pop() else {
         return false;
     };
     shard.add_ingest_rule(node, collection_rules, rule.backlog_max);
@@ -218,5 +218,5 @@ fn try_add_ingest_rule(node: &Node, shard: &ShardDriver, changed: &Catalog) -> b
 
 pub(crate) fn set_ingest_rules(node: &Node, shard: &ShardDriver) {
     let _guard = RULES_LOCK.lock();
-    shard.set_ingest_rules(node, rule_checker(node).in_effect(&shard.name));
+    shard.set_ingest_rules(node, rule_checker(node).effective_rules(&shard.name));
 }

@@ -22,7 +22,7 @@ pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
         exchange: settings.mqtt_exchange.clone(),
         other_exchanges: listeners
             .iter()
-            .filter_map(|listener| other_exchange(settings, listener))
+            .filter_map(|listener| exchange_override(settings, listener))
             .collect(),
         sender_headers: settings.mqtt_sender_headers,
         translation: settings.topic_translation(),
@@ -40,7 +40,7 @@ pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
 }
 
 /// The listener's MQTT exchange, if it differs from the global one.
-pub fn other_exchange(common: &Settings, listener: &Listener) -> Option<Name> {
+pub fn exchange_override(common: &Settings, listener: &Listener) -> Option<Name> {
     let exchange = &listener.settings.mqtt_exchange;
-    (*exchange != common.mqtt_exchange).then(|| Name::cut(exchange.as_bytes()))
+    (*exchange != common.mqtt_exchange).then(|| Name::truncated_from(exchange.as_bytes()))
 }

@@ -63,7 +63,7 @@ impl TopicRules {
     /// Returns the topic rights of a client on the listener named `scope`, or `None` if that
     /// listener has no rules. An anonymous client gets the rules of the user that it is mapped to,
     /// but has no name to substitute in patterns.
-    pub fn rights_of(
+    pub fn client_rights(
         &self,
         scope: &[u8],
         client_id: &[u8],
@@ -86,7 +86,7 @@ impl RuleSet {
 
         for configured in &settings.mqtt_topics {
             let rule = Rule {
-                pattern: Pattern::of_settings(&configured.filter)?,
+                pattern: Pattern::from_settings(&configured.filter)?,
                 access: configured.access,
                 code: configured.code,
             };
@@ -121,7 +121,7 @@ impl RuleSet {
             .unwrap_or_default();
         let name = (!is_anonymous).then_some(user);
         let ordered = |file| {
-            Box::new(ordered::rules_of(
+            Box::new(ordered::rules_for_client(
                 file,
                 client_id,
                 name,
@@ -141,7 +141,7 @@ impl RuleSet {
         {
             // A filter is widened if a name cannot be substituted literally. It then matches more
             // than intended, so it may deny access but never grant it.
-            match (rule.access, rule.pattern.fill(client_id, name)) {
+            match (rule.access, rule.pattern.substitute(client_id, name)) {
                 (Access::Deny, Substitution::Exact(filter) | Substitution::Widened(filter)) => {
                     let code = rule
                         .code

@@ -24,19 +24,19 @@ use menzil_base::config::{Protocol, Settings};
 use menzil_base::host::is_loopback;
 use menzil_base::login::Attempt;
 use menzil_base::login::LoginRefused;
-use menzil_base::password::Memory;
+use menzil_base::password::HashMemory;
 use menzil_mqtt::ScramCredentials;
 use parking_lot::Mutex;
 
 pub use checks::address_group;
-pub use directory::{Account, Directory};
+pub use directory::{Account, UserDirectory};
 pub use table::UserTable;
 pub use tags::{Tag, Tags};
 
-use checks::Checks;
+use checks::PasswordCheckQueue;
 
 use crate::auth::topic_rules::TopicAccess;
-use crate::metadata::catalog::Store;
+use crate::metadata::catalog::CatalogStore;
 
 /// The name and password of a new node's default user.
 pub const GUEST: &str = "guest";
@@ -45,15 +45,15 @@ pub const GUEST: &str = "guest";
 pub struct Users {
     table: Arc<Mutex<Arc<UserTable>>>,
     /// The catalog, which holds the users that are not in the settings once it is recovered.
-    pub catalog: Arc<Store>,
+    pub catalog: Arc<CatalogStore>,
     /// The topic rules, which restrict the users' access to MQTT messages in addition to the
     /// catalog.
     #[doc(hidden)]
-    pub topics: Arc<TopicAccess>,
+    pub topic_access: Arc<TopicAccess>,
     /// The digests of the logins that have succeeded.
     verified: Mutex<HashSet<LoginDigest>>,
     cache_key: [u8; 64],
-    checks: Arc<Checks>,
+    checks: Arc<PasswordCheckQueue>,
     /// The most logins that are cached; beyond it the cache is cleared.
     verified_max: usize,
     /// How long a login waits for its check.
@@ -89,28 +89,31 @@ impl Users {
         getrandom::fill(&mut cache_key)
             .map_err(|error| format!("cannot generate random bytes: {error}"))?;
         let table = Arc::new(Mutex::new(Arc::new(UserTable::load(settings)?)));
-        let catalog = Arc::<Store>::default();
+        let catalog = Arc::<CatalogStore>::default();
         let current = Arc::clone(&table);
         let store = Arc::clone(&catalog);
-        let work = move |scoped: &[u8], password: &Secret, memory: &mut Memory| {
+        let work = move |scoped: &[u8], password: &Secret, memory: &mut HashMemory| {
             let mut parts = scoped.splitn(2, |byte| *byte == SCOPE_SEPARATOR);
             let scope = parts.next().unwrap_or_default();
             let user = parts.next().unwrap_or_default();
             let table = Arc::clone(&current.lock());
             let catalog = store.read();
-            let directory = Directory {
+            let directory = UserDirectory {
                 table: &table,
                 catalog: &catalog,
             };
-            directory.matches(user, scope, password, memory)
+            directory.is_password_correct(user, scope, password, memory)
         };
         Ok(Self {
             table,
             catalog,
-            topics: Arc::new(TopicAccess::new(settings)),
+            topic_access: Arc::new(TopicAccess::new(settings)),
             verified: Mutex::default(),
             cache_key,
-            checks: Arc::new(Checks::new(settings.password_checks_max, Box::new(work))),
+            checks: Arc::new(PasswordCheckQueue::new(
+                settings.password_checks_max,
+                Box::new(work),
+            )),
             verified_max: VERIFIED_MIN.max(settings.connections_max.saturating_mul(2)),
             wait_max: Duration::from_secs(
                 settings
@@ -129,8 +132,8 @@ impl Users {
     }
 
     /// Calls `inspect` with a consistent view of all users.
-    pub fn look<T>(&self, inspect: impl FnOnce(Directory<'_>) -> T) -> T {
-        inspect(Directory {
+    pub fn with_directory<T>(&self, inspect: impl FnOnce(UserDirectory<'_>) -> T) -> T {
+        inspect(UserDirectory {
             table: &self.table(),
             catalog: &self.catalog.read(),
         })
@@ -168,8 +171,8 @@ impl Users {
     pub async fn verify_in(&self, attempt: Attempt<'_>, scope: &[u8]) -> Result<(), LoginRefused> {
         let Attempt { user, from, .. } = attempt;
         let digest = self.login_digest(user, scope, &attempt.password);
-        let is_guest =
-            self.look(|directory| matches!(directory.account(user), Some(Account::Guest)));
+        let is_guest = self
+            .with_directory(|directory| matches!(directory.account(user), Some(Account::Guest)));
         let is_correct = if is_guest {
             // The default password is public, so it needs no slow hash.
             self.login_digest(user, scope, &Secret::new("guest")) == digest
@@ -184,10 +187,10 @@ impl Users {
     }
 
     /// A fingerprint of the user's stored password, or `None` for an unknown user.
-    pub fn stamp(&self, user: &[u8]) -> Option<PasswordFingerprint> {
+    pub fn password_fingerprint(&self, user: &[u8]) -> Option<PasswordFingerprint> {
         // With an empty scope and password, the digest depends only on the stored account.
         let digest = self.login_digest(user, &[], &Secret::new(""));
-        if self.look(|directory| directory.account(user).is_none()) {
+        if self.with_directory(|directory| directory.account(user).is_none()) {
             return None;
         }
         digest.first_chunk().copied().map(PasswordFingerprint)
@@ -201,9 +204,10 @@ impl Users {
         stamp: PasswordFingerprint,
         from: IpAddr,
     ) -> Result<(), LoginRefused> {
-        let is_of_catalog =
-            self.look(|directory| matches!(directory.account(user), Some(Account::Catalog(_))));
-        if !is_of_catalog && self.stamp(user) != Some(stamp) {
+        let is_of_catalog = self.with_directory(|directory| {
+            matches!(directory.account(user), Some(Account::Catalog(_)))
+        });
+        if !is_of_catalog && self.password_fingerprint(user) != Some(stamp) {
             return Err(LoginRefused::Credentials);
         }
         self.check_source_address(user, from)
@@ -216,17 +220,17 @@ impl Users {
 
     /// The user's SCRAM credentials. An unknown user gets credentials that no proof matches.
     pub fn scram(&self, user: &[u8]) -> Option<ScramCredentials> {
-        self.table().scram(user)
+        self.table().scram_credentials(user)
     }
 
     /// Whether the user may log in only over MQTT.
     pub(crate) fn is_mqtt_only(&self, user: &[u8]) -> bool {
-        self.look(|directory| directory.account(user).is_some_and(Account::is_mqtt_only))
+        self.with_directory(|directory| directory.account(user).is_some_and(Account::is_mqtt_only))
     }
 
     /// The user's tags; empty for an unknown user.
     pub(crate) fn tags(&self, user: &[u8]) -> Tags {
-        self.look(|directory| {
+        self.with_directory(|directory| {
             directory
                 .account(user)
                 .into_iter()
@@ -260,7 +264,7 @@ impl Users {
             ..attempt
         };
 
-        let answer = tokio::time::timeout(self.wait_max, self.checks.ask(digest, attempt)).await;
+        let answer = tokio::time::timeout(self.wait_max, self.checks.verify(digest, attempt)).await;
         let Ok(Some(is_correct)) = answer else {
             return Err(LoginRefused::Busy);
         };
@@ -281,7 +285,7 @@ impl Users {
     fn login_digest(&self, user: &[u8], scope: &[u8], password: &Secret) -> LoginDigest {
         let table = &*self.table();
         let catalog = &*self.catalog.read();
-        let account = Directory { table, catalog }.account(user);
+        let account = UserDirectory { table, catalog }.account(user);
         let [hash, keys] = account.map(Account::fingerprint_input).unwrap_or_default();
         let Ok(mut mac) = Blake2bMac512::new_from_slice(&self.cache_key) else {
             // Unreachable: the key has the length that the type requires.
@@ -296,7 +300,7 @@ impl Users {
 }
 
 impl Account<'_> {
-    /// As [`Users::stamp`], but the same on all nodes that store the same hash. It does not help to
+    /// As [`Users::password_fingerprint`], but the same on all nodes that store the same hash. It does not help to
     /// guess a password, because that needs the salt.
     pub(crate) fn password_digest(self) -> u64 {
         let digest =

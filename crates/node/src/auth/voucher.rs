@@ -110,15 +110,17 @@ impl<'a> Verifier<'a> {
         let mut authority = Vec::new();
         let kind = identity.authority.encode(&mut authority)?;
         let mut user = Incarnation::default();
-        if identity.stamp.is_some() {
+        if identity.password_fingerprint.is_some() {
             user = self.incarnation(&identity.name)?;
-            if identity.stamp != self.users.stamp(identity.name.as_bytes()) {
+            if identity.password_fingerprint
+                != self.users.password_fingerprint(identity.name.as_bytes())
+            {
                 user.password = 0;
             }
         }
 
         let flags = [
-            identity.stamp.is_some(),
+            identity.password_fingerprint.is_some(),
             identity.expires_at_ms.is_some(),
             identity.unverified_name.is_some(),
             identity.is_anonymous,
@@ -138,7 +140,7 @@ impl<'a> Verifier<'a> {
         put_numbers(flags.map(u64::from), &mut out);
         out.put_varint(expiry_ms);
         out.put_short_string(unverified.map_or(b"", Name::as_bytes));
-        out.put_short_string(identity.scope.as_bytes());
+        out.put_short_string(identity.listener_scope.as_bytes());
         let put_tag = |tag: &String, out: &mut Vec<u8>| out.put_long_string(tag.as_bytes());
         put_list(identity.tags.names(), put_tag, &mut out);
         put_numbers([user.deletion, user.password], &mut out);
@@ -156,7 +158,7 @@ impl<'a> Verifier<'a> {
         let (mut identity, user) = self.decode(voucher).ok_or(VoucherError::Unreadable)?;
         let name = identity.name.as_bytes();
         if let Some(user) = user {
-            identity.stamp = self.stamp(name, user);
+            identity.password_fingerprint = self.stamp(name, user);
             self.check_user(&identity.name, user, protocol)?;
         }
         if !identity.is_anonymous {
@@ -174,17 +176,19 @@ impl<'a> Verifier<'a> {
     /// the login, the result is `OUTDATED`. The user's queues then stay on hold, which keeps them
     /// from expiring.
     fn stamp(&self, name: &[u8], at_login: Incarnation) -> Option<PasswordFingerprint> {
-        let is_cleared = self.users.look(|directory| match directory.account(name) {
-            Some(account @ Account::Catalog(user)) => {
-                user.password == StoredPassword::None
-                    && account.password_digest() != at_login.password
-            }
-            _ => false,
-        });
+        let is_cleared = self
+            .users
+            .with_directory(|directory| match directory.account(name) {
+                Some(account @ Account::Catalog(user)) => {
+                    user.password == StoredPassword::None
+                        && account.password_digest() != at_login.password
+                }
+                _ => false,
+            });
         if is_cleared {
             Some(PasswordFingerprint::OUTDATED)
         } else {
-            self.users.stamp(name)
+            self.users.password_fingerprint(name)
         }
     }
 
@@ -212,17 +216,17 @@ impl<'a> Verifier<'a> {
         let encoded = reader.long_string().ok()?;
         let authority = match kind {
             AuthorityKind::Account => restore_account(self.users, encoded)?,
-            AuthorityKind::Scopes | AuthorityKind::WebService => {
+            AuthorityKind::Scopes | AuthorityKind::Http => {
                 self.backends.restore_authority(kind, encoded)?
             }
         };
 
         let identity = Identity {
-            expires_at_ms: expires.then(|| self.clock.at_system_ms(expiry_ms)),
+            expires_at_ms: expires.then(|| self.clock.system_to_clock_ms(expiry_ms)),
             is_anonymous,
             unverified_name: is_unverified.then_some(unverified),
             is_certificate_only,
-            scope,
+            listener_scope: scope,
             has_user_limits,
             ..Identity::new(name, tags.into_iter().collect(), authority)
         };
@@ -251,9 +255,9 @@ impl<'a> Verifier<'a> {
             return Ok(());
         }
 
-        let is_of_catalog = self
-            .users
-            .look(|directory| matches!(directory.account(user), Some(Account::Catalog(_))));
+        let is_of_catalog = self.users.with_directory(|directory| {
+            matches!(directory.account(user), Some(Account::Catalog(_)))
+        });
         if !is_of_catalog && current.password != at_login.password {
             return Err(VoucherError::PasswordChanged(name.clone()));
         }
@@ -262,7 +266,7 @@ impl<'a> Verifier<'a> {
 
     /// Returns the current incarnation of a user, or `None` for an unknown user.
     fn incarnation(&self, name: &Name) -> Option<Incarnation> {
-        self.users.look(|directory| {
+        self.users.with_directory(|directory| {
             Some(Incarnation {
                 deletion: directory
                     .catalog

@@ -2,31 +2,31 @@
 
 use menzil_core::{Command, Output, Publish, Request};
 
-use super::{Client, Failure, MAINTENANCE, STOPPING, UNCONFIRMED_MAX};
+use super::{Client, ClientError, MAINTENANCE, STOPPING, UNCONFIRMED_MAX};
 
 const OUTPUTS_AT_ONCE: usize = 1024;
 
 impl Client {
     /// Records the client's user as a reader of the queue, which [`Client::get`] does not do.
-    pub fn note_reader(&self, queue: &menzil_model::Name) {
-        self.in_batch(|batch, touched| batch.note_reader(self.key, queue, touched));
+    pub fn record_reader(&self, queue: &menzil_model::Name) {
+        self.in_batch(|batch, touched| batch.record_reader(self.key, queue, touched));
     }
 
     /// How many messages [`Client::publish_all`] may take now, or why publishers are blocked.
-    pub fn room(&self) -> Result<u64, &'static str> {
-        if self.node.refuses_in_process() {
+    pub fn publish_credit(&self) -> Result<u64, &'static str> {
+        if self.node.refuses_in_process_clients() {
             return Err(MAINTENANCE);
         }
         match self.node.blocked_reason() {
             Some(reason) => Err(reason),
             None if self.node.is_journal_behind() => Ok(0),
-            None => Ok(UNCONFIRMED_MAX.saturating_sub(self.published - self.confirmed)),
+            None => Ok(UNCONFIRMED_MAX.saturating_sub(self.publish_count - self.confirmed)),
         }
     }
 
     /// Publishes all messages, or none if one is not permitted. It then waits until the commit log,
     /// which schedules publishers fairly, lets this client publish again.
-    pub async fn publish_all(&mut self, messages: Vec<Publish>) -> Result<(), Failure> {
+    pub async fn publish_all(&mut self, messages: Vec<Publish>) -> Result<(), ClientError> {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
         }
@@ -39,19 +39,22 @@ impl Client {
             }
         })
         .await?;
-        self.published += count;
+        self.publish_count += count;
         self.node
             .log
-            .wait_for_turn(&self.shard.marks, &self.turn)
+            .wait_for_quota(&self.shard.commit_progress, &self.turn)
             .await;
         Ok(())
     }
 
-    /// Waits for the next output like [`Client::next`], and passes it and the committed outputs
+    /// Waits for the next output like [`Client::next_output`], and passes it and the committed outputs
     /// that follow it to `on_output`. A refusal ends the batch with an error.
-    pub async fn next_batch(&mut self, mut on_output: impl FnMut(Output)) -> Result<(), Failure> {
-        on_output(self.next().await?);
-        let committed = self.shard.marks.committed();
+    pub async fn next_batch(
+        &mut self,
+        mut on_output: impl FnMut(Output),
+    ) -> Result<(), ClientError> {
+        on_output(self.next_output().await?);
+        let committed = self.shard.commit_progress.committed();
         let mut bytes = 0;
         for _ in 0..OUTPUTS_AT_ONCE {
             self.waiting = self.outputs.try_recv().ok();

@@ -3,7 +3,7 @@
 use menzil_core::{ImportTarget, ImportedLine, Publish, Refusal, Request, TransferError};
 use menzil_model::text_of;
 
-use super::{Client, Failure, RETRY_AFTER, STOPPING};
+use super::{Client, ClientError, RETRY_AFTER, STOPPING};
 
 /// Why a message was not imported.
 pub enum ImportError {
@@ -14,11 +14,11 @@ pub enum ImportError {
     Unavailable(String),
 }
 
-impl From<Failure> for ImportError {
-    fn from(failure: Failure) -> Self {
+impl From<ClientError> for ImportError {
+    fn from(failure: ClientError) -> Self {
         match failure {
-            Failure::Refused(violation) => Self::Refused(text_of(&violation.detail)),
-            Failure::Unavailable(reason) => Self::Unavailable(reason.to_owned()),
+            ClientError::Refused(violation) => Self::Refused(text_of(&violation.detail)),
+            ClientError::Unavailable(reason) => Self::Unavailable(reason.to_owned()),
         }
     }
 }
@@ -69,14 +69,14 @@ impl Client {
         }
     }
 
-    async fn wait_until_publishable(&self) -> Result<(), Failure> {
+    async fn wait_until_publishable(&self) -> Result<(), ClientError> {
         // Yield to other tasks now and then, because the loop may never have to wait.
         tokio::task::consume_budget().await;
         loop {
             if *self.node.stopping.borrow() {
                 return Err(STOPPING);
             }
-            if self.room().map_err(Failure::Unavailable)? > 0 {
+            if self.publish_credit().map_err(ClientError::Unavailable)? > 0 {
                 return Ok(());
             }
             self.node.sleep(RETRY_AFTER).await;

@@ -5,17 +5,17 @@ use menzil_core::LastDeath;
 use menzil_model::{Message, Properties};
 
 use super::replay::as_publish;
-use super::{Client, Failure};
+use super::{Client, ClientError};
 
 impl Client {
-    pub(super) async fn check_provenance(&mut self, message: &Message) -> Result<(), Failure> {
+    pub(super) async fn check_provenance(&mut self, message: &Message) -> Result<(), ClientError> {
         let key = self.key;
         if Properties::of_stored(message.properties())
             .user_id
             .is_some()
         {
             self.shard
-                .inspect(|shard| shard.permit_user_id(key, message))
+                .inspect(|shard| shard.authorize_user_id(key, message))
                 .map_err(|refusal| self.refused(&refusal))?;
         }
         if self.may_use_any_key(message.exchange()) {
@@ -30,9 +30,9 @@ impl Client {
     pub(super) async fn check_provenance_of_copy(
         &mut self,
         message: &Message,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ClientError> {
         self.check_provenance(message).await?;
-        let deaths: Vec<_> = LastDeath::candidates(message).collect();
+        let deaths: Vec<_> = LastDeath::all_entries(message).collect();
         for death in deaths {
             if !death.is_from_client && !self.may_use_any_key(death.exchange) {
                 self.check_provenance(&death.restore(message)).await?;
@@ -45,6 +45,6 @@ impl Client {
     fn may_use_any_key(&mut self, exchange: &[u8]) -> bool {
         self.permissions
             .as_mut()
-            .is_none_or(|permissions| permissions.is_open(exchange))
+            .is_none_or(|permissions| permissions.allows_any_routing_key(exchange))
     }
 }

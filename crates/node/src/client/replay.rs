@@ -18,10 +18,10 @@ use menzil_core::{
 use menzil_model::{Message, Name, Sequence};
 
 use super::transfer::WAITS_MAX;
-use super::{Client, Failure, STOPPING};
+use super::{Client, ClientError, STOPPING};
 use crate::auth::access::Identity;
 use crate::inspection::reader::spawn_blocking;
-use crate::inspection::selection::{Run, Selected, Selection};
+use crate::inspection::selection::{ScanBatch, SelectedMessage, Selection};
 
 /// A replay stops after this many messages that it did not move.
 const UNMOVED_MAX: u64 = 100_000;
@@ -36,19 +36,19 @@ const LEFT_OUT_MAX: usize = 100;
 const RUN_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The work of one call of [`Client::replay`].
-pub struct ReplayWork {
+pub struct ReplayTask {
     pub selection: Selection,
     pub kind: ReplayKind,
     pub target: ReplayTarget,
     pub options: ReplayOptions,
     /// The most messages to try.
-    pub count: u64,
+    pub count_max: u64,
     /// The targets that the previous call found to be full.
-    pub full: FullTargets,
-    /// Whether the user has the `administrator` tag, whose removal ends `login`.
+    pub full_targets: FullTargets,
+    /// Whether the user has the `administrator` tag, whose removal ends `current_identity`.
     pub is_administrator: bool,
     /// Returns the user for as long as the login is valid.
-    pub login: Box<dyn Fn() -> Option<Identity> + Send + Sync>,
+    pub current_identity: Box<dyn Fn() -> Option<Identity> + Send + Sync>,
 }
 
 /// What the queue's messages are.
@@ -62,9 +62,9 @@ pub enum ReplayKind {
 /// The outcome counts of a replay.
 #[derive(Default)]
 #[non_exhaustive]
-pub struct Replayed {
+pub struct ReplayReport {
     pub replayed: u64,
-    pub missed: Missed,
+    pub missed: MissedTargets,
     /// Whether a wait for busy consumers has timed out. After that, `allows_discard` and
     /// `allows_full` apply without another wait.
     has_waited: bool,
@@ -77,14 +77,14 @@ pub struct Replayed {
     /// Messages that are not wanted, not dead letters, no longer ready or unreadable.
     pub skipped: u64,
     /// The part of `skipped` that is not wanted or not a dead letter.
-    pub unwanted: u64,
-    pub full: FullTargets,
+    pub filtered_out: u64,
+    pub full_targets: FullTargets,
     /// Whether the replay stopped because the user lost the login or the read permission.
     pub is_revoked: bool,
     /// Why the replay could not continue.
     pub interruption: Option<&'static str>,
     /// Where to continue; `None` at the end of the selection.
-    pub next: Option<Sequence>,
+    pub next_position: Option<Sequence>,
     /// Ready messages left in the queue.
     pub remaining: u64,
 }
@@ -92,14 +92,14 @@ pub struct Replayed {
 /// Counts the messages that were stored, but that did not reach one of their targets or may have
 /// made it discard another message.
 #[derive(Default)]
-pub struct Missed {
+pub struct MissedTargets {
     pub messages: u64,
     /// The first such targets, each with its number of messages.
     pub targets: BTreeMap<TargetName, u64>,
 }
 
-impl Missed {
-    pub(super) fn count(&mut self, targets: &[TargetName]) {
+impl MissedTargets {
+    pub(super) fn record(&mut self, targets: &[TargetName]) {
         if !targets.is_empty() {
             self.messages += 1;
         }
@@ -111,22 +111,22 @@ impl Missed {
     }
 }
 
-impl Replayed {
-    pub fn tried(&self) -> u64 {
+impl ReplayReport {
+    pub fn attempted(&self) -> u64 {
         self.replayed + self.unroutable + self.refused + self.denied
     }
 
     pub fn scanned(&self) -> u64 {
-        self.tried() + self.skipped
+        self.attempted() + self.skipped
     }
 
     /// Counts one attempt. The outer error is a failed permission check, and the inner one is a
     /// refusal by the shard. A success lists the targets that the message missed.
-    fn count(&mut self, outcome: &Result<Result<Vec<TargetName>, ReplayError>, Failure>) {
+    fn count(&mut self, outcome: &Result<Result<Vec<TargetName>, ReplayError>, ClientError>) {
         match outcome {
             Ok(Ok(left_out)) => {
                 self.replayed += 1;
-                self.missed.count(left_out);
+                self.missed.record(left_out);
             }
             Ok(Err(ReplayError::Unroutable)) => self.unroutable += 1,
             Ok(Err(ReplayError::Refused(refusal))) => {
@@ -143,13 +143,13 @@ impl Replayed {
 impl Client {
     /// Replays the selected messages, each in one journal record. The caller must sync the log
     /// before it reports the result.
-    pub async fn replay(&mut self, mut work: ReplayWork) -> Result<Replayed, Failure> {
-        let mut progress = Replayed {
-            next: Some(work.selection.cursor.after),
-            full: std::mem::take(&mut work.full),
-            ..Replayed::default()
+    pub async fn replay(&mut self, mut work: ReplayTask) -> Result<ReplayReport, ClientError> {
+        let mut progress = ReplayReport {
+            next_position: Some(work.selection.cursor.after),
+            full_targets: std::mem::take(&mut work.full_targets),
+            ..ReplayReport::default()
         };
-        'runs: while let Some(after) = progress.next {
+        'runs: while let Some(after) = progress.next_position {
             work.selection.cursor.after = after;
             if !self.reload_login(&work) {
                 progress.is_revoked = true;
@@ -157,11 +157,11 @@ impl Client {
             }
             // After some progress, a failure is reported with the counts instead of as an error.
             let run = match self.read_for_replay(work.selection.clone()).await {
-                Err(Failure::Refused(_)) if progress.scanned() > 0 => {
+                Err(ClientError::Refused(_)) if progress.scanned() > 0 => {
                     progress.is_revoked = true;
                     break;
                 }
-                Err(Failure::Unavailable(reason)) if progress.replayed > 0 => {
+                Err(ClientError::Unavailable(reason)) if progress.replayed > 0 => {
                     progress.interruption = Some(reason);
                     break;
                 }
@@ -173,7 +173,7 @@ impl Client {
             let mut skipped = 0;
             for selected in &run.selected {
                 let unmoved = progress.scanned() - progress.replayed;
-                if progress.tried() >= work.count || unmoved >= UNMOVED_MAX {
+                if progress.attempted() >= work.count_max || unmoved >= UNMOVED_MAX {
                     break 'runs;
                 }
                 // A memory alarm does not stop a replay, because one to consumers frees memory.
@@ -183,26 +183,26 @@ impl Client {
                 }
                 progress.skipped += selected.skipped - skipped;
                 skipped = selected.skipped;
-                progress.next = Some(selected.position);
+                progress.next_position = Some(selected.position);
                 self.replay_one(&work, selected, &mut progress).await;
                 if read_at.elapsed() >= RUN_TIME_MAX {
                     // Begin a new run, so that the permissions are checked again.
                     continue 'runs;
                 }
             }
-            if run.skipped > skipped && progress.tried() >= work.count {
+            if run.skipped > skipped && progress.attempted() >= work.count_max {
                 break;
             }
             progress.skipped += run.skipped - skipped;
-            progress.next = run.next;
+            progress.next_position = run.next_position;
         }
         self.finish_replay(&work.selection.name, &mut progress);
         Ok(progress)
     }
 
     /// Reloads the user's permissions. Returns false if the login has ended.
-    fn reload_login(&mut self, work: &ReplayWork) -> bool {
-        let Some(identity) = (work.login)() else {
+    fn reload_login(&mut self, work: &ReplayTask) -> bool {
+        let Some(identity) = (work.current_identity)() else {
             return false;
         };
         self.reload_permissions(&identity);
@@ -211,30 +211,30 @@ impl Client {
 
     /// Reads the next run on a blocking thread, within the memory budget of readers. A deleted
     /// queue yields an empty run.
-    async fn read_for_replay(&mut self, selection: Selection) -> Result<Run, Failure> {
+    async fn read_for_replay(&mut self, selection: Selection) -> Result<ScanBatch, ClientError> {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
         }
-        self.take_turn().await?;
+        self.acquire_read_permit().await?;
         // This request is not executed. It only serves to check the read permission.
         let get = Request::Get {
             queue: selection.name.clone(),
             no_ack: false,
         };
         self.if_permitted(get, |_, _, _| ()).await?;
-        let run = spawn_blocking(self.reader.clone(), move || selection.read_run())
+        let run = spawn_blocking(self.reader.clone(), move || selection.read_batch())
             .await
             .map_err(|_| STOPPING)?
             .unwrap_or_default();
-        self.keep(run.memory_bytes());
+        self.finish_read(run.memory_bytes());
         Ok(run)
     }
 
     async fn replay_one(
         &mut self,
-        work: &ReplayWork,
-        selected: &Selected,
-        progress: &mut Replayed,
+        work: &ReplayTask,
+        selected: &SelectedMessage,
+        progress: &mut ReplayReport,
     ) {
         // `origin` is the queue that dead-lettered the message. `is_verified` says whether the
         // broker, rather than a client, recorded that.
@@ -243,12 +243,16 @@ impl Client {
             ReplayKind::Captured => (Arc::clone(&selected.message), Name::empty(), false),
             ReplayKind::DeadLetters(is_wanted) => {
                 let Some(death) = LastDeath::of(&selected.message).filter(is_wanted) else {
-                    progress.unwanted += 1;
+                    progress.filtered_out += 1;
                     progress.skipped += 1;
                     return;
                 };
                 let message = Arc::new(death.restore(&selected.message));
-                (message, Name::cut(death.queue), !death.is_from_client)
+                (
+                    message,
+                    Name::truncated_from(death.queue),
+                    !death.is_from_client,
+                )
             }
         };
         if !self.may_replay(work, &message, is_verified).await {
@@ -262,11 +266,11 @@ impl Client {
     /// Moves one message and counts the outcome. It retries while the target's consumers are busy.
     async fn move_to_origin(
         &mut self,
-        work: &ReplayWork,
+        work: &ReplayTask,
         position: Sequence,
         message: Arc<Message>,
         origin: Name,
-        progress: &mut Replayed,
+        progress: &mut ReplayReport,
     ) {
         // This request is only for the permission check. A replay to one queue needs the permission
         // to publish to the default exchange, whose name is empty.
@@ -279,7 +283,7 @@ impl Client {
             queue: work.selection.cursor.queue,
             sequence: position,
             target: work.target,
-            origin: &origin,
+            origin_queue: &origin,
         };
         let mut waits = 0;
         let outcome = loop {
@@ -287,9 +291,13 @@ impl Client {
                 message: &message,
                 options: work.options,
                 // After a restart, any message of a stream may be from this replay.
-                step: Some(work.selection.began.step(&self.shard, u64::MAX)),
-                full: &progress.full,
-                has_waited: progress.has_waited,
+                step: Some(
+                    work.selection
+                        .start_version
+                        .action_step(&self.shard, u64::MAX),
+                ),
+                full_targets: &progress.full_targets,
+                has_waited_for_consumers: progress.has_waited,
                 is_captured: matches!(work.kind, ReplayKind::Captured),
             };
             let moved = self
@@ -303,7 +311,7 @@ impl Client {
             // Do not wait again for a queue that was already found to be full.
             let has_refused = refusal
                 .queue
-                .is_some_and(|id| progress.full.queues.contains_key(&id));
+                .is_some_and(|id| progress.full_targets.queues.contains_key(&id));
             if !has_refused && refusal.error.is_busy() {
                 if self.wait_for_consumers(refusal.error, &mut waits).await {
                     continue;
@@ -314,7 +322,7 @@ impl Client {
                     continue;
                 }
             }
-            progress.full.record(refusal);
+            progress.full_targets.record_refusal(refusal);
             break moved;
         };
 
@@ -325,7 +333,7 @@ impl Client {
         }
         if self.node.is_journal_behind() {
             // This only paces the work; its next reply reports a lost leadership.
-            let _ = self.node.log.sync(&self.shard.marks).await;
+            let _ = self.node.log.sync(&self.shard.commit_progress).await;
         }
     }
 
@@ -333,7 +341,7 @@ impl Client {
     /// letter whose history the broker wrote.
     async fn may_replay(
         &mut self,
-        work: &ReplayWork,
+        work: &ReplayTask,
         message: &Message,
         is_verified: bool,
     ) -> bool {
@@ -354,7 +362,7 @@ impl Client {
     }
 
     /// Fills in `remaining` and logs the result.
-    fn finish_replay(&self, queue: &Name, progress: &mut Replayed) {
+    fn finish_replay(&self, queue: &Name, progress: &mut ReplayReport) {
         progress.remaining = self
             .shard
             .queue_stats(queue.as_bytes())
@@ -374,8 +382,8 @@ impl Client {
 /// A publish request with only the fields that permission checks need.
 pub(super) fn as_publish(message: &Message) -> Request {
     Request::Publish(Publish {
-        exchange: Name::cut(message.exchange()),
-        routing_key: Name::cut(message.routing_key()),
+        exchange: Name::truncated_from(message.exchange()),
+        routing_key: Name::truncated_from(message.routing_key()),
         mandatory: false,
         properties: properties_with_bcc(message).into(),
         body: Vec::new(),

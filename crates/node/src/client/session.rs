@@ -13,10 +13,10 @@ use menzil_core::{
 use menzil_model::{ConnectionId, Name};
 use tokio::sync::mpsc;
 
-use super::{DELETED, Failure, MAINTENANCE, RETRY_AFTER, STOPPING, next_connection};
+use super::{ClientError, DELETED, MAINTENANCE, RETRY_AFTER, STOPPING, next_connection};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
-use crate::storage::commit_log::Turn;
+use crate::storage::commit_log::CommitQuota;
 
 pub struct Session {
     node: Arc<Node>,
@@ -27,7 +27,7 @@ pub struct Session {
     /// The output that waits for its commit.
     waiting: Option<(u64, SessionOutput)>,
     /// This publisher's state in the commit log's fair scheduling of publishers.
-    turn: Turn,
+    turn: CommitQuota,
 }
 
 impl Session {
@@ -100,7 +100,7 @@ impl Session {
             connection,
             outputs,
             waiting: None,
-            turn: Turn::default(),
+            turn: CommitQuota::default(),
         };
         session.send([SessionRequest::Open(Box::new(open))]);
         session
@@ -111,32 +111,32 @@ impl Session {
     pub async fn publish_and_commit(
         &mut self,
         publish: &TopicPublish<'_>,
-    ) -> Result<Option<Verdict>, Failure> {
+    ) -> Result<Option<Verdict>, ClientError> {
         while self.node.is_journal_behind() && self.node.blocked_reason().is_none() {
             let is_running = self.node.sleep(RETRY_AFTER).await;
             if !is_running {
                 break;
             }
         }
-        if self.node.refuses_in_process() {
-            return Err(Failure::Unavailable(MAINTENANCE));
+        if self.node.refuses_in_process_clients() {
+            return Err(ClientError::Unavailable(MAINTENANCE));
         }
 
         // As for a connection, alarms do not block the clearing of a retained message.
         if let Some(reason) = self.node.blocked_reason()
             && !self.shard.inspect(|shard| shard.clears_retained(publish))
         {
-            return Err(Failure::Unavailable(reason));
+            return Err(ClientError::Unavailable(reason));
         }
         self.publish(publish);
         let mut result = None;
         if publish.qos > 0 {
-            let SessionOutput::Published { verdict, .. } = self.next().await? else {
-                return Err(Failure::Unavailable("the MQTT session was ended"));
+            let SessionOutput::Published { verdict, .. } = self.next_output().await? else {
+                return Err(ClientError::Unavailable("the MQTT session was ended"));
             };
             result = Some(verdict);
         }
-        self.node.log.sync(&self.shard.marks).await?;
+        self.node.log.sync(&self.shard.commit_progress).await?;
         Ok(result)
     }
 
@@ -158,20 +158,20 @@ impl Session {
     pub fn publish(&self, publish: &TopicPublish<'_>) {
         self.shard.with_batch(&self.node, |batch, touched| {
             batch.publish_topic(self.connection, publish, touched);
-            batch.count_turn(&self.turn, self.connection);
+            batch.charge_flow_control(&self.turn, self.connection);
         });
     }
 
-    /// Whether [`Session::wait_for_turn`] must precede the next publish.
+    /// Whether [`Session::wait_until_publish_allowed`] must precede the next publish.
     pub fn must_wait_for_turn(&self) -> bool {
         self.turn.must_wait()
     }
 
     /// Completes when the session may publish again. It is cancel safe.
-    pub async fn wait_for_turn(&self) {
+    pub async fn wait_until_publish_allowed(&self) {
         self.node
             .log
-            .wait_for_turn(&self.shard.marks, &self.turn)
+            .wait_for_quota(&self.shard.commit_progress, &self.turn)
             .await;
     }
 
@@ -181,8 +181,8 @@ impl Session {
     }
 
     /// The reason why publishing is blocked, if it is.
-    pub fn why_blocked(&self) -> Option<&'static str> {
-        if self.node.refuses_in_process() {
+    pub fn blocked_reason(&self) -> Option<&'static str> {
+        if self.node.refuses_in_process_clients() {
             return Some(MAINTENANCE);
         }
         if let Some(reason) = self.node.blocked_reason() {
@@ -194,7 +194,7 @@ impl Session {
     }
 
     /// The next output. Cancelling the future loses nothing.
-    pub async fn next(&mut self) -> Result<SessionOutput, Failure> {
+    pub async fn next_output(&mut self) -> Result<SessionOutput, ClientError> {
         if self.waiting.is_none() {
             self.waiting = self
                 .node
@@ -205,16 +205,19 @@ impl Session {
         let Some((after, _)) = self.waiting else {
             return Err(DELETED);
         };
-        self.node.log.committed(&self.shard.marks, after).await?;
-        self.try_next().ok_or(DELETED)
+        self.node
+            .log
+            .wait_for_commit(&self.shard.commit_progress, after)
+            .await?;
+        self.try_next_output().ok_or(DELETED)
     }
 
     /// The next output, if it is committed.
-    pub fn try_next(&mut self) -> Option<SessionOutput> {
+    pub fn try_next_output(&mut self) -> Option<SessionOutput> {
         if self.waiting.is_none() {
             self.waiting = self.outputs.try_recv().ok();
         }
-        let committed = self.shard.marks.committed();
+        let committed = self.shard.commit_progress.committed();
         let (after, output) = self.waiting.take_if(|(after, _)| *after <= committed)?;
         // A `Copy` is a delivered message. Return the flow-control credit that it used.
         if let SessionOutput::Copy(copy) = &output {

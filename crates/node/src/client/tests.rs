@@ -41,7 +41,9 @@ async fn client() -> (Running, Client) {
         _directory: directory,
     };
     let shard = node.shards.get(b"/").unwrap();
-    let mut client = Client::open(node, shard, &Identity::owner()).await.unwrap();
+    let mut client = Client::open(node, shard, &Identity::data_dir_owner())
+        .await
+        .unwrap();
     let declare = QueueDeclare {
         queue: "q".into(),
         passive: false,
@@ -52,7 +54,7 @@ async fn client() -> (Running, Client) {
         arguments: Table::default(),
         entropy: 0,
     };
-    client.ask(Request::QueueDeclare(declare)).await.unwrap();
+    client.call(Request::QueueDeclare(declare)).await.unwrap();
     (running, client)
 }
 
@@ -69,11 +71,11 @@ fn persistent() -> Publish {
 #[tokio::test]
 async fn publishes_are_limited_by_credit_and_confirmed_after_their_commit() {
     let (_running, mut client) = client().await;
-    let marks = client.shard.marks.clone();
+    let marks = client.shard.commit_progress.clone();
     for number in 1..=20 {
         assert_eq!(client.publish(persistent()).await.unwrap(), number);
         let index = marks.appended();
-        let confirm = client.next().await.unwrap();
+        let confirm = client.next_output().await.unwrap();
         assert!(
             matches!(confirm, Output::Confirm { sequence, accepted: true } if sequence == number)
         );
@@ -83,7 +85,7 @@ async fn publishes_are_limited_by_credit_and_confirmed_after_their_commit() {
         client.publish(persistent()).await.unwrap();
     }
     assert!(client.publish(persistent()).await.is_err());
-    client.next().await.unwrap();
+    client.next_output().await.unwrap();
     assert!(client.has_credit());
 }
 
@@ -94,7 +96,7 @@ async fn deliveries_are_limited_by_credit_and_requeued_on_drop() {
         client.publish(persistent()).await.unwrap();
     }
     for _ in 0..500 {
-        client.next().await.unwrap();
+        client.next_output().await.unwrap();
     }
     let consume = Consume {
         queue: "q".into(),
@@ -110,7 +112,10 @@ async fn deliveries_are_limited_by_credit_and_requeued_on_drop() {
     client.send(Request::Consume(consume)).await.unwrap();
     for _ in 0..500 {
         assert!(client.outputs.len() as u64 <= CREDIT_BYTES / 1024 + 1);
-        assert!(matches!(client.next().await, Ok(Output::Deliver { .. })));
+        assert!(matches!(
+            client.next_output().await,
+            Ok(Output::Deliver { .. })
+        ));
     }
     let shard = Arc::clone(&client.shard);
     assert_eq!(shard.queue_stats(b"q").unwrap().ready, 0);
@@ -123,8 +128,10 @@ async fn a_bulk_publisher_waits_for_its_earlier_messages_beside_a_quiet_one() {
     let (_running, mut quiet) = client().await;
     let node = Arc::clone(&quiet.node);
     let shard = Arc::clone(&quiet.shard);
-    let marks = shard.marks.clone();
-    let mut bulk = Client::open(node, shard, &Identity::owner()).await.unwrap();
+    let marks = shard.commit_progress.clone();
+    let mut bulk = Client::open(node, shard, &Identity::data_dir_owner())
+        .await
+        .unwrap();
     let mut large = persistent();
     large.body = vec![vec![0; 512 << 10].into()];
     let began = std::time::Instant::now();
@@ -134,10 +141,10 @@ async fn a_bulk_publisher_waits_for_its_earlier_messages_beside_a_quiet_one() {
         bulk.publish_all(vec![large.clone(); 4]).await.unwrap();
         // On a slow machine the wait may time out.
         let is_slow = began.elapsed() >= Duration::from_millis(250);
-        assert!(marks.committed() >= earlier || bulk.published == 4 || is_slow);
+        assert!(marks.committed() >= earlier || bulk.publish_count == 4 || is_slow);
     }
     for number in 1..=16 {
-        let confirm = bulk.next().await.unwrap();
+        let confirm = bulk.next_output().await.unwrap();
         assert!(
             matches!(confirm, Output::Confirm { sequence, accepted: true } if sequence == number)
         );
@@ -150,6 +157,6 @@ async fn deleting_the_virtual_host_ends_a_wait() {
     let node = Arc::clone(&client.node);
     let shard = Arc::clone(&client.shard);
     let (next, ()) =
-        tokio::join!(biased; client.next(), async { node.shards.delete(&node, &shard) });
-    assert!(matches!(next, Err(Failure::Unavailable(why)) if why.contains("deleted")));
+        tokio::join!(biased; client.next_output(), async { node.shards.delete(&node, &shard) });
+    assert!(matches!(next, Err(ClientError::Unavailable(why)) if why.contains("deleted")));
 }

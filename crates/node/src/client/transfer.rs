@@ -12,11 +12,11 @@ use menzil_core::{DryRunTotals, Request, TransferError, TransferSource, Transfer
 use menzil_model::fact::Range;
 use menzil_model::{Message, Name, Sequence};
 
-use super::replay::{Missed, as_publish};
-use super::{Client, Failure, RETRY_AFTER, STOPPING};
+use super::replay::{MissedTargets, as_publish};
+use super::{Client, ClientError, RETRY_AFTER, STOPPING};
 use crate::driver::shard_driver::{Batch, FlushList};
 use crate::inspection::reader::{Reader, spawn_blocking};
-use crate::inspection::selection::{Run, Selected, Selection};
+use crate::inspection::selection::{ScanBatch, SelectedMessage, Selection};
 
 /// How long one call works before it returns its position.
 const WORK_TIME_MAX: Duration = Duration::from_millis(500);
@@ -52,39 +52,39 @@ pub struct Transfer {
     pub selection: Selection,
     pub action: Action,
     /// The most messages to act on.
-    pub count: u64,
+    pub count_max: u64,
     /// Only count the selected messages, and check that the destination would accept them.
     pub is_dry_run: bool,
     /// The totals of the earlier calls.
-    pub checked: DryRunTotals,
+    pub totals: DryRunTotals,
 }
 
 /// The result of [`Client::transfer`].
 #[derive(Default)]
-pub struct Transferred {
+pub struct TransferReport {
     /// Messages that were moved, copied or deleted.
     pub affected: u64,
-    pub missed: Missed,
+    pub missed: MissedTargets,
     /// Whether a wait for the consumers of a busy destination has timed out.
-    pub has_waited: bool,
+    pub has_wait_timed_out: bool,
     pub scanned: u64,
     /// Messages that have expired, are no longer ready or cannot be read.
     pub skipped: u64,
     /// The ID or offset of the first message that cannot be read.
-    pub unreadable: Option<u64>,
-    /// See [`Run::has_unrecognized`].
-    pub has_unrecognized: bool,
+    pub first_unreadable: Option<u64>,
+    /// See [`ScanBatch::has_unverified`].
+    pub has_unverified: bool,
     /// Whether a message was skipped because it can never fit into the destination.
     pub has_oversized: bool,
     /// The entries that the dry run of a deletion has counted in this call, in ascending order.
-    pub counted: Vec<Range>,
+    pub dry_run_entries: Vec<Range>,
     /// The first offsets that a stream discarded before they were read.
-    pub removed: Option<std::ops::Range<u64>>,
-    /// Where to continue; `None` at the end of the selection, or if `stopped` is set.
-    pub next: Option<Sequence>,
-    pub stopped: Option<TransferStop>,
+    pub removed_offsets: Option<std::ops::Range<u64>>,
+    /// Where to continue; `None` at the end of the selection, or if `stop_reason` is set.
+    pub next_position: Option<Sequence>,
+    pub stop_reason: Option<TransferStop>,
     /// The totals, including those of earlier calls.
-    pub checked: DryRunTotals,
+    pub totals: DryRunTotals,
     /// Bytes that were written since the last wait for a commit.
     pub uncommitted_bytes: u64,
 }
@@ -94,30 +94,30 @@ pub enum TransferStop {
     SourceDeleted,
     Refused(TransferError),
     /// A permission is missing, publishers are blocked, or the node is stopping.
-    Failed(Failure),
+    Failed(ClientError),
 }
 
 impl Client {
     /// Moves, copies or deletes the selected messages for a limited time. It fails only if it
     /// changed nothing. The caller must sync the log before it reports the result.
-    pub async fn transfer(&mut self, mut work: Transfer) -> Result<Transferred, Failure> {
+    pub async fn transfer(&mut self, mut work: Transfer) -> Result<TransferReport, ClientError> {
         // The closure is empty, because only the permission check is needed here.
         self.if_all_permitted(work.requests(), |_, _, _| ()).await?;
         let mut deadline = None;
-        let mut progress = Transferred {
-            next: Some(work.selection.cursor.after),
-            checked: work.checked,
-            ..Transferred::default()
+        let mut progress = TransferReport {
+            next_position: Some(work.selection.cursor.after),
+            totals: work.totals,
+            ..TransferReport::default()
         };
 
-        while let Some(after) = progress.next
-            && progress.affected < work.count
+        while let Some(after) = progress.next_position
+            && progress.affected < work.count_max
             && deadline.is_none_or(|deadline| Instant::now() < deadline)
         {
             work.selection.cursor.after = after;
             if let Err(stop) = self.transfer_run(&work, &mut deadline, &mut progress).await {
-                progress.next = None;
-                progress.stopped = Some(stop);
+                progress.next_position = None;
+                progress.stop_reason = Some(stop);
             }
         }
         Ok(progress)
@@ -128,22 +128,24 @@ impl Client {
         &mut self,
         work: &Transfer,
         deadline: &mut Option<Instant>,
-        progress: &mut Transferred,
+        progress: &mut TransferReport,
     ) -> Result<(), TransferStop> {
         // Wait for the readers' memory budget. `keep` then reserves what the run occupies.
-        self.take_turn().await.map_err(TransferStop::Failed)?;
+        self.acquire_read_permit()
+            .await
+            .map_err(TransferStop::Failed)?;
         let mut run = read_run(work.selection.clone(), self.reader.clone()).await?;
-        self.keep(run.memory_bytes());
-        progress.unreadable = progress.unreadable.or(run.unreadable);
-        progress.has_unrecognized |= run.has_unrecognized;
-        if progress.removed.is_none() {
-            progress.removed = run.removed.take();
+        self.finish_read(run.memory_bytes());
+        progress.first_unreadable = progress.first_unreadable.or(run.first_unreadable);
+        progress.has_unverified |= run.has_unverified;
+        if progress.removed_offsets.is_none() {
+            progress.removed_offsets = run.removed_offsets.take();
         }
 
         let denial = self.keep_permitted(work, &mut run.selected).await;
         // The first read does not count, because the next call may have to repeat it.
         let deadline = deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);
-        // The counts in `Selected` are running totals within the run. `scanned` is the total before
+        // The counts in `SelectedMessage` are running totals within the run. `scanned` is the total before
         // the run, and `skipped` is the part of the run's total that is already counted.
         let scanned = progress.scanned;
         let mut skipped = 0;
@@ -153,7 +155,7 @@ impl Client {
         while !rest.is_empty() {
             let is_late = has_begun && Instant::now() >= *deadline;
             if is_late
-                || progress.affected >= work.count
+                || progress.affected >= work.count_max
                 || !self.wait_until_unblocked(work, *deadline).await?
             {
                 return Ok(());
@@ -166,7 +168,7 @@ impl Client {
                 .map_err(TransferStop::Failed)?;
             let (handled, later) = rest.split_at(count);
             if let Some(last) = handled.last() {
-                progress.next = Some(last.position);
+                progress.next_position = Some(last.position);
                 progress.scanned = scanned + last.scanned;
                 progress.skipped += last.skipped - skipped;
                 skipped = last.skipped;
@@ -179,12 +181,13 @@ impl Client {
                 Some(TransferStop::Refused(error)) => {
                     let should_retry = self.wait_for_consumers(error, &mut waits).await;
                     if !should_retry {
-                        let may_discard =
-                            waits >= WAITS_MAX && work.allows_discard() && !progress.has_waited;
+                        let may_discard = waits >= WAITS_MAX
+                            && work.allows_discard()
+                            && !progress.has_wait_timed_out;
                         if !may_discard {
                             return Err(TransferStop::Refused(error));
                         }
-                        progress.has_waited = true;
+                        progress.has_wait_timed_out = true;
                         // The next call waits again, so this one must make progress.
                         *deadline = Instant::now() + WORK_TIME_MAX;
                     }
@@ -198,11 +201,11 @@ impl Client {
 
         // A denied message matters only if the requested count was not reached before it.
         match denial {
-            Some(_) if progress.affected >= work.count => return Ok(()),
+            Some(_) if progress.affected >= work.count_max => return Ok(()),
             Some(failure) => return Err(TransferStop::Failed(failure)),
             None => {}
         }
-        progress.next = run.next;
+        progress.next_position = run.next_position;
         progress.scanned = scanned + run.scanned;
         progress.skipped += run.skipped - skipped;
         Ok(())
@@ -212,8 +215,8 @@ impl Client {
     async fn keep_permitted(
         &mut self,
         work: &Transfer,
-        selected: &mut Vec<Selected>,
-    ) -> Option<Failure> {
+        selected: &mut Vec<SelectedMessage>,
+    ) -> Option<ClientError> {
         for (index, candidate) in selected.iter().enumerate() {
             let checked = match work.action {
                 Action::Move(_) => self.check_provenance(&candidate.message).await,
@@ -237,8 +240,8 @@ impl Client {
         if work.is_dry_run || work.action.destination().is_none() {
             return Ok(true);
         }
-        let blocked = |reason| TransferStop::Failed(Failure::Unavailable(reason));
-        while self.room().map_err(blocked)? == 0 {
+        let blocked = |reason| TransferStop::Failed(ClientError::Unavailable(reason));
+        while self.publish_credit().map_err(blocked)? == 0 {
             if Instant::now() >= deadline || !self.node.sleep(RETRY_AFTER).await {
                 return Ok(false);
             }
@@ -253,17 +256,24 @@ impl Client {
         }
         *waits += 1;
         // Consumers receive a moved message only after its commit.
-        if *waits == 1 && self.node.log.sync(&self.shard.marks).await.is_err() {
+        if *waits == 1
+            && self
+                .node
+                .log
+                .sync(&self.shard.commit_progress)
+                .await
+                .is_err()
+        {
             return false;
         }
         self.node.sleep(RETRY_AFTER).await
     }
 
     /// Lets other tasks run, and waits for a commit if enough has been written.
-    async fn pace(&self, progress: &mut Transferred) -> Result<(), TransferStop> {
+    async fn pace(&self, progress: &mut TransferReport) -> Result<(), TransferStop> {
         if progress.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX {
             progress.uncommitted_bytes = 0;
-            let synced = self.node.log.sync(&self.shard.marks).await;
+            let synced = self.node.log.sync(&self.shard.commit_progress).await;
             synced.map_err(|lost| TransferStop::Failed(lost.into()))?;
         }
         tokio::task::yield_now().await;
@@ -271,22 +281,25 @@ impl Client {
     }
 }
 
-async fn read_run(selection: Selection, reader: Option<Arc<Reader>>) -> Result<Run, TransferStop> {
+async fn read_run(
+    selection: Selection,
+    reader: Option<Arc<Reader>>,
+) -> Result<ScanBatch, TransferStop> {
     if *selection.cursor.node.stopping.borrow() {
         return Err(TransferStop::Failed(STOPPING));
     }
-    spawn_blocking(reader, move || selection.read_run())
+    spawn_blocking(reader, move || selection.read_batch())
         .await
         .map_err(|_| TransferStop::Failed(STOPPING))?
         .ok_or(TransferStop::SourceDeleted)
 }
 
-impl Transferred {
+impl TransferReport {
     fn count(&mut self, entry: Sequence) {
         self.affected += 1;
-        match self.counted.last_mut() {
+        match self.dry_run_entries.last_mut() {
             Some(range) if range.last.0 + 1 == entry.0 => range.last = entry,
-            Some(_) | None => self.counted.push(Range {
+            Some(_) | None => self.dry_run_entries.push(Range {
                 first: entry,
                 last: entry,
             }),
@@ -331,11 +344,11 @@ impl Transfer {
         &self,
         batch: &mut Batch<'_>,
         touched: &mut FlushList,
-        messages: &[Selected],
-        progress: &mut Transferred,
+        messages: &[SelectedMessage],
+        progress: &mut TransferReport,
     ) -> (usize, Option<TransferStop>) {
         let source = self.selection.cursor.queue;
-        let left = usize::try_from(self.count - progress.affected).unwrap_or(usize::MAX);
+        let left = usize::try_from(self.count_max - progress.affected).unwrap_or(usize::MAX);
         let messages = messages.get(..left).unwrap_or(messages);
         if self.is_dry_run && self.action.destination().is_none() {
             for selected in messages {
@@ -381,9 +394,9 @@ impl Transfer {
         &self,
         batch: &mut Batch<'_>,
         touched: &mut FlushList,
-        selected: &Selected,
+        selected: &SelectedMessage,
         destination: &Destination,
-        progress: &mut Transferred,
+        progress: &mut TransferReport,
     ) -> Result<(), TransferError> {
         let source = TransferSource {
             queue: self.selection.cursor.queue,
@@ -392,12 +405,12 @@ impl Transfer {
             is_durable: selected.is_durable,
         };
         let target = TransferTarget {
-            has_waited: progress.has_waited,
+            has_waited_for_consumers: progress.has_wait_timed_out,
             ..destination.target
         };
         if self.is_dry_run {
-            let missed = batch.check_transfer(source, target, &mut progress.checked, touched)?;
-            progress.missed.count(&missed);
+            let missed = batch.check_transfer(source, target, &mut progress.totals, touched)?;
+            progress.missed.record(&missed);
             return Ok(());
         }
 
@@ -406,8 +419,8 @@ impl Transfer {
         } else {
             batch.copy_message(source, target, touched)?
         };
-        progress.checked.bytes += outcome.bytes;
-        progress.missed.count(&outcome.missed);
+        progress.totals.bytes += outcome.bytes;
+        progress.missed.record(&outcome.lossy_targets);
         Ok(())
     }
 }

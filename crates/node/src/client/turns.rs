@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::{Client, Failure, STOPPING};
+use super::{Client, ClientError, STOPPING};
 use crate::inspection::reader::Reader;
 
 impl Client {
@@ -13,18 +13,18 @@ impl Client {
         self.reader = reader;
     }
 
-    /// Waits until the budget allows another read. See [`Reader::take_turn`].
-    pub(super) async fn take_turn(&self) -> Result<(), Failure> {
+    /// Waits until the budget allows another read. See [`Reader::acquire_permit`].
+    pub(super) async fn acquire_read_permit(&self) -> Result<(), ClientError> {
         match &self.reader {
-            Some(reader) => reader.take_turn().await.map_err(|_| STOPPING),
+            Some(reader) => reader.acquire_permit().await.map_err(|_| STOPPING),
             None => Ok(()),
         }
     }
 
-    /// Reports how many bytes of the last read stay in memory. See [`Reader::keep`].
-    pub(super) fn keep(&self, bytes: u64) {
+    /// Reports how many bytes of the last read stay in memory. See [`Reader::finish_read`].
+    pub(super) fn finish_read(&self, bytes: u64) {
         if let Some(reader) = &self.reader {
-            reader.keep(bytes);
+            reader.finish_read(bytes);
         }
     }
 }

@@ -42,13 +42,13 @@ mod transport;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use crate::driver::move_request::{Exported, MoveRequest};
+pub use crate::driver::move_request::{ExportedConnection, MoveRequest};
 pub use crate::driver::move_state::{MovedClient, Promotion};
-pub use hand_over::{hand_over, interrupt_in_process_clients};
-pub(crate) use obstacles::ask_obstacles;
+pub use hand_over::{interrupt_in_process_clients, transfer_leaderships};
+pub(crate) use obstacles::query_obstacles;
 pub(crate) use outgoing::{Plan, begin};
-pub use promotion::on_promotion;
-pub(crate) use promotion::{report_loss, start_shard, take_clients};
+pub use promotion::set_promotion_hook;
+pub(crate) use promotion::{report_transient_loss, run_promotion_hook, start_shard};
 
 use crate::cluster::state::Cluster;
 use crate::driver::Node;

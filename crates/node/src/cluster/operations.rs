@@ -21,7 +21,7 @@ use menzil_model::Name;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
-use crate::metadata::changes::change;
+use crate::metadata::changes::change_catalog;
 
 const UPKEEP_EVERY: Duration = Duration::from_millis(250);
 /// The most virtual hosts that one error or status text lists.
@@ -35,7 +35,7 @@ pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     recovery::serve(node, cluster);
     let node = Arc::clone(node);
     cluster.runtime.spawn(async move {
-        while let Some(_round) = node.next_round(UPKEEP_EVERY).await {
+        while let Some(_round) = node.wait_for_next_run(UPKEEP_EVERY).await {
             if is_upkeep_due(&node) {
                 let node = Arc::clone(&node);
                 let _ = tokio::task::spawn_blocking(move || upkeep(&node)).await;
@@ -48,15 +48,15 @@ fn is_upkeep_due(node: &Node) -> bool {
     node.cluster.as_ref().is_some_and(|cluster| {
         let catalog = node.catalog.read();
         cluster.leadership(GroupId::CATALOG).is_some()
-            && (!removal::removable(&catalog, &cluster.view()).is_empty()
-                || feature_level::next(&catalog, cluster).is_some())
+            && (!removal::removable_members(&catalog, &cluster.view()).is_empty()
+                || feature_level::next_supported(&catalog, cluster).is_some())
     })
 }
 
 /// Completes removals and raises the feature level. After a failure, the next round tries again.
 fn upkeep(node: &Node) {
     let Some(cluster) = &node.cluster else { return };
-    let changed = change(node, &Name::from("menzil"), |draft| {
+    let changed = change_catalog(node, &Name::from("menzil"), |draft| {
         let removed = removal::complete(&mut draft.catalog, &cluster.view());
         Ok((removed, feature_level::raise(&mut draft.catalog, cluster)))
     });
@@ -75,7 +75,7 @@ fn upkeep(node: &Node) {
 }
 
 /// Lists the selected groups, as in `the catalog, vhost '/'`. Returns `None` if there are none.
-pub(crate) fn name_groups(
+pub(crate) fn describe_groups(
     catalog: &Catalog,
     is_selected: impl Fn(GroupId) -> bool,
 ) -> Option<String> {

@@ -24,7 +24,7 @@ use std::thread::JoinHandle;
 use menzil_base::fatal::stop_node;
 use menzil_cluster::GroupId;
 
-pub use availability::check_commits;
+pub use availability::check_can_commit;
 pub use joining::new_token;
 
 use crate::cluster::state::Cluster;
@@ -54,7 +54,7 @@ pub(crate) fn start(
     runtime.spawn(stale_catalog::watch(Arc::clone(node)));
     runtime.spawn(crate::connections::slot::cluster::watch(Arc::clone(node)));
     // Collections are copied outside the log, so `menzil-ingest` approves new voters.
-    cluster.engine().require_approval();
+    cluster.engine().require_voter_approval();
 
     let (commits, committed) = mpsc::channel();
     let (changes, changed) = mpsc::channel();
@@ -108,7 +108,7 @@ fn reload_loop(node: &Node, cluster: &Cluster, demoted: Receiver<GroupId>) {
         if *node.stopping.borrow() {
             continue;
         }
-        let _storage = cluster.storage.lock();
+        let _storage = cluster.storage_lock.lock();
         let reload = cluster.engine().begin_reload(group);
         match reload.map(|reload| reload.run(&node.journal)) {
             Some(Ok(reloaded)) => cluster.engine().finish_reload(reloaded),

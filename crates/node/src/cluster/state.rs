@@ -1,7 +1,7 @@
 //! The state of a node that is a member of a cluster (ADR 0030). [`crate::cluster::replication`]
 //! acts on it.
 //!
-//! Lock order: `storage`, a shard, the engine, a group's proposal. The engine is never held across
+//! Lock order: `storage_lock`, a shard, the engine, a group's proposal. The engine is never held across
 //! a wait.
 
 mod deferred_step;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use menzil_cluster::{Engine, GroupId, Leadership, NodeId, Uncommitted};
+use menzil_cluster::{Engine, GroupId, Leadership, NodeId, UncommittedGauge};
 use menzil_journal::OsDisk;
 use menzil_model::Name;
 use menzil_peers::Peers;
@@ -31,12 +31,12 @@ use tokio::task::JoinSet;
 pub use deferred_step::DeferredStep;
 pub(crate) use deferred_step::request_step;
 pub(crate) use drain::Listener;
-pub(crate) use inbox::{Inbox, Step};
+pub(crate) use inbox::{Inbox, StepGuard};
 pub use relays::{Offer, Registration, Relays};
 pub use trunks::Trunks;
-pub use view::{Outage, Unavailable, View};
+pub use view::{Outage, UnavailableReason, View};
 
-use crate::metadata::catalog::Store;
+use crate::metadata::catalog::CatalogStore;
 
 /// How long a node serves clients without contact to the catalog's leader.
 const CATALOG_TIMEOUT_MS: u64 = 10_000;
@@ -50,16 +50,16 @@ pub struct Cluster {
     pub trunks: Arc<Trunks>,
     /// The number of tunnels that both begin and end on this node, whose clients must not be
     /// counted twice.
-    pub(crate) own_tunnels: AtomicUsize,
+    pub(crate) loopback_tunnels: AtomicUsize,
     pub(crate) drain: drain::Drain,
     /// This node's clients that can continue on another leader.
     pub relays: Arc<Relays>,
     engine: Mutex<Engine<OsDisk>>,
-    pub(crate) uncommitted: Uncommitted,
+    pub(crate) uncommitted: UncommittedGauge,
     /// The queued input of the replication engine.
     pub(crate) inbox: Arc<Inbox>,
     pub runtime: Handle,
-    catalog: Arc<Store>,
+    catalog: Arc<CatalogStore>,
     /// The live nodes and the leaders. Watchers are also notified when the catalog or this node's
     /// shards change.
     pub view: watch::Sender<Arc<View>>,
@@ -68,16 +68,16 @@ pub struct Cluster {
     /// The groups that are out of service through this node.
     pub outages: Mutex<BTreeMap<GroupId, Outage>>,
     /// Serializes checkpoints and reloads of replicas.
-    pub(crate) storage: Mutex<()>,
+    pub(crate) storage_lock: Mutex<()>,
     /// Serializes changes of the catalog across the cluster. The catalog's leader holds it on
     /// behalf of the node that is making a change.
-    pub(crate) catalog_turn: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) catalog_lock: Arc<tokio::sync::Mutex<()>>,
     /// The fact index up to which this node has applied the catalog.
     pub catalog_applied: watch::Sender<u64>,
     /// The uptime at which the catalog was last known to be current; `u64::MAX` for never.
     pub(crate) catalog_current_ms: AtomicU64,
     /// The uptime at which to confirm next that the catalog is current.
-    pub(crate) catalog_asked_ms: AtomicU64,
+    pub(crate) next_catalog_check_ms: AtomicU64,
 }
 
 impl Cluster {
@@ -86,15 +86,15 @@ impl Cluster {
         runtime: Handle,
         engine: Engine<OsDisk>,
         inbox: Arc<Inbox>,
-        catalog: Arc<Store>,
+        catalog: Arc<CatalogStore>,
     ) -> Self {
         Self {
-            own_tunnels: AtomicUsize::new(0),
+            loopback_tunnels: AtomicUsize::new(0),
             trunks: Trunks::new(&peers, &runtime),
             drain: drain::Drain::default(),
             relays: Arc::default(),
             peers,
-            uncommitted: engine.uncommitted(),
+            uncommitted: engine.uncommitted_gauge(),
             engine: Mutex::new(engine),
             inbox,
             runtime,
@@ -102,15 +102,15 @@ impl Cluster {
             view: watch::Sender::default(),
             leaderships: Mutex::default(),
             outages: Mutex::default(),
-            storage: Mutex::default(),
-            catalog_turn: Arc::default(),
+            storage_lock: Mutex::default(),
+            catalog_lock: Arc::default(),
             catalog_applied: watch::Sender::default(),
             catalog_current_ms: AtomicU64::new(u64::MAX),
-            catalog_asked_ms: AtomicU64::new(0),
+            next_catalog_check_ms: AtomicU64::new(0),
         }
     }
 
-    pub fn me(&self) -> NodeId {
+    pub fn local_id(&self) -> NodeId {
         self.peers.me().id
     }
 
@@ -140,21 +140,23 @@ impl Cluster {
     }
 
     /// The node that serves a virtual host now. If that is this node, it has the shard.
-    pub fn leader_of(&self, vhost: &[u8]) -> Result<NodeId, Unavailable> {
-        let group = self.group_of(vhost).ok_or(Unavailable::NoVirtualHost)?;
-        self.leader_of_group(group, || Some(Name::cut(vhost)))
+    pub fn leader_of(&self, vhost: &[u8]) -> Result<NodeId, UnavailableReason> {
+        let group = self
+            .group_of(vhost)
+            .ok_or(UnavailableReason::NoVirtualHost)?;
+        self.leader_of_group(group, || Some(Name::truncated_from(vhost)))
     }
 
     /// Whether `leader` has become unreachable, or another node leads the virtual host.
-    pub fn has_replaced(&self, vhost: &[u8], leader: NodeId) -> bool {
+    pub fn has_leader_changed(&self, vhost: &[u8], leader: NodeId) -> bool {
         let view = self.view();
         let claim = self
             .group_of(vhost)
             .and_then(|group| view.claims.get(&group));
-        !view.alive.contains(&leader) || claim.is_some_and(|claim| claim.leader != leader)
+        !view.live_nodes.contains(&leader) || claim.is_some_and(|claim| claim.leader != leader)
     }
 
-    pub fn catalog_leader(&self) -> Result<NodeId, Unavailable> {
+    pub fn catalog_leader(&self) -> Result<NodeId, UnavailableReason> {
         self.leader_of_group(GroupId::CATALOG, || None)
     }
 
@@ -164,7 +166,7 @@ impl Cluster {
         &self,
         group: GroupId,
         vhost: impl FnOnce() -> Option<Name>,
-    ) -> Result<NodeId, Unavailable> {
+    ) -> Result<NodeId, UnavailableReason> {
         let view = self.view();
         let leader = view.claims.get(&group).map(|claim| claim.leader);
         let is_serving = || {
@@ -172,10 +174,10 @@ impl Cluster {
                 .is_some_and(|leadership| leadership.admits_clients())
         };
         match leader {
-            Some(leader) if leader != self.me() || is_serving() => Ok(leader),
-            Some(_) | None => Err(Unavailable::NoLeader {
+            Some(leader) if leader != self.local_id() || is_serving() => Ok(leader),
+            Some(_) | None => Err(UnavailableReason::NoLeader {
                 vhost: vhost(),
-                reachable: view.alive.len(),
+                reachable: view.live_nodes.len(),
                 nodes: self.peers.members().len(),
             }),
         }
@@ -186,13 +188,13 @@ impl Cluster {
     pub async fn wait_for<T>(
         &self,
         time_limit: Duration,
-        find: impl Fn() -> Result<T, Unavailable>,
-    ) -> Result<T, Unavailable> {
+        find: impl Fn() -> Result<T, UnavailableReason>,
+    ) -> Result<T, UnavailableReason> {
         let mut view = self.view.subscribe();
         let deadline = tokio::time::Instant::now() + time_limit;
         loop {
             let found = find();
-            if matches!(found, Ok(_) | Err(Unavailable::NoVirtualHost)) {
+            if matches!(found, Ok(_) | Err(UnavailableReason::NoVirtualHost)) {
                 return found;
             }
             if tokio::time::timeout_at(deadline, view.changed())
@@ -213,7 +215,7 @@ impl Cluster {
         let mut view = self.view.subscribe();
         let lost = async move {
             tokio::time::sleep(FIRST_PING_TIMEOUT).await;
-            drop(view.wait_for(|view| !view.alive.contains(&node)).await);
+            drop(view.wait_for(|view| !view.live_nodes.contains(&node)).await);
         };
         async move {
             tokio::select! {
@@ -225,7 +227,7 @@ impl Cluster {
 
     /// Asks those of the nodes that are reachable, at the same time, and returns the answers that
     /// came in time. This node is not asked.
-    pub async fn ask<A: DeserializeOwned + Send + 'static>(
+    pub async fn query_nodes<A: DeserializeOwned + Send + 'static>(
         &self,
         nodes: &[NodeId],
         service: &'static str,
@@ -234,12 +236,12 @@ impl Cluster {
     ) -> BTreeMap<NodeId, A> {
         let question = Arc::new(serde_json::to_value(question).unwrap_or_default());
         let mut calls = JoinSet::new();
-        for &id in nodes.iter().filter(|id| **id != self.me()) {
+        for &id in nodes.iter().filter(|id| **id != self.local_id()) {
             let peers = Arc::clone(&self.peers);
             let question = Arc::clone(&question);
             let mut view = self.view.subscribe();
             calls.spawn(async move {
-                let lost = async { view.wait_for(|view| !view.alive.contains(&id)).await.is_ok() };
+                let lost = async { view.wait_for(|view| !view.live_nodes.contains(&id)).await.is_ok() };
                 tokio::select! {
                     biased;
                     _ = tokio::time::timeout(time_limit, lost) => None,
@@ -257,14 +259,14 @@ impl Cluster {
     }
 
     /// Whether users and permissions are recent enough to serve clients.
-    pub fn check_catalog(&self, uptime_ms: u64) -> Result<(), Unavailable> {
+    pub fn check_catalog_current(&self, uptime_ms: u64) -> Result<(), UnavailableReason> {
         let current_ms = self.catalog_current_ms.load(Ordering::Acquire);
         if current_ms != u64::MAX && uptime_ms <= current_ms + CATALOG_TIMEOUT_MS {
             return Ok(());
         }
         // A missing leader is the more useful error, so it is reported first.
         self.catalog_leader()?;
-        Err(Unavailable::CatchingUp)
+        Err(UnavailableReason::CatchingUp)
     }
 
     /// Runs a future on the runtime, from a thread outside of it. `None` once the server has stopped.
@@ -278,7 +280,7 @@ impl Cluster {
     }
 
     /// Wakes the callers of [`Cluster::wait_for`].
-    pub(crate) fn notify(&self) {
+    pub(crate) fn notify_view_changed(&self) {
         self.view.send_modify(|_| ());
     }
 }

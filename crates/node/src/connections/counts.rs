@@ -27,7 +27,7 @@ pub(crate) struct OpenCounts {
     /// Channels by user.
     pub(crate) channels: Counts,
     /// In a cluster: what users with limits have on the other nodes, as those last reported.
-    pub(crate) elsewhere: HashMap<Name, Usage>,
+    pub(crate) remote_usage: HashMap<Name, Usage>,
 }
 
 /// The open connections and channels of one user.
@@ -38,15 +38,15 @@ pub(crate) struct Usage {
 }
 
 impl OpenCounts {
-    pub(crate) fn here(&self, user: &Name) -> Usage {
+    pub(crate) fn local_usage(&self, user: &Name) -> Usage {
         Usage {
-            connections: self.users.of(user),
-            channels: self.channels.of(user),
+            connections: self.users.get(user),
+            channels: self.channels.get(user),
         }
     }
 
-    pub(crate) fn elsewhere(&self, user: &Name) -> Usage {
-        self.elsewhere.get(user).copied().unwrap_or_default()
+    pub(crate) fn remote_usage(&self, user: &Name) -> Usage {
+        self.remote_usage.get(user).copied().unwrap_or_default()
     }
 }
 
@@ -55,7 +55,7 @@ impl OpenCounts {
 pub(crate) struct Counts(HashMap<Name, u64>);
 
 impl Counts {
-    pub(crate) fn of(&self, name: &Name) -> u64 {
+    pub(crate) fn get(&self, name: &Name) -> u64 {
         self.0.get(name).copied().unwrap_or(0)
     }
 
@@ -64,9 +64,9 @@ impl Counts {
     }
 
     /// Fails with the limit if the count has reached it.
-    pub(crate) fn check(&self, name: &Name, limit: Option<u64>) -> Result<(), u64> {
+    pub(crate) fn check_limit(&self, name: &Name, limit: Option<u64>) -> Result<(), u64> {
         match limit {
-            Some(limit) if self.of(name) >= limit => Err(limit),
+            Some(limit) if self.get(name) >= limit => Err(limit),
             _ => Ok(()),
         }
     }

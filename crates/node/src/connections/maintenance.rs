@@ -39,7 +39,7 @@ pub struct Maintenance {
     is_stopping: AtomicBool,
     is_redirecting: AtomicBool,
     /// Notified when the closing of connections is deferred.
-    pub(crate) deferred: Notify,
+    pub(crate) close_deferred: Notify,
 }
 
 impl Maintenance {
@@ -61,11 +61,11 @@ impl Maintenance {
         self.is_redirecting.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set(&self, stage: Stage, defers: bool) {
+    pub(crate) fn set_stage(&self, stage: Stage, defers: bool) {
         let flag = if defers { DEFERRED } else { 0 };
         self.state.store(stage as u8 | flag, Ordering::Release);
         if defers {
-            self.deferred.notify_one();
+            self.close_deferred.notify_one();
         }
     }
 
@@ -76,7 +76,7 @@ impl Maintenance {
     /// Whether a stop or a drain keeps all clients from this node's virtual hosts. A deferred drain
     /// does not, because clients can still connect through other nodes.
     #[inline]
-    pub(crate) fn locks_out(&self) -> bool {
+    pub(crate) fn refuses_all_clients(&self) -> bool {
         self.is_in_effect(Stage::Refusing) || self.is_stopping.load(Ordering::Acquire)
     }
 
@@ -85,7 +85,7 @@ impl Maintenance {
     }
 
     /// Whether the drain waits for the leaderships to move before it closes connections.
-    pub fn is_deferred(&self) -> bool {
+    pub fn is_close_deferred(&self) -> bool {
         self.state() & DEFERRED != 0
     }
 
@@ -95,7 +95,7 @@ impl Maintenance {
 
     /// Whether a new connection is refused. A connection that another node forwards is accepted
     /// until the drain closes connections.
-    pub(crate) fn refuses(&self, is_forwarded: bool) -> bool {
+    pub(crate) fn refuses_connection(&self, is_forwarded: bool) -> bool {
         self.closes_connections() || (!is_forwarded && self.is_draining())
     }
 

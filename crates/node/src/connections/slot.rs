@@ -34,7 +34,7 @@ impl ConnectionSlot {
     /// Admits a connection to a virtual host if permissions and limits allow it.
     /// [`OpenError::Down`] means that the authorization backend is unreachable, or that this node
     /// no longer leads the virtual host.
-    pub async fn take(
+    pub async fn acquire(
         node: &Arc<Node>,
         connection: &ConnectionHandle,
         identity: &Identity,
@@ -52,7 +52,9 @@ impl ConnectionSlot {
         } else if !connection.protocol.is_mqtt() {
             // Restart the expiry of the queues that the user has read, so that they are not deleted
             // while their client is being refused.
-            shard.batch(node).renew_queues_of(identity.name.clone());
+            shard
+                .batch(node)
+                .renew_queue_expiry_for_user(identity.name.clone());
         }
         slot
     }
@@ -63,7 +65,7 @@ impl ConnectionSlot {
         identity: &Identity,
         check: PermissionCheck<'_>,
     ) -> Result<Self, OpenError> {
-        match identity.may(&node.users, check).await {
+        match identity.is_permitted(&node.users, check).await {
             Some(true) => {}
             Some(false) => return Err(OpenError::Refused),
             None => return Err(OpenError::Down),
@@ -124,15 +126,15 @@ impl ConnectionSlot {
         let mut counts = node.connection_counts.lock();
         counts
             .vhosts
-            .check(vhost, vhost_max)
+            .check_limit(vhost, vhost_max)
             .map_err(OpenError::VhostLimit)?;
         counts
             .users
-            .check(&user, user_max)
+            .check_limit(&user, user_max)
             .map_err(OpenError::UserLimit)?;
         counts.vhosts.add(vhost);
         counts.users.add(&user);
-        let local_count = counts.users.of(&user);
+        let local_count = counts.users.get(&user);
         let slot = Self {
             node: Arc::clone(node),
             user,
@@ -147,9 +149,10 @@ impl ConnectionSlot {
         let vhost_max = vhost_limit(&self.node, &self.shard.name);
         let user_max = user_limit(&self.node, &self.user, Limits::CONNECTIONS);
         let counts = self.node.connection_counts.lock();
-        let cluster_count = counts.users.of(&self.user) + counts.elsewhere(&self.user).connections;
+        let cluster_count =
+            counts.users.get(&self.user) + counts.remote_usage(&self.user).connections;
         vhost_max
-            .is_some_and(|limit| uses_reserved_slots(counts.vhosts.of(&self.shard.name), limit))
+            .is_some_and(|limit| uses_reserved_slots(counts.vhosts.get(&self.shard.name), limit))
             || user_max.is_some_and(|limit| uses_reserved_slots(cluster_count, limit))
     }
 
@@ -161,7 +164,7 @@ impl ConnectionSlot {
         let limit = user_limit(&self.node, user, Limits::CHANNELS);
         let mut counts = self.node.connection_counts.lock();
         if let Some(limit) = limit
-            && counts.channels.of(user) + counts.elsewhere(user).channels >= limit
+            && counts.channels.get(user) + counts.remote_usage(user).channels >= limit
         {
             return Err(ChannelLimit::User {
                 user: user.clone(),
@@ -215,11 +218,11 @@ fn vhost_limit(node: &Node, vhost: &Name) -> Option<u64> {
     catalog
         .vhost(vhost.as_bytes())
         .limits
-        .of(Limits::CONNECTIONS)
+        .get(Limits::CONNECTIONS)
 }
 
 fn user_limit(node: &Node, user: &Name, limit: &str) -> Option<u64> {
-    node.catalog.read().user_limits.get([user])?.of(limit)
+    node.catalog.read().user_limits.get([user])?.get(limit)
 }
 
 /// The limit that prevents another channel. The texts are RabbitMQ's.
@@ -249,7 +252,7 @@ impl fmt::Display for ChannelLimit {
 
 /// Why a connection can no longer use its virtual host. The texts are RabbitMQ's, where it has one.
 #[derive(Debug)]
-pub enum AccessEnd {
+pub enum AccessLoss {
     /// This node has stopped leading the virtual host.
     LostLeader(Name),
     VirtualHostDeleted(Name),
@@ -257,7 +260,7 @@ pub enum AccessEnd {
     Expired,
 }
 
-impl fmt::Display for AccessEnd {
+impl fmt::Display for AccessLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::LostLeader(vhost) => f.write_str(&lost_leader_text(vhost)),
@@ -273,25 +276,25 @@ pub fn close_reason(
     node: &Node,
     connection: &ConnectionHandle,
     identity: &Identity,
-) -> Option<AccessEnd> {
+) -> Option<AccessLoss> {
     if let Some(shard) = connection.shard().filter(|shard| shard.is_deleted()) {
         let vhost = shard.name.clone();
         if failover_reason(node, connection).is_some() {
-            return Some(AccessEnd::LostLeader(vhost));
+            return Some(AccessLoss::LostLeader(vhost));
         }
-        return Some(AccessEnd::VirtualHostDeleted(vhost));
+        return Some(AccessLoss::VirtualHostDeleted(vhost));
     }
     // Only internal users have a `stamp`, so this does not affect users of other backends.
-    if identity.stamp.is_some()
+    if identity.password_fingerprint.is_some()
         && node
             .users
-            .look(|directory| directory.account(identity.name.as_bytes()).is_none())
+            .with_directory(|directory| directory.account(identity.name.as_bytes()).is_none())
     {
-        return Some(AccessEnd::UserDeleted(identity.name.clone()));
+        return Some(AccessLoss::UserDeleted(identity.name.clone()));
     }
     identity
         .has_expired(&node.clock)
-        .then_some(AccessEnd::Expired)
+        .then_some(AccessLoss::Expired)
 }
 
 /// The reason to close a connection whose virtual host this node has stopped leading.
@@ -300,7 +303,7 @@ pub fn failover_reason(node: &Node, connection: &ConnectionHandle) -> Option<Str
     // still has the same Raft group.
     let shard = connection.shard().filter(|shard| shard.is_deleted())?;
     let group = node.cluster.as_ref()?.group_of(shard.name.as_bytes())?;
-    (group == shard.marks.leadership()?.group).then(|| lost_leader_text(&shard.name))
+    (group == shard.commit_progress.leadership()?.group).then(|| lost_leader_text(&shard.name))
 }
 
 /// Whether the virtual host exists in the cluster, and this node does not lead it.

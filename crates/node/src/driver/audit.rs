@@ -18,7 +18,7 @@ impl Node {
     pub(crate) fn defer_audit_record(&self, record: Record) {
         let records_max = self.settings.audit_records_max;
         self.audit.deferred.lock().push(record, records_max);
-        self.audit.added.notify_one();
+        self.audit.record_added.notify_one();
     }
 }
 
@@ -38,14 +38,14 @@ impl EffectDispatcher<'_> {
             return None;
         }
         let actor = self.actor(connection)?;
-        let mut record = actor.record(action, Some(self.driver.name.as_bytes()), object)?;
+        let mut record = actor.new_record(action, Some(self.driver.name.as_bytes()), object)?;
         if let Some(messages) = messages {
             record.add_detail("messages", messages);
         }
         for (name, value) in details {
             record.add_detail(name, text_of(value));
         }
-        self.node.audit.added.notify_one();
+        self.node.audit.record_added.notify_one();
         Some(record.encode())
     }
 
@@ -57,7 +57,7 @@ impl EffectDispatcher<'_> {
         };
         // A client may send requests together with the end of its handshake. The connection is then
         // not marked as open yet, so its login identity is used.
-        let opened = handle.opened.lock().as_ref().map(|info| info.user.clone());
+        let opened = handle.info.lock().as_ref().map(|info| info.user.clone());
         Some(Actor {
             user: opened.or_else(|| handle.identity().map(|identity| identity.name.clone()))?,
             protocol: Some(handle.client_protocol().names().label),

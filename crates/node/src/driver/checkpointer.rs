@@ -77,14 +77,14 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, requests: &Receiver<CheckpointRe
             }
         };
         match request {
-            Ok(CheckpointRequest::RenewReserve) => node.pause.end(renew_reserve(node)),
+            Ok(CheckpointRequest::RenewReserve) => node.reserve_pause.end(renew_reserve(node)),
             Ok(CheckpointRequest::JournalGrew { .. }) | Err(RecvTimeoutError::Timeout) => {}
             Ok(CheckpointRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return,
         }
 
         if !node.journal.is_reserve_exhausted() {
             // The reserve is available, so its next exhaustion may pause clients again.
-            node.pause.rearm();
+            node.reserve_pause.rearm();
         } else if node.cluster.is_some() {
             // A follower has no client that would request the renewal.
             renew_reserve(node);
@@ -117,7 +117,7 @@ impl LastCheckpoint {
         let bytes = node.journal.counters().bytes.saturating_sub(self.bytes);
         let age_ms = node.clock.now_ms().saturating_sub(self.at_ms);
         // On a full disk each checkpoint may free segments that consumers have drained.
-        let age_ms_max = if node.alarms.is_disk_raised() {
+        let age_ms_max = if node.alarms.has_disk_alarm() {
             FULL_AGE_MS_MAX
         } else {
             node.settings.checkpoint_seconds.saturating_mul(1000)
@@ -129,7 +129,7 @@ impl LastCheckpoint {
         let has_dropped_replica = node
             .cluster
             .as_ref()
-            .is_some_and(|cluster| cluster.engine().wants_release());
+            .is_some_and(|cluster| cluster.engine().has_unreleased_shards());
 
         let has_grown = bytes
             >= node
@@ -246,7 +246,7 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
 
     // A checkpoint must not include facts that are not on disk yet.
     node.log
-        .committed_blocking(&shard.marks, index)
+        .wait_for_commit_blocking(&shard.commit_progress, index)
         .map_err(|error| error.to_string())?;
     // Delivery counts are dropped if space is short: only they grow without reserving space, and no
     // message depends on them.

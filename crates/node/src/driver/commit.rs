@@ -38,7 +38,7 @@ pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequ
         } else {
             let now = Instant::now();
             for shard in node.shards.all() {
-                shard.take_committed(now, &mut released);
+                shard.take_commit_waiters(now, &mut released);
             }
         }
         node.flush_committed(&mut released);

@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 use menzil_base::combiner::Combiner;
 use menzil_base::config::Protocol;
 use menzil_base::log::Field;
-use menzil_base::tls::{Certificate, Details};
+use menzil_base::tls::{Certificate, TlsDetails};
 use menzil_base::transport::Writer;
 use menzil_base::trunk::Substream;
 use menzil_base::websocket::WebSocketReply;
@@ -35,10 +35,10 @@ use super::Node;
 use super::move_request::MoveRequest;
 use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
-use super::websocket::Frames;
+use super::websocket::FrameBuffer;
 use crate::auth::access::Identity;
 use crate::driver::connection_view::ConnectionInfo;
-use crate::resources::alarms::Flow;
+use crate::resources::alarms::FlowControl;
 
 /// The sending side of a connection.
 pub struct ConnectionHandle {
@@ -69,9 +69,9 @@ pub struct ConnectionHandle {
     /// Whether the connection is in its shard's list of connections that wait for a commit.
     awaits_commit: AtomicBool,
     /// The socket is full; the connection's task waits until it is writable.
-    pub blocked: AtomicBool,
+    pub is_write_blocked: AtomicBool,
     /// Writing failed: the peer is gone.
-    pub broken: AtomicBool,
+    pub has_write_failed: AtomicBool,
     /// Bytes that wait for the socket or a commit, as of the last flush.
     pub pending_bytes: AtomicU64,
     /// Bytes of deliveries sent since credit was last returned to the shard.
@@ -81,9 +81,9 @@ pub struct ConnectionHandle {
     /// Wakes the connection's task.
     pub wake: Notify,
     /// One of the connection's channels waits for the journal, so the socket is not read.
-    pub parked: AtomicBool,
+    pub is_read_paused: AtomicBool,
     /// The connection's state for publisher flow control.
-    pub flow: Flow,
+    pub flow: FlowControl,
     notices: Mutex<Option<Box<Notices>>>,
     has_refusals: AtomicBool,
     identity: Mutex<Option<Arc<Identity>>>,
@@ -91,7 +91,7 @@ pub struct ConnectionHandle {
     needs_permission_check: AtomicBool,
     shard: OnceLock<Arc<ShardDriver>>,
     /// Set when the handshake is complete, and again when a Redis client changes its user or name.
-    pub opened: Mutex<Option<Arc<ConnectionInfo>>>,
+    pub info: Mutex<Option<Arc<ConnectionInfo>>>,
     /// Bytes of partly received messages. Written by the connection's task.
     pub assembling_bytes: AtomicU64,
     pub bytes_in: AtomicU64,
@@ -105,18 +105,18 @@ pub struct ConnectionHandle {
 pub struct TunnelOrigin {
     pub node: NodeId,
     /// The address that the client connected to.
-    pub local: SocketAddr,
-    pub tls: Option<Details>,
+    pub local_address: SocketAddr,
+    pub tls: Option<TlsDetails>,
     /// The leader's state for continuing the client on another leader, if the entry node supports
     /// that.
     pub resumption: Option<Resumption>,
 }
 
 impl TunnelOrigin {
-    pub fn new(node: NodeId, local: SocketAddr, tls: Option<Details>) -> Self {
+    pub fn new(node: NodeId, local: SocketAddr, tls: Option<TlsDetails>) -> Self {
         Self {
             node,
-            local,
+            local_address: local,
             tls,
             resumption: None,
         }
@@ -128,7 +128,7 @@ impl TunnelOrigin {
 #[derive(Default)]
 struct Notices {
     /// The shard's refusals, which the receiving side applies before its next input.
-    refusals: Vec<Refused>,
+    refusals: Vec<ShardClosure>,
     /// The reason, if an operator has asked to close the connection.
     closing: Option<Box<str>>,
     /// The leader is about to change, and the connection cannot follow.
@@ -141,7 +141,7 @@ struct SocketOutput {
     /// Bytes of the protocol; `None` while the connection is idle.
     bytes: Option<Box<SendBuffer>>,
     /// The WebSocket frames that carry them.
-    frames: Option<Box<Frames>>,
+    frames: Option<Box<FrameBuffer>>,
 }
 
 impl SocketOutput {
@@ -179,7 +179,7 @@ pub(crate) type OutboundGuard = ArcMutexGuard<RawMutex, Outbound>;
 
 /// A channel or connection that the shard has closed.
 #[derive(Clone, Copy, Debug)]
-pub enum Refused {
+pub enum ShardClosure {
     /// The client closed the channel; this is not a refusal.
     ClosedByClient(ChannelId),
     Channel(ChannelId),
@@ -215,20 +215,20 @@ impl ConnectionHandle {
             needs_flush: AtomicBool::new(false),
             locked_index: AtomicUsize::new(0),
             awaits_commit: AtomicBool::new(false),
-            blocked: AtomicBool::new(false),
-            broken: AtomicBool::new(false),
+            is_write_blocked: AtomicBool::new(false),
+            has_write_failed: AtomicBool::new(false),
             pending_bytes: AtomicU64::new(0),
             drained: AtomicU64::new(0),
             has_requests: AtomicBool::new(false),
             wake: Notify::new(),
-            parked: AtomicBool::new(false),
-            flow: Flow::default(),
+            is_read_paused: AtomicBool::new(false),
+            flow: FlowControl::default(),
             notices: Mutex::default(),
             has_refusals: AtomicBool::new(false),
             identity: Mutex::default(),
             needs_permission_check: AtomicBool::new(false),
             shard: OnceLock::new(),
-            opened: Mutex::default(),
+            info: Mutex::default(),
             assembling_bytes: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
@@ -256,7 +256,7 @@ impl ConnectionHandle {
     }
 
     /// The log fields that identify the connection, followed by `more`.
-    pub fn fields<'a>(&'a self, more: &[Field<'a>]) -> Vec<Field<'a>> {
+    pub fn log_fields<'a>(&'a self, more: &[Field<'a>]) -> Vec<Field<'a>> {
         let identity: [Field<'_>; 2] = [("connection", &self.id), ("peer", &self.peer)];
         [&identity, more].concat()
     }
@@ -302,9 +302,9 @@ impl ConnectionHandle {
     }
 
     /// The address that the client connected to.
-    pub fn local(&self) -> std::io::Result<SocketAddr> {
+    pub fn local_address(&self) -> std::io::Result<SocketAddr> {
         match &self.tunnel_origin {
-            Some(entry) => Ok(entry.local),
+            Some(entry) => Ok(entry.local_address),
             None => self
                 .socket()
                 .ok_or(std::io::ErrorKind::NotConnected)?
@@ -313,16 +313,16 @@ impl ConnectionHandle {
     }
 
     /// The result of the client's TLS handshake.
-    pub fn tls(&self) -> Option<&Details> {
+    pub fn tls(&self) -> Option<&TlsDetails> {
         match &self.tunnel_origin {
             Some(entry) => entry.tls.as_ref(),
-            None => Some(&self.writer.records()?.details),
+            None => Some(&self.writer.record_layer()?.details),
         }
     }
 
     /// The client's verified certificate.
     pub fn certificate(&self) -> Option<&Certificate> {
-        self.tls()?.peer.as_ref()
+        self.tls()?.peer_certificate.as_ref()
     }
 
     /// The authenticated user.
@@ -367,7 +367,7 @@ impl ConnectionHandle {
         self.wake.notify_one();
     }
 
-    pub fn take_closing(&self) -> Option<Box<str>> {
+    pub fn take_close_request(&self) -> Option<Box<str>> {
         self.notices.lock().as_mut()?.closing.take()
     }
 
@@ -392,7 +392,7 @@ impl ConnectionHandle {
         self.needs_flush.store(false, Ordering::Release);
         // The first closure writes, and may wait for locks. The second passes any remaining work to
         // the connection's task.
-        self.combiner.enter(
+        self.combiner.run_or_delegate(
             || {
                 self.write_pending(node, true);
             },
@@ -404,7 +404,7 @@ impl ConnectionHandle {
     /// the outbound. The caller must then have the connection flushed.
     pub(crate) fn try_flush(self: &Arc<Self>, node: &Node) -> bool {
         let mut is_flushed = true;
-        self.combiner.enter(
+        self.combiner.run_or_delegate(
             || is_flushed &= self.write_pending(node, false),
             || self.defer_to_connection_task(),
         );
@@ -413,18 +413,18 @@ impl ConnectionHandle {
 
     /// Whether any output is unsent. Unlike `pending_bytes`, this includes output that another
     /// thread is writing. Do not call it within a batch.
-    pub fn has_unsent(&self) -> bool {
+    pub fn has_unsent_output(&self) -> bool {
         let sending = self.sending.lock();
         sending.pending_bytes() + self.outbound.lock().pending_bytes() > 0
     }
 
     /// Whether at least `bytes_min` bytes of deliveries were sent since credit was last returned.
-    pub(crate) fn has_drained(&self, bytes_min: u64) -> bool {
+    pub(crate) fn has_credit_to_return(&self, bytes_min: u64) -> bool {
         self.drained.load(Ordering::Relaxed) >= bytes_min.max(1)
     }
 
     /// Takes the bytes of sent deliveries if there are at least `bytes_min`, for the shard's credit.
-    pub(crate) fn take_drained(&self, bytes_min: u64) -> u64 {
+    pub(crate) fn take_delivery_credit(&self, bytes_min: u64) -> u64 {
         if self.drained.load(Ordering::Relaxed) < bytes_min.max(1) {
             return 0;
         }
@@ -433,12 +433,12 @@ impl ConnectionHandle {
 
     /// Returns and clears the flag that [`Outbound::take_requests`] has requests. The caller must
     /// execute them.
-    pub(crate) fn take_has_requests(&self) -> bool {
+    pub(crate) fn take_requests_flag(&self) -> bool {
         self.has_requests.load(Ordering::Relaxed) && self.has_requests.swap(false, Ordering::AcqRel)
     }
 
     /// Tells the connection's task that the shard refused a request.
-    pub(crate) fn push_refusal(&self, refused: Refused) {
+    pub(crate) fn push_closure(&self, refused: ShardClosure) {
         self.notices
             .lock()
             .get_or_insert_default()
@@ -448,7 +448,7 @@ impl ConnectionHandle {
         self.wake.notify_one();
     }
 
-    pub fn take_refusals(&self) -> Vec<Refused> {
+    pub fn take_closures(&self) -> Vec<ShardClosure> {
         if !self.has_refusals.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
@@ -500,30 +500,30 @@ impl ConnectionHandle {
                 outbound.move_output_to(sending.bytes.get_or_insert_default());
             }
 
-            if let Some(outbound) = outbound.busy_mqtt()
+            if let Some(outbound) = outbound.mqtt_if_expanded()
                 && let Some(shard) = self.shard()
             {
                 let traffic = outbound.take_traffic();
                 oversized += traffic.oversized;
                 *shard.mqtt_sent.lock() += traffic;
             }
-            if let Some(outbound) = outbound.busy_mqtt() {
-                node.metrics.count_reasons(outbound.reasons());
+            if let Some(outbound) = outbound.mqtt_if_expanded() {
+                node.metrics.count_mqtt_reasons(outbound.reasons());
             }
 
             let unsent_bytes = outbound.pending_bytes() + sending.pending_bytes();
-            let needs_task = outbound.needs_task();
+            let needs_task = outbound.should_wake_task();
             if outbound.has_requests() {
                 self.has_requests.store(true, Ordering::Release);
             }
-            let is_idle = unsent_bytes == 0 && outbound.compact_if_sparse();
+            let is_idle = unsent_bytes == 0 && outbound.compact_if_low_traffic();
             drop(outbound);
 
             if is_idle {
                 sending.shrink();
                 break Some((0, needs_task));
             }
-            has_sent = !self.broken.load(Ordering::Acquire) && self.write(&mut sending);
+            has_sent = !self.has_write_failed.load(Ordering::Acquire) && self.write(&mut sending);
             if !has_sent {
                 break Some((unsent_bytes as u64, needs_task));
             }
@@ -552,11 +552,11 @@ impl ConnectionHandle {
     /// read again, so a commit in between is either seen here or finds the entry. The flush
     /// precedes `awaited_index`, which considers only the oldest confirm.
     fn release(self: &Arc<Self>, shard: &ShardDriver, outbound: &mut Outbound) {
-        outbound.committed(shard.marks.committed());
+        outbound.release_committed(shard.commit_progress.committed());
         outbound.flush();
         if outbound.awaited_index().is_some() && !self.awaits_commit.swap(true, Ordering::AcqRel) {
-            shard.waiting.lock().push(Arc::clone(self));
-            outbound.committed(shard.marks.committed());
+            shard.commit_waiters.lock().push(Arc::clone(self));
+            outbound.release_committed(shard.commit_progress.committed());
             outbound.flush();
         }
     }
@@ -564,7 +564,7 @@ impl ConnectionHandle {
     /// Leaves the remaining output to the connection's task, which waits until the socket is
     /// writable.
     fn defer_to_connection_task(&self) {
-        if !self.blocked.swap(true, Ordering::AcqRel) {
+        if !self.is_write_blocked.swap(true, Ordering::AcqRel) {
             self.wake.notify_one();
         }
     }
@@ -598,12 +598,12 @@ impl ConnectionHandle {
         has_sent
     }
 
-    fn write_framed(&self, sending: &mut SendBuffer, frames: &mut Frames) -> bool {
+    fn write_framed(&self, sending: &mut SendBuffer, frames: &mut FrameBuffer) -> bool {
         let mut has_sent = false;
         loop {
             let drained = frames.fill(sending);
             self.drained.fetch_add(drained, Ordering::AcqRel);
-            let next = frames.transmit();
+            let next = frames.unsent();
             if next.is_empty() {
                 return has_sent;
             }
@@ -632,7 +632,7 @@ impl ConnectionHandle {
             }
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => Some(0),
             Err(_) => {
-                self.broken.store(true, Ordering::Release);
+                self.has_write_failed.store(true, Ordering::Release);
                 self.wake.notify_one();
                 None
             }

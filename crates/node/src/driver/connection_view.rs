@@ -16,9 +16,9 @@ use crate::driver::shard_driver::ShardDriver;
 
 /// What is known about a connection once it is open.
 pub struct ConnectionInfo {
-    pub at_ms: u64,
+    pub connected_at_ms: u64,
     /// The server's end of the socket.
-    pub local: SocketAddr,
+    pub local_address: SocketAddr,
     pub user: Name,
     pub handshake: Handshake,
 }
@@ -54,7 +54,7 @@ pub enum ClientInfo {
 pub struct ConnectionView {
     pub handle: Arc<ConnectionHandle>,
     pub shard: Arc<ShardDriver>,
-    pub opened: Arc<ConnectionInfo>,
+    pub info: Arc<ConnectionInfo>,
 }
 
 /// All open connections, in no particular order.
@@ -66,32 +66,32 @@ pub fn connections(node: &Node) -> impl Iterator<Item = ConnectionView> + use<> 
     handles
         .into_iter()
         .filter(is_open)
-        .filter_map(ConnectionView::of)
+        .filter_map(ConnectionView::from_handle)
 }
 
 pub fn connection(node: &Node, id: ConnectionId) -> Option<ConnectionView> {
-    ConnectionView::of(Arc::clone(node.connections.lock().get(&id)?))
+    ConnectionView::from_handle(Arc::clone(node.connections.lock().get(&id)?))
 }
 
 impl ConnectionView {
     /// Creates the view of a connection, or returns `None` if its handshake is not complete.
-    pub(crate) fn of(handle: Arc<ConnectionHandle>) -> Option<Self> {
-        let opened = handle.opened.lock().clone()?;
+    pub(crate) fn from_handle(handle: Arc<ConnectionHandle>) -> Option<Self> {
+        let opened = handle.info.lock().clone()?;
         Some(Self {
             shard: Arc::clone(handle.shard()?),
-            opened,
+            info: opened,
             handle,
         })
     }
 
     /// The connection's name in RabbitMQ's format: `127.0.0.1:40000 -> 127.0.0.1:5672`.
     pub fn name(&self) -> String {
-        format!("{} -> {}", self.handle.peer, self.opened.local)
+        format!("{} -> {}", self.handle.peer, self.info.local_address)
     }
 
     /// The name that the client chose: its `connection_name` property, or else its identifier.
     pub fn client_name(&self) -> Option<String> {
-        let name = match &self.opened.handshake.client {
+        let name = match &self.info.handshake.client {
             ClientInfo::Id(client_id) => client_id,
             ClientInfo::Properties(properties) => name_in(properties)?,
             ClientInfo::Container(container, properties) => {
@@ -111,7 +111,7 @@ impl ConnectionView {
 
     /// The protocol and its version in RabbitMQ's format.
     pub fn protocol(&self) -> &'static str {
-        self.opened.handshake.protocol
+        self.info.handshake.protocol
     }
 
     /// The sessions of an AMQP 1.0 connection; `None` for other protocols.
@@ -123,8 +123,8 @@ impl ConnectionView {
     }
 
     /// Publishes on that channel whose confirms wait for the disk.
-    pub fn unconfirmed(&self, channel: ChannelId) -> u64 {
-        self.handle.outbound().unconfirmed(channel)
+    pub fn unconfirmed_count(&self, channel: ChannelId) -> u64 {
+        self.handle.outbound().unconfirmed_count(channel)
     }
 }
 
@@ -139,10 +139,10 @@ fn name_in(properties: &Table) -> Option<&[u8]> {
 impl Node {
     /// Raises an event about a connection, if it has been opened.
     pub fn raise_connection_event(&self, routing_key: &str, handle: &Arc<ConnectionHandle>) {
-        if !self.events.are_wanted() {
+        if !self.events.is_enabled() {
             return;
         }
-        let Some(connection) = ConnectionView::of(Arc::clone(handle)) else {
+        let Some(connection) = ConnectionView::from_handle(Arc::clone(handle)) else {
             return;
         };
         let notice = with_node_and_user(Notice::event(routing_key), &connection)
@@ -152,9 +152,9 @@ impl Node {
             .with("peer_port", Value::I32(handle.peer.port().into()))
             .with(
                 "connected_at",
-                Value::I64(connection.opened.at_ms.cast_signed()),
+                Value::I64(connection.info.connected_at_ms.cast_signed()),
             );
-        let notice = match &connection.opened.handshake.client {
+        let notice = match &connection.info.handshake.client {
             ClientInfo::Properties(properties) | ClientInfo::Container(_, properties) => {
                 notice.with("client_properties", Value::Table(properties.fields()))
             }
@@ -163,13 +163,13 @@ impl Node {
         let shard = &connection.shard;
         // The event depends on no stored fact, so the index that it waits for is 0.
         self.events
-            .queue_from_shard(&shard.name, notice, &shard.marks, 0);
+            .queue_from_shard(&shard.name, notice, &shard.commit_progress, 0);
     }
 }
 
 /// Adds the node's name and the connection's user to an event or trace message.
 pub(crate) fn with_node_and_user(notice: Notice, connection: &ConnectionView) -> Notice {
-    let user = connection.opened.user.as_bytes();
+    let user = connection.info.user.as_bytes();
     let notice = notice
         .text("node", host::node_name().as_bytes())
         .text("user", user);

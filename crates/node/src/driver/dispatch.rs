@@ -14,13 +14,13 @@ use std::sync::atomic::Ordering;
 use menzil_base::clock::system_ms;
 use menzil_base::fatal::stop_node;
 use menzil_core::{
-    ChannelKey, Copy, Delivering, DeliveryContent, DeliveryRun, Effect, Effects, Output, Reply,
-    SessionOutput, ShardRules,
+    ChannelKey, DeliveryContent, DeliveryRef, DeliveryRun, Effect, Effects, Output, Reply,
+    SessionOutput, ShardRules, TopicDelivery,
 };
 use menzil_model::{ChannelId, ConnectionId, Map};
 
 use super::Node;
-use super::connection::{ConnectionHandle, OutboundGuard, Refused};
+use super::connection::{ConnectionHandle, OutboundGuard, ShardClosure};
 use super::shard_driver::{FlushList, ShardDriver};
 
 /// Dispatches the effects of one command to their connections.
@@ -48,13 +48,13 @@ impl EffectDispatcher<'_> {
 
     #[inline]
     fn stamps_deliveries(&self) -> bool {
-        self.node.shards.settings.rules.stamps_deliveries
+        self.node.shards.settings.rules.adds_sent_time
     }
 
     /// Delivers a message with the time of sending in its properties. An in-process client gets the
     /// message unchanged.
     #[cold]
-    fn deliver_stamped(&mut self, delivery: &Delivering<'_>) {
+    fn deliver_stamped(&mut self, delivery: &DeliveryRef<'_>) {
         let Some(outbound) = self.outbound(delivery.to.connection) else {
             return self.send_to_client(delivery.to.connection, delivery.after, delivery.output());
         };
@@ -64,7 +64,7 @@ impl EffectDispatcher<'_> {
         };
         let stamped =
             ShardRules::with_sent_time(delivery.properties.unwrap_or(original), system_ms());
-        outbound.deliver(&Delivering {
+        outbound.deliver(&DeliveryRef {
             properties: Some(&stamped),
             ..*delivery
         });
@@ -129,7 +129,7 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn effect(&mut self, mut effect: Effect) {
-        self.barrier.delay(&mut effect);
+        self.barrier.delay_effects(&mut effect);
         if let Effect::Channel { after, .. }
         | Effect::Connection { after, .. }
         | Effect::Stream { after, .. }
@@ -142,7 +142,7 @@ impl Effects for EffectDispatcher<'_> {
                 if let Some(ended) = close_notice(to.channel, output)
                     && let Some(connection) = self.connections.get(&to.connection)
                 {
-                    connection.push_refusal(ended);
+                    connection.push_closure(ended);
                 }
                 to.connection
             }
@@ -161,7 +161,7 @@ impl Effects for EffectDispatcher<'_> {
                     self.send_to_bridge(to, 0, SessionOutput::Ended(reason));
                 }
                 if let Some(connection) = self.connections.get(&to) {
-                    connection.push_refusal(Refused::Session(reason));
+                    connection.push_closure(ShardClosure::Session(reason));
                 }
                 return;
             }
@@ -169,7 +169,9 @@ impl Effects for EffectDispatcher<'_> {
             | Effect::Stream { to, .. }
             | Effect::Connection { to, .. } => *to,
             Effect::Fetch { .. } => {
-                self.node.fetches.push(self.driver.instance_id(), effect);
+                self.node
+                    .fetch_queue
+                    .push(self.driver.instance_id(), effect);
                 return;
             }
         };
@@ -186,7 +188,7 @@ impl Effects for EffectDispatcher<'_> {
         }
     }
 
-    fn deliver(&mut self, delivery: &Delivering<'_>) {
+    fn deliver(&mut self, delivery: &DeliveryRef<'_>) {
         self.outbounds.wait_for(delivery.after);
         if self.stamps_deliveries() {
             self.deliver_stamped(delivery);
@@ -224,7 +226,7 @@ impl Effects for EffectDispatcher<'_> {
         }
     }
 
-    fn deliver_copy(&mut self, copy: &Copy<'_>) {
+    fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
         self.outbounds.wait_for(copy.after);
         if let Some(outbound) = self.outbound(copy.to) {
             outbound.deliver_copy(copy);
@@ -234,7 +236,7 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
-        let after = self.barrier.after(after);
+        let after = self.barrier.reply_index(after);
         self.outbounds.wait_for(after);
         if let Some(outbound) = self.outbound(to.connection) {
             outbound.confirm(to, after, sequence, accepted);
@@ -268,13 +270,13 @@ pub(super) struct LockedOutbounds {
     /// The index in `held` of the most recently used outbound.
     recent: usize,
     /// The highest journal index that output of this batch waits for.
-    pub(super) awaited: u64,
+    pub(super) awaited_index: u64,
 }
 
 impl LockedOutbounds {
     #[inline]
     fn wait_for(&mut self, index: u64) {
-        self.awaited = self.awaited.max(index);
+        self.awaited_index = self.awaited_index.max(index);
     }
 
     /// Finds the connection's index in `held` by checking only the likely positions: the most
@@ -338,17 +340,17 @@ impl LockedOutbounds {
 
 /// Returns the notice for the connection's task if `output` closes a channel or the connection. The
 /// task must apply it before its next input.
-fn close_notice(channel: ChannelId, output: &Output) -> Option<Refused> {
+fn close_notice(channel: ChannelId, output: &Output) -> Option<ShardClosure> {
     if let Output::Reply(Reply::ChannelClosed) = output {
-        return Some(Refused::ClosedByClient(channel));
+        return Some(ShardClosure::ClosedByClient(channel));
     }
     let Output::Refused { refusal, .. } = output else {
         return None;
     };
     Some(if refusal.is_hard() {
-        Refused::Connection
+        ShardClosure::Connection
     } else {
-        Refused::Channel(channel)
+        ShardClosure::Channel(channel)
     })
 }
 

@@ -185,7 +185,7 @@ impl FetchQueue {
 }
 
 fn budget_bytes(node: &Node) -> u64 {
-    (node.alarms.reading().memory_limit / 2).max(BUDGET_BYTES_MIN)
+    (node.alarms.usage().memory_limit / 2).max(BUDGET_BYTES_MIN)
 }
 
 /// The smallest budget. Operators block publishers with a watermark of 0, which must not slow down
@@ -199,23 +199,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Serves queued reads until the server stops.
 pub(crate) fn fetch_loop(node: &Arc<Node>) {
     let mut flush_list = FlushList::new();
-    while let Some(mut fetch) = node.fetches.next(node) {
+    while let Some(mut fetch) = node.fetch_queue.next(node) {
         let Some(shard) = node
             .shards
             .all()
             .find(|shard| shard.instance_id() == fetch.instance)
         else {
-            node.fetches.release(&fetch);
+            node.fetch_queue.release(&fetch);
             continue;
         };
 
         let spare = std::mem::take(&mut fetch.spare);
         let last = read_ahead_from(&fetch.wanted);
         let (ReadResult { messages, unread }, postponed) = read_batch(node, &shard, &fetch, spare);
-        node.fetches.release(&fetch);
+        node.fetch_queue.release(&fetch);
         let queue = fetch.queue;
         if !postponed.is_empty() {
-            replicas::postpone(
+            replicas::retry_later(
                 node,
                 Fetch {
                     wanted: postponed,
@@ -228,11 +228,11 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
 
         let fetched = Command::Fetched { queue, messages };
         let mut batch = shard.batch(node);
-        let damaged_before = batch.damaged();
+        let damaged_before = batch.damaged_count();
         let is_stream = batch.is_stream(queue);
         batch.execute(fetched, &mut flush_list);
         // The record of a message that was settled meanwhile may be gone, which is not a loss.
-        let is_lost = batch.damaged() > damaged_before;
+        let is_lost = batch.damaged_count() > damaged_before;
         drop(batch);
         if is_lost {
             log_unreadable(&shard, &unread);
@@ -241,9 +241,9 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
 
         // Read ahead last, so that no delivery waits for it.
         if let Some(last) = last
-            && let Ok(facts) = node.log.facts_through(shard.id, &shard.marks, None)
+            && let Ok(facts) = node.log.fact_reader(shard.id, &shard.commit_progress, None)
         {
-            node.fetches.read_ahead_once(shard.id, queue, || {
+            node.fetch_queue.read_ahead_once(shard.id, queue, || {
                 if is_stream {
                     facts.prefetch_for_replay(last);
                 } else {
@@ -254,7 +254,7 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
     }
 }
 
-/// The result of [`read_now`].
+/// The result of [`read_direct`].
 pub(crate) struct DirectRead {
     pub(crate) messages: Messages,
     /// Whether the result is definite. It is false if a read was postponed, for example because
@@ -264,7 +264,11 @@ pub(crate) struct DirectRead {
 
 /// Reads messages on the calling thread, for a reader other than their queue. A message that is
 /// deleted, damaged or only on an unreachable replica is `None`.
-pub(crate) fn read_now(node: &Node, shard: &ShardDriver, wanted: Vec<FetchRequest>) -> DirectRead {
+pub(crate) fn read_direct(
+    node: &Node,
+    shard: &ShardDriver,
+    wanted: Vec<FetchRequest>,
+) -> DirectRead {
     let fetch = Fetch {
         instance: shard.instance_id(),
         // The queue ID is a placeholder, because the result goes to no queue.
@@ -298,7 +302,7 @@ fn read_batch(
     fetch: &Fetch,
     spare: Vec<Arc<Message>>,
 ) -> (ReadResult, Vec<FetchRequest>) {
-    let marks = &shard.marks;
+    let marks = &shard.commit_progress;
     let last = fetch
         .wanted
         .iter()
@@ -306,7 +310,7 @@ fn read_batch(
         .map(|request| request.origin.fact())
         .max();
     // The records can be read only after their commit. If that fails, all reads are postponed.
-    let Ok(facts) = node.log.facts_through(shard.id, marks, last) else {
+    let Ok(facts) = node.log.fact_reader(shard.id, marks, last) else {
         return (ReadResult::default(), fetch.wanted.clone());
     };
     let mut result = if fetch.wanted.iter().any(FetchRequest::is_paged) {
@@ -375,7 +379,7 @@ fn read_with_paged(
     let origins: Vec<_> = paged.iter().map(|wanted| wanted.origin).collect();
     let share = |index, read: &ReadRecord<'_>| {
         let key = (fetch.instance, index);
-        node.fetches.chunks.get_or_read(key, read)
+        node.fetch_queue.chunks.get_or_read(key, read)
     };
     let mut paged = node.pager.read(&origins, &mut spare, share).into_iter();
     let journal_fetch = Fetch {
@@ -506,7 +510,7 @@ fn load_chunk(
     index: u64,
 ) -> Result<bytes::Bytes, String> {
     let key = (fetch.instance, index);
-    node.fetches.chunks.get_or_read(key, || {
+    node.fetch_queue.chunks.get_or_read(key, || {
         let record = facts.read(FactIndex(index));
         let chunk = read_chunk(&record.map_err(|error| error.to_string())?)
             .map_err(|error| error.to_string())?;

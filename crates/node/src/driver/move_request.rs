@@ -14,57 +14,62 @@ use menzil_core::resume::{ClientId, ClientState};
 use tokio::sync::oneshot;
 
 /// Asks a connection to stop executing input, and to finish the requests that it has begun.
-pub struct MoveRequest(oneshot::Sender<Quiesced>);
+pub struct MoveRequest(oneshot::Sender<QuiescedConnection>);
 
-/// The node's end of [`MoveRequest::quiesced`].
-pub(crate) struct Quiesced {
+/// The node's end of [`MoveRequest::report_quiesced`].
+pub(crate) struct QuiescedConnection {
     pub(crate) client: ClientId,
-    pub(crate) exported: oneshot::Sender<Exported>,
+    pub(crate) export_sender: oneshot::Sender<ExportedConnection>,
 }
 
 /// The connection is in the shard's export, and all of its output is committed. The shard on this
 /// node is empty.
-pub struct Exported {
+pub struct ExportedConnection {
     /// The term of the leadership that ends.
     pub term: u64,
     /// The channels with which the relay starts, if the client is connected to this node.
     pub channels: Option<ClientState>,
     /// The unfinished packet exchanges of an MQTT client that is connected to this node.
     pub session: Option<ClientInFlight>,
-    pub(crate) suspended: oneshot::Sender<Vec<u8>>,
+    pub(crate) state_sender: oneshot::Sender<Vec<u8>>,
 }
 
-/// The fields of [`Exported`] that come from the shard.
+/// The fields of [`ExportedConnection`] that come from the shard.
 #[derive(Default)]
-pub(crate) struct RelaySeed {
+pub(crate) struct InitialRelayState {
     pub(crate) channels: Option<ClientState>,
     pub(crate) session: Option<ClientInFlight>,
 }
 
 impl MoveRequest {
-    pub(crate) fn new() -> (Self, oneshot::Receiver<Quiesced>) {
+    pub(crate) fn new() -> (Self, oneshot::Receiver<QuiescedConnection>) {
         let (sender, receiver) = oneshot::channel();
         (Self(sender), receiver)
     }
 
     /// Completes when the node no longer waits for this connection.
-    pub async fn expired(&mut self) {
+    pub async fn wait_until_expired(&mut self) {
         self.0.closed().await;
     }
 
     /// Reports that the connection executes nothing more, and waits for the export. A client that is
     /// connected to this node gets a record under `client`. `None` if the connection is left out.
-    pub async fn quiesced(self, client: ClientId) -> Option<Exported> {
+    pub async fn report_quiesced(self, client: ClientId) -> Option<ExportedConnection> {
         let (exported, receiver) = oneshot::channel();
-        self.0.send(Quiesced { client, exported }).ok()?;
+        self.0
+            .send(QuiescedConnection {
+                client,
+                export_sender: exported,
+            })
+            .ok()?;
         receiver.await.ok()
     }
 }
 
-impl Exported {
+impl ExportedConnection {
     /// Adds the connection's state to the handoff. The next leader's hook gets it unchanged.
     pub fn suspend(self, state: Vec<u8>) {
         // If this is too late, the next leader resumes the client from its record.
-        let _ = self.suspended.send(state);
+        let _ = self.state_sender.send(state);
     }
 }

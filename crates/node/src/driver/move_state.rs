@@ -22,18 +22,18 @@ use crate::feature_level;
 const MOVES_MAX: usize = 8;
 
 /// The function that creates the connections for the clients that a new leader takes over.
-pub(crate) type Hook = Box<dyn Fn(&Arc<Node>, Promotion) + Send>;
+pub(crate) type PromotionHook = Box<dyn Fn(&Arc<Node>, Promotion) + Send>;
 
-pub struct Moves {
+pub struct MoveState {
     /// The promotion hook. It stays locked while a shard starts, so that it sees each shard once.
-    pub(crate) hook: Mutex<Option<Hook>>,
+    pub(crate) hook: Mutex<Option<PromotionHook>>,
     pub(crate) has_hook: AtomicBool,
     /// The moves that run or wait for their turn.
     pub(crate) running: AtomicUsize,
     /// Limits the concurrent moves to [`MOVES_MAX`].
-    pub(crate) turns: Semaphore,
-    pub(crate) sending: Budget,
-    pub(crate) receiving: Budget,
+    pub(crate) permits: Semaphore,
+    pub(crate) send_budget: HandoffBudget,
+    pub(crate) receive_budget: HandoffBudget,
     /// The handoffs that wait for this node's promotion.
     pub(crate) handoffs: Mutex<BTreeMap<GroupId, Handoff>>,
     /// When and why a move was last cancelled.
@@ -62,9 +62,9 @@ pub struct Promotion {
     pub shard: Arc<ShardDriver>,
     pub term: u64,
     /// The clients from a handoff. The shard has their state, but they have no delivery credit yet.
-    pub moved: Vec<MovedClient>,
+    pub moved_clients: Vec<MovedClient>,
     /// The clients that are known only from the replicated log, and have yet to be resumed.
-    pub pending: Vec<(ClientId, Progress)>,
+    pub pending_clients: Vec<(ClientId, Progress)>,
 }
 
 /// A connection in a handoff.
@@ -91,20 +91,20 @@ pub(crate) enum ShardState {
 }
 
 /// Limits the total size of the handoffs in one direction.
-pub(crate) struct Budget {
+pub(crate) struct HandoffBudget {
     kibibytes: Arc<Semaphore>,
     kibibytes_max: u32,
 }
 
-impl Moves {
+impl MoveState {
     pub(crate) fn new(bytes_max: u64) -> Self {
         Self {
             hook: Mutex::default(),
             has_hook: AtomicBool::new(false),
             running: AtomicUsize::new(0),
-            turns: Semaphore::new(MOVES_MAX),
-            sending: Budget::new(bytes_max),
-            receiving: Budget::new(bytes_max),
+            permits: Semaphore::new(MOVES_MAX),
+            send_budget: HandoffBudget::new(bytes_max),
+            receive_budget: HandoffBudget::new(bytes_max),
             handoffs: Mutex::default(),
             failures: Mutex::default(),
             counters: Mutex::default(),
@@ -113,7 +113,7 @@ impl Moves {
     }
 }
 
-impl Budget {
+impl HandoffBudget {
     fn new(bytes_max: u64) -> Self {
         let kibibytes_max = kibibytes(bytes_max);
         Self {
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_handoff_waits_until_the_earlier_ones_leave_room_for_it() {
-        let budget = Budget::new(1 << 20);
+        let budget = HandoffBudget::new(1 << 20);
         let cx = &mut Context::from_waker(Waker::noop());
         let mut now = |bytes| pin!(budget.reserve(bytes)).poll(cx);
         let first = now(600 << 10);

@@ -3,7 +3,7 @@
 //! Effects and the session's replies go in and bytes come out, but never before the journal has
 //! committed what they depend on.
 
-use menzil_core::{ChannelKey, Copy, Delivering, Effect, SendBuffer, SessionRequest};
+use menzil_core::{ChannelKey, DeliveryRef, Effect, SendBuffer, SessionRequest, TopicDelivery};
 use menzil_model::ChannelId;
 use menzil_mqtt::CompactOutbound;
 
@@ -65,14 +65,14 @@ impl Outbound {
     }
 
     /// Like [`Outbound::mqtt`], but `None` for an idle connection, which has nothing to report.
-    pub fn busy_mqtt(&mut self) -> Option<&mut menzil_mqtt::Outbound> {
-        variant!(self, Mqtt)?.busy_mut()
+    pub fn mqtt_if_expanded(&mut self) -> Option<&mut menzil_mqtt::Outbound> {
+        variant!(self, Mqtt)?.as_expanded_mut()
     }
 
     /// Frees the output state of an MQTT connection that seldom writes. Returns true if the
     /// connection is now without that state, and false for other protocols.
-    pub(crate) fn compact_if_sparse(&mut self) -> bool {
-        variant!(self, Mqtt).is_some_and(CompactOutbound::compact_if_sparse)
+    pub(crate) fn compact_if_low_traffic(&mut self) -> bool {
+        variant!(self, Mqtt).is_some_and(CompactOutbound::compact_if_low_traffic)
     }
 
     pub fn resp(&mut self) -> Option<&mut menzil_resp::Outbound> {
@@ -98,7 +98,7 @@ impl Outbound {
     )]
     /// Encodes a delivery from a queue. The remaining protocols do not get this effect.
     #[inline(always)]
-    pub(crate) fn deliver(&mut self, delivery: &Delivering<'_>) {
+    pub(crate) fn deliver(&mut self, delivery: &DeliveryRef<'_>) {
         if let Self::Amqp(outbound) = self {
             outbound.deliver(delivery);
         } else if let Self::Amqp1(endpoint) = self {
@@ -110,7 +110,7 @@ impl Outbound {
 
     /// Encodes a subscriber's copy of a published message, for MQTT or Redis.
     #[inline]
-    pub(crate) fn deliver_copy(&mut self, copy: &Copy<'_>) {
+    pub(crate) fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
         if let Self::Mqtt(outbound) = self {
             outbound.expand().deliver_copy(copy);
         } else if let Self::Resp(outbound) = self {
@@ -131,7 +131,7 @@ impl Outbound {
     }
 
     /// Publishes on that channel whose confirms wait for a commit.
-    pub(crate) fn unconfirmed(&mut self, channel: ChannelId) -> u64 {
+    pub(crate) fn unconfirmed_count(&mut self, channel: ChannelId) -> u64 {
         if let Self::Amqp1(endpoint) = self {
             return endpoint.unconfirmed(channel);
         }
@@ -139,7 +139,7 @@ impl Outbound {
     }
 
     /// Releases the output that waited for a commit up to `index`.
-    pub(crate) fn committed(&mut self, index: u64) {
+    pub(crate) fn release_committed(&mut self, index: u64) {
         with_variant!(self, outbound => outbound.committed(index));
     }
 
@@ -171,14 +171,14 @@ impl Outbound {
                 false
             }
             Self::Mqtt(outbound) => outbound
-                .busy()
+                .as_expanded()
                 .is_some_and(menzil_mqtt::Outbound::has_requests),
         }
     }
 
     /// Takes the pending requests for the shard.
     pub(crate) fn take_requests(&mut self) -> Vec<SessionRequest> {
-        self.busy_mqtt()
+        self.mqtt_if_expanded()
             .map_or_else(Vec::new, menzil_mqtt::Outbound::take_requests)
     }
 
@@ -192,7 +192,7 @@ impl Outbound {
         match self {
             Self::Amqp(outbound) => outbound.has_sent(now_ms),
             Self::Amqp1(endpoint) => endpoint.has_sent(now_ms),
-            Self::Mqtt(outbound) => outbound.has_sent(now_ms),
+            Self::Mqtt(outbound) => outbound.record_write(now_ms),
             Self::Stomp(outbound) => outbound.has_sent(now_ms),
             Self::Stream(outbound) => outbound.has_sent(now_ms),
             Self::Resp(_) => {}
@@ -209,7 +209,7 @@ impl Outbound {
         match self {
             Self::Amqp(outbound) => outbound.heartbeat(now_ms),
             Self::Amqp1(endpoint) => endpoint.rest(now_ms),
-            Self::Mqtt(outbound) => outbound.compact_if_paused(now_ms),
+            Self::Mqtt(outbound) => outbound.compact_if_idle(now_ms),
             Self::Resp(outbound) => outbound.rest(),
             Self::Stomp(outbound) => outbound.on_idle(now_ms),
             Self::Stream(outbound) => outbound.rest(now_ms),
@@ -217,11 +217,13 @@ impl Outbound {
     }
 
     /// Whether the connection's task must act, for example because something cannot be sent.
-    pub(crate) fn needs_task(&self) -> bool {
+    pub(crate) fn should_wake_task(&self) -> bool {
         match self {
             Self::Amqp(outbound) => outbound.failure().is_some(),
             Self::Amqp1(endpoint) => endpoint.has_actions(),
-            Self::Mqtt(outbound) => outbound.busy().is_some_and(|busy| busy.failure().is_some()),
+            Self::Mqtt(outbound) => outbound
+                .as_expanded()
+                .is_some_and(|busy| busy.failure().is_some()),
             Self::Stomp(outbound) => outbound.has_refusal(),
             Self::Resp(_) | Self::Stream(_) => false,
         }

@@ -21,17 +21,17 @@ pub(crate) struct Recovery {
     pub(crate) settings: ShardSettings,
     pub(crate) catalog: Catalog,
     /// Shards whose virtual host was deleted.
-    pub(crate) vacant: BTreeSet<ShardId>,
+    pub(crate) vacant_shards: BTreeSet<ShardId>,
     shards: BTreeMap<ShardId, Shard>,
     /// Evidence from the replayed facts of which shards must exist.
     inferred: InferredInventory,
-    quarantined: u64,
+    quarantined_count: u64,
     /// When the current record was written; 0 during checkpoints.
     written_ms: u64,
 }
 
 /// A recovered or newly created shard.
-pub struct Recovered {
+pub struct RecoveredShard {
     pub(crate) id: ShardId,
     pub name: Name,
     pub shard: Shard,
@@ -43,23 +43,27 @@ impl Recovery {
         Self {
             settings,
             catalog: Catalog::default(),
-            vacant: BTreeSet::new(),
+            vacant_shards: BTreeSet::new(),
             shards: BTreeMap::new(),
             inferred: InferredInventory::default(),
-            quarantined: 0,
+            quarantined_count: 0,
             written_ms: 0,
         }
     }
 
     /// Whether the journal has no virtual host and no user.
     pub(crate) fn is_empty(&self) -> bool {
-        let Catalog { users, retired, .. } = &self.catalog;
+        let Catalog {
+            users,
+            deleted_default_users: retired,
+            ..
+        } = &self.catalog;
         self.shards.is_empty() && users.iter().next().is_none() && retired.iter().next().is_none()
     }
 
     /// The number of damaged records.
-    pub(crate) fn quarantined(&self) -> u64 {
-        self.quarantined
+    pub(crate) fn quarantined_count(&self) -> u64 {
+        self.quarantined_count
     }
 
     /// Whether any shard has state that depends on the clock; see [`Shard::depends_on_time`].
@@ -77,12 +81,12 @@ impl Recovery {
 
     /// Returns the recovered shards, and an empty one for each virtual host in the settings or the
     /// catalog that has none. Stored virtual hosts that the settings do not list are kept.
-    pub(crate) fn finish(&mut self, configured: &[Name]) -> Vec<Recovered> {
+    pub(crate) fn finish(&mut self, configured: &[Name]) -> Vec<RecoveredShard> {
         let mut next = self.shards.keys().next_back().map_or(1, |last| last.0 + 1);
-        let mut shards: Vec<Recovered> = std::mem::take(&mut self.shards)
+        let mut shards: Vec<RecoveredShard> = std::mem::take(&mut self.shards)
             .into_iter()
-            .filter(|(id, _)| !self.vacant.contains(id))
-            .map(|(id, shard)| Recovered {
+            .filter(|(id, _)| !self.vacant_shards.contains(id))
+            .map(|(id, shard)| RecoveredShard {
                 id,
                 name: shard.name().clone(),
                 shard,
@@ -95,8 +99,8 @@ impl Recovery {
             if shards.iter().any(|recovered| recovered.name == *name) {
                 continue;
             }
-            let id = self.vacant.pop_first().unwrap_or(ShardId(next));
-            shards.push(Recovered {
+            let id = self.vacant_shards.pop_first().unwrap_or(ShardId(next));
+            shards.push(RecoveredShard {
                 id,
                 name: name.clone(),
                 shard: Shard::new(self.settings.clone()),
@@ -112,9 +116,9 @@ impl Recovery {
             return self.catalog.apply(&fact);
         }
         if matches!(fact, Fact::VirtualHostDeleted) {
-            self.vacant.insert(id);
+            self.vacant_shards.insert(id);
         } else {
-            self.vacant.remove(&id);
+            self.vacant_shards.remove(&id);
         }
         let written_ms = self.written_ms;
         let shard = self.shard(id);
@@ -157,7 +161,7 @@ impl Replay for Recovery {
 
     fn needed_records(&self, each: &mut dyn FnMut(ShardId, u64, u64)) {
         for (id, shard) in &self.shards {
-            shard.needs(&mut |first, count, _| each(*id, first, count));
+            shard.for_each_reference(&mut |first, count, _| each(*id, first, count));
         }
     }
 
@@ -166,7 +170,7 @@ impl Replay for Recovery {
     }
 
     fn quarantined(&mut self, position: Position, class: Class, damage: &Damage) {
-        self.quarantined += 1;
+        self.quarantined_count += 1;
         let class = format!("{class:?}");
         log::error(
             "a damaged record was quarantined",

@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use self::lock::{TimedMutex, YieldingGuard};
-pub use self::moves::Admission;
+pub use self::moves::AdmissionGuard;
 pub(crate) use self::moves::ShardExport;
 pub use self::viewer::Viewer;
 use super::Node;
@@ -42,17 +42,17 @@ use super::connection::{ConnectionHandle, OutboundGuard};
 use super::dispatch::{EffectDispatcher, LockedOutbounds, stop_if_panicking};
 use crate::monitoring::meters::histogram::BYTES;
 use crate::monitoring::meters::{Latencies, Meters};
-use crate::storage::commit_log::{CommitMarks, ShardLog};
+use crate::storage::commit_log::{ShardCommitProgress, ShardLog};
 
 /// A virtual host's state behind its mutex, and the connections and tasks that use it.
 pub struct ShardDriver {
     pub id: ShardId,
     pub name: Name,
     /// The shard's commit progress in the journal.
-    pub marks: CommitMarks,
+    pub commit_progress: ShardCommitProgress,
     state: TimedMutex<State>,
     is_deleted: AtomicBool,
-    /// Each [`Admission`] holds a read guard, so a change of leader can wait for the clients that
+    /// Each [`AdmissionGuard`] holds a read guard, so a change of leader can wait for the clients that
     /// are entering the shard by taking the write lock.
     admissions: Arc<tokio::sync::RwLock<()>>,
     /// The same mechanism as `admissions`, for HTTP requests that may change the shard.
@@ -60,9 +60,9 @@ pub struct ShardDriver {
     /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
     /// Connections whose output waits for a commit.
-    pub(crate) waiting: Mutex<Vec<Arc<ConnectionHandle>>>,
+    pub(crate) commit_waiters: Mutex<Vec<Arc<ConnectionHandle>>>,
     /// Notified when the shard's next deadline is earlier than the one its timer is set to.
-    pub(crate) timer: Notify,
+    pub(crate) deadline_changed: Notify,
     pub(crate) latencies: Mutex<Latencies>,
     /// The output channels of in-process clients. Each item has the index whose commit it waits
     /// for.
@@ -79,7 +79,7 @@ pub struct ShardDriver {
     /// This shard's part of the node's memory for queued QoS 0 messages.
     pub(crate) subscriber_share: crate::resources::subscriber_memory::ShardShare,
     /// How far the shard's body cache limit is reduced below `body_cache_bytes`.
-    pub(crate) cache_cut_bytes: AtomicU64,
+    pub(crate) cache_reduction_bytes: AtomicU64,
     /// The state of message tracing.
     stories: stories::StoryState,
 }
@@ -106,7 +106,12 @@ struct State {
 }
 
 impl ShardDriver {
-    pub(crate) fn new(id: ShardId, name: Name, mut shard: Shard, marks: CommitMarks) -> Self {
+    pub(crate) fn new(
+        id: ShardId,
+        name: Name,
+        mut shard: Shard,
+        marks: ShardCommitProgress,
+    ) -> Self {
         // In a cluster, this feature depends on the feature level and is enabled separately.
         if marks.leadership().is_none() {
             shard.enable_durable_holds();
@@ -115,7 +120,7 @@ impl ShardDriver {
             id,
             name,
             serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
-            marks,
+            commit_progress: marks,
             state: TimedMutex::new(State {
                 shard,
                 connections: Map::default(),
@@ -127,8 +132,8 @@ impl ShardDriver {
             is_deleted: AtomicBool::new(false),
             admissions: Arc::default(),
             requests: Arc::default(),
-            waiting: Mutex::default(),
-            timer: Notify::new(),
+            commit_waiters: Mutex::default(),
+            deadline_changed: Notify::new(),
             latencies: Mutex::default(),
             clients: Mutex::default(),
             bridges: Mutex::default(),
@@ -136,7 +141,7 @@ impl ShardDriver {
             mqtt_received: Mutex::default(),
             mqtt_sent: Mutex::default(),
             subscriber_share: crate::resources::subscriber_memory::ShardShare::default(),
-            cache_cut_bytes: AtomicU64::new(0),
+            cache_reduction_bytes: AtomicU64::new(0),
             stories: stories::StoryState::default(),
         }
     }
@@ -145,25 +150,27 @@ impl ShardDriver {
     #[inline]
     pub fn now_ms(&self, node: &Node) -> u64 {
         let now_ms = node.clock.now_ms();
-        self.marks
+        self.commit_progress
             .leadership()
             .map_or(now_ms, |leadership| leadership.time_ms(now_ms))
     }
 
     /// Converts a shard time to system time, in milliseconds since 1970.
     pub fn to_system_time(&self, node: &Node, at_ms: u64) -> u64 {
-        match self.marks.leadership() {
-            Some(leadership) => at_ms.saturating_sub(leadership.clock_lead_ms),
+        match self.commit_progress.leadership() {
+            Some(leadership) => at_ms.saturating_sub(leadership.clock_ahead_ms),
             None => node.clock.to_calendar_ms(at_ms),
         }
     }
 
     /// Moves the connections that waited for a commit to `released`. Called after each commit.
-    pub(crate) fn take_committed(&self, now: std::time::Instant, released: &mut FlushList) {
-        released.append(&mut self.waiting.lock());
-        self.latencies.lock().committed(self.marks.committed(), now);
+    pub(crate) fn take_commit_waiters(&self, now: std::time::Instant, released: &mut FlushList) {
+        released.append(&mut self.commit_waiters.lock());
+        self.latencies
+            .lock()
+            .on_commit(self.commit_progress.committed(), now);
         if self.has_stories() {
-            self.time_traced_commits(now);
+            self.record_traced_commit_times(now);
         }
     }
 
@@ -175,23 +182,23 @@ impl ShardDriver {
 
     /// Locks the shard for a batch of commands. Do not await while the batch exists.
     pub fn batch<'a>(&'a self, node: &'a Node) -> Batch<'a> {
-        node.pause.wait_if_needed(&node.journal);
+        node.reserve_pause.wait_if_needed(&node.journal);
         let mut state = self.state.lock().into_yielding();
         let now_ms = self.now_ms(node);
         state.shard.set_arrival_time(now_ms);
         state.shard.set_trace_time(now_ms);
         // While clients are refused, their queues and sessions must not expire.
         let is_moving = self
-            .marks
+            .commit_progress
             .leadership()
             .is_some_and(|leadership| !leadership.admits_clients());
         state.shard.set_locked_out(
             now_ms,
-            is_moving || node.maintenance.locks_out(),
+            is_moving || node.maintenance.refuses_all_clients(),
             node.maintenance.is_redirecting(),
         );
 
-        let mut log = node.log.of(self.id, &self.marks);
+        let mut log = node.log.shard_log(self.id, &self.commit_progress);
         // If clients can continue on another leader, a batch should stay within one Raft entry.
         if state.shard.is_resumable()
             && let Some(proposal) = log.proposal()
@@ -202,7 +209,7 @@ impl ShardDriver {
             node,
             driver: self,
             now_ms,
-            barrier: self.marks.barrier(),
+            barrier: self.commit_progress.leadership_barrier(),
             state,
             log,
             outbounds: LockedOutbounds::default(),
@@ -270,18 +277,18 @@ impl ShardDriver {
     }
 
     /// The effective settings of an exchange or queue.
-    pub fn effective(&self, object: &Object) -> Option<Effective> {
+    pub fn effective_settings(&self, object: &Object) -> Option<Effective> {
         self.state.lock().shard.effective(object)
     }
 
     /// Summaries of the delayed-message exchanges; see [`Shard::delays`].
-    pub fn delays(&self) -> Vec<DelaySummary> {
+    pub fn delay_summaries(&self) -> Vec<DelaySummary> {
         self.state.lock().shard.delays()
     }
 
     /// Lists up to `count` delayed messages with a sequence above `after`. Returns `None` if the
     /// exchange does not delay messages.
-    pub fn list_delays(
+    pub fn list_delayed_messages(
         &self,
         exchange: &[u8],
         after: Sequence,
@@ -300,13 +307,14 @@ impl ShardDriver {
 
     /// As [`ShardDriver::freeze`] in a cluster. Returns once that state is committed.
     pub(crate) fn freeze_leader(&self, node: &Node) -> Option<(Frozen, CheckpointPosition)> {
-        let leadership = self.marks.leadership()?;
-        let (frozen, ()) = self.freeze_with(node, || leadership.propose().request_cut())?;
+        let leadership = self.commit_progress.leadership()?;
+        let (frozen, ()) =
+            self.freeze_with(node, || leadership.begin_proposal().request_checkpoint())?;
         let cut = node.log.wait_blocking(|| {
-            let cut = leadership.take_cut();
+            let cut = leadership.take_checkpoint_position();
             // Returning `Some` ends the wait. It ends without a checkpoint position if the
             // leadership is over.
-            if cut.is_some() || leadership.is_over() {
+            if cut.is_some() || leadership.is_log_closed() {
                 Some(cut)
             } else {
                 None
@@ -335,7 +343,9 @@ impl ShardDriver {
         if self.is_deleted() {
             return None;
         }
-        state.shard.finish(&mut node.log.of(self.id, &self.marks));
+        state
+            .shard
+            .finish(&mut node.log.shard_log(self.id, &self.commit_progress));
         let frozen = state.shard.freeze_draft(draft);
         Some((frozen, record_position()))
     }
@@ -353,7 +363,7 @@ impl ShardDriver {
 
     /// Prepares the shard for a clean shutdown.
     pub(crate) fn stop(&self, node: &Node) {
-        let mut log = node.log.of(self.id, &self.marks);
+        let mut log = node.log.shard_log(self.id, &self.commit_progress);
         self.state.lock().shard.stop(&mut log);
     }
 }
@@ -384,7 +394,7 @@ impl Batch<'_> {
     /// Ends the batch, and lets a waiting thread have the shard first. Long operations call this
     /// between their batches.
     pub fn yield_lock(mut self) {
-        self.state.yields = true;
+        self.state.should_yield = true;
     }
 
     pub fn add_connection(&mut self, connection: &Arc<ConnectionHandle>) {
@@ -403,7 +413,7 @@ impl Batch<'_> {
 
     /// Returns credit to the shard for the deliveries that the connection has sent.
     pub fn return_credit(&mut self, connection: &ConnectionHandle, flush_list: &mut FlushList) {
-        let bytes = connection.take_drained(1);
+        let bytes = connection.take_delivery_credit(1);
         if bytes > 0 {
             self.execute(
                 Command::Drained {
@@ -417,7 +427,7 @@ impl Batch<'_> {
 
     /// Executes one command and dispatches its effects.
     pub fn execute(&mut self, command: Command, flush_list: &mut FlushList) {
-        self.count(&command);
+        self.count_command(&command);
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.execute(effects.now_ms, command, log, &mut effects);
     }
@@ -437,7 +447,11 @@ impl Batch<'_> {
     }
 
     /// As [`Batch::publish`], on a link of AMQP 1.0.
-    pub fn transfer(&mut self, transfer: &menzil_amqp1::Transfer<'_>, flush_list: &mut FlushList) {
+    pub fn publish_amqp1(
+        &mut self,
+        transfer: &menzil_amqp1::Transfer<'_>,
+        flush_list: &mut FlushList,
+    ) {
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.expect_transfer(transfer.channel, transfer.delivery);
         shard.publish_in_place(
@@ -492,12 +506,12 @@ impl Batch<'_> {
 
     /// Applies one imported definition, and returns whether it changed anything. The caller has
     /// reserved the disk space, so a full disk refuses nothing.
-    pub fn define(
+    pub fn apply_definition(
         &mut self,
         definition: Definition<'_>,
         flush_list: &mut FlushList,
     ) -> Result<bool, Refusal> {
-        self.log.is_reserved = true;
+        self.log.is_space_reserved = true;
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.define(effects.now_ms, definition, log, &mut effects)
     }
@@ -527,7 +541,7 @@ impl Batch<'_> {
     }
 
     /// Cancels a delayed message. Returns false if there is no such message.
-    pub fn cancel_delay(
+    pub fn cancel_delayed_message(
         &mut self,
         exchange: &[u8],
         number: Sequence,
@@ -565,7 +579,7 @@ impl Batch<'_> {
     }
 
     /// Runs the shard's timed work that is due, such as message expiry.
-    pub fn expire(&mut self, flush_list: &mut FlushList) {
+    pub fn run_timers(&mut self, flush_list: &mut FlushList) {
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.expire(effects.now_ms, log, &mut effects);
         drop(effects);
@@ -627,7 +641,7 @@ impl Batch<'_> {
     }
 
     /// The number of entries lost so far because their record could not be read.
-    pub(crate) fn damaged(&self) -> u64 {
+    pub(crate) fn damaged_count(&self) -> u64 {
         self.state.shard.counters().damaged
     }
 
@@ -638,9 +652,9 @@ impl Batch<'_> {
 
     /// Stops reading from a connection one of whose channels waits for the journal.
     #[inline]
-    pub fn park(&mut self, connection: &Arc<ConnectionHandle>) {
+    pub fn pause_reading(&mut self, connection: &Arc<ConnectionHandle>) {
         if self.state.shard.parked_bytes(connection.id).is_some()
-            && !connection.parked.swap(true, Ordering::AcqRel)
+            && !connection.is_read_paused.swap(true, Ordering::AcqRel)
         {
             self.state.parked.push(Arc::clone(connection));
         }
@@ -652,7 +666,7 @@ impl Batch<'_> {
         parked.retain(|connection| {
             let stays = shard.parked_bytes(connection.id).is_some();
             if !stays {
-                connection.parked.store(false, Ordering::Release);
+                connection.is_read_paused.store(false, Ordering::Release);
                 connection.wake.notify_one();
             }
             stays
@@ -667,20 +681,20 @@ impl Drop for Batch<'_> {
         if self.state.null_log.is_none() {
             self.update_qos0_limit();
             self.state.shard.finish(&mut self.log);
-            if self.driver.marks.leadership().is_some() {
+            if self.driver.commit_progress.leadership().is_some() {
                 self.queue_progress();
-                self.note_removed_records();
+                self.track_removed_records();
             }
         }
 
         // Make sure that the commits for which this batch's output waits will happen.
-        if self.outbounds.awaited > self.driver.marks.committed() {
-            self.log.wait_for(self.outbounds.awaited);
+        if self.outbounds.awaited_index > self.driver.commit_progress.committed() {
+            self.log.mark_awaited(self.outbounds.awaited_index);
         }
-        if let Some(index) = self.barrier.awaited()
+        if let Some(index) = self.barrier.awaited_index()
             && let Some(proposal) = self.log.proposal()
         {
-            proposal.reach(index);
+            proposal.request_commit_through(index);
         }
 
         self.record_metrics();
@@ -695,7 +709,7 @@ impl Drop for Batch<'_> {
         let deadline = self.deadline();
         if deadline < self.state.timer_deadline {
             self.state.timer_deadline = deadline;
-            self.driver.timer.notify_one();
+            self.driver.deadline_changed.notify_one();
         }
     }
 }

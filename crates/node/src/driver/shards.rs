@@ -86,15 +86,19 @@ impl Shards {
         let next = || ShardId(self.all().map(|shard| shard.id.0).max().unwrap_or(0) + 1);
         let id = self.vacant.lock().pop_first().unwrap_or_else(next);
         let mut shard = Shard::new(self.settings.clone());
-        let marks = node.log.marks(id);
-        shard.start(node.clock.now_ms(), name, &mut node.log.of(id, &marks));
+        let marks = node.log.commit_progress(id);
+        shard.start(
+            node.clock.now_ms(),
+            name,
+            &mut node.log.shard_log(id, &marks),
+        );
         let driver = ShardDriver::new(id, name.clone(), shard, marks);
         driver.apply_catalog_entry(entry);
         self.insert(Arc::new(driver));
     }
 
     pub(crate) fn insert(&self, driver: Arc<ShardDriver>) {
-        if let Some(leadership) = driver.marks.leadership() {
+        if let Some(leadership) = driver.commit_progress.leadership() {
             self.groups
                 .write()
                 .insert(leadership.group, Arc::clone(&driver));
@@ -106,7 +110,7 @@ impl Shards {
     }
 
     /// The shard of a group that this node leads.
-    pub fn of_group(&self, group: GroupId) -> Option<Arc<ShardDriver>> {
+    pub fn get_by_group(&self, group: GroupId) -> Option<Arc<ShardDriver>> {
         self.groups.read().get(&group).cloned()
     }
 
@@ -116,10 +120,10 @@ impl Shards {
         node.log.sync_journal(driver.id);
         self.remove(node, driver);
         // Release every reference of the old state, so that the journal can free its records.
-        old_shard.needs(&mut |first, count, references| {
+        old_shard.for_each_reference(&mut |first, count, references| {
             for _ in 0..references {
                 node.log
-                    .of(driver.id, &driver.marks)
+                    .shard_log(driver.id, &driver.commit_progress)
                     .release_run(first, count);
             }
         });
@@ -129,7 +133,7 @@ impl Shards {
     /// Drops a shard whose leadership is over, and closes its clients.
     pub(crate) fn demote(&self, node: &Node, driver: &ShardDriver) {
         let old_shard = self.vacate(node, driver);
-        if let Some(leadership) = driver.marks.leadership() {
+        if let Some(leadership) = driver.commit_progress.leadership() {
             self.groups.write().remove(&leadership.group);
         }
         self.remove(node, driver);
@@ -140,7 +144,7 @@ impl Shards {
     /// state.
     fn vacate(&self, node: &Node, driver: &ShardDriver) -> Shard {
         let mut deleted = self.deleted.lock();
-        let (old_shard, totals) = driver.vacate(node);
+        let (old_shard, totals) = driver.take_state(node);
         add_totals(&mut deleted, &old_shard, &totals);
         old_shard
     }
@@ -167,7 +171,7 @@ impl Shards {
                 connection.request_permission_check();
             }
         }
-        driver.waiting.lock().clear();
+        driver.commit_waiters.lock().clear();
     }
 
     /// Returns the journal position for a checkpoint of each vacant shard.

@@ -9,7 +9,7 @@ use menzil_core::SendBuffer;
 
 /// WebSocket output that waits to be written to the socket.
 #[derive(Debug, Default)]
-pub(super) struct Frames {
+pub(super) struct FrameBuffer {
     /// The response of the handshake, or whole frames.
     bytes: Vec<u8>,
     /// How many of `bytes` have been sent.
@@ -22,7 +22,7 @@ pub(super) struct Frames {
     is_closed: bool,
 }
 
-impl Frames {
+impl FrameBuffer {
     /// Queues a handshake response or a control frame.
     pub(super) fn queue_control(&mut self, control: WebSocketReply) {
         match control {
@@ -55,7 +55,7 @@ impl Frames {
     }
 
     /// The next bytes to send.
-    pub(super) fn transmit(&self) -> &[u8] {
+    pub(super) fn unsent(&self) -> &[u8] {
         self.bytes.get(self.sent..).unwrap_or_default()
     }
 
@@ -157,11 +157,11 @@ mod tests {
     }
 
     /// Returns all output, read in small pieces.
-    fn drain(frames: &mut Frames, sending: &mut SendBuffer) -> Vec<u8> {
+    fn drain(frames: &mut FrameBuffer, sending: &mut SendBuffer) -> Vec<u8> {
         let mut out = Vec::new();
         loop {
             frames.fill(sending);
-            let next = frames.transmit();
+            let next = frames.unsent();
             if next.is_empty() {
                 assert_eq!((frames.pending_bytes(), sending.pending_bytes()), (0, 0));
                 return out;
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn pong_precedes_data_and_close_is_last() {
-        let mut frames = Frames::default();
+        let mut frames = FrameBuffer::default();
         frames.queue_control(WebSocketReply::Response(b"HTTP".to_vec()));
         let mut waits = sending(&[7; 200]);
         frames.queue_control(WebSocketReply::Close(1000));
@@ -191,14 +191,14 @@ mod tests {
     #[test]
     fn large_output_is_split_into_frames() {
         let bytes = vec![1; FRAME_BYTES_MAX + 3];
-        let out = drain(&mut Frames::default(), &mut sending(&bytes));
+        let out = drain(&mut FrameBuffer::default(), &mut sending(&bytes));
         assert_eq!(out[..10], [0x82, 127, 0, 0, 0, 0, 0, 1, 0, 0]);
         assert_eq!(out[10 + FRAME_BYTES_MAX..], [0x82, 3, 1, 1, 1]);
     }
 
     #[test]
     fn nothing_is_sent_after_a_refused_handshake() {
-        let mut frames = Frames::default();
+        let mut frames = FrameBuffer::default();
         frames.queue_control(WebSocketReply::Refusal(b"no".to_vec()));
         frames.queue_control(WebSocketReply::Close(1000));
         frames.queue_control(WebSocketReply::Pong(Vec::new()));

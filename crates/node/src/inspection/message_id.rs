@@ -28,7 +28,7 @@ const PRIORITY_MASK: u64 = !(CHECK_MASK | ARRIVAL_MASK);
 
 impl Cursor {
     /// The ID of an entry of the cursor's queue.
-    pub fn id_of(&self, entry: &PeekedEntry) -> u64 {
+    pub fn message_id(&self, entry: &PeekedEntry) -> u64 {
         let check = entry_key(&self.shard, self.queue, entry) & CHECK_MASK;
         let check = if entry.is_durable() {
             // The high byte must not mark the entry as transient, and the check must not be 0.
@@ -41,21 +41,21 @@ impl Cursor {
     }
 
     /// The sequence of the message with this ID, if the queue has it. It blocks.
-    pub fn sequence_of(&self, id: u64) -> Option<Sequence> {
+    pub fn find_sequence(&self, id: u64) -> Option<Sequence> {
         let entry = self.entry_at(self.sequence_in(id)?)?;
-        (self.id_of(&entry) == id).then(|| entry.sequence())
+        (self.message_id(&entry) == id).then(|| entry.sequence())
     }
 
     /// The place that the message with this ID has or had. Returns `None` if the queue never had
     /// that place, or has another message there. It blocks.
-    pub fn place_of(&self, id: u64) -> Option<Sequence> {
+    pub fn locate(&self, id: u64) -> Option<Sequence> {
         // An ID without a check is a plain sequence from release 0.3.0.
         if id & CHECK_MASK == 0 {
             return Some(Sequence(id));
         }
         let sequence = self.sequence_in(id)?;
         self.entry_at(sequence)
-            .is_none_or(|entry| self.id_of(&entry) == id)
+            .is_none_or(|entry| self.message_id(&entry) == id)
             .then_some(sequence)
     }
 

@@ -18,7 +18,7 @@ use crate::driver::shard_driver::ShardDriver;
 
 /// Identifies a queue, its shard driver and the end of its log at one point in time.
 #[derive(Clone, Copy)]
-pub struct Moment {
+pub struct QueueVersion {
     /// The hash from `queue_key`.
     queue: u64,
     /// The hash from `driver_key`.
@@ -28,12 +28,12 @@ pub struct Moment {
     time_ms: u64,
 }
 
-impl Moment {
-    pub fn now(node: &Node, shard: &ShardDriver, queue: QueueId) -> Self {
+impl QueueVersion {
+    pub fn current(node: &Node, shard: &ShardDriver, queue: QueueId) -> Self {
         Self {
             queue: queue_key(shard, queue),
             driver: driver_key(shard),
-            last_fact: shard.marks.appended(),
+            last_fact: shard.commit_progress.appended(),
             time_ms: shard.now_ms(node),
         }
     }
@@ -51,9 +51,9 @@ impl Moment {
     /// Describes the next request of an operator's action, such as a move, that began at this
     /// moment. `sent_bytes` is the most that the action has sent so far. It is passed on only to a
     /// new shard driver, which has not seen the earlier requests.
-    pub fn step(&self, shard: &ShardDriver, sent_bytes: u64) -> ActionStep {
+    pub fn action_step(&self, shard: &ShardDriver, sent_bytes: u64) -> ActionStep {
         ActionStep {
-            action: digest(&[self.queue, self.driver, self.last_fact, self.time_ms]),
+            action_id: digest(&[self.queue, self.driver, self.last_fact, self.time_ms]),
             earlier_bytes: if self.has_same_driver(shard) {
                 0
             } else {
@@ -68,12 +68,12 @@ impl Moment {
     }
 
     /// Whether this moment was taken for the given queue.
-    pub fn is_of(&self, shard: &ShardDriver, queue: QueueId) -> bool {
+    pub fn is_for_queue(&self, shard: &ShardDriver, queue: QueueId) -> bool {
         self.queue == queue_key(shard, queue)
     }
 
     /// Whether it is certain that the entry's sequence belonged to no other message at this moment.
-    pub fn recognizes(&self, shard: &ShardDriver, entry: &PeekedEntry) -> bool {
+    pub fn can_verify_entry(&self, shard: &ShardDriver, entry: &PeekedEntry) -> bool {
         if self.driver == driver_key(shard) {
             return true;
         }
@@ -84,13 +84,18 @@ impl Moment {
             && arrival_ms(entry) <= self.time_ms
     }
 
-    /// As [`Moment::recognizes`], for a message that a stream stored at this system time.
-    pub(crate) fn recognizes_time(&self, node: &Node, shard: &ShardDriver, time_ms: u64) -> bool {
+    /// As [`QueueVersion::can_verify_entry`], for a message that a stream stored at this system time.
+    pub(crate) fn can_verify_stream_time(
+        &self,
+        node: &Node,
+        shard: &ShardDriver,
+        time_ms: u64,
+    ) -> bool {
         self.driver == driver_key(shard) || time_ms <= shard.to_system_time(node, self.time_ms)
     }
 }
 
-impl fmt::Display for Moment {
+impl fmt::Display for QueueVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.queue, self.driver)?;
         write!(f, "-{}-{}", self.last_fact, self.time_ms)
@@ -130,7 +135,7 @@ fn arrival_ms(entry: &PeekedEntry) -> u64 {
 /// a group number. A single node reuses shard numbers, but not the fact indexes that identify
 /// queues.
 fn queue_key(shard: &ShardDriver, queue: QueueId) -> u64 {
-    let vhost = match shard.marks.leadership() {
+    let vhost = match shard.commit_progress.leadership() {
         Some(leadership) => leadership.group.0,
         None => u64::from(shard.id.0),
     };

@@ -42,7 +42,7 @@ pub struct Cursor {
 }
 
 /// An entry, and its message unless that has expired, was consumed meanwhile or cannot be read.
-pub struct Peeked {
+pub struct PeekedItem {
     pub entry: PeekedEntry,
     pub message: Option<Arc<Message>>,
 }
@@ -50,7 +50,7 @@ pub struct Peeked {
 impl Cursor {
     /// Reads at most `count` further entries, and advances the cursor. The result is empty only at
     /// the end of the queue.
-    pub fn next_run(&mut self, count: usize) -> Vec<Peeked> {
+    pub fn next_batch(&mut self, count: usize) -> Vec<PeekedItem> {
         let mut entries = self.entries(count.min(RUN_MESSAGES_MAX));
         truncate_to_run(&mut entries);
         self.after = entries.last().map_or(self.after, PeekedEntry::sequence);
@@ -74,13 +74,13 @@ impl Cursor {
 
     /// Pairs the entries with empty placeholder messages instead of reading them. An expired entry
     /// gets no message.
-    pub(crate) fn unread(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
+    pub(crate) fn with_placeholders(&self, entries: Vec<PeekedEntry>) -> Vec<PeekedItem> {
         // Two zero bytes are the AMQP encoding of no properties.
         let empty = Arc::new(Message::copied(b"", b"", &[0, 0], b""));
         let now = self.shard.now_ms(&self.node);
         entries
             .into_iter()
-            .map(|entry| Peeked {
+            .map(|entry| PeekedItem {
                 message: (!entry.has_expired(now)).then(|| Arc::clone(&empty)),
                 entry,
             })
@@ -88,7 +88,7 @@ impl Cursor {
     }
 
     /// Reads the entry at a position, if it is in the cursor's state.
-    pub fn find(&mut self, sequence: Sequence) -> Option<Peeked> {
+    pub fn find(&mut self, sequence: Sequence) -> Option<PeekedItem> {
         self.after = Sequence(sequence.0.checked_sub(1)?);
         let mut entries = self.entries(1);
         entries.retain(|entry| entry.sequence() == sequence);
@@ -96,7 +96,7 @@ impl Cursor {
     }
 
     /// The channels that hold these unacknowledged entries. `sequences` must be ascending.
-    pub fn holders(&self, sequences: &[Sequence]) -> Vec<Holder> {
+    pub fn holding_channels(&self, sequences: &[Sequence]) -> Vec<Holder> {
         let mut holders = Vec::new();
         // The shard searches in parts, so that it is locked only briefly each time.
         let mut from = 0;
@@ -123,7 +123,7 @@ impl Cursor {
 
     /// Reads the messages of the entries. Expired messages are left out, unless they are
     /// unacknowledged.
-    pub(crate) fn read(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
+    pub(crate) fn read(&self, entries: Vec<PeekedEntry>) -> Vec<PeekedItem> {
         let mut run = read(&self.node, &self.shard, entries, self.body_bytes);
         if self.state != EntryState::Unacknowledged {
             let now = self.shard.now_ms(&self.node);
@@ -208,7 +208,7 @@ fn read_stream_run(
     run: StreamRun,
 ) -> impl Iterator<Item = StreamEntry> + use<> {
     let (requests, times): (Vec<_>, Vec<_>) = run.entries.into_iter().unzip();
-    fetcher::read_now(node, shard, requests)
+    fetcher::read_direct(node, shard, requests)
         .messages
         .into_iter()
         .zip(times)
@@ -230,7 +230,7 @@ impl StreamEntry {
             content,
         } = self;
         let mut unreadable_offset = content.is_none().then(|| end - 1);
-        let filter = content.as_deref().and_then(BatchFilter::of);
+        let filter = content.as_deref().and_then(BatchFilter::from_entry);
         let mut messages = content.map(|content| StreamMessages::new(stream, &content, from, end));
         std::iter::from_fn(move || {
             let (offset, message) = match &mut messages {
@@ -275,7 +275,7 @@ pub fn durable_messages<'a>(
         run.retain(|entry| entry.is_durable() && entry.arrival() < end && !entry.has_expired(now));
         if run.iter().any(|entry| entry.content().is_none()) {
             // Only committed records can be read.
-            node.log.sync_blocking(&shard.marks).ok()?;
+            node.log.sync_blocking(&shard.commit_progress).ok()?;
         }
         Some(read(node, shard, run, body_bytes))
     });
@@ -315,7 +315,7 @@ pub fn read(
     shard: &ShardDriver,
     entries: Vec<PeekedEntry>,
     body_bytes: u64,
-) -> Vec<Peeked> {
+) -> Vec<PeekedItem> {
     let (peeked, _) = read_checked(node, shard, entries, body_bytes);
     peeked
 }
@@ -326,9 +326,9 @@ pub fn read_all(
     node: &Node,
     shard: &ShardDriver,
     entries: Vec<PeekedEntry>,
-) -> Option<Vec<Peeked>> {
+) -> Option<Vec<PeekedItem>> {
     let (peeked, is_final) = read_checked(node, shard, entries, u64::MAX);
-    (is_final && !shard.marks.is_over()).then_some(peeked)
+    (is_final && !shard.commit_progress.has_ended()).then_some(peeked)
 }
 
 /// As [`read`], and also returns whether the result is final. It is not if an offline replica may
@@ -338,7 +338,7 @@ fn read_checked(
     shard: &ShardDriver,
     entries: Vec<PeekedEntry>,
     body_bytes: u64,
-) -> (Vec<Peeked>, bool) {
+) -> (Vec<PeekedItem>, bool) {
     let mut whole = Vec::new();
     let mut found = Map::default();
     let mut is_final = true;
@@ -355,12 +355,12 @@ fn read_checked(
         }
     }
     if !whole.is_empty() {
-        let read = fetcher::read_now(node, shard, whole);
+        let read = fetcher::read_direct(node, shard, whole);
         found.extend(read.messages);
         is_final = read.is_final;
     }
 
-    let peeked = entries.into_iter().map(|entry| Peeked {
+    let peeked = entries.into_iter().map(|entry| PeekedItem {
         message: entry
             .content()
             .cloned()
@@ -380,7 +380,7 @@ fn read_start(
     let origin = wanted.origin.fact();
     let facts = node
         .log
-        .facts_through(shard.id, &shard.marks, Some(origin))
+        .fact_reader(shard.id, &shard.commit_progress, Some(origin))
         .ok()?;
     let record = |fact| facts.read(fact).ok();
     let head = read_without_chunks(&record(origin)?, wanted.origin.part).ok()?;
@@ -395,15 +395,15 @@ fn read_start(
         chunks.push(chunk);
     }
 
-    let exchange = Name::cut(head.exchange());
-    let key = Name::cut(head.routing_key());
+    let exchange = Name::truncated_from(head.exchange());
+    let key = Name::truncated_from(head.routing_key());
     let start = Message::new(&exchange, &key, head.properties(), chunks, 0);
     Some(Arc::new(start.with_notes(head.notes())))
 }
 
 /// The queues of a virtual host, each with the number of queues that dead-letter to it.
-pub fn heads_with_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
-    let heads: Vec<_> = views::heads(shard).collect();
+pub fn queues_with_dead_letter_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
+    let heads: Vec<_> = views::queue_heads(shard).collect();
     let mut routes = Map::<_, u64>::default();
     for route in heads
         .iter()

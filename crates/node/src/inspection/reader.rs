@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use self::ledger::{Ledger, User, Verdict};
+use self::ledger::{Ledger, ReadDecision, User};
 use crate::auth::access::Identity;
 use crate::driver::Node;
 
@@ -68,14 +68,14 @@ pub struct ChunkCharge {
 
 /// The node began to stop while a reader waited.
 #[derive(Debug)]
-pub struct Stopping;
+pub struct ShutdownError;
 
 impl Reader {
     pub fn new(node: &Arc<Node>, identity: &Identity) -> Self {
         let granted = Arc::new(Notify::new());
         let user = User {
             name: identity.name.clone(),
-            is_owner: identity.is_owner,
+            is_data_dir_owner: identity.is_data_dir_owner,
         };
         Self {
             node: Arc::clone(node),
@@ -92,26 +92,26 @@ impl Reader {
 
     /// Waits for a turn, unless the reader already has one. The caller must first drop the messages
     /// of its previous turn.
-    pub async fn take_turn(&self) -> Result<(), Stopping> {
-        let watermark = self.node.alarms.reading().memory_limit;
+    pub async fn acquire_permit(&self) -> Result<(), ShutdownError> {
+        let watermark = self.node.alarms.usage().memory_limit;
         let share = (watermark / SHARES_PER_WATERMARK).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX);
         LEDGER.lock().enqueue(self.number, share);
         while !*self.node.stopping.borrow() {
-            let verdict = LEDGER.lock().verdict(self.number, Instant::now());
+            let verdict = LEDGER.lock().decide(self.number, Instant::now());
             match verdict {
-                Verdict::Read => return Ok(()),
-                Verdict::Evict(evict) => evict(),
-                Verdict::Wait => {
+                ReadDecision::Read => return Ok(()),
+                ReadDecision::Evict(evict) => evict(),
+                ReadDecision::Wait => {
                     let _ = timeout(EVICTION_CHECK_INTERVAL, self.granted.notified()).await;
                 }
             }
         }
-        Err(Stopping)
+        Err(ShutdownError)
     }
 
     /// Ends the reader's turn, if it has one, and records that it keeps `bytes` in memory.
-    pub fn keep(&self, bytes: u64) {
-        LEDGER.lock().keep(self.number, bytes);
+    pub fn finish_read(&self, bytes: u64) {
+        LEDGER.lock().finish_read(self.number, bytes);
     }
 
     /// Charges a chunk that was produced outside a turn.
@@ -125,15 +125,15 @@ impl Reader {
 
     /// Moves the reader to the limit for responses that have the only copy of their messages.
     /// Returns false if that limit is reached.
-    pub fn admit_only_copy(&self) -> bool {
-        LEDGER.lock().admit_only_copy(self.number)
+    pub fn admit_as_sole_copy(&self) -> bool {
+        LEDGER.lock().admit_as_sole_copy(self.number)
     }
 
     /// Ends a turn in which nothing was loaded. Without a turn it does nothing.
-    pub fn end_turn(&self) {
+    pub fn release_permit(&self) {
         let mut ledger = LEDGER.lock();
-        if ledger.has_turn(self.number) {
-            ledger.keep(self.number, 0);
+        if ledger.has_permit(self.number) {
+            ledger.finish_read(self.number, 0);
         }
     }
 
@@ -163,7 +163,7 @@ pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
     let current = Handle::current();
-    let reader = reader.filter(|reader| LEDGER.lock().has_turn(reader.number));
+    let reader = reader.filter(|reader| LEDGER.lock().has_permit(reader.number));
     let threads = if reader.is_some()
         && let Some(runtime) = THREADS.as_ref()
     {

@@ -1,7 +1,7 @@
 //! Reads the ready messages that an operator has selected in a queue or stream, in order.
 //!
 //! Invariant: a selection contains no message that arrived after it began, so work on it ends even
-//! if it adds messages to the same queue. With its `ready` ranges, it also contains no message that
+//! if it adds messages to the same queue. With its `ready_ranges` ranges, it also contains no message that
 //! a consumer had then.
 //!
 //! A *run* is the group of consecutive messages that one read returns. An entry's *sequence* is its
@@ -13,8 +13,8 @@ use menzil_core::{PeekedEntry, StartOffset};
 use menzil_model::fact::Range;
 use menzil_model::{Message, Name, Sequence};
 
-use crate::inspection::moment::Moment;
-use crate::inspection::peek::{Cursor, Peeked, stream_messages};
+use crate::inspection::moment::QueueVersion;
+use crate::inspection::peek::{Cursor, PeekedItem, stream_messages};
 
 /// The most messages and bytes of a stream that are read at once. A compressed batch is read to
 /// its end.
@@ -36,39 +36,39 @@ pub struct Selection {
     pub cursor: Cursor,
     /// The arrival number, or the offset, of the first message that is too new.
     pub end: u64,
-    pub began: Moment,
+    pub start_version: QueueVersion,
     /// If set, restricts the selection to these ascending ranges of entries, which were ready when
     /// it began.
-    pub ready: Option<Arc<[Range]>>,
+    pub ready_ranges: Option<Arc<[Range]>>,
     /// Whether an entry stays selected when it is delivered, or begins to wait for a retry.
     pub includes_delivered: bool,
     /// Whether the contents of messages are needed. If not, empty placeholders may be returned.
     pub needs_messages: bool,
     /// If set, restricts the selection to these entries, which are in ascending order.
     pub ids: Option<Arc<[Sequence]>>,
-    pub is_wanted: Arc<Predicate>,
+    pub predicate: Arc<Predicate>,
 }
 
 /// Consecutive messages of a selection's queue.
 #[derive(Default)]
-pub struct Run {
-    pub selected: Vec<Selected>,
+pub struct ScanBatch {
+    pub selected: Vec<SelectedMessage>,
     /// Messages that were examined, whether selected or not.
     pub scanned: u64,
     /// Messages that have expired, are no longer ready or cannot be read.
     pub skipped: u64,
     /// The ID or offset of the first message that is still there but cannot be read.
-    pub unreadable: Option<u64>,
+    pub first_unreadable: Option<u64>,
     /// Whether a message was skipped because of a restart or a change of leader.
-    pub has_unrecognized: bool,
+    pub has_unverified: bool,
     /// From the first to the last offset of a stream that was removed before it could be read.
-    pub removed: Option<std::ops::Range<u64>>,
+    pub removed_offsets: Option<std::ops::Range<u64>>,
     /// The cursor's `after` for the next run; `None` at the end.
-    pub next: Option<Sequence>,
+    pub next_position: Option<Sequence>,
 }
 
 /// A message that is selected.
-pub struct Selected {
+pub struct SelectedMessage {
     /// The cursor's `after` behind this message. In a queue it is the entry's sequence.
     pub position: Sequence,
     pub message: Arc<Message>,
@@ -80,13 +80,13 @@ pub struct Selected {
 
 impl Selection {
     /// Whether the queue still exists.
-    pub fn exists(&self) -> bool {
+    pub fn queue_exists(&self) -> bool {
         let Cursor { shard, queue, .. } = &self.cursor;
         shard.inspect(|shard| shard.next_arrival(*queue).is_some())
     }
 
     /// Reads the run at the cursor. Returns `None` if the queue was deleted. It blocks.
-    pub fn read_run(&self) -> Option<Run> {
+    pub fn read_batch(&self) -> Option<ScanBatch> {
         let run = if self.is_stream {
             self.read_stream()?
         } else if let Some(ids) = &self.ids {
@@ -96,26 +96,26 @@ impl Selection {
         };
         // The check follows the read, because a stream is read by its name, which may now belong to
         // another stream.
-        self.exists().then_some(run)
+        self.queue_exists().then_some(run)
     }
 
-    fn read_queue(&self) -> Run {
-        let mut run = Run::default();
+    fn read_queue(&self) -> ScanBatch {
+        let mut run = ScanBatch::default();
         for peeked in self.next_entries() {
             let entry = &peeked.entry;
             if self.ends_before(entry) {
-                run.next = None;
+                run.next_position = None;
                 break;
             }
             if entry.arrival() >= self.end {
                 // Older messages can follow only with a lower priority.
-                run.next = entry
+                run.next_position = entry
                     .has_priority()
                     .then(|| entry.last_sequence_of_priority());
                 break;
             }
             // `behind` is the number of entries that follow this one.
-            run.next = (entry.behind > 0).then(|| entry.sequence());
+            run.next_position = (entry.behind > 0).then(|| entry.sequence());
             if self.was_ready(entry) {
                 self.examine(Some(peeked), &mut run);
             }
@@ -123,16 +123,16 @@ impl Selection {
         run
     }
 
-    fn next_entries(&self) -> Vec<Peeked> {
+    fn next_entries(&self) -> Vec<PeekedItem> {
         let mut cursor = self.cursor.clone();
-        if let Some(range) = self.ready.as_ref().and_then(|ranges| ranges.first()) {
+        if let Some(range) = self.ready_ranges.as_ref().and_then(|ranges| ranges.first()) {
             cursor.after = cursor.after.max(Sequence(range.first.0.saturating_sub(1)));
         }
         let entries = self.entries_at(&cursor);
         if self.needs_messages {
             cursor.read(entries)
         } else {
-            cursor.unread(entries)
+            cursor.with_placeholders(entries)
         }
     }
 
@@ -144,41 +144,41 @@ impl Selection {
         }
     }
 
-    /// Whether the entry lies after the last of the `ready` ranges.
+    /// Whether the entry lies after the last of the `ready_ranges` ranges.
     fn ends_before(&self, entry: &PeekedEntry) -> bool {
-        self.ready.as_ref().is_some_and(|ranges| {
+        self.ready_ranges.as_ref().is_some_and(|ranges| {
             ranges
                 .last()
                 .is_none_or(|range| range.last < entry.sequence())
         })
     }
 
-    fn read_next_id(&self, ids: &[Sequence]) -> Run {
-        let mut run = Run::default();
+    fn read_next_id(&self, ids: &[Sequence]) -> ScanBatch {
+        let mut run = ScanBatch::default();
         let index = ids.partition_point(|id| *id <= self.cursor.after);
         if let Some(&id) = ids.get(index) {
             let is_old = |entry: &PeekedEntry| entry.arrival() < self.end && self.was_ready(entry);
             let found = self.find(id);
             self.examine(found.filter(|peeked| is_old(&peeked.entry)), &mut run);
-            run.next = (index + 1 < ids.len()).then_some(id);
+            run.next_position = (index + 1 < ids.len()).then_some(id);
         }
         run
     }
 
-    fn find(&self, sequence: Sequence) -> Option<Peeked> {
+    fn find(&self, sequence: Sequence) -> Option<PeekedItem> {
         let mut cursor = self.cursor.clone();
         if self.needs_messages {
             return cursor.find(sequence);
         }
         cursor.after = Sequence(sequence.0.checked_sub(1)?);
         cursor
-            .unread(cursor.entries(1))
+            .with_placeholders(cursor.entries(1))
             .pop()
             .filter(|peeked| peeked.entry.sequence() == sequence)
     }
 
     fn was_ready(&self, entry: &PeekedEntry) -> bool {
-        self.ready.as_ref().is_none_or(|ranges| {
+        self.ready_ranges.as_ref().is_none_or(|ranges| {
             let index = ranges.partition_point(|range| range.last < entry.sequence());
             ranges
                 .get(index)
@@ -188,29 +188,32 @@ impl Selection {
 
     /// Counts an entry, and adds it to the run if it is selected. `None` stands for an entry that
     /// was not found.
-    fn examine(&self, peeked: Option<Peeked>, run: &mut Run) {
+    fn examine(&self, peeked: Option<PeekedItem>, run: &mut ScanBatch) {
         run.scanned += 1;
-        let Some(Peeked { entry, message }) = peeked else {
+        let Some(PeekedItem { entry, message }) = peeked else {
             run.skipped += 1;
             return;
         };
         // After a restart or a change of leader, the sequence may belong to another message.
-        if !self.began.recognizes(&self.cursor.shard, &entry) {
-            run.has_unrecognized = true;
+        if !self
+            .start_version
+            .can_verify_entry(&self.cursor.shard, &entry)
+        {
+            run.has_unverified = true;
             run.skipped += 1;
             return;
         }
 
         let Some(message) = message else {
             run.skipped += 1;
-            if run.unreadable.is_none() && self.is_still_selected(&entry) {
-                run.unreadable = Some(self.cursor.id_of(&entry));
+            if run.first_unreadable.is_none() && self.is_still_selected(&entry) {
+                run.first_unreadable = Some(self.cursor.message_id(&entry));
             }
             return;
         };
 
         let counted = entry.counted_properties(&message);
-        if (self.is_wanted)(&message, counted.as_deref(), entry.body_bytes()) {
+        if (self.predicate)(&message, counted.as_deref(), entry.body_bytes()) {
             // Only an entry that a consumer has returned can have annotations, and such an entry
             // has properties with a delivery count.
             let message = if counted.is_some() && self.needs_messages {
@@ -254,7 +257,7 @@ impl Selection {
             .is_some_and(|stream| stream.first_offset <= offset)
     }
 
-    fn read_stream(&self) -> Option<Run> {
+    fn read_stream(&self) -> Option<ScanBatch> {
         let Cursor { node, shard, .. } = &self.cursor;
         let mut expected = self.cursor.after.0;
         let start = StartOffset::Offset(expected);
@@ -265,26 +268,30 @@ impl Selection {
             start,
             STREAM_RUN_MESSAGES_MAX,
         )?;
-        let mut run = Run::default();
+        let mut run = ScanBatch::default();
         let mut bytes = 0;
         for item in messages.take_while(|item| item.offset < self.end) {
             let position = Sequence(item.offset + 1);
             match item.message {
-                Some(message) if self.began.recognizes_time(node, shard, item.time_ms) => {
+                Some(message)
+                    if self
+                        .start_version
+                        .can_verify_stream_time(node, shard, item.time_ms) =>
+                {
                     self.skip_if_removed(expected..item.offset, &mut run);
                     run.scanned += 1;
                     let message = match &item.filter {
-                        Some(filter) => Arc::new(filter.add_to(&message)),
+                        Some(filter) => Arc::new(filter.add_filter_header(&message)),
                         None => message,
                     };
                     bytes += message.total_bytes();
                     // A stream's message has no delivery counts, and is always durable.
-                    if (self.is_wanted)(&message, None, message.body_bytes()) {
+                    if (self.predicate)(&message, None, message.body_bytes()) {
                         run.select(position, message, true);
                     }
                 }
                 Some(_) | None if self.is_still_retained(item.offset) => {
-                    run.unreadable.get_or_insert(item.offset);
+                    run.first_unreadable.get_or_insert(item.offset);
                     run.skip(position.0.saturating_sub(expected));
                 }
                 Some(_) | None => self.skip_if_removed(expected..position.0, &mut run),
@@ -292,7 +299,7 @@ impl Selection {
             expected = position.0;
             let is_full = run.scanned >= STREAM_RUN_MESSAGES_MAX || bytes >= STREAM_RUN_BYTES_MAX;
             if is_full && !item.is_within_batch {
-                run.next = (position.0 < self.end).then_some(position);
+                run.next_position = (position.0 < self.end).then_some(position);
                 return Some(run);
             }
         }
@@ -301,19 +308,19 @@ impl Selection {
     }
 
     /// Counts offsets that a read has skipped, if retention or a truncation has removed them.
-    fn skip_if_removed(&self, offsets: std::ops::Range<u64>, run: &mut Run) {
+    fn skip_if_removed(&self, offsets: std::ops::Range<u64>, run: &mut ScanBatch) {
         if offsets.is_empty() || self.is_still_retained(offsets.start) {
             return;
         }
         run.skip(offsets.end - offsets.start);
-        match &mut run.removed {
+        match &mut run.removed_offsets {
             Some(removed) => removed.end = offsets.end,
-            None => run.removed = Some(offsets),
+            None => run.removed_offsets = Some(offsets),
         }
     }
 }
 
-impl Run {
+impl ScanBatch {
     /// The memory that the selected messages take.
     pub fn memory_bytes(&self) -> u64 {
         self.selected
@@ -328,7 +335,7 @@ impl Run {
     }
 
     fn select(&mut self, position: Sequence, message: Arc<Message>, is_durable: bool) {
-        self.selected.push(Selected {
+        self.selected.push(SelectedMessage {
             position,
             message,
             is_durable,

@@ -22,10 +22,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use entries::{Limits, Permission, TagList, TopicPermission, User, VirtualHost};
 pub use expression::Expression;
-pub(crate) use store::Store;
+pub(crate) use store::CatalogStore;
 pub use trace::MessageTrace;
 
-use section::{Section, Stored};
+use section::{Section, StoredSection};
 
 /// The catalog at one moment. Cheap to clone.
 #[derive(Clone, Default)]
@@ -33,7 +33,7 @@ pub struct Catalog {
     pub users: Section<1, User>,
     /// Deleted users whose names would otherwise have implicit permissions: `guest`, and the user
     /// of anonymous clients.
-    pub(crate) retired: Section<1, ()>,
+    pub(crate) deleted_default_users: Section<1, ()>,
     /// In a cluster, deleted users with the ascending numbers of their deletions.
     pub(crate) deleted_users: Section<1, u64>,
     pub user_limits: Section<1, Limits>,
@@ -54,18 +54,18 @@ pub struct Catalog {
     /// Deleted virtual hosts whose collections may still exist in the document database.
     pub deleted_collections: Section<1, ()>,
     /// Definitions that are being imported, for the next start to finish.
-    pub import: Section<0, String>,
+    pub pending_import: Section<0, String>,
     /// The node's clock time, stored while it differs from the system time.
     pub(crate) clock: Section<0, u64>,
     /// The nodes of a cluster, by [`cluster::node_key`].
     pub members: Section<1, cluster::Member>,
     /// The names of former members, by the same key.
-    pub removed: Section<1, String>,
+    pub removed_members: Section<1, String>,
     /// The Raft group of each virtual host. It is empty on a single node.
     pub groups: Section<1, cluster::Group>,
     pub cluster: Section<0, cluster::ClusterEntry>,
     pub tokens: Section<1, cluster::JoinToken>,
-    pub audit: audit::Trail,
+    pub audit: audit::AuditTrail,
 }
 
 impl Catalog {
@@ -92,7 +92,10 @@ impl Catalog {
     /// The users that the pending changes delete.
     pub(crate) fn users_being_deleted(&self) -> BTreeSet<&Name> {
         let removed = self.users.changes().filter(|(_, entry)| entry.is_none());
-        let retired = self.retired.changes().filter(|(_, entry)| entry.is_some());
+        let retired = self
+            .deleted_default_users
+            .changes()
+            .filter(|(_, entry)| entry.is_some());
         removed
             .map(|([user], _)| user)
             .chain(retired.map(|([user], _)| user))
@@ -102,18 +105,18 @@ impl Catalog {
     /// Applies a recovered fact.
     pub(crate) fn apply(&mut self, fact: &Fact) -> Result<(), String> {
         self.apply_as_change(fact)?;
-        self.forget_changes();
+        self.clear_changes();
         Ok(())
     }
 
-    pub(crate) fn forget_changes(&mut self) {
+    pub(crate) fn clear_changes(&mut self) {
         for (_, stored) in self.sections() {
-            stored.forget_changes();
+            stored.clear_changes();
         }
     }
 
     /// The facts that turn this catalog into one with exactly `entries`.
-    pub(crate) fn difference_to(&self, entries: Vec<Fact>) -> Vec<Fact> {
+    pub(crate) fn diff(&self, entries: Vec<Fact>) -> Vec<Fact> {
         let mut old = BTreeMap::new();
         for fact in self.clone().into_facts() {
             if let Fact::Catalogued {
@@ -191,16 +194,16 @@ impl Catalog {
     fn into_facts(mut self) -> Vec<Fact> {
         // Mark every entry as changed, so that `take_changes` returns all of them.
         for (_, stored) in self.sections() {
-            stored.touch_all();
+            stored.mark_all_changed();
         }
         self.take_changes()
     }
 
     /// All sections, with their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 22] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 22] {
         [
             ("user", &mut self.users),
-            ("retired", &mut self.retired),
+            ("retired", &mut self.deleted_default_users),
             ("deleted-user", &mut self.deleted_users),
             ("user-limits", &mut self.user_limits),
             ("vhost", &mut self.vhosts),
@@ -211,10 +214,10 @@ impl Catalog {
             ("global-parameter", &mut self.global_parameters),
             ("ingest-rule", &mut self.ingest_rules),
             ("deleted-collections", &mut self.deleted_collections),
-            ("import", &mut self.import),
+            ("import", &mut self.pending_import),
             ("clock", &mut self.clock),
             ("member", &mut self.members),
-            ("removed-member", &mut self.removed),
+            ("removed-member", &mut self.removed_members),
             ("group", &mut self.groups),
             ("cluster", &mut self.cluster),
             ("join-token", &mut self.tokens),

@@ -18,14 +18,14 @@ mod users;
 mod vhosts;
 
 pub use commit::CatalogLock;
-pub(crate) use commit::take_effect;
+pub(crate) use commit::apply_committed_change;
 pub use defaults::check_defaults;
-pub(crate) use defaults::{first_policies, has_defaults};
-pub use draft::{CatalogDraft, ChangeError, change, check_new_name};
+pub(crate) use defaults::{default_operator_policies, has_defaults};
+pub use draft::{CatalogDraft, ChangeError, change_catalog, check_new_name};
 pub(crate) use grant::serve as serve_turns;
 pub use vhosts::{Description, VHOST_LIMITS, delete_vhost};
 
 /// The error text for a virtual host that does not exist.
-pub fn unknown_vhost(vhost: &str) -> String {
+pub fn unknown_vhost_text(vhost: &str) -> String {
     format!("there is no virtual host {vhost:?}; create it with `menzil ctl add_vhost`")
 }

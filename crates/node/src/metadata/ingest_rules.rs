@@ -45,7 +45,7 @@ pub(crate) fn stored<'a>(
 ) -> impl Iterator<Item = &'a IngestRule> {
     catalog
         .ingest_rules
-        .under(vhost.as_bytes())
+        .iter_prefix(vhost.as_bytes())
         .map(|(_, rule)| rule)
         .filter(|rule| !configured.contains(rule))
 }
@@ -53,7 +53,7 @@ pub(crate) fn stored<'a>(
 /// Finds the first new collection name that differs only in case from an existing one, and returns
 /// its position in `names` with an error message. SQLite's table names ignore case. The shard is
 /// consulted because a collection outlives its rules.
-pub fn case_conflict<'a>(
+pub fn find_case_conflict<'a>(
     shard: &Shard,
     names: impl IntoIterator<Item = &'a str>,
 ) -> Option<(usize, String)> {
@@ -72,18 +72,18 @@ pub fn case_conflict<'a>(
 }
 
 /// Checks ingest rules against the permissions of their creators.
-pub struct Checker<'a> {
+pub struct RuleChecker<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) users: &'a Arc<Users>,
     /// Whether MQTT topic access rules are in effect.
     pub(crate) has_topic_rules: bool,
 }
 
-impl Checker<'_> {
+impl RuleChecker<'_> {
     /// Checks that the owner could consume all messages that the rule stores.
     pub fn check(&self, owner: &Owner, vhost: &Name, rule: &IngestRule) -> Result<(), Denial> {
         let vhost = vhost.as_bytes();
-        owner.check_defines(vhost)?;
+        owner.check_can_create_definitions(vhost)?;
         // Permissions treat a collection like a queue with the same name.
         owner.check(
             vhost,
@@ -91,7 +91,7 @@ impl Checker<'_> {
         )?;
         if let Some(topic) = &rule.topic {
             if self.has_topic_rules && !owner.is_administrator() {
-                return Err(owner.refuse(
+                return Err(owner.denial(
                     "is not an administrator, which a topic rule needs while MQTT topic access \
                      rules are in effect",
                 ));
@@ -100,18 +100,18 @@ impl Checker<'_> {
             self.settings
                 .topic_translation()
                 .write_key(topic.as_bytes(), &mut key);
-            return owner.check_binds(vhost, self.settings.mqtt_exchange.as_bytes(), &key);
+            return owner.check_can_bind(vhost, self.settings.mqtt_exchange.as_bytes(), &key);
         }
 
         let exchange = exchange_of(rule).unwrap_or_default();
         let key = rule.binding_key();
-        owner.check_binds(vhost, exchange.as_bytes(), key.as_bytes())?;
+        owner.check_can_bind(vhost, exchange.as_bytes(), key.as_bytes())?;
         // The keys of the default exchange are the names of queues.
-        if !exchange.is_empty() || owner.is_administrator() || owner.reads_everything(vhost) {
+        if !exchange.is_empty() || owner.is_administrator() || owner.can_read_all_queues(vhost) {
             return Ok(());
         }
         if key.split('.').any(|word| ["*", "#"].contains(&word)) {
-            return Err(owner.refuse(
+            return Err(owner.denial(
                 "may not read all queues, which a wildcard on amq.default needs: set binding_key \
                  to the name of one queue, or use an administrator",
             ));
@@ -120,7 +120,7 @@ impl Checker<'_> {
     }
 
     /// The names of the rules that their creators could not set now, in order.
-    pub fn suspended(&self, vhost: &Name) -> Vec<(Name, Denial)> {
+    pub fn suspended_rules(&self, vhost: &Name) -> Vec<(Name, Denial)> {
         self.suspended_in(&self.users.catalog.read(), vhost)
     }
 
@@ -131,9 +131,9 @@ impl Checker<'_> {
         for (name, creator) in catalog.creators(vhost, INGEST_RULE) {
             // An owner without any restriction needs no check, and is cached as `None`.
             let owner = owners.entry(creator).or_insert_with(|| {
-                let owner = Owner::stored(self.users, Some(creator));
+                let owner = Owner::from_creator(self.users, Some(creator));
                 let is_unlimited =
-                    owner.is_administrator() && owner.may_do_everything(vhost.as_bytes());
+                    owner.is_administrator() && owner.has_full_access(vhost.as_bytes());
                 (!is_unlimited).then_some(owner)
             });
             if let Some(owner) = owner
@@ -149,7 +149,7 @@ impl Checker<'_> {
 
     /// Returns the rules in the form that the shard needs. A suspended rule keeps its limits, but
     /// loses its topic and exchange, so that it matches nothing.
-    pub(crate) fn in_effect(&self, vhost: &Name) -> InEffect {
+    pub(crate) fn effective_rules(&self, vhost: &Name) -> EffectiveRules {
         let catalog = self.users.catalog.read();
         let configured = configured(self.settings, vhost);
         let suspended = self.suspended_in(&catalog, vhost);
@@ -168,27 +168,27 @@ impl Checker<'_> {
             })
         });
         let rules: Vec<_> = configured.iter().map(Cow::Borrowed).chain(stored).collect();
-        let may_split = supports_readings(&catalog);
+        let may_split = supports_sensor_readings(&catalog);
         let splitting = rules
             .iter()
             .filter(|rule| may_split && rule.split == Some(true));
-        InEffect {
+        EffectiveRules {
             splitting: splitting
                 .filter_map(|rule| rule.collection.parse().ok())
                 .collect(),
-            rules: by_collection(&rules),
+            rules: group_by_collection(&rules),
         }
     }
 }
 
 /// What a shard needs of the rules of its virtual host.
-pub(crate) struct InEffect {
+pub(crate) struct EffectiveRules {
     rules: Vec<CollectionRules>,
     /// The collections that store each element of a JSON array as a separate document.
     splitting: BTreeSet<CollectionName>,
 }
 
-impl InEffect {
+impl EffectiveRules {
     pub(crate) fn apply(self, now_ms: u64, shard: &mut Shard, log: &mut dyn Log) {
         shard.set_splitting_collections(self.splitting);
         shard.set_ingest_rules(now_ms, self.rules, log);
@@ -197,7 +197,7 @@ impl InEffect {
 
 /// Whether every node supports the fields of rules that describe sensor readings, such as `split`.
 /// A single node, which has no members, always does.
-pub fn supports_readings(catalog: &Catalog) -> bool {
+pub fn supports_sensor_readings(catalog: &Catalog) -> bool {
     catalog.members.iter().len() == 0
         || catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_3
 }
@@ -213,7 +213,7 @@ fn exchange_of(rule: &IngestRule) -> Option<&str> {
 }
 
 /// Groups rules by collection, in the form that a shard needs.
-pub fn by_collection(rules: &[impl Borrow<IngestRule>]) -> Vec<CollectionRules> {
+pub fn group_by_collection(rules: &[impl Borrow<IngestRule>]) -> Vec<CollectionRules> {
     let mut collections = BTreeMap::new();
     for rule in rules {
         let rule: &IngestRule = rule.borrow();
@@ -232,8 +232,8 @@ pub fn by_collection(rules: &[impl Borrow<IngestRule>]) -> Vec<CollectionRules> 
         merged.topics.extend(rule.topic.clone().map(Bytes::from));
         if let Some(exchange) = exchange_of(rule) {
             let binding = (
-                Name::cut(exchange.as_bytes()),
-                Name::cut(rule.binding_key().as_bytes()),
+                Name::truncated_from(exchange.as_bytes()),
+                Name::truncated_from(rule.binding_key().as_bytes()),
             );
             merged.bindings.push(binding);
         }

@@ -24,17 +24,17 @@ const NAME_BYTES_MAX: usize = 256;
 
 /// Discards that are not logged yet.
 #[derive(Default)]
-pub struct Discards {
-    tallies: Mutex<HashMap<Key, Tally>>,
+pub struct DiscardLog {
+    tallies: Mutex<HashMap<DiscardKey, Tally>>,
     /// Other warnings of shards, which the same task writes.
     warnings: Warnings,
     added: Notify,
-    /// The counts since the last [`Discards::take_counts`], independent of logging.
-    counts: Mutex<HashMap<Key, u64>>,
+    /// The counts since the last [`DiscardLog::take_counts`], independent of logging.
+    counts: Mutex<HashMap<DiscardKey, u64>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct Key {
+pub struct DiscardKey {
     pub virtual_host: Name,
     pub source: DiscardSource,
     pub reason: DiscardReason,
@@ -47,31 +47,31 @@ struct Tally {
     due_at_ms: u64,
 }
 
-impl Discards {
+impl DiscardLog {
     /// Counts discards without writing to the log, so the caller may hold a shard's lock.
     pub(crate) fn add(&self, virtual_host: &Name, discards: impl IntoIterator<Item = Discard>) {
         let mut tallies = self.tallies.lock();
         let mut counts = self.counts.lock();
         for discard in discards {
-            let key = Key {
+            let key = DiscardKey {
                 virtual_host: virtual_host.clone(),
                 source: discard.source,
                 reason: discard.reason,
             };
-            *entry(&mut counts, key.clone()) += discard.count;
-            entry(&mut tallies, key).count += discard.count;
+            *entry_or_overflow(&mut counts, key.clone()) += discard.count;
+            entry_or_overflow(&mut tallies, key).count += discard.count;
         }
         self.added.notify_one();
     }
 
     /// Queues warnings without writing to the log.
-    pub(crate) fn warn(&self, virtual_host: &Name, warnings: Vec<Warning>) {
+    pub(crate) fn queue_warnings(&self, virtual_host: &Name, warnings: Vec<Warning>) {
         self.warnings.add(virtual_host, warnings);
         self.added.notify_one();
     }
 
     /// The messages discarded since the last call, whether or not they have been logged.
-    pub fn take_counts(&self) -> HashMap<Key, u64> {
+    pub fn take_counts(&self) -> HashMap<DiscardKey, u64> {
         std::mem::take(&mut self.counts.lock())
     }
 
@@ -118,9 +118,9 @@ impl Discards {
 }
 
 /// The entry for a key, or for the other sources of its virtual host if the table is full.
-pub fn entry<T: Default>(
-    table: &mut HashMap<Key, T, impl std::hash::BuildHasher>,
-    mut key: Key,
+pub fn entry_or_overflow<T: Default>(
+    table: &mut HashMap<DiscardKey, T, impl std::hash::BuildHasher>,
+    mut key: DiscardKey,
 ) -> &mut T {
     if table.len() >= SOURCES_MAX && !table.contains_key(&key) {
         key.source = DiscardSource::Others;
@@ -128,7 +128,7 @@ pub fn entry<T: Default>(
     table.entry(key).or_default()
 }
 
-fn write(key: &Key, count: u64) {
+fn write(key: &DiscardKey, count: u64) {
     let (field, name): (&str, &[u8]) = match &key.source {
         DiscardSource::Session(client_id) => ("client_id", client_id),
         DiscardSource::Queue(queue) => ("queue", queue.as_bytes()),

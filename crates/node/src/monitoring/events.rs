@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::storage::commit_log::CommitMarks;
+use crate::storage::commit_log::ShardCommitProgress;
 use menzil_base::clock::system_ms;
 use menzil_base::config::{Protocol, Settings};
 use menzil_base::log::Field;
@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 pub struct Events {
     virtual_host: Option<Name>,
     queue: Mutex<EventQueue>,
-    pub(crate) posted: Notify,
+    pub(crate) event_queued: Notify,
     pub events_dropped: AtomicU64,
     pub traces_dropped: AtomicU64,
 }
@@ -38,7 +38,7 @@ struct PendingEvent {
     virtual_host: Name,
     /// The shard's commit progress, and the index that must be committed before the event is
     /// published. It is `None` if the event need not wait.
-    after: Option<(CommitMarks, u64)>,
+    after: Option<(ShardCommitProgress, u64)>,
 }
 
 impl PendingEvent {
@@ -46,7 +46,7 @@ impl PendingEvent {
     fn is_due(&self) -> bool {
         self.after
             .as_ref()
-            .is_none_or(|(marks, index)| marks.outcome(*index).is_some())
+            .is_none_or(|(marks, index)| marks.commit_result(*index).is_some())
     }
 
     /// Whether the reported change was committed, and not lost in a change of leader.
@@ -67,19 +67,19 @@ impl Events {
         Self {
             virtual_host: virtual_host(settings),
             queue: Mutex::default(),
-            posted: Notify::new(),
+            event_queued: Notify::new(),
             events_dropped: AtomicU64::new(0),
             traces_dropped: AtomicU64::new(0),
         }
     }
 
-    pub(crate) fn are_wanted(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.virtual_host.is_some()
     }
 
     /// Queues an event. The fields become string headers.
     pub(crate) fn raise(&self, routing_key: &str, fields: &[Field<'_>]) {
-        if self.are_wanted() {
+        if self.is_enabled() {
             let mut notice = Notice::event(routing_key);
             for (name, value) in fields {
                 notice = notice.text(name, value.text().as_bytes());
@@ -112,7 +112,7 @@ impl Events {
         &self,
         vhost: &Name,
         notice: Notice,
-        marks: &CommitMarks,
+        marks: &ShardCommitProgress,
         after: u64,
     ) {
         let notice = notice.text("vhost", vhost.as_bytes());
@@ -126,7 +126,7 @@ impl Events {
         }
     }
 
-    fn enqueue_event(&self, notice: Notice, after: Option<(CommitMarks, u64)>) {
+    fn enqueue_event(&self, notice: Notice, after: Option<(ShardCommitProgress, u64)>) {
         if let Some(virtual_host) = self.virtual_host.clone() {
             let notice = notice.with("timestamp_in_ms", Value::I64(system_ms().cast_signed()));
             self.enqueue(PendingEvent {
@@ -149,7 +149,7 @@ impl Events {
         }
         queue.bytes += event.notice.bytes();
         queue.events.push_back(event);
-        self.posted.notify_one();
+        self.event_queued.notify_one();
     }
 
     pub(crate) fn count_dropped(&self, kind: NoticeKind) {
@@ -162,7 +162,7 @@ impl Events {
 
     /// Takes the leading events and traces that are ready and go to the same virtual host. `None`
     /// if the queue is empty. The list is empty if the first event still waits for its commit.
-    pub(crate) fn take_due(&self) -> Option<(Name, Vec<Notice>)> {
+    pub(crate) fn take_ready(&self) -> Option<(Name, Vec<Notice>)> {
         let mut queue = self.queue.lock();
         let host = queue.events.front()?.virtual_host.clone();
         let count = queue

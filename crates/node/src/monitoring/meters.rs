@@ -36,7 +36,7 @@ impl Totals {
 
     /// Returns the outcomes of AMQP 0-9-1 publishes, which are those of no other protocol.
     pub fn amqp(&self) -> PublishCounters {
-        PublishCounters::of(&self.counters)
+        PublishCounters::from_counters(&self.counters)
             .minus(self.meters.mqtt)
             .minus(self.meters.stream)
             .minus(self.meters.amqp1)
@@ -74,7 +74,7 @@ pub struct PublishCounters {
 impl PublishCounters {
     /// Returns the outcomes of all publishes except MQTT wills. A will can be published while any
     /// connection is served, so it must not be attributed to that connection's protocol.
-    pub fn of(counters: &Counters) -> Self {
+    pub fn from_counters(counters: &Counters) -> Self {
         Self {
             published: counters.published - counters.wills,
             routed: counters.routed - counters.wills_routed,
@@ -94,7 +94,7 @@ impl PublishCounters {
     }
 
     /// The number of publishes that were confirmed or nacked.
-    pub fn verdicts(self) -> u64 {
+    pub fn confirmed_or_nacked(self) -> u64 {
         self.confirmed + self.nacked
     }
 
@@ -131,10 +131,10 @@ pub enum ReplyKind {
 /// the batch's records are committed.
 #[derive(Debug)]
 pub(crate) struct PendingLatency {
-    pub(crate) answer: ReplyKind,
+    pub(crate) kind: ReplyKind,
     /// The number of replies that this measurement stands for.
     pub(crate) count: u64,
-    pub(crate) since: Instant,
+    pub(crate) started_at: Instant,
     /// The journal index whose commit ends the measurement.
     pub(crate) index: u64,
 }
@@ -171,9 +171,9 @@ impl Latencies {
     }
 
     /// Records the measurements that waited for the commit of `index`.
-    pub(crate) fn committed(&mut self, index: u64, now: Instant) {
+    pub(crate) fn on_commit(&mut self, index: u64, now: Instant) {
         while let Some(wait) = self.waits.pop_front_if(|wait| wait.index <= index) {
-            if let Some(latency) = now.checked_duration_since(wait.since) {
+            if let Some(latency) = now.checked_duration_since(wait.started_at) {
                 self.fastest_commit = Some(
                     self.fastest_commit
                         .map_or(latency, |fastest| fastest.min(latency)),
@@ -184,8 +184,9 @@ impl Latencies {
     }
 
     fn end(&mut self, wait: &PendingLatency, now: Instant) {
-        let latency = u64::try_from(now.duration_since(wait.since).as_micros()).unwrap_or(u64::MAX);
-        let histogram = match wait.answer {
+        let latency =
+            u64::try_from(now.duration_since(wait.started_at).as_micros()).unwrap_or(u64::MAX);
+        let histogram = match wait.kind {
             ReplyKind::AmqpConfirm => &mut self.histograms.amqp_confirm,
             ReplyKind::Amqp1Confirm => &mut self.histograms.amqp1_confirm,
             ReplyKind::MqttConfirm => &mut self.histograms.mqtt_confirm,
@@ -205,17 +206,17 @@ const WAITS_MAX: usize = 16_384;
 #[derive(Default)]
 pub struct Metrics {
     /// Connections that completed their login.
-    pub opened: AtomicU64,
+    pub connections_opened: AtomicU64,
     /// Logged-in connections that have ended.
-    pub closed: AtomicU64,
+    pub connections_closed: AtomicU64,
     /// Connections that ended while an alarm blocked them.
-    pub ended_blocked: AtomicU64,
+    pub closed_while_blocked: AtomicU64,
     pub mqtt_reasons: Mutex<Reasons>,
 }
 
 impl Metrics {
     /// Adds one connection's counts of MQTT reason codes to the node's.
-    pub(crate) fn count_reasons(&self, reasons: &mut Reasons) {
+    pub(crate) fn count_mqtt_reasons(&self, reasons: &mut Reasons) {
         if !reasons.counts().is_empty() {
             self.mqtt_reasons.lock().absorb(reasons);
         }

@@ -11,15 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_core::story::{RECORD_BYTES_MAX, RETENTION_MS, TraceKind};
+use menzil_core::story::{RETENTION_MS, STORIES_BYTES_MAX, TraceKind};
 use menzil_model::{Name, text_of};
 use tokio::task::JoinHandle;
 
-use crate::auth::owners::traces::{end_invalid, stored};
+use crate::auth::owners::traces::{stop_invalid, stored_traces};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::metadata::catalog::MessageTrace;
-use crate::metadata::changes::{CatalogDraft, ChangeError, change};
+use crate::metadata::changes::{CatalogDraft, ChangeError, change_catalog};
 
 /// The most traces that can run in a virtual host. Including ended traces, twice as many are
 /// stored.
@@ -108,15 +108,15 @@ pub fn stop(
 
 /// Ends the traces whose queue or exchange was deleted, or whose creator has lost the permission.
 /// Blocks the thread.
-pub fn review(node: &Node, shard: &ShardDriver) -> Result<(), ChangeError> {
+pub fn stop_invalid_traces(node: &Node, shard: &ShardDriver) -> Result<(), ChangeError> {
     // Check a copy first, so that the catalog is locked only if a trace must end.
-    if end_invalid(node, shard, &mut stored(node, shard)).is_empty() {
+    if stop_invalid(node, shard, &mut stored_traces(node, shard)).is_empty() {
         return Ok(());
     }
     let mut ended = Vec::new();
-    change(node, &Name::from("menzil"), |draft| {
+    change_catalog(node, &Name::from("menzil"), |draft| {
         draft.change_vhost(&text_of(shard.name.as_bytes()), |entry| {
-            ended = end_invalid(node, shard, &mut entry.message_traces);
+            ended = stop_invalid(node, shard, &mut entry.message_traces);
         })
     })?;
     for (name, reason) in ended {
@@ -135,13 +135,13 @@ pub fn review(node: &Node, shard: &ShardDriver) -> Result<(), ChangeError> {
 fn review_all(node: &Node) {
     for shard in node.shards.all().filter(|shard| shard.has_stories()) {
         // A change that fails is repeated in the next round.
-        let _ = review(node, &shard);
+        let _ = stop_invalid_traces(node, &shard);
     }
 }
 
 /// Stores the end times of traces that were stopped only in memory. Call it while the node still
 /// accepts changes.
-pub async fn review_before_stop(node: &Arc<Node>) {
+pub async fn persist_end_times(node: &Arc<Node>) {
     if node.shards.all().any(|shard| shard.has_stories()) {
         let node = Arc::clone(node);
         let reviewing = tokio::task::spawn_blocking(move || review_all(&node));
@@ -154,18 +154,18 @@ pub async fn review_before_stop(node: &Arc<Node>) {
 pub(crate) async fn maintain(node: Arc<Node>) {
     let mut exporter = export::Exporter::default();
     let mut reviewing: Option<JoinHandle<()>> = None;
-    while let Some(_round) = node.next_round(MAINTENANCE_INTERVAL).await {
+    while let Some(_round) = node.wait_for_next_run(MAINTENANCE_INTERVAL).await {
         let shards: Vec<_> = node
             .shards
             .all()
             .filter(|shard| shard.has_stories())
             .collect();
-        let bytes_max = RECORD_BYTES_MAX.min(NODE_BYTES_MAX / shards.len().max(1));
+        let bytes_max = STORIES_BYTES_MAX.min(NODE_BYTES_MAX / shards.len().max(1));
         // A review may wait for a quorum, which must not delay the limits.
         if !shards.is_empty() && reviewing.as_ref().is_none_or(JoinHandle::is_finished) {
             let node = Arc::clone(&node);
             // The guard lets a test wait for this background work.
-            let round = node.clock.begin_round();
+            let round = node.clock.begin_timer_work();
             reviewing = Some(tokio::task::spawn_blocking(move || {
                 review_all(&node);
                 drop(round);

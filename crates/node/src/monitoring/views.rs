@@ -25,7 +25,7 @@ pub fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
 }
 
 /// Returns the first entry and the dead-letter settings of each queue.
-pub(crate) fn heads(shard: &ShardDriver) -> impl Iterator<Item = menzil_core::QueueHead> {
+pub(crate) fn queue_heads(shard: &ShardDriver) -> impl Iterator<Item = menzil_core::QueueHead> {
     in_pages(shard, Shard::view_heads)
 }
 
@@ -38,7 +38,9 @@ pub fn exchanges(shard: &ShardDriver) -> impl Iterator<Item = ExchangeView> {
 }
 
 /// Returns each exchange with the cost of its routing so far.
-pub fn costed_exchanges(shard: &ShardDriver) -> impl Iterator<Item = (ExchangeView, RoutingCost)> {
+pub fn exchanges_with_routing_cost(
+    shard: &ShardDriver,
+) -> impl Iterator<Item = (ExchangeView, RoutingCost)> {
     in_pages(shard, |shard, from| {
         let costed = shard
             .topology()
@@ -65,7 +67,7 @@ pub fn bindings_at_least_once(
     shard: &ShardDriver,
     selector: &Bindings,
 ) -> impl Iterator<Item = BindingView> {
-    let end = shard.read(|topology| topology.binding_positions(selector));
+    let end = shard.read(|topology| topology.bindings_end_position(selector));
     (0..end)
         .step_by(VIEW_PAGE_SLOTS)
         .rev()

@@ -20,8 +20,8 @@ use menzil_base::config::Watermark;
 use menzil_base::rate_limit::RateLimiter;
 use parking_lot::Mutex;
 
-use crate::storage::commit_log::Turn;
-use trim::Trimmer;
+use crate::storage::commit_log::CommitQuota;
+use trim::HeapTrimmer;
 
 /// Why publishers are blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,12 +100,12 @@ pub struct Alarms {
     /// One bit for each raised alarm.
     pub(crate) raised: AtomicU8,
     pub(crate) is_near_limit: AtomicBool,
-    /// Whether any connection may have bytes charged for throttling; see [`Flow`].
+    /// Whether any connection may have bytes charged for throttling; see [`FlowControl`].
     pub(crate) has_throttled: AtomicBool,
     /// The configured limits. The lock is held for a whole check, so that an older reading never
     /// overwrites a newer one.
     pub(crate) watermarks: Mutex<Watermarks>,
-    pub(crate) reading: Mutex<Reading>,
+    pub(crate) usage: Mutex<ResourceUsage>,
     /// Limits repeated log lines, such as those about connections that ended while blocked.
     pub log_limiter: RateLimiter,
 }
@@ -117,7 +117,7 @@ impl Alarms {
             is_near_limit: AtomicBool::new(false),
             has_throttled: AtomicBool::new(false),
             watermarks: Mutex::new(Watermarks::new(settings)),
-            reading: Mutex::default(),
+            usage: Mutex::default(),
             log_limiter: RateLimiter::default(),
         }
     }
@@ -133,13 +133,13 @@ impl Alarms {
     }
 
     /// Whether the disk lacks room.
-    pub fn is_disk_raised(&self) -> bool {
+    pub fn has_disk_alarm(&self) -> bool {
         self.is_raised(Alarm::DiskLow) || self.is_raised(Alarm::DiskFull)
     }
 
     /// Whether this node's own disk can take more messages.
-    pub(crate) fn has_disk_room(&self) -> bool {
-        !self.is_disk_raised()
+    pub(crate) fn has_disk_space(&self) -> bool {
+        !self.has_disk_alarm()
     }
 
     /// Whether a memory or disk watermark is exceeded.
@@ -149,7 +149,7 @@ impl Alarms {
     }
 
     /// Whether an alarm is raised that may last until queues are drained. A stall ends by itself.
-    pub fn needs_consumers(&self) -> bool {
+    pub fn has_capacity_alarm(&self) -> bool {
         self.raised.load(Ordering::Acquire) & !(Alarm::DiskStalled as u8) != 0
     }
 
@@ -159,8 +159,8 @@ impl Alarms {
     }
 
     /// The most recent reading of memory and disk space.
-    pub fn reading(&self) -> Reading {
-        *self.reading.lock()
+    pub fn usage(&self) -> ResourceUsage {
+        *self.usage.lock()
     }
 
     /// The reason that `connection.blocked` reports, if publishers are blocked.
@@ -182,15 +182,15 @@ impl Alarms {
     }
 
     /// Marks the connection as a publisher, and blocks it if a watermark is exceeded.
-    pub fn on_publish(&self, flow: &Flow) {
-        flow.publisher.store(true, Ordering::Relaxed);
+    pub fn on_publish(&self, flow: &FlowControl) {
+        flow.is_publisher.store(true, Ordering::Relaxed);
         if self.is_past_watermark() {
             flow.is_blocked.store(true, Ordering::Relaxed);
         }
     }
 
     /// Charges the connection for bytes published to growing queues, which throttles it.
-    pub(crate) fn charge(&self, flow: &Flow, bytes: u64) {
+    pub(crate) fn charge_for_throttling(&self, flow: &FlowControl, bytes: u64) {
         if bytes > 0 {
             flow.charged_bytes
                 .fetch_add(bytes.min(CHARGED_BYTES_MAX), Ordering::AcqRel);
@@ -204,7 +204,7 @@ impl Alarms {
     /// A watermark alarm blocks only at the next publish, so a client that published earlier and
     /// now only consumes keeps running. A journal alarm blocks publishers at once, because the
     /// journal would have to refuse their messages.
-    pub fn blocked_reason(&self, flow: &Flow) -> Option<&'static str> {
+    pub fn blocked_reason(&self, flow: &FlowControl) -> Option<&'static str> {
         let reason = match self.reason() {
             Some(reason) if self.blocks(flow) => Some(reason),
             _ => None,
@@ -214,16 +214,16 @@ impl Alarms {
     }
 
     /// Whether the raised alarms apply to this connection now.
-    fn blocks(&self, flow: &Flow) -> bool {
+    fn blocks(&self, flow: &FlowControl) -> bool {
         if flow.is_blocked.load(Ordering::Relaxed) {
             return true;
         }
         let is_urgent = self.is_raised(Alarm::DiskFull) || self.is_raised(Alarm::DiskStalled);
-        is_urgent && flow.publisher.load(Ordering::Relaxed)
+        is_urgent && flow.is_publisher.load(Ordering::Relaxed)
     }
 
     /// The state of a connection in RabbitMQ's words.
-    pub fn state_of(&self, flow: &Flow) -> &'static str {
+    pub fn connection_state(&self, flow: &FlowControl) -> &'static str {
         match self.reason() {
             Some(_) if flow.is_blocked.load(Ordering::Relaxed) => "blocked",
             Some(_) => "blocking",
@@ -235,19 +235,19 @@ impl Alarms {
 
 /// The flow control state of one connection.
 #[derive(Default)]
-pub struct Flow {
+pub struct FlowControl {
     /// Whether the connection has published, so that alarms apply to it.
-    pub publisher: AtomicBool,
+    pub is_publisher: AtomicBool,
     /// Whether the connection is in the list of publishers that wait for the journal to catch up.
     pub(crate) is_paused: AtomicBool,
     pub is_blocked: AtomicBool,
     /// The bytes that were charged to the connection and have not been deducted yet.
     charged_bytes: AtomicU64,
     /// The connection's uncommitted bytes, which the commit log limits for fairness.
-    pub turn: Turn,
+    pub commit_quota: CommitQuota,
 }
 
-impl Flow {
+impl FlowControl {
     pub fn is_throttled(&self) -> bool {
         self.charged_bytes.load(Ordering::Acquire) > THROTTLE_BYTES_PER_TICK
     }
@@ -272,7 +272,7 @@ const CHARGED_BYTES_MAX: u64 = 50 * THROTTLE_BYTES_PER_TICK;
 /// Memory use, free disk space and their watermarks, in bytes. 0 if the system does not report a
 /// value.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Reading {
+pub struct ResourceUsage {
     pub memory_used: u64,
     pub memory_limit: u64,
     pub memory_total: u64,
@@ -287,14 +287,14 @@ pub(crate) struct Watermarks {
     suspended_disk: Option<Watermark>,
     pub(crate) memory_total: u64,
     /// When to read the total memory again, because a container may be resized.
-    pub(crate) total_due: Instant,
-    pub(crate) trimmer: Trimmer,
+    pub(crate) memory_total_refresh_at: Instant,
+    pub(crate) trimmer: HeapTrimmer,
 }
 
 impl Alarms {
     /// Turns disk monitoring on or off. Turning it off sets the limit to zero. Turning it on
     /// restores the limit, unless another was set meanwhile. Blocks the thread.
-    pub fn monitor_disk(&self, is_on: bool) {
+    pub fn set_disk_monitoring(&self, is_on: bool) {
         let off = Watermark::Absolute(0);
         let mut watermarks = self.watermarks.lock();
         if is_on {
@@ -318,8 +318,8 @@ impl Watermarks {
             disk: settings.disk_free_limit,
             suspended_disk: None,
             memory_total: 0,
-            total_due: Instant::now(),
-            trimmer: Trimmer::new(),
+            memory_total_refresh_at: Instant::now(),
+            trimmer: HeapTrimmer::new(),
         }
     }
 }

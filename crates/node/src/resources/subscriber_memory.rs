@@ -22,7 +22,7 @@ pub(crate) struct SubscriberMemory {
     pub(crate) has_reduced_credit: AtomicBool,
     /// The amount by which all virtual hosts reduce the credit of their connections. The lock is
     /// held while a change is applied.
-    pub(crate) credit_cut_bytes: Mutex<u64>,
+    pub(crate) credit_reduction_bytes: Mutex<u64>,
 }
 
 /// One virtual host's share of the subscriber memory.
@@ -30,7 +30,7 @@ pub(crate) struct SubscriberMemory {
 pub(crate) struct ShardShare {
     pub(crate) queued_bytes: AtomicU64,
     /// By how much the credit of its MQTT connections is reduced.
-    pub(crate) credit_cut_bytes: AtomicU64,
+    pub(crate) credit_reduction_bytes: AtomicU64,
 }
 
 impl SubscriberMemory {
@@ -54,7 +54,7 @@ impl SubscriberMemory {
     /// Returns how many bytes an MQTT connection sends before it returns credit, or `None` for the
     /// default. Once credit has been reduced, the small step stays in effect, because a connection
     /// would stall if its step exceeded its credit.
-    pub(crate) fn credit_step(&self) -> Option<u64> {
+    pub(crate) fn credit_batch_bytes(&self) -> Option<u64> {
         let is_reduced = self.has_reduced_credit.load(Relaxed);
         is_reduced.then_some(CREDIT_BYTES_MIN / 2)
     }

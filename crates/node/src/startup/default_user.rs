@@ -15,7 +15,10 @@ use crate::storage::commit_log::CommitLog;
 
 /// Builds the catalog with which an empty data directory starts. Returns `None` if the settings
 /// define no default user and no defaults.
-pub(super) fn first_catalog(settings: &Settings, users: &Users) -> Result<Option<Catalog>, String> {
+pub(super) fn initial_catalog(
+    settings: &Settings,
+    users: &Users,
+) -> Result<Option<Catalog>, String> {
     check_defaults(settings)?;
     if !settings.has_default_user() && !has_defaults(settings) {
         return Ok(None);
@@ -24,15 +27,17 @@ pub(super) fn first_catalog(settings: &Settings, users: &Users) -> Result<Option
     let mut draft = CatalogDraft {
         catalog: Catalog::default(),
         settings,
-        table: users.table(),
-        vhosts: names.map(|name| Name::cut(name.as_bytes())).collect(),
+        configured_users: users.table(),
+        vhosts: names
+            .map(|name| Name::truncated_from(name.as_bytes()))
+            .collect(),
     };
-    add_first_entries(&mut draft)?;
+    add_initial_entries(&mut draft)?;
     Ok(Some(draft.catalog))
 }
 
 /// Adds the default user and the defaults of the settings' virtual hosts to an empty catalog.
-pub(super) fn add_first_entries(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
+pub(super) fn add_initial_entries(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
     let settings = draft.settings;
     if settings.has_default_user() {
         add_default_user(draft)
@@ -56,12 +61,12 @@ fn add_default_user(draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
     };
     draft.add_vhost(vhost)?;
     // Remove the built-in guest user, unless the settings already define or disable it.
-    if !draft.table.decides(GUEST.as_bytes()) {
+    if !draft.configured_users.overrides_catalog(GUEST.as_bytes()) {
         draft.delete_user(GUEST)?;
     }
 
     // A user of the settings or the password file takes precedence.
-    if user.is_empty() || draft.table.decides(user.as_bytes()) {
+    if user.is_empty() || draft.configured_users.overrides_catalog(user.as_bytes()) {
         return Ok(());
     }
     let tags = settings.default_user_tags.clone();

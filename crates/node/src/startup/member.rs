@@ -16,8 +16,8 @@ use super::data_dir;
 use crate::cluster::state::{Cluster, Inbox, request_step};
 use crate::driver::Node;
 use crate::metadata::catalog::cluster::{ClusterEntry, Group};
-use crate::metadata::catalog::{Catalog, Store};
-use crate::metadata::changes::{ChangeError, change};
+use crate::metadata::catalog::{Catalog, CatalogStore};
+use crate::metadata::changes::{ChangeError, change_catalog};
 
 /// The size at which a Raft entry is ended.
 const ENTRY_BYTES: usize = 1 << 20;
@@ -29,7 +29,7 @@ pub(super) fn open(
     peers: Arc<Peers>,
     runtime: Handle,
     shard: ShardSettings,
-    store: &Arc<Store>,
+    store: &Arc<CatalogStore>,
 ) -> Result<(Arc<Journal<OsDisk>>, Cluster), String> {
     let mut recovery = Recovery::new(shard.clone());
     let journal = Arc::new(data_dir::open_journal(settings, &mut recovery)?);
@@ -46,12 +46,12 @@ pub(super) fn open(
         catalog.apply(&fact)?;
     }
     catalog.enforce_feature_level(&peers)?;
-    store.recovered(catalog);
+    store.install_recovered(catalog);
 
     let options = Options {
         node: peers.me().id,
         seed: getrandom::u64().unwrap_or_default(),
-        log_bytes: settings.cluster_log_bytes.0,
+        log_retention_bytes: settings.cluster_log_bytes.0,
         entry_bytes: ENTRY_BYTES,
         node_timeout_ms: settings.cluster_node_timeout_ms,
         shard,
@@ -93,7 +93,7 @@ pub(super) fn open(
 /// Enters a single node in its own catalog as the only member, with a group for each virtual host.
 /// Its next start as a member turns its shards into those groups.
 pub fn prepare_first_member(node: &Node, me: &Peer) -> Result<(), ChangeError> {
-    change(node, &Name::from("menzil"), |draft| {
+    change_catalog(node, &Name::from("menzil"), |draft| {
         let catalog = &mut draft.catalog;
         // Discard any earlier membership, and the stored clock, which only a single node uses.
         catalog.members.remove_where(|_| true);

@@ -1,7 +1,7 @@
 //! Turns the journal of a cluster's member into that of the only member of a new cluster.
 
 use menzil_base::config::Settings;
-use menzil_cluster::{GroupId, Offline, Recovery};
+use menzil_cluster::{GroupId, OfflineReplicas, Recovery};
 use menzil_core::ShardSettings;
 use menzil_journal::{Journal, OsDisk};
 use menzil_model::{Fact, Name};
@@ -11,18 +11,19 @@ use super::data_dir;
 use crate::metadata::catalog::Catalog;
 
 /// An open journal, which holds the data directory's lock.
-pub struct Refounding {
+pub struct ForcedRecovery {
     journal: Journal<OsDisk>,
-    replicas: Offline,
+    replicas: OfflineReplicas,
     catalog: Catalog,
 }
 
-impl Refounding {
+impl ForcedRecovery {
     /// Reads the data directory of a stopped node.
     pub fn open(settings: &Settings) -> Result<Self, String> {
         let mut recovery = Recovery::new(ShardSettings::default());
         let journal = data_dir::open_journal(settings, &mut recovery)?;
-        let replicas = Offline::new(recovery.finish()).map_err(|error| error.to_string())?;
+        let replicas =
+            OfflineReplicas::new(recovery.finish()).map_err(|error| error.to_string())?;
         let mut catalog = Catalog::default();
         for fact in replicas.catalog() {
             catalog.apply(&fact)?;
@@ -57,7 +58,7 @@ impl Refounding {
         let mut catalog = self.catalog.clone();
         let kept = self.replicas.groups();
         catalog.members.remove_where(|_| true);
-        catalog.removed.remove_where(|_| true);
+        catalog.removed_members.remove_where(|_| true);
         catalog.tokens.remove_where(|_| true);
         catalog.add_member(me.clone());
 

@@ -7,7 +7,7 @@ use menzil_base::log;
 use menzil_core::Shard;
 use menzil_model::Name;
 
-use super::default_user::add_first_entries;
+use super::default_user::add_initial_entries;
 use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::audit::Actor;
@@ -17,7 +17,7 @@ use crate::metadata::changes::{CatalogDraft, CatalogLock, ChangeError};
 /// reset deletes protected virtual hosts. Blocks the thread.
 pub fn reset(node: &Node, actor: &Actor, is_forced: bool) -> Result<(), ChangeError> {
     check_state(node)?;
-    let lock = CatalogLock::take(node, actor);
+    let lock = CatalogLock::acquire(node, actor);
 
     // The first draft only marks the collections as deleted. The second replaces the catalog.
     let mut marked = lock.draft();
@@ -42,7 +42,7 @@ pub fn reset(node: &Node, actor: &Actor, is_forced: bool) -> Result<(), ChangeEr
     }
     restore_defaults(&mut fresh)?;
     // Check for disk space before anything is deleted.
-    lock.check_room(0)?;
+    lock.check_disk_space(0)?;
 
     log::warn(
         "resetting the node: deleting all data",
@@ -74,8 +74,10 @@ fn check_state(node: &Node) -> Result<(), String> {
 fn restore_defaults(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
     clear(&mut draft.catalog);
     let names = draft.settings.virtual_hosts.iter();
-    draft.vhosts = names.map(|name| Name::cut(name.as_bytes())).collect();
-    add_first_entries(draft)?;
+    draft.vhosts = names
+        .map(|name| Name::truncated_from(name.as_bytes()))
+        .collect();
+    add_initial_entries(draft)?;
     // The commit creates shards only for changed entries, so each entry is set again.
     for name in &draft.vhosts {
         let entry = draft.catalog.vhost(name.as_bytes()).clone();
@@ -88,7 +90,7 @@ fn restore_defaults(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
 /// have yet to be deleted from the ingest database.
 fn clear(catalog: &mut Catalog) {
     catalog.users.remove_where(|_| true);
-    catalog.retired.remove_where(|_| true);
+    catalog.deleted_default_users.remove_where(|_| true);
     catalog.user_limits.remove_where(|_| true);
     catalog.permissions.remove_where(|_| true);
     catalog.topic_permissions.remove_where(|_| true);
@@ -98,5 +100,5 @@ fn clear(catalog: &mut Catalog) {
     catalog.global_parameters.remove_where(|_| true);
     catalog.ingest_rules.remove_where(|_| true);
     catalog.audit.cursors.remove_where(|_| true);
-    catalog.import.remove_where(|_| true);
+    catalog.pending_import.remove_where(|_| true);
 }

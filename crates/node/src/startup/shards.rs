@@ -5,12 +5,14 @@ use std::sync::Arc;
 use menzil_base::clock::Clock;
 use menzil_base::config::{IngestRule, Settings};
 use menzil_base::log;
-use menzil_core::{ObjectLimit, ObjectLimits, ShardRules, ShardSettings, Stamp, Stamps};
+use menzil_core::{
+    InterceptorMode, ObjectLimit, ObjectLimits, PublishInterceptors, ShardRules, ShardSettings,
+};
 use menzil_journal::{Journal, OsDisk};
 use menzil_model::Name;
 
 use crate::auth::sessions::session_settings;
-use crate::driver::recovery::{Recovered, Recovery};
+use crate::driver::recovery::{RecoveredShard, Recovery};
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::shards::Shards;
 use crate::metadata::ingest_rules;
@@ -22,12 +24,12 @@ use crate::storage::pager::scratch::ScratchFile;
 /// Validates the recovered state against the settings, and starts a shard for each virtual host.
 /// `check` runs before any shard is started, and may refuse the start.
 pub(super) fn start_shards(
-    rule_checker: &ingest_rules::Checker<'_>,
+    rule_checker: &ingest_rules::RuleChecker<'_>,
     clock: &Clock,
     journal: &Journal<OsDisk>,
     commit_log: &CommitLog,
     mut recovery: Recovery,
-    check: impl FnOnce(&[Recovered]) -> Result<(), String>,
+    check: impl FnOnce(&[RecoveredShard]) -> Result<(), String>,
 ) -> Result<Shards, String> {
     let settings = rule_checker.settings;
     let mut configured = Vec::new();
@@ -37,7 +39,7 @@ pub(super) fn start_shards(
         configured.push(name);
     }
 
-    let quarantined = recovery.quarantined();
+    let quarantined = recovery.quarantined_count();
     let recovered = recovery.finish(&configured);
     // The rules for names apply only to new virtual hosts, so that stored ones still start.
     for (text, name) in settings.virtual_hosts.iter().zip(&configured) {
@@ -50,11 +52,11 @@ pub(super) fn start_shards(
     }
     for vhost in &recovered {
         let rules = ingest_rules::all(settings, &recovery.catalog, &vhost.name);
-        IngestRule::check_together(&rules).map_err(|reason| {
+        IngestRule::check_vhost_rules(&rules).map_err(|reason| {
             format!("the settings conflict with a stored ingest rule: {reason}")
         })?;
         let collections = rules.iter().map(|rule| rule.collection.as_str());
-        if let Some((_, reason)) = ingest_rules::case_conflict(&vhost.shard, collections) {
+        if let Some((_, reason)) = ingest_rules::find_case_conflict(&vhost.shard, collections) {
             return Err(format!("ingest_rules: {reason}"));
         }
     }
@@ -65,7 +67,7 @@ pub(super) fn start_shards(
         register_references(journal, vhost);
     }
     // All references are registered, so the journal may now free unused files.
-    journal.needs_known();
+    journal.finish_restoring_references();
 
     let mut shards = Vec::new();
     for vhost in recovered {
@@ -89,7 +91,11 @@ pub(super) fn start_shards(
         ],
     );
     log_damage(journal);
-    Ok(Shards::new(shards, recovery.vacant, recovery.settings))
+    Ok(Shards::new(
+        shards,
+        recovery.vacant_shards,
+        recovery.settings,
+    ))
 }
 
 /// Consecutive records that have the same number of references.
@@ -101,28 +107,30 @@ struct Run {
 }
 
 /// Tells the journal which records a shard needs, and logs an error if any are missing.
-fn register_references(journal: &Journal<OsDisk>, vhost: &Recovered) {
+fn register_references(journal: &Journal<OsDisk>, vhost: &RecoveredShard) {
     let mut needed = 0;
     let mut found = 0;
     let mut register = |run: &Run| {
         needed += run.count;
-        found += journal.need(vhost.id, run.first, run.count, run.references);
+        found += journal.restore_references(vhost.id, run.first, run.count, run.references);
     };
 
     // Merge adjacent ranges, so that the journal is called less often.
     let mut run = Run::default();
-    vhost.shard.needs(&mut |first, count, references| {
-        if run.references == references && run.first + run.count == first {
-            run.count += count;
-        } else {
-            register(&run);
-            run = Run {
-                first,
-                count,
-                references,
-            };
-        }
-    });
+    vhost
+        .shard
+        .for_each_reference(&mut |first, count, references| {
+            if run.references == references && run.first + run.count == first {
+                run.count += count;
+            } else {
+                register(&run);
+                run = Run {
+                    first,
+                    count,
+                    references,
+                };
+            }
+        });
     register(&run);
 
     if found < needed {
@@ -137,22 +145,26 @@ fn register_references(journal: &Journal<OsDisk>, vhost: &Recovered) {
 }
 
 fn start_shard(
-    rule_checker: &ingest_rules::Checker<'_>,
+    rule_checker: &ingest_rules::RuleChecker<'_>,
     clock: &Clock,
     commit_log: &CommitLog,
-    vhost: Recovered,
+    vhost: RecoveredShard,
 ) -> ShardDriver {
-    let Recovered {
+    let RecoveredShard {
         id,
         name,
         mut shard,
         is_new,
     } = vhost;
-    let marks = commit_log.marks(id);
+    let marks = commit_log.commit_progress(id);
     shard.set_arrival_time(clock.now_ms());
-    let rules = rule_checker.in_effect(&name);
-    rules.apply(clock.now_ms(), &mut shard, &mut commit_log.of(id, &marks));
-    shard.start(clock.now_ms(), &name, &mut commit_log.of(id, &marks));
+    let rules = rule_checker.effective_rules(&name);
+    rules.apply(
+        clock.now_ms(),
+        &mut shard,
+        &mut commit_log.shard_log(id, &marks),
+    );
+    shard.start(clock.now_ms(), &name, &mut commit_log.shard_log(id, &marks));
 
     let objects = shard.summary();
     log::info(
@@ -208,7 +220,7 @@ pub(super) fn shard_settings(
         index_bytes_max: settings.index_bytes_max.0,
         scratch: Some(Arc::new(scratch)),
         event_virtual_host: events::virtual_host(settings),
-        nanoseconds: Some(menzil_base::clock::nanoseconds),
+        nanoseconds: Some(menzil_base::clock::monotonic_ns),
         credit_bytes: settings.delivery_credit_bytes.0,
         transaction_bytes_max: settings.tx_bytes_max.0,
         dead_letter_counts_client_headers: settings.dead_letter_counts_client_headers,
@@ -217,10 +229,10 @@ pub(super) fn shard_settings(
         consumers_per_channel_max: settings.consumers_per_channel_max,
         rules: ShardRules {
             consumer_timeout_ms: Some(settings.consumer_timeout_ms).filter(|ms| *ms > 0),
-            first_policies: crate::metadata::changes::first_policies(settings)?,
-            disabled: settings.disabled_features.clone(),
-            stamps: stamps(&settings.message_stamps),
-            stamps_deliveries: settings
+            default_policies: crate::metadata::changes::default_operator_policies(settings)?,
+            disabled_features: settings.disabled_features.clone(),
+            publish_interceptors: stamps(&settings.message_stamps),
+            adds_sent_time: settings
                 .message_stamps
                 .iter()
                 .any(|name| name == "sent_time"),
@@ -249,23 +261,23 @@ fn object_limits(settings: &Settings) -> Option<Arc<ObjectLimits>> {
 
 /// Parses `message_stamps`, the list of values that the broker adds to published messages. Returns
 /// `None` if there are none.
-fn stamps(listed: &[String]) -> Option<Box<Stamps>> {
+fn stamps(listed: &[String]) -> Option<Box<PublishInterceptors>> {
     let stamp = |if_missing: &str, overwrite: &str| {
         if listed.iter().any(|name| name == overwrite) {
-            Stamp::Overwrite
+            InterceptorMode::Overwrite
         } else if listed.iter().any(|name| name == if_missing) {
-            Stamp::IfMissing
+            InterceptorMode::IfMissing
         } else {
-            Stamp::Off
+            InterceptorMode::Off
         }
     };
     // `sent_time` applies to deliveries, and all other stamps to publishes.
     if listed.iter().all(|name| name == "sent_time") {
         return None;
     }
-    Some(Box::new(Stamps {
+    Some(Box::new(PublishInterceptors {
         timestamp: stamp("timestamp", "timestamp_overwrite"),
-        node: stamp("node", "node_overwrite"),
+        routed_by: stamp("node", "node_overwrite"),
         node_name: menzil_base::host::node_name().to_owned(),
         // This stamp has only one form, which always overwrites.
         mqtt_client_id: stamp("mqtt_client_id", "mqtt_client_id"),

@@ -40,7 +40,7 @@ impl Threads {
                 .map(|_| spawn("reader", Box::new(|node| fetcher::fetch_loop(&node))))
                 .collect::<io::Result<_>>()?,
             replication: crate::cluster::replication::start(node, &spawn)?,
-            pager: spawn("pager", Box::new(|node| node.write_paged()))?,
+            pager: spawn("pager", Box::new(|node| node.run_pager()))?,
             checkpointer: spawn(
                 "checkpoint",
                 Box::new(move |node| checkpointer::checkpoint_loop(&node, &requests)),
@@ -52,7 +52,7 @@ impl Threads {
     /// Stops the readers, writes a last checkpoint, and closes the journal, in that order.
     pub fn stop(self, node: &Node) {
         node.journal.limit_waiting(STOP_TRIES);
-        node.fetches.close();
+        node.fetch_queue.close();
         for fetcher in self.fetchers {
             join(fetcher);
         }

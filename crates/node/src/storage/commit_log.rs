@@ -17,10 +17,10 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
 pub use facts::FactReader;
-pub use marks::{CommitMarks, NotLeader};
+pub use marks::{NotLeader, ShardCommitProgress};
 pub(crate) use shard_log::ShardLog;
-pub use turns::Turn;
-pub(crate) use turns::{Appended, Turns};
+pub use turns::CommitQuota;
+pub(crate) use turns::{AppendedBatch, CommitQuotaPolicy};
 
 /// The log of all shards of a node.
 pub struct CommitLog {
@@ -32,7 +32,7 @@ pub struct CommitLog {
     /// Wakes the async tasks that wait for a commit.
     tasks: Notify,
     /// The limits on each client's uncommitted bytes.
-    pub(crate) turns: Turns,
+    pub(crate) quota_policy: CommitQuotaPolicy,
 }
 
 impl CommitLog {
@@ -42,14 +42,18 @@ impl CommitLog {
             threads_lock: Mutex::new(()),
             threads: Condvar::new(),
             tasks: Notify::new(),
-            turns: Turns::new(),
+            quota_policy: CommitQuotaPolicy::new(),
         }
     }
 
     /// Returns the log that appends a batch of one shard's facts to the journal, or in a cluster to
     /// its group.
     #[inline]
-    pub(crate) fn of<'a>(&'a self, shard: ShardId, marks: &'a CommitMarks) -> ShardLog<'a> {
+    pub(crate) fn shard_log<'a>(
+        &'a self,
+        shard: ShardId,
+        marks: &'a ShardCommitProgress,
+    ) -> ShardLog<'a> {
         ShardLog::new(&self.journal, shard, marks)
     }
 
@@ -62,13 +66,13 @@ impl CommitLog {
     }
 
     /// The commit progress of a shard on a single node.
-    pub(crate) fn marks(&self, shard: ShardId) -> CommitMarks {
-        CommitMarks::Journal(self.journal.marks(shard))
+    pub(crate) fn commit_progress(&self, shard: ShardId) -> ShardCommitProgress {
+        ShardCommitProgress::Journal(self.journal.marks(shard))
     }
 
     /// Starts the commit of delayed records now, if `index` is not committed yet.
-    fn expedite(&self, marks: &CommitMarks, index: u64) {
-        if let CommitMarks::Journal(marks) = marks
+    fn expedite(&self, marks: &ShardCommitProgress, index: u64) {
+        if let ShardCommitProgress::Journal(marks) = marks
             && marks.committed() < index
         {
             // The records may still be in a shard's batch, so wait until the journal has them.
@@ -78,12 +82,16 @@ impl CommitLog {
     }
 
     /// Completes when that index is committed.
-    pub(crate) async fn committed(&self, marks: &CommitMarks, index: u64) -> Result<(), NotLeader> {
+    pub(crate) async fn wait_for_commit(
+        &self,
+        marks: &ShardCommitProgress,
+        index: u64,
+    ) -> Result<(), NotLeader> {
         self.expedite(marks, index);
         loop {
             // Register before the check, so that a commit between the two is not missed.
             let commit = self.tasks.notified();
-            if let Some(outcome) = marks.outcome(index) {
+            if let Some(outcome) = marks.commit_result(index) {
                 return outcome;
             }
             commit.await;
@@ -104,22 +112,22 @@ impl CommitLog {
 
     /// Completes when a client that has too many bytes waiting for a commit may publish again. It
     /// is cancel safe.
-    pub async fn wait_for_turn(&self, marks: &CommitMarks, turn: &Turn) {
+    pub async fn wait_for_quota(&self, marks: &ShardCommitProgress, turn: &CommitQuota) {
         // The result of the commit is ignored, because the end of a leadership closes its clients
         // anyway.
-        turn.wait(|index| self.committed(marks, index)).await;
+        turn.wait(|index| self.wait_for_commit(marks, index)).await;
     }
 
     /// Completes when everything appended to the shard so far is committed.
-    pub async fn sync(&self, marks: &CommitMarks) -> Result<(), NotLeader> {
-        self.committed(marks, marks.sync_index()).await
+    pub async fn sync(&self, marks: &ShardCommitProgress) -> Result<(), NotLeader> {
+        self.wait_for_commit(marks, marks.sync_index()).await
     }
 
     /// As [`CommitLog::sync`] for several shards, which share their writes.
-    pub async fn sync_all(&self, shards: &[CommitMarks]) -> Result<(), NotLeader> {
-        let indexes: Vec<u64> = shards.iter().map(CommitMarks::sync_index).collect();
+    pub async fn sync_all(&self, shards: &[ShardCommitProgress]) -> Result<(), NotLeader> {
+        let indexes: Vec<u64> = shards.iter().map(ShardCommitProgress::sync_index).collect();
         for (marks, index) in shards.iter().zip(indexes) {
-            self.committed(marks, index).await?;
+            self.wait_for_commit(marks, index).await?;
         }
         Ok(())
     }
@@ -135,25 +143,25 @@ impl CommitLog {
         }
     }
 
-    /// As [`CommitLog::committed`], but blocks the thread.
-    pub(crate) fn committed_blocking(
+    /// As [`CommitLog::wait_for_commit`], but blocks the thread.
+    pub(crate) fn wait_for_commit_blocking(
         &self,
-        marks: &CommitMarks,
+        marks: &ShardCommitProgress,
         index: u64,
     ) -> Result<(), NotLeader> {
         self.expedite(marks, index);
-        self.wait_blocking(|| marks.outcome(index))
+        self.wait_blocking(|| marks.commit_result(index))
     }
 
     /// As [`CommitLog::sync`], but blocks the thread.
-    pub fn sync_blocking(&self, marks: &CommitMarks) -> Result<(), NotLeader> {
-        self.committed_blocking(marks, marks.sync_index())
+    pub fn sync_blocking(&self, marks: &ShardCommitProgress) -> Result<(), NotLeader> {
+        self.wait_for_commit_blocking(marks, marks.sync_index())
     }
 
     /// As [`CommitLog::sync_blocking`], for a shard of a single node.
     pub(crate) fn sync_journal(&self, shard: ShardId) {
         // Only a leader's wait can fail.
-        let _ = self.sync_blocking(&self.marks(shard));
+        let _ = self.sync_blocking(&self.commit_progress(shard));
     }
 
     /// Wakes everything that waits for a commit.

@@ -148,7 +148,7 @@ impl Pager {
             return Some(origin);
         }
 
-        let bytes = record::bytes_of(message)?;
+        let bytes = record::encoded_size(message)?;
         if state.used_bytes + u64::from(bytes) > self.bytes_max {
             return None;
         }
@@ -168,7 +168,7 @@ impl Pager {
         let mut state = self.state.lock();
         let had_work = state.has_space_to_free();
         for origin in origins {
-            let address = Address::of(*origin);
+            let address = Address::from_origin(*origin);
             let Some(file) = state.files.get_mut(&address.file) else {
                 continue;
             };
@@ -209,7 +209,7 @@ impl State {
             _ if is_large => self.shared.iter().rfind(|stored| is_same(stored))?,
             _ => return None,
         };
-        let address = Address::of(stored.origin);
+        let address = Address::from_origin(stored.origin);
         let file = self.files.get_mut(&address.file)?;
         if file.owner != owner {
             return None;
@@ -221,12 +221,13 @@ impl State {
     /// Returns the number of the file that a shard appends to, and starts a new file if necessary.
     fn file_with_room(&mut self, owner: u64) -> u64 {
         if let Some(number) = self.appending.get(&owner)
-            && self.files.get(number).is_some_and(PagingFile::has_room)
+            && self.files.get(number).is_some_and(PagingFile::has_space)
         {
             return *number;
         }
-        self.next_file =
-            Address::file_after(self.next_file, |number| self.files.contains_key(&number));
+        self.next_file = Address::next_free_file_number(self.next_file, |number| {
+            self.files.contains_key(&number)
+        });
         self.files.insert(self.next_file, PagingFile::new(owner));
         self.appending.insert(owner, self.next_file);
         self.next_file
@@ -236,7 +237,7 @@ impl State {
         let number = self.file_with_room(owner);
         let file = self.files.get_mut(&number)?;
         let before = file.used_bytes();
-        let origin = file.append(number, message, bytes).origin();
+        let origin = file.append(number, message, bytes).to_origin();
         self.used_bytes += file.used_bytes() - before;
         self.last = Some(StoredMessage::new(message, origin));
         if origin.part >= SHARED_BYTES_MIN {
@@ -273,7 +274,7 @@ impl menzil_core::Pager for ShardPager {
     }
 
     fn retain(&self, origin: Origin) {
-        let address = Address::of(origin);
+        let address = Address::from_origin(origin);
         if let Some(file) = self.pager.state.lock().files.get_mut(&address.file) {
             file.retain(address);
         }

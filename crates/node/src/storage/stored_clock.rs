@@ -30,17 +30,20 @@ pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seco
     }
     // The recovered time may be up to `RESOLUTION_MS` older than the end of the previous run.
     clock.advance_to(last_ms + RESOLUTION_MS);
-    recovery.set_clock_lead(clock.lead_ms());
+    recovery.set_clock_lead(clock.calendar_offset_ms());
     log::warn(
         "the system clock is earlier than in the previous run: stored messages keep their \
          remaining TTLs and delays",
-        &[("seconds", &(clock.lead_ms() / 1000))],
+        &[("seconds", &(clock.calendar_offset_ms() / 1000))],
     );
 }
 
 /// Keeps the stored time up to date until the server stops.
 pub(crate) async fn renew_loop(node: Arc<Node>) {
-    while let Some(_round) = node.next_round(Duration::from_millis(RESOLUTION_MS)).await {
+    while let Some(_round) = node
+        .wait_for_next_run(Duration::from_millis(RESOLUTION_MS))
+        .await
+    {
         if is_due(&node) {
             let node = Arc::clone(&node);
             let _ = tokio::task::spawn_blocking(move || renew(&node)).await;
@@ -55,7 +58,7 @@ pub(crate) fn renew(node: &Node) {
     }
 
     // No user makes this change, so the user name is empty.
-    let lock = CatalogLock::take(node, &Name::empty());
+    let lock = CatalogLock::acquire(node, &Name::empty());
     let mut draft = lock.draft();
     let now_ms = node.clock.now_ms();
     if differs_from_system(now_ms) {

@@ -20,7 +20,7 @@ const ROUNDS_MAX: usize = 200;
 
 impl Node {
     /// Whether a drain closes the connection now. Its task is woken when that becomes true.
-    pub fn is_drained(&self, connection: &ConnectionHandle) -> bool {
+    pub fn drain_closes_connection(&self, connection: &ConnectionHandle) -> bool {
         if !self.maintenance.closes_connections() {
             return false;
         }
@@ -34,14 +34,14 @@ impl Node {
 
     /// Returns the `HOST:PORT` at which another node serves this MQTT client, while a drain closes
     /// connections.
-    pub fn other_server(&self, connection: &ConnectionHandle) -> Option<String> {
+    pub fn alternate_server(&self, connection: &ConnectionHandle) -> Option<String> {
         if !self.maintenance.closes_connections() || !is_own_client(connection) {
             return None;
         }
         let cluster = self.cluster.as_ref()?;
-        cluster.drain.counterpart(
+        cluster.drain.redirect_address(
             &listeners(self, cluster),
-            connection.local().ok()?,
+            connection.local_address().ok()?,
             connection.id.0,
         )
     }
@@ -60,7 +60,7 @@ pub(super) async fn run(node: Arc<Node>) {
             _ => Vec::new(),
         })
     });
-    while let Some(_round) = node.next_round(ROUND).await {
+    while let Some(_round) = node.wait_for_next_run(ROUND).await {
         if node.maintenance.closes_connections() && is_gradual(&node) {
             node.until_stopped(disconnect(&node, cluster)).await;
         }
@@ -68,7 +68,7 @@ pub(super) async fn run(node: Arc<Node>) {
 }
 
 /// Disconnects the current clients in the order of their IDs, some in each round. Each woken
-/// connection finds that [`Node::is_drained`] is true, and closes itself.
+/// connection finds that [`Node::drain_closes_connection`] is true, and closes itself.
 async fn disconnect(node: &Node, cluster: &Cluster) {
     let last = &cluster.drain.last_connection;
     let mut clients = Vec::<ConnectionId>::new();
@@ -81,8 +81,10 @@ async fn disconnect(node: &Node, cluster: &Cluster) {
     }
 
     if has_mqtt {
-        let alive = cluster.view().alive.clone();
-        let answers = cluster.ask(&alive, SERVICE, &(), ANSWER_TIMEOUT).await;
+        let alive = cluster.view().live_nodes.clone();
+        let answers = cluster
+            .query_nodes(&alive, SERVICE, &(), ANSWER_TIMEOUT)
+            .await;
         *cluster.drain.other_nodes.lock() = answers.into_values().collect();
     }
 
@@ -120,7 +122,7 @@ fn is_own_client(connection: &ConnectionHandle) -> bool {
 fn listeners(node: &Node, cluster: &Cluster) -> Vec<Listener> {
     let address = &cluster.peers.me().address;
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
-    let listening = node.listening.lock();
+    let listening = node.endpoints.lock();
     listening
         .iter()
         .map(|endpoint| Listener {

@@ -13,12 +13,12 @@ use crate::driver::Node;
 use crate::driver::shard_driver::FlushList;
 
 /// Publishes queued events and traces until the server stops.
-pub(super) async fn announce_loop(node: Arc<Node>) {
-    let mut relay = relay::Relay::start(&node, announce);
+pub(super) async fn publish_loop(node: Arc<Node>) {
+    let mut relay = relay::EventForwarder::start(&node, announce);
     let rounds = async {
         loop {
-            match node.events.take_due() {
-                None => node.events.posted.notified().await,
+            match node.events.take_ready() {
+                None => node.events.event_queued.notified().await,
                 // Notices are queued, but none may be published yet.
                 Some((_, due)) if due.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
                 Some((vhost, due)) => {
@@ -55,7 +55,7 @@ fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
         // Drop traces during an alarm: consumers could not clear it if each delivery added a copy.
         let has_room = kind == NoticeKind::Event || !node.alarms.is_past_watermark();
         let is_published = match &mut batch {
-            Some(batch) if has_room => batch.announce(notice, &mut flush_list),
+            Some(batch) if has_room => batch.publish_notice(notice, &mut flush_list),
             _ => false,
         };
         if !is_published {

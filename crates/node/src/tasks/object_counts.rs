@@ -19,22 +19,22 @@ pub(super) async fn watch(node: Arc<Node>) {
     };
     let local = Arc::clone(limits);
     cluster.peers.answer(SERVICE, move |_, (): ()| {
-        std::future::ready((local.queues.here(), local.exchanges.here()))
+        std::future::ready((local.queues.local_count(), local.exchanges.local_count()))
     });
-    while let Some(_round) = node.next_round(REFRESH_EVERY).await {
+    while let Some(_round) = node.wait_for_next_run(REFRESH_EVERY).await {
         if !node.has_feature_level(feature_level::RELEASE_0_3) {
             continue;
         }
-        let nodes = cluster.view().alive.clone();
-        let answers = cluster.ask::<(u64, u64)>(&nodes, SERVICE, &(), ANSWER_TIMEOUT);
+        let nodes = cluster.view().live_nodes.clone();
+        let answers = cluster.query_nodes::<(u64, u64)>(&nodes, SERVICE, &(), ANSWER_TIMEOUT);
         let Some(answers) = node.until_stopped(answers).await else {
             return;
         };
         limits
             .queues
-            .set_elsewhere(answers.values().map(|(queues, _)| queues).sum());
+            .set_remote_count(answers.values().map(|(queues, _)| queues).sum());
         limits
             .exchanges
-            .set_elsewhere(answers.values().map(|(_, exchanges)| exchanges).sum());
+            .set_remote_count(answers.values().map(|(_, exchanges)| exchanges).sum());
     }
 }

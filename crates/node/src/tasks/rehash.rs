@@ -18,10 +18,10 @@ pub(crate) async fn rehash_loop(node: Arc<Node>) {
     let mut stopping = node.stopping.subscribe();
     while !*stopping.borrow() {
         let Some((name, (password, fingerprint))) =
-            node.backends.rehashes().waiting.lock().pop_first()
+            node.backends.rehash_queue().waiting.lock().pop_first()
         else {
             tokio::select! {
-                () = node.backends.rehashes().added.notified() => {}
+                () = node.backends.rehash_queue().password_added.notified() => {}
                 _ = stopping.changed() => {}
             }
             continue;
@@ -44,11 +44,11 @@ fn rehash(
     password: &Secret,
     fingerprint: Option<PasswordFingerprint>,
 ) -> Result<(), ChangeError> {
-    let password = StoredPassword::of(password, node.settings.password_hashing)?;
-    changes::change(node, name, |draft| {
+    let password = StoredPassword::from_password(password, node.settings.password_hashing)?;
+    changes::change_catalog(node, name, |draft| {
         // The user's password may have been changed meanwhile.
         if let Some(user) = draft.catalog.users.get([name]).cloned()
-            && node.users.stamp(name.as_bytes()) == fingerprint
+            && node.users.password_fingerprint(name.as_bytes()) == fingerprint
         {
             draft
                 .catalog

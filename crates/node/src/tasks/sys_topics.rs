@@ -10,14 +10,14 @@ use crate::driver::Node;
 use crate::driver::shard_driver::{FlushList, ShardDriver};
 
 /// Publishes the tree at the configured interval until the server stops.
-pub(crate) async fn system_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
+pub(crate) async fn publish_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let interval = Duration::from_secs(node.settings.mqtt_sys_interval_seconds);
     if interval.is_zero() {
         return;
     }
     let mut tree = Tree::default();
     tree.publish(&node, &shard);
-    while let Some(_round) = node.next_round(interval).await {
+    while let Some(_round) = node.wait_for_next_run(interval).await {
         tree.publish(&node, &shard);
     }
 }

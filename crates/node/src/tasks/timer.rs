@@ -20,7 +20,7 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let mut stopping = node.stopping.subscribe();
     let mut logged_ms = 0;
     // The `round` guard tells a test's manual clock that timed work is running.
-    while let Some(round) = node.due_round().await {
+    while let Some(round) = node.begin_due_work().await {
         let due_ms = run_due_work(&node, &shard, &mut logged_ms);
         // With much work due, the next slice follows at once, so let other tasks run first.
         tokio::task::yield_now().await;
@@ -32,7 +32,7 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
             // The deadline is in the shard's time, which in a cluster differs from the node's
             // clock.
             let offset_ms = shard
-                .marks
+                .commit_progress
                 .leadership()
                 .map_or(0, |leadership| leadership.clock_offset_ms);
             node.clock
@@ -41,7 +41,7 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
         };
         tokio::select! {
             () = sleep => {}
-            () = shard.timer.notified() => {}
+            () = shard.deadline_changed.notified() => {}
             _ = stopping.wait_for(|stopping| *stopping) => return,
         }
     }
@@ -51,7 +51,7 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
 fn run_due_work(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
     let mut flush_list = FlushList::new();
     let mut batch = shard.batch(node);
-    batch.expire(&mut flush_list);
+    batch.run_timers(&mut flush_list);
     let due_ms = batch.deadline();
     let now_ms = shard.now_ms(node);
     let undelivered = if now_ms >= logged_ms.saturating_add(LOG_INTERVAL_MS) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::mock::{CLOSE, Mock, error};
 use super::{assert_fails, get, keys};
-use crate::ErrorKind::{Missing, Refused, TooLarge, Unavailable};
+use crate::ErrorKind::{NotFound, Refused, TooLarge, Unavailable};
 
 fn page(keys: &[&str], token: Option<&str>) -> String {
     let mut page = format!(
@@ -47,7 +47,7 @@ fn requests_are_signed_and_share_a_connection() {
     mock.answer(404, &error("NoSuchKey"));
     store.delete("x/1").unwrap();
     mock.answer(404, &error("NoSuchKey"));
-    assert_fails(get(&store, "x/1", 4), Missing, "s3://bucket/a &b/x/1");
+    assert_fails(get(&store, "x/1", 4), NotFound, "s3://bucket/a &b/x/1");
     let put = &mock.requests()[0];
     assert!(put.starts_with("PUT /bucket/a%20%26b/x/1?") && put.contains("X-Amz-Signature="));
     assert!(put.contains("content-length: 4\r\n") && put.ends_with("\r\n\r\ndata"));
@@ -77,11 +77,15 @@ fn a_listing_continues_across_pages_and_failures() {
 
     mock.answer(200, &page(&["x/", "file"], Some("t")));
     mock.answer(200, &page(&["y/"], None));
-    assert_eq!(store.directories().unwrap(), ["x", "y"]);
+    assert_eq!(store.list_directories().unwrap(), ["x", "y"]);
 
     mock.answer(200, &page(&[], Some("same")));
     mock.answer(200, &page(&[], Some("same")));
-    assert_fails(store.directories(), Refused, "not an answer of the S3 API");
+    assert_fails(
+        store.list_directories(),
+        Refused,
+        "not an answer of the S3 API",
+    );
 }
 
 #[test]
@@ -105,7 +109,7 @@ fn other_answers_never_mean_empty_missing_or_stored() {
         assert_fails(get(&store, "x", 100), Refused, part);
         assert_fails(store.delete("x"), Refused, part);
         assert_fails(keys(&store, "", ""), Refused, part);
-        assert_fails(store.directories(), Refused, part);
+        assert_fails(store.list_directories(), Refused, part);
     }
     mock.answer(200, "");
     assert_fails(store.put("x", b"data"), Refused, "200");
@@ -115,7 +119,7 @@ fn other_answers_never_mean_empty_missing_or_stored() {
         &page(&[], None).replace("</List", ""),
     ] {
         mock.answer(200, body);
-        assert_fails(store.directories(), Refused, "200");
+        assert_fails(store.list_directories(), Refused, "200");
     }
 }
 
@@ -221,5 +225,5 @@ fn a_silent_store_times_out() {
     let mock = Mock::new();
     mock.raw("");
     let store = mock.store().with_timeout(Duration::from_millis(50));
-    assert_fails(store.directories(), Unavailable, "timed out");
+    assert_fails(store.list_directories(), Unavailable, "timed out");
 }

@@ -176,10 +176,11 @@ fn valid_credentials_are_kept_while_their_renewal_fails() {
     ];
     let environment = super::environment(&variables);
     let config = environment.config().unwrap();
-    let provider = crate::credentials::Provider::new(environment, &config, "r1").unwrap();
+    let provider =
+        crate::credentials::CredentialsProvider::new(environment, &config, "r1").unwrap();
     let start = Timestamp::now();
     let key_after = |minutes| {
-        let found = provider.find(
+        let found = provider.resolve(
             start + SignedDuration::from_mins(minutes),
             Duration::from_mins(1),
         );

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use super::{assert_fails, get, keys, open};
-use crate::ErrorKind::{Missing, Refused, TooLarge};
+use crate::ErrorKind::{NotFound, Refused, TooLarge};
 use crate::Store;
 
 fn store(root: &Path) -> Store {
@@ -21,7 +21,7 @@ fn objects_are_private_files_and_leave_no_empty_directory() {
     store.put("a/b/1", b"data").unwrap();
     assert_eq!(get(&store, "a/b/1", 4).unwrap(), b"data");
     assert_fails(get(&store, "a/b/1", 3), TooLarge, "a/b/1");
-    assert_fails(get(&store, "a/b/2", 4), Missing, "a/b/2");
+    assert_fails(get(&store, "a/b/2", 4), NotFound, "a/b/2");
     assert_fails(store.put("a/b", b"data"), Refused, "in the way");
     assert_fails(store.put("../a", b"data"), Refused, "not a valid key");
     let mode = |key| {
@@ -45,7 +45,7 @@ fn a_missing_root_is_refused_and_never_created() {
     assert_fails(get(&store, "a/1", 1), Refused, "does not exist");
     assert_fails(store.delete("a/1"), Refused, "does not exist");
     assert_fails(keys(&store, "a/", ""), Refused, "does not exist");
-    assert_fails(store.directories(), Refused, "does not exist");
+    assert_fails(store.list_directories(), Refused, "does not exist");
     assert_eq!(fs::read_dir(&parent).unwrap().count(), 0);
 }
 
@@ -85,7 +85,7 @@ fn keys_are_listed_in_byte_order_from_any_start() {
         })
         .unwrap();
     assert_eq!(calls, 3);
-    assert_eq!(store.directories().unwrap(), ["a", "b"]);
+    assert_eq!(store.list_directories().unwrap(), ["a", "b"]);
 }
 
 #[test]

@@ -64,7 +64,10 @@ async fn a_connection_verifies_the_cluster_and_the_node() {
         };
         a.peers.set_members(vec![listed], Vec::new());
         let error = a.peers.open(7, "any").await.unwrap_err();
-        assert!(tls::explain(&error).unwrap().contains(reason), "{error}");
+        assert!(
+            tls::describe_error(&error).unwrap().contains(reason),
+            "{error}"
+        );
     }
 }
 

@@ -36,7 +36,7 @@ async fn frames_of_any_size_arrive_in_order() {
 async fn stall_lanes(node: &Node) -> std::sync::mpsc::Sender<()> {
     let (resume, resumed) = std::sync::mpsc::channel();
     let (stall, stalled) = tokio::sync::oneshot::channel();
-    node.peers.lanes.spawn(async move {
+    node.peers.lane_runtime.spawn(async move {
         stall.send(()).unwrap();
         resumed.recv().unwrap_err();
     });

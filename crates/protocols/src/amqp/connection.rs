@@ -19,16 +19,16 @@ use menzil_core::Command;
 use menzil_core::resume::Relay;
 use menzil_model::{Name, text_of};
 use menzil_node::auth::access::PermissionCache;
-use menzil_node::cluster::moves::Exported;
+use menzil_node::cluster::moves::ExportedConnection;
 use menzil_node::driver::Node;
-use menzil_node::driver::connection::Refused;
+use menzil_node::driver::connection::ShardClosure;
 use menzil_node::feature_level;
 
-use self::resumption::Rejoining;
+use self::resumption::RejoinState;
 use crate::amqp::executor::{AuthRequest, Executor};
 use crate::connection::{
-    self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Negotiation,
-    Permissions, ServerClose, Suspended, isolation,
+    self, CloseCause, ConnectionEnd, ConnectionState, FrameTracker, Handler, LazyBatch, Logger,
+    Negotiation, Permissions, ServerClose, SuspendedConnection, isolation,
 };
 use crate::sasl;
 
@@ -50,7 +50,7 @@ pub(crate) struct Connection {
     /// The login or the opening of a virtual host that the session is waiting for.
     auth_request: Option<AuthRequest>,
     /// The state to restore after a crash of the previous leader, until the shard has taken it.
-    rejoining: Option<Box<Rejoining>>,
+    rejoining: Option<Box<RejoinState>>,
     /// The closing handshake has begun: input is always read, and discarded.
     is_closing: bool,
     /// Whether the client was sent `connection.blocked`, and no `connection.unblocked` since.
@@ -85,7 +85,8 @@ impl Handler for Connection {
 
     fn receive(&mut self, bytes: &mut [u8]) {
         self.decode(bytes);
-        self.state.count_assembling(self.inbound.assembling_bytes());
+        self.state
+            .track_incomplete_bytes(self.inbound.assembling_bytes());
     }
 
     fn resume(&mut self) -> bool {
@@ -113,7 +114,7 @@ impl Handler for Connection {
             Some(AuthRequest::Open { virtual_host }) => self.open(&virtual_host).await,
             None => return,
         }
-        if self.state.end.is_some() {
+        if self.state.end_reason.is_some() {
             return;
         }
         // Continue with the input that the session buffered meanwhile.
@@ -135,7 +136,7 @@ impl Handler for Connection {
         self.permissions.expires_at_ms
     }
 
-    fn on_permissions_known(&mut self) {
+    fn on_permission_results(&mut self) {
         self.permissions.apply(&mut self.state);
     }
 
@@ -143,10 +144,10 @@ impl Handler for Connection {
         // The closure returns false because AMQP has no connection limit of its own to check.
         match self.state.check_alarms(|| false) {
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
-            Some(CloseCause::NearLimit) => {
+            Some(CloseCause::NearConnectionLimit) => {
                 // The slot is needed now, so do not wait for `connection.close-ok`.
                 self.force_close(NEAR_LIMIT_TEXT);
-                self.state.end = Some(forced_end(NEAR_LIMIT_TEXT));
+                self.state.end_reason = Some(forced_end(NEAR_LIMIT_TEXT));
             }
             None => {
                 self.notify_blocked();
@@ -156,22 +157,22 @@ impl Handler for Connection {
         true
     }
 
-    fn on_refusal(&mut self, refused: Refused) {
+    fn on_refusal(&mut self, refused: ShardClosure) {
         match refused {
-            Refused::ClosedByClient(channel) => self.inbound.channel_closed(channel),
-            Refused::Channel(channel) => {
+            ShardClosure::ClosedByClient(channel) => self.inbound.channel_closed(channel),
+            ShardClosure::Channel(channel) => {
                 if let Some(slot) = &mut self.state.slot {
                     slot.close_channel(channel);
                 }
                 self.inbound.channel_refused(channel);
             }
-            Refused::Connection => {
+            ShardClosure::Connection => {
                 self.is_closing = true;
                 // The shard has closed the connection itself, so it needs no final command.
                 self.inbound.connection_refused();
                 self.state.leave_shard(None);
             }
-            Refused::Session(_) => {}
+            ShardClosure::Session(_) => {}
         }
     }
 
@@ -208,7 +209,7 @@ impl Handler for Connection {
         self.is_closing
     }
 
-    fn leave(&mut self) {
+    fn leave_shard(&mut self) {
         self.state.release_limits();
         // The session emits `ConnectionClosed` only once. If that command is still among the
         // deferred actions, it must be executed here.
@@ -223,7 +224,7 @@ impl Handler for Connection {
         }
     }
 
-    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
         super::framing::read_head(boundary)
     }
 
@@ -246,11 +247,11 @@ impl Handler for Connection {
         self.actions.iter().all(Inbound::can_encode) && self.inbound.can_suspend()
     }
 
-    fn suspend(&mut self, exported: &Exported) -> Option<Suspended> {
+    fn suspend(&mut self, exported: &ExportedConnection) -> Option<SuspendedConnection> {
         self.suspend_session(exported)
     }
 
-    fn log_end(&self, end: &End<CloseReason>) {
+    fn log_end(&self, end: &ConnectionEnd<CloseReason>) {
         let describe = |reason: &_| describe_close(&self.state.node, reason);
         self.state.log_end(end, describe, &[("user", &self.user)]);
     }
@@ -287,14 +288,14 @@ impl Connection {
     /// Whether flow control allows more input. A closing connection always reads, so that it
     /// receives `connection.close-ok`.
     fn has_room(&self) -> bool {
-        self.is_closing || self.state.has_room()
+        self.is_closing || self.state.can_process_input()
     }
 
     /// Decodes the bytes and executes the resulting actions.
     fn decode(&mut self, bytes: &[u8]) {
         let now_ms = self.state.now_ms();
         self.inbound
-            .set_alarm(self.state.node.alarms.needs_consumers());
+            .set_alarm(self.state.node.alarms.has_capacity_alarm());
         if self.actions.is_empty() {
             self.in_batch(|inbound, executor| {
                 inbound.receive(now_ms, bytes, &mut entropy, executor);
@@ -322,7 +323,10 @@ impl Connection {
         }) = self.actions.last()
         {
             // Nothing more is sent to a peer that is presumed dead.
-            self.state.connection.broken.store(true, Ordering::Release);
+            self.state
+                .connection
+                .has_write_failed
+                .store(true, Ordering::Release);
         }
         let actions = std::mem::take(&mut self.actions);
         self.in_batch(|_, executor| {
@@ -341,8 +345,9 @@ impl Connection {
             &mut state.slot,
             self.permissions.cache.as_deref_mut(),
         );
-        let survived =
-            isolation::survives(&state.connection, || work(&mut self.inbound, &mut executor));
+        let survived = isolation::run_catching_panic(&state.connection, || {
+            work(&mut self.inbound, &mut executor)
+        });
         let outcome = executor.finish();
         state.node.flush(&mut state.flush_list);
         if !survived {
@@ -353,7 +358,7 @@ impl Connection {
             self.auth_request = outcome.auth_request;
         }
         if let Some(reason) = outcome.end {
-            self.state.end = Some(End::Closed(reason));
+            self.state.end_reason = Some(ConnectionEnd::Closed(reason));
         }
         self.actions.extend(outcome.deferred);
         if let Some(violation) = outcome.violation {
@@ -376,7 +381,7 @@ impl Connection {
             connection: self.state.connection.id,
         };
         self.actions = vec![Action::Command(close)];
-        self.leave();
+        self.leave_shard();
         self.state.abort("internal error");
     }
 
@@ -387,7 +392,7 @@ impl Connection {
         } = &self.state;
         if connection
             .shard()
-            .is_some_and(|shard| shard.marks.is_over())
+            .is_some_and(|shard| shard.commit_progress.has_ended())
         {
             // The shard will commit nothing more, so the close must not wait behind output that
             // depends on a commit.
@@ -401,8 +406,8 @@ impl Connection {
         if self.actions.iter().any(is_end) {
             // The close of the connection is itself among the deferred actions. No reply is sent,
             // because `connection.close-ok` would claim that the actions before it were executed.
-            self.leave();
-            self.state.end = Some(forced_end(text));
+            self.leave_shard();
+            self.state.end_reason = Some(forced_end(text));
             return;
         }
         self.actions.clear();
@@ -441,9 +446,9 @@ impl Connection {
     }
 }
 
-fn forced_end(text: &str) -> End<CloseReason> {
+fn forced_end(text: &str) -> ConnectionEnd<CloseReason> {
     let violation = Violation::new(Code::ConnectionForced, text);
-    End::Closed(CloseReason::Violated(violation))
+    ConnectionEnd::Closed(CloseReason::Violated(violation))
 }
 
 /// Whether the action ends the connection.

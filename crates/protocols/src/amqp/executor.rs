@@ -1,7 +1,7 @@
 //! Executes the actions that the AMQP session decodes from one read.
 //!
 //! The actions run in one *batch*, during which the shard (the state of the virtual host) is
-//! locked. Each command is followed by [`Batch::park`], which stops reading from the connection if
+//! locked. Each command is followed by [`Batch::pause_reading`], which stops reading from the connection if
 //! one of its channels now waits for the journal.
 
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use menzil_node::auth::access::PermissionCache;
 use menzil_node::connections::slot::ConnectionSlot;
 use menzil_node::driver::shard_driver::Batch;
 
-use crate::connection::{LazyBatch, Verdict, log_denial};
+use crate::connection::{LazyBatch, PermissionResult, log_denial};
 use crate::sasl::Response;
 
 /// Receives the session's actions, checks their permissions and passes them to the shard.
@@ -86,21 +86,21 @@ impl<'a> Executor<'a> {
         channel: ChannelKey,
         request: Option<&Request>,
         permit: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
-    ) -> Verdict {
+    ) -> PermissionResult {
         let Some(cache) = &mut self.permission_cache else {
-            return Verdict::Permitted;
+            return PermissionResult::Permitted;
         };
         let verdict = self
             .batch
-            .permit(cache, channel, request, permit, &mut self.denied);
-        if verdict == Verdict::Unknown {
+            .authorize(cache, channel, request, permit, &mut self.denied);
+        if verdict == PermissionResult::Pending {
             self.is_deferring = true;
         }
         verdict
     }
 
     /// Checks permissions, and counts channels against the user's limit.
-    fn admit(&mut self, command: &Command) -> Verdict {
+    fn admit(&mut self, command: &Command) -> PermissionResult {
         match (command, &mut *self.slot) {
             (Command::Request { channel, request }, _) if self.permission_cache.is_some() => {
                 return self.check_permissions(*channel, Some(request), |shard, is_permitted| {
@@ -109,25 +109,27 @@ impl<'a> Executor<'a> {
             }
             (Command::ChannelOpened(key), Some(slot)) => {
                 if let Err(limit) = slot.open_channel(key.channel) {
-                    self.batch.note_refusal();
+                    self.batch.record_refusal();
                     self.outcome.violation =
                         Some(Violation::new(Code::NotAllowed, limit.to_string()));
-                    return Verdict::Denied;
+                    return PermissionResult::Denied;
                 }
             }
             (Command::ChannelClosed(key), Some(slot)) => slot.close_channel(key.channel),
             (Command::ConnectionClosed { .. }, slot) => *slot = None,
             _ => {}
         }
-        Verdict::Permitted
+        PermissionResult::Permitted
     }
 
     /// Executes a command if it is permitted, or defers it if its permission is not known yet.
     fn command(&mut self, command: Command) {
         match self.admit(&command) {
-            Verdict::Permitted => {}
-            Verdict::Denied => return,
-            Verdict::Unknown => return self.outcome.deferred.push(Action::Command(command)),
+            PermissionResult::Permitted => {}
+            PermissionResult::Denied => return,
+            PermissionResult::Pending => {
+                return self.outcome.deferred.push(Action::Command(command));
+            }
         }
 
         let node = self.batch.node;
@@ -148,7 +150,7 @@ impl<'a> Executor<'a> {
             batch.set_connection_node(connection.id, entry.node);
             batch.register_client(connection);
         }
-        batch.park(connection);
+        batch.pause_reading(connection);
 
         if asks_for_content
             && let Some(outbound) = batch.outbound(connection, flush_list)
@@ -172,7 +174,7 @@ impl<'a> Executor<'a> {
             // The broker closes the connection for lack of resources. The client did not choose to
             // leave, so its deliveries do not count as failed and its queues are kept.
             batch.interrupt(connection_id);
-            batch.hold_queues_of(connection_id);
+            batch.hold_connection_queues(connection_id);
         }
         self.outcome.is_closing |= matches!(outgoing, Outgoing::ConnectionException { .. });
         self.batch
@@ -220,19 +222,19 @@ impl Sink for Executor<'_> {
             self.batch
                 .connection
                 .flow
-                .publisher
+                .is_publisher
                 .store(true, Ordering::Relaxed);
         }
         // No check is needed for an exchange that is "open", which means that the user is known to
         // be allowed to publish to it with any routing key.
         if let Some(cache) = &mut self.permission_cache
             && !self.is_deferring
-            && !cache.is_open(publish.exchange)
+            && !cache.allows_any_routing_key(publish.exchange)
         {
             let verdict = self.check_permissions(channel, None, |shard, is_permitted| {
                 shard.permit_publish(channel, publish, is_permitted)
             });
-            if verdict == Verdict::Denied {
+            if verdict == PermissionResult::Denied {
                 return;
             }
         }
@@ -245,7 +247,7 @@ impl Sink for Executor<'_> {
         let connection = self.batch.connection;
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.publish(channel, publish, flush_list);
-            batch.park(connection);
+            batch.pause_reading(connection);
         }
     }
 
@@ -256,7 +258,7 @@ impl Sink for Executor<'_> {
         let connection = self.batch.connection;
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.acknowledge(channel, delivery_tags, flush_list);
-            batch.park(connection);
+            batch.pause_reading(connection);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Finds the boundaries of AMQP 0-9-1 frames in a tunnel.
 
-use crate::connection::{Boundary, big_endian};
+use crate::connection::{FrameTracker, read_big_endian};
 
 const METHOD_FRAME: u8 = 1;
 const CONNECTION_CLASS: u8 = 10;
@@ -15,16 +15,16 @@ const FRAME_END_BYTES: usize = 1;
 ///
 /// The head has the frame's type, channel and size. In a method frame, it also includes the class
 /// and the method (AMQP 0-9-1 §4.2.3).
-pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
+pub(super) fn read_head(boundary: &mut FrameTracker) -> Option<usize> {
     match boundary.head.as_slice() {
         [METHOD_FRAME, _, _, size @ .., 0, class, 0, method] if size.len() == SIZE_BYTES => {
             if *class == CONNECTION_CLASS && matches!(*method, CLOSE | CLOSE_OK) {
                 boundary.is_closed = true;
             }
-            Some((big_endian(size) + FRAME_END_BYTES).saturating_sub(CLASS_AND_METHOD_BYTES))
+            Some((read_big_endian(size) + FRAME_END_BYTES).saturating_sub(CLASS_AND_METHOD_BYTES))
         }
         [frame_type, _, _, size @ ..] if *frame_type > METHOD_FRAME && size.len() == SIZE_BYTES => {
-            Some(big_endian(size) + FRAME_END_BYTES)
+            Some(read_big_endian(size) + FRAME_END_BYTES)
         }
         _ => None,
     }
@@ -40,6 +40,6 @@ mod tests {
         let open_ok = b"\x01\0\0\0\0\0\x05\0\x0A\0\x29\0\xCE";
         let close_ok = b"\x01\0\0\0\0\0\x04\0\x0A\0\x33\xCE";
         let body = [&b"\x03\0\x01\0\0\x01\x02"[..], &[0x88; 259]].concat();
-        Boundary::check(read_head, &[open_ok, heartbeat, &body, close_ok]);
+        FrameTracker::assert_finds_boundaries(read_head, &[open_ok, heartbeat, &body, close_ok]);
     }
 }

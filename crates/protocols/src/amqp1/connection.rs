@@ -11,16 +11,16 @@ use menzil_base::log;
 use menzil_core::Command;
 use menzil_model::Name;
 
-use super::executor::{Deferred, Executor, Stop};
+use super::executor::{DeferredOperation, Executor, StopReason};
 use super::opening::{self, AuthRequest};
 use crate::amqp::NEAR_LIMIT_TEXT;
 use crate::connection::{
-    self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _,
-    LazyBatch, Logger, Revocation, ServerClose, Wait, isolation,
+    self, CloseCause, ConnectionEnd, ConnectionState, FrameHandler, FrameTracker, FramedState,
+    Handler as _, LazyBatch, Logger, Revocation, ServerClose, WaitReason, isolation,
 };
 
 /// The listener creates the connection's state for AMQP 0-9-1 before it knows the protocol version.
-/// AMQP 1.0 does not use this type: its connections end with [`End::Described`].
+/// AMQP 1.0 does not use this type: its connections end with [`ConnectionEnd::ClosedWithReason`].
 type CloseReason = menzil_amqp::CloseReason;
 
 /// One connection.
@@ -31,7 +31,7 @@ pub(crate) struct Connection {
     /// The name of the SASL mechanism that the client has chosen.
     pub(super) mechanism: &'static str,
     /// The buffered input, the reason that it waits, and the user's permissions.
-    pub(super) framed: Framed<Box<AuthRequest>>,
+    pub(super) framed: FramedState<Box<AuthRequest>>,
     executor_state: ExecutorState,
 }
 
@@ -47,17 +47,22 @@ pub(super) struct ExecutorState {
     pub(super) scratch: Scratch,
     /// The requests that wait for a backend to decide on a permission. No frame is read meanwhile,
     /// so they all belong to one frame.
-    pub(super) deferred: Vec<Deferred>,
+    pub(super) deferred: Vec<DeferredOperation>,
     /// The number of bytes that the client has published since a resource alarm closed its session
     /// windows, or `None` if there is no alarm.
-    pub(super) alarm_bytes: Option<u64>,
+    pub(super) bytes_since_alarm: Option<u64>,
 }
 
 impl FrameHandler for Connection {
     type CloseReason = CloseReason;
     type AuthRequest = Box<AuthRequest>;
 
-    fn parts(&self) -> (&ConnectionState<CloseReason>, &Framed<Box<AuthRequest>>) {
+    fn parts(
+        &self,
+    ) -> (
+        &ConnectionState<CloseReason>,
+        &FramedState<Box<AuthRequest>>,
+    ) {
         (&self.state, &self.framed)
     }
 
@@ -65,7 +70,7 @@ impl FrameHandler for Connection {
         &mut self,
     ) -> (
         &mut ConnectionState<CloseReason>,
-        &mut Framed<Box<AuthRequest>>,
+        &mut FramedState<Box<AuthRequest>>,
     ) {
         (&mut self.state, &mut self.framed)
     }
@@ -104,10 +109,10 @@ impl FrameHandler for Connection {
         }
     }
 
-    async fn answer(&mut self, request: Box<AuthRequest>) {
+    async fn handle_auth_request(&mut self, request: Box<AuthRequest>) {
         match *request {
             AuthRequest::Login(response) => self.log_in(response).await,
-            AuthRequest::Token(token) => self.renew(token).await,
+            AuthRequest::Token(token) => self.renew_token(token).await,
             AuthRequest::Open(open) => self.open(open).await,
         }
     }
@@ -125,7 +130,8 @@ impl FrameHandler for Connection {
     }
 
     fn heartbeat_due_ms(&self) -> Option<u64> {
-        self.endpoint(|endpoint| endpoint.heartbeat_due()).flatten()
+        self.with_endpoint(|endpoint| endpoint.heartbeat_due())
+            .flatten()
     }
 
     fn on_timeout(&mut self) {
@@ -145,7 +151,7 @@ impl FrameHandler for Connection {
         self.announce_alarm();
         // The closure returns false because AMQP has no connection limit of its own to check.
         match self.state.check_alarms(|| false) {
-            Some(CloseCause::NearLimit) => {
+            Some(CloseCause::NearConnectionLimit) => {
                 self.fail(condition::RESOURCE_LIMIT_EXCEEDED, NEAR_LIMIT_TEXT);
             }
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
@@ -157,10 +163,10 @@ impl FrameHandler for Connection {
     /// Executes the actions that remain after the shard has ended a link or a session, even while
     /// input is waiting.
     fn check_outbound(&mut self) {
-        if !matches!(self.framed.wait, Some(Wait::Auth(_)))
+        if !matches!(self.framed.wait, Some(WaitReason::Auth(_)))
             && self.is_open()
-            && self.state.end.is_none()
-            && self.endpoint(|endpoint| endpoint.has_actions()) == Some(true)
+            && self.state.end_reason.is_none()
+            && self.with_endpoint(|endpoint| endpoint.has_actions()) == Some(true)
         {
             self.execute(&[]);
         }
@@ -170,7 +176,7 @@ impl FrameHandler for Connection {
         self.finish(Some(&forced(cause.text())), log::info);
     }
 
-    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
         super::framing::read_head(boundary)
     }
 
@@ -184,7 +190,7 @@ impl FrameHandler for Connection {
         bytes
     }
 
-    fn log_end(&self, end: &End<CloseReason>) {
+    fn log_end(&self, end: &ConnectionEnd<CloseReason>) {
         // The closure describes a `CloseReason`, which AMQP 1.0 never produces.
         self.state.log_end(
             end,
@@ -199,32 +205,32 @@ impl Connection {
     pub(crate) fn new(state: ConnectionState<CloseReason>, since_ms: u64) -> Self {
         state
             .connection
-            .switch_to_amqp1(Endpoint::new(opening::endpoint_terms(
+            .switch_to_amqp1(Endpoint::new(opening::endpoint_config(
                 &state.node,
                 &state.connection,
             )));
         Self {
-            stage: Stage::Opening(opening::handshake(&state.node, &state.connection)),
+            stage: Stage::Opening(opening::new_handshake(&state.node, &state.connection)),
             state,
             user: Name::empty(),
             mechanism: "",
-            framed: Framed::new(since_ms),
+            framed: FramedState::new(since_ms),
             executor_state: ExecutorState::default(),
         }
     }
 
     /// Runs `work` on the endpoint. This must not be called while the shard is locked for a batch
     /// of commands, because the batch may hold the endpoint's lock.
-    pub(super) fn endpoint<T>(&self, work: impl FnOnce(&mut Endpoint) -> T) -> Option<T> {
+    pub(super) fn with_endpoint<T>(&self, work: impl FnOnce(&mut Endpoint) -> T) -> Option<T> {
         self.state.connection.outbound().amqp1().map(work)
     }
 
     /// Tells the endpoint when an alarm has begun or ended.
     fn announce_alarm(&mut self) {
         let is_alarmed = self.state.node.alarms.is_past_watermark();
-        if is_alarmed != self.executor_state.alarm_bytes.is_some() {
-            self.executor_state.alarm_bytes = is_alarmed.then_some(0);
-            self.endpoint(|endpoint| endpoint.set_alarm(is_alarmed));
+        if is_alarmed != self.executor_state.bytes_since_alarm.is_some() {
+            self.executor_state.bytes_since_alarm = is_alarmed.then_some(0);
+            self.with_endpoint(|endpoint| endpoint.set_alarm(is_alarmed));
             self.state.flush();
         }
     }
@@ -246,7 +252,7 @@ impl Connection {
                 let mut bytes = Vec::new();
                 // The connection is not open yet, so this writes an `open` before the `close`.
                 write_close(fault, false, &mut bytes);
-                self.endpoint(|endpoint| endpoint.send(&bytes));
+                self.with_endpoint(|endpoint| endpoint.send(&bytes));
             }
             (Stage::Opening(_), _) => {}
         }
@@ -289,12 +295,12 @@ impl Connection {
             );
             batch.remove_connection(connection.id);
             drop(batch);
-            if shard.marks.is_over() {
+            if shard.commit_progress.has_ended() {
                 // The shard will commit nothing more, so `close` must not wait for earlier output.
                 connection::discard_uncommitted(node, connection);
             }
         }
-        self.endpoint(|endpoint| endpoint.close(fault));
+        self.with_endpoint(|endpoint| endpoint.close(fault));
     }
 
     /// Executes the waiting actions and the complete frames in one batch. Returns the bytes used.
@@ -312,17 +318,19 @@ impl Connection {
         let mut rest = input;
         let mut stop = None;
         // A panic in the protocol code ends only this connection.
-        let has_survived = isolation::survives(connection, || stop = executor.run(&mut rest).err());
+        let has_survived =
+            isolation::run_catching_panic(connection, || stop = executor.run(&mut rest).err());
         let assembling = executor.finish();
         node.flush(flush_list);
-        self.state.count_assembling(assembling + rest.len() as u64);
+        self.state
+            .track_incomplete_bytes(assembling + rest.len() as u64);
 
         if has_survived {
             match stop {
                 None => {}
-                Some(Stop::Wait(wait)) => self.framed.wait = Some(wait),
-                Some(Stop::Close(Some(fault))) => self.finish(Some(&fault), log::info),
-                Some(Stop::Close(None)) => self.finish(None, log::debug),
+                Some(StopReason::Wait(wait)) => self.framed.wait = Some(wait),
+                Some(StopReason::Close(Some(fault))) => self.finish(Some(&fault), log::info),
+                Some(StopReason::Close(None)) => self.finish(None, log::debug),
             }
         } else {
             self.state.abort("internal error");

@@ -14,7 +14,7 @@ use menzil_node::connections::slot::ConnectionSlot;
 
 use super::connection::ExecutorState;
 use super::opening::AuthRequest;
-use crate::connection::{LazyBatch, Verdict, Wait, log_denial};
+use crate::connection::{LazyBatch, PermissionResult, WaitReason, log_denial};
 
 /// How many bytes a client may still publish after an alarm has closed its windows, because they
 /// may already have been in transit. Beyond this limit, the socket is no longer read.
@@ -32,7 +32,7 @@ pub(super) struct Executor<'a> {
 }
 
 /// A request or a transfer that is executed again once its permission is known.
-pub(super) enum Deferred {
+pub(super) enum DeferredOperation {
     Request(ChannelKey, Request),
     Transfer {
         channel: ChannelKey,
@@ -42,8 +42,8 @@ pub(super) enum Deferred {
 }
 
 /// Why the rest of the input is not executed now.
-pub(super) enum Stop {
-    Wait(Wait<Box<AuthRequest>>),
+pub(super) enum StopReason {
+    Wait(WaitReason<Box<AuthRequest>>),
     /// The connection closes with this error, or without one at the client's request.
     Close(Option<Fault>),
 }
@@ -77,7 +77,7 @@ impl<'a> Executor<'a> {
 
     /// Advances `input` past the frames that it executes. The shard is locked throughout, so that
     /// no delivery comes between a frame and its actions.
-    pub(super) fn run(&mut self, input: &mut &[u8]) -> Result<(), Stop> {
+    pub(super) fn run(&mut self, input: &mut &[u8]) -> Result<(), StopReason> {
         self.batch.lock();
         if !self.state.deferred.is_empty() && !self.awaits_backend() {
             self.retry_deferred()?;
@@ -93,20 +93,20 @@ impl<'a> Executor<'a> {
     fn awaits_backend(&self) -> bool {
         self.permission_cache
             .as_deref()
-            .is_some_and(PermissionCache::has_unknown)
+            .is_some_and(PermissionCache::needs_lookup)
     }
 
     /// Executes the deferred requests and transfers. Those of a link that has ended are discarded,
     /// because the client would get no outcome.
     #[cold]
-    fn retry_deferred(&mut self) -> Result<(), Stop> {
+    fn retry_deferred(&mut self) -> Result<(), StopReason> {
         let mut result = Ok(());
         for deferred in std::mem::take(&mut self.state.deferred) {
             let retried = match deferred {
-                Deferred::Request(channel, request) if self.has_link(channel) => {
+                DeferredOperation::Request(channel, request) if self.has_link(channel) => {
                     self.command(Command::Request { channel, request })
                 }
-                Deferred::Transfer {
+                DeferredOperation::Transfer {
                     channel,
                     delivery,
                     publish,
@@ -115,7 +115,7 @@ impl<'a> Executor<'a> {
                     delivery,
                     publish: publish.borrowed(),
                 }),
-                Deferred::Request(..) | Deferred::Transfer { .. } => Ok(()),
+                DeferredOperation::Request(..) | DeferredOperation::Transfer { .. } => Ok(()),
             };
             // Keep the first reason to stop, but retry the other items too, so that none is lost.
             result = result.and(retried);
@@ -131,7 +131,7 @@ impl<'a> Executor<'a> {
         &mut self,
         input: &mut &[u8],
         scratch: &mut menzil_amqp1::Scratch,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let frame_max = self.batch.node.settings.frame_max.as_u32();
         self.execute_actions()?;
         loop {
@@ -140,7 +140,7 @@ impl<'a> Executor<'a> {
                 Ok(None) => return self.execute_actions(),
                 Err(fault) => {
                     self.execute_actions()?;
-                    return Err(Stop::Close(Some(fault)));
+                    return Err(StopReason::Close(Some(fault)));
                 }
             };
             // Pending actions are executed before the next frame, unless that is a disposition:
@@ -165,12 +165,12 @@ impl<'a> Executor<'a> {
     /// Runs `work` on the connection's endpoint.
     #[inline]
     fn endpoint<T>(&mut self, work: impl FnOnce(&mut Endpoint) -> Option<T>) -> Option<T> {
-        self.batch.outbound(|outbound| work(outbound.amqp1()?))
+        self.batch.with_outbound(|outbound| work(outbound.amqp1()?))
     }
 
     /// Executes the endpoint's pending actions. The end of a link does not wait for deferred
     /// requests.
-    fn execute_actions(&mut self) -> Result<(), Stop> {
+    fn execute_actions(&mut self) -> Result<(), StopReason> {
         while let Some(action) = self.endpoint(Endpoint::next_action) {
             match (action, &mut *self.slot) {
                 (Action::Command(command), _) => self.command(command)?,
@@ -181,8 +181,8 @@ impl<'a> Executor<'a> {
                 }
                 (Action::Begin(session), Some(slot)) => {
                     if let Err(limit) = slot.open_channel(session) {
-                        self.batch.note_refusal();
-                        return Err(Stop::Close(Some(Fault::new(
+                        self.batch.record_refusal();
+                        return Err(StopReason::Close(Some(Fault::new(
                             condition::NOT_ALLOWED,
                             limit.to_string(),
                         ))));
@@ -192,36 +192,36 @@ impl<'a> Executor<'a> {
                 (Action::Begin(_) | Action::End(_), None) => {}
                 (Action::Token(token), _) => {
                     let request = AuthRequest::Token(Secret::new(token));
-                    return Err(Stop::Wait(Wait::Auth(Box::new(request))));
+                    return Err(StopReason::Wait(WaitReason::Auth(Box::new(request))));
                 }
-                (Action::Close(fault), _) => return Err(Stop::Close(fault)),
+                (Action::Close(fault), _) => return Err(StopReason::Close(fault)),
             }
         }
         if self.state.deferred.is_empty() {
             Ok(())
         } else {
-            Err(Stop::Wait(Wait::Permissions))
+            Err(StopReason::Wait(WaitReason::Permissions))
         }
     }
 
     /// Executes a command if it is permitted, or defers it if its permission is not known yet.
-    fn command(&mut self, command: Command) -> Result<(), Stop> {
+    fn command(&mut self, command: Command) -> Result<(), StopReason> {
         if let Command::Request { channel, request } = &command {
             let verdict = if !self.state.deferred.is_empty() && self.has_link(*channel) {
                 // The request must not overtake those that are already deferred.
-                Verdict::Unknown
+                PermissionResult::Pending
             } else {
                 self.permit(*channel, Some(request), |shard, is_permitted| {
                     shard.permit(*channel, request, is_permitted)
                 })
             };
             match verdict {
-                Verdict::Permitted => {}
-                Verdict::Denied => return Ok(()),
-                Verdict::Unknown => {
+                PermissionResult::Permitted => {}
+                PermissionResult::Denied => return Ok(()),
+                PermissionResult::Pending => {
                     self.state
                         .deferred
-                        .push(Deferred::Request(*channel, request.clone()));
+                        .push(DeferredOperation::Request(*channel, request.clone()));
                     return Ok(());
                 }
             }
@@ -230,10 +230,10 @@ impl<'a> Executor<'a> {
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.execute(command, flush_list);
             // This sets `parked`, which stops the input, if the command must wait for the journal.
-            batch.park(connection);
+            batch.pause_reading(connection);
         }
-        if connection.parked.load(Ordering::Acquire) {
-            return Err(Stop::Wait(Wait::Room));
+        if connection.is_read_paused.load(Ordering::Acquire) {
+            return Err(StopReason::Wait(WaitReason::FlowControl));
         }
         Ok(())
     }
@@ -241,7 +241,7 @@ impl<'a> Executor<'a> {
     /// Publishes a transferred message if it is permitted, or defers it if its permission is not
     /// known yet.
     #[inline]
-    fn transfer(&mut self, transfer: &Transfer<'_>) -> Result<(), Stop> {
+    fn transfer(&mut self, transfer: &Transfer<'_>) -> Result<(), StopReason> {
         let Transfer {
             channel,
             delivery,
@@ -250,36 +250,36 @@ impl<'a> Executor<'a> {
         // No check is needed for an exchange that is "open", which means that the user is known to
         // be allowed to publish to it with any routing key.
         if let Some(cache) = &mut self.permission_cache
-            && !cache.is_open(publish.exchange)
+            && !cache.allows_any_routing_key(publish.exchange)
         {
             let verdict = self.permit(*channel, None, |shard, is_permitted| {
                 shard.permit_publish(*channel, publish, is_permitted)
             });
             match verdict {
-                Verdict::Permitted => {}
-                Verdict::Denied => return Ok(()),
-                Verdict::Unknown => {
-                    self.state.deferred.push(Deferred::Transfer {
+                PermissionResult::Permitted => {}
+                PermissionResult::Denied => return Ok(()),
+                PermissionResult::Pending => {
+                    self.state.deferred.push(DeferredOperation::Transfer {
                         channel: *channel,
                         delivery: *delivery,
                         publish: publish.to_owned(),
                     });
-                    return Err(Stop::Wait(Wait::Permissions));
+                    return Err(StopReason::Wait(WaitReason::Permissions));
                 }
             }
         }
 
         let node = self.batch.node;
         let connection = self.batch.connection;
-        connection.flow.publisher.store(true, Ordering::Relaxed);
+        connection.flow.is_publisher.store(true, Ordering::Relaxed);
         if let Some((batch, flush_list)) = self.batch.lock() {
-            batch.transfer(transfer, flush_list);
+            batch.publish_amqp1(transfer, flush_list);
         }
-        if let Some(bytes) = &mut self.state.alarm_bytes {
+        if let Some(bytes) = &mut self.state.bytes_since_alarm {
             *bytes += publish.total_bytes();
             if *bytes > ALARM_BYTES_MAX {
                 node.alarms.on_publish(&connection.flow);
-                return Err(Stop::Wait(Wait::Room));
+                return Err(StopReason::Wait(WaitReason::FlowControl));
             }
         }
         Ok(())
@@ -293,11 +293,11 @@ impl<'a> Executor<'a> {
         channel: ChannelKey,
         request: Option<&Request>,
         check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
-    ) -> Verdict {
+    ) -> PermissionResult {
         let Some(cache) = &mut self.permission_cache else {
-            return Verdict::Permitted;
+            return PermissionResult::Permitted;
         };
         self.batch
-            .permit(cache, channel, request, check, &mut self.denied)
+            .authorize(cache, channel, request, check, &mut self.denied)
     }
 }

@@ -1,6 +1,6 @@
 //! Finds the boundaries of AMQP 1.0 frames in a tunnel.
 
-use crate::connection::{Boundary, big_endian};
+use crate::connection::{FrameTracker, read_big_endian};
 
 const SIZE_BYTES: usize = 4;
 const HEADER_BYTES: usize = 8;
@@ -13,8 +13,8 @@ const CLOSE: u8 = 0x18;
 /// Returns how many bytes of the frame follow its head, or `None` if the head is incomplete.
 ///
 /// The head is the frame header and, unless the frame is empty, the descriptor (AMQP 1.0 §2.3).
-pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
-    let size = big_endian(boundary.head.get(..SIZE_BYTES)?);
+pub(super) fn read_head(boundary: &mut FrameTracker) -> Option<usize> {
+    let size = read_big_endian(boundary.head.get(..SIZE_BYTES)?);
     let descriptor = boundary.head.get(HEADER_BYTES..)?;
     match descriptor {
         [] if size <= HEADER_BYTES => Some(0),
@@ -38,6 +38,9 @@ mod tests {
     fn the_next_boundary_is_found_wherever_the_stream_is_cut() {
         let transfer = [&b"\0\0\x01\x0B\x02\0\0\x01\0\x53\x14"[..], &[0x88; 256]].concat();
         let close = b"\0\0\0\x0C\x02\0\0\0\0\x53\x18\x45";
-        Boundary::check(read_head, &[&transfer, b"\0\0\0\x08\x02\0\0\0", close]);
+        FrameTracker::assert_finds_boundaries(
+            read_head,
+            &[&transfer, b"\0\0\0\x08\x02\0\0\0", close],
+        );
     }
 }

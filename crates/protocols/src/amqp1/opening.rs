@@ -16,7 +16,7 @@ use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
 use menzil_node::feature_level;
 
 use super::connection::{Connection, Stage};
-use crate::connection::{NotOpened, ServerClose, Wait, await_catalog, describe_open_error};
+use crate::connection::{OpenFailure, ServerClose, WaitReason, await_catalog, describe_open_error};
 use crate::sasl::{self, Response};
 
 /// RabbitMQ's limit for the frames of the handshake, unless `initial_frame_max` is higher.
@@ -32,8 +32,8 @@ pub(crate) enum AuthRequest {
 }
 
 /// Creates the handshake's state machine, with the SASL mechanisms that this client is offered.
-pub(super) fn handshake(node: &Node, connection: &ConnectionHandle) -> Handshake {
-    let offered = sasl::offered(&node.settings, connection.certificate().is_some());
+pub(super) fn new_handshake(node: &Node, connection: &ConnectionHandle) -> Handshake {
+    let offered = sasl::offered_mechanisms(&node.settings, connection.certificate().is_some());
     let frame_max = node
         .settings
         .initial_frame_max
@@ -46,7 +46,7 @@ pub(super) fn handshake(node: &Node, connection: &ConnectionHandle) -> Handshake
 }
 
 /// Returns the names and limits with which a connection's endpoint starts.
-pub(super) fn endpoint_terms(node: &Node, connection: &ConnectionHandle) -> Terms {
+pub(super) fn endpoint_config(node: &Node, connection: &ConnectionHandle) -> Terms {
     let settings = &node.settings;
     Terms {
         connection: connection.id,
@@ -96,7 +96,9 @@ impl Connection {
         };
         self.reply(&replies);
         match request {
-            Ok(request) => self.framed.wait = request.map(|request| Wait::Auth(Box::new(request))),
+            Ok(request) => {
+                self.framed.wait = request.map(|request| WaitReason::Auth(Box::new(request)))
+            }
             Err(fault) => self.finish(Some(&fault), log::info),
         }
         input.len() - rest.len()
@@ -105,7 +107,7 @@ impl Connection {
     /// Sends a reply that precedes `open`, unless the client's entry node has already sent it.
     fn reply(&mut self, bytes: &[u8]) {
         if self.state.connection.tunnel_origin.is_none() {
-            self.endpoint(|endpoint| endpoint.send(bytes));
+            self.with_endpoint(|endpoint| endpoint.send(bytes));
             self.state.flush();
         }
     }
@@ -152,7 +154,7 @@ impl Connection {
     }
 
     /// Replaces the token of an open connection, or closes the connection if the token is refused.
-    pub(super) async fn renew(&mut self, password: Secret) {
+    pub(super) async fn renew_token(&mut self, password: Secret) {
         let response = Response {
             mechanism: Mechanism::Plain,
             user: self.user.as_bytes().to_vec(),
@@ -169,7 +171,7 @@ impl Connection {
             None => {}
             Some(Ok(user)) => {
                 self.user = user;
-                self.endpoint(menzil_amqp1::Endpoint::accept_token);
+                self.with_endpoint(menzil_amqp1::Endpoint::accept_token);
             }
             Some(Err(refused)) if refused.is_temporary() => {
                 self.fail(condition::CONNECTION_FORCED, refused.retry_text());
@@ -187,19 +189,19 @@ impl Connection {
         let virtual_host = match &open.virtual_host {
             Some(name) => name.clone(),
             None if default_name.is_empty() => Name::from("/"),
-            None => Name::cut(default_name.as_bytes()),
+            None => Name::truncated_from(default_name.as_bytes()),
         };
         let reason = match self.state.open_virtual_host(&virtual_host).await {
             Ok(()) => return self.enter_shard(&open, &virtual_host),
-            Err(NotOpened::Tunnelled) => return,
-            Err(NotOpened::Refused(error)) => {
+            Err(OpenFailure::Tunnelled) => return,
+            Err(OpenFailure::Refused(error)) => {
                 let cause = describe_open_error(error);
                 let reason = format!("cannot open virtual host '{virtual_host}': {cause}");
                 return self.finish(Some(&Fault::new(condition_of(error), reason)), log::debug);
             }
-            Err(NotOpened::Maintenance) => ServerClose::Maintenance.text().to_owned(),
-            Err(NotOpened::Unavailable(reason)) => reason,
-            Err(NotOpened::LostLeader(_)) => lost_leader_text(&virtual_host),
+            Err(OpenFailure::Maintenance) => ServerClose::Maintenance.text().to_owned(),
+            Err(OpenFailure::Unavailable(reason)) => reason,
+            Err(OpenFailure::LostLeader(_)) => lost_leader_text(&virtual_host),
         };
         self.fail(condition::CONNECTION_FORCED, &reason);
     }
@@ -218,9 +220,9 @@ impl Connection {
             bare_filters: node.settings.amqp1_bare_filters,
             exact_annotations: node.has_feature_level(feature_level::RELEASE_0_3),
         };
-        self.endpoint(|endpoint| endpoint.set_features(features));
+        self.with_endpoint(|endpoint| endpoint.set_features(features));
         let channel_max = self
-            .endpoint(|endpoint| endpoint.open(open, virtual_host, &properties))
+            .with_endpoint(|endpoint| endpoint.open(open, virtual_host, &properties))
             .unwrap_or_default();
 
         if let Some(shard) = connection.shard() {

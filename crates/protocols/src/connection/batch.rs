@@ -28,12 +28,12 @@ pub(crate) struct LazyBatch<'a> {
 
 /// The result of a permission check.
 #[derive(PartialEq)]
-pub(crate) enum Verdict {
+pub(crate) enum PermissionResult {
     Permitted,
     /// The client has been sent the refusal.
     Denied,
     /// The request must be deferred until the backend answers.
-    Unknown,
+    Pending,
 }
 
 impl<'a> LazyBatch<'a> {
@@ -56,19 +56,19 @@ impl<'a> LazyBatch<'a> {
     /// `None` if the connection has no shard yet.
     #[inline]
     pub(crate) fn lock(&mut self) -> Option<(&mut Batch<'a>, &mut FlushList)> {
-        if self.is_overdrawn() {
+        if self.is_over_budget() {
             self.yield_lock();
             release_worker();
         }
-        self.keep_locked()
+        self.lock_without_yield()
     }
 
     /// Whether the commands so far have used up the shard's budget of work for one lock.
     #[inline]
-    pub(crate) fn is_overdrawn(&self) -> bool {
+    pub(crate) fn is_over_budget(&self) -> bool {
         self.locked
             .as_ref()
-            .is_some_and(|batch| batch.shard().is_overdrawn())
+            .is_some_and(|batch| batch.shard().is_over_budget())
     }
 
     /// Unlocks the shard so that waiting threads can take it, and sends the output so far.
@@ -82,7 +82,7 @@ impl<'a> LazyBatch<'a> {
 
     /// Like [`Self::lock`], but no other client's command comes between this one and the last.
     #[inline]
-    pub(crate) fn keep_locked(&mut self) -> Option<(&mut Batch<'a>, &mut FlushList)> {
+    pub(crate) fn lock_without_yield(&mut self) -> Option<(&mut Batch<'a>, &mut FlushList)> {
         if self.locked.is_none() {
             self.begin();
         }
@@ -108,7 +108,7 @@ impl<'a> LazyBatch<'a> {
 
     /// Runs `work` on the connection's output buffer. While the shard is locked, the buffer is
     /// reached through the batch, which may already hold the buffer's lock.
-    pub(crate) fn outbound<T>(
+    pub(crate) fn with_outbound<T>(
         &mut self,
         work: impl FnOnce(&mut Outbound) -> Option<T>,
     ) -> Option<T> {
@@ -118,36 +118,36 @@ impl<'a> LazyBatch<'a> {
         }
     }
 
-    /// Like [`Self::outbound`], and has the connection flushed after the batch.
+    /// Like [`Self::with_outbound`], and has the connection flushed after the batch.
     pub(crate) fn send(&mut self, work: impl FnOnce(&mut Outbound) -> Option<()>) {
         self.has_output = true;
-        self.outbound(work);
+        self.with_outbound(work);
     }
 
     /// Checks the permissions for a request, or for a publish if `request` is `None`, and sends the
     /// refusal if one is missing. Refusals that are to be logged are added to `denied`.
-    pub(crate) fn permit(
+    pub(crate) fn authorize(
         &mut self,
         cache: &mut PermissionCache,
         channel: ChannelKey,
         request: Option<&Request>,
         check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
         denied: &mut Vec<Refusal>,
-    ) -> Verdict {
+    ) -> PermissionResult {
         let node = self.node;
         let Some((batch, flush_list)) = self.lock() else {
-            return Verdict::Permitted;
+            return PermissionResult::Permitted;
         };
-        let mut is_permitted = |subject: Subject<'_>| cache.may(subject) == Some(true);
+        let mut is_permitted = |subject: Subject<'_>| cache.check(subject) == Some(true);
         match check(batch.shard(), &mut is_permitted) {
-            Ok(()) => Verdict::Permitted,
-            Err(_) if cache.has_unknown() => Verdict::Unknown,
+            Ok(()) => PermissionResult::Permitted,
+            Err(_) if cache.needs_lookup() => PermissionResult::Pending,
             Err(refusal) => {
-                if node.refusal_log_limiter.take(node.clock.uptime_ms()) {
+                if node.refusal_log_limiter.try_acquire(node.clock.uptime_ms()) {
                     denied.push(refusal.clone());
                 }
                 batch.deny(channel, request, refusal, flush_list);
-                Verdict::Denied
+                PermissionResult::Denied
             }
         }
     }
@@ -156,11 +156,11 @@ impl<'a> LazyBatch<'a> {
     /// restarts the expiry period of the user's queues, so that they do not expire while the user
     /// cannot reach them.
     #[cold]
-    pub(crate) fn note_refusal(&mut self) {
+    pub(crate) fn record_refusal(&mut self) {
         if let Some(identity) = self.connection.identity()
             && let Some((batch, _)) = self.lock()
         {
-            batch.renew_queues_of(identity.name);
+            batch.renew_queue_expiry_for_user(identity.name);
         }
     }
 

@@ -35,12 +35,12 @@ pub(crate) enum CloseCause {
     PeerGone,
     /// The client connected during the alarm, and the remaining connections are reserved for
     /// consumers.
-    NearLimit,
+    NearConnectionLimit,
 }
 
 impl BlockedState {
     pub(super) fn new(node: &Node) -> Self {
-        if node.alarms.needs_consumers() {
+        if node.alarms.has_capacity_alarm() {
             Self::ConnectedDuringAlarm
         } else {
             Self::Unblocked
@@ -65,15 +65,15 @@ impl BlockedState {
         connection: &ConnectionHandle,
         is_near_limit: impl FnOnce() -> bool,
     ) -> Option<CloseCause> {
-        // `needs_consumers` is true while an alarm is raised that may last until queues are
+        // `has_capacity_alarm` is true while an alarm is raised that may last until queues are
         // drained.
-        if !node.alarms.needs_consumers() {
-            self.end(connection);
+        if !node.alarms.has_capacity_alarm() {
+            self.unblock(connection);
             return None;
         }
         if node.alarms.blocked_reason(&connection.flow).is_none() {
             if *self != Self::ConnectedDuringAlarm {
-                self.end(connection);
+                self.unblock(connection);
             }
             return None;
         }
@@ -91,7 +91,7 @@ impl BlockedState {
                     // as failed.
                     shard.batch(node).interrupt(connection.id);
                 }
-                return Some(CloseCause::NearLimit);
+                return Some(CloseCause::NearConnectionLimit);
             }
             Self::Unblocked | Self::ConnectedDuringAlarm => {
                 // This fails if the peer is gone, which the next check detects.
@@ -108,7 +108,7 @@ impl BlockedState {
     }
 
     /// Marks the connection as unblocked, and turns TCP keep-alive off if it was blocked.
-    pub(super) fn end(&mut self, connection: &ConnectionHandle) {
+    pub(super) fn unblock(&mut self, connection: &ConnectionHandle) {
         let was_blocked = self.deadline().is_some();
         *self = Self::Unblocked;
         if was_blocked && let Some(socket) = connection.socket() {
@@ -126,16 +126,18 @@ fn is_node_near_limit(node: &Node) -> bool {
 }
 
 /// Counts and logs a connection that ended while blocked, because messages may have been lost.
-pub(super) fn report(node: &Node, connection: &ConnectionHandle) {
+pub(super) fn report_closed_while_blocked(node: &Node, connection: &ConnectionHandle) {
     if !connection.flow.is_blocked.load(Ordering::Relaxed) {
         return;
     }
-    node.metrics.ended_blocked.fetch_add(1, Ordering::Relaxed);
-    if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
+    node.metrics
+        .closed_while_blocked
+        .fetch_add(1, Ordering::Relaxed);
+    if node.alarms.log_limiter.try_acquire(node.clock.uptime_ms()) {
         log::warn(
             "a publisher's connection ended while an alarm blocked it; its unconfirmed messages \
              may be lost",
-            &connection.fields(&[]),
+            &connection.log_fields(&[]),
         );
     }
 }
@@ -146,7 +148,7 @@ pub(super) fn has_peer_closed(connection: &ConnectionHandle) -> bool {
         // A client that another node forwards has a substream instead of a socket.
         return connection
             .substream()
-            .is_some_and(|substream| substream.ending().is_some());
+            .is_some_and(|substream| substream.input_end().is_some());
     };
     let ready = pin!(socket.ready(Interest::READABLE));
     match ready.poll(&mut Context::from_waker(Waker::noop())) {

@@ -15,7 +15,7 @@ const WEBSOCKET_LENGTH_64: u8 = 127;
 
 /// The position in the leader's output, relative to the current frame.
 #[derive(Default)]
-pub(crate) struct Boundary {
+pub(crate) struct FrameTracker {
     /// The bytes of the current frame's head that have been seen. If the head exceeds
     /// [`HEAD_BYTES_MAX`], only its first bytes and the most recent byte are kept.
     pub(crate) head: Vec<u8>,
@@ -30,9 +30,9 @@ pub(crate) struct Boundary {
     pub(crate) is_closed: bool,
 }
 
-impl Boundary {
+impl FrameTracker {
     /// Whether the bytes so far end with a whole frame.
-    pub(super) fn is_reached(&self) -> bool {
+    pub(super) fn is_at_boundary(&self) -> bool {
         self.head.is_empty() && self.body_bytes == 0 && self.elements == 0
     }
 
@@ -50,7 +50,7 @@ impl Boundary {
             let skipped = self.body_bytes.min(bytes.len() - consumed);
             self.body_bytes -= skipped;
             consumed += skipped;
-            if stop_at_boundary && self.is_reached() {
+            if stop_at_boundary && self.is_at_boundary() {
                 return consumed;
             }
             let Some(&byte) = bytes.get(consumed) else {
@@ -74,8 +74,12 @@ impl Boundary {
         }
         match self.head.as_slice() {
             [_, length @ ..WEBSOCKET_LENGTH_16] => Some(usize::from(*length)),
-            [_, WEBSOCKET_LENGTH_16, length @ ..] if length.len() == 2 => Some(big_endian(length)),
-            [_, WEBSOCKET_LENGTH_64, length @ ..] if length.len() == 8 => Some(big_endian(length)),
+            [_, WEBSOCKET_LENGTH_16, length @ ..] if length.len() == 2 => {
+                Some(read_big_endian(length))
+            }
+            [_, WEBSOCKET_LENGTH_64, length @ ..] if length.len() == 8 => {
+                Some(read_big_endian(length))
+            }
             _ => None,
         }
     }
@@ -83,7 +87,10 @@ impl Boundary {
     /// Asserts that the next boundary is found wherever the frames are cut, and that only the last
     /// frame closes the connection.
     #[cfg(test)]
-    pub(crate) fn check(read_head: fn(&mut Self) -> Option<usize>, frames: &[&[u8]]) {
+    pub(crate) fn assert_finds_boundaries(
+        read_head: fn(&mut Self) -> Option<usize>,
+        frames: &[&[u8]],
+    ) {
         let bytes = frames.concat();
         for cut in 1..bytes.len() {
             let mut boundary = Self::default();
@@ -91,13 +98,13 @@ impl Boundary {
             let end = cut + boundary.advance(read_head, &bytes[cut..], true);
             let mut ends = (1..=frames.len()).map(|count| frames[..count].concat().len());
             assert_eq!(Some(end), ends.find(|end| *end >= cut), "{cut}");
-            assert!(boundary.is_reached());
+            assert!(boundary.is_at_boundary());
             assert_eq!(boundary.is_closed, end == bytes.len());
         }
     }
 }
 
-pub(crate) fn big_endian(bytes: &[u8]) -> usize {
+pub(crate) fn read_big_endian(bytes: &[u8]) -> usize {
     bytes
         .iter()
         .fold(0, |sum, byte| sum << 8 | usize::from(*byte))

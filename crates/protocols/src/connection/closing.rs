@@ -34,9 +34,9 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const CHECK_INTERVAL_MS: u64 = 20;
 
 /// A close that waits until the arrived input is executed.
-pub(super) struct Closing {
+pub(super) struct OrderlyClose {
     cause: Cause,
-    input: ArrivedInput,
+    input: RemainingInput,
     /// The entry node of a tunnel may still have input, so the end of `input` is not known yet.
     awaits_entry: bool,
 }
@@ -49,14 +49,14 @@ enum Cause {
     Transfer(String),
 }
 
-impl Closing {
+impl OrderlyClose {
     /// Begins the close that another task has asked for, if there is one.
     pub(super) fn begin<R>(state: &ConnectionState<R>) -> Option<Box<Self>> {
-        let cause = if let Some(cause) = stop_or_drain(state) {
+        let cause = if let Some(cause) = node_close_cause(state) {
             Cause::Node(cause)
-        } else if let Some(reason) = state.connection.take_closing() {
+        } else if let Some(reason) = state.connection.take_close_request() {
             Cause::Operator(reason)
-        } else if state.connection.closes_for_transfer() {
+        } else if state.connection.is_closing_for_transfer() {
             Cause::Transfer(lost_leader_text(&state.connection.shard()?.name))
         } else {
             return None;
@@ -64,7 +64,7 @@ impl Closing {
         // Tell the shard that the broker causes this close, so that no delivery counts as failed.
         state.interrupt();
         // The other half of `stop_seconds` is left for the commit and the closing handshake.
-        let input = ArrivedInput::new(state, stop_ms(state) / 2);
+        let input = RemainingInput::new(state, stop_ms(state) / 2);
         Some(Box::new(Self {
             cause,
             input,
@@ -77,8 +77,8 @@ impl Closing {
         let connection = &state.connection;
         let mut is_flushed = connection
             .substream()
-            .is_none_or(|substream| substream.ending().is_some());
-        while !is_flushed && let Some(message) = take_entry_message(state) {
+            .is_none_or(|substream| substream.input_end().is_some());
+        while !is_flushed && let Some(message) = take_control_message(state) {
             if message == TunnelMessage::Interrupt {
                 // Record the close, because `is_closed_by_entry` can no longer read this message.
                 connection.close_for_transfer();
@@ -92,7 +92,7 @@ impl Closing {
     }
 
     /// Whether the close can be completed: the arrived input is executed, or cannot be executed.
-    pub(super) fn is_due(&mut self, handler: &mut impl Handler) -> bool {
+    pub(super) fn can_complete(&mut self, handler: &mut impl Handler) -> bool {
         let state = handler.state();
         if self.awaits_entry {
             self.check_entry(state);
@@ -101,13 +101,13 @@ impl Closing {
         let cannot_execute = connection.shard().is_none_or(|shard| shard.is_deleted())
             || connection.has_move_request()
             || state.node.alarms.blocked_reason(&connection.flow).is_some();
-        cannot_execute || self.input.is_overdue(state) || self.is_executed(handler)
+        cannot_execute || self.input.has_timed_out(state) || self.is_executed(handler)
     }
 
     /// Starts the protocol's closing handshake.
     pub(super) fn complete(&self, handler: &mut impl Handler) {
-        if self.input.is_overdue(handler.state()) && !self.is_executed(handler) {
-            log_unfinished(handler.state());
+        if self.input.has_timed_out(handler.state()) && !self.is_executed(handler) {
+            log_input_timeout(handler.state());
         }
         apply_refusals(handler);
         handler.close(match &self.cause {
@@ -121,19 +121,19 @@ impl Closing {
         !self.awaits_entry
             && !handler.has_waiting_input()
             && !awaits_backend(handler)
-            && self.input.is_read(handler.state())
+            && self.input.is_fully_read(handler.state())
     }
 }
 
 /// The input that had reached this node when a close began, and the time that it may take.
-pub(super) struct ArrivedInput {
+pub(super) struct RemainingInput {
     /// The offset at which the input ends in the client's byte stream. With TLS, it is slightly too
     /// high, because unread bytes include the overhead of their records.
     end_bytes: u64,
     deadline_ms: u64,
 }
 
-impl ArrivedInput {
+impl RemainingInput {
     fn new<R>(state: &ConnectionState<R>, timeout_ms: u64) -> Self {
         Self {
             end_bytes: arrived_bytes(state),
@@ -144,7 +144,7 @@ impl ArrivedInput {
     /// Measures the input on an entry node, whose timeout includes the leader's commit. Returns
     /// `None` if the leader may not know [`TunnelMessage::Interrupt`]. Such a leader would take the
     /// end of the input for the client's own close.
-    pub(super) fn of_tunnel<R>(state: &ConnectionState<R>) -> Option<Self> {
+    pub(super) fn for_tunnel<R>(state: &ConnectionState<R>) -> Option<Self> {
         if !state.node.has_feature_level(feature_level::RELEASE_0_4) {
             return None;
         }
@@ -163,13 +163,13 @@ impl ArrivedInput {
     }
 
     /// Whether all of the arrived input has been read from the socket.
-    pub(super) fn is_read<R>(&self, state: &ConnectionState<R>) -> bool {
+    pub(super) fn is_fully_read<R>(&self, state: &ConnectionState<R>) -> bool {
         let connection = &state.connection;
         connection.bytes_in.load(Ordering::Relaxed) >= self.end_bytes
             || connection.unread_bytes() == 0
     }
 
-    pub(super) fn is_overdue<R>(&self, state: &ConnectionState<R>) -> bool {
+    pub(super) fn has_timed_out<R>(&self, state: &ConnectionState<R>) -> bool {
         state.now_ms() >= self.deadline_ms
     }
 }
@@ -192,17 +192,18 @@ fn request_flush<R>(state: &ConnectionState<R>) -> bool {
 }
 
 /// The cause, if this node's stop or drain closes the connection now.
-pub(super) fn stop_or_drain<R>(state: &ConnectionState<R>) -> Option<ServerClose<'static>> {
+pub(super) fn node_close_cause<R>(state: &ConnectionState<R>) -> Option<ServerClose<'static>> {
     let node = &state.node;
     if *node.stopping.borrow() {
         return Some(ServerClose::Shutdown);
     }
-    let is_drained = node.is_drained(&state.connection) && !node.survives_drain(&state.connection);
+    let is_drained = node.drain_closes_connection(&state.connection)
+        && !node.ignores_maintenance(&state.connection);
     is_drained.then_some(ServerClose::Maintenance)
 }
 
 /// On the leader: takes the next control message of a tunnel's entry node.
-pub(crate) fn take_entry_message<R>(state: &ConnectionState<R>) -> Option<TunnelMessage> {
+pub(crate) fn take_control_message<R>(state: &ConnectionState<R>) -> Option<TunnelMessage> {
     let mut cx = Context::from_waker(Waker::noop());
     match state.connection.substream()?.poll_control(&mut cx) {
         Poll::Ready(message) => TunnelMessage::decode(&message?),
@@ -216,15 +217,15 @@ pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
     if state.connection.substream().is_none() {
         return false;
     }
-    while let Some(message) = take_entry_message(state) {
+    while let Some(message) = take_control_message(state) {
         if message == TunnelMessage::Interrupt {
             return true;
         }
     }
     // Other code may already have consumed the `Interrupt` message: a change of leader,
     // `check_entry`, or a rate-limited connection. It then records the close in
-    // `closes_for_transfer`.
-    state.connection.closes_for_transfer() && state.connection.writer().is_closed_by_peer()
+    // `is_closing_for_transfer`.
+    state.connection.is_closing_for_transfer() && state.connection.writer().is_closed_by_peer()
 }
 
 /// Sends the output that commits in time, and drops the rest. The connection has left its shard.
@@ -232,7 +233,7 @@ pub(super) async fn send_confirms(handler: &mut impl Handler) {
     let ConnectionState {
         node, connection, ..
     } = handler.state();
-    if timeout(COMMIT_TIMEOUT, connection.output_committed(node)).await == Ok(true) {
+    if timeout(COMMIT_TIMEOUT, connection.wait_for_output_commit(node)).await == Ok(true) {
         connection.flush(node);
     } else {
         discard_uncommitted(node, connection);
@@ -240,13 +241,13 @@ pub(super) async fn send_confirms(handler: &mut impl Handler) {
 }
 
 /// Logs that the time for the arrived input has run out, subject to a rate limit.
-pub(super) fn log_unfinished<R>(state: &ConnectionState<R>) {
+pub(super) fn log_input_timeout<R>(state: &ConnectionState<R>) {
     let node = &state.node;
-    if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
+    if node.alarms.log_limiter.try_acquire(node.clock.uptime_ms()) {
         log::warn(
             "a closing connection did not finish its input in time, so its unconfirmed messages \
              may be lost; raise stop_seconds to wait longer",
-            &state.connection.fields(&[]),
+            &state.connection.log_fields(&[]),
         );
     }
 }

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use menzil_base::websocket::{GOING_AWAY, NORMAL};
+use menzil_base::websocket::{GOING_AWAY, NORMAL_CLOSURE};
 use menzil_node::auth::voucher;
 use menzil_node::cluster::state::Registration;
 use menzil_node::connections::slot::lost_leader_text;
@@ -36,14 +36,14 @@ use tokio::time::{Sleep, sleep, timeout};
 use self::downstream::Downstream;
 use self::memory::MemoryUsage;
 use self::upstream::{Stage, Upstream};
-use self::wait::Wait;
-use super::closing::{self, ArrivedInput};
-use super::state::{CLOSED_BY_PEER, with_buffer};
+use self::wait::LeaderWait;
+use super::closing::{self, RemainingInput};
+use super::state::{CLOSED_BY_PEER, with_read_buffer};
 use super::{ConnectionState, Handler, arm, blocked};
 use crate::handover::Ticket;
 
+pub(super) use opening::{AcceptedClient, PendingTunnel, register};
 pub(crate) use opening::{MovedClient, accept_offer};
-pub(super) use opening::{Opened, Start, register};
 
 /// How long the client may take to read what is pending when this node closes it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,7 +75,7 @@ struct ResumableTunnel {
     upstream: Upstream,
     memory: MemoryUsage,
     /// The wait for a new leader, or `None` while a leader serves the client.
-    wait: Option<Wait>,
+    wait: Option<LeaderWait>,
     /// The upstream's stage when `wait` was last brought up to date.
     reviewed_stage: Stage,
     /// When the client last sent something, or reading resumed.
@@ -89,7 +89,7 @@ struct ResumableTunnel {
 /// A close by this node that waits until the leader has executed and confirmed the arrived input.
 struct PendingClose {
     reason: String,
-    input: ArrivedInput,
+    input: RemainingInput,
 }
 
 impl ResumableTunnel {
@@ -100,7 +100,7 @@ impl ResumableTunnel {
         let connection = Arc::clone(&state.connection);
         // Not every client has heartbeats, and the leader cannot probe this socket.
         let _ = blocked::enable_keepalive(&connection);
-        let offered = self.registration.offered();
+        let offered = self.registration.notifier();
         let mut timer = pin!(sleep(Duration::ZERO));
         let end = loop {
             if let Err(end) = self.review(state) {
@@ -123,7 +123,7 @@ impl ResumableTunnel {
         };
         // `status` is the WebSocket close code, which other transports ignore.
         let (flush_timeout, status) = match end {
-            End::Closed => (LINGER_TIMEOUT, NORMAL),
+            End::Closed => (LINGER_TIMEOUT, NORMAL_CLOSURE),
             End::Stalled | End::Lost | End::NotResumed(_) | End::Forced(_) => {
                 (CLOSE_TIMEOUT, GOING_AWAY)
             }
@@ -182,20 +182,23 @@ impl ResumableTunnel {
     /// Acts on what other tasks have changed: an offer, the cluster, a drain or a stop.
     fn review<R>(&mut self, state: &ConnectionState<R>) -> Result<(), End> {
         if self.closing.is_none()
-            && let Some(cause) = closing::stop_or_drain(state)
+            && let Some(cause) = closing::node_close_cause(state)
         {
             let reason = cause.text().to_owned();
-            let Some(input) = ArrivedInput::of_tunnel(state) else {
+            let Some(input) = RemainingInput::for_tunnel(state) else {
                 return Err(End::Forced(reason));
             };
-            if self.wait.is_some() && self.upstream.buffered_bytes() == 0 && input.is_read(state) {
+            if self.wait.is_some()
+                && self.upstream.buffered_bytes() == 0
+                && input.is_fully_read(state)
+            {
                 // There is nothing for a leader to execute or confirm.
                 return Err(End::Forced(reason));
             }
             self.upstream.announce_close();
             self.closing = Some(Box::new(PendingClose { reason, input }));
         }
-        if let Some(reason) = state.connection.take_closing() {
+        if let Some(reason) = state.connection.take_close_request() {
             self.close_for_operator(state, reason.into())?;
         }
 
@@ -204,7 +207,7 @@ impl ResumableTunnel {
         self.upstream.drain_control(now_ms)?;
         if let Some(offer) = self.registration.take_offer() {
             if self.downstream.disconnect_reason().is_some() {
-                self.upstream.on_client_gone();
+                self.upstream.on_client_disconnect();
             }
             self.upstream.on_offer(now_ms, *offer)?;
         }
@@ -221,7 +224,7 @@ impl ResumableTunnel {
         if self.closing.is_some() {
             return Ok(());
         }
-        match (self.upstream.stage(), ArrivedInput::of_tunnel(state)) {
+        match (self.upstream.stage(), RemainingInput::for_tunnel(state)) {
             (Stage::Paused | Stage::Moved | Stage::Lost { was_paused: true }, Some(input)) => {
                 self.closing = Some(Box::new(PendingClose { reason, input }));
                 Ok(())
@@ -242,8 +245,8 @@ impl ResumableTunnel {
             .filter(|group| group.0 == self.group);
         // A claim is a node's announcement that it leads the group in a certain term.
         let claim = group.and_then(|group| view.claims.get(&group));
-        let (is_replaced, expectation) = self.upstream.compare(
-            view.alive.contains(&self.upstream.leader()),
+        let (is_replaced, expectation) = self.upstream.compare_with_view(
+            view.live_nodes.contains(&self.upstream.leader()),
             claim.map(|claim| (claim.leader, claim.term)),
         );
 
@@ -251,10 +254,10 @@ impl ResumableTunnel {
         if is_waiting && group.is_none() {
             return Err(End::Forced(format!("vhost '{vhost}' is deleted")));
         }
-        if is_waiting && let Some(reason) = self.registration.closing() {
+        if is_waiting && let Some(reason) = self.registration.close_reason() {
             self.close_for_operator(state, reason.into())?;
         }
-        self.upstream.set_replaced(now_ms, is_replaced)?;
+        self.upstream.set_leader_replaced(now_ms, is_replaced)?;
         if self.upstream.take_resumed() {
             self.registration.count_resumed();
             self.wait = None;
@@ -270,7 +273,7 @@ impl ResumableTunnel {
             return Ok(());
         }
         let limit_ms = node.settings.cluster_leader_wait_seconds * 1000;
-        let wait = self.wait.get_or_insert_with(|| Wait::new(now_ms));
+        let wait = self.wait.get_or_insert_with(|| LeaderWait::new(now_ms));
         if wait.is_over(now_ms, expectation, limit_ms) {
             return Err(End::Lost);
         }
@@ -303,9 +306,9 @@ impl ResumableTunnel {
         let now_ms = state.now_ms();
         self.upstream.poll_control(cx, now_ms)?;
         if let Some(PendingClose { reason, input }) = self.closing.as_deref()
-            && input.is_overdue(state)
+            && input.has_timed_out(state)
         {
-            closing::log_unfinished(state);
+            closing::log_input_timeout(state);
             return Err(End::Forced(reason.clone()));
         }
         if let Some(ticket) = self.upstream.take_new_ticket() {
@@ -320,7 +323,7 @@ impl ResumableTunnel {
         let has_read_input = self.pass_input(cx, state, now_ms);
         let buffered_bytes = self.upstream.buffered_bytes() + self.downstream.buffered_bytes();
         self.memory
-            .count(&state.node, &mut self.registration, buffered_bytes)?;
+            .set_buffered_bytes(&state.node, &mut self.registration, buffered_bytes)?;
 
         if self.due_ms(now_ms).is_some_and(|due_ms| due_ms <= now_ms) {
             self.on_timer(state, now_ms)?;
@@ -334,7 +337,7 @@ impl ResumableTunnel {
         let Some(due_ms) = self.due_ms(now_ms) else {
             return Ok(false);
         };
-        arm(timer.as_mut(), state.node.clock.instant(due_ms).into());
+        arm(timer.as_mut(), state.node.clock.instant_at(due_ms).into());
         Ok(timer.poll(cx).is_ready())
     }
 
@@ -347,7 +350,7 @@ impl ResumableTunnel {
     ) -> bool {
         self.downstream.push(self.upstream.take_output());
         if self.downstream.poll_flush(cx, state).is_pending()
-            || !with_buffer(|buffer| self.upstream.poll_output(cx, now_ms, buffer))
+            || !with_read_buffer(|buffer| self.upstream.poll_output(cx, now_ms, buffer))
         {
             return false;
         }
@@ -378,13 +381,13 @@ impl ResumableTunnel {
             return false;
         }
         if let Some(PendingClose { input, .. }) = self.closing.as_deref()
-            && (self.upstream.is_interrupted() || input.is_read(state))
+            && (self.upstream.is_interrupted() || input.is_fully_read(state))
         {
             self.upstream.poll_interrupt(cx);
             return false;
         }
 
-        let has_room = self.upstream.wants_input() && self.downstream.may_reply();
+        let has_room = self.upstream.wants_input() && self.downstream.has_reply_capacity();
         if !has_room || !self.memory.allows_read(now_ms, self.wait.is_some()) {
             self.stall_check_ms
                 .get_or_insert_with(|| now_ms + stall_interval_ms(&state.node));
@@ -401,7 +404,7 @@ impl ResumableTunnel {
             return false;
         };
         self.last_input_ms = now_ms;
-        self.memory.count_read(count);
+        self.memory.record_read(count);
         self.downstream.push_reply(self.upstream.take_output());
         // The argument `false` keeps the substream open, because more input may follow.
         self.upstream.poll_send(cx, false);
@@ -413,11 +416,11 @@ impl ResumableTunnel {
         let is_closing = self.closing.is_some() || self.upstream.is_flushing();
         let deadlines = [
             self.upstream.relay().deadline_ms(),
-            self.wait.as_ref().map(Wait::due_ms),
+            self.wait.as_ref().map(LeaderWait::deadline_ms),
             self.stall_check_ms,
-            self.memory.due_ms(now_ms),
+            self.memory.deadline_ms(now_ms),
             is_closing.then_some(now_ms + closing::CHECK_INTERVAL_MS),
-            self.downstream.due_ms(now_ms),
+            self.downstream.deadline_ms(now_ms),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -437,8 +440,8 @@ impl ResumableTunnel {
             return Ok(());
         };
         // No leader watches the client's heartbeats now.
-        let silent_ms = now_ms.saturating_sub(self.last_input_ms.max(wait.since_ms()));
-        let limit_ms = self.upstream.relay().silence_ms_max();
+        let silent_ms = now_ms.saturating_sub(self.last_input_ms.max(wait.started_at_ms()));
+        let limit_ms = self.upstream.relay().idle_timeout_ms();
         if self.stall_check_ms.is_none() && limit_ms.is_some_and(|limit_ms| silent_ms > limit_ms) {
             self.downstream.abandon(
                 &state.connection,

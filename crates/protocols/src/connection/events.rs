@@ -13,22 +13,22 @@ use menzil_node::driver::connection::ConnectionHandle;
 use tokio::sync::futures::Notified;
 use tokio::time::Sleep;
 
-use super::turn::TurnWait;
+use super::turn::QuotaWait;
 
 pub(super) enum Event {
     /// That many bytes were read and processed.
     Read(usize),
     /// A publisher that waited for its share of the journal's capacity may be read again.
-    Turn,
+    QuotaAvailable,
     /// A full socket has room again.
     Writable,
     /// Another task has notified the connection.
-    Woken,
+    Notified,
     Timer,
     /// A check of changed permissions has new answers from the authorization backend, or is due.
-    Review,
+    PermissionReview,
     /// The backend has answered the checks that input waits for, or stays unavailable.
-    Lookup(Result<(), LoginRefused>),
+    PermissionLookup(Result<(), LoginRefused>),
 }
 
 /// The sources of events.
@@ -37,9 +37,9 @@ pub(super) struct Events<'a, 'l> {
     /// The notification from other tasks. It stays registered between reads.
     woken: Pin<&'a mut Notified<'l>>,
     pub(super) timer: Pin<&'a mut Sleep>,
-    pub(super) turn: TurnWait,
-    /// Whether the publisher waits for [`Event::Turn`]. The socket is not read meanwhile.
-    pub(super) awaits_turn: bool,
+    pub(super) quota_wait: QuotaWait,
+    /// Whether the publisher waits for [`Event::QuotaAvailable`]. The socket is not read meanwhile.
+    pub(super) awaits_quota: bool,
     /// Whether the protocol takes no input now, so that the socket is not read.
     pub(super) is_paused: bool,
     /// The source to poll first.
@@ -56,8 +56,8 @@ impl<'a, 'l> Events<'a, 'l> {
             connection,
             woken,
             timer,
-            turn: TurnWait::default(),
-            awaits_turn: false,
+            quota_wait: QuotaWait::default(),
+            awaits_quota: false,
             is_paused: false,
             first: 0,
         }
@@ -77,15 +77,17 @@ impl<'a, 'l> Events<'a, 'l> {
     ) -> Poll<Event> {
         for offset in 0..SOURCES {
             let event = match (self.first + offset) % SOURCES {
-                INPUT if self.awaits_turn => self.turn.poll(cx).map(|()| Event::Turn),
+                INPUT if self.awaits_quota => {
+                    self.quota_wait.poll(cx).map(|()| Event::QuotaAvailable)
+                }
                 INPUT if !self.is_paused => read(cx).map(Event::Read),
-                OUTPUT if self.connection.blocked.load(Ordering::Acquire) => {
+                OUTPUT if self.connection.is_write_blocked.load(Ordering::Acquire) => {
                     let writer = self.connection.writer();
                     writer.poll_write_ready(cx).map(|_| Event::Writable)
                 }
                 NOTIFICATION => self.woken.as_mut().poll(cx).map(|()| {
                     self.woken.set(self.connection.wake.notified());
-                    Event::Woken
+                    Event::Notified
                 }),
                 TIMER => self.timer.as_mut().poll(cx).map(|()| Event::Timer),
                 _ => Poll::Pending,

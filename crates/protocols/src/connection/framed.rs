@@ -8,7 +8,7 @@ use menzil_core::Command;
 use menzil_node::auth::access::PermissionCache;
 
 use super::{
-    Boundary, ConnectionState, End, Handler, Permissions, Revocation, ServerClose,
+    ConnectionEnd, ConnectionState, FrameTracker, Handler, Permissions, Revocation, ServerClose,
     apply_pending_changes,
 };
 
@@ -27,22 +27,22 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
         &self,
     ) -> (
         &ConnectionState<Self::CloseReason>,
-        &Framed<Self::AuthRequest>,
+        &FramedState<Self::AuthRequest>,
     );
 
     fn parts_mut(
         &mut self,
     ) -> (
         &mut ConnectionState<Self::CloseReason>,
-        &mut Framed<Self::AuthRequest>,
+        &mut FramedState<Self::AuthRequest>,
     );
 
-    fn framed(&self) -> &Framed<Self::AuthRequest> {
+    fn framed(&self) -> &FramedState<Self::AuthRequest> {
         let (_, framed) = self.parts();
         framed
     }
 
-    fn framed_mut(&mut self) -> &mut Framed<Self::AuthRequest> {
+    fn framed_mut(&mut self) -> &mut FramedState<Self::AuthRequest> {
         let (_, framed) = self.parts_mut();
         framed
     }
@@ -53,7 +53,7 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
     /// Marks the connection as ended. Returns whether it was open.
     fn mark_ended(&mut self) -> bool;
 
-    /// Executes the complete frames of [`Framed::input`], and sets [`Framed::wait`] if one must
+    /// Executes the complete frames of [`FramedState::input`], and sets [`FramedState::wait`] if one must
     /// wait.
     fn execute_input(&mut self);
 
@@ -69,7 +69,10 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
     }
 
     /// Decides on a login or on the opening of a virtual host, and replies to the client.
-    fn answer(&mut self, request: Self::AuthRequest) -> impl Future<Output = ()> + Send;
+    fn handle_auth_request(
+        &mut self,
+        request: Self::AuthRequest,
+    ) -> impl Future<Output = ()> + Send;
 
     /// Applies changed permissions to what the connection holds in its shard.
     fn apply_permissions(&mut self) {
@@ -109,7 +112,7 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
 
     /// Finds the length of a frame that another node sends to a forwarded client. See
     /// [`Handler::read_frame_head`].
-    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize>;
+    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize>;
 
     /// Observes input that is forwarded to the leader of the virtual host.
     fn on_forwarded(&mut self, _bytes: &[u8]) {}
@@ -122,14 +125,14 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
         self.closing_bytes(is_open, text)
     }
 
-    fn log_end(&self, end: &End<Self::CloseReason>);
+    fn log_end(&self, end: &ConnectionEnd<Self::CloseReason>);
 }
 
 /// The state that every [`FrameHandler`] has. `A` is its [`FrameHandler::AuthRequest`].
-pub(crate) struct Framed<A> {
+pub(crate) struct FramedState<A> {
     /// Frames that are not executed yet; the last may be incomplete.
     pub(crate) input: Vec<u8>,
-    pub(crate) wait: Option<Wait<A>>,
+    pub(crate) wait: Option<WaitReason<A>>,
     pub(crate) permissions: Permissions,
     /// The start of the handshake or, on an open connection, the time of the last input.
     active_at_ms: u64,
@@ -137,31 +140,31 @@ pub(crate) struct Framed<A> {
 }
 
 /// Why no input is processed.
-pub(crate) enum Wait<A> {
-    /// This request has yet to be answered by [`FrameHandler::answer`].
+pub(crate) enum WaitReason<A> {
+    /// This request has yet to be answered by [`FrameHandler::handle_auth_request`].
     Auth(A),
     /// A backend has yet to decide on a permission.
     Permissions,
     /// Flow control holds the input back, because of an alarm, a backlog in the journal, or output
     /// that the client has not read.
-    Room,
+    FlowControl,
     /// The commands have used up the shard's budget of work, so other tasks run first.
     Yield,
 }
 
-impl<A> Wait<A> {
+impl<A> WaitReason<A> {
     /// Whether the input can continue. The loop has looked up all pending permissions before it
     /// calls this through [`Handler::resume`].
-    pub(crate) fn is_over<R>(&self, state: &ConnectionState<R>) -> bool {
+    pub(crate) fn can_resume<R>(&self, state: &ConnectionState<R>) -> bool {
         match self {
             Self::Permissions | Self::Yield => true,
-            Self::Room => state.has_room(),
+            Self::FlowControl => state.can_process_input(),
             Self::Auth(_) => false,
         }
     }
 }
 
-impl<A> Framed<A> {
+impl<A> FramedState<A> {
     /// Creates the state for a handshake that began at `since_ms`.
     pub(crate) fn new(since_ms: u64) -> Self {
         Self {
@@ -190,7 +193,7 @@ impl<P: FrameHandler> Handler for P {
 
     fn wants_input(&self) -> bool {
         let (state, framed) = self.parts();
-        framed.wait.is_none() && state.has_room()
+        framed.wait.is_none() && state.can_process_input()
     }
 
     fn has_waiting_input(&self) -> bool {
@@ -210,7 +213,7 @@ impl<P: FrameHandler> Handler for P {
 
     fn resume(&mut self) -> bool {
         let (state, framed) = self.parts();
-        let may_continue = matches!(&framed.wait, Some(wait) if wait.is_over(state));
+        let may_continue = matches!(&framed.wait, Some(wait) if wait.can_resume(state));
         if may_continue {
             continue_after_wait(self);
         }
@@ -218,12 +221,12 @@ impl<P: FrameHandler> Handler for P {
     }
 
     fn wants_authentication(&self) -> bool {
-        matches!(self.framed().wait, Some(Wait::Auth(_)))
+        matches!(self.framed().wait, Some(WaitReason::Auth(_)))
     }
 
     async fn authenticate(&mut self) {
-        if let Some(Wait::Auth(request)) = self.framed_mut().wait.take() {
-            self.answer(request).await;
+        if let Some(WaitReason::Auth(request)) = self.framed_mut().wait.take() {
+            self.handle_auth_request(request).await;
             let now_ms = self.state().now_ms();
             self.restart_handshake_timer(now_ms);
         }
@@ -248,7 +251,7 @@ impl<P: FrameHandler> Handler for P {
         self.framed().permissions.expires_at_ms
     }
 
-    fn on_permissions_known(&mut self) {
+    fn on_permission_results(&mut self) {
         self.apply_permissions();
     }
 
@@ -284,7 +287,7 @@ impl<P: FrameHandler> Handler for P {
         FrameHandler::close(self, cause);
     }
 
-    fn leave(&mut self) {
+    fn leave_shard(&mut self) {
         self.state().release_limits();
         if self.mark_ended() {
             let close = Command::ConnectionClosed {
@@ -294,7 +297,7 @@ impl<P: FrameHandler> Handler for P {
         }
     }
 
-    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
         FrameHandler::read_frame_head(self, boundary)
     }
 
@@ -310,7 +313,7 @@ impl<P: FrameHandler> Handler for P {
         FrameHandler::failover_bytes(self, is_open, text)
     }
 
-    fn log_end(&self, end: &End<P::CloseReason>) {
+    fn log_end(&self, end: &ConnectionEnd<P::CloseReason>) {
         FrameHandler::log_end(self, end);
     }
 }
@@ -319,7 +322,7 @@ impl<P: FrameHandler> Handler for P {
 fn continue_after_wait(handler: &mut impl FrameHandler) {
     handler.framed_mut().wait = None;
     apply_pending_changes(handler);
-    if handler.state().end.is_none() {
+    if handler.state().end_reason.is_none() {
         handler.execute_input();
     }
 }

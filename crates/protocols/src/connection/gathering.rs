@@ -1,7 +1,7 @@
 //! Reads a rapid stream of small writes about once a millisecond instead of once per write.
 //!
 //! Each write to a sleeping reader costs both ends a wake-up, and each read causes its own replies.
-//! Invariant: input waits only directly after a read, and for at most [`wait`]'s time. A client
+//! Invariant: input waits only directly after a read, and for at most [`wait_for_more_input`]'s time. A client
 //! that waits for replies would slow down, so gathering ends as soon as the input rate falls.
 //!
 //! The rate is compared with that of a run of reads that did not wait. Each failed attempt makes
@@ -20,7 +20,7 @@ use menzil_base::transport::Writer;
 use tokio::net::TcpStream;
 
 /// Decides after each read of a connection whether the next one waits.
-pub(super) struct Gathering {
+pub(super) struct ReadCoalescer {
     last_read: Instant,
     run: Run,
     /// The run without waits that gathering is compared with. It is empty unless reads are
@@ -47,7 +47,7 @@ struct Run {
     micros: u32,
 }
 
-impl Gathering {
+impl ReadCoalescer {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             last_read: now,
@@ -59,7 +59,7 @@ impl Gathering {
         }
     }
 
-    /// Records a read. Returns whether to [`wait`] before the next.
+    /// Records a read. Returns whether to [`wait_for_more_input`] before the next.
     pub(super) fn after_read(&mut self, bytes: usize, clock: impl FnOnce() -> Instant) -> bool {
         let now = clock();
         let interval = now - self.last_read;
@@ -173,7 +173,7 @@ impl Run {
 }
 
 /// Returns when [`GATHERED_BYTES`] have arrived, or after the timer's next tick: 1 to 2 ms.
-pub(super) async fn wait(stream: &Writer) {
+pub(super) async fn wait_for_more_input(stream: &Writer) {
     match stream {
         Writer::Socket { socket, .. } => wait_for_socket(socket.as_ref()).await,
         Writer::Tunnel(substream) => {
@@ -221,7 +221,7 @@ mod tests {
     /// then waits for a reply after `window` writes.
     fn waits(bytes: usize, interval_micros: u64, window: u64) -> usize {
         let mut now = Instant::now();
-        let mut gathering = Gathering::new(now);
+        let mut gathering = ReadCoalescer::new(now);
         let mut has_waited = false;
         let read = |_: &u32| {
             let micros = if has_waited { 1100 } else { interval_micros };
@@ -257,7 +257,7 @@ mod tests {
     /// and the microseconds that 2,000 such bursts take.
     fn bursts(pause_micros: u64, awaits_reply: bool) -> (u64, u64) {
         let start = Instant::now();
-        let mut gathering = Gathering::new(start);
+        let mut gathering = ReadCoalescer::new(start);
         let mut now = 0;
         let mut next_write = 0;
         let mut written = 0;

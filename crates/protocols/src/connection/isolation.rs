@@ -14,21 +14,23 @@ use menzil_node::driver::connection::ConnectionHandle;
 
 /// Runs a protocol session while the caller may hold the shard. Returns false if it panicked; the
 /// connection must then end.
-pub(crate) fn survives(connection: &ConnectionHandle, work: impl FnOnce()) -> bool {
+pub(crate) fn run_catching_panic(connection: &ConnectionHandle, work: impl FnOnce()) -> bool {
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         work();
         #[cfg(test)]
         planted::panic_if_planted(&planted::IN_SESSION, connection);
     }));
     if outcome.is_err() {
-        log::error(CLOSED, &connection.fields(&[]));
+        log::error(CLOSED, &connection.log_fields(&[]));
     }
     outcome.is_ok()
 }
 
 /// Runs a connection's task until it ends or panics, so that the connection is dropped afterwards
 /// and not during the unwinding.
-pub(crate) fn contain(mut task: Pin<&mut impl Future<Output = ()>>) -> impl Future<Output = ()> {
+pub(crate) fn run_isolated(
+    mut task: Pin<&mut impl Future<Output = ()>>,
+) -> impl Future<Output = ()> {
     poll_fn(move |cx| {
         catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(cx))).unwrap_or_else(|_| {
             log::error(CLOSED, &[]);

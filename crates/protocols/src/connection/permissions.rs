@@ -7,7 +7,7 @@
 use menzil_base::log;
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::auth::users::Tag;
-use menzil_node::connections::slot::{AccessEnd, close_reason};
+use menzil_node::connections::slot::{AccessLoss, close_reason};
 
 use super::ConnectionState;
 
@@ -42,7 +42,7 @@ impl Permissions {
             return Ok(());
         };
         let replaced = self.cache.take();
-        self.cache = PermissionCache::of(
+        self.cache = PermissionCache::for_user(
             &node.users,
             &identity,
             &shard.name,
@@ -53,7 +53,7 @@ impl Permissions {
         if let Some(cache) = &mut self.cache
             && let Some(replaced) = replaced
         {
-            cache.continue_review_of(&replaced);
+            cache.inherit_review_deadline(&replaced);
         }
 
         let has_expired = identity.has_expired(&node.clock);
@@ -63,11 +63,11 @@ impl Permissions {
             return Err(Revocation {
                 text: reason.to_string(),
                 has_expired,
-                has_lost_leader: matches!(reason, AccessEnd::LostLeader(_)),
+                has_lost_leader: matches!(reason, AccessLoss::LostLeader(_)),
             });
         }
         self.expires_at_ms = identity.expires_at_ms;
-        self.is_impersonator = identity.tags_now().has(Tag::Impersonator);
+        self.is_impersonator = identity.current_tags().has(Tag::Impersonator);
         Ok(())
     }
 
@@ -90,7 +90,7 @@ impl Permissions {
             state.connection.id,
             self.is_impersonator,
             &mut |subject| match &mut self.cache {
-                Some(cache) => cache.may(subject) != Some(false),
+                Some(cache) => cache.check(subject) != Some(false),
                 None => true,
             },
             &mut state.flush_list,
@@ -125,9 +125,9 @@ pub(crate) fn end_review<R>(
             .pause_deliveries(connection.id, is_paused, flush_list);
     }
     node.flush(flush_list);
-    if is_paused && node.refusal_log_limiter.take(node.clock.uptime_ms()) {
+    if is_paused && node.refusal_log_limiter.try_acquire(node.clock.uptime_ms()) {
         let text = "deliveries are paused until the authentication backend answers";
-        log::warn(text, &connection.fields(&[]));
+        log::warn(text, &connection.log_fields(&[]));
     }
     is_paused
 }

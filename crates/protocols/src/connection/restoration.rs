@@ -25,7 +25,7 @@ use menzil_core::Command;
 use menzil_core::resume::ClientId;
 use menzil_model::{ConnectionId, Name};
 use menzil_node::auth::access::{Identity, PermissionCheck};
-use menzil_node::cluster::state::Unavailable;
+use menzil_node::cluster::state::UnavailableReason;
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::ConnectionSlot;
 use menzil_node::driver::Node;
@@ -36,7 +36,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{ConnectionState, Handler, Origin, Restored, Task};
+use super::{ConnectionState, Handler, RestoredConnection, ResumeSource, Task};
 use crate::handover::Handover;
 
 /// The longest time for which connections wait for each other.
@@ -48,7 +48,7 @@ const ACCESS_RETRY_PERIOD: Duration = Duration::from_secs(3);
 const ACCESS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A client of the previous leader, whose login is verified.
-pub struct Arrival {
+pub struct ResumingClient {
     pub(crate) node: Arc<Node>,
     pub(crate) id: ConnectionId,
     pub(crate) identity: Identity,
@@ -56,24 +56,24 @@ pub struct Arrival {
     pub(crate) address: IpAddr,
     /// The handshake's parameters, in the protocol's own format.
     pub(crate) parameters: Vec<u8>,
-    pub(crate) origin: Origin,
+    pub(crate) origin: ResumeSource,
     /// The client's virtual host, listener, addresses and TLS details.
     pub(crate) handover: Handover,
     pub(crate) connected_at_ms: u64,
-    pub(crate) start: Start,
+    pub(crate) start: PendingStart,
 }
 
 /// A client that this node has offered to take over.
 #[derive(Clone)]
-pub(crate) struct Offered {
+pub(crate) struct OfferedClient {
     pub(crate) shard: Arc<ShardDriver>,
     pub(crate) client: ClientId,
     pub(crate) substream: Substream,
 }
 
 /// The steps between the creation of a restored connection and its loop.
-pub(crate) struct Start {
-    pub(crate) offered: Offered,
+pub(crate) struct PendingStart {
+    pub(crate) offered: OfferedClient,
     pub(crate) barrier: StartBarrier,
     /// The ticket, which the entry node gets back as the answer to `Resume`. It is `Some` after a
     /// crash, and `None` after a move.
@@ -81,7 +81,7 @@ pub(crate) struct Start {
     /// The input that the old leader had received but not executed before a move.
     pub(crate) input: Vec<u8>,
     /// After a move: the reason, if an operator has asked to close the connection.
-    pub(crate) closing: Option<String>,
+    pub(crate) close_reason: Option<String>,
 }
 
 /// Holds back input until every clone has arrived or is dropped. A request could otherwise be
@@ -94,7 +94,7 @@ pub(crate) struct StartBarrier {
     deadline: Instant,
 }
 
-impl Arrival {
+impl ResumingClient {
     pub(crate) fn vhost(&self) -> &Name {
         &self.handover.vhost
     }
@@ -106,30 +106,34 @@ impl Arrival {
         protocol: Protocol,
         outbound: Outbound,
         handshake: Handshake,
-    ) -> (ConnectionState<R>, Start) {
+    ) -> (ConnectionState<R>, PendingStart) {
         let input = std::mem::take(&mut self.start.input);
         let node = &self.node;
         let offered = &self.start.offered;
-        let mut entry = self.handover.entry;
+        let mut entry = self.handover.entry_node;
         let info = ConnectionInfo {
-            at_ms: self.connected_at_ms,
-            local: entry.local,
+            connected_at_ms: self.connected_at_ms,
+            local_address: entry.local_address,
             user: self.identity.name.clone(),
             handshake,
         };
-        entry.resumption = Some(Resumption::continued(offered.client, info.at_ms, input));
+        entry.resumption = Some(Resumption::from_previous_leader(
+            offered.client,
+            info.connected_at_ms,
+            input,
+        ));
         let (reader, writer) = Stream::Tunnel(offered.substream.clone()).into_split();
         let connection =
             ConnectionHandle::new(self.id, self.handover.peer, protocol, writer, outbound)
                 .with_tunnel(Some(Box::new(entry)));
         let slot = ConnectionSlot::resume(node, &connection, &self.identity, &offered.shard);
         connection.set_identity(self.identity);
-        *connection.opened.lock() = Some(Arc::new(info));
+        *connection.info.lock() = Some(Arc::new(info));
 
         let mut state = ConnectionState::new(node, connection, reader, &self.handover.listener);
         state.slot = Some(slot);
         // The handshake is over, so no input needs to be recorded for another node.
-        state.recording = None;
+        state.recorded_handshake = None;
         // The client did not connect during an alarm, so it is not closed to make room for
         // consumers.
         state.unblock();
@@ -140,18 +144,18 @@ impl Arrival {
     }
 }
 
-impl Offered {
+impl OfferedClient {
     /// Tells the entry node to close the client. If this node has lost its leadership, it only
     /// resets the substream and leaves the decision to the next leader.
     pub(crate) fn refuse(&self, node: &Node, reason: &str) {
-        if self.shard.marks.is_over() {
+        if self.shard.commit_progress.has_ended() {
             return self.substream.reset();
         }
         self.shard.abandon_clients(node, &[self.client]);
         let refusal = TunnelMessage::Refused(reason.to_owned());
         self.substream.send_control(&refusal.encode());
         self.substream.close();
-        if node.refusal_log_limiter.take(node.clock.uptime_ms()) {
+        if node.refusal_log_limiter.try_acquire(node.clock.uptime_ms()) {
             log::warn(
                 "a connection cannot continue after a change of leader, and is closed",
                 &[("virtual_host", &self.shard.name), ("why", &reason)],
@@ -160,9 +164,9 @@ impl Offered {
     }
 }
 
-impl Start {
+impl PendingStart {
     /// Starts the connection's task. A moved connection is in its shard when this returns.
-    pub(crate) fn spawn(mut self, handler: impl Restored) {
+    pub(crate) fn spawn(mut self, handler: impl RestoredConnection) {
         let mut task = Task { handler };
         let state = task.handler.state();
         let node = Arc::clone(&state.node);
@@ -179,8 +183,8 @@ impl Start {
                     // Removes a will that the client may no longer publish.
                     super::apply_pending_changes(&mut task.handler);
                 }
-                task.handler.leave();
-                if self.offered.shard.marks.is_over() {
+                task.handler.leave_shard();
+                if self.offered.shard.commit_progress.has_ended() {
                     // This node has lost its leadership too, so the next leader may take the
                     // client.
                     connection.mark_moved();
@@ -188,7 +192,7 @@ impl Start {
                 return self.offered.refuse(&node, &reason);
             }
             self.barrier.wait().await;
-            if let Some(reason) = &self.closing {
+            if let Some(reason) = &self.close_reason {
                 connection.close(reason);
             }
             // Marking the connection as not paused restarts its heartbeat timeout, so that the wait
@@ -202,7 +206,7 @@ impl Start {
     /// grants delivery credit. An error is the reason for the client.
     async fn prepare(
         &mut self,
-        handler: &mut impl Restored,
+        handler: &mut impl RestoredConnection,
         node: &Node,
         connection: &Arc<ConnectionHandle>,
     ) -> Result<(), String> {
@@ -253,15 +257,17 @@ impl StartBarrier {
 
 /// Waits until the node lists the shard, because commits and disk reads do not reach it before.
 async fn await_promotion(node: &Node, shard: &ShardDriver) {
-    let (Some(cluster), Some(leadership)) = (&node.cluster, shard.marks.leadership()) else {
+    let (Some(cluster), Some(leadership)) = (&node.cluster, shard.commit_progress.leadership())
+    else {
         return;
     };
     let is_listed = || {
-        let is_done = node.shards.of_group(leadership.group).is_some() || leadership.is_over();
+        let is_done =
+            node.shards.get_by_group(leadership.group).is_some() || leadership.is_log_closed();
         if is_done {
             Ok(())
         } else {
-            Err(Unavailable::CatchingUp)
+            Err(UnavailableReason::CatchingUp)
         }
     };
     let _ = cluster.wait_for(PROMOTION_TIMEOUT, is_listed).await;
@@ -273,7 +279,7 @@ async fn check_access(
     connection: &ConnectionHandle,
     vhost: &Name,
 ) -> Result<(), String> {
-    let opened = connection.opened.lock().clone();
+    let opened = connection.info.lock().clone();
     let (Some(identity), Some(opened)) = (connection.identity(), opened) else {
         return Err("the connection has ended".to_owned());
     };
@@ -286,11 +292,11 @@ async fn check_access(
         ..PermissionCheck::virtual_host(vhost.as_bytes())
     };
     // The answer is `None` while the authorization backend is unavailable.
-    let mut answer = identity.may(&node.users, check).await;
+    let mut answer = identity.is_permitted(&node.users, check).await;
     let retry_until = Instant::now() + ACCESS_RETRY_PERIOD;
     while answer.is_none() && Instant::now() < retry_until {
         sleep(ACCESS_RETRY_INTERVAL).await;
-        answer = identity.may(&node.users, check).await;
+        answer = identity.is_permitted(&node.users, check).await;
     }
     match answer {
         Some(true) => Ok(()),
@@ -308,12 +314,12 @@ async fn review(handler: &mut impl Handler) -> Result<(), LoginRefused> {
     handler.state().connection.request_permission_check();
     super::apply_pending_changes(handler);
     while let Some(cache) = handler.permission_cache() {
-        cache.require_review();
-        if !cache.has_unknown() {
+        cache.require_review_lookups();
+        if !cache.needs_lookup() {
             break;
         }
         cache.look_up().await?;
-        handler.on_permissions_known();
+        handler.on_permission_results();
     }
     Ok(())
 }

@@ -6,7 +6,7 @@
 //! and [`Handler::suspend`].
 //!
 //! On the next leader, `Service::restore` builds the handler from an [`super::Arrival`], which then
-//! calls the methods of [`Restored`].
+//! calls the methods of [`RestoredConnection`].
 //!
 //! A *ticket* describes a client's login and handshake to the next leader. It is kept by the *entry
 //! node*, which holds the client's socket, along with a *relay* that follows the client's traffic.
@@ -32,7 +32,7 @@ pub(crate) struct Negotiation {
 }
 
 /// A protocol session that has stopped for a move.
-pub(crate) struct Suspended {
+pub(crate) struct SuspendedConnection {
     /// The session's state, in the protocol's own format.
     pub(crate) state: Vec<u8>,
     /// Input that was received and not executed, without the transport's framing. It starts at a
@@ -43,8 +43,8 @@ pub(crate) struct Suspended {
 }
 
 /// What a restored connection continues from.
-pub(crate) enum Origin {
-    /// The connection has moved, and these bytes are its [`Suspended::state`]. The shard has
+pub(crate) enum ResumeSource {
+    /// The connection has moved, and these bytes are its [`SuspendedConnection::state`]. The shard has
     /// imported the connection.
     Move(Vec<u8>),
     /// The previous leader has crashed, and these bytes are the result of [`Relay::resume`]. The
@@ -53,7 +53,7 @@ pub(crate) enum Origin {
 }
 
 /// A connection that was built from an [`super::Arrival`].
-pub(crate) trait Restored: Handler {
+pub(crate) trait RestoredConnection: Handler {
     /// Creates the connection in the shard after a crash, once the login is verified. The
     /// connection gets delivery credit only after its permissions have been reviewed. An error is
     /// the reason for the client.
@@ -84,7 +84,11 @@ impl<R> ConnectionState<R> {
     /// or if the ticket would be too large.
     pub(super) fn ticket(&self, client: ClientId, negotiation: &Negotiation) -> Option<Vec<u8>> {
         let connection = &self.connection;
-        let opened_at_ms = connection.opened.lock().as_ref().map(|opened| opened.at_ms);
+        let opened_at_ms = connection
+            .info
+            .lock()
+            .as_ref()
+            .map(|opened| opened.connected_at_ms);
         let connected_at_ms = match opened_at_ms {
             Some(at_ms) => at_ms,
             None => connection.resumption()?.connected_at_ms,
@@ -97,9 +101,9 @@ impl<R> ConnectionState<R> {
                 vhost: connection.shard()?.name.clone(),
                 listener: negotiation.listener.clone(),
                 peer: connection.peer,
-                entry: TunnelOrigin::new(
+                entry_node: TunnelOrigin::new(
                     client.node,
-                    connection.local().ok()?,
+                    connection.local_address().ok()?,
                     connection.tls().cloned(),
                 ),
                 input: Vec::new(),

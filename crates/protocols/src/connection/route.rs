@@ -2,7 +2,7 @@
 //!
 //! If another node leads, this node becomes the client's *entry node*. It opens a *tunnel* to the
 //! leader, sends it the recorded handshake, and then forwards all bytes. A *move* is a planned
-//! change of leader. An [`Admission`] delays a move while a client is opening the virtual host.
+//! change of leader. An [`AdmissionGuard`] delays a move while a client is opening the virtual host.
 
 use std::io;
 use std::time::Duration;
@@ -10,20 +10,20 @@ use std::time::Duration;
 use menzil_base::transport::Stream;
 use menzil_base::trunk::Substream;
 use menzil_model::{Name, text_of};
-use menzil_node::cluster::replication::check_commits;
-use menzil_node::cluster::state::{Cluster, Registration, Unavailable};
+use menzil_node::cluster::replication::check_can_commit;
+use menzil_node::cluster::state::{Cluster, Registration, UnavailableReason};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::{ConnectionHandle, TunnelOrigin};
-use menzil_node::driver::shard_driver::Admission;
+use menzil_node::driver::shard_driver::AdmissionGuard;
 use menzil_node::feature_level;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::{Instant, timeout};
 
-use super::entry::{self, Opened, Start};
+use super::entry::{self, AcceptedClient, PendingTunnel};
 use super::tunnel::Tunnel;
-use super::{ConnectionState, End, Handler, ServerClose};
+use super::{ConnectionEnd, ConnectionState, Handler, ServerClose};
 use crate::handover::{self, Handover};
 
 /// How long a client waits for a leader, or for the catalog of users and permissions to be current.
@@ -38,36 +38,36 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 const MOVING: &str = "it is handing over to the next leader";
 
 pub(crate) enum Route {
-    Here,
-    /// The client is tunnelled. [`ConnectionState::end`] is set, and the session must do no more.
+    Local,
+    /// The client is tunnelled. [`ConnectionState::end_reason`] is set, and the session must do no more.
     Tunnel,
     /// The client is refused for this reason, and should try again.
     Refused(String),
 }
 
 /// The entry node's end of a tunnel.
-pub(crate) enum Forwarding {
+pub(crate) enum EntryTunnel {
     /// A tunnel that ends with its leader.
     Plain(Box<Tunnel>),
     /// A tunnel that can continue on the next leader.
-    Resumable(Box<Start>),
+    Resumable(Box<PendingTunnel>),
 }
 
 /// What a leader needs to repeat the handshake.
-pub(crate) struct Recording {
+pub(crate) struct RecordedHandshake {
     listener: String,
     input: Vec<u8>,
     /// Whether the client's protocol can continue on another leader.
     pub(super) is_resumable: bool,
     /// Set once this node serves the client, after which nothing is recorded. A move waits for it.
-    admission: Option<Admission>,
+    admission: Option<AdmissionGuard>,
 }
 
 enum Destination {
     /// This node serves the client. There is no admission without a cluster or a running virtual
     /// host.
-    Here(Option<Admission>),
-    Tunnel(Forwarding),
+    Here(Option<AdmissionGuard>),
+    Tunnel(EntryTunnel),
 }
 
 /// A tunnel that the leader has accepted.
@@ -76,7 +76,7 @@ enum Accepted {
     Resumable(Registration, Substream),
 }
 
-impl Forwarding {
+impl EntryTunnel {
     /// Forwards until the tunnel ends, and returns why it did.
     pub(super) async fn run(self, handler: &mut impl Handler) -> String {
         match self {
@@ -86,7 +86,7 @@ impl Forwarding {
     }
 }
 
-impl Recording {
+impl RecordedHandshake {
     pub(super) fn new(listener: &str) -> Self {
         Self {
             listener: listener.to_owned(),
@@ -100,21 +100,21 @@ impl Recording {
 impl<R> ConnectionState<R> {
     /// Whether [`Self::route`] has yet to decide.
     pub(crate) fn needs_route(&self) -> bool {
-        self.recording
+        self.recorded_handshake
             .as_ref()
             .is_some_and(|recording| recording.admission.is_none())
     }
 
     /// Releases the admission once the client has opened its virtual host, or has failed to.
-    pub(super) fn end_admission(&mut self) {
-        self.recording
+    pub(super) fn release_admission(&mut self) {
+        self.recorded_handshake
             .take_if(|recording| recording.admission.is_some());
     }
 
     /// Keeps the input of the handshake, in case a leader has to replay it.
     #[inline]
-    pub(super) fn record(&mut self, bytes: &[u8]) {
-        if let Some(recording) = &mut self.recording
+    pub(super) fn record_handshake_input(&mut self, bytes: &[u8]) {
+        if let Some(recording) = &mut self.recorded_handshake
             && recording.admission.is_none()
         {
             recording.input.extend_from_slice(bytes);
@@ -125,22 +125,22 @@ impl<R> ConnectionState<R> {
     }
 
     /// Whether the client came through a node that is now unreachable.
-    pub(super) fn is_entry_lost(&self) -> bool {
+    pub(super) fn is_entry_node_lost(&self) -> bool {
         let (Some(entry), Some(cluster)) = (&self.connection.tunnel_origin, &self.node.cluster)
         else {
             return false;
         };
-        !cluster.view().alive.contains(&entry.node)
+        !cluster.view().live_nodes.contains(&entry.node)
     }
 
-    /// Decides which node serves the client. Returns [`Route::Here`] for a virtual host that does
+    /// Decides which node serves the client. Returns [`Route::Local`] for a virtual host that does
     /// not exist, and for every call after the first.
     pub(crate) async fn route(&mut self, vhost: &Name) -> Route {
         let Some(recording) = self
-            .recording
+            .recorded_handshake
             .take_if(|recording| recording.admission.is_none())
         else {
-            return Route::Here;
+            return Route::Local;
         };
         let node = &*self.node;
         let connection = &*self.connection;
@@ -151,18 +151,18 @@ impl<R> ConnectionState<R> {
             Ok(Destination::Here(admission)) => {
                 if admission.is_some() {
                     // This otherwise empty recording only holds the admission until
-                    // `end_admission`.
-                    self.recording = Some(Box::new(Recording {
+                    // `release_admission`.
+                    self.recorded_handshake = Some(Box::new(RecordedHandshake {
                         admission,
-                        ..Recording::new("")
+                        ..RecordedHandshake::new("")
                     }));
                 }
-                Route::Here
+                Route::Local
             }
             Ok(Destination::Tunnel(tunnel)) => {
                 self.tunnel = Some(Box::new(tunnel));
                 // The reason is a placeholder. The tunnel supplies the real one when it ends.
-                self.end = Some(End::Transport(String::new()));
+                self.end_reason = Some(ConnectionEnd::Transport(String::new()));
                 Route::Tunnel
             }
             Err(reason) => Route::Refused(log_refusal(node, connection, reason)),
@@ -178,7 +178,7 @@ pub(crate) async fn await_catalog(
     let Some(cluster) = &node.cluster else {
         return Ok(());
     };
-    let check = || cluster.check_catalog(node.clock.uptime_ms());
+    let check = || cluster.check_catalog_current(node.clock.uptime_ms());
     Box::pin(wait_for_cluster(node, cluster, deadline(), check))
         .await
         .map_err(|reason| log_refusal(node, connection, reason.to_string()))
@@ -190,7 +190,7 @@ async fn find_destination(
     node: &Node,
     connection: &ConnectionHandle,
     vhost: &Name,
-    recording: Recording,
+    recording: RecordedHandshake,
 ) -> Result<Destination, String> {
     let Some(cluster) = &node.cluster else {
         return Ok(Destination::Here(None));
@@ -210,13 +210,15 @@ async fn find_destination(
         return Err(ServerClose::Maintenance.text().to_owned());
     }
 
-    let local = connection.local().map_err(|error| error.to_string())?;
-    let entry = TunnelOrigin::new(cluster.me(), local, connection.tls().cloned());
+    let local = connection
+        .local_address()
+        .map_err(|error| error.to_string())?;
+    let entry = TunnelOrigin::new(cluster.local_id(), local, connection.tls().cloned());
     let client = Handover {
         vhost: vhost.clone(),
         listener: recording.listener,
         peer: connection.peer,
-        entry,
+        entry_node: entry,
         input: recording.input,
     };
     let is_resumable = recording.is_resumable && node.keeps_connections();
@@ -227,11 +229,11 @@ async fn find_destination(
         let leader = match wait_for_cluster(node, cluster, deadline, find).await {
             Ok(leader) => leader,
             // This node serves the client, so that its protocol reports the missing virtual host.
-            Err(Unavailable::NoVirtualHost) => cluster.me(),
+            Err(UnavailableReason::NoVirtualHost) => cluster.local_id(),
             Err(reason) => return Err(reason.to_string()),
         };
         let mut changes = cluster.view.subscribe();
-        let reason = if leader == cluster.me() {
+        let reason = if leader == cluster.local_id() {
             match admit(node, cluster, vhost).await {
                 Some(destination) => return destination,
                 None => MOVING.to_owned(),
@@ -247,7 +249,7 @@ async fn find_destination(
                 "the leader of vhost '{vhost}' takes no clients: {reason}"
             ));
         }
-        if !cluster.has_replaced(vhost.as_bytes(), leader) {
+        if !cluster.has_leader_changed(vhost.as_bytes(), leader) {
             let _ = timeout(RETRY_AFTER, changes.changed()).await;
         }
     }
@@ -261,10 +263,10 @@ async fn admit(
     vhost: &Name,
 ) -> Option<Result<Destination, String>> {
     let admission = match node.shards.get(vhost.as_bytes()) {
-        Some(shard) => Some(shard.admit()?),
+        Some(shard) => Some(shard.admit_client()?),
         None => None,
     };
-    let checked = check_commits(node, cluster, vhost).await;
+    let checked = check_can_commit(node, cluster, vhost).await;
     Some(checked.map(|()| Destination::Here(admission)))
 }
 
@@ -275,7 +277,7 @@ async fn tunnel_to(
     leader: u64,
     client: &Handover,
     is_resumable: bool,
-) -> Result<Forwarding, String> {
+) -> Result<EntryTunnel, String> {
     let accepted = tokio::select! {
         accepted = timeout(OPEN_TIMEOUT, open(node, cluster, leader, client, is_resumable)) => {
             accepted.unwrap_or_else(|elapsed| Err(elapsed.into()))
@@ -285,10 +287,11 @@ async fn tunnel_to(
         }
     };
     Ok(match accepted.map_err(|error| error.to_string())? {
-        Accepted::Plain(tunnel) => Forwarding::Plain(tunnel),
+        Accepted::Plain(tunnel) => EntryTunnel::Plain(tunnel),
         Accepted::Resumable(registration, substream) => {
-            let opened = Opened::confirm(leader, substream, &client.input).await?;
-            Forwarding::Resumable(opened.into_start(registration))
+            let opened =
+                AcceptedClient::await_first_reply(leader, substream, &client.input).await?;
+            EntryTunnel::Resumable(opened.into_pending_tunnel(registration))
         }
     })
 }
@@ -313,7 +316,7 @@ async fn open(
     let number = registration.as_ref().map(Registration::number);
     let handover = client.encode();
     substream.send_control(&TunnelMessage::Open { number, handover }.encode());
-    let answer = substream.control().await;
+    let answer = substream.recv_control().await;
     let message = answer.as_deref().and_then(TunnelMessage::decode);
     match (message, registration) {
         (Some(TunnelMessage::Accepted), Some(registration)) => {
@@ -351,7 +354,7 @@ async fn open_connection(
 /// Completes when the leader is unreachable, or another node leads.
 async fn await_replacement(cluster: &Cluster, vhost: &Name, leader: u64) {
     let mut changes = cluster.view.subscribe();
-    while !cluster.has_replaced(vhost.as_bytes(), leader) {
+    while !cluster.has_leader_changed(vhost.as_bytes(), leader) {
         if changes.changed().await.is_err() {
             return;
         }
@@ -363,12 +366,12 @@ async fn wait_for_cluster<T>(
     node: &Node,
     cluster: &Cluster,
     deadline: Instant,
-    find: impl Fn() -> Result<T, Unavailable> + Copy,
-) -> Result<T, Unavailable> {
+    find: impl Fn() -> Result<T, UnavailableReason> + Copy,
+) -> Result<T, UnavailableReason> {
     let found = cluster.wait_for(MINORITY_TIMEOUT, find).await;
     let is_in_minority = matches!(
         found,
-        Err(Unavailable::NoLeader { reachable, nodes, .. }) if 2 * reachable <= nodes
+        Err(UnavailableReason::NoLeader { reachable, nodes, .. }) if 2 * reachable <= nodes
     );
     // A node that has just started may not have heard the others yet.
     let is_cut_off = node.clock.uptime_ms() > TIMEOUT_MS && is_in_minority;
@@ -387,7 +390,7 @@ fn deadline() -> Instant {
 fn log_refusal(node: &Node, connection: &ConnectionHandle, reason: String) -> String {
     node.logins.log_refusal(
         node.clock.uptime_ms(),
-        &connection.fields(&[("why", &reason)]),
+        &connection.log_fields(&[("why", &reason)]),
     );
     reason
 }

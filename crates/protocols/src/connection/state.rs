@@ -27,8 +27,8 @@ use super::blocked::{self, BlockedState, CloseCause};
 #[cfg(test)]
 use super::isolation::planted;
 use super::pipe::close_write;
-use super::route::{Forwarding, Recording};
-use super::{End, Logger};
+use super::route::{EntryTunnel, RecordedHandshake};
+use super::{ConnectionEnd, Logger};
 
 /// What every connection has. `R` is the protocol's reason for closing.
 pub(crate) struct ConnectionState<R> {
@@ -42,11 +42,11 @@ pub(crate) struct ConnectionState<R> {
     pub(crate) slot: Option<ConnectionSlot>,
     /// The input of the handshake, which a leader on another node would replay. It is kept only in
     /// a cluster, until the client is tunnelled or has opened its virtual host.
-    pub(super) recording: Option<Box<Recording>>,
+    pub(super) recorded_handshake: Option<Box<RecordedHandshake>>,
     /// The tunnel to run after the connection loop, if another node serves the client.
-    pub(super) tunnel: Option<Box<Forwarding>>,
+    pub(super) tunnel: Option<Box<EntryTunnel>>,
     /// Why the connection ends. Setting this field stops the connection loop.
-    pub(crate) end: Option<End<R>>,
+    pub(crate) end_reason: Option<ConnectionEnd<R>>,
 }
 
 thread_local! {
@@ -55,7 +55,7 @@ thread_local! {
 }
 
 /// Lends the thread's read buffer.
-pub(super) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
+pub(super) fn with_read_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
     READ_BUFFER.with_borrow_mut(|buffer| work(buffer))
 }
 
@@ -75,10 +75,10 @@ impl<R> ConnectionState<R> {
             connection.wake.notify_one();
         }
         Self {
-            recording: node
+            recorded_handshake: node
                 .cluster
                 .is_some()
-                .then(|| Box::new(Recording::new(listener))),
+                .then(|| Box::new(RecordedHandshake::new(listener))),
             tunnel: None,
             node: Arc::clone(node),
             connection,
@@ -86,7 +86,7 @@ impl<R> ConnectionState<R> {
             flush_list: FlushList::new(),
             blocked: BlockedState::new(node),
             slot: None,
-            end: None,
+            end_reason: None,
         }
     }
 
@@ -96,21 +96,21 @@ impl<R> ConnectionState<R> {
 
     /// Ends the connection without sending anything more.
     pub(crate) fn abort(&mut self, reason: &str) {
-        self.end = Some(End::Aborted(reason.to_owned()));
+        self.end_reason = Some(ConnectionEnd::Aborted(reason.to_owned()));
     }
 
     /// Marks the handshake as complete, so that the connection appears in listings and events. A
     /// later call changes what they show.
     pub(crate) fn set_open(&self, user: Name, handshake: Handshake) {
-        let Ok(local) = self.connection.local() else {
+        let Ok(local) = self.connection.local_address() else {
             return;
         };
         let since_ms = self
             .connection
-            .opened
+            .info
             .lock()
             .as_ref()
-            .map(|opened| opened.at_ms);
+            .map(|opened| opened.connected_at_ms);
         let ticket_ms = self
             .connection
             .resumption()
@@ -120,14 +120,17 @@ impl<R> ConnectionState<R> {
             .or(ticket_ms)
             .unwrap_or_else(menzil_base::clock::system_ms);
         let opened = Arc::new(ConnectionInfo {
-            at_ms,
-            local,
+            connected_at_ms: at_ms,
+            local_address: local,
             user,
             handshake,
         });
-        *self.connection.opened.lock() = Some(opened);
+        *self.connection.info.lock() = Some(opened);
         if since_ms.is_none() {
-            self.node.metrics.opened.fetch_add(1, Ordering::Relaxed);
+            self.node
+                .metrics
+                .connections_opened
+                .fetch_add(1, Ordering::Relaxed);
             self.node
                 .raise_connection_event("connection.created", &self.connection);
         }
@@ -176,7 +179,7 @@ impl<R> ConnectionState<R> {
         let connection = Arc::clone(&self.connection);
         while input.len() < count && !*node.stopping.borrow() {
             let read = poll_fn(|cx| {
-                with_buffer(|buffer| {
+                with_read_buffer(|buffer| {
                     self.poll_read(cx, buffer)
                         .map_ok(|bytes| input.extend_from_slice(bytes))
                 })
@@ -191,7 +194,7 @@ impl<R> ConnectionState<R> {
                 () = connection.wake.notified() => if node.maintenance.closes_connections() {
                     return connection.wake.notify_one();
                 },
-                () = tokio::time::sleep_until(node.clock.instant(deadline_ms).into()) => return,
+                () = tokio::time::sleep_until(node.clock.instant_at(deadline_ms).into()) => return,
             }
         }
     }
@@ -225,18 +228,18 @@ impl<R> ConnectionState<R> {
 
     /// Ends the blocked state, because the socket is read again although an alarm is active.
     pub(crate) fn unblock(&mut self) {
-        self.blocked.end(&self.connection);
+        self.blocked.unblock(&self.connection);
     }
 
     /// Whether more input may be processed. This is false while flow control or an alarm holds it
     /// back.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn can_process_input(&self) -> bool {
         let connection = &self.connection;
         // A connection is parked while one of its requests waits for the journal.
-        if self.is_outbox_full() || connection.parked.load(Ordering::Acquire) {
+        if self.is_outbox_full() || connection.is_read_paused.load(Ordering::Acquire) {
             return false;
         }
-        if !connection.flow.publisher.load(Ordering::Relaxed) {
+        if !connection.flow.is_publisher.load(Ordering::Relaxed) {
             return true;
         }
         self.node.alarms.blocked_reason(&connection.flow).is_none()
@@ -257,7 +260,7 @@ impl<R> ConnectionState<R> {
 
     /// Records how many bytes of incomplete messages this connection holds, and aborts it if that
     /// takes the node's total over its limit.
-    pub(crate) fn count_assembling(&mut self, bytes: u64) {
+    pub(crate) fn track_incomplete_bytes(&mut self, bytes: u64) {
         let before = self.connection.assembling_bytes.load(Ordering::Relaxed);
         self.connection
             .assembling_bytes
@@ -271,7 +274,7 @@ impl<R> ConnectionState<R> {
                 log::warn(
                     "connection dropped: incomplete messages on this node exceed \
                      assembling_bytes_per_node",
-                    &self.connection.fields(&[]),
+                    &self.connection.log_fields(&[]),
                 );
                 self.interrupt();
                 self.abort("not enough memory for its message");
@@ -282,7 +285,7 @@ impl<R> ConnectionState<R> {
     /// Frees the connection's slot and its share of the memory for incomplete messages.
     pub(crate) fn release_limits(&mut self) {
         self.slot = None;
-        self.count_assembling(0);
+        self.track_incomplete_bytes(0);
     }
 
     /// Tells the shard that the broker is about to close the connection. See
@@ -304,10 +307,12 @@ impl<R> ConnectionState<R> {
     }
 
     /// Puts the queues that the connection consumes from on hold, so that they are kept while the
-    /// client cannot connect. See [`menzil_core::Shard::hold_queues_of`].
+    /// client cannot connect. See [`menzil_core::Shard::hold_connection_queues`].
     pub(crate) fn hold_queues(&self) {
         if let Some(shard) = self.connection.shard() {
-            shard.batch(&self.node).hold_queues_of(self.connection.id);
+            shard
+                .batch(&self.node)
+                .hold_connection_queues(self.connection.id);
         }
     }
 
@@ -328,18 +333,18 @@ impl<R> ConnectionState<R> {
     /// Logs why the connection ended. `client` are the fields that identify its client.
     pub(crate) fn log_end(
         &self,
-        end: &End<R>,
+        end: &ConnectionEnd<R>,
         describe: impl FnOnce(&R) -> (Logger, String),
         client: &[log::Field<'_>],
     ) {
         let (level, description): (Logger, _) = match end {
-            End::Closed(reason) => describe(reason),
-            End::Described(level, description) => (*level, description.clone()),
-            End::Transport(description) | End::Aborted(description) => {
+            ConnectionEnd::Closed(reason) => describe(reason),
+            ConnectionEnd::ClosedWithReason(level, description) => (*level, description.clone()),
+            ConnectionEnd::Transport(description) | ConnectionEnd::Aborted(description) => {
                 (log::debug, description.clone())
             }
         };
-        let mut fields = self.connection.fields(client);
+        let mut fields = self.connection.log_fields(client);
         fields.push(("why", &description));
         level("disconnected", &fields);
     }
@@ -351,18 +356,20 @@ impl<R> ConnectionState<R> {
         connection.flush(&self.node);
         let node = Arc::clone(&self.node);
         let sent = async {
-            while connection.has_unsent() && !connection.broken.load(Ordering::Acquire) {
+            while connection.has_unsent_output()
+                && !connection.has_write_failed.load(Ordering::Acquire)
+            {
                 if connection
                     .shard()
-                    .is_some_and(|shard| shard.marks.is_over())
+                    .is_some_and(|shard| shard.commit_progress.has_ended())
                 {
                     // The shard will commit nothing more, so this output could never be sent.
                     discard_uncommitted(&node, &connection);
                 }
                 let writable = poll_fn(|cx| connection.writer().poll_write_ready(cx));
                 tokio::select! {
-                    _ = writable, if connection.blocked.load(Ordering::Acquire) => {
-                        connection.blocked.store(false, Ordering::Release);
+                    _ = writable, if connection.is_write_blocked.load(Ordering::Acquire) => {
+                        connection.is_write_blocked.store(false, Ordering::Release);
                         connection.flush(&node);
                     }
                     () = connection.wake.notified() => {}
@@ -381,7 +388,7 @@ impl<R> ConnectionState<R> {
 
     /// Reads and discards input until the peer closes the connection.
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        with_buffer(|buffer| {
+        with_read_buffer(|buffer| {
             loop {
                 match ready!(
                     self.reader
@@ -398,17 +405,19 @@ impl<R> ConnectionState<R> {
 impl<R> Drop for ConnectionState<R> {
     /// Also runs after a panic and when the runtime shuts down.
     fn drop(&mut self) {
-        self.count_assembling(0);
+        self.track_incomplete_bytes(0);
         let node = &self.node;
         let connection = &self.connection;
         if let Some(substream) = connection.substream() {
             // The handle may outlive this state in a list of its shard.
             substream.reset();
         }
-        blocked::report(node, connection);
+        blocked::report_closed_while_blocked(node, connection);
         node.remove_connection(connection);
-        if connection.opened.lock().is_some() {
-            node.metrics.closed.fetch_add(1, Ordering::Relaxed);
+        if connection.info.lock().is_some() {
+            node.metrics
+                .connections_closed
+                .fetch_add(1, Ordering::Relaxed);
             node.raise_connection_event("connection.closed", connection);
         }
     }

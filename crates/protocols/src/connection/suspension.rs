@@ -21,7 +21,7 @@ use std::time::Duration;
 use menzil_base::entropy::entropy;
 use menzil_base::trunk::Substream;
 use menzil_core::resume::ClientId;
-use menzil_node::cluster::moves::{Exported, MoveRequest};
+use menzil_node::cluster::moves::{ExportedConnection, MoveRequest};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
@@ -36,8 +36,12 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the connection is ready to accept or decline a request to move. Until then, it reads no
 /// input, and finishes the requests that are deferred or that wait for the journal ("parked").
-pub(super) fn can_answer(handler: &mut impl Handler) -> bool {
-    let is_parked = handler.state().connection.parked.load(Ordering::Acquire);
+pub(super) fn can_answer_move_request(handler: &mut impl Handler) -> bool {
+    let is_parked = handler
+        .state()
+        .connection
+        .is_read_paused
+        .load(Ordering::Acquire);
     if !is_parked && handler.can_suspend() {
         return true;
     }
@@ -78,7 +82,7 @@ async fn try_move(
     let negotiation = handler.negotiation()?;
     let state = handler.state();
     let client = client_id(&state.node, connection)?;
-    if state.end.is_some() {
+    if state.end_reason.is_some() {
         return None;
     }
     let ticket = state.ticket(client, &negotiation)?;
@@ -91,10 +95,10 @@ async fn try_move(
                         return None;
                     }
                 }
-                () = request.expired() => return None,
+                () = request.wait_until_expired() => return None,
             }
         }
-        request.quiesced(client).await
+        request.report_quiesced(client).await
     };
     let exported = tokio::select! {
         exported = quiesce => exported?,
@@ -116,7 +120,7 @@ async fn pause_deliveries_at_change(
             connection.wake.notified().await;
         }
     };
-    let _ = timeout_at(node.clock.instant(expires_at_ms).into(), changed).await;
+    let _ = timeout_at(node.clock.instant_at(expires_at_ms).into(), changed).await;
     if let Some(shard) = connection.shard() {
         let mut flush_list = Vec::new();
         shard
@@ -135,7 +139,7 @@ fn client_id(node: &Node, connection: &ConnectionHandle) -> Option<ClientId> {
     }
     // A client that is connected directly to this node has no ID yet, and gets a random one.
     Some(ClientId {
-        node: node.cluster.as_ref()?.me(),
+        node: node.cluster.as_ref()?.local_id(),
         number: u64::try_from(entropy() >> 64).ok()?,
     })
 }
@@ -144,7 +148,7 @@ fn client_id(node: &Node, connection: &ConnectionHandle) -> Option<ClientId> {
 /// client that has disconnected moves too.
 async fn pause(connection: &ConnectionHandle, substream: &Substream) -> bool {
     substream.send_control(&TunnelMessage::Pause.encode());
-    while let Some(bytes) = substream.control().await {
+    while let Some(bytes) = substream.recv_control().await {
         let answer = TunnelMessage::decode(&bytes);
         if answer == Some(TunnelMessage::Closing) {
             continue;
@@ -164,7 +168,7 @@ async fn pause(connection: &ConnectionHandle, substream: &Substream) -> bool {
 async fn suspend(
     handler: &mut impl Handler,
     connection: &Arc<ConnectionHandle>,
-    exported: Exported,
+    exported: ExportedConnection,
     client: ClientId,
     ticket: Vec<u8>,
 ) -> Option<()> {
@@ -182,7 +186,7 @@ async fn suspend(
         ticket,
         state: suspended.state,
         input: suspended.input,
-        closing: connection.take_closing().map(String::from),
+        close_reason: connection.take_close_request().map(String::from),
     };
 
     match (connection.substream(), suspended.relay) {
@@ -222,14 +226,14 @@ async fn finish_tunnel(
     substream: &Substream,
 ) -> bool {
     // Turn off the substream's flow control, so that a slow client cannot delay the move.
-    substream.lift_window();
+    substream.disable_flow_control();
     connection.flush(node);
-    while connection.has_unsent() && !connection.broken.load(Ordering::Acquire) {
+    while connection.has_unsent_output() && !connection.has_write_failed.load(Ordering::Acquire) {
         // Another thread is writing.
         tokio::task::yield_now().await;
         connection.flush(node);
     }
-    let is_complete = !connection.broken.load(Ordering::Acquire) && !substream.is_reset();
+    let is_complete = !connection.has_write_failed.load(Ordering::Acquire) && !substream.is_reset();
     if is_complete {
         substream.send_control(&TunnelMessage::Moved.encode());
     }
@@ -247,7 +251,7 @@ pub(super) async fn await_last_commit(node: &Node, connection: &Arc<ConnectionHa
     if substream.is_reset() {
         return;
     }
-    if timeout(COMMIT_TIMEOUT, connection.commit_removal(node)).await != Ok(true) {
+    if timeout(COMMIT_TIMEOUT, connection.wait_for_removal_commit(node)).await != Ok(true) {
         connection.flush(node);
         substream.reset();
     }

@@ -24,10 +24,10 @@ use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::connection::ConnectionHandle;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::boundary::Boundary;
-use super::closing::{self, ArrivedInput};
+use super::boundary::FrameTracker;
+use super::closing::{self, RemainingInput};
 use super::pipe::{Pipe, close_write};
-use super::state::{CLOSED_BY_PEER, with_buffer};
+use super::state::{CLOSED_BY_PEER, with_read_buffer};
 use super::{ConnectionState, Handler, ServerClose, blocked};
 
 /// How long a replaced leader may take to send its last output.
@@ -46,7 +46,7 @@ pub(crate) struct Tunnel {
     to_leader: Pipe,
     to_client: Pipe,
     /// The position within the leader's current frame.
-    boundary: Boundary,
+    boundary: FrameTracker,
     has_client_left: bool,
     /// The leader has closed in order, and all of its output was read.
     has_leader_closed: bool,
@@ -54,9 +54,9 @@ pub(crate) struct Tunnel {
     /// not read, because the client's socket is then not read either.
     stall: Option<Pin<Box<Sleep>>>,
     /// The input that is still to be forwarded, if this node is closing the client.
-    last_input: Option<ArrivedInput>,
+    last_input: Option<RemainingInput>,
     /// The input that the leader has asked for, if the leader is closing the client.
-    requested_input: Option<ArrivedInput>,
+    requested_input: Option<RemainingInput>,
 }
 
 /// Why this node closes a tunnelled client itself.
@@ -75,7 +75,7 @@ impl Tunnel {
             writer,
             to_leader: Pipe::default(),
             to_client: Pipe::default(),
-            boundary: Boundary::default(),
+            boundary: FrameTracker::default(),
             has_client_left: false,
             has_leader_closed: false,
             stall: None,
@@ -87,7 +87,7 @@ impl Tunnel {
     /// Copies until the tunnel ends, and returns why it did.
     pub(super) async fn run(mut self: Box<Self>, handler: &mut impl Handler) -> String {
         let connection = Arc::clone(&handler.state().connection);
-        if connection.has_unsent() {
+        if connection.has_unsent_output() {
             return "the client does not read the replies to its handshake".to_owned();
         }
         connection.is_forwarded.store(true, Ordering::Release);
@@ -112,7 +112,7 @@ impl Tunnel {
 
         // This node can insert its close only between two of the leader's frames.
         let _ = timeout(CLOSE_TIMEOUT, self.finish_frame(handler, &connection)).await;
-        if self.boundary.is_reached() && !self.boundary.is_closed && self.to_client.is_empty() {
+        if self.boundary.is_at_boundary() && !self.boundary.is_closed && self.to_client.is_empty() {
             let close = match forced {
                 ForcedClose::Node(_) => handler.closing_bytes(self.boundary.is_open, &reason),
                 ForcedClose::LostLeader => handler.failover_bytes(self.boundary.is_open, &reason),
@@ -130,12 +130,12 @@ impl Tunnel {
         let connection = Arc::clone(&state.connection);
         let cluster = node.cluster.as_ref()?;
         loop {
-            if cluster.has_replaced(self.vhost.as_bytes(), self.leader) {
+            if cluster.has_leader_changed(self.vhost.as_bytes(), self.leader) {
                 let finished = self.finish_output(cluster, handler, &connection);
                 let _ = Box::pin(timeout(OUTPUT_TIMEOUT, finished)).await;
                 break;
             }
-            if let Some(cause) = closing::stop_or_drain(handler.state()) {
+            if let Some(cause) = closing::node_close_cause(handler.state()) {
                 Box::pin(self.finish_input(handler, &connection)).await;
                 return Some(ForcedClose::Node(cause));
             }
@@ -161,7 +161,7 @@ impl Tunnel {
     ) {
         let interval = Duration::from_millis(closing::CHECK_INTERVAL_MS);
         loop {
-            let is_alive = cluster.view().alive.contains(&self.leader);
+            let is_alive = cluster.view().live_nodes.contains(&self.leader);
             let copied = poll_fn(|cx| self.poll_copy(cx, handler, connection));
             if timeout(interval, copied).await.is_ok() || !is_alive {
                 return;
@@ -172,15 +172,15 @@ impl Tunnel {
     /// Copies until the leader has executed and confirmed the input that has arrived.
     async fn finish_input(&mut self, handler: &mut impl Handler, connection: &ConnectionHandle) {
         if let Some(substream) = self.writer.substream() {
-            self.last_input = ArrivedInput::of_tunnel(handler.state());
+            self.last_input = RemainingInput::for_tunnel(handler.state());
             if self.last_input.is_some() {
                 substream.send_control(&TunnelMessage::Closing.encode());
             }
         }
         let interval = Duration::from_millis(closing::CHECK_INTERVAL_MS);
         while let Some(input) = &self.last_input {
-            if input.is_overdue(handler.state()) {
-                return closing::log_unfinished(handler.state());
+            if input.has_timed_out(handler.state()) {
+                return closing::log_input_timeout(handler.state());
             }
             let copied = poll_fn(|cx| self.poll_copy(cx, handler, connection));
             if timeout(interval, copied).await.is_ok() {
@@ -217,7 +217,7 @@ impl Tunnel {
             && let Poll::Ready(Some(message)) = substream.poll_control(cx)
         {
             if TunnelMessage::decode(&message) == Some(TunnelMessage::Flush) {
-                self.requested_input = Some(ArrivedInput::for_flush(state));
+                self.requested_input = Some(RemainingInput::for_flush(state));
             }
         }
     }
@@ -226,7 +226,7 @@ impl Tunnel {
     fn answer_flush<R>(&mut self, state: &ConnectionState<R>) {
         if let Some(input) = &self.requested_input
             && self.to_leader.is_empty()
-            && input.is_read(state)
+            && input.is_fully_read(state)
             && let Some(substream) = self.writer.substream()
         {
             substream.send_control(&TunnelMessage::Flushed.encode());
@@ -244,13 +244,13 @@ impl Tunnel {
         }
         if let Some(input) = &self.last_input
             && let Some(substream) = self.writer.substream()
-            && input.is_read(handler.state())
+            && input.is_fully_read(handler.state())
         {
             substream.send_control(&TunnelMessage::Interrupt.encode());
             self.close_write();
             return Poll::Ready(());
         }
-        with_buffer(|buffer| {
+        with_read_buffer(|buffer| {
             match ready!(handler.state().poll_read(cx, buffer)) {
                 Ok(bytes) => {
                     self.to_leader.push(&self.writer, bytes);
@@ -278,11 +278,11 @@ impl Tunnel {
         stop_at_boundary: bool,
     ) -> Poll<bool> {
         ready!(self.to_client.poll_flush(cx, connection.writer()));
-        with_buffer(|buffer| {
+        with_read_buffer(|buffer| {
             let count = ready!(self.reader.poll_read(cx, &self.writer, READ_BYTES, buffer));
             let bytes = buffer.get(..count.unwrap_or(0)).unwrap_or_default();
             self.has_leader_closed = bytes.is_empty() && self.writer.is_closed_by_peer();
-            let read_head = |boundary: &mut Boundary| handler.read_frame_head(boundary);
+            let read_head = |boundary: &mut FrameTracker| handler.read_frame_head(boundary);
             let consumed = self.boundary.advance(read_head, bytes, stop_at_boundary);
             self.to_client.push(
                 connection.writer(),
@@ -314,7 +314,7 @@ impl Tunnel {
     async fn finish_frame(&mut self, handler: &impl Handler, connection: &ConnectionHandle) {
         loop {
             self.flush(connection).await;
-            if self.boundary.is_reached() {
+            if self.boundary.is_at_boundary() {
                 return;
             }
             let read = poll_fn(|cx| self.poll_leader(cx, handler, connection, true));

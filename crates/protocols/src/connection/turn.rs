@@ -14,20 +14,20 @@ use menzil_node::driver::connection::ConnectionHandle;
 
 /// The pending wait, if there is one. It is boxed, so that it does not enlarge an idle task.
 #[derive(Default)]
-pub(super) struct TurnWait {
+pub(super) struct QuotaWait {
     pending: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
-impl TurnWait {
+impl QuotaWait {
     /// Starts the wait if the publisher has used up its turn. Returns whether a wait is pending, in
-    /// which case the connection must not be read until [`TurnWait::poll`] is ready.
+    /// which case the connection must not be read until [`QuotaWait::poll`] is ready.
     #[inline]
     pub(super) fn start_if_needed(
         &mut self,
         node: &Arc<Node>,
         connection: &Arc<ConnectionHandle>,
     ) -> bool {
-        if self.pending.is_none() && connection.flow.turn.must_wait() {
+        if self.pending.is_none() && connection.flow.commit_quota.must_wait() {
             self.start(Arc::clone(node), Arc::clone(connection));
         }
         self.pending.is_some()
@@ -37,7 +37,7 @@ impl TurnWait {
         self.pending = Some(Box::pin(async move {
             if let Some(shard) = connection.shard() {
                 node.log
-                    .wait_for_turn(&shard.marks, &connection.flow.turn)
+                    .wait_for_quota(&shard.commit_progress, &connection.flow.commit_quota)
                     .await;
             }
         }));

@@ -11,10 +11,10 @@ use menzil_node::driver::connection::ConnectionHandle;
 use super::{ConnectionState, Route};
 
 /// Why a virtual host was not opened on this node.
-pub(crate) enum NotOpened {
+pub(crate) enum OpenFailure {
     Maintenance,
     /// The client is forwarded to the leader of the virtual host, on another node.
-    /// [`ConnectionState::end`] is set, and nothing more may be sent.
+    /// [`ConnectionState::end_reason`] is set, and nothing more may be sent.
     Tunnelled,
     /// No node can serve the client now, for that reason. It is already logged.
     Unavailable(String),
@@ -27,19 +27,19 @@ pub(crate) enum NotOpened {
 impl<R> ConnectionState<R> {
     /// Finds the node that serves the client. If it is this one, checks the user's access and the
     /// connection limits, and attaches the connection to the shard.
-    pub(crate) async fn open_virtual_host(&mut self, vhost: &Name) -> Result<(), NotOpened> {
-        if self.node.refuses(&self.connection) {
-            return Err(NotOpened::Maintenance);
+    pub(crate) async fn open_virtual_host(&mut self, vhost: &Name) -> Result<(), OpenFailure> {
+        if self.node.refuses_client(&self.connection) {
+            return Err(OpenFailure::Maintenance);
         }
         match self.route(vhost).await {
-            Route::Here => {}
-            Route::Tunnel => return Err(NotOpened::Tunnelled),
-            Route::Refused(reason) => return Err(NotOpened::Unavailable(reason)),
+            Route::Local => {}
+            Route::Tunnel => return Err(OpenFailure::Tunnelled),
+            Route::Refused(reason) => return Err(OpenFailure::Unavailable(reason)),
         }
         let check = PermissionCheck::virtual_host(vhost.as_bytes());
         let slot = match self.connection.identity() {
             Some(identity) => {
-                ConnectionSlot::take(&self.node, &self.connection, &identity, check).await
+                ConnectionSlot::acquire(&self.node, &self.connection, &identity, check).await
             }
             None => Err(OpenError::Refused),
         };
@@ -48,11 +48,13 @@ impl<R> ConnectionState<R> {
                 self.slot = Some(slot);
                 Ok(())
             }
-            Err(error) if is_led_elsewhere(&self.node, vhost) => Err(NotOpened::LostLeader(error)),
+            Err(error) if is_led_elsewhere(&self.node, vhost) => {
+                Err(OpenFailure::LostLeader(error))
+            }
             Err(error) => {
                 // Logged now, because many clients disconnect without a closing handshake.
                 self.log_open_error(vhost, error);
-                Err(NotOpened::Refused(error))
+                Err(OpenFailure::Refused(error))
             }
         }
     }
@@ -62,7 +64,7 @@ impl<R> ConnectionState<R> {
         if self
             .node
             .refusal_log_limiter
-            .take(self.node.clock.uptime_ms())
+            .try_acquire(self.node.clock.uptime_ms())
         {
             log_refusal(&self.connection, vhost, describe_open_error(error));
         }
@@ -96,6 +98,6 @@ fn log_refusal(connection: &ConnectionHandle, vhost: &Name, reason: &str) {
         .map_or_else(Name::empty, |identity| identity.name.clone());
     log::warn(
         "access refused",
-        &connection.fields(&[("user", &user), ("virtual_host", vhost), ("why", &reason)]),
+        &connection.log_fields(&[("user", &user), ("virtual_host", vhost), ("why", &reason)]),
     );
 }

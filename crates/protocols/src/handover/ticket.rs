@@ -49,7 +49,7 @@ pub(crate) struct MovedConnection {
     /// What the old leader has received through a tunnel, and not executed.
     pub(crate) input: Vec<u8>,
     /// The reason, if an operator has asked to close the connection during the move.
-    pub(crate) closing: Option<String>,
+    pub(crate) close_reason: Option<String>,
 }
 
 impl Ticket {
@@ -85,8 +85,8 @@ impl MovedConnection {
         for part in [&self.ticket, &self.state, &self.input] {
             out.put_long_string(part);
         }
-        out.put_u8(self.closing.is_some().into());
-        out.put_long_string(self.closing.as_deref().unwrap_or_default().as_bytes());
+        out.put_u8(self.close_reason.is_some().into());
+        out.put_long_string(self.close_reason.as_deref().unwrap_or_default().as_bytes());
         out
     }
 
@@ -101,7 +101,7 @@ impl MovedConnection {
             ticket,
             state,
             input,
-            closing: is_closing.then_some(reason),
+            close_reason: is_closing.then_some(reason),
         })
     }
 }
@@ -126,7 +126,7 @@ mod tests {
                 vhost: "/".into(),
                 listener: "mqtt".to_owned(),
                 peer: "[::1]:40000".parse().unwrap(),
-                entry: TunnelOrigin::new(2, "127.0.0.1:1883".parse().unwrap(), None),
+                entry_node: TunnelOrigin::new(2, "127.0.0.1:1883".parse().unwrap(), None),
                 input: Vec::new(),
             },
             address: "0.0.0.0".parse().unwrap(),
@@ -137,13 +137,13 @@ mod tests {
             ticket: ticket.encode(),
             state: vec![4],
             input: vec![5, 6],
-            closing: Some(String::new()),
+            close_reason: Some(String::new()),
         };
         let bytes = moved.encode();
         assert_eq!(MovedConnection::decode(&bytes).as_ref(), Some(&moved));
         let read = Ticket::decode(&moved.ticket).unwrap();
         assert_eq!(
-            (read.encode(), read.handover.entry.node),
+            (read.encode(), read.handover.entry_node.node),
             (ticket.encode(), 2)
         );
 

@@ -14,25 +14,25 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::entropy::entropy;
 use menzil_base::log;
-use menzil_base::websocket::{NORMAL, WebSocket, WebSocketEvent, WebSocketReply};
+use menzil_base::websocket::{NORMAL_CLOSURE, WebSocket, WebSocketEvent, WebSocketReply};
 use menzil_core::resume::Relay;
 use menzil_core::{ClientInFlight, Command, EndReason};
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{CloseReason, CompactInbound, Inbound, Login, MqttRelay};
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::auth::sessions::cleared_passwords;
-use menzil_node::cluster::moves::Exported;
+use menzil_node::cluster::moves::ExportedConnection;
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::uses_reserved_slots;
-use menzil_node::driver::connection::Refused;
+use menzil_node::driver::connection::ShardClosure;
 
 use super::Authorization;
 use super::Service;
 use super::executor::Executor;
 use super::login::Challenge;
 use crate::connection::{
-    self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Negotiation,
-    ServerClose, Suspended, isolation,
+    self, CloseCause, ConnectionEnd, ConnectionState, FrameTracker, Handler, LazyBatch, Logger,
+    Negotiation, ServerClose, SuspendedConnection, isolation,
 };
 
 /// A WebSocket close frame with status 1001. Unlike DISCONNECT, it may interrupt a packet.
@@ -51,7 +51,7 @@ pub(super) struct Connection {
     reloads: u32,
     /// Whether the connection has detached from its session in the shard.
     has_left: bool,
-    denials_logged: admission::DenialsLogged,
+    denials_logged: admission::LoggedDenials,
 }
 
 /// State that an idle connection does not need. It is boxed to keep such a connection small.
@@ -99,7 +99,7 @@ impl Handler for Connection {
 
     fn wants_input(&self) -> bool {
         self.inbound.wants_bytes()
-            && (self.inbound.is_scanning_for_disconnect() || self.state.has_room())
+            && (self.inbound.is_scanning_for_disconnect() || self.state.can_process_input())
     }
 
     fn has_waiting_input(&self) -> bool {
@@ -133,7 +133,7 @@ impl Handler for Connection {
             && let Some((reason, reply)) = self.take_websocket_end()
         {
             self.send_control([reply]);
-            self.state.end = Some(End::Transport(reason));
+            self.state.end_reason = Some(ConnectionEnd::Transport(reason));
             return true;
         }
         self.compact();
@@ -148,7 +148,7 @@ impl Handler for Connection {
 
     async fn authenticate(&mut self) {
         if let Some(mut login) = self.pending().login.take() {
-            self.answer(&mut login).await;
+            self.handle_login(&mut login).await;
         }
     }
 
@@ -158,14 +158,14 @@ impl Handler for Connection {
 
     fn review_permissions(&mut self) {
         // With `false`, the permissions are checked only if something has changed.
-        self.review(false);
+        self.review_access(false);
     }
 
     fn expires_at_ms(&self) -> Option<u64> {
         self.access.identity.expires_at_ms
     }
 
-    fn on_permissions_known(&mut self) {
+    fn on_permission_results(&mut self) {
         self.review_subscriptions();
         // Enabling the check again ends the session's wait for the backend.
         self.inbound.expand().enable_permission_precheck();
@@ -176,12 +176,12 @@ impl Handler for Connection {
         // Buffered input cannot continue before the backend has answered.
         let awaits_backend = self
             .permission_cache()
-            .is_some_and(|cache| cache.has_unknown());
+            .is_some_and(|cache| cache.needs_lookup());
         !awaits_backend && !self.inbound.is_scanning_for_disconnect() && self.update_blocked()
     }
 
-    fn on_refusal(&mut self, refused: Refused) {
-        if let Refused::Session(reason) = refused {
+    fn on_refusal(&mut self, refused: ShardClosure) {
+        if let ShardClosure::Session(reason) = refused {
             self.in_batch(|inbound, executor| inbound.session_ended(reason, executor));
         }
     }
@@ -189,7 +189,7 @@ impl Handler for Connection {
     fn check_outbound(&mut self) {
         let mut outbound = self.state.connection.outbound();
         let failure = outbound
-            .busy_mqtt()
+            .mqtt_if_expanded()
             .and_then(|mqtt| mqtt.failure().cloned());
         drop(outbound);
         if let Some(fault) = failure {
@@ -216,9 +216,9 @@ impl Handler for Connection {
         if self.inbound.throttled_until_ms().is_some() {
             // A rate-limited connection is not read, so it must check whether its entry node has
             // begun to close the client (`Closing`) or has sent the last input (`Interrupt`).
-            let message = connection::take_entry_message(&self.state);
+            let message = connection::take_control_message(&self.state);
             if message == Some(TunnelMessage::Closing) {
-                self.inbound.expand().lift_rate_limits();
+                self.inbound.expand().remove_rate_limits();
             } else if message == Some(TunnelMessage::Interrupt) {
                 self.state.interrupt();
                 self.state.connection.close_for_transfer();
@@ -228,9 +228,9 @@ impl Handler for Connection {
         self.state.connection.on_idle(now_ms);
     }
 
-    fn lift_rate_limits(&mut self) {
+    fn disable_rate_limits(&mut self) {
         let was_throttled = self.inbound.throttled_until_ms().is_some();
-        self.inbound.expand().lift_rate_limits();
+        self.inbound.expand().remove_rate_limits();
         if was_throttled {
             self.decode_buffered();
         }
@@ -239,16 +239,16 @@ impl Handler for Connection {
     fn close(&mut self, cause: ServerClose<'_>) {
         match cause {
             ServerClose::Shutdown | ServerClose::Maintenance => {
-                self.redirect_or(ReasonCode::ShuttingDown);
+                self.redirect_or_disconnect(ReasonCode::ShuttingDown);
             }
             ServerClose::Transfer(text) | ServerClose::BackendUnavailable(text) => {
-                self.close_for_now(text);
+                self.close_for_reconnect(text);
             }
             ServerClose::Operator(_) => {
                 // Apply pending permission changes first, because a revoked login has a more
                 // specific reason code.
-                self.review(false);
-                let reloadable = self.service.reloadable();
+                self.review_access(false);
+                let reloadable = self.service.reloadable_settings();
                 match reloadable.redirect {
                     Some(reason) => self.redirect(reason, &reloadable),
                     None => self.disconnect(ReasonCode::AdministrativeAction),
@@ -257,7 +257,7 @@ impl Handler for Connection {
         }
     }
 
-    fn leave(&mut self) {
+    fn leave_shard(&mut self) {
         if self.has_left {
             return;
         }
@@ -269,7 +269,7 @@ impl Handler for Connection {
             request,
         });
         self.state.leave_shard(last_command);
-        self.review_after_leaving();
+        self.review_after_disconnect();
         let client_id: &[u8] = self.inbound.client_id();
         cleared_passwords::after_disconnect(
             &self.state.node,
@@ -280,11 +280,11 @@ impl Handler for Connection {
 
     fn before_linger(&mut self) {
         if self.websocket.as_deref().is_some_and(WebSocket::is_open) {
-            self.send_control([WebSocketReply::Close(NORMAL)]);
+            self.send_control([WebSocketReply::Close(NORMAL_CLOSURE)]);
         }
     }
 
-    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
         if self.websocket.is_some() {
             boundary.read_websocket_head()
         } else {
@@ -298,11 +298,11 @@ impl Handler for Connection {
         }
         // `busy` returns `None` only for the compact form. A tunnelled client has no session on
         // this node, so its state is never compacted.
-        let Some(inbound) = self.inbound.busy() else {
+        let Some(inbound) = self.inbound.as_expanded() else {
             return Vec::new();
         };
-        let packet = match self.other_server() {
-            Some(server) if is_open => inbound.redirection(&server, text),
+        let packet = match self.alternate_server() {
+            Some(server) if is_open => inbound.encode_redirect(&server, text),
             Some(_) | None => inbound.unavailable(is_open, text),
         };
         packet.unwrap_or_default()
@@ -317,22 +317,22 @@ impl Handler for Connection {
     }
 
     fn negotiation(&mut self) -> Option<Negotiation> {
-        if !self.may_move_now() {
+        if !self.is_ready_to_move() {
             return None;
         }
         self.describe_handshake()
     }
 
     fn can_suspend(&self) -> bool {
-        self.may_move_now()
+        self.is_ready_to_move()
     }
 
-    fn suspend(&mut self, exported: &Exported) -> Option<Suspended> {
+    fn suspend(&mut self, exported: &ExportedConnection) -> Option<SuspendedConnection> {
         self.suspend_session(exported)
     }
 
-    fn log_end(&self, end: &End<CloseReason>) {
-        let client_id = admission::for_log(self.inbound.client_id());
+    fn log_end(&self, end: &ConnectionEnd<CloseReason>) {
+        let client_id = admission::escape_for_log(self.inbound.client_id());
         let client: [log::Field<'_>; 2] = [("client_id", &client_id), ("user", self.access.user())];
         self.state.log_end(end, describe_close, &client);
     }
@@ -341,8 +341,8 @@ impl Handler for Connection {
 impl Connection {
     pub(super) fn new(state: ConnectionState<CloseReason>, service: Arc<Service>) -> Self {
         // If the tunnel comes from this same node, the client's socket is already counted.
-        if !state.node.is_own_tunnel(&state.connection) {
-            service.open.fetch_add(1, Ordering::Relaxed);
+        if !state.node.is_loopback_tunnel(&state.connection) {
+            service.open_connections.fetch_add(1, Ordering::Relaxed);
         }
         let inbound = Inbound::new(
             Arc::clone(&service.config),
@@ -358,9 +358,9 @@ impl Connection {
             pending: None,
             inbound: CompactInbound::new(inbound),
             access: Authorization::before_login(),
-            reloads: service.reloads(),
+            reloads: service.reload_count(),
             has_left: false,
-            denials_logged: admission::DenialsLogged::default(),
+            denials_logged: admission::LoggedDenials::default(),
             state,
             service,
         }
@@ -383,7 +383,8 @@ impl Connection {
 
     /// Reports the bytes of incomplete packets, which count against the node's memory limit.
     fn count_assembling(&mut self) {
-        self.state.count_assembling(self.inbound.assembling_bytes());
+        self.state
+            .track_incomplete_bytes(self.inbound.assembling_bytes());
     }
 
     fn decode(&mut self, bytes: &[u8]) {
@@ -409,7 +410,7 @@ impl Connection {
                     WebSocketEvent::Reply(reply) => replies.push(reply),
                     WebSocketEvent::Close(reason, reply) => end = Some((reason, reply)),
                 }
-                if end.is_some() || executor.is_over() {
+                if end.is_some() || executor.is_closed() {
                     return;
                 }
             }
@@ -437,19 +438,19 @@ impl Connection {
         let state = &mut self.state;
         let service = &self.service;
         let cause = state.check_alarms(|| {
-            let open = service.open.load(Ordering::Relaxed);
+            let open = service.open_connections.load(Ordering::Relaxed);
             uses_reserved_slots(open as u64, service.connections_max as u64)
         });
-        let is_broken = state.connection.broken.load(Ordering::Acquire);
+        let is_broken = state.connection.has_write_failed.load(Ordering::Acquire);
         if is_broken && let Some(socket) = state.connection.socket() {
             // Input that has already arrived is still read, and then the stream ends.
             let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Read);
         }
         match cause {
-            Some(CloseCause::NearLimit) => self.disconnect(ReasonCode::ServerBusy),
+            Some(CloseCause::NearConnectionLimit) => self.disconnect(ReasonCode::ServerBusy),
             Some(CloseCause::PeerGone) => self.scan_for_disconnect(),
             None if is_broken && state.is_outbox_full() => self.scan_for_disconnect(),
-            None if self.inbound.is_blocked() && state.has_room() => {
+            None if self.inbound.is_blocked() && state.can_process_input() => {
                 self.inbound.expand().unblock();
                 self.decode_buffered();
             }
@@ -486,11 +487,11 @@ impl Connection {
         let mut executor = Executor::new(batch, &mut self.access);
         let inbound = self.inbound.expand();
         inbound.set_alarm(node.alarms.is_past_watermark());
-        if !isolation::survives(connection, || work(inbound, &mut executor)) {
+        if !isolation::run_catching_panic(connection, || work(inbound, &mut executor)) {
             // The session's state cannot be trusted after a panic, so tell the shard from here.
             let _ = inbound.disconnected();
-            executor.abandon();
-            self.state.end = Some(End::Aborted("internal error".to_owned()));
+            executor.detach_session();
+            self.state.end_reason = Some(ConnectionEnd::Aborted("internal error".to_owned()));
         }
 
         let outcome = executor.finish();
@@ -502,7 +503,7 @@ impl Connection {
             self.pending.get_or_insert_default().login = outcome.login;
         }
         if let Some(reason) = outcome.end {
-            self.state.end = Some(End::Closed(reason));
+            self.state.end_reason = Some(ConnectionEnd::Closed(reason));
         }
 
         node.flush(&mut self.state.flush_list);
@@ -512,16 +513,18 @@ impl Connection {
         if let Some(filter) = &outcome.denied_filter {
             self.log_denied_subscription(filter);
         }
-        if outcome.denied > 0 {
-            self.log_denied_publish(outcome.denied, &outcome.denied_topic);
+        if outcome.denied_publishes > 0 {
+            self.log_denied_publish(outcome.denied_publishes, &outcome.denied_topic);
         }
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        if !self.state.node.is_own_tunnel(&self.state.connection) {
-            self.service.open.fetch_sub(1, Ordering::Relaxed);
+        if !self.state.node.is_loopback_tunnel(&self.state.connection) {
+            self.service
+                .open_connections
+                .fetch_sub(1, Ordering::Relaxed);
         }
     }
 }

@@ -34,7 +34,7 @@ pub(super) struct Outcome {
     pub(super) login: Option<Box<Login>>,
     pub(super) end: Option<CloseReason>,
     /// The number of publishes that were denied.
-    pub(super) denied: u64,
+    pub(super) denied_publishes: u64,
     /// The topic of the last publish that was denied.
     pub(super) denied_topic: bytes::Bytes,
     /// The topic filter of the first subscription that was denied.
@@ -54,7 +54,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Whether the session has closed the connection.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.outcome.end.is_some()
     }
 
@@ -74,7 +74,7 @@ impl<'a> Executor<'a> {
 
     /// Detaches the session as if the socket had closed.
     #[cold]
-    pub(super) fn abandon(&mut self) {
+    pub(super) fn detach_session(&mut self) {
         self.request(SessionRequest::Leave {
             with_will: true,
             expiry: None,
@@ -128,7 +128,7 @@ impl Sink for Executor<'_> {
                     .send(|outbound| outbound.mqtt().map(|mqtt| mqtt.send(outgoing)));
             }
             Action::Denied { topic, .. } => {
-                self.outcome.denied += 1;
+                self.outcome.denied_publishes += 1;
                 self.outcome.denied_topic = topic;
             }
             Action::Close { reason } => self.outcome.end = Some(reason),
@@ -219,14 +219,14 @@ impl Sink for Executor<'_> {
     }
 
     fn rights(&mut self) -> Option<Arc<TopicRights>> {
-        self.access.topics.clone()
+        self.access.topic_rights.clone()
     }
 
     /// Returns how many of the client's publishes have been acknowledged.
     fn answered(&mut self) -> u64 {
         let answered = self
             .batch
-            .outbound(|outbound| Some(outbound.mqtt()?.answered()));
+            .with_outbound(|outbound| Some(outbound.mqtt()?.answered()));
         answered.unwrap_or(0)
     }
 }

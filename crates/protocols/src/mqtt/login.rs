@@ -18,17 +18,17 @@ use menzil_model::Name;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
 use menzil_node::auth::access::{self, Identity};
-use menzil_node::auth::login::{PendingLogin, Session, login_certified, login_to};
+use menzil_node::auth::login::{MqttLoginContext, PendingLogin, login_to, login_with_certificate};
 use menzil_node::auth::sessions::anonymous;
 use menzil_node::auth::users::{PasswordFingerprint, Users};
 use menzil_node::driver::Node;
 
 use super::Service;
-use super::service::UnknownUser;
+use super::service::UnknownUserPolicy;
 use crate::connection::{Handler, await_login};
 
 /// The state of a login, with the authentication data for the client.
-pub(crate) enum Progress {
+pub(crate) enum LoginStep {
     /// The login is complete. With SCRAM, the data is the server's final message.
     Authenticated(Identity, Option<Vec<u8>>),
     /// The client must answer this challenge.
@@ -43,21 +43,21 @@ pub(crate) struct Challenge {
 
 /// A refused login: the reason code for the client and the explanation for the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Refused {
+pub(crate) struct LoginRefusal {
     pub(crate) reason: ReasonCode,
-    pub(crate) advice: &'static str,
+    pub(crate) explanation: &'static str,
 }
 
 /// Authenticates the client, whose address is `from`. Returns `None` if the connection has ended
 /// meanwhile.
-pub(crate) async fn check(
+pub(crate) async fn authenticate(
     handler: &mut impl Handler,
     service: &Service,
     login: &Login,
     challenge: Option<Box<Challenge>>,
     from: IpAddr,
-    session: Option<Session<'_>>,
-) -> Option<Result<Progress, Refused>> {
+    session: Option<MqttLoginContext<'_>>,
+) -> Option<Result<LoginStep, LoginRefusal>> {
     let state = handler.state();
     let node = Arc::clone(&state.node);
     let connection = Arc::clone(&state.connection);
@@ -71,8 +71,8 @@ pub(crate) async fn check(
         session
     ));
     let mut progress = await_login(handler, login.is_renewal, admitted).await?;
-    if let Ok(Progress::Authenticated(identity, _)) = &mut progress {
-        identity.scope = service.scope.clone();
+    if let Ok(LoginStep::Authenticated(identity, _)) = &mut progress {
+        identity.listener_scope = service.scope.clone();
         if let Err(refused) = check_scope(&node, service, &login.client_id, identity) {
             return Some(Err(refused));
         }
@@ -88,21 +88,23 @@ pub(super) fn check_resumed(
     identity: &Identity,
     from: IpAddr,
     vhost: &Name,
-) -> Result<(), Refused> {
+) -> Result<(), LoginRefusal> {
     if identity.is_anonymous {
         check_anonymous(service, from)?;
     }
     let takes_any_name = service.certificate_login && service.certificate_any_user;
-    let is_confined = service.is_confined || identity.is_anonymous || identity.is_certificate_only;
-    if identity.scope != service.scope
+    let is_confined =
+        service.is_vhost_fixed || identity.is_anonymous || identity.is_certificate_only;
+    if identity.listener_scope != service.scope
         || (is_confined && *vhost != service.vhost)
         || (identity.is_anonymous && identity.name != service.anonymous_user)
         || (identity.is_certificate_only && !takes_any_name)
-        || (identity.unverified_name.is_some() && service.unknown_user != UnknownUser::Unverified)
+        || (identity.unverified_name.is_some()
+            && service.unknown_user != UnknownUserPolicy::Unverified)
     {
-        return Err(Refused {
+        return Err(LoginRefusal {
             reason: ReasonCode::NotAuthorized,
-            advice: "the new leader's listener has other login settings",
+            explanation: "the new leader's listener has other login settings",
         });
     }
     check_scope(node, service, client_id, identity)
@@ -114,16 +116,16 @@ fn check_scope(
     service: &Service,
     client_id: &[u8],
     identity: &Identity,
-) -> Result<(), Refused> {
+) -> Result<(), LoginRefusal> {
     let user = identity.name.as_bytes();
     let scope = service.scope.as_bytes();
     let table = node.users.table();
     // Only users that this broker defines have a stamp.
-    let is_user = identity.stamp.is_some();
+    let is_user = identity.password_fingerprint.is_some();
     let takes_any_name = service.certificate_login && service.certificate_any_user;
-    let refusal = if anonymous::stored_owner(node, identity).is_none() {
+    let refusal = if anonymous::encode_owner(node, identity).is_none() {
         Some("the user name and the listener's name may have 250 bytes together: shorten one")
-    } else if is_user && !(takes_any_name && table.is_foreign(user, scope)) {
+    } else if is_user && !(takes_any_name && table.is_other_listener_user(user, scope)) {
         table.refusal_reason(user, scope, client_id)
     } else {
         None
@@ -142,16 +144,16 @@ async fn admit(
     challenge: Option<Box<Challenge>>,
     from: IpAddr,
     certificate: Option<&Certificate>,
-    session: Option<Session<'_>>,
-) -> Result<Progress, Refused> {
+    session: Option<MqttLoginContext<'_>>,
+) -> Result<LoginStep, LoginRefusal> {
     // Redis clients do not choose an identifier.
     if let Some(certificate) = certificate
         && service.protocol != Protocol::Resp
         && !allows_client_id(certificate, &login.client_id)
     {
-        return Err(Refused {
+        return Err(LoginRefusal {
             reason: ReasonCode::ClientIdNotValid,
-            advice: "the client identifier differs from the certificate field that \
+            explanation: "the client identifier differs from the certificate field that \
                      tls_client_id_from selects",
         });
     }
@@ -160,17 +162,17 @@ async fn admit(
         && let Some(certificate) = certificate
     {
         if login.step.is_some() {
-            return Err(Refused {
+            return Err(LoginRefusal {
                 reason: ReasonCode::BadAuthenticationMethod,
-                advice: "mqtt_certificate_login is set: a client with a certificate cannot use \
+                explanation: "mqtt_certificate_login is set: a client with a certificate cannot use \
                          another authentication method",
             });
         }
         let protocol = service.login_protocol();
         let any_user = service.certificate_any_user;
         let identity =
-            login_certified(node, certificate, from, protocol, session, any_user).await?;
-        return Ok(Progress::Authenticated(identity, None));
+            login_with_certificate(node, certificate, from, protocol, session, any_user).await?;
+        return Ok(LoginStep::Authenticated(identity, None));
     }
 
     if let Some(step) = &login.step {
@@ -205,8 +207,8 @@ async fn admit_by_password(
     service: &Service,
     login: &Login,
     from: IpAddr,
-    session: Option<Session<'_>>,
-) -> Result<Progress, Refused> {
+    session: Option<MqttLoginContext<'_>>,
+) -> Result<LoginStep, LoginRefusal> {
     let password = match &login.password {
         Some(password) => password.as_bytes(),
         None => &[],
@@ -216,7 +218,7 @@ async fn admit_by_password(
         Some(user) if !user.is_empty() || may_be_token(node, password) => user,
         // A password without a user name (MQTT 5.0) identifies nobody.
         Some(_) | None => {
-            return Ok(Progress::Authenticated(
+            return Ok(LoginStep::Authenticated(
                 anonymous(node, service, from)?,
                 None,
             ));
@@ -227,18 +229,19 @@ async fn admit_by_password(
     let scope = service.scope.as_bytes();
     // Depending on the settings, a user name that this listener does not know is admitted as an
     // anonymous client.
-    if service.unknown_user != UnknownUser::Checked
-        && (node.users.stamp(user).is_none() || table.is_foreign(user, scope))
+    if service.unknown_user != UnknownUserPolicy::Checked
+        && (node.users.password_fingerprint(user).is_none()
+            || table.is_other_listener_user(user, scope))
         && let Ok(mut identity) = anonymous(node, service, from)
     {
-        if service.unknown_user == UnknownUser::Unverified && !user.is_empty() {
-            identity = anonymous::unverified(node, identity, user).ok_or(Refused {
+        if service.unknown_user == UnknownUserPolicy::Unverified && !user.is_empty() {
+            identity = anonymous::with_unverified_name(node, identity, user).ok_or(LoginRefusal {
                 reason: ReasonCode::BadCredentials,
-                advice: "an unverified user name and mqtt_anonymous_user may have 253 bytes \
+                explanation: "an unverified user name and mqtt_anonymous_user may have 253 bytes \
                          together: shorten the user name",
             })?;
         }
-        return Ok(Progress::Authenticated(identity, None));
+        return Ok(LoginStep::Authenticated(identity, None));
     }
 
     let attempt = Attempt {
@@ -247,12 +250,12 @@ async fn admit_by_password(
         from,
         protocol: service.login_protocol(),
     };
-    let identity = if !scope.is_empty() && table.is_of_files(user) {
+    let identity = if !scope.is_empty() && table.is_file_user(user) {
         Box::pin(login_by_listener_files(node, attempt, scope)).await?
     } else {
         login_to(node, attempt, session).await?
     };
-    Ok(Progress::Authenticated(identity, None))
+    Ok(LoginStep::Authenticated(identity, None))
 }
 
 /// Checks a password against the listener's own files, which the backends do not know.
@@ -269,15 +272,15 @@ async fn login_by_listener_files(
         ..
     } = attempt;
     // The stamp is compared afterwards, because the password may change during the check.
-    let stamp = node.users.stamp(user);
+    let stamp = node.users.password_fingerprint(user);
     let verified = tokio::select! {
         biased;
         verified = node.users.verify_in(attempt, scope) => verified,
         () = node.stopped() => Err(LoginRefused::Busy),
     };
-    pending_login.end(verified.and_then(|()| {
-        let identity = access::known(&node.users, user, from, protocol)?;
-        if identity.stamp != stamp {
+    pending_login.finish(verified.and_then(|()| {
+        let identity = access::authenticated_identity(&node.users, user, from, protocol)?;
+        if identity.password_fingerprint != stamp {
             return Err(LoginRefused::Credentials);
         }
         Ok(identity)
@@ -300,22 +303,22 @@ pub(crate) fn claimed_user<'a>(
 }
 
 /// Answers the client's first SCRAM message with a challenge (RFC 5802).
-fn begin_scram(users: &Users, step: &AuthStep) -> Result<Progress, Refused> {
+fn begin_scram(users: &Users, step: &AuthStep) -> Result<LoginStep, LoginRefusal> {
     if step.method != SCRAM_SHA_256 || !users.has_scram() {
-        return Err(Refused {
+        return Err(LoginRefusal {
             reason: ReasonCode::BadAuthenticationMethod,
-            advice: "the only supported authentication method is SCRAM-SHA-256, for users \
+            explanation: "the only supported authentication method is SCRAM-SHA-256, for users \
                      created with `menzil hash-password --scram`",
         });
     }
-    let first = ScramFirst::read(&step.data).map_err(|_| Refused {
+    let first = ScramFirst::read(&step.data).map_err(|_| LoginRefusal {
         reason: ReasonCode::BadCredentials,
-        advice: "malformed authentication data: expected n,,n=USER,r=NONCE",
+        explanation: "malformed authentication data: expected n,,n=USER,r=NONCE",
     })?;
-    let stamp = users.stamp(first.user());
+    let stamp = users.password_fingerprint(first.user());
     let credentials = users.scram(first.user()).ok_or(LoginRefused::Credentials)?;
     let (exchange, data) = first.answer(credentials, entropy());
-    Ok(Progress::Challenged(
+    Ok(LoginStep::Challenged(
         Box::new(Challenge { exchange, stamp }),
         data,
     ))
@@ -327,7 +330,7 @@ fn finish_scram(
     Challenge { exchange, stamp }: Challenge,
     step: &AuthStep,
     from: IpAddr,
-) -> Result<Progress, Refused> {
+) -> Result<LoginStep, LoginRefusal> {
     let user = exchange.user().to_vec();
     let attempt = Attempt {
         user: &user,
@@ -338,39 +341,39 @@ fn finish_scram(
     let pending_login = PendingLogin::begin(node, &attempt)?;
     let data = exchange.finish(&step.data).ok();
     let verdict = data.ok_or(LoginRefused::Credentials).and_then(|data| {
-        let identity = access::known(&node.users, &user, from, Protocol::Mqtt)?;
+        let identity = access::authenticated_identity(&node.users, &user, from, Protocol::Mqtt)?;
         // The user may have changed since the challenge.
-        if identity.stamp != stamp {
+        if identity.password_fingerprint != stamp {
             return Err(LoginRefused::Credentials);
         }
-        Ok(Progress::Authenticated(identity, Some(data)))
+        Ok(LoginStep::Authenticated(identity, Some(data)))
     });
-    Ok(pending_login.end(verdict)?)
+    Ok(pending_login.finish(verdict)?)
 }
 
 /// Admits an anonymous client if the listener allows it, and counts a successful login.
-fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Identity, Refused> {
+fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Identity, LoginRefusal> {
     check_anonymous(service, from)?;
-    node.logins.count(service.login_protocol(), true);
+    node.logins.record_attempt(service.login_protocol(), true);
     Ok(anonymous::identity(node, service.anonymous_user.clone()))
 }
 
-fn check_anonymous(service: &Service, from: IpAddr) -> Result<(), Refused> {
+fn check_anonymous(service: &Service, from: IpAddr) -> Result<(), LoginRefusal> {
     match service.anonymous {
-        Anonymous::Loopback if !is_loopback(from) => Err(Refused {
+        Anonymous::Loopback if !is_loopback(from) => Err(LoginRefusal {
             reason: ReasonCode::NotAuthorized,
-            advice: "anonymous clients may connect over loopback only: configure a user name and \
+            explanation: "anonymous clients may connect over loopback only: configure a user name and \
                      password in the client, or set mqtt_anonymous = \"always\"",
         }),
-        Anonymous::Never => Err(Refused {
+        Anonymous::Never => Err(LoginRefusal {
             reason: ReasonCode::NotAuthorized,
-            advice: "mqtt_anonymous is \"never\": configure a user name and password in the client",
+            explanation: "mqtt_anonymous is \"never\": configure a user name and password in the client",
         }),
         Anonymous::Loopback | Anonymous::Always => Ok(()),
     }
 }
 
-impl From<LoginRefused> for Refused {
+impl From<LoginRefused> for LoginRefusal {
     fn from(refused: LoginRefused) -> Self {
         let reason = match refused {
             LoginRefused::Credentials | LoginRefused::Unproved(_) => ReasonCode::BadCredentials,
@@ -380,6 +383,9 @@ impl From<LoginRefused> for Refused {
             LoginRefused::Busy => ReasonCode::ServerBusy,
         };
         let advice = refused.advice();
-        Self { reason, advice }
+        Self {
+            reason,
+            explanation: advice,
+        }
     }
 }

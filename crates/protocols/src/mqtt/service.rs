@@ -14,14 +14,14 @@ use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
 use menzil_mqtt::{CompactOutbound, MqttConfig, Rate};
 use menzil_node::auth::access::Identity;
 use menzil_node::auth::sessions::authorization::{AccessContext, Authorization};
-use menzil_node::auth::sessions::{TopicRules, other_exchange};
+use menzil_node::auth::sessions::{TopicRules, exchange_override};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::driver::outbound::Outbound;
 use parking_lot::Mutex;
 
 use super::connection::Connection;
-use crate::connection::{self, Arrival};
+use crate::connection::{self, ResumingClient};
 use crate::service::{self, Incoming};
 
 /// The settings and counters of one MQTT or Redis listener.
@@ -36,7 +36,7 @@ pub(crate) struct Service {
     /// The listener's virtual host.
     pub(crate) vhost: Name,
     /// Whether `mqtt_virtual_host` is set, so that clients cannot choose another virtual host.
-    pub(crate) is_confined: bool,
+    pub(crate) is_vhost_fixed: bool,
     /// The exchange that permissions are checked against.
     pub(crate) exchange: Name,
     /// The listener's name if it has its own password files, rule files or mount point. Otherwise
@@ -46,18 +46,18 @@ pub(crate) struct Service {
     pub(crate) anonymous: Anonymous,
     /// The user name under which anonymous clients are listed.
     pub(crate) anonymous_user: Name,
-    pub(crate) unknown_user: UnknownUser,
+    pub(crate) unknown_user: UnknownUserPolicy,
     /// Whether a client certificate identifies the user.
     pub(crate) certificate_login: bool,
     /// Whether a certificate is accepted even if its name is not that of a known user.
     pub(crate) certificate_any_user: bool,
     /// The number of open connections.
-    pub(crate) open: AtomicUsize,
+    pub(crate) open_connections: AtomicUsize,
     pub(crate) connections_max: usize,
-    reloadable: Mutex<Arc<Reloadable>>,
+    reloadable_settings: Mutex<Arc<ReloadableSettings>>,
     connect_rate: Mutex<Rate>,
     /// The number of reloads so far. Connections compare it to notice a reload.
-    reloads: AtomicU32,
+    reload_count: AtomicU32,
     denial_log_limiter: RateLimiter,
     /// The identity and the session owner of the last login. A fleet of clients often has one user,
     /// and its connections then share one copy of each.
@@ -67,7 +67,7 @@ pub(crate) struct Service {
 
 /// How a user name that is not a known user is treated where anonymous clients are allowed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UnknownUser {
+pub(crate) enum UnknownUserPolicy {
     /// The authentication backends decide.
     Checked,
     /// The name is ignored.
@@ -77,7 +77,7 @@ pub(crate) enum UnknownUser {
 }
 
 /// The settings that a reload changes.
-pub(super) struct Reloadable {
+pub(super) struct ReloadableSettings {
     /// The rules that restrict access to topics, if there are any.
     pub(super) rules: Option<Arc<TopicRules>>,
     /// The reason code with which all clients are redirected, if `mqtt_redirect` is set.
@@ -89,7 +89,7 @@ pub(super) struct Reloadable {
 impl service::Service for Service {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
         let max = self.connections_max;
-        let limit_reached = (self.open.load(Ordering::Relaxed) >= max).then_some(max);
+        let limit_reached = (self.open_connections.load(Ordering::Relaxed) >= max).then_some(max);
         let mqtt_outbound = menzil_mqtt::Outbound::new(incoming.node.clock.now_ms());
         let outbound = Outbound::Mqtt(CompactOutbound::new(mqtt_outbound));
         if let Some(state) = incoming.admit(self.protocol, outbound, limit_reached) {
@@ -97,14 +97,14 @@ impl service::Service for Service {
         }
     }
 
-    fn restore(self: Arc<Self>, arrival: Arrival) -> Result<(), String> {
+    fn restore(self: Arc<Self>, arrival: ResumingClient) -> Result<(), String> {
         Connection::restore(self, arrival)
     }
 
     /// Stores the reloaded settings. Each connection applies them when it next wakes or reads.
     fn reload(&self, settings: &Settings, rules: Option<Arc<TopicRules>>) {
-        *self.reloadable.lock() = Arc::new(Reloadable::new(settings, rules));
-        self.reloads.fetch_add(1, Ordering::Release);
+        *self.reloadable_settings.lock() = Arc::new(ReloadableSettings::new(settings, rules));
+        self.reload_count.fetch_add(1, Ordering::Release);
     }
 }
 
@@ -123,7 +123,7 @@ impl Service {
         } else {
             settings.virtual_hosts.first()?
         };
-        let vhost = Name::cut(virtual_host.as_bytes());
+        let vhost = Name::truncated_from(virtual_host.as_bytes());
         if node.cluster.is_none() {
             node.shards.get(vhost.as_bytes())?;
         }
@@ -135,31 +135,34 @@ impl Service {
                 listener.protocol
             },
             listener: listener.name.clone(),
-            config: Arc::new(config(listener, other_exchange(&node.settings, listener))),
+            config: Arc::new(config(
+                listener,
+                exchange_override(&node.settings, listener),
+            )),
             websocket: websocket_options(listener).map(Arc::new),
-            scope: Name::cut(listener.scope.as_bytes()),
+            scope: Name::truncated_from(listener.scope.as_bytes()),
             vhost,
-            is_confined,
-            exchange: Name::cut(settings.mqtt_exchange.as_bytes()),
+            is_vhost_fixed: is_confined,
+            exchange: Name::truncated_from(settings.mqtt_exchange.as_bytes()),
             anonymous: settings.mqtt_anonymous,
             anonymous_user: match settings.mqtt_anonymous_user.as_bytes() {
                 [] => Name::from(menzil_base::config::ANONYMOUS),
-                user => Name::cut(user),
+                user => Name::truncated_from(user),
             },
             unknown_user: if settings.mqtt_unverified_users {
-                UnknownUser::Unverified
+                UnknownUserPolicy::Unverified
             } else if settings.mqtt_unknown_as_anonymous {
-                UnknownUser::Anonymous
+                UnknownUserPolicy::Anonymous
             } else {
-                UnknownUser::Checked
+                UnknownUserPolicy::Checked
             },
             certificate_login: settings.mqtt_certificate_login,
             certificate_any_user: settings.mqtt_certificate_any_user,
-            open: AtomicUsize::new(0),
+            open_connections: AtomicUsize::new(0),
             connections_max: settings.connections_max,
-            reloadable: Mutex::new(Arc::new(Reloadable::new(settings, rules))),
+            reloadable_settings: Mutex::new(Arc::new(ReloadableSettings::new(settings, rules))),
             connect_rate: Mutex::new(Rate::new(settings.mqtt_connects_per_second)),
-            reloads: AtomicU32::new(0),
+            reload_count: AtomicU32::new(0),
             denial_log_limiter: RateLimiter::default(),
             last_identity: Mutex::default(),
             last_owner: Mutex::new(Name::empty()),
@@ -176,8 +179,8 @@ impl Service {
         }
     }
 
-    pub(super) fn reloadable(&self) -> Arc<Reloadable> {
-        Arc::clone(&self.reloadable.lock())
+    pub(super) fn reloadable_settings(&self) -> Arc<ReloadableSettings> {
+        Arc::clone(&self.reloadable_settings.lock())
     }
 
     /// Applies the current topic rules and permissions to a client of this listener.
@@ -188,20 +191,20 @@ impl Service {
         node: &Node,
         connection: &ConnectionHandle,
     ) -> Authorization {
-        let reloadable = self.reloadable();
+        let reloadable = self.reloadable_settings();
         let shard = connection.shard();
         let context = AccessContext {
             rules: reloadable.rules.as_deref(),
-            scope: self.scope.as_bytes(),
+            listener_scope: self.scope.as_bytes(),
             exchange: self.exchange.clone(),
             vhost: shard.as_ref().map(|shard| &shard.name),
         };
-        Authorization::of(identity, client_id, context, node)
+        Authorization::for_client(identity, client_id, context, node)
     }
 
     /// The number of reloads so far.
-    pub(super) fn reloads(&self) -> u32 {
-        self.reloads.load(Ordering::Acquire)
+    pub(super) fn reload_count(&self) -> u32 {
+        self.reload_count.load(Ordering::Acquire)
     }
 
     /// Counts a CONNECT. Returns false if it exceeds the rate limit.
@@ -217,7 +220,7 @@ impl Service {
     /// Wraps the identity in an `Arc`, reusing that of the last login if the two are
     /// interchangeable. The identity of a user with topic permissions is never shared, because it
     /// caches a regular expression that is specific to one client.
-    pub(super) fn share_identity(&self, identity: Identity, vhost: &Name) -> Arc<Identity> {
+    pub(super) fn intern_identity(&self, identity: Identity, vhost: &Name) -> Arc<Identity> {
         if !identity
             .authority
             .allows_every_topic(vhost.as_bytes(), self.exchange.as_bytes())
@@ -236,7 +239,7 @@ impl Service {
     }
 
     /// Returns a name that equals `owner`, and shares its memory with the last login's if possible.
-    pub(super) fn share_owner(&self, owner: Name) -> Name {
+    pub(super) fn intern_owner(&self, owner: Name) -> Name {
         let mut last = self.last_owner.lock();
         if *last != owner {
             *last = owner;
@@ -246,12 +249,12 @@ impl Service {
 
     /// Whether another denial may be logged now. The rate is limited for the whole listener,
     /// because a client that is closed for a denied publish reconnects and repeats it.
-    pub(crate) fn may_log_denial(&self, uptime_ms: u64) -> bool {
-        self.denial_log_limiter.take(uptime_ms)
+    pub(crate) fn should_log_denial(&self, uptime_ms: u64) -> bool {
+        self.denial_log_limiter.try_acquire(uptime_ms)
     }
 }
 
-impl Reloadable {
+impl ReloadableSettings {
     fn new(settings: &Settings, rules: Option<Arc<TopicRules>>) -> Self {
         Self {
             rules,

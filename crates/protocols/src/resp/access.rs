@@ -19,11 +19,11 @@ use menzil_node::connections::slot::{
     ConnectionSlot, failover_reason, is_led_elsewhere, lost_leader_text,
 };
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
-use menzil_resp::shown;
+use menzil_resp::escape_for_display;
 
 use super::connection::{Connection, NOAUTH};
 use crate::connection::{Handler as _, await_catalog, begin_review, end_review};
-use crate::mqtt::login::{self, Progress, Refused};
+use crate::mqtt::login::{self, LoginRefusal, LoginStep};
 
 impl Connection {
     /// Logs in with a user name and password, or anonymously. An error is the reply for the client.
@@ -61,9 +61,9 @@ impl Connection {
     }
 
     /// Authenticates the client. Returns `None` if the connection has ended meanwhile.
-    async fn check_credentials(&mut self, login: &Login) -> Option<Result<Identity, Refused>> {
+    async fn check_credentials(&mut self, login: &Login) -> Option<Result<Identity, LoginRefusal>> {
         let service = Arc::clone(&self.client.service);
-        if self.state.node.refuses(&self.state.connection) && !self.client.has_session {
+        if self.state.node.refuses_client(&self.state.connection) && !self.client.has_session {
             return Some(Err(unavailable("the node is in maintenance mode")));
         }
         if !service.try_count_connect(self.state.now_ms()) {
@@ -71,15 +71,15 @@ impl Connection {
         }
         let from = self.state.connection.peer.ip();
         // A Redis login has neither a SCRAM challenge nor an MQTT session to name.
-        match login::check(self, &service, login, None, from, None).await? {
-            Ok(Progress::Authenticated(identity, _)) => Some(Ok(identity)),
-            Ok(Progress::Challenged(..)) => Some(Err(unavailable("SCRAM is not supported"))),
+        match login::authenticate(self, &service, login, None, from, None).await? {
+            Ok(LoginStep::Authenticated(identity, _)) => Some(Ok(identity)),
+            Ok(LoginStep::Challenged(..)) => Some(Err(unavailable("SCRAM is not supported"))),
             Err(refused) => Some(Err(refused)),
         }
     }
 
     /// Opens the virtual host and the session for that user.
-    async fn open(&mut self, identity: Identity) -> Result<(), Refused> {
+    async fn open(&mut self, identity: Identity) -> Result<(), LoginRefusal> {
         let vhost = self.client.service.vhost.clone();
         let check = PermissionCheck {
             client_id: Some(self.client.id.as_ref()),
@@ -89,8 +89,9 @@ impl Connection {
         // slot, so that the connection does not count twice. If it gets no new slot, `refuse`
         // closes it.
         self.state.slot = None;
-        let slot = ConnectionSlot::take(&self.state.node, &self.state.connection, &identity, check)
-            .await?;
+        let slot =
+            ConnectionSlot::acquire(&self.state.node, &self.state.connection, &identity, check)
+                .await?;
         if !self.client.has_session {
             self.open_session(&identity)?;
         }
@@ -105,7 +106,7 @@ impl Connection {
     }
 
     /// Opens the MQTT session that holds the client's subscriptions, and ends with the connection.
-    fn open_session(&mut self, identity: &Identity) -> Result<(), Refused> {
+    fn open_session(&mut self, identity: &Identity) -> Result<(), LoginRefusal> {
         let node = &self.state.node;
         let connection = &self.state.connection;
         let shard = connection
@@ -119,7 +120,7 @@ impl Connection {
         let open = SessionOpen {
             repeats_refused: false,
             client_id: self.client.id.clone(),
-            user: anonymous::owner_of(node, identity).encode(),
+            user: anonymous::session_owner(node, identity).encode(),
             clean_start: true,
             expiry: 0,
             receive_max: 1,
@@ -140,16 +141,24 @@ impl Connection {
     }
 
     /// Logs a refused login, and returns the reply.
-    fn refuse(&mut self, login: &Login, Refused { reason, advice }: Refused) -> String {
+    fn refuse(
+        &mut self,
+        login: &Login,
+        LoginRefusal {
+            reason,
+            explanation: advice,
+        }: LoginRefusal,
+    ) -> String {
         let node = &self.state.node;
         let connection = &self.state.connection;
         let service = &self.client.service;
-        let user = shown(login::claimed_user(
+        let user = escape_for_display(login::claimed_user(
             service,
             login,
             connection.certificate(),
         ));
-        let fields = connection.fields(&[("protocol", &"resp"), ("user", &user), ("why", &advice)]);
+        let fields =
+            connection.log_fields(&[("protocol", &"resp"), ("user", &user), ("why", &advice)]);
         node.logins.log_refusal(node.clock.uptime_ms(), &fields);
 
         let is_permanent = matches!(
@@ -206,14 +215,14 @@ impl Connection {
         let identity = Arc::clone(&client.access.identity);
         let revocation = client
             .access
-            .revocation(node, connection, connection.peer.ip());
+            .revocation_reason(node, connection, connection.peer.ip());
         client.access.replace(
             client
                 .service
                 .authorize(identity, &client.id, node, connection),
         );
         if let Some(outbound) = connection.outbound().resp() {
-            outbound.rights.clone_from(&client.access.topics);
+            outbound.rights.clone_from(&client.access.topic_rights);
         }
         self.review_session();
         if let Some(reason) = revocation {
@@ -232,11 +241,11 @@ impl Connection {
             return;
         };
         begin_review(access.permission_cache());
-        let owner = anonymous::owner_of(node, &access.identity);
+        let owner = anonymous::session_owner(node, &access.identity);
         let mut batch = shard.batch(node);
         if let Some(id) = batch.shard().session_of_connection(connection.id) {
             batch.set_session_owner(id, &owner, flush_list);
-            batch.review_rules(id, access.topics.clone(), flush_list);
+            batch.review_rules(id, access.topic_rights.clone(), flush_list);
             // The argument `false` allows suspended subscriptions to be resumed.
             access.review_session(id, false, &mut batch, flush_list);
         }
@@ -246,9 +255,9 @@ impl Connection {
 }
 
 /// Returns a temporary refusal, after which the client should try again.
-fn unavailable(advice: &'static str) -> Refused {
-    Refused {
+fn unavailable(advice: &'static str) -> LoginRefusal {
+    LoginRefusal {
         reason: ReasonCode::ServerUnavailable,
-        advice,
+        explanation: advice,
     }
 }

@@ -12,13 +12,13 @@ use menzil_base::log;
 use menzil_core::{Command, SessionRequest};
 use menzil_mqtt::Secret;
 use menzil_node::auth::access::PermissionCache;
-use menzil_node::driver::connection::Refused;
+use menzil_node::driver::connection::ShardClosure;
 use menzil_resp::{Framer, Reply, Transaction};
 
 use super::executor::Executor;
 use crate::connection::{
-    self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Route,
-    ServerClose, Wait, await_catalog, isolation,
+    self, CloseCause, ConnectionEnd, ConnectionState, FrameTracker, Handler, LazyBatch, Logger,
+    Route, ServerClose, WaitReason, await_catalog, isolation,
 };
 use crate::mqtt::{Authorization, Service};
 
@@ -30,7 +30,7 @@ pub(super) struct Connection {
     pub(super) state: ConnectionState<CloseReason>,
     pub(super) client: Client,
     /// What the buffered input is waiting for, if anything.
-    pub(super) wait: Option<Wait<AuthRequest>>,
+    pub(super) wait: Option<WaitReason<AuthRequest>>,
     /// When the timer fires next. At first this is the deadline for the login, and later it is the
     /// time to free idle buffers.
     pub(super) timer_at_ms: u64,
@@ -55,7 +55,7 @@ pub(super) struct Client {
     pub(super) must_authenticate: bool,
     /// The outcome of the login that the first buffered request was waiting for. An error is the
     /// reply to that request.
-    pub(super) verdict: Option<Result<(), String>>,
+    pub(super) login_result: Option<Result<(), String>>,
     pub(super) has_logged_denial: bool,
     /// The transaction that `MULTI` has opened.
     pub(super) transaction: Option<Transaction>,
@@ -66,9 +66,9 @@ pub(super) enum AuthRequest {
     /// A login with a user name and password, or an anonymous login if they are `None`.
     Login(Option<(Bytes, Secret)>),
     /// The client has not logged in in time. It may stay only as an anonymous client.
-    LateLogin,
+    LoginTimeout,
     /// It is not known yet which node serves the client.
-    Leader,
+    FindLeader,
 }
 
 impl Handler for Connection {
@@ -85,7 +85,7 @@ impl Handler for Connection {
     }
 
     fn wants_input(&self) -> bool {
-        self.wait.is_none() && self.state.has_room()
+        self.wait.is_none() && self.state.can_process_input()
     }
 
     fn has_waiting_input(&self) -> bool {
@@ -98,14 +98,14 @@ impl Handler for Connection {
     fn receive(&mut self, bytes: &mut [u8]) {
         self.input.extend_from_slice(bytes);
         if self.state.needs_route() {
-            self.wait = Some(Wait::Auth(AuthRequest::Leader));
+            self.wait = Some(WaitReason::Auth(AuthRequest::FindLeader));
         } else {
             self.execute();
         }
     }
 
     fn resume(&mut self) -> bool {
-        let may_continue = matches!(&self.wait, Some(wait) if wait.is_over(&self.state));
+        let may_continue = matches!(&self.wait, Some(wait) if wait.can_resume(&self.state));
         if may_continue {
             self.execute_buffered();
         }
@@ -113,7 +113,7 @@ impl Handler for Connection {
     }
 
     fn wants_authentication(&self) -> bool {
-        matches!(self.wait, Some(Wait::Auth(_)))
+        matches!(self.wait, Some(WaitReason::Auth(_)))
     }
 
     async fn authenticate(&mut self) {
@@ -121,15 +121,15 @@ impl Handler for Connection {
             return;
         }
         let wait = self.wait.take();
-        if matches!(wait, Some(Wait::Auth(AuthRequest::Leader))) {
+        if matches!(wait, Some(WaitReason::Auth(AuthRequest::FindLeader))) {
             self.execute_buffered();
-        } else if let Some(Wait::Auth(AuthRequest::Login(credentials))) = wait {
+        } else if let Some(WaitReason::Auth(AuthRequest::Login(credentials))) = wait {
             let has_credentials = credentials.is_some();
             let verdict = self.log_in(credentials).await;
             // An anonymous login may have been tried only to raise the size limit for a large
             // request. That request could be an `AUTH`, so the success must not count as its
             // result.
-            self.client.verdict = match verdict {
+            self.client.login_result = match verdict {
                 Some(Ok(())) if !has_credentials => None,
                 other => other,
             };
@@ -137,7 +137,7 @@ impl Handler for Connection {
             // Let other tasks run, because one read may hold thousands of logins.
             tokio::task::yield_now().await;
         } else if let Some(Err(_)) = self.log_in(None).await {
-            // The login deadline has passed (`LateLogin`), and an anonymous login was refused.
+            // The login deadline has passed (`LoginTimeout`), and an anonymous login was refused.
             self.end(log::info, "timed out waiting for AUTH");
         }
     }
@@ -154,14 +154,14 @@ impl Handler for Connection {
         self.client.access.identity.expires_at_ms
     }
 
-    fn on_permissions_known(&mut self) {
+    fn on_permission_results(&mut self) {
         self.review_session();
     }
 
     fn handle_alarms(&mut self) -> bool {
         // The closure returns false because Redis has no connection limit of its own to check.
         match self.state.check_alarms(|| false) {
-            Some(CloseCause::NearLimit) => {
+            Some(CloseCause::NearConnectionLimit) => {
                 self.end(log::info, "blocked by an alarm near a connection limit");
             }
             Some(CloseCause::PeerGone) => self.state.abort("closed by the peer during an alarm"),
@@ -170,8 +170,8 @@ impl Handler for Connection {
         true
     }
 
-    fn on_refusal(&mut self, refused: Refused) {
-        if let Refused::Session(reason) = refused {
+    fn on_refusal(&mut self, refused: ShardClosure) {
+        if let ShardClosure::Session(reason) = refused {
             self.end(log::info, &format!("session ended: {reason:?}"));
         }
     }
@@ -186,7 +186,7 @@ impl Handler for Connection {
         }
         self.timer_at_ms = now_ms + FREE_BUFFERS_INTERVAL_MS;
         if !self.client.is_logged_in && self.wait.is_none() {
-            self.wait = Some(Wait::Auth(AuthRequest::LateLogin));
+            self.wait = Some(WaitReason::Auth(AuthRequest::LoginTimeout));
         }
         self.state.connection.on_idle(now_ms);
         // The protocol has no heartbeat, so it needs TCP keep-alive. That is enabled each time,
@@ -209,7 +209,7 @@ impl Handler for Connection {
         self.end(log::info, &format!("closed by the server: {reason}"));
     }
 
-    fn leave(&mut self) {
+    fn leave_shard(&mut self) {
         self.state.release_limits();
         if self.client.has_session {
             self.client.has_session = false;
@@ -224,7 +224,7 @@ impl Handler for Connection {
         }
     }
 
-    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
         super::framing::read_head(boundary)
     }
 
@@ -232,7 +232,7 @@ impl Handler for Connection {
         format!("-{}\r\n", temporary_error(text)).into_bytes()
     }
 
-    fn log_end(&self, end: &End<CloseReason>) {
+    fn log_end(&self, end: &ConnectionEnd<CloseReason>) {
         let user = self.client.access.user();
         self.state.log_end(end, Clone::clone, &[("user", user)]);
     }
@@ -250,7 +250,7 @@ impl Connection {
                 has_session: false,
                 is_logged_in: false,
                 must_authenticate: false,
-                verdict: None,
+                login_result: None,
                 has_logged_denial: false,
                 transaction: None,
             },
@@ -268,7 +268,7 @@ impl Connection {
     }
 
     fn end_with_temporary_error(&mut self, text: &str) {
-        self.leave();
+        self.leave_shard();
         if let Some(outbound) = self.state.connection.outbound().resp() {
             outbound.reply(Reply::Error(&temporary_error(text)));
         }
@@ -283,7 +283,7 @@ impl Connection {
             Err(reason) => Route::Refused(reason),
         };
         match route {
-            Route::Here => return true,
+            Route::Local => return true,
             Route::Tunnel => self.input = Vec::new(),
             Route::Refused(reason) => self.close_for_now(&reason),
         }
@@ -293,7 +293,7 @@ impl Connection {
     /// Continues after a wait, under the current permissions.
     fn execute_buffered(&mut self) {
         connection::apply_pending_changes(self);
-        if self.state.end.is_none() {
+        if self.state.end_reason.is_none() {
             self.execute();
         }
     }
@@ -308,12 +308,12 @@ impl Connection {
         let mut used = 0;
         let work = || used = executor.run(&mut self.framer, &self.input);
         // A panic in the protocol code ends only this connection.
-        let has_survived = isolation::survives(connection, work);
+        let has_survived = isolation::run_catching_panic(connection, work);
         let (wait, end) = executor.finish();
         node.flush(&mut self.state.flush_list);
 
         self.wait = wait;
-        self.state.end = end.map(End::Closed);
+        self.state.end_reason = end.map(ConnectionEnd::Closed);
         if !has_survived {
             self.state.abort("internal error");
         }
@@ -322,7 +322,7 @@ impl Connection {
         }
         let transaction = self.client.transaction.as_ref();
         let held_bytes = self.input.len() + transaction.map_or(0, Transaction::bytes);
-        self.state.count_assembling(held_bytes as u64);
+        self.state.track_incomplete_bytes(held_bytes as u64);
         if self.client.name != previous_name {
             self.update_listing();
         }

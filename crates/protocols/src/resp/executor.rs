@@ -12,21 +12,21 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use menzil_base::log;
 use menzil_core::{Body, Filter, Options, Right, SessionRequest, TopicPublish};
-use menzil_model::mqtt::channel_of_topic;
+use menzil_model::mqtt::topic_to_channel;
 use menzil_mqtt::{Permission, Secret};
 use menzil_resp::{
     Argument, Command, Credentials, FrameError, Framer, Kind, Outbound, Reply, Subscription,
-    Subscriptions, Version, shown,
+    Subscriptions, Version, escape_for_display,
 };
 
 use super::connection::{AuthRequest, Client, CloseReason, NOAUTH};
 use super::names;
-use crate::connection::{LazyBatch, Wait};
+use crate::connection::{LazyBatch, WaitReason};
 
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     client: &'a mut Client,
-    wait: Option<Wait<AuthRequest>>,
+    wait: Option<WaitReason<AuthRequest>>,
     end: Option<CloseReason>,
 }
 
@@ -36,7 +36,7 @@ enum Stop {
     /// run.
     Error(String),
     /// The command stays in the input, and is executed again after the wait.
-    Wait(Wait<AuthRequest>),
+    Wait(WaitReason<AuthRequest>),
     Close(CloseReason),
 }
 
@@ -81,18 +81,18 @@ impl<'a> Executor<'a> {
                 used += bytes;
                 // The batch has used up its budget of work, so other connections get the shard
                 // first.
-                if self.batch.is_overdrawn() {
+                if self.batch.is_over_budget() {
                     self.batch.yield_lock();
-                    self.wait = Some(Wait::Yield);
+                    self.wait = Some(WaitReason::Yield);
                 }
             }
         }
-        self.client.verdict = None;
+        self.client.login_result = None;
         used
     }
 
     /// Unlocks the shard. Returns why the connection must wait, and why it must end.
-    pub(super) fn finish(self) -> (Option<Wait<AuthRequest>>, Option<CloseReason>) {
+    pub(super) fn finish(self) -> (Option<WaitReason<AuthRequest>>, Option<CloseReason>) {
         self.batch.finish();
         (self.wait, self.end)
     }
@@ -115,8 +115,8 @@ impl<'a> Executor<'a> {
             FrameError::TooLarge if self.client.is_logged_in => {
                 "the request exceeds mqtt_packet_bytes_max"
             }
-            FrameError::TooLarge if self.client.verdict.is_none() => {
-                return Err(Stop::Wait(Wait::Auth(AuthRequest::Login(None))));
+            FrameError::TooLarge if self.client.login_result.is_none() => {
+                return Err(Stop::Wait(WaitReason::Auth(AuthRequest::Login(None))));
             }
             FrameError::TooLarge => "a request before AUTH exceeds mqtt_connect_bytes_max",
         };
@@ -128,7 +128,7 @@ impl<'a> Executor<'a> {
     }
 
     fn execute(&mut self, arguments: &[Argument<'_>]) -> Result<(), Stop> {
-        let verdict = self.client.verdict.take();
+        let verdict = self.client.login_result.take();
         let Some((name, arguments)) = arguments.split_first() else {
             return Ok(());
         };
@@ -145,7 +145,7 @@ impl<'a> Executor<'a> {
 
         match command {
             Command::Publish(channel, payload) => {
-                let topic = names::topic(&self.client.service.config, channel)?;
+                let topic = names::channel_topic(&self.client.service.config, channel)?;
                 self.check_publish(&topic, payload)?;
                 self.check_alarms()?;
                 self.publish(&topic, payload);
@@ -218,7 +218,7 @@ impl<'a> Executor<'a> {
         let owned = credentials.map(|Credentials { user, password }| {
             (Bytes::copy_from_slice(user), Secret::new(password))
         });
-        Err(Stop::Wait(Wait::Auth(AuthRequest::Login(owned))))
+        Err(Stop::Wait(WaitReason::Auth(AuthRequest::Login(owned))))
     }
 
     fn hello(&mut self, version: Option<Version>, name: Option<&[u8]>) {
@@ -259,7 +259,7 @@ impl<'a> Executor<'a> {
         }
         // `None` means that the authorization backend has not answered yet.
         if access.is_permitted(Right::Write, topic).is_none() {
-            return Err(Stop::Wait(Wait::Permissions));
+            return Err(Stop::Wait(WaitReason::Permissions));
         }
         let is_reserved = !config.dollar_topics && topic.starts_with(b"$");
         if is_reserved || !access.may_publish(topic) {
@@ -283,7 +283,7 @@ impl<'a> Executor<'a> {
         if connection.flow.is_blocked.load(Ordering::Relaxed)
             && node.alarms.blocked_reason(&connection.flow).is_some()
         {
-            return Err(Stop::Wait(Wait::Room));
+            return Err(Stop::Wait(WaitReason::FlowControl));
         }
         Ok(())
     }
@@ -300,8 +300,8 @@ impl<'a> Executor<'a> {
             expiry: None,
             payload: Body::Whole(payload),
         };
-        if let Some((batch, flush_list)) = self.batch.keep_locked() {
-            batch.publish_counted(connection, &publish, flush_list);
+        if let Some((batch, flush_list)) = self.batch.lock_without_yield() {
+            batch.publish_and_count_subscribers(connection, &publish, flush_list);
         }
     }
 
@@ -313,7 +313,7 @@ impl<'a> Executor<'a> {
     ) -> Result<Vec<Subscription>, Stop> {
         let config = &self.client.service.config;
         let access = &mut self.client.access;
-        let parse = |name: &Argument<'_>| names::subscription(config, kind, name);
+        let parse = |name: &Argument<'_>| names::parse_subscription(config, kind, name);
         let subscriptions = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
 
         // Every filter is checked before the wait, so that one lookup answers them all.
@@ -327,7 +327,7 @@ impl<'a> Executor<'a> {
             }
         }
         if awaits_backend {
-            return Err(Stop::Wait(Wait::Permissions));
+            return Err(Stop::Wait(WaitReason::Permissions));
         }
 
         for filter in subscriptions.iter().map(Subscription::filter) {
@@ -445,11 +445,11 @@ impl<'a> Executor<'a> {
 
     /// Returns the `NOPERM` error, and logs a connection's first denial, subject to a rate limit.
     fn deny(&mut self, action: &str, name: &[u8], reason: &str) -> Stop {
-        let channel = channel_of_topic(name);
+        let channel = topic_to_channel(name);
         let client = &mut *self.client;
-        let name = shown(&channel);
+        let name = escape_for_display(&channel);
         let uptime_ms = self.batch.node.clock.uptime_ms();
-        if !client.has_logged_denial && client.service.may_log_denial(uptime_ms) {
+        if !client.has_logged_denial && client.service.should_log_denial(uptime_ms) {
             client.has_logged_denial = true;
             let fields: [log::Field<'_>; 3] = [
                 ("user", client.access.user()),
@@ -458,7 +458,7 @@ impl<'a> Executor<'a> {
             ];
             let message =
                 format!("{action} denied; further denials on this connection are not logged");
-            log::warn(&message, &self.batch.connection.fields(&fields));
+            log::warn(&message, &self.batch.connection.log_fields(&fields));
         }
         Stop::Error(format!(
             "NOPERM this user has no permissions to {action} to '{name}'"
@@ -472,7 +472,7 @@ impl<'a> Executor<'a> {
 
     fn outbound<T: Default>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> T {
         self.batch
-            .outbound(|outbound| outbound.resp().map(work))
+            .with_outbound(|outbound| outbound.resp().map(work))
             .unwrap_or_default()
     }
 }

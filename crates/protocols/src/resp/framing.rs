@@ -1,6 +1,6 @@
 //! Finds the boundaries of Redis replies in a tunnel.
 
-use crate::connection::Boundary;
+use crate::connection::FrameTracker;
 
 const BULK_STRING: u8 = b'$';
 const ARRAY: u8 = b'*';
@@ -11,7 +11,7 @@ const CRLF_BYTES: usize = 2;
 /// Returns how many bytes follow the current line, or `None` if the line is incomplete.
 ///
 /// Each line is one element of a reply. Only the start of a long line is kept, which is enough.
-pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
+pub(super) fn read_head(boundary: &mut FrameTracker) -> Option<usize> {
     let line = boundary.head.strip_suffix(b"\n")?;
     // The leader sends this error just before it closes the connection.
     if line.starts_with(b"-LOADING") {
@@ -49,6 +49,6 @@ mod tests {
             b"-ERR a line that is longer than any head\r\n",
             b"-LOADING why\r\n",
         ];
-        Boundary::check(read_head, &replies);
+        FrameTracker::assert_finds_boundaries(read_head, &replies);
     }
 }

@@ -6,15 +6,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::Glob;
-use menzil_model::mqtt::topic_of_channel;
+use menzil_model::mqtt::channel_to_topic;
 use menzil_mqtt::MqttConfig;
 use menzil_mqtt::codec::TopicName;
-use menzil_resp::{Kind, Subscription, shown};
+use menzil_resp::{Kind, Subscription, escape_for_display};
 
 /// Returns the topic of a channel, on which permissions are checked and messages are routed.
-pub(super) fn topic<'a>(config: &MqttConfig, channel: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
+pub(super) fn channel_topic<'a>(
+    config: &MqttConfig,
+    channel: &'a [u8],
+) -> Result<Cow<'a, [u8]>, String> {
     if channel.len() <= TOPIC_BYTES_MAX {
-        let topic = topic_of_channel(channel);
+        let topic = channel_to_topic(channel);
         if is_topic(config, &topic) {
             return Ok(topic);
         }
@@ -22,24 +25,31 @@ pub(super) fn topic<'a>(config: &MqttConfig, channel: &'a [u8]) -> Result<Cow<'a
     Err(format!(
         "ERR invalid channel '{}': as an MQTT topic it exceeds 65535 bytes, or the {} levels of \
          mqtt_topic_levels_max",
-        shown(channel),
+        escape_for_display(channel),
         config.topic_levels_max
     ))
 }
 
-pub(super) fn subscription(
+pub(super) fn parse_subscription(
     config: &MqttConfig,
     kind: Kind,
     name: &[u8],
 ) -> Result<Subscription, String> {
     Ok(match kind {
-        Kind::Channel => Subscription::Channel(Bytes::copy_from_slice(&topic(config, name)?)),
+        Kind::Channel => {
+            Subscription::Channel(Bytes::copy_from_slice(&channel_topic(config, name)?))
+        }
         Kind::Pattern => Subscription::Pattern(Arc::new(pattern(config, name)?)),
     })
 }
 
 fn pattern(config: &MqttConfig, text: &[u8]) -> Result<Glob, String> {
-    let invalid = |reason: &str| format!("ERR invalid pattern '{}': {reason}", shown(text));
+    let invalid = |reason: &str| {
+        format!(
+            "ERR invalid pattern '{}': {reason}",
+            escape_for_display(text)
+        )
+    };
     let glob = if text.len() <= PATTERN_BYTES_MAX {
         Glob::new(text)
     } else {
@@ -55,7 +65,7 @@ fn pattern(config: &MqttConfig, text: &[u8]) -> Result<Glob, String> {
     if glob.has_wildcard() && !config.wildcard_available {
         return Err(invalid("wildcards are disabled by mqtt_wildcards"));
     }
-    if !is_topic(config, &topic_of_channel(glob.prefix())) {
+    if !is_topic(config, &channel_to_topic(glob.prefix())) {
         return Err(invalid("it has more levels than mqtt_topic_levels_max"));
     }
     Ok(glob)

@@ -22,7 +22,7 @@ impl FormerLeaders {
     /// Starts a task that records the leaders of each new view.
     pub(super) fn watch(cluster: &Cluster) -> Self {
         let leaders = Self::default();
-        let me = cluster.me();
+        let me = cluster.local_id();
         let shared = leaders.clone();
         let mut changes = cluster.view.subscribe();
         cluster.runtime.spawn(async move {
@@ -43,10 +43,10 @@ impl FormerLeaders {
 
     /// Returns the previous leader of a shard that this node now leads, if that leader is known and
     /// unreachable. The group's entry is removed in any case.
-    pub(super) fn take_lost(&self, cluster: &Cluster, shard: &ShardDriver) -> Option<u64> {
-        let group = shard.marks.leadership()?.group;
+    pub(super) fn take_unreachable(&self, cluster: &Cluster, shard: &ShardDriver) -> Option<u64> {
+        let group = shard.commit_progress.leadership()?.group;
         let leader = self.by_group.lock().remove(&group.0)?;
-        if cluster.view().alive.contains(&leader) {
+        if cluster.view().live_nodes.contains(&leader) {
             return None;
         }
         Some(leader)

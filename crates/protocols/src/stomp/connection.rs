@@ -9,20 +9,22 @@ use std::sync::atomic::Ordering;
 
 use menzil_amqp::Code;
 use menzil_base::log;
-use menzil_base::websocket::{GOING_AWAY, NORMAL, WebSocket, WebSocketEvent, WebSocketReply};
+use menzil_base::websocket::{
+    GOING_AWAY, NORMAL_CLOSURE, WebSocket, WebSocketEvent, WebSocketReply,
+};
 use menzil_core::Command;
 use menzil_model::Name;
-use menzil_stomp::{Connect, Fault, Framing, Outbound, Session, Stop};
+use menzil_stomp::{Connect, Fault, Framing, Outbound, Session, StopReason};
 
 use super::Service;
 use super::executor::{Executor, amqp_fault};
 use crate::amqp::NEAR_LIMIT_TEXT;
 use crate::connection::{
-    self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _,
-    LazyBatch, Logger, Revocation, ServerClose, Wait, end_review, isolation,
+    self, CloseCause, ConnectionEnd, ConnectionState, FrameHandler, FrameTracker, FramedState,
+    Handler as _, LazyBatch, Logger, Revocation, ServerClose, WaitReason, end_review, isolation,
 };
 
-/// One connection. It ends with [`End::Described`], and so has no close reasons of its own.
+/// One connection. It ends with [`ConnectionEnd::ClosedWithReason`], and so has no close reasons of its own.
 pub(super) struct Connection {
     pub(super) state: ConnectionState<()>,
     pub(super) stage: Stage,
@@ -35,7 +37,7 @@ pub(super) struct Connection {
     /// Whether output is sent as plain bytes, or in binary or text WebSocket messages.
     framing: Framing,
     /// The buffered input, the reason that it waits, and the user's permissions.
-    framed: Framed<Box<Connect>>,
+    framed: FramedState<Box<Connect>>,
     session: Session,
 }
 
@@ -55,11 +57,11 @@ impl FrameHandler for Connection {
     type CloseReason = ();
     type AuthRequest = Box<Connect>;
 
-    fn parts(&self) -> (&ConnectionState<()>, &Framed<Box<Connect>>) {
+    fn parts(&self) -> (&ConnectionState<()>, &FramedState<Box<Connect>>) {
         (&self.state, &self.framed)
     }
 
-    fn parts_mut(&mut self) -> (&mut ConnectionState<()>, &mut Framed<Box<Connect>>) {
+    fn parts_mut(&mut self) -> (&mut ConnectionState<()>, &mut FramedState<Box<Connect>>) {
         (&mut self.state, &mut self.framed)
     }
 
@@ -102,7 +104,7 @@ impl FrameHandler for Connection {
         }
     }
 
-    async fn answer(&mut self, connect: Box<Connect>) {
+    async fn handle_auth_request(&mut self, connect: Box<Connect>) {
         self.connect(*connect).await;
     }
 
@@ -132,7 +134,7 @@ impl FrameHandler for Connection {
     }
 
     fn heartbeat_due_ms(&self) -> Option<u64> {
-        self.outbound(|outbound| outbound.heart_beat_due())
+        self.with_outbound(|outbound| outbound.heart_beat_due())
             .flatten()
     }
 
@@ -152,7 +154,7 @@ impl FrameHandler for Connection {
     fn handle_alarms(&mut self) -> bool {
         // The closure returns false because STOMP has no connection limit of its own to check.
         match self.state.check_alarms(|| false) {
-            Some(CloseCause::NearLimit) => self.force_close(NEAR_LIMIT_TEXT),
+            Some(CloseCause::NearConnectionLimit) => self.force_close(NEAR_LIMIT_TEXT),
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
             None => return false,
         }
@@ -160,7 +162,7 @@ impl FrameHandler for Connection {
     }
 
     fn check_outbound(&mut self) {
-        if self.outbound(|outbound| outbound.has_refusal()) == Some(true) {
+        if self.with_outbound(|outbound| outbound.has_refusal()) == Some(true) {
             self.in_batch(|_, executor| executor.check_refusal());
         }
     }
@@ -169,7 +171,7 @@ impl FrameHandler for Connection {
         self.force_close(cause.text());
     }
 
-    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
         if self.websocket.is_some() {
             boundary.read_websocket_head()
         } else {
@@ -186,7 +188,7 @@ impl FrameHandler for Connection {
         bytes
     }
 
-    fn log_end(&self, end: &End<()>) {
+    fn log_end(&self, end: &ConnectionEnd<()>) {
         // The closure describes a close reason of the protocol, which STOMP never produces.
         self.state.log_end(
             end,
@@ -209,7 +211,7 @@ impl Connection {
                 .map(Box::new),
             websocket_end: None,
             framing: service.framing,
-            framed: Framed::new(state.now_ms()),
+            framed: FramedState::new(state.now_ms()),
             session: Session::new(Arc::clone(&service.config)),
             state,
         }
@@ -217,7 +219,7 @@ impl Connection {
 
     /// Runs `work` on the outbound. This must not be called within a batch, which may hold its
     /// lock.
-    pub(super) fn outbound<T>(&self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
+    pub(super) fn with_outbound<T>(&self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
         self.state.connection.outbound().stomp().map(work)
     }
 
@@ -243,7 +245,7 @@ impl Connection {
             }
         }
         if !answers.is_empty() {
-            self.outbound(|outbound| outbound.send_raw(&answers));
+            self.with_outbound(|outbound| outbound.send_raw(&answers));
             self.state.flush();
         }
     }
@@ -253,7 +255,7 @@ impl Connection {
         let mut rest = input;
         if self.stage == Stage::Opening {
             match self.session.connect(&mut rest) {
-                Ok(connect) => self.framed.wait = connect.map(Box::new).map(Wait::Auth),
+                Ok(connect) => self.framed.wait = connect.map(Box::new).map(WaitReason::Auth),
                 Err(fault) => self.fail(&fault, log::info),
             }
         } else {
@@ -261,14 +263,17 @@ impl Connection {
         }
         if self.stage != Stage::Ended {
             let bytes = rest.len() as u64 + self.session.transaction_bytes();
-            self.state.count_assembling(bytes);
+            self.state.track_incomplete_bytes(bytes);
         }
         input.len() - rest.len()
     }
 
     /// Runs `work` in a batch if the connection is open. If `work` stops early, the connection
     /// waits or closes as the reason requires.
-    fn in_batch(&mut self, work: impl FnOnce(&mut Session, &mut Executor<'_>) -> Result<(), Stop>) {
+    fn in_batch(
+        &mut self,
+        work: impl FnOnce(&mut Session, &mut Executor<'_>) -> Result<(), StopReason>,
+    ) {
         if !self.is_open() {
             return;
         }
@@ -276,7 +281,7 @@ impl Connection {
         let batch = LazyBatch::new(&state.node, &state.connection, &mut state.flush_list);
         let mut executor = Executor::new(batch, self.framed.permissions.cache.as_deref_mut());
         let mut result = Ok(());
-        let has_survived = isolation::survives(&state.connection, || {
+        let has_survived = isolation::run_catching_panic(&state.connection, || {
             result = work(&mut self.session, &mut executor);
         });
         executor.finish();
@@ -287,13 +292,13 @@ impl Connection {
 
         match result {
             Ok(()) => {}
-            Err(Stop::Permissions) => self.framed.wait = Some(Wait::Permissions),
-            Err(Stop::Blocked) => self.framed.wait = Some(Wait::Room),
-            Err(Stop::Fault(fault)) => self.fail(&fault, log::info),
-            Err(Stop::Disconnect(receipt)) => {
+            Err(StopReason::Permissions) => self.framed.wait = Some(WaitReason::Permissions),
+            Err(StopReason::Blocked) => self.framed.wait = Some(WaitReason::FlowControl),
+            Err(StopReason::Fault(fault)) => self.fail(&fault, log::info),
+            Err(StopReason::Disconnect(receipt)) => {
                 let write = |outbound: &mut Outbound| {
                     if let Some(id) = &receipt {
-                        outbound.receipt(id);
+                        outbound.send_receipt(id);
                     }
                 };
                 self.finish(write, log::debug, "closed by the client");
@@ -307,14 +312,14 @@ impl Connection {
 
     /// Closes the connection with an ERROR frame, and logs the reason at `level`.
     pub(super) fn fail(&mut self, fault: &Fault, level: Logger) {
-        if fault.is_limit() && self.is_open() {
+        if fault.is_limit_exceeded() && self.is_open() {
             // The client did not choose to leave, so its deliveries do not count as failed and its
             // queues are kept.
             self.state.interrupt();
             self.state.hold_queues();
         }
         let reason = format!("closed by the server: {fault}");
-        self.finish(|outbound| outbound.error(fault), level, &reason);
+        self.finish(|outbound| outbound.send_error(fault), level, &reason);
     }
 
     /// Ends the connection. `write` sends its last frame, which follows the commit of the close.
@@ -330,10 +335,10 @@ impl Connection {
         let can_send_frames = self.websocket.is_none() || is_upgraded;
         let websocket_close = match self.websocket_end.take() {
             Some(end) => Some(end.reply),
-            None if is_upgraded => Some(WebSocketReply::Close(NORMAL)),
+            None if is_upgraded => Some(WebSocketReply::Close(NORMAL_CLOSURE)),
             None => None,
         };
-        self.outbound(|outbound| {
+        self.with_outbound(|outbound| {
             if can_send_frames {
                 write(outbound);
             }
@@ -370,7 +375,7 @@ impl Connection {
         batch.remove_connection(connection.id);
         drop(batch);
         // The shard will commit nothing more, so the last frame must not wait for earlier output.
-        if shard.marks.is_over() {
+        if shard.commit_progress.has_ended() {
             connection::discard_uncommitted(node, connection);
         }
     }

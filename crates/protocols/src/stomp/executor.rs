@@ -11,9 +11,9 @@ use menzil_amqp::{Code, Violation};
 use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
 use menzil_model::{ChannelId, DeliveryTag, Table, text_of};
 use menzil_node::auth::access::PermissionCache;
-use menzil_stomp::{Broker, Fault, Outbound, Stop};
+use menzil_stomp::{Broker, Fault, Outbound, StopReason};
 
-use crate::connection::{LazyBatch, Verdict, log_denial};
+use crate::connection::{LazyBatch, PermissionResult, log_denial};
 
 /// The only channel of a connection.
 pub(super) const CHANNEL: ChannelId = ChannelId(NonZeroU16::MIN);
@@ -54,8 +54,8 @@ impl<'a> Executor<'a> {
 
     /// Fails if the shard has closed the channel.
     #[inline]
-    pub(super) fn check_refusal(&mut self) -> Result<(), Stop> {
-        let Some(refusal) = self.outbound(Outbound::take_refusal).flatten() else {
+    pub(super) fn check_refusal(&mut self) -> Result<(), StopReason> {
+        let Some(refusal) = self.with_outbound(Outbound::take_refusal).flatten() else {
             return Ok(());
         };
         let shard = self.batch.connection.shard();
@@ -70,17 +70,17 @@ impl<'a> Executor<'a> {
         &mut self,
         request: Option<&Request>,
         check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let Some(cache) = &mut self.permission_cache else {
             return Ok(());
         };
         let verdict = self
             .batch
-            .permit(cache, self.channel, request, check, &mut self.denied);
+            .authorize(cache, self.channel, request, check, &mut self.denied);
         match verdict {
-            Verdict::Permitted => Ok(()),
-            Verdict::Unknown => Err(Stop::Permissions),
-            Verdict::Denied => {
+            PermissionResult::Permitted => Ok(()),
+            PermissionResult::Pending => Err(StopReason::Permissions),
+            PermissionResult::Denied => {
                 // This normally returns the shard's refusal. The general error below is a fallback.
                 self.check_refusal()?;
                 Err(amqp_fault(Code::AccessRefused, "access refused").into())
@@ -98,14 +98,14 @@ pub(super) fn amqp_fault(code: Code, text: &str) -> Fault {
 
 impl Broker for Executor<'_> {
     #[inline]
-    fn check_capacity(&mut self) -> Result<(), Stop> {
-        if self.batch.connection.parked.load(Ordering::Acquire) {
-            return Err(Stop::Blocked);
+    fn check_capacity(&mut self) -> Result<(), StopReason> {
+        if self.batch.connection.is_read_paused.load(Ordering::Acquire) {
+            return Err(StopReason::Blocked);
         }
         Ok(())
     }
 
-    fn permit(&mut self, request: &Request) -> Result<(), Stop> {
+    fn authorize(&mut self, request: &Request) -> Result<(), StopReason> {
         let channel = self.channel;
         self.check_permissions(Some(request), |shard, may| {
             shard.permit(channel, request, may)
@@ -113,19 +113,19 @@ impl Broker for Executor<'_> {
     }
 
     #[inline]
-    fn permit_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
+    fn authorize_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), StopReason> {
         let alarms = &self.batch.node.alarms;
         let flow = &self.batch.connection.flow;
         alarms.on_publish(flow);
-        if alarms.needs_consumers() && alarms.blocked_reason(flow).is_some() {
-            return Err(Stop::Blocked);
+        if alarms.has_capacity_alarm() && alarms.blocked_reason(flow).is_some() {
+            return Err(StopReason::Blocked);
         }
         // No check is needed for an exchange that is "open", which means that the user is known to
         // be allowed to publish to it with any routing key.
         if self
             .permission_cache
             .as_mut()
-            .is_none_or(|cache| cache.is_open(publish.exchange))
+            .is_none_or(|cache| cache.allows_any_routing_key(publish.exchange))
         {
             return Ok(());
         }
@@ -143,7 +143,7 @@ impl Broker for Executor<'_> {
             return false;
         };
         // A permission that the backend has not decided yet does not count as forbidden.
-        let mut may = |subject: Subject<'_>| cache.may(subject) != Some(false);
+        let mut may = |subject: Subject<'_>| cache.check(subject) != Some(false);
         batch
             .shard()
             .permit(self.channel, request, &mut may)
@@ -156,13 +156,13 @@ impl Broker for Executor<'_> {
         }
     }
 
-    fn request(&mut self, request: Request) -> Result<(), Stop> {
+    fn request(&mut self, request: Request) -> Result<(), StopReason> {
         let connection = self.batch.connection;
         let channel = self.channel;
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.execute(Command::Request { channel, request }, flush_list);
             // This parks the connection only if the request must wait for the journal.
-            batch.park(connection);
+            batch.pause_reading(connection);
         }
         self.check_refusal()
     }
@@ -170,7 +170,7 @@ impl Broker for Executor<'_> {
     /// Publishes a message, and returns whether it was accepted. The shard's count of refused
     /// messages shows that, because no other client can publish while the shard is locked.
     #[inline]
-    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop> {
+    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, StopReason> {
         let mut is_accepted = false;
         if let Some((batch, flush_list)) = self.batch.lock() {
             let refused_before = batch.shard().counters().refused;
@@ -181,7 +181,7 @@ impl Broker for Executor<'_> {
         Ok(is_accepted)
     }
 
-    fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop> {
+    fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), StopReason> {
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.acknowledge(self.channel, tags, flush_list);
         }
@@ -220,9 +220,10 @@ impl Broker for Executor<'_> {
 
     /// Runs `work` with the shard locked, so that the connection is flushed after the batch.
     #[inline]
-    fn outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
-        self.batch.keep_locked()?;
-        self.batch.outbound(|outbound| outbound.stomp().map(work))
+    fn with_outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
+        self.batch.lock_without_yield()?;
+        self.batch
+            .with_outbound(|outbound| outbound.stomp().map(work))
     }
 
     fn entropy(&mut self) -> u128 {

@@ -1,6 +1,6 @@
 //! Finds the boundaries of the server's STOMP frames in a tunnel.
 
-use crate::connection::Boundary;
+use crate::connection::FrameTracker;
 
 /// Each frame ends with NUL and a line feed.
 const FRAME_END_BYTES: usize = 2;
@@ -10,7 +10,7 @@ const FRAME_END_BYTES: usize = 2;
 /// Only the empty line after the headers is followed by such bytes: the body and the frame's end.
 /// `elements` holds their number until then. If there is a body, the server writes `content-length`
 /// as the last header.
-pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
+pub(super) fn read_head(boundary: &mut FrameTracker) -> Option<usize> {
     let line = boundary.head.strip_suffix(b"\n")?;
     if line.is_empty() {
         return Some(std::mem::take(&mut boundary.elements));
@@ -32,7 +32,7 @@ mod tests {
     #[test]
     fn the_next_boundary_is_found_wherever_the_stream_is_cut() {
         // No frame of STOMP closes a connection by itself, so this test marks one.
-        let read = |boundary: &mut Boundary| {
+        let read = |boundary: &mut FrameTracker| {
             boundary.is_closed |= boundary.head == b"ERROR\n";
             read_head(boundary)
         };
@@ -46,6 +46,6 @@ mod tests {
             &long,
             "ERROR\n\n\0\n",
         ];
-        Boundary::check(read, &frames.map(str::as_bytes));
+        FrameTracker::assert_finds_boundaries(read, &frames.map(str::as_bytes));
     }
 }

@@ -15,7 +15,7 @@ use menzil_base::{Secret, log};
 use menzil_core::{ChannelKey, Command};
 use menzil_model::{Name, TableBuilder, Value};
 use menzil_node::auth::access::Identity;
-use menzil_node::auth::login::{login, login_certified, login_proved};
+use menzil_node::auth::login::{login, login_preauthenticated, login_with_certificate};
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{ChannelHandshake, ClientInfo, Handshake};
@@ -23,7 +23,9 @@ use menzil_stomp::{Connect, Fault, Version};
 
 use super::connection::{Connection, Stage};
 use super::executor::CHANNEL;
-use crate::connection::{NotOpened, ServerClose, await_catalog, await_login, describe_open_error};
+use crate::connection::{
+    OpenFailure, ServerClose, await_catalog, await_login, describe_open_error,
+};
 
 /// The user and the password that RabbitMQ assumes where CONNECT has none.
 const GUEST: &str = "guest";
@@ -48,13 +50,13 @@ impl LoginMethod<'_> {
 
     fn user(&self, node: &Node) -> Name {
         match self {
-            Self::Password(credentials) => Name::cut(&credentials.user),
+            Self::Password(credentials) => Name::truncated_from(&credentials.user),
             Self::Certificate(certificate) => certificate
                 .user_names
                 .first()
                 .cloned()
                 .unwrap_or_else(Name::empty),
-            Self::DefaultUser => Name::cut(node.settings.stomp_default_user.as_bytes()),
+            Self::DefaultUser => Name::truncated_from(node.settings.stomp_default_user.as_bytes()),
         }
     }
 }
@@ -84,14 +86,14 @@ impl Connection {
         match self.state.open_virtual_host(&vhost).await {
             Ok(()) => self.enter_shard(&connect, mechanism),
             // Another node leads the virtual host, and answers the client.
-            Err(NotOpened::Tunnelled) => {}
-            Err(NotOpened::Refused(OpenError::NotFound | OpenError::Refused)) => {
+            Err(OpenFailure::Tunnelled) => {}
+            Err(OpenFailure::Refused(OpenError::NotFound | OpenError::Refused)) => {
                 self.refuse(format!("Virtual host '{vhost}' access denied"));
             }
-            Err(NotOpened::Refused(error)) => self.refuse(describe_open_error(error).to_owned()),
-            Err(NotOpened::Maintenance) => self.force_close(ServerClose::Maintenance.text()),
-            Err(NotOpened::Unavailable(reason)) => self.force_close(&reason),
-            Err(NotOpened::LostLeader(_)) => self.force_close(&lost_leader_text(&vhost)),
+            Err(OpenFailure::Refused(error)) => self.refuse(describe_open_error(error).to_owned()),
+            Err(OpenFailure::Maintenance) => self.force_close(ServerClose::Maintenance.text()),
+            Err(OpenFailure::Unavailable(reason)) => self.force_close(&reason),
+            Err(OpenFailure::LostLeader(_)) => self.force_close(&lost_leader_text(&vhost)),
         }
     }
 
@@ -151,7 +153,7 @@ impl Connection {
         };
 
         let advice = refused.advice();
-        let mut fields = connection.fields(&[("user", &user), ("why", &advice)]);
+        let mut fields = connection.log_fields(&[("user", &user), ("why", &advice)]);
         if let Some(reason) = &non_local_reason {
             fields.push(("not_loopback", reason));
         }
@@ -186,7 +188,9 @@ impl Connection {
             if let Some(shard) = self.state.connection.shard()
                 && let Some(identity) = self.state.connection.identity()
             {
-                shard.batch(&self.state.node).renew_queues_of(identity.name);
+                shard
+                    .batch(&self.state.node)
+                    .renew_queue_expiry_for_user(identity.name);
             }
             return self.fail(&Fault::fatal("Bad CONNECT", limit.to_string()), log::info);
         }
@@ -203,7 +207,7 @@ impl Connection {
         } else {
             Some(format!("{}/{version}", settings.product))
         };
-        let properties = self.outbound(|outbound| {
+        let properties = self.with_outbound(|outbound| {
             let session = outbound.open(connect, server.as_deref(), entropy(), node.clock.now_ms());
             TableBuilder::new()
                 .field("product", Value::LongString(b"STOMP client"))
@@ -261,7 +265,7 @@ async fn check(
         LoginMethod::Password(credentials) => credentials,
         LoginMethod::Certificate(certificate) => {
             // There is no MQTT session, and the certificate must name a known user.
-            return login_certified(node, certificate, from, protocol, None, false).await;
+            return login_with_certificate(node, certificate, from, protocol, None, false).await;
         }
         LoginMethod::DefaultUser => match (settings.stomp_anonymous, &*settings.stomp_default_user)
         {
@@ -282,7 +286,9 @@ async fn check(
                 password: Secret::new(GUEST),
             },
             // Any other default user was configured explicitly, and needs no password.
-            (_, user) => return login_proved(node, user.as_bytes(), from, protocol).await,
+            (_, user) => {
+                return login_preauthenticated(node, user.as_bytes(), from, protocol).await;
+            }
         },
     };
     let attempt = Attempt {

@@ -9,15 +9,15 @@ use std::sync::atomic::Ordering;
 use menzil_base::log;
 use menzil_stream::{Code, FrameError, Outgoing, StreamsInUse};
 
-use super::executor::{Executor, PART_BYTES, Stop};
+use super::executor::{Executor, PART_BYTES, StopReason};
 use super::handshake::{AuthRequest, Handshake};
 use crate::connection::{
-    self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _,
-    LazyBatch, Revocation, ServerClose, end_review, isolation,
+    self, CloseCause, ConnectionEnd, ConnectionState, FrameHandler, FrameTracker, FramedState,
+    Handler as _, LazyBatch, Revocation, ServerClose, end_review, isolation,
 };
 
 /// The stream protocol has no close reasons of its own. Its connections end with
-/// [`End::Described`].
+/// [`ConnectionEnd::ClosedWithReason`].
 pub(super) type CloseReason = std::convert::Infallible;
 
 /// One connection.
@@ -25,7 +25,7 @@ pub(super) struct Connection {
     pub(super) state: ConnectionState<CloseReason>,
     pub(super) handshake: Handshake,
     /// The buffered input, the reason that it waits, and the user's permissions.
-    framed: Framed<AuthRequest>,
+    framed: FramedState<AuthRequest>,
     /// How many bytes of messages in the first buffered frame are already published. A large
     /// `Publish` frame is executed in several parts.
     published_bytes: usize,
@@ -35,11 +35,16 @@ impl FrameHandler for Connection {
     type CloseReason = CloseReason;
     type AuthRequest = AuthRequest;
 
-    fn parts(&self) -> (&ConnectionState<CloseReason>, &Framed<AuthRequest>) {
+    fn parts(&self) -> (&ConnectionState<CloseReason>, &FramedState<AuthRequest>) {
         (&self.state, &self.framed)
     }
 
-    fn parts_mut(&mut self) -> (&mut ConnectionState<CloseReason>, &mut Framed<AuthRequest>) {
+    fn parts_mut(
+        &mut self,
+    ) -> (
+        &mut ConnectionState<CloseReason>,
+        &mut FramedState<AuthRequest>,
+    ) {
         (&mut self.state, &mut self.framed)
     }
 
@@ -65,7 +70,7 @@ impl FrameHandler for Connection {
         let mut used = 0;
         let mut stop = None;
         // A panic in the protocol code ends only this connection.
-        let has_survived = isolation::survives(connection, || {
+        let has_survived = isolation::run_catching_panic(connection, || {
             (used, stop) = executor.run(&self.framed.input);
         });
         executor.finish();
@@ -76,7 +81,8 @@ impl FrameHandler for Connection {
         if used > 2 * PART_BYTES as usize {
             self.framed.input.shrink_to_fit();
         }
-        self.state.count_assembling(self.framed.input.len() as u64);
+        self.state
+            .track_incomplete_bytes(self.framed.input.len() as u64);
         if has_survived {
             self.handle_stop(stop);
         } else {
@@ -84,7 +90,7 @@ impl FrameHandler for Connection {
         }
     }
 
-    async fn answer(&mut self, request: AuthRequest) {
+    async fn handle_auth_request(&mut self, request: AuthRequest) {
         match request {
             AuthRequest::Login(tag, response) => self.log_in(tag, response).await,
             AuthRequest::Open(tag, virtual_host) => self.open(tag, &virtual_host).await,
@@ -103,7 +109,7 @@ impl FrameHandler for Connection {
             // wait for the answers too.
             let is_paused = end_review(permissions.cache.as_deref_mut(), &mut self.state);
             if is_paused && let Some(cache) = &mut permissions.cache {
-                cache.require_review();
+                cache.require_review_lookups();
             }
         }
     }
@@ -137,7 +143,7 @@ impl FrameHandler for Connection {
     fn handle_alarms(&mut self) -> bool {
         // The closure returns false because streams have no connection limit of their own to check.
         match self.state.check_alarms(|| false) {
-            Some(CloseCause::NearLimit) => {
+            Some(CloseCause::NearConnectionLimit) => {
                 self.force_close(
                     CloseNotice::None,
                     "blocked by an alarm near a connection limit",
@@ -164,7 +170,7 @@ impl FrameHandler for Connection {
         self.force_close(notice, cause.text());
     }
 
-    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
         super::framing::read_head(boundary)
     }
 
@@ -172,8 +178,8 @@ impl FrameHandler for Connection {
         if let Some(streams) = &mut self.handshake.streams {
             // The input that was buffered after `Open` has reached the leader with the handshake,
             // and is not forwarded again. It must still be scanned for streams.
-            streams.follow(&std::mem::take(&mut self.framed.input));
-            streams.follow(bytes);
+            streams.scan_forwarded_input(&std::mem::take(&mut self.framed.input));
+            streams.scan_forwarded_input(bytes);
         }
     }
 
@@ -186,10 +192,10 @@ impl FrameHandler for Connection {
         self.handshake
             .streams
             .as_ref()
-            .map_or_else(Vec::new, StreamsInUse::updates)
+            .map_or_else(Vec::new, StreamsInUse::encode_metadata_updates)
     }
 
-    fn log_end(&self, end: &End<CloseReason>) {
+    fn log_end(&self, end: &ConnectionEnd<CloseReason>) {
         self.state.log_end(
             end,
             |never| match *never {},
@@ -215,7 +221,7 @@ impl Connection {
                 &state.node.settings,
                 state.connection.tunnel_origin.is_some(),
             ),
-            framed: Framed::new(state.now_ms()),
+            framed: FramedState::new(state.now_ms()),
             published_bytes: 0,
             state,
         }
@@ -229,33 +235,33 @@ impl Connection {
     }
 
     /// Acts on the reason for which the executor has stopped, if there is one.
-    fn handle_stop(&mut self, stop: Option<Stop>) {
+    fn handle_stop(&mut self, stop: Option<StopReason>) {
         match stop {
             None => {}
-            Some(Stop::Wait(wait)) => self.framed.wait = Some(wait),
-            Some(Stop::Closed(tag)) => {
+            Some(StopReason::Wait(wait)) => self.framed.wait = Some(wait),
+            Some(StopReason::Closed(tag)) => {
                 self.state
                     .connection
                     .is_closed
                     .store(true, Ordering::Relaxed);
-                self.leave();
+                self.leave_shard();
                 self.send(Outgoing::Code(tag, Code::Ok));
                 self.end(log::debug, "closed by the client");
             }
-            Some(Stop::Refused { tag, code, reason }) => self.refuse(tag, code, reason),
-            Some(Stop::OutOfOrder) => {
+            Some(StopReason::Refused { tag, code, reason }) => self.refuse(tag, code, reason),
+            Some(StopReason::OutOfOrder) => {
                 self.force_close(
                     CloseNotice::Error(Code::UnknownFrame),
                     "a command came out of order",
                 );
             }
-            Some(Stop::LargeRequest) => {
+            Some(StopReason::LargeRequest) => {
                 self.force_close(
                     CloseNotice::Error(Code::FrameTooLarge),
                     "only a Publish frame may exceed 1 MiB",
                 );
             }
-            Some(Stop::Frame(error)) => {
+            Some(StopReason::Frame(error)) => {
                 self.force_close(CloseNotice::Error(error.code()), &self.describe(error));
             }
         }
@@ -265,13 +271,13 @@ impl Connection {
     /// RabbitMQ, only a protocol error gets that frame: the Node client throws an uncaught
     /// exception when it reads one.
     fn force_close(&mut self, notice: CloseNotice, reason: &str) {
-        self.leave();
+        self.leave_shard();
         let ConnectionState {
             node, connection, ..
         } = &self.state;
         if connection
             .shard()
-            .is_some_and(|shard| shard.marks.is_over())
+            .is_some_and(|shard| shard.commit_progress.has_ended())
         {
             // The shard will commit nothing more, so this output could never be sent.
             connection::discard_uncommitted(node, connection);
@@ -279,18 +285,18 @@ impl Connection {
         if let CloseNotice::Error(code) = notice {
             self.send(Outgoing::Close(code, reason));
         } else if matches!(notice, CloseNotice::LeaderChange)
-            && self.state.end.is_none()
+            && self.state.end_reason.is_none()
             && let Some(streams) = &self.handshake.streams
             && let Some(outbound) = connection.outbound().stream()
         {
-            outbound.send_updates(streams);
+            outbound.send_metadata_updates(streams);
         }
         self.end(log::info, &format!("closed by the server: {reason}"));
     }
 
     /// Answers a request of the handshake with an error, which ends the connection.
     pub(super) fn refuse(&mut self, tag: menzil_stream::Tag, code: Code, reason: &str) {
-        self.leave();
+        self.leave_shard();
         self.send(Outgoing::Code(tag, code));
         self.end(log::debug, reason);
     }
@@ -300,9 +306,9 @@ impl Connection {
     /// RabbitMQ's Java client closes a recovering producer or consumer for good after any error
     /// code, but retries after a lost connection. The JavaScript client waits for ever if the
     /// connection is lost here, and the Python client until its timeout, so others get a code.
-    pub(super) fn refuse_for_now(&mut self, tag: menzil_stream::Tag, reason: &str) {
+    pub(super) fn refuse_temporarily(&mut self, tag: menzil_stream::Tag, reason: &str) {
         if self.handshake.is_java_client {
-            self.leave();
+            self.leave_shard();
             self.end(log::debug, reason);
         } else {
             self.refuse(tag, Code::InternalError, reason);

@@ -13,7 +13,7 @@ use menzil_node::driver::shard_driver::{Batch, FlushList};
 use menzil_stream::{Code, Command, FrameError, Outgoing, Publishes, Tag, split_frame};
 
 use super::handshake::{AuthRequest, Handshake};
-use crate::connection::{LazyBatch, Wait};
+use crate::connection::{LazyBatch, WaitReason};
 
 /// The most bytes of a frame that are executed while the shard is locked once. A larger `Publish`
 /// frame is stored in parts, and no other command may be larger.
@@ -35,8 +35,8 @@ pub(super) struct Executor<'a> {
 }
 
 /// Why the rest of the input is not executed now.
-pub(super) enum Stop {
-    Wait(Wait<AuthRequest>),
+pub(super) enum StopReason {
+    Wait(WaitReason<AuthRequest>),
     /// The client has asked to close.
     Closed(Tag),
     /// A request of the handshake is refused, for this reason.
@@ -52,7 +52,7 @@ pub(super) enum Stop {
     Frame(FrameError),
 }
 
-impl From<FrameError> for Stop {
+impl From<FrameError> for StopReason {
     fn from(error: FrameError) -> Self {
         Self::Frame(error)
     }
@@ -83,19 +83,23 @@ impl<'a> Executor<'a> {
 
     /// Executes the complete frames of `input`. Returns the number of bytes used, and the reason if
     /// execution stopped early.
-    pub(super) fn run(&mut self, input: &[u8]) -> (usize, Option<Stop>) {
+    pub(super) fn run(&mut self, input: &[u8]) -> (usize, Option<StopReason>) {
         let mut rest = input;
         let mut run = PendingPublishes::default();
         let stop = loop {
             let (frame, after_frame) = match split_frame(rest, self.handshake.frame_bytes_max()) {
                 Ok(Some(parts)) => parts,
                 Ok(None) => break None,
-                Err(error) => break Some(Stop::Frame(error)),
+                Err(error) => break Some(StopReason::Frame(error)),
             };
             match self.execute(frame, &mut run) {
                 Ok(()) => rest = after_frame,
                 // The frame stays in the input, and is executed again after the wait.
-                Err(stop @ Stop::Wait(Wait::Permissions | Wait::Room | Wait::Yield)) => {
+                Err(
+                    stop @ StopReason::Wait(
+                        WaitReason::Permissions | WaitReason::FlowControl | WaitReason::Yield,
+                    ),
+                ) => {
                     break Some(stop);
                 }
                 Err(stop) => {
@@ -132,7 +136,7 @@ impl<'a> Executor<'a> {
             | StreamError::SubscriptionExists
             | StreamError::NoOffset => return,
         };
-        if node.refusal_log_limiter.take(node.clock.uptime_ms()) {
+        if node.refusal_log_limiter.try_acquire(node.clock.uptime_ms()) {
             let user = &self.handshake.user;
             let fields: [log::Field<'_>; 4] = [
                 ("user", user),
@@ -140,13 +144,17 @@ impl<'a> Executor<'a> {
                 ("request", &request),
                 ("why", &reason),
             ];
-            log::warn("stream request refused", &connection.fields(&fields));
+            log::warn("stream request refused", &connection.log_fields(&fields));
         }
     }
 
-    fn execute<'i>(&mut self, frame: &'i [u8], run: &mut PendingPublishes<'i>) -> Result<(), Stop> {
+    fn execute<'i>(
+        &mut self,
+        frame: &'i [u8],
+        run: &mut PendingPublishes<'i>,
+    ) -> Result<(), StopReason> {
         if frame.len() > PART_BYTES as usize && !frame.starts_with(&PUBLISH_KEY) {
-            return Err(Stop::LargeRequest);
+            return Err(StopReason::LargeRequest);
         }
         let command = Command::parse(frame)?;
         if let Command::Publish(publishes) = &command
@@ -159,13 +167,13 @@ impl<'a> Executor<'a> {
         self.publish(run);
         let pending_bytes = self
             .batch
-            .outbound(|outbound| Some(outbound.pending_bytes()));
+            .with_outbound(|outbound| Some(outbound.pending_bytes()));
         if pending_bytes.is_some_and(|bytes| bytes as u64 > self.batch.node.outbox_bytes_max()) {
-            return Err(Stop::Wait(Wait::Room));
+            return Err(StopReason::Wait(WaitReason::FlowControl));
         }
         match (command, self.handshake.is_open()) {
             (Command::Heartbeat, _) => {}
-            (Command::Close(tag), _) => return Err(Stop::Closed(tag)),
+            (Command::Close(tag), _) => return Err(StopReason::Closed(tag)),
             (Command::Request(tag, action), true) => self.request(tag, &action)?,
             (Command::Versions(tag, deliver_version), true) => self.batch.send(|outbound| {
                 let outbound = outbound.stream()?;
@@ -185,12 +193,12 @@ impl<'a> Executor<'a> {
         &mut self,
         publishes: &Publishes<'i>,
         run: &mut PendingPublishes<'i>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let alarms = &self.batch.node.alarms;
         let flow = &self.batch.connection.flow;
         alarms.on_publish(flow);
         if flow.is_blocked.load(Ordering::Relaxed) && alarms.blocked_reason(flow).is_some() {
-            return Err(Stop::Wait(Wait::Room));
+            return Err(StopReason::Wait(WaitReason::FlowControl));
         }
         if run.publisher != publishes.publisher {
             self.publish(run);
@@ -204,7 +212,7 @@ impl<'a> Executor<'a> {
             *self.published_bytes = next_offset;
             self.publish(run);
             self.batch.yield_lock();
-            return Err(Stop::Wait(Wait::Yield));
+            return Err(StopReason::Wait(WaitReason::Yield));
         }
         Ok(())
     }
@@ -222,28 +230,28 @@ impl<'a> Executor<'a> {
         run.publishes.clear();
     }
 
-    fn request(&mut self, tag: Tag, action: &StreamAction<'_>) -> Result<(), Stop> {
+    fn request(&mut self, tag: Tag, action: &StreamAction<'_>) -> Result<(), StopReason> {
         let connection = self.batch.connection.id;
         let cache = &mut self.permission_cache;
         let Some((batch, flush_list)) = lock_if_leading(&mut self.batch) else {
             return Ok(());
         };
         let mut may = |subject: menzil_core::Subject<'_>| match cache.as_mut() {
-            Some(cache) => cache.may(subject),
+            Some(cache) => cache.check(subject),
             None => Some(true),
         };
         match batch.stream_request(connection, tag.0, action, &mut may, flush_list) {
             StreamOutcome::Done => {
                 // Track the client's streams, so that it can be notified of a change of leader.
                 if let Some(streams) = &mut self.handshake.streams {
-                    streams.note(action);
+                    streams.record_request(action);
                 }
             }
             // Credit often arrives just after its subscription was deactivated, so it is not
             // logged.
             StreamOutcome::Failed(_) if matches!(action, StreamAction::Credit { .. }) => {}
             StreamOutcome::Failed(error) => self.failure = Some((describe(action), error)),
-            StreamOutcome::Deferred => return Err(Stop::Wait(Wait::Permissions)),
+            StreamOutcome::Deferred => return Err(StopReason::Wait(WaitReason::Permissions)),
         }
         Ok(())
     }
@@ -257,7 +265,7 @@ fn lock_if_leading<'b, 'a>(
 ) -> Option<(&'b mut Batch<'a>, &'b mut FlushList)> {
     let shard = batch.connection.shard()?;
     let locked = batch.lock()?;
-    if shard.marks.is_over() {
+    if shard.commit_progress.has_ended() {
         return None;
     }
     Some(locked)
@@ -289,5 +297,5 @@ fn describe(action: &StreamAction<'_>) -> String {
         | StreamAction::Updated { .. }
         | StreamAction::Metadata { .. } => return String::new(),
     };
-    format!("{verb} {}", menzil_model::Name::cut(name))
+    format!("{verb} {}", menzil_model::Name::truncated_from(name))
 }

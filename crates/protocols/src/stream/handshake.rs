@@ -15,9 +15,9 @@ use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
 use menzil_stream::{Code, Command, Outgoing, StreamsInUse, Tag};
 
 use super::connection::Connection;
-use super::executor::Stop;
-use crate::connection::{LazyBatch, NotOpened, Wait, await_catalog, describe_open_error};
-use crate::sasl::{self, OTHER_USER, Response};
+use super::executor::StopReason;
+use crate::connection::{LazyBatch, OpenFailure, WaitReason, await_catalog, describe_open_error};
+use crate::sasl::{self, Response, USER_MISMATCH};
 
 /// The smallest frame size that a client can negotiate. A smaller frame could not hold the replies
 /// of the handshake.
@@ -129,13 +129,13 @@ impl Handshake {
         }
     }
 
-    /// Handles a command of the handshake. A login or an `Open` is returned as [`Stop::Wait`], for
+    /// Handles a command of the handshake. A login or an `Open` is returned as [`StopReason::Wait`], for
     /// the connection to answer.
     pub(super) fn receive(
         &mut self,
         command: Command<'_>,
         batch: &mut LazyBatch<'_>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let node = batch.node;
         let has_certificate = batch.connection.certificate().is_some();
         match (command, self.stage) {
@@ -158,7 +158,7 @@ impl Handshake {
                 );
             }
             (Command::SaslHandshake(tag), Stage::Login | Stage::Open) => {
-                let names: Vec<_> = sasl::offered(&node.settings, has_certificate)
+                let names: Vec<_> = sasl::offered_mechanisms(&node.settings, has_certificate)
                     .into_iter()
                     .map(Mechanism::name)
                     .collect();
@@ -172,7 +172,7 @@ impl Handshake {
                 },
                 Stage::Login | Stage::Open,
             ) => {
-                let chosen = sasl::offered(&node.settings, has_certificate)
+                let chosen = sasl::offered_mechanisms(&node.settings, has_certificate)
                     .into_iter()
                     .find(|offered| offered.name().as_bytes() == mechanism);
                 return Err(self.ask_for_login(tag, chosen, response));
@@ -194,31 +194,38 @@ impl Handshake {
             (Command::Tune { .. }, Stage::Tuned | Stage::Open) => {}
             (Command::Open { tag, virtual_host }, Stage::Tune | Stage::Tuned) => {
                 let name = Name::new(virtual_host).unwrap_or_else(Name::empty);
-                return Err(Stop::Wait(Wait::Auth(AuthRequest::Open(tag, name))));
+                return Err(StopReason::Wait(WaitReason::Auth(AuthRequest::Open(
+                    tag, name,
+                ))));
             }
-            _ => return Err(Stop::OutOfOrder),
+            _ => return Err(StopReason::OutOfOrder),
         }
         Ok(())
     }
 
     /// Parses a SASL response. Returns the wait for its login, or the refusal.
-    fn ask_for_login(&mut self, tag: Tag, mechanism: Option<Mechanism>, response: &[u8]) -> Stop {
+    fn ask_for_login(
+        &mut self,
+        tag: Tag,
+        mechanism: Option<Mechanism>,
+        response: &[u8],
+    ) -> StopReason {
         if self.is_open() && mechanism != Some(self.mechanism) {
-            return Stop::Refused {
+            return StopReason::Refused {
                 tag,
                 code: Code::CannotChangeMechanism,
                 reason: "the SASL mechanism was changed",
             };
         }
         let Some(mechanism) = mechanism else {
-            return Stop::Refused {
+            return StopReason::Refused {
                 tag,
                 code: Code::MechanismNotSupported,
                 reason: "the SASL mechanism is not offered",
             };
         };
         let Some((user, password)) = mechanism.read(response) else {
-            return Stop::Refused {
+            return StopReason::Refused {
                 tag,
                 code: Code::SaslError,
                 reason: "the SASL response is malformed",
@@ -230,7 +237,7 @@ impl Handshake {
             user,
             password: Secret::new(password.as_bytes()),
         };
-        Stop::Wait(Wait::Auth(AuthRequest::Login(tag, credentials)))
+        StopReason::Wait(WaitReason::Auth(AuthRequest::Login(tag, credentials)))
     }
 }
 
@@ -240,7 +247,7 @@ impl Connection {
         if !is_renewal
             && let Err(reason) = await_catalog(&self.state.node, &self.state.connection).await
         {
-            return self.refuse_for_now(tag, &reason);
+            return self.refuse_temporarily(tag, &reason);
         }
         match response.log_in(self, is_renewal).await {
             // The connection has ended during the check.
@@ -250,7 +257,7 @@ impl Connection {
                 self.accept_login(tag, is_renewal);
             }
             Some(Err(refused)) if refused.is_temporary() => {
-                self.refuse_for_now(tag, refused.retry_text());
+                self.refuse_temporarily(tag, refused.retry_text());
             }
             Some(Err(refused)) => self.refuse(tag, code_of(refused), "login refused"),
         }
@@ -276,19 +283,19 @@ impl Connection {
         self.handshake.virtual_host = virtual_host.clone();
         let error = match self.state.open_virtual_host(virtual_host).await {
             Ok(()) => return self.accept_open(tag),
-            Err(NotOpened::Tunnelled) => return,
-            Err(NotOpened::Maintenance) => {
-                return self.refuse_for_now(tag, "the node is in maintenance mode");
+            Err(OpenFailure::Tunnelled) => return,
+            Err(OpenFailure::Maintenance) => {
+                return self.refuse_temporarily(tag, "the node is in maintenance mode");
             }
-            Err(NotOpened::Unavailable(reason)) => return self.refuse_for_now(tag, &reason),
-            Err(NotOpened::LostLeader(error)) => {
+            Err(OpenFailure::Unavailable(reason)) => return self.refuse_temporarily(tag, &reason),
+            Err(OpenFailure::LostLeader(error)) => {
                 self.state.log_open_error(virtual_host, error);
-                return self.refuse_for_now(tag, "this node no longer leads the virtual host");
+                return self.refuse_temporarily(tag, "this node no longer leads the virtual host");
             }
-            Err(NotOpened::Refused(error)) => error,
+            Err(OpenFailure::Refused(error)) => error,
         };
         if error == OpenError::Down {
-            self.refuse_for_now(tag, describe_open_error(error));
+            self.refuse_temporarily(tag, describe_open_error(error));
         } else {
             self.refuse(
                 tag,
@@ -365,7 +372,7 @@ pub(crate) fn server_properties<'a>(
 fn endpoint(node: &Node, connection: &ConnectionHandle) -> (String, u16) {
     let settings = &node.settings;
     let is_tls = connection.tls().is_some();
-    let local_address = connection.local().ok();
+    let local_address = connection.local_address().ok();
     let mut port = local_address.map_or(0, |address| address.port());
     let mut host = settings.stream_advertised_host.clone();
     if host.is_empty() {
@@ -374,7 +381,7 @@ fn endpoint(node: &Node, connection: &ConnectionHandle) -> (String, u16) {
             .unwrap_or_default();
     } else if connection.tunnel_origin.is_some() {
         // The local port is the entry node's, so use this node's own port with its host.
-        let listening = node.listening.lock();
+        let listening = node.endpoints.lock();
         let listener = listening
             .iter()
             .find(|listener| listener.protocol == Protocol::Stream && listener.is_tls == is_tls);
@@ -394,7 +401,7 @@ fn endpoint(node: &Node, connection: &ConnectionHandle) -> (String, u16) {
 fn code_of(refused: LoginRefused) -> Code {
     if refused == LoginRefused::NotLoopback {
         Code::NotLoopback
-    } else if refused == OTHER_USER {
+    } else if refused == USER_MISMATCH {
         Code::CannotChangeUser
     } else {
         Code::AuthenticationFailure

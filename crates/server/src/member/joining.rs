@@ -13,7 +13,7 @@ use menzil_node::startup::lock_directory;
 use menzil_peers::{Credentials, Formed, Token};
 
 use super::{name_for, remove_founding_marker, store_founder};
-use crate::error::NotStarted;
+use crate::error::StartErrorKind;
 use crate::signals::Signals;
 
 const VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -38,12 +38,12 @@ pub(super) fn has_cluster_settings(settings: &Settings) -> bool {
 pub(super) async fn become_member(
     settings: &Settings,
     signals: &mut Option<Signals>,
-) -> Result<Credentials, NotStarted> {
+) -> Result<Credentials, StartErrorKind> {
     let method = method(settings)?;
     let data_dir = &settings.data_dir;
     let locked = lock_directory(data_dir)?;
     if locked.has_journal {
-        return Err(NotStarted::Failed(format!(
+        return Err(StartErrorKind::Failed(format!(
             "{dir} has the data of a single node, which cannot be merged into a cluster: join \
              with an empty directory, or make this node the first member with `menzil cluster \
              init --data-dir {dir} --cluster {}`",
@@ -58,7 +58,7 @@ pub(super) async fn become_member(
     let stop = signals.insert(Signals::new()?);
     tokio::select! {
         credentials = Box::pin(join(settings, &method)) => Ok(credentials?),
-        _ = stop.next(|| ()) => Err(NotStarted::StoppedWhileJoining),
+        _ = stop.next(|| ()) => Err(StartErrorKind::StoppedWhileJoining),
     }
 }
 
@@ -101,7 +101,7 @@ async fn join(settings: &Settings, method: &Method) -> Result<Credentials, Strin
         }
         Method::Secret(secret) => {
             let peers = &settings.cluster_peers;
-            menzil_peers::form(secret, peers, (&name, address), data_dir).await?
+            menzil_peers::form_cluster(secret, peers, (&name, address), data_dir).await?
         }
     };
     match formed {
@@ -147,5 +147,5 @@ fn is_only_voter(cluster: &Cluster) -> bool {
         .groups()
         .into_iter()
         .filter_map(|group| engine.status(group))
-        .any(|replica| replica.members.voters == [cluster.me()])
+        .any(|replica| replica.members.voters == [cluster.local_id()])
 }

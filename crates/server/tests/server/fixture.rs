@@ -152,11 +152,11 @@ impl TestNode {
 
     /// Keeps all timers from firing, also after a restart. The node still serves clients.
     pub(crate) fn hold_timers(&self) {
-        self.change_time(|time| time.set_held(true));
+        self.change_time(|time| time.set_timers_paused(true));
     }
 
     pub(crate) fn release_timers(&self) {
-        self.change_time(|time| time.set_held(false));
+        self.change_time(|time| time.set_timers_paused(false));
     }
 
     /// Waits until no task can run and no timer's round is in progress.
@@ -169,7 +169,7 @@ impl TestNode {
             // while the other conditions were read.
             let counts = park_counts(runtime);
             counts.iter().all(|count| count % 2 == 1)
-                && !self.time.has_rounds()
+                && !self.time.has_timer_work()
                 && runtime.global_queue_depth() == 0
                 && counts == park_counts(runtime)
         });

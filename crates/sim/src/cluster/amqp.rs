@@ -50,7 +50,7 @@ pub(super) fn roles() -> Vec<Box<dyn Role>> {
     for mode in [Mode::Confirms, Mode::Transactions, Mode::Mandatory] {
         roles.push(Box::new(Publisher {
             mode,
-            ..Publisher::confirming()
+            ..Publisher::with_confirms()
         }));
     }
     for target in QUEUES {
@@ -66,12 +66,12 @@ fn output_of(effect: Effect, context: &mut ClientContext<'_>) -> Option<Output> 
     let Effect::Channel { output, .. } = effect else {
         return None;
     };
-    context.closes |= matches!(output, Output::Refused { .. });
+    context.should_close |= matches!(output, Output::Refused { .. });
     Some(output)
 }
 
 impl Publisher {
-    pub(super) fn confirming() -> Self {
+    pub(super) fn with_confirms() -> Self {
         Self {
             mode: Mode::Confirms,
             unconfirmed: BTreeMap::new(),
@@ -122,21 +122,21 @@ impl Role for Publisher {
 
     fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
         match output_of(effect, context) {
-            Some(Output::Return { message }) => context.env.history.returned(&message),
+            Some(Output::Return { message }) => context.env.history.record_return(&message),
             Some(Output::Confirm { sequence, accepted }) => {
                 let number = self
                     .unconfirmed
                     .remove(&sequence)
                     .ok_or("a second confirm")?;
                 if accepted {
-                    context.confirmed(number)
+                    context.record_confirm(number)
                 } else {
                     Ok(())
                 }
             }
             Some(Output::Reply(Reply::TxCommitOk)) => std::mem::take(&mut self.unconfirmed)
                 .into_values()
-                .try_for_each(|number| context.confirmed(number)),
+                .try_for_each(|number| context.record_confirm(number)),
             _ => Ok(()),
         }
     }
@@ -203,11 +203,11 @@ impl Role for Consumer {
             ..
         }) = output_of(effect, context)
         {
-            let number = context.env.history.delivered(Delivery {
+            let number = context.env.history.record_delivery(Delivery {
                 message: &message,
                 target: self.target,
                 term: context.term,
-                may_repeat: redelivered,
+                allows_duplicate: redelivered,
             })?;
             self.unsettled.push_back((delivery_tag, number));
         }
@@ -236,7 +236,7 @@ impl Role for Consumer {
                 0 if !is_recovering => reject(true),
                 1..6 if self.target == Target::Work => reject(false),
                 _ => {
-                    context.env.history.acknowledged(number, self.target);
+                    context.env.history.record_ack(number, self.target);
                     Request::Ack {
                         delivery_tag,
                         multiple: false,

@@ -19,7 +19,7 @@ const STATES_MAX: usize = 16;
 
 /// Recent replica states by group and fact index, each with the node that reported it.
 #[derive(Default)]
-pub(super) struct States(BTreeMap<GroupId, BTreeMap<u64, (NodeId, State)>>);
+pub(super) struct ReplicaStates(BTreeMap<GroupId, BTreeMap<u64, (NodeId, State)>>);
 
 /// The comparable contents of a replica's checkpoint: its queue entries and its other facts.
 #[derive(PartialEq)]
@@ -39,14 +39,15 @@ impl World {
                     self.env.elections.check_term(group, host.id, status.term)?;
                 }
                 if let Some((shard, fact)) = host.engine.follower_shard(group) {
-                    self.states.compare(group, fact, host.id, shard)?;
-                    if checks_records && !host.has_more {
-                        host.disk.undamaged(|| host.check_records(group, shard))?;
+                    self.replica_states.compare(group, fact, host.id, shard)?;
+                    if checks_records && !host.has_pending_work {
+                        host.disk
+                            .without_corruption(|| host.check_records(group, shard))?;
                     }
                 }
             }
         }
-        self.env.report.note("audits", 1);
+        self.env.report.increment("audits", 1);
         if !checks_records {
             return Ok(());
         }
@@ -71,7 +72,7 @@ impl World {
                     .get(&group)
                     .map(|driver| (&*driver.shard, driver.leadership.committed()));
                 if let Some((shard, fact)) = leading.or_else(|| host.engine.follower_shard(group)) {
-                    self.states.compare(group, fact, host.id, shard)?;
+                    self.replica_states.compare(group, fact, host.id, shard)?;
                     host.check_records(group, shard)?;
                 }
             }
@@ -80,7 +81,7 @@ impl World {
     }
 }
 
-impl States {
+impl ReplicaStates {
     /// Compares `shard` with the state that was first recorded at index `fact`. If there is no such
     /// state, it records this one.
     fn compare(&mut self, group: GroupId, fact: u64, node: NodeId, shard: &Shard) -> CheckResult {
@@ -142,10 +143,14 @@ impl Host {
     fn check_records(&self, group: GroupId, shard: &Shard) -> CheckResult {
         let id = self.id;
         let mut facts = BTreeMap::<u64, u32>::new();
-        shard.needs(&mut |first, records, references| {
+        shard.for_each_reference(&mut |first, records, references| {
             (first..first + records).for_each(|fact| *facts.entry(fact).or_default() += references);
         });
-        let locate = |fact| self.engine.locate(group, fact).expect("an applied fact");
+        let locate = |fact| {
+            self.engine
+                .locate_fact(group, fact)
+                .expect("an applied fact")
+        };
         let needed: Vec<(u64, u32)> = facts
             .iter()
             .map(|(fact, count)| (locate(*fact).index, *count))

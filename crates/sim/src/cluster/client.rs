@@ -67,7 +67,7 @@ pub(super) struct ClientContext<'a> {
     pub(super) term: u64,
     pub(super) inputs: Vec<Input>,
     /// Whether the client closes its connection after this batch.
-    pub(super) closes: bool,
+    pub(super) should_close: bool,
 }
 
 impl<'a> ClientContext<'a> {
@@ -94,7 +94,7 @@ impl<'a> ClientContext<'a> {
             connection,
             term,
             inputs,
-            closes: false,
+            should_close: false,
         }
     }
 
@@ -109,10 +109,10 @@ impl<'a> ClientContext<'a> {
         let prng = &mut self.env.prng;
         let chunk_bytes = self.env.scenario.shard.chunk_bytes;
         let length_max = if prng.one_in(25) { 4 * chunk_bytes } else { 40 };
-        let number = self
-            .env
-            .history
-            .send(self.group, targets, 8 + prng.index(length_max));
+        let number =
+            self.env
+                .history
+                .record_publish(self.group, targets, 8 + prng.index(length_max));
         self.env.history.message(number).publisher = Some(self.connection.0);
         number
     }
@@ -123,17 +123,17 @@ impl<'a> ClientContext<'a> {
             .body(number, self.env.scenario.shard.chunk_bytes)
     }
 
-    pub(super) fn confirmed(&mut self, number: MessageNumber) -> CheckResult {
-        self.env.report.note("messages confirmed", 1);
-        self.env.history.confirmed(number)
+    pub(super) fn record_confirm(&mut self, number: MessageNumber) -> CheckResult {
+        self.env.report.increment("messages confirmed", 1);
+        self.env.history.record_confirm(number)
     }
 }
 
 impl Client {
     /// Creates all clients of `group`.
-    pub(super) fn all_of(group: GroupId, env: &Env) -> impl Iterator<Item = Self> + use<> {
+    pub(super) fn all_for_group(group: GroupId, env: &Env) -> impl Iterator<Item = Self> + use<> {
         let mut roles: Vec<_> = amqp::roles().into_iter().chain(mqtt::roles()).collect();
-        if env.scenario.resumes {
+        if env.scenario.has_resuming_clients {
             roles = vec![Box::<ArchiveReader>::default()];
         } else if matches!(env.bug, None | Some(Bug::EarlyStream)) {
             // The other planted bugs are found sooner without a stream client.
@@ -193,11 +193,12 @@ impl Client {
             let is_due = |(after, effect): &mut (u64, Effect)| {
                 *after <= driver.leadership.committed()
                     || (has_early_stream_bug && is_stream_confirm(effect))
-                    || (has_old_confirm_bug && host.engine.locate(self.group, *after).is_some())
+                    || (has_old_confirm_bug
+                        && host.engine.locate_fact(self.group, *after).is_some())
             };
 
             let mut bytes = 0;
-            while !context.closes
+            while !context.should_close
                 && let Some((_, effect)) = output.pop_front_if(is_due)
             {
                 current.silent_steps = 0;
@@ -210,25 +211,25 @@ impl Client {
                     .push(Input::Command(Command::Drained { connection, bytes }));
             }
 
-            context.closes |=
+            context.should_close |=
                 is_outdated || context.env.is_recovering && !current.opened_after_faults;
-            if !context.closes {
+            if !context.should_close {
                 self.role.act(&mut context);
             }
             if !context.inputs.is_empty() {
-                driver.batch(now_ms, context.inputs);
-                let regrouped = std::mem::take(&mut driver.regrouped);
+                driver.run_batch(now_ms, context.inputs);
+                let regrouped = std::mem::take(&mut driver.regrouped_records);
                 context
                     .env
                     .report
-                    .note("stream records regrouped", regrouped);
+                    .increment("stream records regrouped", regrouped);
             }
         }
 
         let has_timed_out = current.silent_steps > current.timeout_steps;
-        if context.closes || (!env.is_recovering && (has_timed_out || env.prng.one_in(300))) {
+        if context.should_close || (!env.is_recovering && (has_timed_out || env.prng.one_in(300))) {
             driver.outputs.remove(&connection);
-            driver.queued.extend(closing(connection));
+            driver.queued_commands.extend(close_commands(connection));
             self.offline_until = env.step + env.prng.below(self.role.offline_steps_max());
         } else {
             self.current = Some(current);
@@ -240,7 +241,7 @@ impl Client {
         let leads = |host: &&Host| {
             host.drivers
                 .get(&self.group)
-                .is_some_and(|driver| !driver.leadership.is_over())
+                .is_some_and(|driver| !driver.leadership.is_log_closed())
         };
         let leaders: Vec<NodeId> = hosts.values().filter(leads).map(|host| host.id).collect();
         let is_online = env.is_recovering || env.step >= self.offline_until;
@@ -284,7 +285,7 @@ fn credit_of(effect: &Effect) -> u64 {
 }
 
 /// Returns the commands that end a connection and its MQTT session, if it has one.
-pub(super) fn closing(connection: ConnectionId) -> [Input; 2] {
+pub(super) fn close_commands(connection: ConnectionId) -> [Input; 2] {
     let request = SessionRequest::Leave {
         with_will: true,
         expiry: None,

@@ -12,7 +12,7 @@ use menzil_journal::{Disk, DiskFile};
 use crate::body::MessageNumber;
 
 /// The first bytes of every body. The message number follows.
-pub(super) const MARKER: [u8; 4] = *b"\xF0SIM";
+pub(super) const BODY_MARKER: [u8; 4] = *b"\xF0SIM";
 
 /// The nodes that have synced each message, as a bit mask indexed by node ID. All disks share this
 /// map.
@@ -36,7 +36,7 @@ pub(super) struct NodeFile {
 }
 
 impl SyncedReplicas {
-    pub(super) fn has(&self, node: NodeId, number: MessageNumber) -> bool {
+    pub(super) fn has_synced(&self, node: NodeId, number: MessageNumber) -> bool {
         let replicas = self.0.lock().expect("one thread");
         replicas
             .get(&number)
@@ -58,16 +58,16 @@ impl NodeDisk {
 
     /// Turns read corruption on or off: every third body is read with a flipped bit. Returns the
     /// previous setting.
-    pub(super) fn set_damaged(&self, is_damaged: bool) -> bool {
+    pub(super) fn set_read_corruption(&self, is_damaged: bool) -> bool {
         self.is_damaged.swap(is_damaged, Ordering::Relaxed)
     }
 
     /// Runs `work` with read corruption off. Use it to replay the log, where damage would stop the
     /// node.
-    pub(super) fn undamaged<T>(&self, work: impl FnOnce() -> T) -> T {
-        let was_damaged = self.set_damaged(false);
+    pub(super) fn without_corruption<T>(&self, work: impl FnOnce() -> T) -> T {
+        let was_damaged = self.set_read_corruption(false);
         let result = work();
-        self.set_damaged(was_damaged);
+        self.set_read_corruption(was_damaged);
         result
     }
 
@@ -180,9 +180,9 @@ fn bodies_in(bytes: &[u8]) -> Vec<(usize, MessageNumber)> {
     let mut found = Vec::new();
     let mut at = 0;
     while at < bytes.len() {
-        if bytes[at] == MARKER[0]
+        if bytes[at] == BODY_MARKER[0]
             && let Some(number) = bytes[at..]
-                .strip_prefix(&MARKER)
+                .strip_prefix(&BODY_MARKER)
                 .and_then(<[u8]>::first_chunk)
         {
             found.push((at, u64::from_be_bytes(*number)));

@@ -28,22 +28,22 @@ pub(super) struct Driver {
     pub(super) outputs: BTreeMap<ConnectionId, VecDeque<(u64, Effect)>>,
     /// Reports of how much input of each resuming client was executed, each with the fact index
     /// that must commit first.
-    pub(super) reports: BTreeMap<ConnectionId, VecDeque<(u64, Progress)>>,
+    pub(super) progress_reports: BTreeMap<ConnectionId, VecDeque<(u64, Progress)>>,
     /// The connections that were imported in a move, and whose clients have not reached this leader
     /// yet.
-    pub(super) moved: BTreeMap<ClientId, MovedClient>,
+    pub(super) moved_connections: BTreeMap<ClientId, MovedClient>,
     pub(super) planned_move: Option<Move>,
     /// Whether the shard was exported for a move. It then executes no more commands.
     pub(super) is_exported: bool,
     /// The messages that queues have asked to have read from the journal.
     pub(super) fetches: VecDeque<(QueueId, Vec<FetchRequest>)>,
     /// Commands that run before the next batch.
-    pub(super) queued: Vec<Input>,
+    pub(super) queued_commands: Vec<Input>,
     bug: Option<Bug>,
     /// With [`Bug::StaleFacts`]: the encoded facts, by index.
     pub(super) facts: Vec<(u64, Vec<u8>)>,
     /// The number of records with regrouped stream entries that are not in the report yet.
-    pub(super) regrouped: u64,
+    pub(super) regrouped_records: u64,
 }
 
 pub(super) enum Input {
@@ -73,54 +73,54 @@ impl Driver {
         bug: Option<Bug>,
     ) -> Self {
         shard.set_replicated();
-        shard.set_clock_lead(leadership.clock_lead_ms);
+        shard.set_clock_lead(leadership.clock_ahead_ms);
         Self {
             leadership,
             shard,
             journal,
             outputs: BTreeMap::new(),
-            reports: BTreeMap::new(),
-            moved: BTreeMap::new(),
+            progress_reports: BTreeMap::new(),
+            moved_connections: BTreeMap::new(),
             planned_move: None,
             is_exported: false,
             fetches: VecDeque::new(),
-            queued: vec![Input::Start],
+            queued_commands: vec![Input::Start],
             bug,
             facts: Vec::new(),
-            regrouped: 0,
+            regrouped_records: 0,
         }
     }
 
     pub(super) fn has_work(&self, node_ms: u64) -> bool {
         let now = self.leadership.time_ms(node_ms);
-        !self.queued.is_empty() || self.shard.deadline().is_some_and(|at| at <= now)
+        !self.queued_commands.is_empty() || self.shard.deadline().is_some_and(|at| at <= now)
     }
 
     /// Adds a connection of a resuming client.
-    pub(super) fn add_relayed(&mut self, env: &mut Env) -> ConnectionId {
+    pub(super) fn add_relayed_connection(&mut self, env: &mut Env) -> ConnectionId {
         env.last_connection += 1;
         let connection = ConnectionId(env.last_connection);
         self.outputs.insert(connection, VecDeque::new());
-        self.reports.insert(connection, VecDeque::new());
+        self.progress_reports.insert(connection, VecDeque::new());
         connection
     }
 
     /// Whether a move is under way, or clients of an earlier leader have yet to arrive.
     pub(super) fn is_changing_leader(&self) -> bool {
         self.planned_move.is_some()
-            || !self.moved.is_empty()
+            || !self.moved_connections.is_empty()
             || !self.shard.pending_clients().is_empty()
     }
 
     /// Executes the queued commands and `inputs` as one batch, with no further work. `node_ms` is
     /// the time on the node's clock.
-    pub(super) fn batch(&mut self, node_ms: u64, inputs: Vec<Input>) {
-        self.queued.extend(inputs);
-        self.batch_with(node_ms, |_, _, _, _| ());
+    pub(super) fn run_batch(&mut self, node_ms: u64, inputs: Vec<Input>) {
+        self.queued_commands.extend(inputs);
+        self.run_batch_with(node_ms, |_, _, _, _| ());
     }
 
     /// Runs the queued commands and then `work` as one batch. `None` if the shard is exported.
-    pub(super) fn batch_with<T>(
+    pub(super) fn run_batch_with<T>(
         &mut self,
         node_ms: u64,
         work: impl FnOnce(&mut Shard, u64, &mut dyn Log, &mut dyn Effects) -> T,
@@ -136,7 +136,7 @@ impl Driver {
             journal: &self.journal,
             bug: self.bug,
             facts: &mut self.facts,
-            regrouped: &mut self.regrouped,
+            regrouped: &mut self.regrouped_records,
         };
         if shard.is_resumable() {
             log.proposal().begin_batch();
@@ -146,20 +146,20 @@ impl Driver {
         // stale state.
         let mut barrier = self.leadership.barrier();
         let mut effects = Vec::new();
-        for input in self.queued.drain(..) {
+        for input in self.queued_commands.drain(..) {
             input.execute(shard, now, &mut log, &mut effects);
         }
         let result = work(shard, now, &mut log, &mut effects);
         shard.finish(&mut log);
 
-        for (connection, after, progress) in shard.take_progress() {
-            if let Some(reports) = self.reports.get_mut(&connection) {
+        for (connection, after, progress) in shard.take_progress_reports() {
+            if let Some(reports) = self.progress_reports.get_mut(&connection) {
                 reports.push_back((after, progress));
             }
         }
         for mut effect in effects {
             if self.bug != Some(Bug::NoBarrier) {
-                barrier.delay(&mut effect);
+                barrier.delay_effects(&mut effect);
             }
             let (to, after) = match effect {
                 Effect::Channel { to, after, .. } => (to.connection, after),
@@ -175,8 +175,8 @@ impl Driver {
                 output.push_back((after, effect));
             }
         }
-        if let Some(index) = barrier.awaited() {
-            log.proposal().reach(index);
+        if let Some(index) = barrier.awaited_index() {
+            log.proposal().request_commit_through(index);
         }
         Some(result)
     }
@@ -207,13 +207,13 @@ impl<'a> GroupLog<'a> {
     /// Whether [`Bug::EarlyRelease`] applies to fact `index`. That bug changes a record's reference
     /// count at once, before the change is committed.
     fn releases_early(&self, index: u64) -> bool {
-        let is_committed = index <= self.leadership.committed() && !self.leadership.is_over();
+        let is_committed = index <= self.leadership.committed() && !self.leadership.is_log_closed();
         self.bug == Some(Bug::EarlyRelease) && is_committed
     }
 
     fn proposal(&mut self) -> &mut Proposal<'a> {
         self.proposal
-            .get_or_insert_with(|| self.leadership.propose())
+            .get_or_insert_with(|| self.leadership.begin_proposal())
     }
 }
 
@@ -246,7 +246,7 @@ impl Log for GroupLog<'_> {
     fn has_room(&self, bytes: u64) -> bool {
         let unwritten = self.proposal.as_ref().map_or(0, Proposal::bytes);
         let bytes = bytes + 4096 + unwritten + self.leadership.buffered_bytes();
-        self.leadership.has_room()
+        self.leadership.has_disk_space()
             && match self.journal.space() {
                 Space::Ample => self.journal.fits(bytes) || self.journal.make_room(bytes),
                 Space::Full => self.journal.has_room(bytes),
@@ -260,7 +260,7 @@ impl Log for GroupLog<'_> {
     fn release(&mut self, index: u64, count: u32) {
         let leadership = self.leadership;
         if self.releases_early(index) {
-            let record = leadership.offsets.record_of(index);
+            let record = leadership.offsets.record_index(index);
             self.journal
                 .adjust(leadership.shard, record, 1, -i64::from(count));
         } else {
@@ -279,7 +279,7 @@ impl Log for GroupLog<'_> {
     fn retain_run(&mut self, first: u64, count: u64) {
         let leadership = self.leadership;
         if self.releases_early(first + count - 1) {
-            let record = leadership.offsets.record_of(first);
+            let record = leadership.offsets.record_index(first);
             self.journal.adjust(leadership.shard, record, count, 1);
         } else {
             self.proposal().retain_run(first, count);

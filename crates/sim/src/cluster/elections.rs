@@ -21,7 +21,12 @@ pub(super) struct Elections {
 }
 
 impl Elections {
-    pub(super) fn sent(&mut self, from: NodeId, to: NodeId, message: &[u8]) -> CheckResult {
+    pub(super) fn record_message(
+        &mut self,
+        from: NodeId,
+        to: NodeId,
+        message: &[u8],
+    ) -> CheckResult {
         let [
             kind @ (APPEND | HEARTBEAT | REQUEST_VOTE | VOTE),
             flags,
@@ -38,11 +43,11 @@ impl Elections {
             REQUEST_VOTE => self.votes(group, from, term, from),
             VOTE if flags & REJECTS == 0 => self.votes(group, from, term, to),
             VOTE => Ok(()),
-            _ => self.leads(group, term, from),
+            _ => self.record_leader(group, term, from),
         }
     }
 
-    pub(super) fn leads(&mut self, group: GroupId, term: u64, node: NodeId) -> CheckResult {
+    pub(super) fn record_leader(&mut self, group: GroupId, term: u64, node: NodeId) -> CheckResult {
         let first = *self.leaders.entry((group, term)).or_insert(node);
         ensure(first == node, || {
             format!("{group:?} has two leaders in term {term}: nodes {first} and {node}")
@@ -71,7 +76,7 @@ impl Elections {
     }
 
     /// Returns the number of terms that had a leader.
-    pub(super) fn won(&self) -> u64 {
+    pub(super) fn terms_with_leader(&self) -> u64 {
         self.leaders.len() as u64
     }
 }

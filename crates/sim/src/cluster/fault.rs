@@ -84,7 +84,7 @@ impl Fault {
     /// Picks one of `choices`, with a probability proportional to its weight.
     fn weighted(choices: &[(Self, u64)], prng: &mut Prng) -> Self {
         let weights: Vec<u64> = choices.iter().map(|(_, weight)| *weight).collect();
-        let (fault, _) = choices[prng.weighted(&weights)];
+        let (fault, _) = choices[prng.weighted_index(&weights)];
         fault
     }
 
@@ -112,7 +112,7 @@ impl World {
         let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
         // Resuming clients get nothing done unless the cluster has a leader most of the time.
         let has_leader = self.hosts.values().any(|host| !host.drivers.is_empty());
-        if nodes.is_empty() || self.env.scenario.resumes && !has_leader {
+        if nodes.is_empty() || self.env.scenario.has_resuming_clients && !has_leader {
             return;
         }
 
@@ -128,7 +128,7 @@ impl World {
         let step = self.env.step;
         let id = prng.pick(&likely);
         let other = prng.pick(&nodes);
-        let resumes = self.env.scenario.resumes;
+        let resumes = self.env.scenario.has_resuming_clients;
         let steps = prng.pick(&[5, 40, 150, 300]) + prng.below(50);
         let until = step + if resumes { steps / 2 } else { steps };
 
@@ -138,7 +138,7 @@ impl World {
             Fault::Partition => self.partition(id, other, until),
             Fault::Isolation => self.isolate(id, until),
             Fault::UnreliableNetwork => {
-                self.env.network.unreliable_percent = prng.pick(&[2, 10, 30]);
+                self.env.network.loss_percent = prng.pick(&[2, 10, 30]);
                 self.unreliable_until = until;
                 "periods of lost, repeated and reordered frames"
             }
@@ -157,8 +157,8 @@ impl World {
                 host.stalled_until = until + prng.pick(&[0, 200]);
                 "stalled disks"
             }
-            Fault::Kill => self.stop(id, false),
-            Fault::PowerCut => self.stop(id, true),
+            Fault::Kill => self.crash_node(id, false),
+            Fault::PowerCut => self.crash_node(id, true),
             Fault::PowerCutDuringWrites => self.cut_power_during_writes(id),
             Fault::PowerCutAfterCheckpoint => {
                 machine.fails_after_checkpoint = true;
@@ -166,7 +166,7 @@ impl World {
             }
             Fault::PowerCutOfAll => {
                 for id in nodes {
-                    self.stop(id, true);
+                    self.crash_node(id, true);
                 }
                 "power cuts of all nodes"
             }
@@ -174,7 +174,7 @@ impl World {
                 let memory = &machine.disk.memory;
                 memory.set_capacity(Some(memory.used() + prng.below(20_000)));
                 machine.full_until = until + 100;
-                self.was_full.insert(id);
+                self.nodes_ever_full.insert(id);
                 self.env.ledger.has_had_full_disk = true;
                 "full disks"
             }
@@ -194,7 +194,7 @@ impl World {
                     successors.extend(nodes);
                 }
                 let count = transfer_leaderships(host, &successors);
-                self.env.report.note("leader transfers", count);
+                self.env.report.increment("leader transfers", count);
                 "requests for leader transfers"
             }
             Fault::Drain => {
@@ -209,9 +209,9 @@ impl World {
             Fault::NewPlan => self.change_plan(),
         };
         self.env
-            .note(format_args!("{kind}: node {id}, {other}, until {until}"));
-        self.env.report.note(kind, 1);
-        self.env.report.note("faults and changes", 1);
+            .trace_event(format_args!("{kind}: node {id}, {other}, until {until}"));
+        self.env.report.increment(kind, 1);
+        self.env.report.increment("faults and changes", 1);
         self.damage_one(id);
     }
 
@@ -222,8 +222,10 @@ impl World {
                 let followers = engine.status(group).expect("a replica").followers;
                 if !followers.is_empty() {
                     let node = followers[self.env.prng.index(followers.len())].node;
-                    let is_begun = engine.rebuild(group, node);
-                    self.env.report.note("replicas rebuilt", is_begun.into());
+                    let is_begun = engine.rebuild_follower(group, node);
+                    self.env
+                        .report
+                        .increment("replicas rebuilt", is_begun.into());
                 }
             }
         }
@@ -240,13 +242,13 @@ impl World {
                 .peekable();
             statuses.peek().is_some() && statuses.all(|status| status.members.voters.len() > 2)
         };
-        let is_due = self.env.scenario.has_damage && self.damaged.is_none();
+        let is_due = self.env.scenario.has_read_corruption && self.corrupting_node.is_none();
         if is_due && self.plan().virtual_hosts().into_iter().all(is_replicated) {
-            self.damaged = Some(id);
-            self.machines[&id].disk.set_damaged(true);
+            self.corrupting_node = Some(id);
+            self.machines[&id].disk.set_read_corruption(true);
             self.env
-                .note(format_args!("the disk of node {id} is damaged"));
-            self.env.report.note("damaged disks", 1);
+                .trace_event(format_args!("the disk of node {id} is damaged"));
+            self.env.report.increment("damaged disks", 1);
         }
     }
 
@@ -254,7 +256,7 @@ impl World {
     /// partition, one node still reaches both sides.
     fn partition(&mut self, id: NodeId, other: NodeId, until: u64) -> &'static str {
         let prng = &mut self.env.prng;
-        let cuts = &mut self.env.network.cuts;
+        let cuts = &mut self.env.network.blocked_links;
         let side = if prng.one_in(2) {
             [id, id]
         } else {
@@ -292,10 +294,10 @@ impl World {
 
     fn isolate(&mut self, id: NodeId, until: u64) -> &'static str {
         let network = &mut self.env.network;
-        network.cuts.clear();
+        network.blocked_links.clear();
         for other in self.machines.keys().copied().filter(|other| *other != id) {
             network.close(id, other, self.env.step + 1);
-            network.cuts.extend([(id, other), (other, id)]);
+            network.blocked_links.extend([(id, other), (other, id)]);
         }
         self.partitioned_until = until;
         "partitions that only one side notices"
@@ -317,24 +319,24 @@ impl World {
                 }
             }
         }
-        self.stop(id, true);
+        self.crash_node(id, true);
         "power cuts during writes"
     }
 
     /// Kills a node or cuts its power. The node restarts after a random delay.
-    pub(super) fn stop(&mut self, id: NodeId, cuts_power: bool) -> &'static str {
+    pub(super) fn crash_node(&mut self, id: NodeId, cuts_power: bool) -> &'static str {
         let prng = &mut self.env.prng;
         let step = self.env.step;
         let machine = self.machines.get_mut(&id).expect("it exists");
         if let Some(host) = self.hosts.remove(&id) {
-            self.env.report.note(
+            self.env.report.increment(
                 "records evacuated",
                 host.journal.counters().records_evacuated,
             );
         }
         // A node that is elected as soon as it has started cannot resume any client, so an
         // immediate restart is rare when resumption is tested.
-        let delays: &[u64] = if self.env.scenario.resumes {
+        let delays: &[u64] = if self.env.scenario.has_resuming_clients {
             &[0, 30, 30, 40, 40, 40, 60, 60]
         } else {
             &[0, 20, 100, 300]
@@ -360,10 +362,10 @@ impl World {
             self.env.step
         };
         if step >= self.partitioned_until {
-            self.env.network.cuts.clear();
+            self.env.network.blocked_links.clear();
         }
         if step >= self.unreliable_until {
-            self.env.network.unreliable_percent = 0;
+            self.env.network.loss_percent = 0;
         }
         for (id, machine) in &mut self.machines {
             if step >= machine.full_until {
@@ -384,7 +386,7 @@ fn transfer_leaderships(host: &mut Host, successors: &[NodeId]) -> u64 {
     let mut count = 0;
     for group in host.engine.groups() {
         for &successor in successors {
-            if host.engine.transfer(group, successor) {
+            if host.engine.transfer_leadership(group, successor) {
                 count += 1;
                 break;
             }

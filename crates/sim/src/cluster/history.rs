@@ -7,7 +7,7 @@ use bytes::Bytes;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_model::Message;
 
-use super::disk::{MARKER, SyncedReplicas};
+use super::disk::{BODY_MARKER, SyncedReplicas};
 use super::{CheckResult, ensure};
 use crate::body::{self, MessageNumber};
 
@@ -81,7 +81,7 @@ pub(super) struct Delivery<'a> {
     pub(super) term: u64,
     /// Whether the protocol allows a duplicate: the delivery is marked as redelivered, or has QoS
     /// 1.
-    pub(super) may_repeat: bool,
+    pub(super) allows_duplicate: bool,
 }
 
 impl Target {
@@ -95,7 +95,7 @@ impl History {
         self.groups.entry(group).or_default()
     }
 
-    pub(super) fn note_voters(&mut self, group: GroupId, voters: Vec<NodeId>) {
+    pub(super) fn record_voters(&mut self, group: GroupId, voters: Vec<NodeId>) {
         let known = &mut self.group(group).voters;
         if known.last() != Some(&voters) {
             known.push(voters);
@@ -107,7 +107,7 @@ impl History {
     }
 
     /// Records a new message that must reach `targets`, and returns its number.
-    pub(super) fn send(
+    pub(super) fn record_publish(
         &mut self,
         group: GroupId,
         targets: &[Target],
@@ -138,7 +138,11 @@ impl History {
     }
 
     pub(super) fn body(&mut self, number: MessageNumber, chunk_bytes: usize) -> Vec<Bytes> {
-        let whole = [&MARKER, &*body::body(number, self.message(number).length)].concat();
+        let whole = [
+            &BODY_MARKER,
+            &*body::body(number, self.message(number).length),
+        ]
+        .concat();
         whole
             .chunks(chunk_bytes)
             .map(Bytes::copy_from_slice)
@@ -146,25 +150,27 @@ impl History {
     }
 
     /// Checks that the body is intact, and returns the message number.
-    pub(super) fn identify(&mut self, message: &Message) -> CheckResult<MessageNumber> {
+    pub(super) fn verify_body(&mut self, message: &Message) -> CheckResult<MessageNumber> {
         let whole = Bytes::from(message.body_parts().collect::<Vec<_>>().concat());
-        ensure(whole.starts_with(&MARKER), || "a body is damaged".into())?;
-        let (number, length) = body::number(&[whole.slice(MARKER.len()..)])?;
+        ensure(whole.starts_with(&BODY_MARKER), || {
+            "a body is damaged".into()
+        })?;
+        let (number, length) = body::verify_body(&[whole.slice(BODY_MARKER.len()..)])?;
         ensure(length == self.message(number).length, || {
             format!("message {number} has only {length} bytes")
         })?;
         Ok(number)
     }
 
-    pub(super) fn returned(&mut self, message: &Message) -> CheckResult {
-        let number = self.identify(message)?;
+    pub(super) fn record_return(&mut self, message: &Message) -> CheckResult {
+        let number = self.verify_body(message)?;
         self.message(number).is_returned = true;
         Ok(())
     }
 
     /// Records a positive confirm. A routed persistent message must be synced on a majority, and a
     /// returned message must not have had a binding.
-    pub(super) fn confirmed(&mut self, number: MessageNumber) -> CheckResult {
+    pub(super) fn record_confirm(&mut self, number: MessageNumber) -> CheckResult {
         let sent = self.message(number);
         if sent.is_returned {
             let group = sent.group;
@@ -187,7 +193,9 @@ impl History {
             group, voters_from, ..
         } = *self.message(number);
         let is_majority = |voters: &Vec<NodeId>| {
-            let synced_on = voters.iter().filter(|id| self.synced_on.has(**id, number));
+            let synced_on = voters
+                .iter()
+                .filter(|id| self.synced_on.has_synced(**id, number));
             2 * synced_on.count() > voters.len()
         };
         let since = &self.groups[&group].voters[voters_from..];
@@ -197,8 +205,8 @@ impl History {
     }
 
     /// Records a delivery, and checks for duplicates, wrong order and missing durability.
-    pub(super) fn delivered(&mut self, delivery: Delivery<'_>) -> CheckResult<MessageNumber> {
-        let number = self.identify(delivery.message)?;
+    pub(super) fn record_delivery(&mut self, delivery: Delivery<'_>) -> CheckResult<MessageNumber> {
+        let number = self.verify_body(delivery.message)?;
         let target = delivery.target;
         let sent = self.message(number);
         if !sent.is_persistent {
@@ -209,7 +217,7 @@ impl History {
         })?;
         let is_first = sent.delivered & target.bit() == 0;
         // A deposed leader does not know what its successor has delivered.
-        let is_allowed = delivery.may_repeat || delivery.term < sent.term;
+        let is_allowed = delivery.allows_duplicate || delivery.term < sent.term;
         ensure(is_first || is_allowed && !sent.is_exactly_once, || {
             format!("message {number} is doubled in {target:?}")
         })?;
@@ -228,7 +236,7 @@ impl History {
 
     /// Records a consumer's acknowledgement. A dead letter counts as consumed from the queues that
     /// it can come from.
-    pub(super) fn acknowledged(&mut self, number: MessageNumber, target: Target) {
+    pub(super) fn record_ack(&mut self, number: MessageNumber, target: Target) {
         self.message(number).acknowledged |= match target {
             Target::DeadLetters => Target::Work.bit() | Target::Expiring.bit(),
             _ => target.bit(),

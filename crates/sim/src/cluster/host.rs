@@ -26,7 +26,7 @@ use super::{Bug, CheckResult, ensure, plan};
 pub(super) struct Host {
     pub(super) id: NodeId,
     /// The step at which the node started.
-    pub(super) started: u64,
+    pub(super) start_step: u64,
     pub(super) disk: NodeDisk,
     pub(super) journal: Arc<Journal<NodeDisk>>,
     pub(super) engine: Engine<NodeDisk>,
@@ -36,9 +36,9 @@ pub(super) struct Host {
     /// leader.
     pub(super) handoffs: BTreeMap<GroupId, Rc<StoredHandoff>>,
     /// Groups whose leader the node has known since it started. The engine may know of more.
-    pub(super) has_had_leader: BTreeSet<GroupId>,
+    pub(super) groups_with_known_leader: BTreeSet<GroupId>,
     /// The version of the plan in the node's catalog.
-    pub(super) plan: Option<usize>,
+    pub(super) plan_version: Option<usize>,
     pub(super) storage: Storage,
     /// Events for the leadership thread.
     changes: VecDeque<Event>,
@@ -48,7 +48,7 @@ pub(super) struct Host {
     /// The step at which the engine's timers run next.
     tick_step: u64,
     /// Whether the engine had work left after its last iteration.
-    pub(super) has_more: bool,
+    pub(super) has_pending_work: bool,
     pub(super) paused_until: u64,
     /// The journal writer makes no progress before this step.
     pub(super) stalled_until: u64,
@@ -77,7 +77,7 @@ impl Host {
         let options = menzil_cluster::Options {
             node: id,
             seed: env.prng.next(),
-            log_bytes: scenario.log_bytes,
+            log_retention_bytes: scenario.log_bytes,
             entry_bytes: scenario.entry_bytes,
             node_timeout_ms: 1000,
             shard: scenario.shard.clone(),
@@ -91,24 +91,24 @@ impl Host {
             format!("{missing} records that queues need cannot be read")
         })?;
         engine.set_nodes(&env.plans.last().expect("a first plan").nodes);
-        engine.set_prepares_transfers(env.scenario.resumes);
+        engine.set_prepares_transfers(env.scenario.has_resuming_clients);
         Ok(Self {
             id,
-            started: env.step,
+            start_step: env.step,
             disk: disk.clone(),
             journal,
             engine,
             drivers: BTreeMap::new(),
             catalog_leadership: None,
             handoffs: BTreeMap::new(),
-            has_had_leader: BTreeSet::new(),
-            plan: None,
+            groups_with_known_leader: BTreeSet::new(),
+            plan_version: None,
             storage: Storage::default(),
             changes: VecDeque::new(),
             reads: VecDeque::new(),
             epoch_ms,
             tick_step: 0,
-            has_more: false,
+            has_pending_work: false,
             paused_until: 0,
             stalled_until: 0,
             memory_alarm_until: 0,
@@ -126,9 +126,9 @@ impl Host {
 
     pub(super) fn run_engine(&mut self, env: &mut Env) -> CheckResult {
         let now_ms = self.now_ms(env);
-        while let Some(input) = env.network.take(self.id, env.step) {
+        while let Some(input) = env.network.receive(self.id, env.step) {
             match input {
-                network::Input::Lost(node) => self.engine.mark_lost(node),
+                network::Input::ConnectionLost(node) => self.engine.mark_lost(node),
                 network::Input::Frame(from, frame) => {
                     for message in Message::decode_all(from, &frame).ok_or("a malformed frame")? {
                         self.engine
@@ -141,18 +141,18 @@ impl Host {
         if env.step >= self.tick_step {
             self.tick_step = env.step + TICK_MS / STEP_MS;
             self.engine.set_resources(Resources {
-                has_room: self.journal.space() == Space::Ample,
+                has_disk_space: self.journal.space() == Space::Ample,
                 has_memory_alarm: env.step < self.memory_alarm_until,
                 spare_bytes: env.scenario.spare_bytes,
             });
             self.engine.tick(now_ms);
-            if env.scenario.resumes {
+            if env.scenario.has_resuming_clients {
                 self.note_leaders();
             }
         }
-        self.has_more = self
+        self.has_pending_work = self
             .engine
-            .turn(now_ms)
+            .process_pending(now_ms)
             .map_err(|error| error.to_string())?;
         self.dispatch(env)
     }
@@ -167,18 +167,18 @@ impl Host {
                     let frame = frames.entry((to, message.is_bulk())).or_default();
                     let start = frame.len();
                     message.encode(frame);
-                    env.elections.sent(self.id, to, &frame[start..])?;
+                    env.elections.record_message(self.id, to, &frame[start..])?;
                     env.trace
-                        .note_bytes(&frame[start..frame.len().min(start + 16)]);
+                        .hash_bytes(&frame[start..frame.len().min(start + 16)]);
                 }
                 Event::Committed(leadership) => self.note_voters(leadership.group, env),
                 Event::Reload(group) => self.storage.jobs.push_back(Job::Reload(group)),
-                Event::SnapshotWanted { group, to } => {
+                Event::SnapshotRequested { group, to } => {
                     self.storage.jobs.push_back(Job::Snapshot(group, to));
                 }
-                Event::FollowerFull { group, node } => {
-                    let is_begun = self.engine.rebuild(group, node);
-                    env.report.note("replicas rebuilt", is_begun.into());
+                Event::FollowerDiskFull { group, node } => {
+                    let is_begun = self.engine.rebuild_follower(group, node);
+                    env.report.increment("replicas rebuilt", is_begun.into());
                 }
                 Event::Read(read) => self.reads.push_back(read),
                 Event::Warning {
@@ -203,18 +203,19 @@ impl Host {
 
     fn note_leaders(&mut self) {
         let groups = self.engine.groups();
-        self.has_had_leader.retain(|group| groups.contains(group));
+        self.groups_with_known_leader
+            .retain(|group| groups.contains(group));
         for group in groups {
             let leader = self.engine.status(group).and_then(|status| status.leader);
             if leader.is_some_and(|leader| leader != self.id) {
-                self.has_had_leader.insert(group);
+                self.groups_with_known_leader.insert(group);
             }
         }
     }
 
     fn note_voters(&self, group: GroupId, env: &mut Env) {
         if let Some(status) = self.engine.status(group) {
-            env.history.note_voters(group, status.members.voters);
+            env.history.record_voters(group, status.members.voters);
         }
     }
 
@@ -224,11 +225,11 @@ impl Host {
             Some(Event::Promoted { leadership, shard }) => {
                 let group = leadership.group;
                 let term = leadership.term;
-                env.note(format_args!(
+                env.trace_event(format_args!(
                     "node {} leads {group:?} in term {term}",
                     self.id
                 ));
-                env.elections.leads(group, term, self.id)?;
+                env.elections.record_leader(group, term, self.id)?;
                 self.note_voters(group, env);
                 let Some(shard) = shard else {
                     self.catalog_leadership = Some(leadership);
@@ -236,24 +237,24 @@ impl Host {
                 };
                 // Only `Bug::StaleFacts` leaves uncommitted facts of the previous leader here.
                 for fact in env.stale_facts.remove(&group).unwrap_or_default() {
-                    leadership.propose().append_encoded(&fact);
+                    leadership.begin_proposal().append_encoded(&fact);
                 }
                 let mut driver = Driver::new(leadership, shard, Arc::clone(&self.journal), env.bug);
-                if env.scenario.resumes {
+                if env.scenario.has_resuming_clients {
                     self.prepare_resumption(&mut driver, env)?;
                 }
                 // An empty batch executes the start command that a new driver has queued.
-                driver.batch(self.now_ms(env), Vec::new());
+                driver.run_batch(self.now_ms(env), Vec::new());
                 self.drivers.insert(group, driver);
             }
             Some(Event::TransferPlanned { leadership, to, .. }) => {
                 if let Some(driver) = self.drivers.get_mut(&leadership.group) {
-                    driver.planned_move = Some(Move::to(to));
+                    driver.planned_move = Some(Move::new(to));
                 }
             }
             Some(Event::Demoted(leadership)) => {
                 let group = leadership.group;
-                env.note(format_args!("node {} no longer leads {group:?}", self.id));
+                env.trace_event(format_args!("node {} no longer leads {group:?}", self.id));
                 if group == GroupId::CATALOG {
                     self.catalog_leadership = None;
                 } else if env.bug != Some(Bug::OldConfirm) {
@@ -267,12 +268,12 @@ impl Host {
                         .insert(group, stale.map(|(_, fact)| fact).collect());
                 }
             }
-            Some(Event::Catalog { facts, .. }) => {
-                if let Some(version) = facts.iter().filter_map(plan::version_in).next_back() {
-                    ensure(self.plan <= Some(version), || {
+            Some(Event::CatalogCommitted { facts, .. }) => {
+                if let Some(version) = facts.iter().filter_map(plan::decode_version).next_back() {
+                    ensure(self.plan_version <= Some(version), || {
                         "the catalog goes back".into()
                     })?;
-                    self.plan = Some(version);
+                    self.plan_version = Some(version);
                     let plan = &env.plans[version];
                     self.engine.set_nodes(&plan.nodes);
                     self.engine
@@ -289,7 +290,7 @@ impl Host {
         let Some(read) = self.reads.pop_front() else {
             return Ok(());
         };
-        env.report.note("reads of the log", 1);
+        env.report.increment("reads of the log", 1);
         self.engine
             .finish_read(read.run(&self.journal))
             .map_err(|error| error.to_string())
@@ -303,14 +304,14 @@ impl Host {
                 driver.shard.set_content_bytes_max(1 << 20);
             }
             if driver.has_work(now_ms) && !self.journal.is_reserve_exhausted() {
-                driver.batch(now_ms, vec![Input::Expire]);
+                driver.run_batch(now_ms, vec![Input::Expire]);
             }
         }
     }
 
     /// Reads a record on behalf of a replica that cannot read its own copy.
-    pub(super) fn copy_of(&self, group: GroupId, fact: u64) -> RecordCopy {
-        match self.engine.locate(group, fact) {
+    pub(super) fn read_record_for_peer(&self, group: GroupId, fact: u64) -> RecordCopy {
+        match self.engine.locate_fact(group, fact) {
             Some(at) => self
                 .journal
                 .payload(at.shard, RecordIndex(at.index))

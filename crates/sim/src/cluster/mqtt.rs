@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use menzil_core::{
-    Body, Command, Effect, Filter, Options, OwnedCopy, SessionOpen, SessionOutput, SessionRequest,
-    TopicPublish, Verdict,
+    Body, Command, Effect, Filter, Options, OwnedTopicDelivery, SessionOpen, SessionOutput,
+    SessionRequest, TopicPublish, Verdict,
 };
 use menzil_model::Name;
 
@@ -140,7 +140,7 @@ impl Session {
             self.exists = true;
             self.is_open = true;
         }
-        context.closes |= matches!(output, SessionOutput::Ended(_));
+        context.should_close |= matches!(output, SessionOutput::Ended(_));
         Ok(Some(output))
     }
 }
@@ -195,7 +195,7 @@ impl Publisher {
         if packet.retain {
             context.env.history.group(context.group).retained = Some(packet.number);
         }
-        context.confirmed(packet.number)
+        context.record_confirm(packet.number)
     }
 }
 
@@ -257,20 +257,20 @@ impl Role for Publisher {
 impl Subscriber {
     fn receive_publish(
         &mut self,
-        copy: &OwnedCopy,
+        copy: &OwnedTopicDelivery,
         context: &mut ClientContext<'_>,
     ) -> CheckResult {
         let packet_id = copy.packet_id;
         // A QoS 2 packet whose identifier is not released yet is a retransmission, not a new
         // delivery.
         if !copy.retain && (copy.qos == 1 || self.unreleased.insert(packet_id)) {
-            let number = context.env.history.delivered(Delivery {
+            let number = context.env.history.record_delivery(Delivery {
                 message: &copy.message,
                 target: self.target,
                 term: context.term,
-                may_repeat: copy.qos == 1,
+                allows_duplicate: copy.qos == 1,
             })?;
-            context.env.history.acknowledged(number, self.target);
+            context.env.history.record_ack(number, self.target);
         }
         let acknowledgement = match copy.qos {
             1 => SessionRequest::Acknowledge { packet_id },
@@ -345,9 +345,9 @@ impl Role for RetainedReader {
         let Effect::Session { output, .. } = effect else {
             return Ok(());
         };
-        context.closes |= matches!(output, SessionOutput::Ended(_));
+        context.should_close |= matches!(output, SessionOutput::Ended(_));
         if let SessionOutput::Copy(copy) = output {
-            let number = context.env.history.identify(&copy.message)?;
+            let number = context.env.history.verify_body(&copy.message)?;
             ensure(!copy.retain || Some(number) >= self.retained_min, || {
                 format!(
                     "retained message {number} is older than {:?}",
@@ -355,7 +355,7 @@ impl Role for RetainedReader {
                 )
             })?;
             self.is_done = true;
-            context.closes = !context.env.is_recovering;
+            context.should_close = !context.env.is_recovering;
             if copy.retain {
                 context.env.history.check_majority(number, "delivered")?;
             }

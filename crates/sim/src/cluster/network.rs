@@ -13,20 +13,20 @@ pub(super) struct Network {
     inputs: BTreeMap<(NodeId, u64, u64), Input>,
     serial: u64,
     /// Pairs of sender and receiver whose traffic is dropped.
-    pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
+    pub(super) blocked_links: BTreeSet<(NodeId, NodeId)>,
     /// The percentage of frames that are lost. The same percentage is duplicated, and delayed.
-    pub(super) unreliable_percent: u64,
+    pub(super) loss_percent: u64,
 }
 
 pub(super) enum Input {
     Frame(NodeId, Bytes),
     /// The connection from the given node has closed.
-    Lost(NodeId),
+    ConnectionLost(NodeId),
 }
 
 impl Network {
-    pub(super) fn connects(&self, node: NodeId, other: NodeId) -> bool {
-        !self.cuts.contains(&(node, other)) && !self.cuts.contains(&(other, node))
+    pub(super) fn is_connected(&self, node: NodeId, other: NodeId) -> bool {
+        !self.blocked_links.contains(&(node, other)) && !self.blocked_links.contains(&(other, node))
     }
 
     pub(super) fn send(
@@ -37,7 +37,7 @@ impl Network {
         step: u64,
         prng: &mut Prng,
     ) {
-        let percent = self.unreliable_percent;
+        let percent = self.loss_percent;
         let copies = if prng.below(100) < percent { 2 } else { 1 };
         for _ in 0..copies {
             let steps_max = if prng.below(100) < percent {
@@ -53,18 +53,18 @@ impl Network {
     }
 
     pub(super) fn close(&mut self, from: NodeId, to: NodeId, step: u64) {
-        self.push(from, to, step, Input::Lost(from));
+        self.push(from, to, step, Input::ConnectionLost(from));
     }
 
     fn push(&mut self, from: NodeId, to: NodeId, step: u64, input: Input) {
-        if !self.cuts.contains(&(from, to)) {
+        if !self.blocked_links.contains(&(from, to)) {
             self.serial += 1;
             self.inputs.insert((to, step, self.serial), input);
         }
     }
 
     /// Removes and returns the next input that has arrived at `node`.
-    pub(super) fn take(&mut self, node: NodeId, step: u64) -> Option<Input> {
+    pub(super) fn receive(&mut self, node: NodeId, step: u64) -> Option<Input> {
         let (&key, _) = self
             .inputs
             .range((node, 0, 0)..(node, step + 1, 0))

@@ -26,7 +26,7 @@ pub(super) struct Plan {
 #[derive(Default)]
 pub(super) struct Operator {
     /// The version of the last plan that was committed.
-    pub(super) committed: usize,
+    pub(super) committed_version: usize,
     proposed: Option<ProposedPlan>,
 }
 
@@ -40,10 +40,10 @@ struct ProposedPlan {
 
 impl Plan {
     /// The initial plan, which extends the groups of a converted single node to the other nodes.
-    pub(super) fn first(nodes: u64) -> Self {
+    pub(super) fn initial(nodes: u64) -> Self {
         let placement = |voters: u64| Placement {
-            founders: Vec::new(),
-            members: Members::voting((1..=voters).collect()),
+            initial_voters: Vec::new(),
+            members: Members::from_voters((1..=voters).collect()),
         };
         Self {
             nodes: (1..=nodes).collect(),
@@ -67,7 +67,7 @@ impl Plan {
         let count = prng
             .pick(&[voters_min, 2, 3, 3, 3, 3, 4, 5])
             .min(nodes.len());
-        Members::voting(
+        Members::from_voters(
             (0..count)
                 .map(|_| nodes.swap_remove(prng.index(nodes.len())))
                 .collect(),
@@ -87,7 +87,7 @@ impl Plan {
 }
 
 /// Builds the catalog record that stores a plan's version.
-pub(super) fn fact_of(version: usize) -> Fact {
+pub(super) fn version_fact(version: usize) -> Fact {
     Fact::Catalogued {
         section: Name::from("plan"),
         key: Vec::new(),
@@ -95,7 +95,7 @@ pub(super) fn fact_of(version: usize) -> Fact {
     }
 }
 
-pub(super) fn version_in(fact: &Fact) -> Option<usize> {
+pub(super) fn decode_version(fact: &Fact) -> Option<usize> {
     match fact {
         Fact::Catalogued { value, .. } => std::str::from_utf8(value.as_ref()?).ok()?.parse().ok(),
         _ => None,
@@ -113,16 +113,25 @@ impl World {
         let groups = plan.virtual_hosts();
         let prng = &mut self.env.prng;
         // A damaged record can be repaired only if there is a second replica.
-        let voters_min = if self.env.scenario.has_damage { 2 } else { 1 };
+        let voters_min = if self.env.scenario.has_read_corruption {
+            2
+        } else {
+            1
+        };
         let mut members = plan.random_voters(voters_min, prng);
         let new_node = plan.nodes.iter().max().expect("a node") + 1;
         let kind = match prng.below(12) {
             0..3 if groups.len() < GROUPS_MAX => {
                 let group = plan.next_group;
                 let founders = members.voters.clone();
-                self.env.history.note_voters(group, founders.clone());
-                plan.placements
-                    .insert(group, Placement { founders, members });
+                self.env.history.record_voters(group, founders.clone());
+                plan.placements.insert(
+                    group,
+                    Placement {
+                        initial_voters: founders,
+                        members,
+                    },
+                );
                 plan.next_group.0 += 1;
                 "groups created"
             }
@@ -149,9 +158,10 @@ impl World {
             }
         };
         let version = self.env.plans.len();
-        self.env.note(format_args!("plan {version}: {plan:?}"));
+        self.env
+            .trace_event(format_args!("plan {version}: {plan:?}"));
         self.env.plans.push(plan);
-        self.follow_plan();
+        self.apply_plan();
         kind
     }
 
@@ -165,7 +175,7 @@ impl World {
             // Wait while the same leader can still commit the proposal. Otherwise propose the plan
             // again.
             if proposed.leadership.committed() >= proposed.fact_index {
-                self.operator.committed = proposed.version;
+                self.operator.committed_version = proposed.version;
             } else if current.is_some_and(|current| Arc::ptr_eq(current, &proposed.leadership)) {
                 return;
             }
@@ -176,10 +186,12 @@ impl World {
             .hosts
             .values()
             .find_map(|host| Some((host.id, host.catalog_leadership.clone()?)));
-        if self.operator.committed < version
+        if self.operator.committed_version < version
             && let Some((leader, leadership)) = leader
         {
-            let fact_index = leadership.propose().append(&fact_of(version), 0);
+            let fact_index = leadership
+                .begin_proposal()
+                .append(&version_fact(version), 0);
             self.operator.proposed = Some(ProposedPlan {
                 version,
                 leader,
@@ -190,7 +202,7 @@ impl World {
     }
 
     /// Shuts a replaced node down permanently once every group's leader has removed it.
-    pub(super) fn retire_replaced(&mut self) {
+    pub(super) fn shut_down_replaced_node(&mut self) {
         let plan = self.plan();
         let Some(old) = self
             .machines
@@ -212,11 +224,12 @@ impl World {
                         .is_some_and(|claim| !claim.members.contains(old))
                 })
         };
-        let is_known = self.hosts.len() > 1 && self.operator.committed + 1 == self.env.plans.len();
+        let is_known =
+            self.hosts.len() > 1 && self.operator.committed_version + 1 == self.env.plans.len();
         if is_known && plan.placements.keys().all(has_left) {
-            self.stop(old, false);
+            self.crash_node(old, false);
             self.machines.remove(&old);
-            self.env.note(format_args!("node {old} is removed"));
+            self.env.trace_event(format_args!("node {old} is removed"));
         }
     }
 }

@@ -17,19 +17,22 @@ impl World {
     /// disk space is freed.
     pub(super) fn recover(&mut self) -> CheckResult {
         self.env.is_recovering = true;
-        self.env.note(format_args!("the faults end"));
+        self.env.trace_event(format_args!("the faults end"));
         for machine in self.machines.values_mut() {
             machine.fails_after_checkpoint = false;
-            machine.disk.set_damaged(false);
+            machine.disk.set_read_corruption(false);
         }
         // Space reclamation skips a file with a damaged record until the next start.
-        if let Some(id) = self.damaged.filter(|id| self.hosts.contains_key(id)) {
-            self.stop(id, false);
+        if let Some(id) = self
+            .corrupting_node
+            .filter(|id| self.hosts.contains_key(id))
+        {
+            self.crash_node(id, false);
         }
         self.recover_without_one()?;
-        if self.env.scenario.resumes {
+        if self.env.scenario.has_resuming_clients {
             self.wait_for(Self::check_resuming_clients)?;
-            self.env.ledger.is_final = true;
+            self.env.ledger.has_publishing_ended = true;
         }
         self.wait_for(|world| {
             world
@@ -52,14 +55,15 @@ impl World {
         let nodes: Vec<_> = self.machines.keys().copied().collect();
         let absent = self.env.prng.pick(&nodes);
         // Cut the node's power, and prevent its restart.
-        self.stop(absent, true);
+        self.crash_node(absent, true);
         self.machines.get_mut(&absent).expect("it exists").starts_at = u64::MAX;
-        self.env.note(format_args!("node {absent} stays down"));
+        self.env
+            .trace_event(format_args!("node {absent} stays down"));
         for group in self.plan().virtual_hosts() {
             self.wait_for(|world| {
                 let is_idle = |host: &Host| {
                     host.drivers.get(&group).is_some_and(|driver| {
-                        !driver.leadership.is_over()
+                        !driver.leadership.is_log_closed()
                             && driver.leadership.committed() == driver.leadership.appended()
                     })
                 };
@@ -112,7 +116,7 @@ impl World {
     }
 
     fn check_resuming_clients(&self) -> CheckResult {
-        self.resuming
+        self.resuming_clients
             .iter()
             .try_for_each(|client| client.check_done(&self.env.ledger))
     }
@@ -136,13 +140,13 @@ impl World {
                     .get(group)
                     .is_some_and(|placement| placement.members.contains(host.id))
             };
-            ensure(host.plan == Some(self.env.plans.len() - 1), || {
+            ensure(host.plan_version == Some(self.env.plans.len() - 1), || {
                 format!("node {} has an old catalog", host.id)
             })?;
             ensure(host.engine.groups().iter().all(is_planned), || {
                 format!("node {} keeps a removed replica", host.id)
             })?;
-            ensure(host.engine.uncommitted().bytes() == 0, || {
+            ensure(host.engine.uncommitted_gauge().bytes() == 0, || {
                 format!("node {} has uncommitted bytes", host.id)
             })?;
         }
@@ -170,7 +174,7 @@ impl World {
                 .get(&id)
                 .and_then(status_of)
                 .ok_or("lacks a replica")?;
-            ensure(status.members.is_same(members), || {
+            ensure(status.members.has_same_nodes(members), || {
                 format!("is not placed on {members:?}")
             })?;
             ensure(

@@ -33,7 +33,7 @@ pub(super) use self::ledger::Ledger;
 pub(super) use self::moves::{Move, MovedClient, StoredHandoff};
 use self::protocol::{Application, Session};
 use super::CheckResult;
-use super::client::closing;
+use super::client::close_commands;
 use super::host::Host;
 use super::world::{Env, World};
 
@@ -93,7 +93,7 @@ impl Kind {
 
 impl ResumingClient {
     /// Creates all resuming clients of `group`.
-    pub(super) fn all_of(group: GroupId, env: &Env) -> impl Iterator<Item = Self> + use<> {
+    pub(super) fn all_for_group(group: GroupId, env: &Env) -> impl Iterator<Item = Self> + use<> {
         // The planted bugs are in the entry node of an AMQP client.
         let mqtt_clients = if env.relay_bug.is_none() { 2 } else { 0 };
         let mqtt = std::iter::repeat_n(Kind::Mqtt, mqtt_clients);
@@ -118,11 +118,11 @@ impl ResumingClient {
             .run(hosts, env)
             .map_err(|error| format!("client {id}: {error}"))?;
         if !is_open || !env.is_recovering && env.prng.one_in(2000) {
-            env.note(format_args!("client {id} ends"));
-            env.ledger.resumable.remove(&id);
+            env.trace_event(format_args!("client {id} ends"));
+            env.ledger.resumable_clients.remove(&id);
             self.connection = None;
         } else if connection.has_ticket {
-            env.ledger.resumable.insert(id);
+            env.ledger.resumable_clients.insert(id);
         }
         Ok(())
     }
@@ -140,14 +140,14 @@ impl ResumingClient {
 impl World {
     /// Runs a random resuming client, with its entry node and its task on the leader.
     pub(super) fn run_resuming_client(&mut self) -> CheckResult {
-        let at = self.env.prng.index(self.resuming.len());
-        self.resuming[at].run(&mut self.hosts, &mut self.env)
+        let at = self.env.prng.index(self.resuming_clients.len());
+        self.resuming_clients[at].run(&mut self.hosts, &mut self.env)
     }
 
     /// Makes the leaders close the connections, and abandon the records, that have no client.
     pub(super) fn end_lost_clients(&mut self) {
         let live: Vec<&Connection> = self
-            .resuming
+            .resuming_clients
             .iter()
             .filter_map(|client| client.connection.as_ref())
             .collect();
@@ -163,20 +163,29 @@ impl World {
             for driver in
                 drivers.filter(|driver| terms[&driver.leadership.group] == driver.leadership.term)
             {
-                driver.moved.retain(|id, _| is_live(*id));
+                driver.moved_connections.retain(|id, _| is_live(*id));
                 let is_lost = |id: &ConnectionId| {
-                    live.iter().all(|client| client.served.connection != *id)
-                        && driver.moved.values().all(|client| client.connection != *id)
+                    live.iter()
+                        .all(|client| client.leader_side.connection != *id)
+                        && driver
+                            .moved_connections
+                            .values()
+                            .all(|client| client.connection != *id)
                 };
-                let lost: Vec<_> = driver.reports.keys().copied().filter(is_lost).collect();
+                let lost: Vec<_> = driver
+                    .progress_reports
+                    .keys()
+                    .copied()
+                    .filter(is_lost)
+                    .collect();
                 for connection in lost {
-                    driver.reports.remove(&connection);
+                    driver.progress_reports.remove(&connection);
                     driver.outputs.remove(&connection);
-                    driver.queued.extend(closing(connection));
+                    driver.queued_commands.extend(close_commands(connection));
                 }
                 let pending = driver.shard.pending_clients().into_iter();
                 for (id, _) in pending.filter(|(id, _)| !is_live(*id)) {
-                    driver.batch_with(now_ms, |shard, now, log, effects| {
+                    driver.run_batch_with(now_ms, |shard, now, log, effects| {
                         shard.abandon_client(now, id, log, effects);
                     });
                 }

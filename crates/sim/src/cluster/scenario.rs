@@ -66,12 +66,12 @@ pub(super) struct Scenario {
     pub(super) entry_bytes: usize,
     /// Whether one node's disk returns damaged bodies. Groups then have at least two voters, so
     /// that a good copy exists.
-    pub(super) has_damage: bool,
+    pub(super) has_read_corruption: bool,
     /// The average number of steps between two faults.
     pub(super) fault_one_in: u64,
     pub(super) checkpoint_one_in: u64,
     /// Whether the clients stay connected across changes of leader.
-    pub(super) resumes: bool,
+    pub(super) has_resuming_clients: bool,
 }
 
 impl Settings {
@@ -131,11 +131,11 @@ impl Report {
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
         for (what, count) in &other.counts {
-            self.note(what, *count);
+            self.increment(what, *count);
         }
     }
 
-    pub(super) fn note(&mut self, what: &'static str, count: u64) {
+    pub(super) fn increment(&mut self, what: &'static str, count: u64) {
         *self.counts.entry(what).or_default() += count;
     }
 }
@@ -152,7 +152,7 @@ impl Scenario {
         let mut scenario = Self::random(settings.seed, prng);
         // Small limits and frequent checkpoints expose a planted bug within a short run.
         if let Some(bug) = settings.bug {
-            scenario.has_damage = bug == Bug::DropDamaged;
+            scenario.has_read_corruption = bug == Bug::DropDamaged;
             scenario.shard.content_bytes_max = 1000;
             scenario.entry_bytes = 300;
             scenario.batch_max = 6;
@@ -164,8 +164,8 @@ impl Scenario {
     }
 
     pub(super) fn prepare_resumption(&mut self, prng: &mut Prng) {
-        self.resumes = true;
-        self.has_damage = false;
+        self.has_resuming_clients = true;
+        self.has_read_corruption = false;
         self.fault_one_in = prng.pick(&[20, 40, 80]);
         self.checkpoint_one_in = prng.pick(&[30, 100, 300]);
     }
@@ -195,10 +195,10 @@ impl Scenario {
             log_bytes: prng.pick(&[0, 32 << 10, 1 << 20]),
             spare_bytes: prng.pick(&[0, u64::MAX]),
             entry_bytes: prng.pick(&[300, 2000, 8000]),
-            has_damage: prng.one_in(4),
+            has_read_corruption: prng.one_in(4),
             fault_one_in: prng.pick(&[30, 80, 200]),
             checkpoint_one_in: prng.pick(&[10, 30, 100]),
-            resumes: false,
+            has_resuming_clients: false,
         }
     }
 }

@@ -28,13 +28,13 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
     let journal = Journal::open(disk.clone(), env.scenario.journal.clone(), &mut recovery)
         .map_err(|error| error.to_string())?;
     // The journal is new, so there are no references to existing records to declare.
-    journal.needs_known();
+    journal.finish_restoring_references();
     let mut catalog = SingleLog {
         journal: &journal,
         shard: ShardId::CATALOG,
     };
-    catalog.append(&plan::fact_of(0), 0);
-    env.history.note_voters(group, vec![1]);
+    catalog.append(&plan::version_fact(0), 0);
+    env.history.record_voters(group, vec![1]);
 
     let mut shard = Shard::new(settings);
     let mut log = SingleLog {
@@ -44,11 +44,15 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
     shard.start(EPOCH_MS, &Name::from("/"), &mut log);
 
     let checkpoint_round = env.prng.below(12);
-    let mut publisher = Publisher::confirming();
+    let mut publisher = Publisher::with_confirms();
     let mut context = ClientContext::new(env, group, ConnectionId(1), 0);
     publisher.connect(&mut context);
     // No resuming client would consume these messages.
-    let rounds = if context.env.scenario.resumes { 0 } else { 8 };
+    let rounds = if context.env.scenario.has_resuming_clients {
+        0
+    } else {
+        8
+    };
     for round in 0..rounds {
         publisher.act(&mut context);
         let mut effects = Vec::new();

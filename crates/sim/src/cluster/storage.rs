@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use menzil_cluster::{
-    Checkpoint, GroupId, Leadership, NodeId, Outgoing, Reload, Reloaded, SnapshotSource,
+    Checkpoint, GroupId, Leadership, NodeId, Reload, ReloadResult, SnapshotSender, SnapshotSource,
     VacantShard,
 };
 use menzil_core::Frozen;
@@ -48,7 +48,7 @@ enum Stage {
     /// Reports a release to the engine. The flag says whether the shard was removed.
     Released(VacantShard, bool),
     Reload(Reload),
-    Reloaded(Reloaded),
+    Reloaded(ReloadResult),
 }
 
 impl Storage {
@@ -74,7 +74,7 @@ impl Host {
         if let Some(stage) = self.storage.stage.take() {
             self.storage.stage = self.advance(stage, env)?;
         } else if let Some((group, to, source)) = self.storage.snapshot.take() {
-            match Outgoing::open(&self.journal, source, &env.scenario.shard) {
+            match SnapshotSender::open(&self.journal, source, &env.scenario.shard) {
                 Ok(outgoing) => env.transfers.push(Transfer::new(self, group, to, outgoing)),
                 Err(_) => self.engine.end_snapshot(group, to, false),
             }
@@ -89,7 +89,7 @@ impl Host {
         Ok(match job {
             Job::Checkpoint(group) => self
                 .engine
-                .wants_checkpoint(group)
+                .needs_checkpoint(group)
                 .then_some(Stage::Freeze(group)),
             Job::Release(shard) => {
                 let is_removed = unless_full(shard.release(&self.journal))?;
@@ -105,7 +105,7 @@ impl Host {
             }
             Job::Reload(group) => self.engine.begin_reload(group).map(Stage::Reload),
             Job::Snapshot(group, to) => {
-                let source = if self.engine.has_room(to) {
+                let source = if self.engine.has_disk_space(to) {
                     self.engine.snapshot_source(group)
                 } else {
                     None
@@ -131,14 +131,16 @@ impl Host {
             }),
             Stage::FreezeLeader(group) => self.drivers.get_mut(&group).map(|driver| {
                 // Execute the queued commands before the state is captured.
-                driver.batch(now_ms, Vec::new());
+                driver.run_batch(now_ms, Vec::new());
                 let frozen = Box::new(driver.shard.freeze());
-                driver.leadership.propose().request_cut();
+                driver.leadership.begin_proposal().request_checkpoint();
                 Stage::AwaitCut(Arc::clone(&driver.leadership), frozen)
             }),
-            Stage::AwaitCut(leadership, frozen) => match leadership.take_cut() {
+            Stage::AwaitCut(leadership, frozen) => match leadership.take_checkpoint_position() {
                 Some(cut) => Some(Stage::Install(Box::new(Checkpoint::new(cut, *frozen)))),
-                None => (!leadership.is_over()).then_some(Stage::AwaitCut(leadership, frozen)),
+                None => {
+                    (!leadership.is_log_closed()).then_some(Stage::AwaitCut(leadership, frozen))
+                }
             },
             Stage::Install(mut checkpoint) => {
                 let installed = unless_full(checkpoint.install(&self.journal))?;
@@ -150,20 +152,20 @@ impl Host {
                 installed.map(|()| Stage::Installed(checkpoint))
             }
             Stage::Installed(checkpoint) => {
-                self.engine.checkpointed(&checkpoint);
-                env.report.note("checkpoints", 1);
+                self.engine.record_checkpoint(&checkpoint);
+                env.report.increment("checkpoints", 1);
                 None
             }
             Stage::Released(shard, is_removed) => {
-                self.engine.released(&shard, is_removed);
+                self.engine.record_release(&shard, is_removed);
                 None
             }
             Stage::Reload(reload) => {
-                env.note(format_args!("node {id} reloads"));
-                env.report.note("reloads", 1);
+                env.trace_event(format_args!("node {id} reloads"));
+                env.report.increment("reloads", 1);
                 let reloaded = self
                     .disk
-                    .undamaged(|| reload.run(&self.journal))
+                    .without_corruption(|| reload.run(&self.journal))
                     .map_err(|error| error.to_string())?;
                 Some(Stage::Reloaded(reloaded))
             }

@@ -171,7 +171,7 @@ impl Role for StreamClient {
             StreamOutput::Reply { result, .. } => match result {
                 Ok(StreamReply::Number(end)) => return self.check_end(end),
                 Ok(_) | Err(StreamError::StreamExists) => {}
-                Err(_) => context.closes = true,
+                Err(_) => context.should_close = true,
             },
             StreamOutput::Confirm {
                 ids, error: None, ..
@@ -179,7 +179,7 @@ impl Role for StreamClient {
                 context
                     .env
                     .report
-                    .note("stream messages confirmed", ids.len() as u64);
+                    .increment("stream messages confirmed", ids.len() as u64);
                 self.confirmed = ids.into_iter().fold(self.confirmed, u64::max);
             }
             StreamOutput::Chunk(chunk) => {
@@ -188,10 +188,10 @@ impl Role for StreamClient {
                     credit: 1,
                 };
                 send(context, Request::Action(credit));
-                context.env.report.note("stream chunks read", 1);
+                context.env.report.increment("stream chunks read", 1);
                 return self.check_chunk(&chunk);
             }
-            _ => context.closes = true,
+            _ => context.should_close = true,
         }
         Ok(())
     }

@@ -7,7 +7,9 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
-use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing, RecordCopy, SnapshotError, Staged};
+use menzil_cluster::{
+    GroupId, NodeId, RecordCopy, SnapshotError, SnapshotReceiver, SnapshotSender, StagedSnapshot,
+};
 use menzil_core::{Command, FetchRequest};
 use menzil_model::fact::{read_chunk, read_message};
 use menzil_model::{FactIndex, Message, Sequence};
@@ -27,20 +29,20 @@ pub(super) struct Transfer {
     /// The step at which the sending node started.
     sender_started: u64,
     to: NodeId,
-    outgoing: Outgoing,
+    outgoing: SnapshotSender,
     pieces: VecDeque<Vec<u8>>,
     /// The receiver's state, and the step at which the receiver started.
-    incoming: Option<(Incoming, u64)>,
+    incoming: Option<(SnapshotReceiver, u64)>,
     /// The completely received snapshot, until it is installed.
-    staged: Option<Staged>,
+    staged: Option<StagedSnapshot>,
 }
 
 impl Transfer {
-    pub(super) fn new(from: &Host, group: GroupId, to: NodeId, outgoing: Outgoing) -> Self {
+    pub(super) fn new(from: &Host, group: GroupId, to: NodeId, outgoing: SnapshotSender) -> Self {
         Self {
             group,
             from: from.id,
-            sender_started: from.started,
+            sender_started: from.start_step,
             to,
             outgoing,
             pieces: VecDeque::new(),
@@ -103,7 +105,7 @@ impl World {
                 }
                 Ok(true) => true,
                 Err(error) => {
-                    self.env.note(format_args!(
+                    self.env.trace_event(format_args!(
                         "snapshot of {group:?} from {from} to {to}: {error}"
                     ));
                     ensure(!error.is_bug(), || error.to_string())?;
@@ -125,7 +127,7 @@ impl World {
     fn host_unless_restarted(&mut self, id: NodeId, started: u64) -> Option<&mut Host> {
         self.hosts
             .get_mut(&id)
-            .filter(|host| host.started == started)
+            .filter(|host| host.start_step == started)
     }
 
     /// Runs the sender or the receiver once. Returns whether the snapshot is installed. An error
@@ -150,7 +152,7 @@ impl World {
         sender
             .engine
             .check_snapshot_source(group, &transfer.outgoing)?;
-        if !self.env.network.connects(from, to) {
+        if !self.env.network.is_connected(from, to) {
             return Err(TransferError::NoConnection);
         }
 
@@ -166,9 +168,9 @@ impl World {
             .outgoing
             .next_piece(&self.hosts[&from].journal, &mut ask);
         // Only a full disk lets the sender free records during a snapshot.
-        let is_allowed = self.env.scenario.has_damage
+        let is_allowed = self.env.scenario.has_read_corruption
             || self.env.has_lossy_snapshot
-            || self.was_full.contains(&from);
+            || self.nodes_ever_full.contains(&from);
         assert!(
             is_allowed || !has_asked,
             "a record for a snapshot cannot be read on node {from}"
@@ -184,9 +186,9 @@ impl World {
             group, from, to, ..
         } = *transfer;
         let host = self.hosts.get_mut(&to).ok_or(TransferError::ReceiverDown)?;
-        let begin = || (host.engine.begin_snapshot(), host.started);
+        let begin = || (host.engine.begin_snapshot(), host.start_step);
         let (incoming, started) = transfer.incoming.get_or_insert_with(begin);
-        if *started != host.started {
+        if *started != host.start_step {
             return Err(TransferError::ReceiverRestarted);
         }
         if host.paused_until > self.env.step {
@@ -198,10 +200,10 @@ impl World {
             host.engine
                 .install_snapshot(staged)
                 .expect("a snapshot makes a valid replica");
-            self.env.note(format_args!(
+            self.env.trace_event(format_args!(
                 "node {to} has a snapshot of {group:?} from {from}"
             ));
-            self.env.report.note("snapshots", 1);
+            self.env.report.increment("snapshots", 1);
             return Ok(true);
         }
         if let Some(piece) = transfer.pieces.pop_front() {
@@ -221,8 +223,10 @@ impl World {
             .voters
             .into_iter()
             .filter(|id| *id != requester);
-        RecordCopy::best(others.map(|id| match self.hosts.get(&id) {
-            Some(host) if self.env.network.connects(requester, id) => host.copy_of(group, fact),
+        RecordCopy::combine(others.map(|id| match self.hosts.get(&id) {
+            Some(host) if self.env.network.is_connected(requester, id) => {
+                host.read_record_for_peer(group, fact)
+            }
             _ => RecordCopy::Unknown,
         }))
     }
@@ -240,7 +244,7 @@ impl World {
             };
             let is_committed =
                 |request: &FetchRequest| request.origin.index <= driver.leadership.committed();
-            if driver.leadership.is_over() || !wanted.iter().all(is_committed) {
+            if driver.leadership.is_log_closed() || !wanted.iter().all(is_committed) {
                 continue;
             }
             let queue = *queue;
@@ -251,11 +255,11 @@ impl World {
             if let Some(messages) = messages {
                 driver.fetches.pop_front();
                 driver
-                    .queued
+                    .queued_commands
                     .push(Input::Command(Command::Fetched { queue, messages }));
                 self.env
                     .report
-                    .note("records read from another replica", repairs);
+                    .increment("records read from another replica", repairs);
             } else {
                 // Retry this fetch after the others.
                 driver.fetches.rotate_left(1);

@@ -10,7 +10,7 @@ use std::fmt;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_journal::StorageError;
 
-use super::audit::States;
+use super::audit::ReplicaStates;
 use super::client::Client;
 use super::disk::NodeDisk;
 use super::driver::Driver;
@@ -38,13 +38,13 @@ pub(super) struct World {
     /// The running nodes.
     pub(super) hosts: BTreeMap<NodeId, Host>,
     pub(super) clients: Vec<Client>,
-    pub(super) resuming: Vec<ResumingClient>,
+    pub(super) resuming_clients: Vec<ResumingClient>,
     pub(super) operator: Operator,
-    pub(super) states: States,
+    pub(super) replica_states: ReplicaStates,
     /// The node whose disk corrupts reads, if any.
-    pub(super) damaged: Option<NodeId>,
+    pub(super) corrupting_node: Option<NodeId>,
     /// The nodes whose disks have been full at some time.
-    pub(super) was_full: BTreeSet<NodeId>,
+    pub(super) nodes_ever_full: BTreeSet<NodeId>,
     pub(super) partitioned_until: u64,
     pub(super) unreliable_until: u64,
     pub(super) idle_until: u64,
@@ -89,8 +89,8 @@ pub(super) struct Machine {
 }
 
 impl Env {
-    pub(super) fn note(&mut self, what: fmt::Arguments<'_>) {
-        self.trace.note(format_args!("{}: {what}", self.step));
+    pub(super) fn trace_event(&mut self, what: fmt::Arguments<'_>) {
+        self.trace.record(format_args!("{}: {what}", self.step));
     }
 }
 
@@ -102,7 +102,7 @@ impl World {
             env: Env {
                 step: 0,
                 prng,
-                plans: vec![Plan::first(scenario.nodes)],
+                plans: vec![Plan::initial(scenario.nodes)],
                 scenario,
                 bug: settings.bug,
                 relay_bug: None,
@@ -122,11 +122,11 @@ impl World {
             machines: BTreeMap::new(),
             hosts: BTreeMap::new(),
             clients: Vec::new(),
-            resuming: Vec::new(),
+            resuming_clients: Vec::new(),
             operator: Operator::default(),
-            states: States::default(),
-            damaged: None,
-            was_full: BTreeSet::new(),
+            replica_states: ReplicaStates::default(),
+            corrupting_node: None,
+            nodes_ever_full: BTreeSet::new(),
             partitioned_until: 0,
             unreliable_until: 0,
             idle_until: 0,
@@ -135,7 +135,7 @@ impl World {
     }
 
     pub(super) fn run(&mut self) -> CheckResult<Report> {
-        self.follow_plan();
+        self.apply_plan();
         single::write_journal(&self.machines[&1].disk, &mut self.env)?;
         while self.env.step < self.steps {
             self.step()?;
@@ -145,9 +145,9 @@ impl World {
         }
         self.recover()?;
         let mut report = self.env.report.clone();
-        report.note("seeds", 1);
-        report.note("operations", self.env.operations);
-        report.note("elections won", self.env.elections.won());
+        report.increment("seeds", 1);
+        report.increment("operations", self.env.operations);
+        report.increment("elections won", self.env.elections.terms_with_leader());
         report.trace = self.env.trace.hash();
         Ok(report)
     }
@@ -158,7 +158,8 @@ impl World {
         let mut drivers = self.hosts.values().flat_map(|host| host.drivers.values());
         if self.env.relay_bug.is_some() {
             25
-        } else if self.env.scenario.resumes && drivers.any(Driver::is_changing_leader) {
+        } else if self.env.scenario.has_resuming_clients && drivers.any(Driver::is_changing_leader)
+        {
             10
         } else {
             self.env.scenario.fault_one_in
@@ -166,7 +167,7 @@ impl World {
     }
 
     /// Adds the machines and clients of the last plan, and ends the clients of deleted groups.
-    pub(super) fn follow_plan(&mut self) {
+    pub(super) fn apply_plan(&mut self) {
         let nodes = self.plan().nodes.clone();
         let groups = self.plan().virtual_hosts();
         for id in nodes {
@@ -180,16 +181,16 @@ impl World {
             });
         }
         self.clients.retain(|client| groups.contains(&client.group));
-        self.resuming
+        self.resuming_clients
             .retain(|client| groups.contains(&client.group));
         for group in groups {
             if self.clients.iter().any(|client| client.group == group) {
                 continue;
             }
-            self.clients.extend(Client::all_of(group, &self.env));
-            if self.env.scenario.resumes {
-                self.resuming
-                    .extend(ResumingClient::all_of(group, &self.env));
+            self.clients.extend(Client::all_for_group(group, &self.env));
+            if self.env.scenario.has_resuming_clients {
+                self.resuming_clients
+                    .extend(ResumingClient::all_for_group(group, &self.env));
             }
         }
     }
@@ -206,7 +207,7 @@ impl World {
         } else {
             (self.clients.len() / 2).max(1)
         };
-        let all_clients = clients + self.resuming.len();
+        let all_clients = clients + self.resuming_clients.len();
         for _ in 0..nodes.len() * THREAD_RUNS + all_clients {
             let choice = self.env.prng.index(nodes.len() * THREAD_RUNS + all_clients);
             if (clients..all_clients).contains(&choice) {
@@ -223,12 +224,12 @@ impl World {
 
         self.run_transfers()?;
         self.run_operator();
-        if self.env.scenario.resumes {
+        if self.env.scenario.has_resuming_clients {
             self.run_moves()?;
             self.end_lost_clients();
         }
         if self.env.prng.one_in(AUDIT_ONE_IN) {
-            self.retire_replaced();
+            self.shut_down_replaced_node();
             self.audit()?;
         }
         Ok(())
@@ -241,13 +242,13 @@ impl World {
                 continue;
             }
             // Discard the frames that arrive while the node is down.
-            while env.network.take(id, env.step).is_some() {}
+            while env.network.receive(id, env.step).is_some() {}
             if env.step >= machine.starts_at {
-                env.note(format_args!("node {id} starts"));
+                env.trace_event(format_args!("node {id} starts"));
                 machine.disk.memory.set_capacity(None);
                 let host = machine
                     .disk
-                    .undamaged(|| Host::start(id, &machine.disk, machine.epoch_ms, env));
+                    .without_corruption(|| Host::start(id, &machine.disk, machine.epoch_ms, env));
                 self.hosts.insert(
                     id,
                     host.map_err(|error| format!("node {id} does not start: {error}"))?,
@@ -281,9 +282,9 @@ impl World {
                 // Kill the node. A real writer would wait for space, which looks the same to the
                 // other nodes.
                 Err(StorageError::Full) => {
-                    env.note(format_args!("node {id} has no space left"));
-                    env.report.note("stops for lack of space", 1);
-                    self.stop(id, false);
+                    env.trace_event(format_args!("node {id} has no space left"));
+                    env.report.increment("stops for lack of space", 1);
+                    self.crash_node(id, false);
                 }
                 Err(error) => return Err(error.to_string()),
                 Ok(_) => {}
@@ -291,8 +292,8 @@ impl World {
             7 | 8 if can_write => {
                 host.run_storage(env)?;
                 if host.storage.has_just_installed() && self.machines[&id].fails_after_checkpoint {
-                    env.note(format_args!("node {id} loses power after a checkpoint"));
-                    self.stop(id, true);
+                    env.trace_event(format_args!("node {id} loses power after a checkpoint"));
+                    self.crash_node(id, true);
                 }
             }
             9 if can_write => {

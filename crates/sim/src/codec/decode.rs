@@ -19,7 +19,7 @@ pub(super) struct Frame {
 }
 
 /// Removes and returns the first complete frame in the buffer.
-pub(super) fn split(buffer: &mut Vec<u8>) -> Option<Frame> {
+pub(super) fn split_frame(buffer: &mut Vec<u8>) -> Option<Frame> {
     let mut reader = Reader::new(buffer);
     let kind = reader.u8().ok()?;
     let channel = reader.u16().ok()?;
@@ -37,7 +37,7 @@ pub(super) fn split(buffer: &mut Vec<u8>) -> Option<Frame> {
 
 impl Codec {
     /// Handles one frame. An error describes how the frame violates the protocol.
-    pub(super) fn frame(&mut self, frame: &Frame) -> Result<(), String> {
+    pub(super) fn handle_frame(&mut self, frame: &Frame) -> Result<(), String> {
         if frame.end != wire::FRAME_END {
             return Err(format!("it ends with {}", frame.end));
         }
@@ -198,12 +198,12 @@ impl Codec {
     fn connection_method(&mut self, id: MethodId, reader: &mut Reader<'_>) -> Result<(), String> {
         match (id, self.phase) {
             (wire::CONNECTION_START, Phase::Start) => {
-                encode::start_ok(&mut self.outgoing);
+                encode::write_start_ok(&mut self.outgoing);
                 self.phase = Phase::Tune;
             }
             (wire::CONNECTION_TUNE, Phase::Tune) => {
-                encode::tune_ok(&mut self.outgoing);
-                encode::open(&mut self.outgoing);
+                encode::write_tune_ok(&mut self.outgoing);
+                encode::write_open(&mut self.outgoing);
                 self.phase = Phase::Open;
             }
             (wire::CONNECTION_OPEN_OK, Phase::Open) => {
@@ -238,7 +238,7 @@ fn reply(id: MethodId, reader: &mut Reader<'_>) -> Result<Option<Reply>, Truncat
         wire::EXCHANGE_BIND_OK => Reply::ExchangeBindOk,
         wire::EXCHANGE_UNBIND_OK => Reply::ExchangeUnbindOk,
         wire::QUEUE_DECLARE_OK => Reply::QueueDeclareOk {
-            queue: Name::cut(reader.short_string()?),
+            queue: Name::truncated_from(reader.short_string()?),
             message_count: reader.u32()?,
             consumer_count: reader.u32()?,
         },
@@ -252,10 +252,10 @@ fn reply(id: MethodId, reader: &mut Reader<'_>) -> Result<Option<Reply>, Truncat
         wire::QUEUE_UNBIND_OK => Reply::QueueUnbindOk,
         wire::BASIC_QOS_OK => Reply::QosOk,
         wire::BASIC_CONSUME_OK => Reply::ConsumeOk {
-            consumer_tag: Name::cut(reader.short_string()?),
+            consumer_tag: Name::truncated_from(reader.short_string()?),
         },
         wire::BASIC_CANCEL_OK => Reply::CancelOk {
-            consumer_tag: Name::cut(reader.short_string()?),
+            consumer_tag: Name::truncated_from(reader.short_string()?),
         },
         wire::BASIC_GET_EMPTY => Reply::GetEmpty,
         wire::BASIC_RECOVER_OK => Reply::RecoverOk,

@@ -15,7 +15,7 @@ use crate::message::ClientMessage;
 pub(super) const FRAME_BYTES_MAX: usize = 4096;
 
 /// Appends a frame.
-pub(super) fn frame(out: &mut Vec<u8>, kind: u8, channel: u16, payload: &[u8]) {
+pub(super) fn write_frame(out: &mut Vec<u8>, kind: u8, channel: u16, payload: &[u8]) {
     out.put_u8(kind);
     out.put_u16(channel);
     out.put_u32(u32::try_from(payload.len()).unwrap_or(u32::MAX));
@@ -24,7 +24,7 @@ pub(super) fn frame(out: &mut Vec<u8>, kind: u8, channel: u16, payload: &[u8]) {
 }
 
 /// Appends a method frame.
-pub(super) fn method(
+pub(super) fn write_method(
     out: &mut Vec<u8>,
     channel: u16,
     id: MethodId,
@@ -35,10 +35,10 @@ pub(super) fn method(
     payload.put_u16(class);
     payload.put_u16(method);
     arguments(&mut payload);
-    frame(out, wire::FRAME_METHOD, channel, &payload);
+    write_frame(out, wire::FRAME_METHOD, channel, &payload);
 }
 
-pub(super) fn start_ok(out: &mut Vec<u8>) {
+pub(super) fn write_start_ok(out: &mut Vec<u8>) {
     let capabilities = TableBuilder::new()
         .field("consumer_cancel_notify", Value::Bool(true))
         .field("basic.nack", Value::Bool(true))
@@ -48,7 +48,7 @@ pub(super) fn start_ok(out: &mut Vec<u8>) {
         .field("product", Value::LongString(b"simulation"))
         .field("capabilities", Value::Table(capabilities.fields()))
         .build();
-    method(out, 0, wire::CONNECTION_START_OK, |out| {
+    write_method(out, 0, wire::CONNECTION_START_OK, |out| {
         out.put_long_string(properties.as_bytes());
         out.put_short_string(b"PLAIN");
         out.put_long_string(b"\0guest\0guest");
@@ -57,8 +57,8 @@ pub(super) fn start_ok(out: &mut Vec<u8>) {
 }
 
 /// Appends `connection.tune-ok` for 100 channels, frames of 4096 bytes and no heartbeats.
-pub(super) fn tune_ok(out: &mut Vec<u8>) {
-    method(out, 0, wire::CONNECTION_TUNE_OK, |out| {
+pub(super) fn write_tune_ok(out: &mut Vec<u8>) {
+    write_method(out, 0, wire::CONNECTION_TUNE_OK, |out| {
         out.put_u16(100);
         out.put_u32(4096);
         out.put_u16(0);
@@ -66,8 +66,8 @@ pub(super) fn tune_ok(out: &mut Vec<u8>) {
 }
 
 /// Appends `connection.open` for the virtual host `/`. The other two fields are reserved.
-pub(super) fn open(out: &mut Vec<u8>) {
-    method(out, 0, wire::CONNECTION_OPEN, |out| {
+pub(super) fn write_open(out: &mut Vec<u8>) {
+    write_method(out, 0, wire::CONNECTION_OPEN, |out| {
         out.put_short_string(b"/");
         out.put_short_string(b"");
         out.put_u8(0);
@@ -76,14 +76,16 @@ pub(super) fn open(out: &mut Vec<u8>) {
 
 pub(super) fn write_message(out: &mut Vec<u8>, message: &ClientMessage) {
     match message {
-        ClientMessage::OpenChannel(channel) => method(out, *channel, wire::CHANNEL_OPEN, |out| {
-            out.put_short_string(b"");
-        }),
+        ClientMessage::OpenChannel(channel) => {
+            write_method(out, *channel, wire::CHANNEL_OPEN, |out| {
+                out.put_short_string(b"");
+            })
+        }
         ClientMessage::CloseChannel(channel) => {
-            method(out, *channel, wire::CHANNEL_CLOSE, write_close_arguments);
+            write_method(out, *channel, wire::CHANNEL_CLOSE, write_close_arguments);
         }
         ClientMessage::CloseConnection => {
-            method(out, 0, wire::CONNECTION_CLOSE, write_close_arguments);
+            write_method(out, 0, wire::CONNECTION_CLOSE, write_close_arguments);
         }
         ClientMessage::Request(channel, request) => write_request(out, *channel, request),
     }
@@ -107,7 +109,7 @@ fn bits(flags: &[bool]) -> u8 {
 }
 
 fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
-    let mut send = |id, arguments: &dyn Fn(&mut Vec<u8>)| method(out, channel, id, arguments);
+    let mut send = |id, arguments: &dyn Fn(&mut Vec<u8>)| write_method(out, channel, id, arguments);
     match request {
         Request::ExchangeDeclare(declare) => send(wire::EXCHANGE_DECLARE, &|out| {
             out.put_u16(0);
@@ -270,7 +272,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
 }
 
 fn write_publish(out: &mut Vec<u8>, channel: u16, publish: &Publish) {
-    method(out, channel, wire::BASIC_PUBLISH, |out| {
+    write_method(out, channel, wire::BASIC_PUBLISH, |out| {
         out.put_u16(0);
         out.put_short_string(publish.exchange.as_bytes());
         out.put_short_string(publish.routing_key.as_bytes());
@@ -284,8 +286,8 @@ fn write_publish(out: &mut Vec<u8>, channel: u16, publish: &Publish) {
     header.put_u16(0);
     header.put_u64(body.len() as u64);
     header.put(&publish.properties);
-    frame(out, wire::FRAME_HEADER, channel, &header);
+    write_frame(out, wire::FRAME_HEADER, channel, &header);
     for part in body.chunks(FRAME_BYTES_MAX - wire::FRAME_OVERHEAD_BYTES) {
-        frame(out, wire::FRAME_BODY, channel, part);
+        write_frame(out, wire::FRAME_BODY, channel, part);
     }
 }

@@ -87,7 +87,7 @@ impl Codec {
     pub(crate) fn next_message(&mut self) -> Option<ServerMessage> {
         let message = self.received.pop_front()?;
         if matches!(message.method, ServerMethod::Refused { .. }) {
-            encode::method(
+            encode::write_method(
                 &mut self.outgoing,
                 message.channel,
                 wire::CHANNEL_CLOSE_OK,
@@ -108,8 +108,8 @@ impl Codec {
     /// Decodes bytes from the broker, which may be split at any point.
     pub(crate) fn receive(&mut self, bytes: &[u8]) {
         self.incoming.extend_from_slice(bytes);
-        while let Some(frame) = decode::split(&mut self.incoming) {
-            if let Err(error) = self.frame(&frame) {
+        while let Some(frame) = decode::split_frame(&mut self.incoming) {
+            if let Err(error) = self.handle_frame(&frame) {
                 let what = format!("the broker's frame {frame:?} is wrong: {error}");
                 self.failure.get_or_insert(what);
             }

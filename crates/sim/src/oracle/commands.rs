@@ -24,7 +24,7 @@ enum Settlement {
 
 /// Whether a delivery that returns to its queue counts towards the delivery limit.
 #[derive(Clone, Copy)]
-pub(super) enum Return {
+pub(super) enum RequeueKind {
     /// The delivery counts towards the limit.
     Failed,
     /// The delivery does not count.
@@ -44,7 +44,7 @@ impl Oracle {
             Command::ChannelOpened(key) => {
                 self.channels.insert(*key, ChannelModel::default());
             }
-            Command::ChannelClosed(key) => self.close_channel(*key, Return::Failed),
+            Command::ChannelClosed(key) => self.close_channel(*key, RequeueKind::Failed),
             Command::ConnectionClosed { connection } => self.close_connection(*connection),
             Command::Request { channel, request } => {
                 // The node ignores requests on a channel that it has closed with an error.
@@ -91,7 +91,7 @@ impl Oracle {
                 };
                 self.settle_tags(key, delivery_tag.0, *multiple, outcome);
             }
-            Request::Recover { .. } => self.requeue_all(key, Return::Released),
+            Request::Recover { .. } => self.requeue_all(key, RequeueKind::Released),
             Request::Get { queue, no_ack } => {
                 let queue = queue_number(queue.as_bytes());
                 if let Some(queue) = queue {
@@ -126,7 +126,7 @@ impl Oracle {
             | Request::QueueDelete { .. }
             | Request::ExchangeDeclare(_)
             | Request::ExchangeDelete { .. } => {
-                let expected = self.topology.execute(request, self.command_count);
+                let expected = self.topology.record_request(request, self.command_count);
                 self.update_channel(key, |channel| {
                     channel
                         .pending_replies
@@ -215,8 +215,8 @@ impl Oracle {
         let may_expire_at = ttl.map(|ttl| not_before.unwrap_or(now) + ttl);
         let model = &mut self.queues[queue];
         let entry = Entry {
-            durable: (message.persistent || not_before.is_some()) && spec.durable,
-            presence: if message.confirm && (message.is_routed || spec.durable) {
+            durable: (message.is_persistent || not_before.is_some()) && spec.durable,
+            presence: if message.wants_confirm && (message.is_routed || spec.durable) {
                 Presence::Present
             } else {
                 Presence::Uncertain
@@ -231,7 +231,7 @@ impl Oracle {
             is_potential,
             is_rejected: false,
             not_before,
-            is_transient_when_due: not_before.is_some() && !message.persistent,
+            is_transient_when_due: not_before.is_some() && !message.is_persistent,
             is_refused: false,
             failures: 0,
             failures_since_start: 0,
@@ -243,8 +243,8 @@ impl Oracle {
                 may_expire_at
             },
             may_expire_at,
-            count: model.count,
-            bytes: model.bytes,
+            cumulative_count: model.count,
+            cumulative_bytes: model.bytes,
         };
         model.entries.insert(number, entry);
         for target in spec.dead_letter_queues {
@@ -272,8 +272,9 @@ impl Oracle {
             .iter()
             .filter_map(|tag| channel.unacknowledged.remove(tag))
             .collect();
-        let is_dead_lettered =
-            |queue: QueueNumber| outcome == Settlement::Reject && QUEUES[queue].dead_letters();
+        let is_dead_lettered = |queue: QueueNumber| {
+            outcome == Settlement::Reject && QUEUES[queue].has_dead_letter_queues()
+        };
         if let Some(open_transaction) = &mut channel.transaction {
             let (rejects, settles): (Vec<_>, Vec<_>) = entries
                 .into_iter()
@@ -340,7 +341,7 @@ impl Oracle {
     }
 
     /// Requeues all unacknowledged deliveries of the channel.
-    fn requeue_all(&mut self, key: ChannelKey, kind: Return) {
+    fn requeue_all(&mut self, key: ChannelKey, kind: RequeueKind) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
@@ -349,11 +350,11 @@ impl Oracle {
         }
     }
 
-    fn return_delivery(&mut self, queue: QueueNumber, number: MessageNumber, kind: Return) {
+    fn return_delivery(&mut self, queue: QueueNumber, number: MessageNumber, kind: RequeueKind) {
         match kind {
-            Return::Failed => self.record_failed_delivery(queue, number),
-            Return::Released => self.requeue(queue, number),
-            Return::Either => {
+            RequeueKind::Failed => self.record_failed_delivery(queue, number),
+            RequeueKind::Released => self.requeue(queue, number),
+            RequeueKind::Either => {
                 self.requeue(queue, number);
                 if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
                     entry.failures += 1;
@@ -364,7 +365,7 @@ impl Oracle {
 
     /// Requeues the deliveries of a closed channel, including those settled in an uncommitted
     /// transaction.
-    pub(super) fn close_channel(&mut self, key: ChannelKey, kind: Return) {
+    pub(super) fn close_channel(&mut self, key: ChannelKey, kind: RequeueKind) {
         self.requeue_all(key, kind);
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
@@ -389,7 +390,7 @@ impl Oracle {
             .copied()
             .collect();
         for key in keys {
-            self.close_channel(key, Return::Failed);
+            self.close_channel(key, RequeueKind::Failed);
         }
     }
 
@@ -412,7 +413,7 @@ impl Oracle {
         let (ready, unsure): (Vec<_>, Vec<_>) = ready.into_iter().partition(|number| {
             let entry = &self.queues[queue].entries[number];
             let may_be_dead_lettered =
-                QUEUES[queue].dead_letters() && self.may_have_left(queue, entry);
+                QUEUES[queue].has_dead_letter_queues() && self.may_be_removed(queue, entry);
             !may_be_dead_lettered && !entry.is_potential && entry.is_enqueued()
         });
         for number in &ready {
@@ -479,7 +480,7 @@ impl Oracle {
     }
 
     /// Undoes a transaction whose commit the node refused.
-    pub(super) fn commit_refused(&mut self, key: ChannelKey) {
+    pub(super) fn record_refused_commit(&mut self, key: ChannelKey) {
         let Some(PendingReply::Commit(number)) = self
             .channels
             .get_mut(&key)

@@ -8,14 +8,14 @@
 use super::Oracle;
 use super::model::{Entry, Presence};
 use crate::body::MessageNumber;
-use crate::topology::{QUEUES, QueueNumber, source_of};
+use crate::topology::{QUEUES, QueueNumber, dead_letter_source};
 
 impl Oracle {
     /// Whether the broker may have expired, dropped or dead-lettered the entry.
-    pub(super) fn may_have_left(&self, queue: QueueNumber, entry: &Entry) -> bool {
+    pub(super) fn may_be_removed(&self, queue: QueueNumber, entry: &Entry) -> bool {
         self.is_expired(entry.may_expire_at)
             || self.queues[queue].may_be_dropped(queue, entry)
-            || (entry.is_rejected && QUEUES[queue].dead_letters())
+            || (entry.is_rejected && QUEUES[queue].has_dead_letter_queues())
             || QUEUES[queue]
                 .delivery_limit
                 .is_some_and(|limit| entry.failures > limit)
@@ -23,12 +23,13 @@ impl Oracle {
     }
 
     /// Returns the queue that dead-letters into `queue`, if it may still hold the message.
-    pub(super) fn source_holding(
+    pub(super) fn find_source_queue(
         &self,
         queue: QueueNumber,
         number: MessageNumber,
     ) -> Option<QueueNumber> {
-        source_of(queue).filter(|source| self.queues[*source].entries.contains_key(&number))
+        dead_letter_source(queue)
+            .filter(|source| self.queues[*source].entries.contains_key(&number))
     }
 
     /// Returns the reason why the message cannot be delivered from `queue` as a dead letter, if
@@ -42,7 +43,7 @@ impl Oracle {
         if !entry.is_potential {
             return None;
         }
-        let source = source_of(queue)?;
+        let source = dead_letter_source(queue)?;
         let name = QUEUES[source].name;
         let Some(origin) = self.queues[source].entries.get(&number) else {
             return Some(format!("a dead letter of {name}, which had left it before"));
@@ -55,7 +56,7 @@ impl Oracle {
                 "a dead letter, and it was settled in queue {name} ({origin:?})"
             ));
         }
-        if !self.may_have_left(source, origin) {
+        if !self.may_be_removed(source, origin) {
             return Some(format!("a dead letter, and it did not die in queue {name}"));
         }
         // The source may itself be a dead-letter queue, so check the whole chain.
@@ -68,9 +69,9 @@ impl Oracle {
         queue: QueueNumber,
         number: MessageNumber,
     ) -> Option<String> {
-        let source = self.source_holding(queue, number)?;
+        let source = self.find_source_queue(queue, number)?;
         let origin = self.queues[source].entries.get(&number)?;
-        if !self.may_have_left(source, origin) {
+        if !self.may_be_removed(source, origin) {
             let name = QUEUES[source].name;
             return Some(format!("a dead letter, and it did not die in queue {name}"));
         }
@@ -83,7 +84,7 @@ impl Oracle {
         if !self.queues[queue].is_potential_dead_letter(number) {
             return;
         }
-        let Some(source) = source_of(queue) else {
+        let Some(source) = dead_letter_source(queue) else {
             return;
         };
         self.tally.letters += 1;
@@ -108,10 +109,10 @@ impl Oracle {
                 self.remove_permanently(*target, number);
             }
         }
-        let mut from = source_of(queue);
+        let mut from = dead_letter_source(queue);
         while let Some(source) = from {
             self.queues[source].remove(number);
-            from = source_of(source);
+            from = dead_letter_source(source);
         }
     }
 
@@ -132,7 +133,7 @@ impl Oracle {
             return None;
         }
         let spec = QUEUES[queue];
-        if !self.may_have_left(queue, entry) {
+        if !self.may_be_removed(queue, entry) {
             return Some(queue);
         }
         spec.dead_letter_queues
@@ -151,7 +152,9 @@ impl Oracle {
         if entry.was_received {
             return false;
         }
-        let mut sources = std::iter::successors(source_of(queue), |queue| source_of(*queue));
+        let mut sources = std::iter::successors(dead_letter_source(queue), |queue| {
+            dead_letter_source(*queue)
+        });
         sources.any(|source| is_found(source, number))
     }
 

@@ -9,16 +9,16 @@ use crate::topology::QUEUES;
 impl Oracle {
     /// Picks a message to resend, and returns its number and length. The oracle must know whether
     /// the deduplicating queue ever stored it.
-    pub(crate) fn resendable(&self, prng: &mut Prng) -> Option<(MessageNumber, usize)> {
+    pub(crate) fn pick_message_to_resend(&self, prng: &mut Prng) -> Option<(MessageNumber, usize)> {
         let queue = QUEUES.iter().position(|queue| queue.deduplicates)?;
         let model = &self.queues[queue];
         let is_known = |number: &MessageNumber| {
             model.entries.contains_key(number)
-                || (model.is_gone(*number) && !model.maybe_lost.contains(number))
+                || (model.is_removed(*number) && !model.maybe_lost.contains(number))
         };
         let sent = self.messages.iter().enumerate().rev();
         // The outcome of a publish without a confirm is unknown.
-        let is_answered = |message: &MessageModel| message.confirm || message.is_acked();
+        let is_answered = |message: &MessageModel| message.wants_confirm || message.is_acked();
         let sent =
             sent.filter(|(_, message)| message.targets.contains(&queue) && is_answered(message));
         let recent: Vec<_> = sent
@@ -37,7 +37,7 @@ impl Oracle {
             return;
         };
         message.command_number = executed;
-        let Some(number) = message.resends else {
+        let Some(number) = message.resend_of else {
             return;
         };
         let Some(queue) = QUEUES.iter().position(|queue| queue.deduplicates) else {
@@ -60,8 +60,8 @@ impl Oracle {
 
     /// Records that the node accepted a resend, so the queue has the message even if it lost the
     /// original.
-    pub(super) fn resend_accepted(&mut self, resend: MessageNumber) {
-        let Some(number) = self.message(resend).and_then(|message| message.resends) else {
+    pub(super) fn record_resend_accepted(&mut self, resend: MessageNumber) {
+        let Some(number) = self.message(resend).and_then(|message| message.resend_of) else {
             return;
         };
         for queue in &mut self.queues {
@@ -77,8 +77,8 @@ impl Oracle {
     }
 
     /// Records that the client received the confirm for a resend.
-    pub(super) fn resend_acked(&mut self, resend: MessageNumber) {
-        let Some(number) = self.message(resend).and_then(|message| message.resends) else {
+    pub(super) fn record_resend_confirm(&mut self, resend: MessageNumber) {
+        let Some(number) = self.message(resend).and_then(|message| message.resend_of) else {
             return;
         };
         self.tally.resent += 1;

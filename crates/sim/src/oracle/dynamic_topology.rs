@@ -42,7 +42,11 @@ pub(super) struct TopologyModel {
 impl TopologyModel {
     /// Records a request that may change a resource. Returns the state that success implies, unless
     /// the broker may later delete the resource automatically.
-    pub(super) fn execute(&mut self, request: &Request, command: u64) -> Option<ExpectedState> {
+    pub(super) fn record_request(
+        &mut self,
+        request: &Request,
+        command: u64,
+    ) -> Option<ExpectedState> {
         let (resource, exists, is_durable, is_stable) = match request {
             Request::QueueDeclare(declare) if !declare.passive => (
                 Resource::Queue(declare.queue.to_string()),
@@ -80,7 +84,7 @@ impl TopologyModel {
     }
 
     /// Records that the client received the reply to a successful request.
-    pub(super) fn confirm(&mut self, expected: &ExpectedState) {
+    pub(super) fn record_reply(&mut self, expected: &ExpectedState) {
         let state = self.known.entry(expected.resource.clone()).or_default();
         if state.command == expected.command {
             state.exists = Some(expected.exists);
@@ -88,7 +92,7 @@ impl TopologyModel {
         }
     }
 
-    pub(super) fn restarted(&mut self) {
+    pub(super) fn record_restart(&mut self) {
         for state in self.known.values_mut() {
             if state.exists == Some(true) && !state.is_durable {
                 state.exists = Some(false);
@@ -97,7 +101,7 @@ impl TopologyModel {
     }
 
     /// Returns each resource in a known state, and whether it must exist after a restart.
-    pub(super) fn expected(&self) -> impl Iterator<Item = (&Resource, bool)> {
+    pub(super) fn expected_resources(&self) -> impl Iterator<Item = (&Resource, bool)> {
         self.known.iter().filter_map(|(resource, state)| {
             let exists = state.exists?;
             Some((resource, exists && state.is_durable))

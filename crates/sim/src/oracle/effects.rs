@@ -8,10 +8,10 @@ use menzil_core::{ChannelKey, Effect, Output, Refusal, Reply};
 use menzil_model::Message;
 
 use super::Oracle;
-use super::commands::Return;
+use super::commands::RequeueKind;
 use super::model::{Entry, Presence};
 use crate::body;
-use crate::topology::{QUEUES, QueueNumber, queue_number, source_of};
+use crate::topology::{QUEUES, QueueNumber, dead_letter_source, queue_number};
 
 /// The class and method numbers of `tx.commit`.
 const TX_COMMIT: (u16, u16) = (90, 20);
@@ -97,17 +97,17 @@ impl Oracle {
             Output::Confirm { sequence, accepted } => self.apply_confirm(*to, *sequence, *accepted),
             Output::Refused { refusal, method } => {
                 if *method == TX_COMMIT {
-                    self.commit_refused(*to);
+                    self.record_refused_commit(*to);
                 }
                 self.update_channel(*to, |channel| channel.is_refused = true);
                 if refusal.is_hard() {
                     self.close_connection(to.connection);
                 } else if *refusal == Refusal::NoRoom {
-                    self.close_channel(*to, Return::Released);
+                    self.close_channel(*to, RequeueKind::Released);
                 } else if *refusal == Refusal::TransactionRefused {
-                    self.close_channel(*to, Return::Either);
+                    self.close_channel(*to, RequeueKind::Either);
                 } else {
-                    self.close_channel(*to, Return::Failed);
+                    self.close_channel(*to, RequeueKind::Failed);
                 }
             }
             Output::Reply(_) | Output::Cancelled { .. } | Output::Link(_) => {}
@@ -152,7 +152,7 @@ impl Oracle {
         });
         let Some(queue) = queue else { return };
         let name = QUEUES[queue].name;
-        if self.queues[queue].is_gone(number) {
+        if self.queues[queue].is_removed(number) {
             return self.fail(format!(
                 "resurrected: message {number} of queue {name} was settled for good and is \
                  delivered"
@@ -230,7 +230,7 @@ impl Oracle {
         redelivered: bool,
     ) -> Option<String> {
         // If a crash undid the dead-lettering, the message is dead-lettered again as a new entry.
-        let is_recreated = self.source_holding(queue, number).is_some();
+        let is_recreated = self.find_source_queue(queue, number).is_some();
         let must_be_flagged = (entry.was_received && !is_recreated) || entry.was_sent_since_start;
         let may_be_flagged =
             entry.was_sent || (entry.may_be_redelivered && self.queues[queue].had_consumer);
@@ -257,10 +257,13 @@ impl Oracle {
         };
         // A queue with dead-lettering removes the excess only after the newer messages have
         // arrived.
-        if spec.dead_letters() {
+        if spec.has_dead_letter_queues() {
             return false;
         }
-        if spec.rejects || entry.was_sent || (spec.length_max, spec.bytes_max) == (None, None) {
+        if spec.rejects_on_overflow
+            || entry.was_sent
+            || (spec.length_max, spec.bytes_max) == (None, None)
+        {
             return false;
         }
         let later = self.queues[queue].entries.iter().filter(|(later, entry)| {
@@ -291,7 +294,7 @@ impl Oracle {
         queue: QueueNumber,
         number: body::MessageNumber,
     ) -> Option<body::MessageNumber> {
-        if source_of(queue).is_some() || !QUEUES[queue].is_ordered() {
+        if dead_letter_source(queue).is_some() || !QUEUES[queue].is_ordered() {
             return None;
         }
         let (group, priority) = self.ordering(queue, number)?;
@@ -409,9 +412,11 @@ impl Oracle {
         });
         let Some(number) = number else { return };
         if accepted {
-            return self.resend_accepted(number);
+            return self.record_resend_accepted(number);
         }
-        let atomic = self.message(number).is_some_and(|message| message.atomic);
+        let atomic = self
+            .message(number)
+            .is_some_and(|message| message.is_atomic);
         for queue in &mut self.queues {
             if atomic {
                 queue.remove(number);
@@ -429,5 +434,5 @@ pub(super) type OrderingKey = ((u64, u16), Option<u8>);
 
 fn number_of(message: &Message) -> Result<body::MessageNumber, String> {
     let parts: Vec<_> = message.body_parts().collect();
-    body::number(&parts).map(|(number, _)| number)
+    body::verify_body(&parts).map(|(number, _)| number)
 }

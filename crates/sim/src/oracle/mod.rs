@@ -25,7 +25,7 @@ pub(crate) use dynamic_topology::Resource;
 use dynamic_topology::TopologyModel;
 use model::{MessageModel, Presence, QueueModel, Transaction};
 
-pub(crate) use recovered::Recovered;
+pub(crate) use recovered::RecoveredState;
 
 /// The model change to apply when a request's reply reaches the client.
 #[derive(Clone, Debug)]
@@ -67,16 +67,16 @@ pub(crate) struct SentMessage {
     /// Client and channel number.
     pub(crate) publisher: (u64, u16),
     pub(crate) targets: &'static [QueueNumber],
-    pub(crate) atomic: bool,
+    pub(crate) is_atomic: bool,
     pub(crate) persistent: bool,
     pub(crate) length: usize,
     pub(crate) ttl_ms: Option<u64>,
     pub(crate) priority: u8,
-    pub(crate) confirm: bool,
+    pub(crate) wants_confirm: bool,
     pub(crate) delay_ms: Option<u64>,
     pub(crate) group_key: Option<u8>,
     /// For a resend, the original message, whose body it repeats.
-    pub(crate) resends: Option<MessageNumber>,
+    pub(crate) resend_of: Option<MessageNumber>,
 }
 
 /// Counters that show how much a run exercised.
@@ -207,15 +207,15 @@ impl Oracle {
         self.messages.push(MessageModel {
             publisher: sent.publisher,
             targets: sent.targets,
-            atomic: sent.atomic,
-            persistent: sent.persistent,
+            is_atomic: sent.is_atomic,
+            is_persistent: sent.persistent,
             length: sent.length,
             ttl_ms: sent.ttl_ms,
             priority: sent.priority,
-            confirm: sent.confirm,
+            wants_confirm: sent.wants_confirm,
             delay_ms: sent.delay_ms,
             group_key: sent.group_key,
-            resends: sent.resends,
+            resend_of: sent.resend_of,
             is_resent: false,
             is_routed: false,
             command_number: 0,
@@ -250,7 +250,7 @@ impl Oracle {
             return;
         }
         self.tally.confirmed += 1;
-        self.resend_acked(number);
+        self.record_resend_confirm(number);
         if is_durable {
             self.mark_settlements_durable(executed);
         }
@@ -279,7 +279,7 @@ impl Oracle {
         parts: &[Bytes],
     ) -> Option<MessageNumber> {
         self.logical_time += 1;
-        let (number, length) = match body::number(parts) {
+        let (number, length) = match body::verify_body(parts) {
             Ok(found) => found,
             Err(violation) => {
                 self.fail(violation);
@@ -320,7 +320,7 @@ impl Oracle {
 
     /// Checks an unroutable message that was returned to its publisher.
     pub(crate) fn record_return(&mut self, key: ChannelKey, parts: &[Bytes]) {
-        let number = body::number(parts).map(|(number, _)| number);
+        let number = body::verify_body(parts).map(|(number, _)| number);
         let sent = self
             .channels
             .get_mut(&key)
@@ -370,7 +370,7 @@ impl Oracle {
             | Reply::ExchangeDeclareOk
             | Reply::ExchangeDeleteOk => {
                 if let Some(PendingReply::Topology(Some(expected))) = self.next_pending_reply(key) {
-                    self.topology.confirm(&expected);
+                    self.topology.record_reply(&expected);
                 }
             }
             _ => {}
@@ -440,12 +440,12 @@ impl Oracle {
     }
 
     /// Records a crash or a clean restart, in which the node loses all state that is not on disk.
-    pub(crate) fn restarted(&mut self, is_clean: bool) {
+    pub(crate) fn record_restart(&mut self, is_clean: bool) {
         self.logical_time += 1;
         self.is_declared = false;
         self.channels.clear();
         self.settled.clear();
-        self.topology.restarted();
+        self.topology.record_restart();
         for (number, queue) in self.queues.iter_mut().enumerate() {
             let had_consumer = queue.had_consumer;
             // The broker stores only the highest position that it has delivered. An entry that was
@@ -495,7 +495,7 @@ impl Oracle {
         model.entries.get(&number).is_some_and(|entry| {
             entry.presence == Presence::Present
                 && !entry.is_potential
-                && !self.may_have_left(queue, entry)
+                && !self.may_be_removed(queue, entry)
         })
     }
 }

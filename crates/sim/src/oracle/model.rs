@@ -17,20 +17,20 @@ pub(crate) struct MessageModel {
     pub(super) publisher: (u64, u16),
     pub(super) targets: &'static [QueueNumber],
     /// Whether routing is atomic: if one queue refuses the message, no queue gets it.
-    pub(super) atomic: bool,
-    pub(super) persistent: bool,
+    pub(super) is_atomic: bool,
+    pub(super) is_persistent: bool,
     pub(super) length: usize,
     /// The per-message TTL, counted from when the message enters a queue.
     pub(super) ttl_ms: Option<u64>,
     pub(super) priority: u8,
     /// Whether the message was published in confirm mode.
-    pub(super) confirm: bool,
+    pub(super) wants_confirm: bool,
     /// The time that the message waits in a delayed-message exchange.
     pub(super) delay_ms: Option<u64>,
     /// The message group.
     pub(super) group_key: Option<u8>,
     /// For a resend, the original message.
-    pub(super) resends: Option<MessageNumber>,
+    pub(super) resend_of: Option<MessageNumber>,
     /// Whether a resend of this message was confirmed.
     pub(super) is_resent: bool,
     /// Whether the whole fixed topology existed when the message was routed.
@@ -51,7 +51,7 @@ impl MessageModel {
 
     /// Whether the message is persistent and routed to a durable queue.
     pub(super) fn is_durable(&self) -> bool {
-        self.persistent && self.targets.iter().any(|queue| QUEUES[*queue].durable)
+        self.is_persistent && self.targets.iter().any(|queue| QUEUES[*queue].durable)
     }
 }
 
@@ -104,8 +104,8 @@ pub(super) struct Entry {
     /// The time from which the entry may have expired.
     pub(super) may_expire_at: Option<u64>,
     /// The total entries and bytes that had entered the queue, up to and including this entry.
-    pub(super) count: u64,
-    pub(super) bytes: u64,
+    pub(super) cumulative_count: u64,
+    pub(super) cumulative_bytes: u64,
 }
 
 impl Entry {
@@ -133,7 +133,7 @@ pub(super) struct QueueModel {
 }
 
 impl QueueModel {
-    pub(super) fn is_gone(&self, number: MessageNumber) -> bool {
+    pub(super) fn is_removed(&self, number: MessageNumber) -> bool {
         self.removed.contains(&number)
     }
 
@@ -152,12 +152,14 @@ impl QueueModel {
     /// Whether a length limit may have dropped the entry.
     pub(super) fn may_be_dropped(&self, queue: QueueNumber, entry: &Entry) -> bool {
         let spec = QUEUES[queue];
-        if spec.rejects {
+        if spec.rejects_on_overflow {
             return false;
         }
-        let later = self.count - entry.count;
-        let later_bytes = self.bytes - entry.bytes;
-        let lowest = [spec.length_max, spec.policy_max].into_iter().flatten();
+        let later = self.count - entry.cumulative_count;
+        let later_bytes = self.bytes - entry.cumulative_bytes;
+        let lowest = [spec.length_max, spec.policy_length_limit]
+            .into_iter()
+            .flatten();
         lowest.min().is_some_and(|max| later >= max)
             || spec
                 .bytes_max

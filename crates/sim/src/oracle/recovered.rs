@@ -10,11 +10,11 @@ use super::Oracle;
 use super::dynamic_topology::Resource;
 use super::model::{Entry, Presence};
 use crate::body::MessageNumber;
-use crate::topology::{QUEUES, QueueNumber, queues, source_of};
+use crate::topology::{QUEUES, QueueNumber, dead_letter_source, queues};
 
 /// The state that a node recovered from a disk.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Recovered {
+pub(crate) struct RecoveredState {
     /// The messages of each recovered queue of the fixed topology, in order, with their
     /// `redelivered` flags.
     pub(crate) queues: BTreeMap<QueueNumber, Vec<(MessageNumber, bool)>>,
@@ -33,7 +33,7 @@ impl Oracle {
     /// Compares a recovered state with the model. If `is_real_restart` is set, the run continues
     /// from that state: missing messages are gone, and recovered ones must stay. Otherwise the
     /// state comes from a copy of the disk.
-    pub(crate) fn audit(&mut self, recovered: &Recovered, is_real_restart: bool) {
+    pub(crate) fn audit(&mut self, recovered: &RecoveredState, is_real_restart: bool) {
         self.logical_time += 1;
         self.tally.audits += 1;
         if let Some(error) = &recovered.error {
@@ -58,10 +58,10 @@ impl Oracle {
         }
     }
 
-    fn audit_resources(&mut self, recovered: &Recovered) {
+    fn audit_resources(&mut self, recovered: &RecoveredState) {
         let wrong = self
             .topology
-            .expected()
+            .expected_resources()
             .find(|(resource, exists)| recovered.resources.contains(resource) != *exists)
             .map(|(resource, exists)| format!("{resource:?} should be there: {exists}"));
         if let Some(wrong) = wrong {
@@ -70,7 +70,12 @@ impl Oracle {
     }
 
     /// Checks the recovered messages of one queue for duplicates, invalid entries and wrong order.
-    fn audit_queue(&mut self, queue: QueueNumber, recovered: &Recovered, is_real_restart: bool) {
+    fn audit_queue(
+        &mut self,
+        queue: QueueNumber,
+        recovered: &RecoveredState,
+        is_real_restart: bool,
+    ) {
         let name = QUEUES[queue].name;
         let Some(found) = recovered.queues.get(&queue) else {
             return self.fail(format!("lost: queue {name}"));
@@ -97,7 +102,7 @@ impl Oracle {
             let Some(message) = self.message(*number) else {
                 continue;
             };
-            if source_of(queue).is_some() || !QUEUES[queue].is_ordered() {
+            if dead_letter_source(queue).is_some() || !QUEUES[queue].is_ordered() {
                 continue;
             }
             let priority = message.priority.min(QUEUES[queue].priority_max);
@@ -118,7 +123,7 @@ impl Oracle {
 
     /// Checks that each confirmed message is in either its queue or that queue's dead-letter
     /// queues.
-    fn audit_dead_letters(&mut self, recovered: &Recovered) {
+    fn audit_dead_letters(&mut self, recovered: &RecoveredState) {
         let found: Vec<BTreeSet<MessageNumber>> = (0..QUEUES.len())
             .map(|queue| {
                 found_in(recovered, queue)
@@ -176,7 +181,7 @@ impl Oracle {
         redelivered: bool,
         is_real_restart: bool,
     ) -> Option<String> {
-        if self.queues[queue].is_gone(number) {
+        if self.queues[queue].is_removed(number) {
             return Some("resurrected: it was settled for good".to_owned());
         }
         let Some(entry) = self.queues[queue].entries.get(&number) else {
@@ -197,7 +202,7 @@ impl Oracle {
         if is_real_restart {
             return self.redelivered_violation(queue, number, entry, redelivered);
         }
-        if entry.was_received && !redelivered && self.source_holding(queue, number).is_none() {
+        if entry.was_received && !redelivered && self.find_source_queue(queue, number).is_none() {
             return Some("it was delivered and is not flagged redelivered".to_owned());
         }
         (redelivered && !entry.was_sent && !self.queues[queue].had_consumer)
@@ -209,22 +214,24 @@ impl Oracle {
     fn partition_targets(
         &self,
         number: MessageNumber,
-        recovered: &Recovered,
+        recovered: &RecoveredState,
     ) -> (Vec<QueueNumber>, Vec<QueueNumber>) {
-        let Some(message) = self.message(number).filter(|message| message.persistent) else {
+        let Some(message) = self.message(number).filter(|message| message.is_persistent) else {
             return (Vec::new(), Vec::new());
         };
         message
             .targets
             .iter()
             .copied()
-            .filter(|queue| QUEUES[*queue].durable && (message.atomic || !QUEUES[*queue].rejects))
+            .filter(|queue| {
+                QUEUES[*queue].durable && (message.is_atomic || !QUEUES[*queue].rejects_on_overflow)
+            })
             .filter(|queue| self.is_present(*queue, number))
             .partition(|queue| is_in(recovered, *queue, number))
     }
 
     /// Checks that each message is in all of its target queues or in none.
-    fn audit_fan_out(&mut self, recovered: &Recovered) {
+    fn audit_fan_out(&mut self, recovered: &RecoveredState) {
         let numbers: BTreeSet<MessageNumber> = self
             .queues
             .iter()
@@ -242,7 +249,7 @@ impl Oracle {
     }
 
     /// Checks that each transaction was recovered completely or not at all.
-    fn audit_transactions(&mut self, recovered: &Recovered) {
+    fn audit_transactions(&mut self, recovered: &RecoveredState) {
         for (id, transaction) in &self.transactions {
             let mut done = Vec::new();
             let mut undone = Vec::new();
@@ -283,7 +290,7 @@ impl Oracle {
     }
 
     /// Updates the model to the recovered state, from which the node continues.
-    fn resume(&mut self, recovered: &Recovered) {
+    fn resume(&mut self, recovered: &RecoveredState) {
         self.transactions.clear();
         let found: Vec<BTreeSet<MessageNumber>> = (0..QUEUES.len())
             .map(|queue| {
@@ -316,7 +323,7 @@ impl Oracle {
             && letters
                 .iter()
                 .any(|target| self.queues[*target].is_potential_dead_letter(number));
-        let source = self.source_holding(queue, number);
+        let source = self.find_source_queue(queue, number);
         if !is_here && !may_await_dead_lettering && source.is_none() {
             let model = &mut self.queues[queue];
             let entry = model.entries.get(&number);
@@ -366,12 +373,12 @@ impl Oracle {
 }
 
 fn found_in(
-    recovered: &Recovered,
+    recovered: &RecoveredState,
     queue: QueueNumber,
 ) -> impl Iterator<Item = &(MessageNumber, bool)> {
     recovered.queues.get(&queue).into_iter().flatten()
 }
 
-fn is_in(recovered: &Recovered, queue: QueueNumber, number: MessageNumber) -> bool {
+fn is_in(recovered: &RecoveredState, queue: QueueNumber, number: MessageNumber) -> bool {
     found_in(recovered, queue).any(|(found, _)| *found == number)
 }

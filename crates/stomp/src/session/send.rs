@@ -5,8 +5,8 @@ use menzil_core::{Body, PublishRef, QueueDeclare, Request};
 use menzil_model::{Name, Table};
 
 use super::Session;
-use super::subscribe::{TEMPORARY_PREFIX, consume, consumer_tag, subscription};
-use crate::broker::{Broker, Stop};
+use super::subscribe::{TEMPORARY_PREFIX, consume_request, consumer_tag, new_subscription};
+use crate::broker::{Broker, StopReason};
 use crate::destination::{Destination, Kind};
 use crate::fault::Fault;
 use crate::frame::{Frame, too_large};
@@ -31,7 +31,7 @@ impl Confirms {
             self.number = self.number.wrapping_add(1);
             // `Broker::set_confirm` gives the confirm a sequence number one above its argument.
             let sequence = u64::from(self.number) + 1;
-            broker.outbound(|outbound| outbound.expect_confirm(sequence, receipt));
+            broker.with_outbound(|outbound| outbound.expect_confirm(sequence, receipt));
             broker.set_confirm(Some(self.number));
         } else if self.is_on {
             broker.set_confirm(None);
@@ -41,9 +41,13 @@ impl Confirms {
 }
 
 impl Session {
-    pub(super) fn send(&mut self, frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), Stop> {
+    pub(super) fn send(
+        &mut self,
+        frame: &Frame<'_>,
+        broker: &mut impl Broker,
+    ) -> Result<(), StopReason> {
         self.check_send(frame)?;
-        let destination = Destination::of(frame)?;
+        let destination = Destination::from_frame(frame)?;
         if destination.kind == Kind::Queue {
             self.declare_once(frame, &destination.key, broker)?;
         }
@@ -64,7 +68,7 @@ impl Session {
                 Body::Parts(&parts)
             },
         };
-        broker.permit_publish(&publish)?;
+        broker.authorize_publish(&publish)?;
         let receipt = frame.header("receipt");
         let Some(id) = frame.header("transaction") else {
             self.confirms.prepare(receipt, broker);
@@ -73,18 +77,19 @@ impl Session {
             // would block a client that reads nothing.
             if !is_accepted && receipt.is_none() && !self.has_reported_refusal {
                 self.has_reported_refusal = true;
-                return Err(
-                    Fault::refused(" Further refusals are reported only with a receipt.").into(),
-                );
+                return Err(Fault::message_refused(
+                    " Further refusals are reported only with a receipt.",
+                )
+                .into());
             }
             return Ok(());
         };
 
         // In a transaction, the message counts against the size limit and waits for COMMIT.
         let bytes = publish.total_bytes() + receipt.map_or(0, <[u8]>::len) as u64;
-        let transaction = self
-            .transactions
-            .grow(id, bytes, self.config.transaction_bytes_max)?;
+        let transaction =
+            self.transactions
+                .reserve(id, bytes, self.config.transaction_bytes_max)?;
         let operation = Operation::Publish {
             publish: publish.to_owned(),
             is_to_declared_queue: destination.kind == Kind::Queue,
@@ -116,18 +121,23 @@ impl Session {
         frame: &Frame<'_>,
         queue: &[u8],
         broker: &mut impl Broker,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let declare = match self.declared.get(queue) {
             Some(_) if broker.has_queue(queue) => return Ok(()),
             // The queue has been deleted, so recreate it based on the earlier declaration.
             Some(first) => redeclaration(frame, first)?,
             None => {
                 let existing = broker.queue_arguments(queue);
-                declaration(frame, Kind::Queue, Name::cut(queue), existing.as_ref())?
+                declaration(
+                    frame,
+                    Kind::Queue,
+                    Name::truncated_from(queue),
+                    existing.as_ref(),
+                )?
             }
         };
         let request = Request::QueueDeclare(declare.clone());
-        broker.permit(&request)?;
+        broker.authorize(&request)?;
         broker.request(request)?;
         self.declared.insert(declare);
         Ok(())
@@ -139,7 +149,7 @@ impl Session {
         &mut self,
         frame: &Frame<'_>,
         broker: &mut impl Broker,
-    ) -> Result<Option<Name>, Stop> {
+    ) -> Result<Option<Name>, StopReason> {
         let reply_to = frame.header("reply-to");
         let Some(reply_to) = reply_to.filter(|text| text.starts_with(TEMPORARY_PREFIX)) else {
             return Ok(None);
@@ -147,7 +157,7 @@ impl Session {
         let id = [TEMPORARY_PREFIX, &Destination::parse(reply_to)?.key].concat();
         let tag = consumer_tag(ID_PREFIX, &id, "reply-to")?;
         if let Some(queue) = broker
-            .outbound(|outbound| outbound.subscribed_queue(&tag))
+            .with_outbound(|outbound| outbound.subscribed_queue(&tag))
             .flatten()
         {
             return Ok(Some(queue));
@@ -156,7 +166,11 @@ impl Session {
     }
 
     /// Declares a temporary queue, subscribes to it, and returns its generated name.
-    fn create_reply_queue(&mut self, tag: Name, broker: &mut impl Broker) -> Result<Name, Stop> {
+    fn create_reply_queue(
+        &mut self,
+        tag: Name,
+        broker: &mut impl Broker,
+    ) -> Result<Name, StopReason> {
         // An earlier attempt of this frame may have declared the queue, and then waited for the
         // permission to consume from it.
         if self.retry.reply_queue.is_none() {
@@ -170,16 +184,18 @@ impl Session {
                 arguments: Table::empty(),
                 entropy: self.retry.entropy(broker),
             });
-            broker.permit(&request)?;
+            broker.authorize(&request)?;
             broker.request(request)?;
-            self.retry.reply_queue = broker.outbound(Outbound::take_declared_queue).flatten();
+            self.retry.reply_queue = broker
+                .with_outbound(Outbound::take_declared_queue)
+                .flatten();
         }
 
         let queue = self.retry.reply_queue.clone().unwrap_or_else(Name::empty);
-        let subscription = subscription(AckMode::Automatic, queue.clone());
-        let request = consume(&tag, &subscription, Table::empty(), broker);
-        broker.permit(&request)?;
-        broker.outbound(|outbound| outbound.subscribe(tag, subscription));
+        let subscription = new_subscription(AckMode::Automatic, queue.clone());
+        let request = consume_request(&tag, &subscription, Table::empty(), broker);
+        broker.authorize(&request)?;
+        broker.with_outbound(|outbound| outbound.subscribe(tag, subscription));
         broker.request(request)?;
         Ok(queue)
     }

@@ -7,10 +7,10 @@ use menzil_core::{Rejection, Request};
 use menzil_model::{DeliveryTag, Name};
 
 use super::{Session, receipt_of, send_receipt};
-use crate::broker::{Broker, Stop};
+use crate::broker::{Broker, StopReason};
 use crate::connect::Version;
 use crate::fault::{Fault, excerpt};
-use crate::frame::{Frame, number};
+use crate::frame::{Frame, parse_number};
 use crate::outbound::{Outbound, SEPARATOR};
 use crate::transaction::{Operation, Settlement, Transaction};
 
@@ -21,13 +21,13 @@ impl Session {
         frame: &Frame<'_>,
         requeue: Option<bool>,
         broker: &mut impl Broker,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let settlement = self.settlement_of(frame, requeue, broker)?;
         if let Some(id) = frame.header("transaction") {
             // A settlement has no content, so it adds only the fixed overhead to the size.
-            let transaction = self
-                .transactions
-                .grow(id, 0, self.config.transaction_bytes_max)?;
+            let transaction =
+                self.transactions
+                    .reserve(id, 0, self.config.transaction_bytes_max)?;
             transaction.add(
                 Operation::Settle(settlement),
                 self.config.transaction_frames_max,
@@ -69,12 +69,13 @@ impl Session {
             let (tag, _) = outbound.subscription(message_id.consumer_tag)?;
             (outbound.session() == message_id.session).then(|| tag.clone())
         };
-        let consumer_tag = broker.outbound(find).flatten().ok_or_else(|| {
+        let consumer_tag = broker.with_outbound(find).flatten().ok_or_else(|| {
             let detail = format!("Message with id \"{}\" has no subscription", excerpt(id));
             Fault::new("Subscription not found", detail)
         })?;
         Ok(Settlement {
-            has_failed: requeue == Some(true) && reports_failure(frame, &consumer_tag, broker),
+            counts_as_failure: requeue == Some(true)
+                && reports_failure(frame, &consumer_tag, broker),
             consumer_tag,
             delivery_tag: message_id.delivery_tag,
             requeue,
@@ -86,11 +87,11 @@ impl Session {
         frame: &Frame<'_>,
         id: &[u8],
         broker: &mut impl Broker,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         // Permissions may have changed since the SEND.
         for operation in &self.transactions.get(id)?.operations {
             if let Operation::Publish { publish, .. } = operation {
-                broker.permit_publish(&publish.borrowed())?;
+                broker.authorize_publish(&publish.borrowed())?;
             }
         }
         let transaction = self.transactions.end(id)?;
@@ -111,7 +112,7 @@ impl Session {
         operations: &[Operation],
         receipts: impl IntoIterator<Item = Box<[u8]>>,
         broker: &mut impl Broker,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         // Turn confirms off, because a channel cannot use them together with transactions.
         self.confirms.prepare(None, broker);
         broker.request(Request::TxSelect)?;
@@ -124,7 +125,7 @@ impl Session {
                 Operation::Settle(settlement) => apply(settlement, broker)?,
             }
         }
-        broker.outbound(|outbound| outbound.expect_reply(receipts));
+        broker.with_outbound(|outbound| outbound.expect_reply(receipts));
         broker.request(Request::TxCommit)?;
         // This also takes the channel out of transaction mode.
         broker.set_confirm(None);
@@ -136,11 +137,11 @@ impl Session {
 /// present. Otherwise the NACK counts only if the queue has an explicit delivery limit, so that the
 /// default limit of a quorum queue does not drop the message unexpectedly.
 fn reports_failure(frame: &Frame<'_>, consumer_tag: &Name, broker: &mut impl Broker) -> bool {
-    if let Some(has_failed) = frame.flag("delivery-failed") {
+    if let Some(has_failed) = frame.bool_header("delivery-failed") {
         return has_failed;
     }
     broker
-        .outbound(|outbound| outbound.subscribed_queue(consumer_tag))
+        .with_outbound(|outbound| outbound.subscribed_queue(consumer_tag))
         .flatten()
         .is_some_and(|queue| broker.has_explicit_delivery_limit(queue.as_bytes()))
 }
@@ -165,15 +166,15 @@ fn abort_reason(transaction: &Transaction, broker: &mut impl Broker) -> Option<S
 
 /// Settles the deliveries one by one, because the channel's `multiple` flag would also cover those
 /// of other subscriptions.
-fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), Stop> {
+fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), StopReason> {
     let Settlement {
         consumer_tag,
         delivery_tag,
         requeue,
-        has_failed,
+        counts_as_failure: has_failed,
     } = settlement;
     let cumulative = broker
-        .outbound(|outbound| outbound.take_up_to(consumer_tag, *delivery_tag))
+        .with_outbound(|outbound| outbound.take_deliveries_up_to(consumer_tag, *delivery_tag))
         .flatten();
     let single = [*delivery_tag];
     let tags = cumulative.as_deref().unwrap_or(&single);
@@ -211,7 +212,7 @@ fn parse_message_id(id: &[u8]) -> Option<MessageId<'_>> {
     Some(MessageId {
         consumer_tag,
         session,
-        delivery_tag: DeliveryTag(number(delivery_tag)?),
+        delivery_tag: DeliveryTag(parse_number(delivery_tag)?),
     })
 }
 

@@ -6,13 +6,15 @@ use menzil_core::{Consume, ExchangeDeclare, QueueBind, Request};
 use menzil_model::{Name, Table};
 
 use super::{Session, receipt_of};
-use crate::broker::{Broker, Stop};
+use crate::broker::{Broker, StopReason};
 use crate::destination::{Destination, Kind};
 use crate::fault::{Fault, excerpt};
 use crate::frame::Frame;
-use crate::outbound::{AckMode, DESTINATION_PREFIX, ID_PREFIX, Outbound, Subscription, describe};
+use crate::outbound::{
+    AckMode, DESTINATION_PREFIX, ID_PREFIX, Outbound, Subscription, describe_subscription,
+};
 use crate::queue::{
-    chosen_name, consumer_arguments, declaration, durable_id, durable_name, subscription_name,
+    consumer_arguments, declaration, durable_id, durable_name, requested_name, subscription_name,
 };
 
 /// The prefix of the destinations of temporary queues, which are also the ids of their
@@ -24,14 +26,15 @@ impl Session {
         &mut self,
         frame: &Frame<'_>,
         broker: &mut impl Broker,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let durable_id = durable_id(frame)?;
-        let destination = Destination::of(frame)?;
+        let destination = Destination::from_frame(frame)?;
         let tag = consumer_tag_of(frame)?;
         let mode = ack_mode_of(frame)?;
-        let prefetch = frame.number("prefetch-count")?.unwrap_or(0);
+        let prefetch = frame.number_header("prefetch-count")?.unwrap_or(0);
         let arguments = consumer_arguments(frame)?;
-        if broker.outbound(|outbound| outbound.subscription(tag.as_bytes()).is_some()) == Some(true)
+        if broker.with_outbound(|outbound| outbound.subscription(tag.as_bytes()).is_some())
+            == Some(true)
         {
             let tag = excerpt(tag.as_bytes());
             let detail = format!("A subscription identified by '{tag}' already exists.");
@@ -41,19 +44,19 @@ impl Session {
         // A subscription to a topic or an exchange gets a queue of its own, which is bound to the
         // exchange. Any other destination names its queue directly.
         let needs_binding = matches!(destination.kind, Kind::Topic | Kind::Exchange);
-        let queue = match (needs_binding, chosen_name(frame)?, durable_id) {
-            (false, ..) => Name::cut(&destination.key),
+        let queue = match (needs_binding, requested_name(frame)?, durable_id) {
+            (false, ..) => Name::truncated_from(&destination.key),
             (true, Some(name), _) => name,
             (true, None, Some(id)) => durable_name(&destination.key, id),
             (true, None, None) => subscription_name(&self.retry.entropy(broker).to_be_bytes()),
         };
-        let mut subscription = subscription(mode, queue);
-        let request = consume(&tag, &subscription, arguments, broker);
+        let mut subscription = new_subscription(mode, queue);
+        let request = consume_request(&tag, &subscription, arguments, broker);
         if needs_binding {
             let binding = QueueBind {
                 queue: subscription.queue.clone(),
-                exchange: Name::cut(destination.exchange(&self.config.topic_exchange)),
-                routing_key: Name::cut(&destination.key),
+                exchange: Name::truncated_from(destination.exchange(&self.config.topic_exchange)),
+                routing_key: Name::truncated_from(&destination.key),
                 nowait: false,
                 arguments: Table::empty(),
             };
@@ -64,11 +67,11 @@ impl Session {
             if destination.kind == Kind::Queue {
                 self.declare_once(frame, &destination.key, broker)?;
             }
-            broker.permit(&request)?;
+            broker.authorize(&request)?;
         }
 
         broker.set_prefetch(prefetch);
-        broker.outbound(|outbound| {
+        broker.with_outbound(|outbound| {
             outbound.subscribe(tag, subscription);
             outbound.expect_reply(receipt_of(frame));
         });
@@ -77,15 +80,15 @@ impl Session {
 
     /// Cancels the subscriptions to topics and exchanges whose bindings the user's permissions no
     /// longer allow. The virtual host itself cancels those whose queue the user may no longer read.
-    pub fn review_subscriptions(broker: &mut impl Broker) -> Result<(), Stop> {
-        let bindings = broker.outbound(|outbound| outbound.bindings());
+    pub fn review_subscriptions(broker: &mut impl Broker) -> Result<(), StopReason> {
+        let bindings = broker.with_outbound(|outbound| outbound.bindings());
         for (consumer_tag, binding) in bindings.unwrap_or_default() {
             let queue = binding.queue.clone();
             if broker.is_forbidden(&Request::QueueBind(binding)) {
                 // Keep a durable queue from being deleted automatically with its consumer.
                 broker.hold_queue(queue.as_bytes());
                 broker.request(cancel(&consumer_tag))?;
-                broker.outbound(|outbound| outbound.cancel_by_server(&consumer_tag));
+                broker.with_outbound(|outbound| outbound.cancel_by_server(&consumer_tag));
             }
         }
         Ok(())
@@ -100,13 +103,13 @@ fn declare_and_bind(
     binding: &QueueBind,
     consume: &Request,
     broker: &mut impl Broker,
-) -> Result<(), Stop> {
+) -> Result<(), StopReason> {
     let existing = broker.queue_arguments(binding.queue.as_bytes());
     let declare = declaration(frame, kind, binding.queue.clone(), existing.as_ref())?;
     let declare = Request::QueueDeclare(declare);
     let bind = Request::QueueBind(binding.clone());
     for request in [&declare, consume, &bind] {
-        broker.permit(request)?;
+        broker.authorize(request)?;
     }
 
     // A passive declaration only checks that the exchange exists.
@@ -124,7 +127,7 @@ fn declare_and_bind(
     broker.request(bind)
 }
 
-pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), Stop> {
+pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), StopReason> {
     let durable_id = durable_id(frame)?;
     let tag = consumer_tag_of(frame)?;
     // The outer `Option` is `None` if there is no subscription, and the inner one if the
@@ -137,11 +140,11 @@ pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result
         };
         Some(topic)
     };
-    let Some(topic) = broker.outbound(topic_of).flatten() else {
+    let Some(topic) = broker.with_outbound(topic_of).flatten() else {
         let detail = format!(
             "UNSUBSCRIBE must refer to an existing subscription.\nSubscription to \"{}\" not \
              found.\n",
-            describe(tag.as_bytes())
+            describe_subscription(tag.as_bytes())
         );
         return Err(Fault::new("No subscription found", detail).into());
     };
@@ -152,24 +155,24 @@ pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result
         && let Some(id) = durable_id
     {
         let delete = Request::QueueDelete {
-            queue: chosen_name(frame)?.unwrap_or_else(|| durable_name(topic.as_bytes(), id)),
+            queue: requested_name(frame)?.unwrap_or_else(|| durable_name(topic.as_bytes(), id)),
             if_unused: false,
             if_empty: false,
             nowait: false,
         };
-        broker.permit(&delete)?;
+        broker.authorize(&delete)?;
         broker.request(cancel(&tag))?;
         delete
     } else {
         cancel(&tag)
     };
-    broker.outbound(|outbound| outbound.expect_reply(receipt_of(frame)));
+    broker.with_outbound(|outbound| outbound.expect_reply(receipt_of(frame)));
     broker.request(last_request)?;
-    broker.outbound(|outbound| outbound.cancel(&tag));
+    broker.with_outbound(|outbound| outbound.cancel(&tag));
     Ok(())
 }
 
-pub(super) fn subscription(mode: AckMode, queue: Name) -> Subscription {
+pub(super) fn new_subscription(mode: AckMode, queue: Name) -> Subscription {
     Subscription {
         mode,
         queue,
@@ -181,7 +184,7 @@ pub(super) fn subscription(mode: AckMode, queue: Name) -> Subscription {
 }
 
 /// Builds the request that starts the subscription's consumer.
-pub(super) fn consume(
+pub(super) fn consume_request(
     consumer_tag: &Name,
     subscription: &Subscription,
     arguments: Table,

@@ -6,7 +6,7 @@ use menzil_core::{
     ChannelKey, Command, Effect, Log, PublishRef, Request, SendBuffer, Shard, ShardSettings,
 };
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Fact, Name, Table};
-use menzil_stomp::{Broker, Config, Fault, Framing, Outbound, Session, Stop};
+use menzil_stomp::{Broker, Config, Fault, Framing, Outbound, Session, StopReason};
 
 const KEY: ChannelKey = ChannelKey {
     connection: ConnectionId(1),
@@ -47,13 +47,13 @@ struct Host {
 }
 
 impl Host {
-    fn execute(&mut self, command: Command) -> Result<(), Stop> {
+    fn execute(&mut self, command: Command) -> Result<(), StopReason> {
         self.shard
             .execute(0, command, &mut self.log, &mut self.effects);
         self.handle_effects()
     }
 
-    fn handle_effects(&mut self) -> Result<(), Stop> {
+    fn handle_effects(&mut self) -> Result<(), StopReason> {
         for effect in self.effects.drain(..) {
             self.outbound.handle(effect);
         }
@@ -63,7 +63,7 @@ impl Host {
         }
     }
 
-    fn check_permissions(&mut self, subjects: Vec<String>) -> Result<(), Stop> {
+    fn check_permissions(&mut self, subjects: Vec<String>) -> Result<(), StopReason> {
         let Some(answered) = &mut self.answered else {
             return Ok(());
         };
@@ -74,16 +74,16 @@ impl Host {
             return Ok(());
         };
         answered.push(unknown);
-        Err(Stop::Permissions)
+        Err(StopReason::Permissions)
     }
 }
 
 impl Broker for Host {
-    fn check_capacity(&mut self) -> Result<(), Stop> {
+    fn check_capacity(&mut self) -> Result<(), StopReason> {
         Ok(())
     }
 
-    fn permit(&mut self, request: &Request) -> Result<(), Stop> {
+    fn authorize(&mut self, request: &Request) -> Result<(), StopReason> {
         let mut subjects = Vec::new();
         let _ = self.shard.permit(KEY, request, &mut |subject| {
             subjects.push(format!("{subject:?}"));
@@ -92,22 +92,22 @@ impl Broker for Host {
         self.check_permissions(subjects)
     }
 
-    fn permit_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
-        self.permit(&Request::Publish(publish.to_owned()))
+    fn authorize_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), StopReason> {
+        self.authorize(&Request::Publish(publish.to_owned()))
     }
 
     fn is_forbidden(&mut self, _: &Request) -> bool {
         false
     }
 
-    fn request(&mut self, request: Request) -> Result<(), Stop> {
+    fn request(&mut self, request: Request) -> Result<(), StopReason> {
         self.execute(Command::Request {
             channel: KEY,
             request,
         })
     }
 
-    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop> {
+    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, StopReason> {
         let refused = self.shard.counters().refused;
         self.shard
             .publish_in_place(0, KEY, publish, &mut self.log, &mut self.effects);
@@ -115,7 +115,7 @@ impl Broker for Host {
         Ok(self.shard.counters().refused == refused)
     }
 
-    fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop> {
+    fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), StopReason> {
         self.shard
             .acknowledge_each(0, KEY, tags, &mut self.log, &mut self.effects);
         self.handle_effects()
@@ -141,7 +141,7 @@ impl Broker for Host {
         Some(self.shard.view_queue(name)?.definition.arguments)
     }
 
-    fn outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
+    fn with_outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
         Some(work(&mut self.outbound))
     }
 
@@ -212,9 +212,9 @@ impl Rig {
         while !self.is_closed {
             match self.session.execute(&mut rest, &mut self.host) {
                 Ok(()) => break,
-                Err(Stop::Permissions | Stop::Blocked) => continue,
-                Err(Stop::Disconnect(_)) => {}
-                Err(Stop::Fault(fault)) => self.host.outbound.error(&fault),
+                Err(StopReason::Permissions | StopReason::Blocked) => continue,
+                Err(StopReason::Disconnect(_)) => {}
+                Err(StopReason::Fault(fault)) => self.host.outbound.send_error(&fault),
             }
             self.is_closed = true;
         }

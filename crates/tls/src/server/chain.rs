@@ -42,7 +42,7 @@ pub(super) struct Chain<'a> {
 
 impl Chain<'_> {
     /// Whether the server's own certificate is this trusted one.
-    pub(super) fn begins_with(&self, authority: &Authority) -> bool {
+    pub(super) fn has_end_entity(&self, authority: &Authority) -> bool {
         self.profile_applies_to(authority) && *authority.der == **self.der && self.parse().is_ok()
     }
 

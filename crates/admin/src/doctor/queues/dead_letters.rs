@@ -6,7 +6,7 @@ use menzil_core::{QueueView, Targets};
 use menzil_model::{Map, QueueId};
 
 use crate::doctor::Host;
-use crate::doctor::words::{count, number, quoted};
+use crate::doctor::words::{format_count, format_number, quoted};
 
 /// The maximum number of queues whose dead-letter routes one examination follows.
 const FOLLOWED_MAX: usize = 200;
@@ -41,7 +41,7 @@ pub(super) fn sources_by_target<'a>(
 
 /// Returns whether this is a delay queue, in which messages wait until they expire and are
 /// dead-lettered.
-pub(super) fn only_delays(queue: &QueueView) -> bool {
+pub(super) fn is_delay_queue(queue: &QueueView) -> bool {
     queue.consumers == 0 && queue.has_message_ttl() && queue.dead_letter_route().is_some()
 }
 
@@ -57,7 +57,7 @@ pub(super) fn describe(sources: &[&QueueView]) -> String {
     let mut parts: Vec<_> = named.collect();
     if sources.len() > NAMED_MAX {
         let others = (sources.len() - NAMED_MAX) as u64;
-        parts.push(format!("and {}", count(others, "other queue")));
+        parts.push(format!("and {}", format_count(others, "other queue")));
     }
     parts.join(", ")
 }
@@ -79,6 +79,6 @@ fn reasons(source: &QueueView) -> String {
     let reasons = reasons
         .into_iter()
         .filter(|(messages, _)| *messages > 0)
-        .map(|(messages, reason)| format!("{} {reason}", number(messages)));
+        .map(|(messages, reason)| format!("{} {reason}", format_number(messages)));
     reasons.collect::<Vec<_>>().join(", ")
 }

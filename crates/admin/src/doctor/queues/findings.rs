@@ -5,9 +5,11 @@ use menzil_core::{BindingView, QueueView, Shard, Targets};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Table, Value};
 
-use super::{Causes, Symptoms, dead_letters, is_sustained};
+use super::{KnownCauses, Symptoms, dead_letters, is_sustained};
 use crate::doctor::finding::{Finding, Kind};
-use crate::doctor::words::{argument, count, duration, number, quoted, vhost_option};
+use crate::doctor::words::{
+    format_count, format_duration, format_number, quoted, shell_quote, vhost_option,
+};
 use crate::doctor::{Host, paths, remedies};
 
 /// A growing backlog is serious if it will reach its limit within this time.
@@ -17,33 +19,33 @@ const LIMIT_SOON_SECONDS: u64 = 300;
 const FULL_LENGTH_MIN: u64 = 100;
 
 /// A queue whose counters show a problem, with the context that is needed to explain it.
-pub(super) struct Suspect<'a> {
+pub(super) struct ProblemQueue<'a> {
     pub(super) host: &'a Host<'a>,
-    pub(super) causes: &'a Causes<'a>,
+    pub(super) causes: &'a KnownCauses<'a>,
     pub(super) queue: &'a QueueView,
     pub(super) symptoms: &'a Symptoms,
     /// The queues that have dead-lettered messages to it.
-    pub(super) sources: &'a [&'a QueueView],
+    pub(super) dead_letter_sources: &'a [&'a QueueView],
     /// Whether the examination has time to look at the topology around this queue.
-    pub(super) is_inspected: bool,
+    pub(super) inspects_topology: bool,
 }
 
-impl Suspect<'_> {
+impl ProblemQueue<'_> {
     /// Describes a growing backlog. Returns `None` for a delay queue, which is meant to fill.
-    pub(super) fn backlog(&self) -> Option<Finding> {
+    pub(super) fn backlog_finding(&self) -> Option<Finding> {
         let queue = self.queue;
         let trend = self.symptoms.trend?;
-        if dead_letters::only_delays(queue) {
+        if dead_letters::is_delay_queue(queue) {
             return None;
         }
-        let growth = (self.causes.growth)(queue.definition.id);
-        let per_minute = growth.unwrap_or_else(|| trend.per_minute());
+        let growth = (self.causes.growth_per_minute)(queue.definition.id);
+        let per_minute = growth.unwrap_or_else(|| trend.growth_per_minute());
         let rate = match per_minute {
             0 => String::new(),
-            1..120 => format!(", now by {} a minute,", count(per_minute, "message")),
+            1..120 => format!(", now by {} a minute,", format_count(per_minute, "message")),
             _ => format!(
                 ", now by {} a second,",
-                count((per_minute + 30) / 60, "message")
+                format_count((per_minute + 30) / 60, "message")
             ),
         };
         let until_full = self
@@ -51,12 +53,15 @@ impl Suspect<'_> {
             .map(|remaining_capacity| remaining_capacity * 60 / per_minute.max(1));
         let limit = match until_full {
             Some(0) => ", its length limit".to_owned(),
-            Some(seconds) => format!("; it will reach its length limit in {}", duration(seconds)),
+            Some(seconds) => format!(
+                "; it will reach its length limit in {}",
+                format_duration(seconds)
+            ),
             None => String::new(),
         };
         let (cause, remedy) = match queue.consumers {
             0 => ("It has no consumers", "Start a consumer"),
-            _ if self.causes.stuck.contains(&queue.definition.name) => (
+            _ if self.causes.stuck_queues.contains(&queue.definition.name) => (
                 "A consumer is stuck",
                 "Follow the finding about the stuck consumer",
             ),
@@ -68,8 +73,8 @@ impl Suspect<'_> {
         let text = format!(
             "Queue {} has been growing for {}{rate} and holds {}{limit}. {cause}",
             self.name(),
-            duration(self.host.now.saturating_sub(trend.start.second)),
-            number(queue.ready + queue.unsettled),
+            format_duration(self.host.now.saturating_sub(trend.start.uptime_seconds)),
+            format_number(queue.ready + queue.unsettled),
         );
         let finding = if self.holds_failures() {
             let text = format!("{text}.{}", self.dead_letter_origin());
@@ -91,7 +96,7 @@ impl Suspect<'_> {
         let origin = self.dead_letter_origin();
         let wide = self.inspect(|shard| {
             let topology = shard.topology();
-            let binding = paths::wide_binding(topology, &self.queue.definition.name)?;
+            let binding = paths::catch_all_binding(topology, &self.queue.definition.name)?;
             let source = topology.exchange(binding.source.as_bytes())?;
             Some((binding, topology.count_from(source.id)))
         });
@@ -108,7 +113,7 @@ impl Suspect<'_> {
         let source = quoted(source);
         // Narrowing the binding is not suggested if it is the exchange's only one, or if the queue
         // receives dead letters, because those messages would then be dropped.
-        let narrow = if bindings == 1 || !self.sources.is_empty() {
+        let narrow = if bindings == 1 || !self.dead_letter_sources.is_empty() {
             String::new()
         } else {
             format!(
@@ -125,22 +130,22 @@ impl Suspect<'_> {
 
     /// Whether nobody consumes the queue, and most of its messages have failed in other queues.
     fn holds_failures(&self) -> bool {
-        let mut sources = self.sources.iter();
+        let mut sources = self.dead_letter_sources.iter();
         let dead: u64 = sources
             .clone()
             .map(|source| source.counters.dead_lettered)
             .sum();
         self.queue.consumers == 0
             && 2 * dead >= self.queue.counters.entered
-            && sources.any(|source| !dead_letters::only_delays(source))
+            && sources.any(|source| !dead_letters::is_delay_queue(source))
     }
 
     /// Returns a sentence on the sources of dead letters, with a leading space; empty without any.
     fn dead_letter_origin(&self) -> String {
-        if self.sources.is_empty() {
+        if self.dead_letter_sources.is_empty() {
             return String::new();
         }
-        let sources = dead_letters::describe(self.sources);
+        let sources = dead_letters::describe(self.dead_letter_sources);
         format!(" It gets the dead letters of {sources}.")
     }
 
@@ -150,7 +155,7 @@ impl Suspect<'_> {
              cause. Then move them back: `menzil ctl replay_queue{} {} --to queue`. Keep the \
              queue's bindings, because a dead letter without a route is dropped.",
             vhost_option(&self.host.shard.name),
-            argument(&self.queue.definition.name),
+            shell_quote(&self.queue.definition.name),
         )
     }
 
@@ -165,7 +170,10 @@ impl Suspect<'_> {
             policies.any(|policy| policy.is_operator && drops(&policy.definition, b"overflow"))
         });
         let definition = &self.queue.definition;
-        if is_imposed || drops(&definition.arguments, b"x-overflow") || !self.sources.is_empty() {
+        if is_imposed
+            || drops(&definition.arguments, b"x-overflow")
+            || !self.dead_letter_sources.is_empty()
+        {
             return String::new();
         }
         let keys = r#""max-length":N,"overflow":"reject-publish""#;
@@ -173,7 +181,7 @@ impl Suspect<'_> {
             " So that it cannot fill the disk and block all publishers, limit it to N messages: \
              {}. It then refuses further ones, which are lost unless their publishers use confirms \
              and retry.",
-            remedies::policy(self.host.shard, &definition.name, "limit", keys)
+            remedies::policy_command(self.host.shard, &definition.name, "limit", keys)
         )
     }
 
@@ -195,7 +203,7 @@ impl Suspect<'_> {
             "Add consumers to {name}, or raise `max-length` or `max-length-bytes` in the policy \
              that `menzil policy effective{} {}` names.",
             vhost_option(&self.host.shard.name),
-            argument(&definition.name),
+            shell_quote(&definition.name),
         )
     }
 
@@ -206,7 +214,7 @@ impl Suspect<'_> {
             return format!(
                 " The queue drops what is rejected or reaches a delivery limit, so first give it \
                  a dead-letter queue: {}.",
-                remedies::dead_letter_queue(self.host.shard, &self.queue.definition.name)
+                remedies::dead_letter_queue_commands(self.host.shard, &self.queue.definition.name)
             );
         };
         let targets = |shard: &Shard| shard.dead_letter_targets(exchange, key, &mut Targets::new());
@@ -232,7 +240,7 @@ impl Suspect<'_> {
 
     /// Returns a finding if this queue refuses messages that other queues of the same exchange
     /// accept, so that a publisher's retries create duplicates.
-    pub(super) fn partial_routing(&self) -> Option<Finding> {
+    pub(super) fn partial_routing_finding(&self) -> Option<Finding> {
         let refused = self.symptoms.refused_of_clients;
         if refused.is_over() {
             return None;
@@ -245,7 +253,7 @@ impl Suspect<'_> {
                 exchange.is_some_and(|exchange| {
                     self.causes.exchanges.routes_partially(exchange)
                         && (exchange.routes_as() != ExchangeKind::Direct
-                            || paths::targets(topology, &binding.source, &binding.key)
+                            || paths::routing_targets(topology, &binding.source, &binding.key)
                                 .queues()
                                 .len()
                                 > 1)
@@ -262,8 +270,8 @@ impl Suspect<'_> {
             "Queue {name} is full and refused {} {}, while other queues of exchange {source} \
              accepted them. Publishers get a nack, and each retry duplicates the message in those \
              queues.",
-            count(refused.count, "message"),
-            refused.period(self.host.now),
+            format_count(refused.count, "message"),
+            refused.describe_period(self.host.now),
         );
         let fix = format!(
             "{} To store a message in all queues or none, declare a new exchange with \
@@ -274,7 +282,7 @@ impl Suspect<'_> {
     }
 
     /// Returns a finding if the queue keeps refusing or dropping messages at its length limit.
-    pub(super) fn full(&self) -> Option<Finding> {
+    pub(super) fn length_limit_finding(&self) -> Option<Finding> {
         let queue = self.queue;
         let symptoms = self.symptoms;
         let (length_max, _) = queue.length_limits();
@@ -290,15 +298,15 @@ impl Suspect<'_> {
         let text = format!(
             "Queue {} reached its length limit and {verb} {} {}. It has {}.{}",
             self.name(),
-            count(episode.count, "message"),
-            episode.period(self.host.now),
-            count(queue.consumers, "consumer"),
+            format_count(episode.count, "message"),
+            episode.describe_period(self.host.now),
+            format_count(queue.consumers, "consumer"),
             self.dead_letter_origin(),
         );
         Some(self.finding(Kind::QueueFull, text, self.full_queue_advice()))
     }
 
-    pub(super) fn retry_loop(&self) -> Option<Finding> {
+    pub(super) fn retry_loop_finding(&self) -> Option<Finding> {
         let name = self.name();
         let now = self.host.now;
         let Symptoms {
@@ -308,8 +316,8 @@ impl Suspect<'_> {
             let text = format!(
                 "Consumers of queue {name} requeued messages {} {}, and acknowledged few or none. \
                  They probably fail on the same messages each time.",
-                count(requeued.count, "time"),
-                requeued.period(now),
+                format_count(requeued.count, "time"),
+                requeued.describe_period(now),
             );
             let fix = format!(
                 "Find the error in the consumer's log.{} Make the consumer reject such messages \
@@ -332,8 +340,8 @@ impl Suspect<'_> {
         };
         let text = format!(
             "Consumers of queue {name} rejected messages {} {}, and acknowledged few or none. {route}.",
-            count(rejected.count, "time"),
-            rejected.period(now),
+            format_count(rejected.count, "time"),
+            rejected.describe_period(now),
         );
         let fix = "Find the error in the consumer's log. After a few attempts (`count` in the \
                    `x-death` header), make the consumer publish the message to another queue, and \
@@ -344,7 +352,7 @@ impl Suspect<'_> {
     /// Runs `look` with the shard locked. Returns `None` without running it if this examination has
     /// reached its limit of inspected queues.
     fn inspect<T>(&self, look: impl FnOnce(&Shard) -> Option<T>) -> Option<T> {
-        if !self.is_inspected {
+        if !self.inspects_topology {
             return None;
         }
         self.host.shard.inspect(look)
@@ -355,6 +363,6 @@ impl Suspect<'_> {
     }
 
     fn finding(&self, kind: Kind, text: String, fix: String) -> Finding {
-        Finding::of_queue(kind, &self.queue.definition.name, text, fix)
+        Finding::for_queue(kind, &self.queue.definition.name, text, fix)
     }
 }

@@ -3,12 +3,12 @@
 use menzil_core::{QueueView, Targets};
 use menzil_model::{Name, QueueId, Set};
 
-use super::{Causes, dead_letters};
+use super::{KnownCauses, dead_letters};
 use crate::ages::OldestEntry;
 use crate::doctor::Host;
 use crate::doctor::finding::{Finding, Kind};
 use crate::doctor::report::Report;
-use crate::doctor::words::{argument, count, duration, quoted, vhost_option};
+use crate::doctor::words::{format_count, format_duration, quoted, shell_quote, vhost_option};
 
 /// A message of this age is reported.
 const OLD_SECONDS: u64 = 3600;
@@ -17,7 +17,7 @@ const ROUTES_MAX: usize = 1000;
 
 /// What one examination of a virtual host has seen.
 #[derive(Default)]
-pub(super) struct OldMessages {
+pub(super) struct OldMessageCheck {
     now_ms: u64,
     queues: Vec<OldQueue>,
     /// The dead-letter exchanges and routing keys in use, which identify the dead-letter queues.
@@ -32,9 +32,9 @@ struct OldQueue {
     consumers: u64,
 }
 
-impl OldMessages {
+impl OldMessageCheck {
     /// Starts an examination at `now_ms`, the current time of the virtual host.
-    pub(super) fn at(now_ms: u64) -> Self {
+    pub(super) fn new(now_ms: u64) -> Self {
         Self {
             now_ms,
             ..Self::default()
@@ -50,9 +50,9 @@ impl OldMessages {
             self.dead_letter_routes
                 .insert((exchange.clone(), key.cloned()));
         }
-        if let Some(oldest) = OldestEntry::of(queue)
-            && oldest.arrival.age(self.now_ms) >= OLD_SECONDS
-            && !dead_letters::only_delays(queue)
+        if let Some(oldest) = OldestEntry::from_queue(queue)
+            && oldest.arrival.age_seconds(self.now_ms) >= OLD_SECONDS
+            && !dead_letters::is_delay_queue(queue)
         {
             self.queues.push(OldQueue {
                 id: queue.definition.id,
@@ -66,9 +66,14 @@ impl OldMessages {
 
     /// Reports the queues with old messages, except those that another finding explains, and
     /// dead-letter queues without consumers, which exist to keep messages.
-    pub(super) fn examine(mut self, host: &Host<'_>, causes: &Causes<'_>, report: &mut Report) {
+    pub(super) fn examine(
+        mut self,
+        host: &Host<'_>,
+        causes: &KnownCauses<'_>,
+        report: &mut Report,
+    ) {
         self.queues.retain(|queue| {
-            !causes.captures.contains(&queue.id) && !causes.stuck.contains(&queue.name)
+            !causes.capture_queues.contains(&queue.id) && !causes.stuck_queues.contains(&queue.name)
         });
         if self.queues.iter().any(|queue| queue.consumers == 0) {
             let targets = self.dead_letter_targets(host);
@@ -111,7 +116,7 @@ impl OldQueue {
                 "Start a consumer. If nobody needs the messages, `menzil ctl purge_queue{} {}` \
                  deletes all of them for good.",
                 vhost_option(&host.shard.name),
-                argument(&self.name),
+                shell_quote(&self.name),
             );
             ("It has no consumers", fix)
         } else {
@@ -127,9 +132,9 @@ impl OldQueue {
         let text = format!(
             "Queue {} holds {}, and the oldest arrived {bound}{} ago. {cause}.",
             quoted(&self.name),
-            count(self.length, "message"),
-            duration(arrival.age(now_ms)),
+            format_count(self.length, "message"),
+            format_duration(arrival.age_seconds(now_ms)),
         );
-        Finding::of_queue(Kind::OldMessages, &self.name, text, fix)
+        Finding::for_queue(Kind::OldMessages, &self.name, text, fix)
     }
 }

@@ -42,7 +42,7 @@ pub(crate) async fn attempts(
         .counts()
         .into_iter()
         .map(|(protocol, succeeded, failed)| json!(AuthAttempts::new(protocol, succeeded, failed)));
-    query.list(counts.collect())
+    query.list_response(counts.collect())
 }
 
 #[derive(Serialize)]
@@ -74,7 +74,7 @@ pub(crate) async fn attempts_by_source(
             attempts: AuthAttempts::new(protocol.names().label, succeeded, failed),
         })
     });
-    query.list(counts.collect())
+    query.list_response(counts.collect())
 }
 
 #[derive(Deserialize)]
@@ -125,7 +125,7 @@ pub(crate) async fn hash_password(
     // This runs as a change of the user catalog only to take its lock. A hash can need much memory,
     // so only one is computed at a time.
     let hash = change(node, caller, move |draft| {
-        Ok(StoredPassword::of(
+        Ok(StoredPassword::from_password(
             &Secret::new(password),
             draft.settings.password_hashing,
         )?)

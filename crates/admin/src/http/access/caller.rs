@@ -17,7 +17,7 @@ use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Name, text_of};
 use menzil_node::auth::access::{Identity, PermissionCheck};
 use menzil_node::auth::users::Tag;
-use menzil_node::cluster::state::Unavailable;
+use menzil_node::cluster::state::UnavailableReason;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -30,8 +30,8 @@ use crate::http::cluster::{delegate, dispatch};
 use crate::http::response::error::ApiError;
 use crate::http::transport::access_log::LoggedUser;
 use crate::http::transport::browser;
-use crate::http::transport::quota::{Party, Quota, RequestPermit};
-use crate::http::transport::site::FromAnyOrigin;
+use crate::http::transport::quota::{Quota, QuotaKey, RequestPermit};
+use crate::http::transport::site::WildcardOrigin;
 
 /// An authenticated user who has a tag that allows the API.
 #[derive(Clone)]
@@ -42,7 +42,7 @@ pub(crate) struct Caller {
     /// The limits on concurrent requests and memory, which all requests of this user share.
     pub(crate) quota: Arc<Quota>,
     /// The virtual hosts to cover, if this node supplies one part of a cluster-wide response.
-    pub(crate) scope: Option<Arc<[Arc<ShardDriver>]>>,
+    pub(crate) vhost_scope: Option<Arc<[Arc<ShardDriver>]>>,
     /// The client's address, also if another node has forwarded the request.
     pub(crate) address: Option<SocketAddr>,
     /// The operating system user of a client of the control socket.
@@ -56,7 +56,7 @@ impl Caller {
 
     /// Returns the caller as the audit trail records it.
     pub(crate) fn actor(&self) -> Actor {
-        let is_local = self.identity.is_owner;
+        let is_local = self.identity.is_data_dir_owner;
         Actor {
             user: self.identity.name.clone(),
             protocol: Some(if is_local { LOCAL_SOCKET } else { HTTP }),
@@ -65,29 +65,29 @@ impl Caller {
         }
     }
 
-    pub(crate) fn has(&self, tag: Tag) -> bool {
+    pub(crate) fn has_tag(&self, tag: Tag) -> bool {
         self.identity.tags.has(tag)
     }
 
     pub(crate) fn require_administrator(&self) -> Result<(), ApiError> {
-        allowed(self.has(Tag::Administrator), "Not administrator user")
+        require_allowed(self.has_tag(Tag::Administrator), "Not administrator user")
     }
 
     pub(crate) fn require_monitoring(&self) -> Result<(), ApiError> {
-        allowed(self.has(Tag::Monitoring), "Not monitor user")
+        require_allowed(self.has_tag(Tag::Monitoring), "Not monitor user")
     }
 
     pub(crate) fn require_policymaker(&self) -> Result<(), ApiError> {
-        allowed(
-            self.has(Tag::Policymaker),
+        require_allowed(
+            self.has_tag(Tag::Policymaker),
             "User not authorised to access object",
         )
     }
 
     /// Returns whether the caller opened the connection. An anonymous connection belongs to no
     /// user, even if it runs under a user's name.
-    pub(crate) fn owns(&self, connection: &ConnectionView) -> bool {
-        self.identity.name == connection.opened.user
+    pub(crate) fn owns_connection(&self, connection: &ConnectionView) -> bool {
+        self.identity.name == connection.info.user
             && connection
                 .handle
                 .identity()
@@ -95,16 +95,18 @@ impl Caller {
     }
 
     /// Returns whether the virtual host is visible to the caller.
-    pub(crate) fn sees(&self, vhost: impl AsRef<[u8]>) -> bool {
-        self.has(Tag::Monitoring) || self.may_access(vhost)
+    pub(crate) fn can_see_vhost(&self, vhost: impl AsRef<[u8]>) -> bool {
+        self.has_tag(Tag::Monitoring) || self.can_access_vhost(vhost)
     }
 
     /// Returns whether the caller has permissions in the virtual host, or is an administrator and
     /// could grant them.
-    pub(crate) fn may_access(&self, vhost: impl AsRef<[u8]>) -> bool {
+    pub(crate) fn can_access_vhost(&self, vhost: impl AsRef<[u8]>) -> bool {
         let vhost = vhost.as_ref();
-        self.has(Tag::Administrator)
-            || self.identity.may_now(PermissionCheck::virtual_host(vhost))
+        self.has_tag(Tag::Administrator)
+            || self
+                .identity
+                .try_check_permission(PermissionCheck::virtual_host(vhost))
             || self
                 .granted
                 .iter()
@@ -113,9 +115,13 @@ impl Caller {
 
     /// Returns a virtual host for a change. Fails unless the caller [may
     /// access](Caller::may_access) it.
-    pub(crate) fn shard(&self, node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, ApiError> {
+    pub(crate) fn accessible_shard(
+        &self,
+        node: &Node,
+        vhost: &str,
+    ) -> Result<Arc<ShardDriver>, ApiError> {
         let shard = self.visible_shard(node, vhost)?;
-        allowed(self.may_access(vhost), VHOST_DENIED)?;
+        require_allowed(self.can_access_vhost(vhost), VHOST_DENIED)?;
         Ok(shard)
     }
 
@@ -129,24 +135,24 @@ impl Caller {
             .shards
             .get(vhost.as_bytes())
             .ok_or_else(ApiError::not_found)?;
-        allowed(self.sees(vhost), VHOST_DENIED)?;
+        require_allowed(self.can_see_vhost(vhost), VHOST_DENIED)?;
         Ok(shard)
     }
 
     /// Returns the visible virtual hosts that this node serves, ordered by name.
     pub(crate) fn visible_shards(&self, node: &Node) -> Vec<Arc<ShardDriver>> {
-        let mut shards = match &self.scope {
+        let mut shards = match &self.vhost_scope {
             Some(scope) => scope.to_vec(),
             None => node.shards.all().collect(),
         };
-        shards.retain(|shard| self.sees(&shard.name));
+        shards.retain(|shard| self.can_see_vhost(&shard.name));
         shards
     }
 
-    /// As [`Caller::shard`], for a request that needs only the catalog.
+    /// As [`Caller::accessible_shard`], for a request that needs only the catalog.
     pub(crate) fn check_vhost_access(&self, node: &Node, vhost: &str) -> Result<(), ApiError> {
         self.check_vhost_visible(node, vhost)?;
-        allowed(self.may_access(vhost), VHOST_DENIED)
+        require_allowed(self.can_access_vhost(vhost), VHOST_DENIED)
     }
 
     /// As [`Caller::visible_shard`], for a request that needs only the catalog.
@@ -154,13 +160,13 @@ impl Caller {
         if !node.has_vhost(vhost.as_bytes()) {
             return Err(ApiError::not_found());
         }
-        allowed(self.sees(vhost), VHOST_DENIED)
+        require_allowed(self.can_see_vhost(vhost), VHOST_DENIED)
     }
 
     /// Returns the names of all visible virtual hosts, whichever nodes lead them.
     pub(crate) fn visible_vhosts(&self, node: &Node) -> Vec<Name> {
         let mut names = node.vhost_names();
-        names.retain(|name| self.sees(name));
+        names.retain(|name| self.can_see_vhost(name));
         names
     }
 
@@ -171,20 +177,20 @@ impl Caller {
         user: &[u8],
         password: Secret,
     ) -> Result<Self, ApiError> {
-        allowed(
-            user.is_empty() || !node.settings.disables("basic_auth"),
+        require_allowed(
+            user.is_empty() || !node.settings.is_feature_disabled("basic_auth"),
             "HTTP access denied: basic auth disabled",
         )?;
         wait_for_first_catalog(node).await?;
 
         let peer = match parts.extensions.get() {
             Some(Peer::Tcp(peer)) => peer.ip(),
-            Some(Peer::Owner) | None => IpAddr::V4(Ipv4Addr::LOCALHOST),
+            Some(Peer::ControlSocket) | None => IpAddr::V4(Ipv4Addr::LOCALHOST),
         };
         // Some users may log in only from the loopback address. A request that merely passes
         // through a local browser or proxy must not qualify, so it gets a non-local address.
-        let is_from_elsewhere = browser::is_from_elsewhere(&parts.headers)
-            || parts.extensions.get::<FromAnyOrigin>().is_some();
+        let is_from_elsewhere = browser::is_proxied_or_foreign_host(&parts.headers)
+            || parts.extensions.get::<WildcardOrigin>().is_some();
         let is_untrusted_loopback = peer.to_canonical().is_loopback() && is_from_elsewhere;
         let from = if is_untrusted_loopback {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED)
@@ -207,7 +213,7 @@ impl Caller {
             &[
                 ("protocol", &"http"),
                 ("peer", &peer.to_string()),
-                ("user", &Name::cut(user)),
+                ("user", &Name::truncated_from(user)),
                 ("why", &refused.advice()),
             ],
         );
@@ -218,14 +224,14 @@ impl Caller {
     /// every virtual host now, so that later access checks need not wait.
     async fn of(node: &Node, identity: Identity) -> Result<Self, ApiError> {
         // Released versions of `menzil ctl` depend on this exact wording.
-        allowed(identity.tags.has(Tag::Management), "Not management user")?;
+        require_allowed(identity.tags.has(Tag::Management), "Not management user")?;
         let mut granted = Vec::new();
         if !identity.tags.has(Tag::Administrator) {
             for vhost in node.vhost_names() {
                 let check = PermissionCheck::virtual_host(vhost.as_bytes());
-                if !identity.may_now(check)
+                if !identity.try_check_permission(check)
                     && identity
-                        .may(&node.users, check)
+                        .is_permitted(&node.users, check)
                         .await
                         .ok_or(LoginRefused::Unreachable)?
                 {
@@ -237,19 +243,19 @@ impl Caller {
     }
 
     pub(crate) fn new(node: &Node, identity: Identity, granted: Vec<Name>) -> Self {
-        let quota = Quota::of(
+        let quota = Quota::get_or_create(
             node,
-            if identity.is_owner {
-                Party::Owner
+            if identity.is_data_dir_owner {
+                QuotaKey::DataDirOwner
             } else {
-                Party::User(identity.name.clone())
+                QuotaKey::User(identity.name.clone())
             },
         );
         Self {
             identity,
             granted,
             quota,
-            scope: None,
+            vhost_scope: None,
             address: None,
             system_user: None,
         }
@@ -259,10 +265,10 @@ impl Caller {
     pub(crate) fn revalidate(&self, node: &Node) -> Result<(), ApiError> {
         let current = self
             .identity
-            .renewed(&node.users, &node.clock)
+            .with_current_tags(&node.users, &node.clock)
             .ok_or_else(ApiError::login_refused)?;
         let mut original_tags = self.identity.tags.names().iter();
-        allowed(
+        require_allowed(
             original_tags.all(|tag| current.tags.names().contains(tag)),
             "A tag was removed from the user during the request",
         )
@@ -270,45 +276,49 @@ impl Caller {
 
     /// Returns the caller of a long request with its current rights. Fails with 401 once its login
     /// has ended.
-    pub(crate) async fn renewed(&self, parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
+    pub(crate) async fn with_current_rights(
+        &self,
+        parts: &Parts,
+        admin: &Admin,
+    ) -> Result<Self, ApiError> {
         let node = &admin.node;
         let token = credentials(&parts.headers, "bearer");
         // A session is looked up again, because it may have expired or been logged out.
-        if token.is_some_and(|token| token.starts_with(sessions::PREFIX)) {
+        if token.is_some_and(|token| token.starts_with(sessions::TOKEN_PREFIX)) {
             return Self::of_request(parts, admin).await;
         }
-        let identity = self.identity.renewed(&node.users, &node.clock);
+        let identity = self.identity.with_current_tags(&node.users, &node.clock);
         Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
     }
 
     /// Returns the caller of a session that this node opened.
-    pub(crate) async fn of_session(admin: &Admin, token: &str) -> Result<Self, ApiError> {
+    pub(crate) async fn from_session(admin: &Admin, token: &str) -> Result<Self, ApiError> {
         let node = &admin.node;
         let identity = admin
             .sessions
             .find(token, node.clock.now_ms())
-            .and_then(|identity| identity.renewed(&node.users, &node.clock));
+            .and_then(|identity| identity.with_current_tags(&node.users, &node.clock));
         Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
     }
 
     /// Authenticates a request by its socket, its bearer token or its basic credentials.
     async fn of_request(parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
         let node = &admin.node;
-        if let Some(Peer::Owner) = parts.extensions.get() {
-            return Self::of(node, Identity::owner()).await;
+        if let Some(Peer::ControlSocket) = parts.extensions.get() {
+            return Self::of(node, Identity::data_dir_owner()).await;
         }
         if let Some(token) = credentials(&parts.headers, "bearer") {
-            if !token.starts_with(sessions::PREFIX) {
+            if !token.starts_with(sessions::TOKEN_PREFIX) {
                 // Any other bearer token is an access token, which is passed with an empty user
                 // name.
                 return Self::log_in(node, parts, b"", Secret::new(token)).await;
             }
-            return match delegate::session_elsewhere(node, token).await? {
+            return match delegate::remote_session_caller(node, token).await? {
                 Some(caller) => Ok(caller),
-                None => Self::of_session(admin, token).await,
+                None => Self::from_session(admin, token).await,
             };
         }
-        let encoded = credentials(&parts.headers, "basic").ok_or_else(ApiError::login_needed)?;
+        let encoded = credentials(&parts.headers, "basic").ok_or_else(ApiError::login_required)?;
         let decoded = Base64::decode_vec(encoded).map_err(|_| ApiError::login_refused())?;
         let mut halves = decoded.splitn(2, |byte| *byte == b':');
         let (Some(user), Some(password)) = (halves.next(), halves.next()) else {
@@ -335,7 +345,7 @@ impl FromRequestParts<Admin> for Caller {
         }
         if let Some(permit) = parts.extensions.get::<RequestPermit>() {
             // An authenticated connection is no longer closed to make room for new ones.
-            permit.slot.keep();
+            permit.slot.mark_authenticated();
             permit.acquire(&caller.quota, &parts.method).await;
             // The login may have been revoked while the request waited for its permit.
             caller.revalidate(&admin.node)?;
@@ -353,8 +363,8 @@ async fn wait_for_first_catalog(node: &Node) -> Result<(), ApiError> {
         return Ok(());
     };
     let has_joined = || {
-        let is_listed = node.catalog.read().member(cluster.me()).is_some();
-        is_listed.then_some(()).ok_or(Unavailable::CatchingUp)
+        let is_listed = node.catalog.read().member(cluster.local_id()).is_some();
+        is_listed.then_some(()).ok_or(UnavailableReason::CatchingUp)
     };
     Ok(cluster.wait_for(dispatch::TIMEOUT, has_joined).await?)
 }
@@ -369,7 +379,7 @@ pub(crate) fn credentials<'h>(headers: &'h HeaderMap, scheme: &str) -> Option<&'
 }
 
 /// Fails with 401 and the reason unless `is_allowed` is true.
-pub(crate) fn allowed(is_allowed: bool, reason: &str) -> Result<(), ApiError> {
+pub(crate) fn require_allowed(is_allowed: bool, reason: &str) -> Result<(), ApiError> {
     if is_allowed {
         Ok(())
     } else {

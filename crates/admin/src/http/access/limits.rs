@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use menzil_model::{Name, text_of};
-use menzil_node::auth::users::Directory;
+use menzil_node::auth::users::UserDirectory;
 
 use crate::http::prelude::*;
 use crate::http::request::catalog::change;
@@ -45,7 +45,7 @@ pub(crate) async fn list_of_vhosts(
     caller: Caller,
     query: Query,
 ) -> Reply {
-    query.list(vhost_limits(&node, &caller.visible_vhosts(&node)))
+    query.list_response(vhost_limits(&node, &caller.visible_vhosts(&node)))
 }
 
 /// Lists the limits of a virtual host.
@@ -58,7 +58,10 @@ pub(crate) async fn show_of_vhost(
     query: Query,
 ) -> Reply {
     caller.check_vhost_visible(&node, &vhost)?;
-    query.list(vhost_limits(&node, &[Name::cut(vhost.as_bytes())]))
+    query.list_response(vhost_limits(
+        &node,
+        &[Name::truncated_from(vhost.as_bytes())],
+    ))
 }
 
 /// Returns the limits of the named virtual hosts, and omits those that have none.
@@ -124,8 +127,8 @@ pub(crate) async fn delete_of_vhost(
 #[cfg_attr(test, utoipa::path(get, path = "/api/user-limits", tag = "limits",
     responses((status = 200, body = Listing<UserLimits>))))]
 pub(crate) async fn list_of_users(State(node): State<Arc<Node>>, query: Query) -> Reply {
-    blocking(move || {
-        query.list(node.users.look(|directory| {
+    run_blocking(move || {
+        query.list_response(node.users.with_directory(|directory| {
             directory
                 .accounts()
                 .filter_map(|(user, _)| user_limits(directory, user))
@@ -147,11 +150,11 @@ pub(crate) async fn show_of_user(
     if caller.name() != user {
         caller.require_administrator()?;
     }
-    node.users.look(|directory| {
+    node.users.with_directory(|directory| {
         directory
             .account(user.as_bytes())
             .ok_or_else(ApiError::not_found)?;
-        query.list(
+        query.list_response(
             user_limits(directory, user.as_bytes())
                 .into_iter()
                 .collect(),
@@ -160,7 +163,7 @@ pub(crate) async fn show_of_user(
 }
 
 /// Returns the limits of a user as JSON, or `None` if the user has none.
-fn user_limits(directory: Directory<'_>, user: &[u8]) -> Option<Value> {
+fn user_limits(directory: UserDirectory<'_>, user: &[u8]) -> Option<Value> {
     let limits = directory.catalog.user_limits.get([user])?;
     Some(json!(UserLimits {
         user: text_of(user),

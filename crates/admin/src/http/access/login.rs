@@ -12,7 +12,7 @@ use crate::http::prelude::*;
 #[cfg_attr(test, utoipa::path(get, path = "/api/whoami", tag = "login",
     responses((status = 200, body = CurrentUser))))]
 pub(crate) async fn whoami(caller: Caller, query: Query) -> Reply {
-    query.object(json!(user(&caller)))
+    query.object_response(json!(user(&caller)))
 }
 
 #[derive(Serialize)]
@@ -35,7 +35,7 @@ pub(crate) async fn methods(State(node): State<Arc<Node>>) -> Reply {
         http_backends => http_backends.iter(),
     };
     ok(&LoginMethods {
-        options: super::oauth2::SignOnOptions::of(&node),
+        options: super::oauth2::SignOnOptions::from_node(&node),
         oauth2: menzil_node::auth::login::authorization_server(&node).is_some(),
         access_token: backends.any(|entry| entry.starts_with("oauth2")),
     })
@@ -84,7 +84,7 @@ pub(crate) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSessio
         .saturating_sub(now_ms)
         .min(node.settings.http_session_seconds * 1000);
     // In a cluster, the token names this node, so that other nodes know where to verify it.
-    let issuer = node.cluster.as_ref().map(Cluster::me);
+    let issuer = node.cluster.as_ref().map(Cluster::local_id);
     let token = sessions
         .open(caller.identity.clone(), issuer, now_ms, lifetime_ms)
         .ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
@@ -139,7 +139,7 @@ fn user(caller: &Caller) -> CurrentUser {
         name: caller.name(),
         tags: caller.identity.tags.names().to_vec(),
         // Only an account in the broker's own user database has a stamp.
-        is_internal_user: caller.identity.stamp.is_some(),
+        is_internal_user: caller.identity.password_fingerprint.is_some(),
     }
 }
 

@@ -14,9 +14,9 @@ use menzil_node::auth::login::{AuthorizationServer, Grant, TokenError};
 use sha2::{Digest as _, Sha256};
 
 use super::login::{LOGIN_BYTES_MAX, LoginSession, open_session};
-use super::sessions::random_text;
+use super::sessions::random_token;
 use crate::http::Peer;
-use crate::http::node::process::{SOCKET_ONLY, require_socket};
+use crate::http::node::process::{SOCKET_ONLY_ERROR, require_socket};
 use crate::http::prelude::*;
 
 /// What the console's login page offers.
@@ -40,10 +40,10 @@ struct SignOn {
 }
 
 impl SignOnOptions {
-    pub(crate) fn of(node: &Node) -> Self {
+    pub(crate) fn from_node(node: &Node) -> Self {
         let settings = &node.settings.oauth2;
         let sign_on: Vec<_> = settings
-            .each()
+            .resource_server_settings()
             .filter(|server| server.client_id.is_some() || server.portal_url.is_some())
             .map(|server| SignOn {
                 resource_server: server.resource_server_id.unwrap_or_default(),
@@ -78,7 +78,7 @@ pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply 
     let redirect_uri = query
         .text("redirect_uri")
         .ok_or_else(|| ApiError::bad_request("redirect_uri: missing"))?;
-    let random = || random_text().ok_or_else(|| ApiError::unavailable("no random numbers"));
+    let random = || random_token().ok_or_else(|| ApiError::unavailable("no random numbers"));
     let state = random()?;
     let code_verifier = random()?;
     let challenge = Base64UrlUnpadded::encode_string(&Sha256::digest(&code_verifier));
@@ -161,10 +161,10 @@ pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Repl
                 code_verifier,
                 redirect_uri,
             };
-            server.tokens(grant).await
+            server.exchange_grant(grant).await
         }
         OAuth2Login::Refresh { refresh_token, .. } => {
-            server.tokens(Grant::Refresh(refresh_token)).await
+            server.exchange_grant(Grant::Refresh(refresh_token)).await
         }
     };
     let tokens = tokens.map_err(|error| match error {
@@ -200,7 +200,7 @@ pub(crate) async fn log_in_from_portal(State(admin): State<Admin>, request: Requ
         .node
         .settings
         .oauth2
-        .each()
+        .resource_server_settings()
         .any(|server| server.portal_url.is_some())
     {
         return Err(ApiError::not_found());
@@ -239,7 +239,7 @@ pub(crate) async fn add_signing_key(
     Path(id): Path<String>,
     Body(body): Body<SigningKey>,
 ) -> Reply {
-    require_socket(&peer, SOCKET_ONLY)?;
+    require_socket(&peer, SOCKET_ONLY_ERROR)?;
     menzil_node::auth::login::add_signing_key(&node, &id, &body.key)
         .map_err(|error| ApiError::bad_request(format_args!("the key is not added: {error}")))?;
     log::warn("signing key added", &[("kid", &id)]);

@@ -9,14 +9,14 @@ use menzil_node::metadata::changes::ChangeError;
 
 use crate::definitions::export;
 use crate::http::prelude::*;
-use crate::http::request::catalog::{change, removed};
+use crate::http::request::catalog::{change, require_removed};
 use crate::http::request::fields::Rest;
 
 /// Lists all permissions.
 #[cfg_attr(test, utoipa::path(get, path = "/api/permissions", tag = "permissions",
     responses((status = 200, body = Listing<schemas::Permission>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    query.list(find(node, &caller, Kind::Resources, None, None).await?)
+    query.list_response(find(node, &caller, Kind::Resources, None, None).await?)
 }
 
 /// Lists the permissions in a virtual host.
@@ -28,7 +28,7 @@ pub(crate) async fn list_of_vhost(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(find(node, &caller, Kind::Resources, Some(vhost), None).await?)
+    query.list_response(find(node, &caller, Kind::Resources, Some(vhost), None).await?)
 }
 
 /// Lists the permissions of a user.
@@ -40,7 +40,7 @@ pub(crate) async fn list_of_user(
     Path(user): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(find(node, &caller, Kind::Resources, None, Some(user)).await?)
+    query.list_response(find(node, &caller, Kind::Resources, None, Some(user)).await?)
 }
 
 /// Lists all topic permissions.
@@ -51,7 +51,7 @@ pub(crate) async fn list_topics(
     caller: Caller,
     query: Query,
 ) -> Reply {
-    query.list(find(node, &caller, Kind::Topics, None, None).await?)
+    query.list_response(find(node, &caller, Kind::Topics, None, None).await?)
 }
 
 /// Lists the topic permissions in a virtual host.
@@ -63,7 +63,7 @@ pub(crate) async fn list_topics_of_vhost(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(find(node, &caller, Kind::Topics, Some(vhost), None).await?)
+    query.list_response(find(node, &caller, Kind::Topics, Some(vhost), None).await?)
 }
 
 /// Lists the topic permissions of a user.
@@ -75,7 +75,7 @@ pub(crate) async fn list_topics_of_user(
     Path(user): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(find(node, &caller, Kind::Topics, None, Some(user)).await?)
+    query.list_response(find(node, &caller, Kind::Topics, None, Some(user)).await?)
 }
 
 /// Returns a user's permissions in a virtual host.
@@ -88,7 +88,7 @@ pub(crate) async fn show(
     query: Query,
 ) -> Reply {
     let mut found = find(node, &caller, Kind::Resources, Some(vhost), Some(user)).await?;
-    query.object(found.pop().ok_or_else(ApiError::not_found)?)
+    query.object_response(found.pop().ok_or_else(ApiError::not_found)?)
 }
 
 /// Regular expressions matched against queue and exchange names.
@@ -166,7 +166,7 @@ pub(crate) async fn show_topics(
     if found.is_empty() {
         Err(ApiError::not_found())
     } else {
-        query.list(found)
+        query.list_response(found)
     }
 }
 
@@ -238,7 +238,7 @@ pub(crate) async fn delete_topics(
 ) -> Reply {
     change(node, caller, move |draft| {
         let permissions = &mut draft.catalog.topic_permissions;
-        removed(permissions.remove_where(|[entry_user, entry_vhost, _]| {
+        require_removed(permissions.remove_where(|[entry_user, entry_vhost, _]| {
             entry_user.as_bytes() == user.as_bytes() && entry_vhost.as_bytes() == vhost.as_bytes()
         }))
     })
@@ -261,7 +261,7 @@ pub(crate) async fn delete_topic(
     Path((vhost, user, exchange)): Path<(String, String, String)>,
 ) -> Reply {
     change(node, caller, move |draft| {
-        removed(
+        require_removed(
             draft
                 .catalog
                 .topic_permissions
@@ -286,7 +286,7 @@ pub(crate) async fn show_topic(
     if found.is_empty() {
         Err(ApiError::not_found())
     } else {
-        query.list(found)
+        query.list_response(found)
     }
 }
 
@@ -310,8 +310,8 @@ async fn find(
     if let Some(vhost) = &vhost {
         caller.check_vhost_access(&node, vhost)?;
     }
-    blocking(move || {
-        node.users.look(|directory| {
+    run_blocking(move || {
+        node.users.with_directory(|directory| {
             let users = match user.as_deref().map(str::as_bytes) {
                 Some(user) => vec![(
                     user,
@@ -343,7 +343,7 @@ fn field_equals(object: &Value, field: &str, text: &str) -> bool {
 fn into_bad_request(error: ChangeError) -> ChangeError {
     if matches!(
         error,
-        ChangeError::NoUser(_) | ChangeError::NoVirtualHost(_)
+        ChangeError::UserNotFound(_) | ChangeError::VirtualHostNotFound(_)
     ) {
         return "vhost_or_user_not_found".to_owned().into();
     }

@@ -44,7 +44,7 @@ pub(crate) async fn show(
                 .await?,
         write: has_access && target.allows(&node, identity, vhost, Right::Write).await?,
         read: has_access && target.allows(&node, identity, vhost, Right::Read).await?,
-        policies: caller.has(Tag::Policymaker) && caller.may_access(vhost),
+        policies: caller.has_tag(Tag::Policymaker) && caller.can_access_vhost(vhost),
     })
 }
 
@@ -58,7 +58,7 @@ enum Target<'a> {
 
 impl<'a> Target<'a> {
     fn of(query: &'a Query) -> Result<Self, ApiError> {
-        let name = |key| match query.all(key).next() {
+        let name = |key| match query.values(key).next() {
             Some(name) if name.len() > Name::BYTES_MAX => Err(ApiError::bad_request(format_args!(
                 "{key}: a name must not exceed 255 bytes"
             ))),
@@ -105,7 +105,7 @@ async fn has_permission(
         ..PermissionCheck::virtual_host(vhost)
     };
     Ok(identity
-        .may(&node.users, check)
+        .is_permitted(&node.users, check)
         .await
         .ok_or(LoginRefused::Unreachable)?)
 }

@@ -29,7 +29,7 @@ impl Sessions {
         lifetime_ms: u64,
     ) -> Option<String> {
         let issuer = issuer.map(|node| format!(".{node}")).unwrap_or_default();
-        let token = format!("{PREFIX}{}{issuer}", random_text()?);
+        let token = format!("{TOKEN_PREFIX}{}{issuer}", random_token()?);
         let mut sessions = self.0.lock();
         sessions.retain(|_, session| session.expires_at_ms > now_ms);
         let user_sessions = sessions
@@ -66,13 +66,13 @@ impl Sessions {
 }
 
 /// Returns the cluster node that holds the token's session.
-pub(crate) fn issuer(token: &str) -> Option<NodeId> {
-    let (_, node) = token.strip_prefix(PREFIX)?.split_once('.')?;
+pub(crate) fn issuing_node(token: &str) -> Option<NodeId> {
+    let (_, node) = token.strip_prefix(TOKEN_PREFIX)?.split_once('.')?;
     node.parse().ok()
 }
 
 /// Returns 256 random bits as URL-safe text.
-pub(crate) fn random_text() -> Option<String> {
+pub(crate) fn random_token() -> Option<String> {
     let mut secret = [0; 32];
     getrandom::fill(&mut secret).ok()?;
     Some(Base64UrlUnpadded::encode_string(&secret))
@@ -83,6 +83,6 @@ fn digest(token: &str) -> [u8; 32] {
 }
 
 /// Distinguishes session tokens from the access tokens of a backend.
-pub(crate) const PREFIX: &str = "menzil_";
+pub(crate) const TOKEN_PREFIX: &str = "menzil_";
 const PER_USER_MAX: usize = 100;
 const SESSIONS_MAX: usize = 10_000;

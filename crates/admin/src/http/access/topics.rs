@@ -6,7 +6,7 @@ use menzil_node::auth::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
 
 /// Returns whether the user's topic permissions allow a routing key. Blocks the thread.
-pub(crate) fn may_use_key(
+pub(crate) fn may_use_routing_key(
     user: &Owner,
     shard: &ShardDriver,
     exchange: &[u8],

@@ -21,8 +21,8 @@ use crate::http::request::fields::Rest;
 #[cfg_attr(test, utoipa::path(get, path = "/api/users", tag = "users",
     responses((status = 200, body = Listing<schemas::User>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
-    blocking(move || {
-        query.list(node.users.look(|directory| {
+    run_blocking(move || {
+        query.list_response(node.users.with_directory(|directory| {
             directory
                 .accounts()
                 .map(|(name, account)| export::user(directory, name, account))
@@ -36,12 +36,12 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
 #[cfg_attr(test, utoipa::path(get, path = "/api/users/without-permissions", tag = "users",
     responses((status = 200, body = Listing<schemas::User>))))]
 pub(crate) async fn without_permissions(State(node): State<Arc<Node>>, query: Query) -> Reply {
-    blocking(move || {
-        node.users.look(|directory| {
+    run_blocking(move || {
+        node.users.with_directory(|directory| {
             let accounts = directory
                 .accounts()
                 .filter(|(name, _)| export::permissions(&node, directory, name).is_empty());
-            query.list(
+            query.list_response(
                 accounts
                     .map(|(name, account)| export::user(directory, name, account))
                     .collect(),
@@ -62,8 +62,8 @@ pub(crate) async fn show(
     let name = user.as_bytes();
     let found = node
         .users
-        .look(|directory| Some(export::user(directory, name, directory.account(name)?)));
-    query.object(found.ok_or_else(ApiError::not_found)?)
+        .with_directory(|directory| Some(export::user(directory, name, directory.account(name)?)));
+    query.object_response(found.ok_or_else(ApiError::not_found)?)
 }
 
 #[derive(Deserialize)]
@@ -108,9 +108,9 @@ pub(crate) async fn put(
         return Err(ApiError::bad_request("tags_not_present"));
     }
     let must_be_new = headers.get(IF_NONE_MATCH).is_some_and(|value| value == "*");
-    let is_owner = caller.identity.is_owner;
+    let is_owner = caller.identity.is_data_dir_owner;
     let is_new = change(node, caller, move |draft| {
-        if must_be_new && draft.directory().account(user.as_bytes()).is_some() {
+        if must_be_new && draft.user_directory().account(user.as_bytes()).is_some() {
             return Err(ChangeError::UserExists(user));
         }
         check_unprotected(draft, &user, is_owner)?;
@@ -128,13 +128,13 @@ pub(crate) async fn patch(
     Path(user): Path<String>,
     Body(body): Body<UserBody>,
 ) -> Reply {
-    let is_owner = caller.identity.is_owner;
+    let is_owner = caller.identity.is_data_dir_owner;
     change(node, caller, move |draft| {
         check_unprotected(draft, &user, is_owner)?;
         let account = draft
-            .directory()
+            .user_directory()
             .account(user.as_bytes())
-            .ok_or(ChangeError::Absent)?;
+            .ok_or(ChangeError::NotFound)?;
         let password = account.password();
         let tags = account.tags();
         body.apply(draft, &user, password, tags)
@@ -185,7 +185,7 @@ pub(crate) async fn delete(
     caller: Caller,
     Path(user): Path<String>,
 ) -> Reply {
-    let is_owner = caller.identity.is_owner;
+    let is_owner = caller.identity.is_data_dir_owner;
     change(node, caller, move |draft| {
         check_unprotected(draft, &user, is_owner)?;
         draft.delete_user(&user)
@@ -208,10 +208,10 @@ pub(crate) async fn bulk_delete(
     caller: Caller,
     Body(body): Body<UserNames>,
 ) -> Reply {
-    let is_owner = caller.identity.is_owner;
+    let is_owner = caller.identity.is_data_dir_owner;
     change(node, caller, move |draft| {
         for user in &body.users {
-            let exists = draft.directory().account(user.as_bytes()).is_some();
+            let exists = draft.user_directory().account(user.as_bytes()).is_some();
             if exists && check_unprotected(draft, user, is_owner).is_ok() {
                 draft.delete_user(user)?;
             }

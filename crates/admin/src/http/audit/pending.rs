@@ -13,14 +13,14 @@ use menzil_node::feature_level;
 use menzil_node::metadata::catalog::audit::{Record, Revision, Stage};
 
 use crate::http::prelude::*;
-use crate::http::routes::effect::Recording;
+use crate::http::routes::effect::AuditMode;
 
 pub(crate) struct PendingRecord {
     node: Arc<Node>,
     shard: Option<Arc<ShardDriver>>,
     record: Record,
     /// Says whether writes of the record wait for a commit, and whether the outcome is added.
-    pub(super) recording: Recording,
+    pub(super) audit_mode: AuditMode,
     /// Whether the virtual host is missing or the caller has no access to it. The request is then
     /// certain to be refused, so no record is written in advance.
     is_outside_vhost: bool,
@@ -45,8 +45,8 @@ impl PendingRecord {
             shard: vhost.and_then(|vhost| node.shards.get(vhost.as_bytes())),
             record: caller
                 .actor()
-                .record(action, vhost.map(str::as_bytes), object)?,
-            recording: Recording::Committed,
+                .new_record(action, vhost.map(str::as_bytes), object)?,
+            audit_mode: AuditMode::Committed,
             is_outside_vhost: vhost
                 .is_some_and(|vhost| caller.check_vhost_access(node, vhost).is_err()),
             is_deferred: false,
@@ -69,7 +69,7 @@ impl PendingRecord {
         }
         self.record.revision = Some(Revision::first());
         let mut first = self.record.clone();
-        if self.recording != Recording::Final {
+        if self.audit_mode != AuditMode::Final {
             first.add_detail("outcome", "unknown");
         }
         self.write(first).await;
@@ -79,7 +79,7 @@ impl PendingRecord {
     pub(crate) async fn finish(mut self) {
         // A `Final` record that `begin` has written is complete, because its action stops the
         // server.
-        if self.recording != Recording::Final || self.record.revision.is_none() {
+        if self.audit_mode != AuditMode::Final || self.record.revision.is_none() {
             self.write_stage(Stage::Finished).await;
         }
         if self.is_deferred {
@@ -113,7 +113,7 @@ impl PendingRecord {
 
     async fn write(&mut self, record: Record) {
         let shard = self.shard.as_deref();
-        if self.is_deferred || self.recording == Recording::Appended {
+        if self.is_deferred || self.audit_mode == AuditMode::Appended {
             collector::append(&self.node, shard, &record);
         } else {
             self.is_deferred = !collector::commit(&self.node, shard, record).await;

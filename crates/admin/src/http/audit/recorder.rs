@@ -10,14 +10,14 @@ use menzil_base::host;
 use super::pending::PendingRecord;
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
-use crate::http::response::error::{HadNoEffect, MayHaveActed, PartialCount};
-use crate::http::routes::effect::{Action, Recording};
-use crate::http::routes::fields::{Field, Source, Usage};
+use crate::http::response::error::{NoEffect, PartialCount, PossibleEffect};
+use crate::http::routes::effect::{Action, AuditMode};
+use crate::http::routes::fields::{AuditUsage, Field, Source};
 use crate::http::routes::options::Options;
 
 /// Prepares the record of a request, with the path's parameters and the options that its route
 /// lists. Returns `None` if auditing is off.
-pub(crate) fn record_of(
+pub(crate) fn prepare_record(
     node: &Arc<Node>,
     caller: &Caller,
     action: &Action,
@@ -28,7 +28,7 @@ pub(crate) fn record_of(
     // The first parameter besides the virtual host names the object, and the others are details.
     let object = names.next().map_or("", |(_, value)| value.as_str());
     let mut record = PendingRecord::new(node, caller, action.name, vhost, object.as_bytes())?;
-    record.recording = action.recording;
+    record.audit_mode = action.audit_mode;
     for (name, value) in names {
         record.add_detail(name, value.as_str());
     }
@@ -47,7 +47,7 @@ pub(crate) fn record_of(
 }
 
 /// Runs the handler of an export, and records it before the response is sent.
-pub(crate) async fn export(
+pub(crate) async fn run_export(
     record: PendingRecord,
     handler: impl Future<Output = Response>,
 ) -> Response {
@@ -59,7 +59,7 @@ pub(crate) async fn export(
 }
 
 /// Records a change, runs its handler to the end, and adds the outcome to the record.
-pub(crate) async fn change(
+pub(crate) async fn run_change(
     mut record: PendingRecord,
     action: &'static Action,
     handler: impl Future<Output = Response> + Send + 'static,
@@ -75,11 +75,11 @@ pub(crate) async fn change(
 }
 
 async fn add_outcome(mut record: PendingRecord, action: &Action, response: Response) -> Reply {
-    if !response.status().is_success() || response.extensions().get::<HadNoEffect>().is_some() {
-        // An action with `Recording::Appended` is a single command, so a failure means that it had
+    if !response.status().is_success() || response.extensions().get::<NoEffect>().is_some() {
+        // An action with `AuditMode::Appended` is a single command, so a failure means that it had
         // no effect.
-        let may_have_acted = action.recording != Recording::Appended
-            && response.extensions().get::<MayHaveActed>().is_some();
+        let may_have_acted = action.audit_mode != AuditMode::Appended
+            && response.extensions().get::<PossibleEffect>().is_some();
         if let Some(partial) = response.extensions().get::<PartialCount>() {
             record.add_detail(partial.field, partial.count);
         }
@@ -112,11 +112,13 @@ async fn with_json(response: Response) -> Result<(Response, Value), ApiError> {
 
 fn add_field(record: &mut PendingRecord, field: &Field, value: Option<Value>) {
     match (field.usage, value) {
-        (Usage::DryRun | Usage::Unrecorded, _) | (_, None) => {}
-        (Usage::Presence, Some(value)) if is_empty(&value) => {}
-        (Usage::Presence, Some(_)) => record.add_detail(field.name, true),
-        (Usage::Value, Some(Value::Array(items))) => record.add_detail(field.name, items.len()),
-        (Usage::Value, Some(value)) => record.add_detail(field.name, value),
+        (AuditUsage::DryRun | AuditUsage::Unrecorded, _) | (_, None) => {}
+        (AuditUsage::Presence, Some(value)) if is_empty(&value) => {}
+        (AuditUsage::Presence, Some(_)) => record.add_detail(field.name, true),
+        (AuditUsage::Value, Some(Value::Array(items))) => {
+            record.add_detail(field.name, items.len())
+        }
+        (AuditUsage::Value, Some(value)) => record.add_detail(field.name, value),
     }
 }
 

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use menzil_base::log::timestamp;
+use menzil_base::log::format_timestamp;
 use menzil_node::metadata::catalog::audit::{Category, Record};
 use menzil_parse::time;
 
 use crate::http::prelude::*;
-use crate::http::response::list::Listed;
+use crate::http::response::list::ListItem;
 
 /// The record of one change, purge or deletion.
 #[derive(Serialize)]
@@ -42,8 +42,8 @@ struct Item<'a> {
     record: &'a Record,
 }
 
-impl Listed for Item<'_> {
-    const SEARCHED: &'static [&'static str] =
+impl ListItem for Item<'_> {
+    const SEARCH_FIELDS: &'static [&'static str] =
         &["action", "user", "vhost", "protocol", "address", "details"];
 
     fn name(&self) -> Cow<'_, str> {
@@ -54,7 +54,7 @@ impl Listed for Item<'_> {
         let Self { id, record } = *self;
         json!(AuditRecord {
             id,
-            time: timestamp(record.time_ms),
+            time: format_timestamp(record.time_ms),
             category: record.category().name(),
             action: record.action.clone(),
             vhost: record.vhost.clone(),
@@ -99,7 +99,7 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
     let times = since..time_of(&query, "until")?.unwrap_or(u64::MAX);
     // Recent records are still in their virtual hosts. Move them to the audit trail first.
     menzil_node::audit::collector::collect(&node).await;
-    blocking(move || {
+    run_blocking(move || {
         let catalog = node.catalog.read();
         let mut found: Vec<_> = catalog
             .audit
@@ -108,7 +108,7 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
             .map(|(id, record)| Item { id, record })
             .collect();
         found.sort_unstable_by_key(|item| Reverse((item.record.time_ms, item.id)));
-        query.list(found)
+        query.list_response(found)
     })
     .await
 }
@@ -174,7 +174,8 @@ pub(crate) async fn status(State(node): State<Arc<Node>>) -> Reply {
             name: category.name(),
             records: counts.records,
             evicted: counts.evicted,
-            evicted_through: (counts.evicted > 0).then(|| timestamp(counts.evicted_through_ms)),
+            evicted_through: (counts.evicted > 0)
+                .then(|| format_timestamp(counts.evicted_through_ms)),
         }
     });
     ok(&AuditStatus {

@@ -17,11 +17,11 @@ use hyper::body::{Frame, SizeHint};
 use menzil_node::inspection::reader::Reader;
 use parking_lot::Mutex;
 
-use crate::http::response::answer::PIECE_BYTES;
+use crate::http::response::answer::CHUNK_BYTES;
 use crate::http::transport::slots::Slot;
 
 /// A body that is charged to its reader. The content is `None` after an eviction.
-pub(super) struct Charged(Arc<Mutex<Option<Content>>>);
+pub(super) struct BudgetedBody(Arc<Mutex<Option<Content>>>);
 
 struct Content {
     body: Body,
@@ -34,7 +34,7 @@ struct Content {
 
 type Polled = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 
-impl Charged {
+impl BudgetedBody {
     pub(super) fn new(body: Body, reader: Arc<Reader>) -> Self {
         Self(Arc::new(Mutex::new(Some(Content {
             body,
@@ -79,14 +79,14 @@ impl Content {
             }
         }
         self.has_yielded = false;
-        let piece = self.rest.split_to(self.rest.len().min(2 * PIECE_BYTES));
+        let piece = self.rest.split_to(self.rest.len().min(2 * CHUNK_BYTES));
         // The piece is copied, because a slice in hyper's buffer would keep the whole frame in
         // memory.
         Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(&piece)))))
     }
 }
 
-impl HttpBody for Charged {
+impl HttpBody for BudgetedBody {
     type Data = Bytes;
     type Error = axum::Error;
 

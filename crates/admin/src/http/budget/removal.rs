@@ -17,7 +17,7 @@ use crate::http::routes::options::Options;
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A move, deletion or replay that selects its messages only when its handler starts.
-pub(super) struct Removal<'a> {
+pub(super) struct PendingRemoval<'a> {
     node: &'a Node,
     options: &'a Options,
     /// The state of the queue when the request arrived, or `None` if it did not exist.
@@ -43,10 +43,10 @@ struct Scope {
     ackmode: Option<IgnoredAny>,
 }
 
-impl<'a> Removal<'a> {
+impl<'a> PendingRemoval<'a> {
     /// Records the state of the request's queue. Returns `None` if no check is needed, because the
     /// request has already selected its messages or removes none.
-    pub(super) fn of(node: &'a Node, parts: &'a Parts, body: &[u8]) -> Option<Self> {
+    pub(super) fn from_request(node: &'a Node, parts: &'a Parts, body: &[u8]) -> Option<Self> {
         let scope: Scope = serde_json::from_slice(body).unwrap_or_default();
         let has_selected = scope.after.is_some() || scope.ids.is_some();
         let only_counts = scope.count == Some(0) || scope.dry_run == Some(true);
@@ -62,7 +62,7 @@ impl<'a> Removal<'a> {
     }
 
     /// Refuses the request if its queue was replaced, or has changed during a long wait.
-    pub(super) fn check(&self, reader: &Reader) -> Result<(), ApiError> {
+    pub(super) fn check_queue_unchanged(&self, reader: &Reader) -> Result<(), ApiError> {
         let Some(now) = QueueState::read(self.node, self.options) else {
             return Ok(());
         };
@@ -99,7 +99,7 @@ pub(crate) fn admit_get(reader: &Reader) -> Result<(), ApiError> {
             "the request waited too long at the memory limit for responses with messages",
         ));
     }
-    if !reader.admit_only_copy() {
+    if !reader.admit_as_sole_copy() {
         return Err(refusal(
             "the memory limit for responses with removed messages is reached",
         ));

@@ -71,7 +71,7 @@ struct OutgoingLink {
     responses((status = 200, body = Vec<Session>))))]
 pub(crate) async fn list(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
-        .answer(move |request, _| {
+        .respond_with(move |request, _| {
             let connection = connections::find(request, &name)?;
             let sessions = connection
                 .sessions()
@@ -80,7 +80,7 @@ pub(crate) async fn list(request: ReadRequest, Path(name): Path<String>) -> Repl
                 .iter()
                 .map(|view| session(&connection, view))
                 .collect();
-            request.query.object(json!(sessions))
+            request.query.object_response(json!(sessions))
         })
         .await
 }
@@ -102,7 +102,7 @@ fn session(connection: &ConnectionView, view: &SessionView) -> Session {
             link: common_fields(link_view),
             target_address: Some(link_view.address.clone()).filter(|address| !address.is_empty()),
             snd_settle_mode: link_view.sender_settle_mode,
-            unconfirmed_messages: connection.unconfirmed(link_view.id),
+            unconfirmed_messages: connection.unconfirmed_count(link_view.id),
         });
     let outgoing = view
         .links

@@ -12,10 +12,10 @@ use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::monitoring::views;
 
 use super::{connections, consumers};
-use crate::history::Reading;
+use crate::history::ObjectMetrics;
 use crate::http::prelude::*;
-use crate::http::request::read_request::{ReadRequest, extend, found, text};
-use crate::http::response::list::Listed;
+use crate::http::request::read_request::{ReadRequest, extend_object, or_not_found, text};
+use crate::http::response::list::ListItem;
 use crate::http::response::rates::Rates;
 
 /// Lists channels. Users without the `monitoring` tag see only their own.
@@ -23,7 +23,9 @@ use crate::http::response::rates::Rates;
     responses((status = 200, body = Listing<schemas::Channel>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, rates| list_channels(request, rates, connections::seen(request)))
+        .respond_with(|request, rates| {
+            list_channels(request, rates, connections::visible_connections(request))
+        })
         .await
 }
 
@@ -39,7 +41,7 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     responses((status = 200, body = Listing<schemas::Channel>))))]
 pub(crate) async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
-        .answer(move |request, rates| {
+        .respond_with(move |request, rates| {
             list_channels(request, rates, [connections::find(request, &name)?])
         })
         .await
@@ -51,19 +53,20 @@ pub(crate) async fn list_of(request: ReadRequest, Path(name): Path<String>) -> R
     responses((status = 200, body = schemas::Channel))))]
 pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
-        .answer(move |request, rates| channel_reply(request, rates, &name))
+        .respond_with(move |request, rates| channel_reply(request, rates, &name))
         .await
 }
 
 fn channel_reply(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply {
     // A channel's name is its connection's name, a space and its number.
-    let (connection_name, _) = found(name.rsplit_once(' '))?;
+    let (connection_name, _) = or_not_found(name.rsplit_once(' '))?;
     let connection = connections::find(request, connection_name)?;
     let shard = &connection.shard;
     let mut channels =
         views::channels(shard).filter(|channel| channel.key.connection == connection.handle.id);
-    let channel =
-        found(channels.find(|channel| connection.channel_name(channel.key.channel) == name))?;
+    let channel = or_not_found(
+        channels.find(|channel| connection.channel_name(channel.key.channel) == name),
+    )?;
 
     let mut details = Vec::new();
     if request.query.text("consumer_details") != Some("false") {
@@ -74,8 +77,8 @@ fn channel_reply(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply 
         }
     }
     let mut object = json(&connection, &channel, rates);
-    extend(&mut object, json!({ "consumer_details": details }));
-    request.query.object(object)
+    extend_object(&mut object, json!({ "consumer_details": details }));
+    request.query.object_response(object)
 }
 
 /// Lists the channels that belong to the given connections, ordered by name.
@@ -105,7 +108,7 @@ fn list_channels(
         }
     }
     items.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-    request.query.list(items)
+    request.query.list_response(items)
 }
 
 /// A channel in a list, whose JSON fields are computed on demand.
@@ -116,8 +119,8 @@ struct Item<'a> {
     rates: &'a Rates<'a>,
 }
 
-impl Listed for Item<'_> {
-    const SEARCHED: &'static [&'static str] = &["user", "client_name"];
+impl ListItem for Item<'_> {
+    const SEARCH_FIELDS: &'static [&'static str] = &["user", "client_name"];
 
     fn name(&self) -> Cow<'_, str> {
         Cow::from(&self.name)
@@ -133,7 +136,7 @@ impl Listed for Item<'_> {
         Some(match path {
             "name" => self.name().into(),
             "vhost" => text(&connection.shard.name).into(),
-            "user" => text(&connection.opened.user).into(),
+            "user" => text(&connection.info.user).into(),
             "client_name" => connection.client_name().into(),
             "number" => channel.key.channel.number().into(),
             "confirm" => channel.confirms.is_some().into(),
@@ -142,8 +145,10 @@ impl Listed for Item<'_> {
             "prefetch_count" => channel.prefetch.into(),
             "global_prefetch_count" => channel.global_prefetch.into(),
             "messages_unacknowledged" => channel.unsettled.into(),
-            "messages_unconfirmed" => connection.unconfirmed(channel.key.channel).into(),
-            _ => self.rates.field(&Reading::of_channel(channel), path)?,
+            "messages_unconfirmed" => connection.unconfirmed_count(channel.key.channel).into(),
+            _ => self
+                .rates
+                .field(&ObjectMetrics::from_channel(channel), path)?,
         })
     }
 }
@@ -158,7 +163,7 @@ fn json(connection: &ConnectionView, channel: &ChannelView, rates: &Rates<'_>) -
         "node": host::node_name(),
         "state": "running",
         "vhost": text(&connection.shard.name),
-        "user": text(&connection.opened.user),
+        "user": text(&connection.info.user),
         "client_name": connection.client_name(),
         "connection_details": connections::details(connection),
         "confirm": channel.confirms.is_some(),
@@ -167,10 +172,10 @@ fn json(connection: &ConnectionView, channel: &ChannelView, rates: &Rates<'_>) -
         "prefetch_count": channel.prefetch,
         "global_prefetch_count": channel.global_prefetch,
         "messages_unacknowledged": channel.unsettled,
-        "messages_unconfirmed": connection.unconfirmed(id),
+        "messages_unconfirmed": connection.unconfirmed_count(id),
         "messages_uncommitted": publishes,
         "acks_uncommitted": settles,
     });
-    rates.add(&mut object, Reading::of_channel(channel));
+    rates.add_fields(&mut object, ObjectMetrics::from_channel(channel));
     object
 }

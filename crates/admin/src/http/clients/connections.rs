@@ -13,13 +13,13 @@ use menzil_node::auth::users::Tag;
 use menzil_node::driver::connection_view::{ClientInfo, ConnectionView};
 use menzil_node::monitoring::views;
 
-use crate::definitions::json_of;
-use crate::history::Reading;
-use crate::http::access::caller::allowed;
+use crate::definitions::table_to_json;
+use crate::history::ObjectMetrics;
+use crate::http::access::caller::require_allowed;
 use crate::http::audit::pending::PendingRecord;
 use crate::http::prelude::*;
-use crate::http::request::read_request::{ReadRequest, extend, found, text};
-use crate::http::response::list::Listed;
+use crate::http::request::read_request::{ReadRequest, extend_object, or_not_found, text};
+use crate::http::response::list::ListItem;
 use crate::http::response::rates::Rates;
 
 /// Lists connections. Users without the `monitoring` tag see only their own.
@@ -27,7 +27,7 @@ use crate::http::response::rates::Rates;
     responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, rates| listed(request, rates, seen(request)))
+        .respond_with(|request, rates| list_response(request, rates, visible_connections(request)))
         .await
 }
 
@@ -43,7 +43,7 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
     request
-        .answer(move |request, rates| listed(request, rates, of_user(request, &user)))
+        .respond_with(move |request, rates| list_response(request, rates, of_user(request, &user)))
         .await
 }
 
@@ -52,10 +52,10 @@ pub(crate) async fn list_of_user(request: ReadRequest, Path(user): Path<String>)
     responses((status = 200, body = schemas::Connection))))]
 pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
-        .answer(move |request, rates| {
+        .respond_with(move |request, rates| {
             request
                 .query
-                .object(json(request, &find(request, &name)?, rates))
+                .object_response(json(request, &find(request, &name)?, rates))
         })
         .await
 }
@@ -70,9 +70,9 @@ pub(crate) async fn close(
     headers: HeaderMap,
 ) -> Reply {
     request
-        .answer(move |request, _| {
+        .respond_with(move |request, _| {
             let connection = find(request, &name)?;
-            allowed(may_close(&request.caller, &connection), ACCESS_DENIED)?;
+            require_allowed(may_close(&request.caller, &connection), ACCESS_DENIED)?;
             record_close(request, &connection);
             close_all(&request.caller, [connection], &headers)
         })
@@ -89,21 +89,21 @@ pub(crate) async fn close_of_user(
     Path(user): Path<String>,
     headers: HeaderMap,
 ) -> Reply {
-    allowed(
-        request.caller.has(Tag::Administrator) || request.caller.name() == user,
+    require_allowed(
+        request.caller.has_tag(Tag::Administrator) || request.caller.name() == user,
         ACCESS_DENIED,
     )?;
     request
-        .answer(move |request, _| {
+        .respond_with(move |request, _| {
             // This node relays some clients to the leader of their virtual host. Those that still
             // wait for a leader are not among the listed connections, so they are closed
             // separately.
             if let Some(cluster) = &request.node.cluster
-                && request.caller.has(Tag::Administrator)
+                && request.caller.has_tag(Tag::Administrator)
             {
                 cluster
                     .relays
-                    .close_of_user(user.as_bytes(), &close_reason(&headers));
+                    .close_user_clients(user.as_bytes(), &close_reason(&headers));
             }
             close_all(&request.caller, of_user(request, &user), &headers)
         })
@@ -123,7 +123,7 @@ fn record_close(request: &ReadRequest, connection: &ConnectionView) {
         name.as_bytes(),
     );
     if let Some(mut record) = record {
-        record.add_detail("user", text_of(connection.opened.user.as_bytes()));
+        record.add_detail("user", text_of(connection.info.user.as_bytes()));
         tokio::runtime::Handle::current().block_on(record.finish());
     }
 }
@@ -155,16 +155,17 @@ fn close_reason(headers: &HeaderMap) -> String {
 }
 
 fn may_close(caller: &Caller, connection: &ConnectionView) -> bool {
-    caller.has(Tag::Administrator) || caller.owns(connection)
+    caller.has_tag(Tag::Administrator) || caller.owns_connection(connection)
 }
 
 /// Returns the connections that are visible to the caller.
-pub(crate) fn seen(request: &ReadRequest) -> impl Iterator<Item = ConnectionView> {
-    views::connections(&request.node).filter(|connection| request.sees(connection))
+pub(crate) fn visible_connections(request: &ReadRequest) -> impl Iterator<Item = ConnectionView> {
+    views::connections(&request.node).filter(|connection| request.can_see_connection(connection))
 }
 
 fn of_user(request: &ReadRequest, user: &str) -> impl Iterator<Item = ConnectionView> {
-    seen(request).filter(|connection| connection.opened.user.as_bytes() == user.as_bytes())
+    visible_connections(request)
+        .filter(|connection| connection.info.user.as_bytes() == user.as_bytes())
 }
 
 /// Returns the connection with this name. Fails with 404 if there is none, and with 401 if the
@@ -173,16 +174,16 @@ pub(crate) fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, 
     // A name begins with the peer's address. Comparing that first avoids formatting every name.
     let peer = name.split(' ').next().and_then(|peer| peer.parse().ok());
     let mut connections = views::connections(&request.node);
-    let connection = found(
+    let connection = or_not_found(
         connections
             .find(|connection| Some(connection.handle.peer) == peer && connection.name() == name),
     )?;
-    allowed(request.sees(&connection), ACCESS_DENIED)?;
+    require_allowed(request.can_see_connection(&connection), ACCESS_DENIED)?;
     Ok(connection)
 }
 
 /// Responds with a list of the given connections, ordered by name.
-pub(crate) fn listed(
+pub(crate) fn list_response(
     request: &ReadRequest,
     rates: &Rates<'_>,
     connections: impl Iterator<Item = ConnectionView>,
@@ -196,7 +197,7 @@ pub(crate) fn listed(
         })
         .collect();
     items.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-    request.query.list(items)
+    request.query.list_response(items)
 }
 
 struct Item<'a> {
@@ -206,8 +207,8 @@ struct Item<'a> {
     rates: &'a Rates<'a>,
 }
 
-impl Listed for Item<'_> {
-    const SEARCHED: &'static [&'static str] = &["user", "client_name"];
+impl ListItem for Item<'_> {
+    const SEARCH_FIELDS: &'static [&'static str] = &["user", "client_name"];
 
     fn name(&self) -> Cow<'_, str> {
         Cow::from(&self.name)
@@ -221,7 +222,7 @@ impl Listed for Item<'_> {
         let ConnectionView {
             handle,
             shard,
-            opened,
+            info: opened,
         } = &self.connection;
         Some(match path {
             "name" => self.name().into(),
@@ -229,8 +230,13 @@ impl Listed for Item<'_> {
             "vhost" => text(&shard.name).into(),
             "user" => text(&opened.user).into(),
             "protocol" => self.connection.protocol().into(),
-            "state" => self.request.node.alarms.state_of(&handle.flow).into(),
-            "connected_at" => opened.at_ms.into(),
+            "state" => self
+                .request
+                .node
+                .alarms
+                .connection_state(&handle.flow)
+                .into(),
+            "connected_at" => opened.connected_at_ms.into(),
             "peer_host" => handle.peer_host().into(),
             "ssl" => handle.tls().is_some().into(),
             "timeout" => opened.handshake.timeout_seconds.into(),
@@ -240,7 +246,7 @@ impl Listed for Item<'_> {
                 Some(key) => client_property(&self.connection, key)?,
                 None => self
                     .rates
-                    .field(&Reading::of_connection(&self.connection), path)?,
+                    .field(&ObjectMetrics::from_connection(&self.connection), path)?,
             },
         })
     }
@@ -250,7 +256,7 @@ impl Listed for Item<'_> {
 /// a string, and null if it is absent. For a nested path or another type it returns `None`, so that
 /// the list falls back to the complete JSON.
 fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
-    match &connection.opened.handshake.client {
+    match &connection.info.handshake.client {
         ClientInfo::Id(id) => Some((key == "client_id").then(|| text_of(id)).into()),
         ClientInfo::Properties(properties) | ClientInfo::Container(_, properties) => {
             match properties.find(key.as_bytes()) {
@@ -272,19 +278,19 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
     let ConnectionView {
         handle,
         shard,
-        opened,
+        info: opened,
     } = connection;
     let mut object = json!({
         "node": host::node_name(),
         "type": "network",
         "client_name": connection.client_name(),
         "protocol": connection.protocol(),
-        "state": request.node.alarms.state_of(&handle.flow),
+        "state": request.node.alarms.connection_state(&handle.flow),
         "vhost": text(&shard.name),
         "user": text(&opened.user),
-        "host": opened.local.ip(),
-        "port": opened.local.port(),
-        "connected_at": opened.at_ms,
+        "host": opened.local_address.ip(),
+        "port": opened.local_address.port(),
+        "connected_at": opened.connected_at_ms,
         "send_pend": handle.pending_bytes.load(Ordering::Relaxed),
         "recv_cnt": handle.reads.load(Ordering::Relaxed),
         "send_cnt": handle.writes.load(Ordering::Relaxed),
@@ -297,27 +303,27 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
             "channel_max": channels.channel_max,
             "frame_max": channels.frame_max,
         });
-        extend(&mut object, negotiated);
+        extend_object(&mut object, negotiated);
     }
     let properties = match &handshake.client {
-        ClientInfo::Properties(properties) => json_of(properties),
+        ClientInfo::Properties(properties) => table_to_json(properties),
         ClientInfo::Container(container, properties) => {
-            extend(&mut object, json!({ "container_id": text(container) }));
-            json_of(properties)
+            extend_object(&mut object, json!({ "container_id": text(container) }));
+            table_to_json(properties)
         }
         ClientInfo::Id(client_id) => json!({ "client_id": text_of(client_id) }),
     };
     let client = json!({ "timeout": handshake.timeout_seconds, "client_properties": properties });
-    extend(&mut object, client);
-    extend(&mut object, tls_fields(handle.tls()));
-    extend(&mut object, details(connection));
-    rates.add(&mut object, Reading::of_connection(connection));
+    extend_object(&mut object, client);
+    extend_object(&mut object, tls_fields(handle.tls()));
+    extend_object(&mut object, details(connection));
+    rates.add_fields(&mut object, ObjectMetrics::from_connection(connection));
     object
 }
 
-fn tls_fields(tls: Option<&tls::Details>) -> Value {
-    let peer = tls.and_then(|tls| tls.peer.as_ref());
-    let time = |seconds: u64| log::timestamp(seconds * 1000).replace(".000", "");
+fn tls_fields(tls: Option<&tls::TlsDetails>) -> Value {
+    let peer = tls.and_then(|tls| tls.peer_certificate.as_ref());
+    let time = |seconds: u64| log::format_timestamp(seconds * 1000).replace(".000", "");
     let validity = peer.map(|certificate| {
         format!(
             "{} - {}",

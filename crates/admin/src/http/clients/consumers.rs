@@ -13,18 +13,20 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 
 use super::connections;
-use crate::definitions::json_of;
-use crate::doctor::{Activity, ConsumerState};
+use crate::definitions::table_to_json;
+use crate::doctor::{ConsumerActivity, ConsumerState};
 use crate::http::objects::streams;
 use crate::http::prelude::*;
 use crate::http::request::read_request::{ReadRequest, text};
-use crate::http::response::list::Listed;
+use crate::http::response::list::ListItem;
 
 /// Lists the consumers of all virtual hosts.
 #[cfg_attr(test, utoipa::path(get, path = "/api/consumers", tag = "channels", params(Selection),
     responses((status = 200, body = Listing<schemas::Consumer>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.answer(|request, _| list_consumers(request)).await
+    request
+        .respond_with(|request, _| list_consumers(request))
+        .await
 }
 
 /// Lists the consumers of a virtual host.
@@ -88,7 +90,7 @@ fn list_consumers(request: &ReadRequest) -> Reply {
             .map_err(|error| ApiError::bad_request(format_args!("state: {error}")))?;
         items.retain(|item| item.activity.state == state);
     }
-    request.query.list(items)
+    request.query.list_response(items)
 }
 
 pub(crate) fn json(
@@ -108,7 +110,7 @@ struct Item<'a> {
     unacknowledged: u64,
     /// The state that the broker's self-diagnosis, the doctor, derives from the consumer's
     /// progress.
-    activity: Activity,
+    activity: ConsumerActivity,
 }
 
 impl<'a> Item<'a> {
@@ -123,7 +125,9 @@ impl<'a> Item<'a> {
             shard,
             consumer,
             unacknowledged: progress.unsettled,
-            activity: request.doctor.activity(&request.node, shard.id, progress),
+            activity: request
+                .doctor
+                .consumer_activity(&request.node, shard.id, progress),
         }
     }
 
@@ -132,8 +136,8 @@ impl<'a> Item<'a> {
     }
 }
 
-impl Listed for Item<'_> {
-    const SEARCHED: &'static [&'static str] = &["queue.name", "client_name"];
+impl ListItem for Item<'_> {
+    const SEARCH_FIELDS: &'static [&'static str] = &["queue.name", "client_name"];
 
     fn name(&self) -> Cow<'_, str> {
         text(&self.consumer.tag).into()
@@ -169,7 +173,7 @@ impl Listed for Item<'_> {
                 "name": if has_channels { connection.channel_name(id) } else { String::new() },
                 "number": if has_channels { id.number() } else { 0 },
                 "node": host::node_name(),
-                "user": text(&connection.opened.user),
+                "user": text(&connection.info.user),
                 "connection_name": connection.name(),
                 "peer_host": connection.handle.peer_host(),
                 "peer_port": connection.handle.peer.port(),
@@ -192,7 +196,7 @@ impl Listed for Item<'_> {
             "activity_status": activity,
             "prefetch_count": consumer.prefetch,
             "consumer_timeout": consumer.timeout_ms.unwrap_or(0),
-            "arguments": json_of(&consumer.arguments),
+            "arguments": table_to_json(&consumer.arguments),
             "state": self.activity.state,
             "messages_unacknowledged": self.unacknowledged,
             "seconds_since_ack": self.activity.seconds_since_ack,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_node::cluster::operations::rebalance::{self, Balance, Step};
+use menzil_node::cluster::operations::rebalance::{self, RebalanceReport, StepOutcome};
 use menzil_node::cluster::operations::recovery;
 use menzil_node::cluster::operations::removal::{self, Progress};
 use menzil_node::cluster::state::Cluster;
@@ -35,14 +35,14 @@ pub(crate) async fn begin_removal(
     caller: Caller,
     Body(body): Body<Removal>,
 ) -> Reply {
-    blocking(move || {
+    run_blocking(move || {
         let cluster = cluster_of(&node)?;
         let user = &caller.identity.name;
         let is_forced = body.force.unwrap_or_default();
         let begun = removal::begin(&node, cluster, user, &body.node, is_forced)?;
         ok(&json!({
             "id": begun.id,
-            "is_this_node": begun.id == cluster.me(),
+            "is_this_node": begun.id == cluster.local_id(),
             "lacks_quorum": begun.lacks_quorum,
         }))
     })
@@ -97,7 +97,7 @@ pub(crate) async fn recover_vhost(
     ok(&json!({
         "recovered": is_accepted,
         "node": plan.node,
-        "last_change": log::timestamp(plan.last_change_ms),
+        "last_change": log::format_timestamp(plan.last_change_ms),
         "lost_nodes": plan.lost_nodes,
         "warnings": loss_warnings(vhost, &plan),
     }))
@@ -109,7 +109,7 @@ fn loss_warnings(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
          documents and declarations that were confirmed and had not reached it are lost, and \
          acknowledged messages can be delivered again",
         plan.node,
-        log::timestamp(plan.last_change_ms)
+        log::format_timestamp(plan.last_change_ms)
     )];
     if !plan.lost_nodes.is_empty() {
         warnings.push(format!(
@@ -146,22 +146,28 @@ pub(crate) async fn rebalance_leaders(
     State(node): State<Arc<Node>>,
     Body(body): Body<LeaderSelection>,
 ) -> Reply {
-    blocking(move || {
+    run_blocking(move || {
         progress(match &node.cluster {
-            Some(cluster) => rebalance::step_of(&node, cluster, &body.vhosts)?,
-            None => Step::Balanced(Balance::default()),
+            Some(cluster) => rebalance::step_for_vhosts(&node, cluster, &body.vhosts)?,
+            None => StepOutcome::Balanced(RebalanceReport::default()),
         })
     })
     .await
 }
 
-fn progress(step: Step) -> Reply {
+fn progress(step: StepOutcome) -> Reply {
     ok(&match step {
-        Step::Waiting(groups) => json!({"balanced": false, "waiting_for": groups}),
-        Step::Balanced(Balance { leaders, not_moved }) if not_moved.is_empty() => {
+        StepOutcome::Waiting(groups) => json!({"balanced": false, "waiting_for": groups}),
+        StepOutcome::Balanced(RebalanceReport {
+            leader_counts: leaders,
+            not_moved,
+        }) if not_moved.is_empty() => {
             json!({"balanced": true, "leaders": leaders})
         }
-        Step::Balanced(Balance { leaders, not_moved }) => {
+        StepOutcome::Balanced(RebalanceReport {
+            leader_counts: leaders,
+            not_moved,
+        }) => {
             json!({"balanced": true, "leaders": leaders, "not_moved": not_moved})
         }
     })
@@ -173,7 +179,7 @@ pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Call
     // This lock allows only one background task. A further request takes just one step.
     static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let user = caller.identity.name.clone();
-    if let Step::Waiting(_) = step(Arc::clone(&node), user.clone()).await?
+    if let StepOutcome::Waiting(_) = step(Arc::clone(&node), user.clone()).await?
         && let Ok(running) = RUNNING.try_lock()
     {
         tokio::spawn(async move {
@@ -183,7 +189,7 @@ pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Call
                 if !node.sleep(STEP_PAUSE).await {
                     break;
                 }
-                if let Ok(Step::Balanced(_)) = step(Arc::clone(&node), user.clone()).await {
+                if let Ok(StepOutcome::Balanced(_)) = step(Arc::clone(&node), user.clone()).await {
                     break;
                 }
             }
@@ -207,7 +213,7 @@ pub(crate) async fn transfer_leader(
     State(node): State<Arc<Node>>,
     Body(body): Body<LeaderTransfer>,
 ) -> Reply {
-    blocking(move || {
+    run_blocking(move || {
         let cluster = cluster_of(&node)?;
         let name = &body.node;
         let status = vhost_status(&node, body.vhost.as_bytes());
@@ -242,10 +248,10 @@ pub(crate) async fn transfer_leader(
 }
 
 /// Takes one step of a rebalance on behalf of `user`. A single node is always balanced.
-async fn step(node: Arc<Node>, user: menzil_model::Name) -> Result<Step, ApiError> {
-    blocking(move || match &node.cluster {
+async fn step(node: Arc<Node>, user: menzil_model::Name) -> Result<StepOutcome, ApiError> {
+    run_blocking(move || match &node.cluster {
         Some(cluster) => Ok(rebalance::step(&node, cluster, &user)?),
-        None => Ok(Step::Balanced(Balance::default())),
+        None => Ok(StepOutcome::Balanced(RebalanceReport::default())),
     })
     .await
 }
@@ -257,6 +263,6 @@ fn cluster_of(node: &Node) -> Result<&Cluster, ApiError> {
 }
 
 /// Returns the 409 for an unforced drain or stop that would break a quorum.
-pub(crate) fn quorum_critical(reason: String) -> ApiError {
+pub(crate) fn quorum_critical_error(reason: String) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, "quorum_critical", reason)
 }

@@ -18,7 +18,7 @@ use menzil_node::metadata::catalog::audit::SystemUser;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::http::access::sessions::{issuer, random_text};
+use crate::http::access::sessions::{issuing_node, random_token};
 use crate::http::prelude::*;
 
 const SERVICE: &str = "http-identity";
@@ -57,15 +57,15 @@ pub(crate) struct Delegate {
 
 /// The identities of forwarded requests, by their keys.
 #[derive(Default)]
-pub(crate) struct Loans(Mutex<HashMap<String, Identity>>);
+pub(crate) struct ForwardedIdentities(Mutex<HashMap<String, Identity>>);
 
-/// Keeps an identity in [`Loans`] until it is dropped.
-pub(crate) struct Loan {
-    loans: Arc<Loans>,
+/// Keeps an identity in [`ForwardedIdentities`] until it is dropped.
+pub(crate) struct ForwardedIdentityGuard {
+    loans: Arc<ForwardedIdentities>,
     key: String,
 }
 
-impl Drop for Loan {
+impl Drop for ForwardedIdentityGuard {
     fn drop(&mut self) {
         self.loans.0.lock().remove(&self.key);
     }
@@ -74,17 +74,23 @@ impl Drop for Loan {
 impl Delegate {
     /// Prepares a caller for forwarding. The request must keep the loan until its response has
     /// ended.
-    pub(crate) fn lend(admin: &Admin, caller: &Caller) -> Option<(Self, Loan)> {
-        let key = random_text()?;
-        let loans = Arc::clone(&admin.loans);
+    pub(crate) fn register(
+        admin: &Admin,
+        caller: &Caller,
+    ) -> Option<(Self, ForwardedIdentityGuard)> {
+        let key = random_token()?;
+        let loans = Arc::clone(&admin.forwarded_identities);
         loans.0.lock().insert(key.clone(), caller.identity.clone());
-        Some((Self::of(&admin.node, caller, &key), Loan { loans, key }))
+        Some((
+            Self::of(&admin.node, caller, &key),
+            ForwardedIdentityGuard { loans, key },
+        ))
     }
 
     fn of(node: &Node, caller: &Caller, key: &str) -> Self {
         let identity = &caller.identity;
         // An authority answers permission checks. Only that of an internal user reports tags.
-        let is_external = !identity.is_owner && identity.authority.tags().is_none();
+        let is_external = !identity.is_data_dir_owner && identity.authority.tags().is_none();
         let vhosts = |is_wanted: &dyn Fn(&[u8]) -> bool| -> Vec<Vec<u8>> {
             if !is_external {
                 return Vec::new();
@@ -96,15 +102,15 @@ impl Delegate {
                 .map(Vec::from)
                 .collect()
         };
-        let accessible = vhosts(&|name| caller.may_access(name));
+        let accessible = vhosts(&|name| caller.can_access_vhost(name));
         Self {
             name: identity.name.as_bytes().to_vec(),
             tags: identity.tags.names().to_vec(),
             expires_in_ms: identity
                 .expires_at_ms
                 .map(|at| at.saturating_sub(node.clock.now_ms())),
-            has_account: identity.stamp.is_some(),
-            is_owner: identity.is_owner,
+            has_account: identity.password_fingerprint.is_some(),
+            is_owner: identity.is_data_dir_owner,
             backend: is_external.then(|| (key.to_owned(), accessible)),
             unrestricted: vhosts(&|name| identity.authority.allows_everything(name)),
             address: caller.address,
@@ -114,28 +120,28 @@ impl Delegate {
 
     /// Rebuilds the caller on the receiving node. Fails with 401 if its account does not exist
     /// here.
-    pub(crate) fn accept(
+    pub(crate) fn resolve_caller(
         self,
         node: &Node,
         cluster: &Cluster,
         from: NodeId,
     ) -> Result<Caller, ApiError> {
         if self.is_owner {
-            let mut caller = Caller::new(node, Identity::owner(), Vec::new());
+            let mut caller = Caller::new(node, Identity::data_dir_owner(), Vec::new());
             caller.system_user = self.system_user.map(Arc::new);
             return Ok(caller);
         }
         // Start from the user's identity as it is known without a login.
-        let mut identity = access::absent(&node.users, &Name::cut(&self.name));
+        let mut identity = access::offline_identity(&node.users, &Name::truncated_from(&self.name));
         identity.tags = self.tags.into_iter().collect();
         identity.expires_at_ms = self
             .expires_in_ms
             .map(|ms| node.clock.now_ms().saturating_add(ms));
         if self.has_account {
             // The stamp identifies the account's current credentials, so that a change is noticed.
-            identity.stamp = Some(
+            identity.password_fingerprint = Some(
                 node.users
-                    .stamp(&self.name)
+                    .password_fingerprint(&self.name)
                     .ok_or_else(ApiError::login_refused)?,
             );
         }
@@ -148,7 +154,7 @@ impl Delegate {
                 key,
                 unrestricted: self.unrestricted,
             });
-            granted.extend(accessible.iter().map(|name| Name::cut(name)));
+            granted.extend(accessible.iter().map(|name| Name::truncated_from(name)));
         }
         let mut caller = Caller::new(node, identity, granted);
         caller.address = self.address;
@@ -172,7 +178,7 @@ enum Question {
 type EncodedSubject = (u8, Vec<u8>, Vec<u8>, usize);
 
 /// Returns the caller of another node's session, or `None` if no other node issued the token.
-pub(crate) async fn session_elsewhere(
+pub(crate) async fn remote_session_caller(
     node: &Node,
     token: &str,
 ) -> Result<Option<Caller>, ApiError> {
@@ -182,7 +188,7 @@ pub(crate) async fn session_elsewhere(
     let answer = ask_issuer(cluster, issuer, &Question::Session(token.to_owned())).await?;
     let delegate: Delegate =
         serde_json::from_value(answer).map_err(|_| ApiError::login_refused())?;
-    delegate.accept(node, cluster, issuer).map(Some)
+    delegate.resolve_caller(node, cluster, issuer).map(Some)
 }
 
 /// Ends a session if another node has it.
@@ -196,8 +202,8 @@ pub(crate) async fn log_out(node: &Node, token: &str) -> Result<(), ApiError> {
 /// Returns the node that issued a session token, if that is another member of the cluster.
 fn other_issuer<'a>(node: &'a Node, token: &str) -> Option<(&'a Cluster, NodeId)> {
     let cluster = node.cluster.as_ref()?;
-    let issuer = issuer(token)?;
-    (issuer != cluster.me() && node.catalog.read().member(issuer).is_some())
+    let issuer = issuing_node(token)?;
+    (issuer != cluster.local_id() && node.catalog.read().member(issuer).is_some())
         .then_some((cluster, issuer))
 }
 
@@ -208,7 +214,7 @@ async fn ask_issuer(
     issuer: NodeId,
     question: &Question,
 ) -> Result<Value, ApiError> {
-    if !cluster.view().alive.contains(&issuer) {
+    if !cluster.view().live_nodes.contains(&issuer) {
         return Err(ApiError::login_refused());
     }
     let _permit = SESSION_CALLS.acquire().await;
@@ -217,7 +223,7 @@ async fn ask_issuer(
 }
 
 /// Registers the service that answers the [`Question`]s of other nodes.
-pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
+pub(crate) fn register_service(admin: &Admin, cluster: &Cluster) {
     let admin = admin.clone();
     cluster.peers.answer(SERVICE, move |_, question: Question| {
         let admin = admin.clone();
@@ -229,7 +235,7 @@ pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
 async fn answer(admin: &Admin, question: Question) -> Option<Value> {
     match question {
         Question::Session(token) => {
-            let caller = Caller::of_session(admin, &token).await.ok()?;
+            let caller = Caller::from_session(admin, &token).await.ok()?;
             Some(json!(Delegate::of(&admin.node, &caller, &token)))
         }
         Question::LogOut(token) => {
@@ -237,7 +243,7 @@ async fn answer(admin: &Admin, question: Question) -> Option<Value> {
             None
         }
         Question::May(key, vhost, client_id, (kind, name, topic, right)) => {
-            let lent = admin.loans.0.lock().get(&key).cloned();
+            let lent = admin.forwarded_identities.0.lock().get(&key).cloned();
             let identity = lent.or_else(|| admin.sessions.find(&key, admin.node.clock.now_ms()))?;
             let right = *RIGHTS.get(right)?;
             let subject = match kind {
@@ -257,7 +263,7 @@ async fn answer(admin: &Admin, question: Question) -> Option<Value> {
                 client_id: client_id.as_deref(),
             };
             identity
-                .may(&admin.node.users, check)
+                .is_permitted(&admin.node.users, check)
                 .await
                 .map(Value::Bool)
         }
@@ -277,7 +283,7 @@ impl Authority for RemoteAuthority {
         self.unrestricted.iter().any(|name| name == vhost)
     }
 
-    fn answer(&self, _: PermissionCheck<'_>) -> Option<bool> {
+    fn try_check(&self, _: PermissionCheck<'_>) -> Option<bool> {
         // No answer is available without a call, so the caller must use `look_up`.
         None
     }

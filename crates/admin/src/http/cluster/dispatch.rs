@@ -11,7 +11,7 @@
 //!              └─► gather ─► forward ─► here ─► the handler, on every leader; then merge
 //! ```
 //! Invariant: the node that a client reaches authenticates it, and a forwarded request is never
-//! forwarded again. Each route's [`Rule`] says which nodes serve it.
+//! forwarded again. Each route's [`DispatchRule`] says which nodes serve it.
 
 mod forward;
 mod gather;
@@ -30,27 +30,27 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use menzil_model::Name;
 use menzil_node::auth::users::Tag;
-use menzil_node::cluster::state::{Cluster, Unavailable};
+use menzil_node::cluster::state::{Cluster, UnavailableReason};
 use menzil_node::storage::commit_log::NotLeader;
 use tokio::time::{Instant, sleep};
 use tower_service::Service as _;
 
 use crate::definitions::CONTENT_BYTES_MAX;
 use crate::http::Peer;
-use crate::http::objects::queue_snapshot::Watched;
+use crate::http::objects::queue_snapshot::LiveRequest;
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
 use crate::http::routes::{Route, matches};
-pub(crate) use rule::{Merge, Rule};
+pub(crate) use rule::{DispatchRule, MergeStrategy};
 
 /// The header that names the virtual hosts that a list or a total lacks.
-pub(crate) const MISSING_VHOSTS: &str = "menzil-missing-vhosts";
+pub(crate) const MISSING_VHOSTS_HEADER: &str = "menzil-missing-vhosts";
 /// How long a request waits for a leader, or for the current catalog.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Wraps the handlers in the cluster's dispatcher. On a single node, returns them unchanged.
-pub(crate) fn around(admin: &Admin, handlers: Router) -> Router {
+pub(crate) fn wrap_router(admin: &Admin, handlers: Router) -> Router {
     let Some(cluster) = &admin.node.cluster else {
         return handlers;
     };
@@ -59,8 +59,8 @@ pub(crate) fn around(admin: &Admin, handlers: Router) -> Router {
         handlers,
     };
     // Register the services that answer forwarded requests and permission checks of other nodes.
-    forward::serve(&dispatcher, cluster);
-    super::delegate::serve(admin, cluster);
+    forward::register_service(&dispatcher, cluster);
+    super::delegate::register_service(admin, cluster);
     Router::new().fallback(dispatch).with_state(dispatcher)
 }
 
@@ -75,7 +75,7 @@ async fn dispatch(State(dispatcher): State<Dispatcher>, request: Request) -> Rep
     let (mut parts, mut body) = request.into_parts();
     dispatcher.check_catalog(&parts).await?;
     let (rule, name) = rule::classify(&parts.method, &parts.uri);
-    if rule != Rule::Local {
+    if rule != DispatchRule::Local {
         // This authenticates the request, and stores the caller in its extensions.
         Caller::from_request_parts(&mut parts, &dispatcher.admin).await?;
         // The route's checks run here as well, because the node that answers may run an earlier
@@ -85,14 +85,16 @@ async fn dispatch(State(dispatcher): State<Dispatcher>, request: Request) -> Rep
         }
     }
     match rule {
-        Rule::Local => Ok(dispatcher.call(parts, body).await),
-        Rule::Leader | Rule::Committing => to_leader(&dispatcher, &name, parts, body).await,
-        Rule::LeaderOfBody => {
+        DispatchRule::Local => Ok(dispatcher.call(parts, body).await),
+        DispatchRule::Leader | DispatchRule::Committing => {
+            to_leader(&dispatcher, &name, parts, body).await
+        }
+        DispatchRule::LeaderOfBody => {
             let (vhost, body) = vhost_of_body(&dispatcher, &parts, body).await?;
             to_leader(&dispatcher, &vhost, parts, body).await
         }
-        Rule::Node => to_node(&dispatcher, &name, parts, body).await,
-        Rule::All(merge) => gather::answer(&dispatcher, merge, parts).await,
+        DispatchRule::Node => to_node(&dispatcher, &name, parts, body).await,
+        DispatchRule::All(merge) => gather::collect_and_merge(&dispatcher, merge, parts).await,
     }
 }
 
@@ -104,7 +106,7 @@ async fn to_node(dispatcher: &Dispatcher, name: &str, mut parts: Parts, body: Co
         .peers
         .members()
         .into_iter()
-        .find(|peer| peer.name == name && peer.id != cluster.me())
+        .find(|peer| peer.name == name && peer.id != cluster.local_id())
     else {
         return Ok(dispatcher.call(parts, body).await);
     };
@@ -128,20 +130,20 @@ async fn to_leader(dispatcher: &Dispatcher, vhost: &str, parts: Parts, body: Con
         // No virtual host has such a name, so the local handler reports the error.
         return Ok(dispatcher.call(parts, body).await);
     }
-    let vhosts = [Name::cut(vhost.as_bytes())];
+    let vhosts = [Name::truncated_from(vhost.as_bytes())];
     let mut body = Some(body);
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let found = cluster.wait_for(remaining, || cluster.leader_of(vhost.as_bytes()));
         let leader = match found.await {
-            Err(Unavailable::NoVirtualHost) => {
+            Err(UnavailableReason::NoVirtualHost) => {
                 return Ok(dispatcher.call(parts, body.unwrap_or_default()).await);
             }
             leader => leader?,
         };
         if let Some(mut response) = dispatcher.ask(leader, &vhosts, &parts, &mut body).await {
             // Count the leader's processor time towards the live stream that asked, if any.
-            here::charge_for(response.headers_mut());
+            here::add_remote_cpu_time(response.headers_mut());
             return Ok(response);
         }
         // The body is gone once the request was sent. A change may then have been applied.
@@ -168,7 +170,7 @@ async fn vhost_of_body(
     struct Named {
         vhost: String,
     }
-    let is_administrator = caller_of(parts)?.has(Tag::Administrator);
+    let is_administrator = caller_of(parts)?.has_tag(Tag::Administrator);
     let bytes_max = if is_administrator {
         CONTENT_BYTES_MAX
     } else {
@@ -180,7 +182,7 @@ async fn vhost_of_body(
         bytes_max,
     )
     .await?;
-    blocking(move || {
+    run_blocking(move || {
         let named = serde_json::from_slice::<Named>(&bytes);
         Ok((
             named.map_or_else(|_| "/".to_owned(), |named| named.vhost),
@@ -213,9 +215,9 @@ impl Dispatcher {
         parts: &Parts,
         body: &mut Option<Content>,
     ) -> Option<Response> {
-        let response = if node == self.cluster().ok()?.me() {
-            let (shards, admissions) = here::shards(&self.admin.node, vhosts)?;
-            here::answer(
+        let response = if node == self.cluster().ok()?.local_id() {
+            let (shards, admissions) = here::admit_to_shards(&self.admin.node, vhosts)?;
+            here::run_request(
                 self,
                 shards,
                 &admissions,
@@ -227,34 +229,34 @@ impl Dispatcher {
             let remote = forward::open(self, node, parts, vhosts).await?;
             remote.send(parts, body.take().unwrap_or_default()).await?
         };
-        (response.status() != here::DEPOSED).then_some(response)
+        (response.status() != here::LEADERSHIP_LOST_STATUS).then_some(response)
     }
 
     /// Fails with 503 if this node may have missed the deletion of a user or a permission. The
     /// check does not apply to the control socket (the owner) or to diagnostic routes.
     async fn check_catalog(&self, parts: &Parts) -> Result<(), ApiError> {
-        let is_owner = matches!(parts.extensions.get(), Some(Peer::Owner))
-            || caller_of(parts).is_ok_and(|caller| caller.identity.is_owner);
+        let is_owner = matches!(parts.extensions.get(), Some(Peer::ControlSocket))
+            || caller_of(parts).is_ok_and(|caller| caller.identity.is_data_dir_owner);
         if is_owner || rule::is_diagnostic(&parts.method, &parts.uri) {
             return Ok(());
         }
         let cluster = self.cluster()?;
         let clock = &self.admin.node.clock;
         let current = cluster.wait_for(wait_timeout(parts), || {
-            cluster.check_catalog(clock.uptime_ms())
+            cluster.check_catalog_current(clock.uptime_ms())
         });
         Ok(current.await?)
     }
 }
 
 fn caller_of(parts: &Parts) -> Result<&Caller, ApiError> {
-    parts.extensions.get().ok_or_else(ApiError::login_needed)
+    parts.extensions.get().ok_or_else(ApiError::login_required)
 }
 
 /// Returns how long a request may wait for a leader or the catalog. A live stream does not wait,
 /// because it retries every second and has other routes to check.
 fn wait_timeout(parts: &Parts) -> Duration {
-    if parts.extensions.get::<Watched>().is_some() {
+    if parts.extensions.get::<LiveRequest>().is_some() {
         Duration::ZERO
     } else {
         TIMEOUT

@@ -28,7 +28,7 @@ pub(crate) async fn create_join_token(State(node): State<Arc<Node>>, caller: Cal
             .wait_for(LEADER_TIMEOUT, || cluster.catalog_leader())
             .await;
     }
-    blocking(move || {
+    run_blocking(move || {
         let cluster = node
             .cluster
             .as_ref()

@@ -3,18 +3,18 @@
 use menzil_cluster::GroupId;
 use menzil_node::cluster::state::Cluster;
 
-use crate::cluster_status::{ask, vhost_status};
+use crate::cluster_status::{query_nodes, vhost_status};
 use crate::http::node::nodes;
 use crate::http::objects::queues;
 use crate::http::prelude::*;
 use crate::http::request::fields::Short;
-use crate::http::request::read_request::{extend, found};
+use crate::http::request::read_request::{extend_object, or_not_found};
 
 const SERVICE: &str = "status-replica";
 
 /// Registers the service with which other nodes request the state of this node's replicas.
-pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
-    nodes::answer(admin, cluster, SERVICE, |admin, group| {
+pub(crate) fn register_service(admin: &Admin, cluster: &Cluster) {
+    nodes::register_query_handler(admin, cluster, SERVICE, |admin, group| {
         replica(admin.node.cluster.as_ref()?, GroupId(group.as_u64()?))
     });
 }
@@ -48,13 +48,13 @@ fn cluster_of(node: &Node) -> Result<&Cluster, ApiError> {
 
 async fn replicas(node: &Arc<Node>, vhost: &str) -> Reply {
     let cluster = cluster_of(node)?;
-    let (group, status) = found(vhost_status(node, vhost.as_bytes()))?;
+    let (group, status) = or_not_found(vhost_status(node, vhost.as_bytes()))?;
     let mut peers = cluster.peers.members();
     peers.retain(|peer| status.has_replica_on(&peer.name));
     let ids: Vec<_> = peers.iter().map(|peer| peer.id).collect();
-    let mut answers = ask(node, &ids, SERVICE, &group.0.into()).await;
+    let mut answers = query_nodes(node, &ids, SERVICE, &group.0.into()).await;
     if let Some(local) = replica(cluster, group) {
-        answers.insert(cluster.me(), local);
+        answers.insert(cluster.local_id(), local);
     }
 
     let rows = peers.iter().map(|peer| {
@@ -65,7 +65,7 @@ async fn replicas(node: &Arc<Node>, vhost: &str) -> Reply {
             "Raft State": "noproc",
             "Membership": if is_voter { "voter" } else { "non_voter" },
         });
-        extend(&mut row, answers.remove(&peer.id).unwrap_or_default());
+        extend_object(&mut row, answers.remove(&peer.id).unwrap_or_default());
         row
     });
     ok(&rows.collect::<Value>())
@@ -74,7 +74,7 @@ async fn replicas(node: &Arc<Node>, vhost: &str) -> Reply {
 /// Returns the state of this node's replica in a Raft group, or `None` if it has none.
 fn replica(cluster: &Cluster, group: GroupId) -> Option<Value> {
     let status = cluster.engine().status(group)?;
-    let is_leader = status.leader == Some(cluster.me());
+    let is_leader = status.leader == Some(cluster.local_id());
     Some(json!({
         "Raft State": if is_leader { "leader" } else { "follower" },
         "Last Log Index": status.last_index,

@@ -10,10 +10,10 @@ use crate::http::audit::pending::PendingRecord;
 use crate::http::diagnostics::{explain, stats};
 use crate::http::messaging::delays;
 use crate::http::objects::effective;
-use crate::http::objects::policies::check_operators_changeable;
+use crate::http::objects::policies::check_operator_policies_editable;
 use crate::http::prelude::*;
 use crate::http::request::change::existing_shard;
-use crate::http::request::read_request::extend;
+use crate::http::request::read_request::extend_object;
 use crate::policies;
 
 /// The arguments of `set-policy` and `clear-policy`.
@@ -80,7 +80,7 @@ pub(crate) async fn ask(
     request: axum::extract::Request,
 ) -> Reply {
     let body = read_body(&node, request, CONTENT_BYTES_MAX).await?;
-    blocking(move || {
+    run_blocking(move || {
         let runtime = tokio::runtime::Handle::current();
         let mut record = record_of(&node, &caller, &question, &body);
         if let Some(record) = &mut record {
@@ -100,7 +100,7 @@ pub(crate) async fn ask(
 fn changeable_policy(node: &Node, caller: &Caller, body: &[u8]) -> Result<PolicyOf, ApiError> {
     let arguments: PolicyOf = parse_arguments(body)?;
     if arguments.operator {
-        check_operators_changeable(node, caller)?;
+        check_operator_policies_editable(node, caller)?;
     }
     Ok(arguments)
 }
@@ -114,16 +114,16 @@ fn answer(
     body: &[u8],
 ) -> Result<Value, ApiError> {
     match operation {
-        "stats" => Ok(crate::stats::all(node, &caller.visible_shards(node))),
+        "stats" => Ok(crate::stats::node_stats(node, &caller.visible_shards(node))),
         "queue" => parse_arguments(body).and_then(|arguments: QueueOf| {
-            stats::of_queue(node, &arguments.vhost, &arguments.queue)
+            stats::queue_counters(node, &arguments.vhost, &arguments.queue)
         }),
-        "explain" => explain::of(node, caller, &parse_arguments(body)?),
+        "explain" => explain::explain_without_links(node, caller, &parse_arguments(body)?),
         "policies" => {
             let items = caller.visible_shards(node).into_iter().flat_map(|shard| {
                 shard.policies().into_iter().map(move |policy| {
                     let mut object = policies::json(&shard.name, &policy);
-                    extend(&mut object, json!({ "operator": policy.is_operator }));
+                    extend_object(&mut object, json!({ "operator": policy.is_operator }));
                     object
                 })
             });
@@ -139,7 +139,7 @@ fn answer(
                 arguments.operator,
                 &arguments.parts,
             )?;
-            let set = crate::http::objects::policies::described(&shard, set)?;
+            let set = crate::http::objects::policies::validate_policy(&shard, set)?;
             Ok(json!({ "set": set }))
         }
         "clear-policy" => {
@@ -161,15 +161,16 @@ fn answer(
         "effective" => {
             let arguments: EffectiveOf = parse_arguments(body)?;
             let object = match (arguments.queue, arguments.exchange) {
-                (Some(name), None) => Object::Queue(Name::cut(name.as_bytes())),
-                (None, Some(name)) => Object::Exchange(Name::cut(name.as_bytes())),
+                (Some(name), None) => Object::Queue(Name::truncated_from(name.as_bytes())),
+                (None, Some(name)) => Object::Exchange(Name::truncated_from(name.as_bytes())),
                 _ => return Err(ApiError::bad_request("name a queue or an exchange")),
             };
-            effective::of(node, &arguments.vhost, &object)
+            effective::settings_json(node, &arguments.vhost, &object)
         }
         "import" => {
             let mut parsed = definitions::parse(body, query.text("vhost"))?;
-            parsed.keeps_operator_policies = check_operators_changeable(node, caller).is_err();
+            parsed.keeps_operator_policies =
+                check_operator_policies_editable(node, caller).is_err();
             let actor = &caller.actor();
             // This route reports no progress, so the callback does nothing.
             Ok(json!(definitions::import(

@@ -30,7 +30,7 @@ pub(crate) async fn list(query: Query) -> Reply {
             provided_by: "rabbit",
         })
     };
-    query.list(NAMES.into_iter().map(flag).collect::<Vec<_>>())
+    query.list_response(NAMES.into_iter().map(flag).collect::<Vec<_>>())
 }
 
 /// Succeeds for a listed flag, which is already enabled. Any other name is refused.

@@ -7,11 +7,11 @@ use axum::routing::any;
 use crate::http::prelude::*;
 
 pub(crate) async fn empty_list(query: Query) -> Reply {
-    query.list(Vec::<Value>::new())
+    query.list_response(Vec::<Value>::new())
 }
 
 /// Adds the paths that refuse every method, after checking the login.
-pub(crate) fn add_refusals(mut router: Router<Admin>) -> Router<Admin> {
+pub(crate) fn add_routes(mut router: Router<Admin>) -> Router<Admin> {
     for (reason, paths) in REASONS {
         for path in paths {
             let refusal = async move |_: Caller| {

@@ -7,7 +7,7 @@ use menzil_node::auth::users::Tag;
 #[cfg(test)]
 use crate::doctor::Diagnosis;
 use crate::finding::Finding;
-use crate::http::access::topics::may_use_key;
+use crate::http::access::topics::may_use_routing_key;
 use crate::http::prelude::*;
 
 /// Lists current problems, each with its fix.
@@ -26,14 +26,15 @@ pub(crate) async fn diagnose(State(admin): State<Admin>, caller: Caller, query: 
     let report = admin.doctor.report().await.ok_or_else(|| {
         ApiError::unavailable("the node has not finished its first examination; try again")
     })?;
-    let mut diagnosis = report.diagnosis(caller.has(Tag::Monitoring), |vhost| {
-        vhost_filter.is_none_or(|name| name.as_bytes() == vhost.as_bytes()) && caller.sees(vhost)
+    let mut diagnosis = report.diagnosis(caller.has_tag(Tag::Monitoring), |vhost| {
+        vhost_filter.is_none_or(|name| name.as_bytes() == vhost.as_bytes())
+            && caller.can_see_vhost(vhost)
     });
-    if caller.has(Tag::Monitoring) {
+    if caller.has_tag(Tag::Monitoring) {
         return ok(&diagnosis);
     }
-    blocking(move || {
-        let user = Owner::present(&admin.node.users, &caller.identity);
+    run_blocking(move || {
+        let user = Owner::from_identity(&admin.node.users, &caller.identity);
         diagnosis
             .findings
             .retain(|finding| may_read_key(&admin.node, &user, finding));
@@ -49,6 +50,6 @@ fn may_read_key(node: &Node, user: &Owner, finding: &Finding) -> bool {
     };
     let exchange = finding.object.as_bytes();
     node.shards.get(vhost.as_bytes()).is_some_and(|shard| {
-        may_use_key(user, &shard, exchange, key.as_bytes(), Right::Read).unwrap_or(false)
+        may_use_routing_key(user, &shard, exchange, key.as_bytes(), Right::Read).unwrap_or(false)
     })
 }

@@ -4,9 +4,9 @@ use menzil_core::{Right, Subject};
 use menzil_model::{Table, text_of};
 use serde::Serializer;
 
-use crate::definitions::json_of;
+use crate::definitions::table_to_json;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 
 const EXCHANGE: &str = "amq.rabbitmq.event";
 /// The queue whose permissions are checked. It is never declared.
@@ -40,10 +40,10 @@ struct BrokerEvent {
 #[cfg_attr(test, utoipa::path(get, path = "/api/events/{vhost}", tag = "node",
     params(("after" = Option<String>, Query, description = "The `next` of the previous response. Without it, no events are returned")),
     responses((status = 200, body = BrokerEvents))))]
-pub(crate) async fn list(change: Change, query: Query) -> Reply {
+pub(crate) async fn list(change: VhostRequest, query: Query) -> Reply {
     check_permissions(&change).await?;
     let position = query.number("after")?;
-    blocking(move || {
+    run_blocking(move || {
         let now_ms = change.node.clock.now_ms();
         let page = change.shard.recent_events.lock().read(now_ms, position);
         let events = page.events.into_iter().map(|event| BrokerEvent {
@@ -61,7 +61,7 @@ pub(crate) async fn list(change: Change, query: Query) -> Reply {
 
 /// Requires the permissions that consuming the events through a queue would need, because the
 /// events describe every virtual host.
-async fn check_permissions(change: &Change) -> Result<(), ApiError> {
+async fn check_permissions(change: &VhostRequest) -> Result<(), ApiError> {
     let exchange = EXCHANGE.as_bytes();
     let every_key = Subject::Topic {
         exchange,
@@ -69,14 +69,17 @@ async fn check_permissions(change: &Change) -> Result<(), ApiError> {
         right: Right::Read,
     };
     for subject in [Subject::Exchange(exchange, Right::Read), every_key] {
-        if !change.may(subject).await? {
+        if !change.has_permission(subject).await? {
             return Err(ApiError::not_authorised(format_args!(
                 "this needs read permission on exchange '{EXCHANGE}' and on its topic '#'"
             )));
         }
     }
     for right in [Right::Configure, Right::Write, Right::Read] {
-        if !change.may(Subject::Queue(QUEUE.as_bytes(), right)).await? {
+        if !change
+            .has_permission(Subject::Queue(QUEUE.as_bytes(), right))
+            .await?
+        {
             let right = right.name();
             return Err(ApiError::not_authorised(format_args!(
                 "this needs {right} permission on queue '{QUEUE}'"
@@ -89,5 +92,5 @@ async fn check_permissions(change: &Change) -> Result<(), ApiError> {
 /// Converts headers during serialization. Parsed headers can be many times as large, so only one
 /// event is converted at a time.
 fn headers_as_json<S: Serializer>(headers: &Table, serializer: S) -> Result<S::Ok, S::Error> {
-    json_of(headers).serialize(serializer)
+    table_to_json(headers).serialize(serializer)
 }

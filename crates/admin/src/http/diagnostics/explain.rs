@@ -8,7 +8,7 @@ use menzil_node::auth::access::Owner;
 use menzil_node::auth::users::Tag;
 
 use crate::definitions::CONTENT_BYTES_MAX;
-use crate::explain::{Explained, Question, Surroundings, of_server};
+use crate::explain::{Explained, Question, ServerContext, from_server};
 use crate::http::prelude::*;
 use crate::http::request::body::{JSON_BYTES_MAX, parse};
 use crate::http::request::read_request::ReadRequest;
@@ -28,7 +28,7 @@ pub(crate) async fn route(
     read: ReadRequest,
     request: axum::extract::Request,
 ) -> Reply {
-    let is_administrator = read.caller.has(Tag::Administrator);
+    let is_administrator = read.caller.has_tag(Tag::Administrator);
     let bytes_max = if is_administrator {
         CONTENT_BYTES_MAX
     } else {
@@ -38,9 +38,9 @@ pub(crate) async fn route(
     admin.links.refresh().await;
     let links = admin.links.list();
     // An administrator's question may be very large, so it does not hold one of the few permits
-    // that `ReadRequest::answer` shares among all reads.
+    // that `ReadRequest::respond_with` shares among all reads.
     if is_administrator {
-        return blocking(move || {
+        return run_blocking(move || {
             ok(&explain_with_links(
                 &read.node,
                 &read.caller,
@@ -50,7 +50,7 @@ pub(crate) async fn route(
         })
         .await;
     }
-    read.answer(move |read, _| {
+    read.respond_with(move |read, _| {
         let question: Question = parse(&body)?;
         if question
             .keys
@@ -72,7 +72,11 @@ pub(crate) async fn route(
 }
 
 /// Explains a route without considering links. Only administrators may call this.
-pub(crate) fn of(node: &Node, caller: &Caller, question: &Question) -> Result<Value, ApiError> {
+pub(crate) fn explain_without_links(
+    node: &Node,
+    caller: &Caller,
+    question: &Question,
+) -> Result<Value, ApiError> {
     Ok(json!(explain_with_links(
         node,
         caller,
@@ -89,34 +93,34 @@ fn explain_with_links(
 ) -> Result<Explained, ApiError> {
     let shard = caller.visible_shard(node, &question.vhost).ok();
     let vhosts = caller.visible_vhosts(node);
-    with_surroundings(
+    with_server_context(
         node,
         caller,
         question.vhost.as_bytes(),
         links,
-        |surroundings| of_server(shard.as_deref(), &vhosts, surroundings, question),
+        |surroundings| from_server(shard.as_deref(), &vhosts, surroundings, question),
     )
     .map_err(ApiError::bad_request)
 }
 
 /// Calls `work` with the links and the collections of a virtual host that the caller may see.
 /// Blocks the thread.
-pub(super) fn with_surroundings<T>(
+pub(super) fn with_server_context<T>(
     node: &Node,
     caller: &Caller,
     vhost: &[u8],
     mut links: Vec<Arc<Link>>,
-    work: impl FnOnce(&Surroundings<'_>) -> T,
+    work: impl FnOnce(&ServerContext<'_>) -> T,
 ) -> T {
-    links.retain(|link| caller.sees(&link.key.vhost));
-    let user = Owner::present(&node.users, &caller.identity);
+    links.retain(|link| caller.can_see_vhost(&link.key.vhost));
+    let user = Owner::from_identity(&node.users, &caller.identity);
     let may_read = |name: &str| {
         let subject = Subject::Queue(name.as_bytes(), Right::Read);
         user.check(vhost, subject).is_ok()
     };
-    work(&Surroundings {
+    work(&ServerContext {
         settings: &node.settings,
         links,
-        may_read: &may_read,
+        may_read_collection: &may_read,
     })
 }

@@ -9,7 +9,7 @@ pub(crate) mod cluster;
 use menzil_base::config::Protocol;
 use menzil_base::{host, log};
 
-use crate::cluster_status::{Report, Reports, availability, check_served};
+use crate::cluster_status::{Report, Reports, check_availability, check_vhosts_served};
 use crate::http::prelude::*;
 #[cfg(test)]
 use crate::http::schemas::HealthCheck;
@@ -19,7 +19,7 @@ use crate::http::schemas::HealthCheck;
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_alarms(State(admin): State<Admin>) -> Reply {
     // The survey collects a status report from each of the other nodes.
-    let others = admin.survey.current(&admin.node).await;
+    let others = admin.peer_reports.current(&admin.node).await;
     alarms(
         &admin.node,
         &others,
@@ -40,7 +40,7 @@ pub(crate) async fn check_local_alarms(State(node): State<Arc<Node>>) -> Reply {
 
 /// Fails with `reason` if this node or one of the nodes in `others` has an active alarm.
 fn alarms(node: &Node, others: &Reports, reason: &str) -> Reply {
-    let local = Arc::new(Report::of(node));
+    let local = Arc::new(Report::from_node(node));
     let mut alarms = Vec::new();
     for report in std::iter::once(&local).chain(others.values()) {
         let resources = report.alarms.iter();
@@ -60,7 +60,7 @@ pub(crate) async fn check_port(State(node): State<Arc<Node>>, Path(port): Path<S
         .parse()
         .map_err(|_| ApiError::bad_request("Invalid port"))?;
     let ports: Vec<_> = node
-        .listening
+        .endpoints
         .lock()
         .iter()
         .map(|listener| listener.address.port())
@@ -79,7 +79,7 @@ pub(crate) async fn check_protocols(
     Path(requested): Path<String>,
 ) -> Reply {
     let mut available: Vec<_> = node
-        .listening
+        .endpoints
         .lock()
         .iter()
         .map(|listener| listener.protocol.api_name(listener.is_tls))
@@ -126,7 +126,7 @@ pub(crate) async fn check_certificates(
         .filter(|certificate| certificate.not_after <= deadline_seconds);
     let expired: Vec<_> = expiring
         .map(|certificate| {
-            let expires_on = log::timestamp(certificate.not_after.saturating_mul(1000));
+            let expires_on = log::format_timestamp(certificate.not_after.saturating_mul(1000));
             json!({
                 "node": host::node_name(),
                 "subject": certificate.subject,
@@ -194,7 +194,7 @@ pub(crate) async fn check_readiness(State(admin): State<Admin>) -> Reply {
     let Some(cluster) = &node.cluster else {
         return passed();
     };
-    match check_served(node, cluster, &admin.survey.recent(node).await) {
+    match check_vhosts_served(node, cluster, &admin.peer_reports.recent(node).await) {
         Ok(()) => passed(),
         Err(reason) => failed(&json!({"status": "failed", "reason": reason})),
     }
@@ -210,7 +210,7 @@ fn out_of_service(node: &Node) -> Option<Reply> {
 
 /// Returns a failure response if the node has no quorum or lacks the current catalog.
 fn cluster_unavailable(node: &Node) -> Option<Reply> {
-    let reason = availability(node, node.cluster.as_ref()?)
+    let reason = check_availability(node, node.cluster.as_ref()?)
         .err()?
         .to_string();
     Some(failed(&json!({"status": "failed", "reason": reason})))

@@ -21,18 +21,18 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tower_service::Service as _;
 
-use crate::http::cluster::dispatch::MISSING_VHOSTS;
-use crate::http::objects::queue_snapshot::Watched;
+use crate::http::cluster::dispatch::MISSING_VHOSTS_HEADER;
+use crate::http::objects::queue_snapshot::LiveRequest;
 use crate::http::prelude::*;
-use crate::http::response::reply::{metered, streamed};
+use crate::http::response::reply::{measure_cpu_time, streaming_response};
 use crate::http::routes::Route;
 use crate::http::routes::effect::Effect;
-pub(crate) use pace::Pace;
-use pace::{INTERVAL_MIN, Share};
+pub(crate) use pace::Throttle;
+use pace::{INTERVAL_MIN, ThrottleEntry};
 
 /// The router that serves watched requests.
 #[derive(Clone)]
-pub(crate) struct Watchable(pub(crate) Router);
+pub(crate) struct WatchRouter(pub(crate) Router);
 
 /// The `data` of an event.
 #[cfg(test)]
@@ -71,7 +71,7 @@ pub(crate) async fn live(
         .extensions
         .remove::<crate::http::transport::quota::RequestPermit>();
     let uris = query
-        .all("watch")
+        .values("watch")
         .map(parse_watch)
         .collect::<Result<Vec<_>, _>>()?;
     if !(1..=WATCHES_MAX).contains(&uris.len()) {
@@ -85,7 +85,7 @@ pub(crate) async fn live(
         .map_err(|_| {
             ApiError::unavailable("this user has too many live streams; close some console tabs")
         })?;
-    let Watchable(router) = parts
+    let WatchRouter(router) = parts
         .extensions
         .get()
         .cloned()
@@ -93,7 +93,7 @@ pub(crate) async fn live(
     let (events, mut receiver) = mpsc::channel(1);
     let watches = uris.into_iter().map(|uri| Watch {
         uri,
-        share: admin.pace.share(),
+        share: admin.live_throttle.register(),
         checked_at: None,
         sent_hash: None,
     });
@@ -114,7 +114,7 @@ pub(crate) async fn live(
         }
         drop(permit);
     });
-    let mut response = streamed("text/event-stream", move |cx| receiver.poll_recv(cx))?;
+    let mut response = streaming_response("text/event-stream", move |cx| receiver.poll_recv(cx))?;
     // nginx would otherwise hold the events back.
     response
         .headers_mut()
@@ -156,7 +156,7 @@ struct Watch {
     uri: Uri,
     /// The watch's share of the processor time for all streams, which sets how often it is
     /// repeated.
-    share: Share,
+    share: ThrottleEntry,
     checked_at: Option<Instant>,
     /// The hash of the last answer that was sent.
     sent_hash: Option<u64>,
@@ -173,9 +173,9 @@ impl Stream {
     /// Repeats the watches until the client disconnects or its login ends. It always returns
     /// `None`; the `Option` only allows the use of `?`.
     async fn run(mut self) -> Option<()> {
-        let watched = Watched {
+        let watched = LiveRequest {
             snapshots: Arc::clone(&self.admin.snapshots),
-            stream_opened: std::time::Instant::now(),
+            stream_opened_at: std::time::Instant::now(),
         };
         let hasher = RandomState::new();
         loop {
@@ -190,11 +190,11 @@ impl Stream {
                 // No answer is built while a slow client has not read the previous one.
                 let permit = self.events.reserve().await.ok()?;
                 let answer = answer(&mut self.router, &self.caller, &watched, &watch.uri);
-                let (answer, cost) = metered(answer).await;
+                let (answer, cost) = measure_cpu_time(answer).await;
                 // The first request cannot reuse the snapshots of queues that streams share, so its
                 // cost is not typical and is not recorded.
                 if watch.checked_at.is_some() {
-                    watch.share.record(cost + UNMEASURED_COST);
+                    watch.share.record_cost(cost + UNMEASURED_COST);
                 }
                 watch.checked_at = Some(now);
 
@@ -207,13 +207,17 @@ impl Stream {
             sleep(INTERVAL_MIN).await;
             // Send an empty comment, because only a failed write shows that a client has gone.
             self.events.send(b":\n\n".to_vec()).await.ok()?;
-            self.caller = self.caller.renewed(&self.parts, &self.admin).await.ok()?;
+            self.caller = self
+                .caller
+                .with_current_rights(&self.parts, &self.admin)
+                .await
+                .ok()?;
         }
     }
 }
 
 /// Runs one watch through the router. A response that is too large or is not JSON becomes a 400.
-async fn answer(router: &mut Router, caller: &Caller, watched: &Watched, uri: &Uri) -> Answer {
+async fn answer(router: &mut Router, caller: &Caller, watched: &LiveRequest, uri: &Uri) -> Answer {
     let mut request = Request::new(axum::body::Body::empty());
     uri.clone_into(request.uri_mut());
     request.extensions_mut().insert(caller.clone());
@@ -227,7 +231,7 @@ async fn answer(router: &mut Router, caller: &Caller, watched: &Watched, uri: &U
     if is_json && let Ok(body) = axum::body::to_bytes(body, BODY_BYTES_MAX).await {
         return Answer {
             status: head.status,
-            missing_vhosts: head.headers.get(MISSING_VHOSTS).cloned(),
+            missing_vhosts: head.headers.get(MISSING_VHOSTS_HEADER).cloned(),
             body,
         };
     }

@@ -10,11 +10,11 @@ use axum::http::request::Parts;
 use axum::response::IntoResponse as _;
 use axum::routing::get;
 use axum::{Extension, Router};
-use menzil_base::config::url_path;
+use menzil_base::config::normalize_url_path;
 
 use crate::http::prelude::*;
-use crate::http::transport::quota::{Party, Quota, RequestPermit};
-use crate::metrics::{self, Detail, Scope};
+use crate::http::transport::quota::{Quota, QuotaKey, RequestPermit};
+use crate::metrics::{self, DetailFilter, Scope};
 
 /// Returns the router of the metrics port.
 pub fn metrics_router(admin: &Admin) -> Router {
@@ -22,7 +22,7 @@ pub fn metrics_router(admin: &Admin) -> Router {
         .route("/metrics", get(default_metrics))
         .route("/metrics/{scope}", get(scoped_metrics));
     let configured_path = &admin.node.settings.metrics_path;
-    let path = url_path(configured_path);
+    let path = normalize_url_path(configured_path);
     if !configured_path.is_empty() && path != "/metrics" {
         router = router
             .route(
@@ -54,7 +54,10 @@ async fn scoped_metrics(
 ) -> Reply {
     // Per-object responses can be large, so all scrapers share one limit on concurrent requests.
     permit
-        .acquire(&Quota::of(&admin.node, Party::Scrapers), &Method::GET)
+        .acquire(
+            &Quota::get_or_create(&admin.node, QuotaKey::Scrapers),
+            &Method::GET,
+        )
         .await;
     scrape(admin, scope(&name, &query)?).await
 }
@@ -92,10 +95,10 @@ pub(crate) async fn metrics_of_scope(
 }
 
 fn scope(name: &str, query: &Query) -> Result<Scope, ApiError> {
-    let values = |key| query.all(key).map(str::to_owned).collect();
+    let values = |key| query.values(key).map(str::to_owned).collect();
     match name {
         "per-object" => Ok(Scope::PerObject),
-        "detailed" => Ok(Scope::Detailed(Detail {
+        "detailed" => Ok(Scope::Detailed(DetailFilter {
             groups: values("family"),
             virtual_hosts: values("vhost"),
             queues: values("queue"),
@@ -106,7 +109,7 @@ fn scope(name: &str, query: &Query) -> Result<Scope, ApiError> {
 
 async fn scrape(admin: Admin, scope: Scope) -> Reply {
     let monitor = Arc::clone(&admin.backups.monitor);
-    let lock = admin.scrapes;
+    let lock = admin.scrape_lock;
     let text = metrics::scrape(admin.node, admin.ingest, admin.links, monitor, lock, scope)
         .await
         .map_err(ApiError::internal)?;

@@ -8,12 +8,12 @@ use menzil_model::fact::ExchangeKind;
 use menzil_node::auth::users::Tag;
 
 use crate::cluster_status::{Report, Reports};
-use crate::definitions::at_start::{CLUSTER_TAGS, tags_of};
-use crate::history::{Group, Reading};
+use crate::definitions::at_start::{CLUSTER_TAGS, parse_tags};
+use crate::history::{MetricGroup, ObjectMetrics};
 use crate::http::clients::connections;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
-use crate::http::request::read_request::{ReadRequest, extend};
+use crate::http::request::change::VhostRequest;
+use crate::http::request::read_request::{ReadRequest, extend_object};
 use crate::http::response::rates::Rates;
 
 /// Returns versions, listeners, and totals for the virtual hosts visible to the user.
@@ -25,9 +25,13 @@ pub(crate) async fn overview(State(admin): State<Admin>, mut request: ReadReques
         request.shards = vec![request.caller.visible_shard(&request.node, vhost)?];
     }
     // The survey has the recent status reports of the other nodes, which list their listeners.
-    let others = admin.survey.recent(&admin.node).await;
+    let others = admin.peer_reports.recent(&admin.node).await;
     request
-        .answer(move |request, rates| request.query.object(overview_of(request, rates, &others)))
+        .respond_with(move |request, rates| {
+            request
+                .query
+                .object_response(overview_of(request, rates, &others))
+        })
         .await
 }
 
@@ -41,9 +45,9 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
     let mut consumers = 0;
     let mut oldest = Vec::new();
     for shard in &request.shards {
-        let lengths = request.lengths(shard);
+        let lengths = request.queue_totals(shard);
         let objects = shard.inspect(Shard::summary_of_objects);
-        readings.push(Reading::of_virtual_host(shard, lengths));
+        readings.push(ObjectMetrics::from_vhost(shard, lengths));
         oldest.extend(
             lengths
                 .oldest
@@ -56,8 +60,8 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
     }
 
     // Churn is the creation and deletion of objects. The node counts some of it itself.
-    let mut churn = rates.sum(&readings, Group::Churn);
-    churn.extend(rates.sum(&[Reading::of_node(node)], Group::Churn));
+    let mut churn = rates.sum(&readings, MetricGroup::Churn);
+    churn.extend(rates.sum(&[ObjectMetrics::from_node(node)], MetricGroup::Churn));
     let settings = &node.settings;
     let catalog = node.catalog.read();
     let cluster_tags = catalog.global_parameters.get([CLUSTER_TAGS]);
@@ -65,35 +69,35 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
     let mut object = json!({
         "cluster_name": catalog.cluster_name(),
         "cluster_tags": cluster_tags.filter(|tags| tags.is_object()).unwrap_or(&no_tags),
-        "node_tags": tags_of(&settings.node_tags),
+        "node_tags": parse_tags(&settings.node_tags),
         "management_version": RABBITMQ_VERSION,
         "erlang_version": "",
         "erlang_full_version": "",
         "default_queue_type": settings.default_queue_type,
-        "is_op_policy_updating_enabled": !settings.disables("operator_policy_changes"),
+        "is_op_policy_updating_enabled": !settings.is_feature_disabled("operator_policy_changes"),
         "disable_stats": false,
         "statistics_db_event_queue": 0,
-        "message_stats": rates.sum(&readings, Group::Messages),
-        "queue_totals": rates.sum(&readings, Group::Length),
+        "message_stats": rates.sum(&readings, MetricGroup::Messages),
+        "queue_totals": rates.sum(&readings, MetricGroup::Length),
         "oldest_message": oldest.iter().max_by_key(|message| message.seconds),
         "churn_rates": churn,
         "object_totals": {
-            "connections": connections::seen(request).count(),
+            "connections": connections::visible_connections(request).count(),
             "channels": channels,
             "consumers": consumers,
             "exchanges": exchanges,
             "queues": queues,
         },
     });
-    extend(&mut object, product(node));
-    if request.caller.has(Tag::Monitoring) {
-        extend(&mut object, listeners(node, others));
+    extend_object(&mut object, product_fields(node));
+    if request.caller.has_tag(Tag::Monitoring) {
+        extend_object(&mut object, listeners(node, others));
     }
     object
 }
 
 /// Returns the fields that describe the product, such as its name, version and exchange types.
-pub(crate) fn product(node: &Node) -> Value {
+pub(crate) fn product_fields(node: &Node) -> Value {
     let kinds = ExchangeKind::ALL.map(|kind| json!({ "name": kind.name(), "enabled": true }));
     let settings = &node.settings;
     let name = if settings.product_name.is_empty() {
@@ -117,7 +121,7 @@ pub(crate) fn product(node: &Node) -> Value {
 
 /// Returns the listeners of this node, followed by those of the other reachable nodes.
 fn listeners(node: &Node, others: &Reports) -> Value {
-    let mut report = Report::of(node);
+    let mut report = Report::from_node(node);
     for other in others.values() {
         report.listeners.extend_from_slice(&other.listeners);
         report.contexts.extend_from_slice(&other.contexts);
@@ -135,7 +139,7 @@ pub(crate) async fn version() -> Reply {
 /// Checks that a channel can be opened in the virtual host and that the journal is committing.
 #[cfg_attr(test, utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node",
     responses((status = 200, body = schemas::HealthCheck))))]
-pub(crate) async fn aliveness(change: Change) -> Reply {
+pub(crate) async fn aliveness(change: VhostRequest) -> Reply {
     // No work is needed, because `execute` itself opens a channel and waits for a commit.
     change.execute(|_| async { Ok(()) }).await?;
     ok(&json!({ "status": "ok" }))
@@ -145,8 +149,8 @@ pub(crate) async fn aliveness(change: Change) -> Reply {
 #[cfg_attr(test, utoipa::path(delete, path = "/api/reset", tag = "node"))]
 pub(crate) async fn reset(request: ReadRequest) -> Reply {
     request
-        .answer(|request, _| {
-            request.history.forget();
+        .respond_with(|request, _| {
+            request.history.clear();
             no_content()
         })
         .await

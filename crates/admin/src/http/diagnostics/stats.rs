@@ -1,13 +1,13 @@
 //! `/api/stats`: the counters that `menzil stats` prints.
 
 use crate::http::prelude::*;
-use crate::http::request::change::{existing_shard, missing_object};
+use crate::http::request::change::{existing_shard, object_not_found};
 use crate::stats;
 
 /// Returns the counters of the connections, the journal, and every virtual host and queue.
 #[cfg_attr(test, utoipa::path(get, path = "/api/stats", tag = "node"))]
 pub(crate) async fn all(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    blocking(move || ok(&stats::all(&node, &caller.visible_shards(&node)))).await
+    run_blocking(move || ok(&stats::node_stats(&node, &caller.visible_shards(&node)))).await
 }
 
 /// Returns the counters of one queue.
@@ -19,11 +19,11 @@ pub(crate) async fn queue(
     State(node): State<Arc<Node>>,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
-    blocking(move || ok(&of_queue(&node, &vhost, &name)?)).await
+    run_blocking(move || ok(&queue_counters(&node, &vhost, &name)?)).await
 }
 
-pub(crate) fn of_queue(node: &Node, vhost: &str, name: &str) -> Result<Value, ApiError> {
+pub(crate) fn queue_counters(node: &Node, vhost: &str, name: &str) -> Result<Value, ApiError> {
     let queue = existing_shard(node, vhost)?.queue_stats(name.as_bytes());
-    let queue = queue.ok_or_else(|| missing_object("queue", name.as_bytes(), vhost))?;
-    Ok(stats::of_queue(&queue))
+    let queue = queue.ok_or_else(|| object_not_found("queue", name.as_bytes(), vhost))?;
+    Ok(stats::queue_stats(&queue))
 }

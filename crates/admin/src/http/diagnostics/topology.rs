@@ -16,11 +16,11 @@ use std::collections::BTreeMap;
 use menzil_model::Name;
 use serde::Serialize;
 
-use self::fold::{Focus, Folded, Unit};
-use self::graph::{Graph, Link, LinkKind, Role, Vertex};
-use super::explain::with_surroundings;
+use self::fold::{Focus, GroupedGraph, VertexGroup};
+use self::graph::{Graph, Link, LinkKind, Vertex, VertexKind};
+use super::explain::with_server_context;
 use crate::http::prelude::*;
-use crate::http::request::change::missing;
+use crate::http::request::change::not_found_with_reason;
 use crate::http::request::read_request::{ReadRequest, text};
 use crate::links::LinkSummary;
 
@@ -109,18 +109,18 @@ struct TopologyEdge {
 pub(crate) async fn show(State(admin): State<Admin>, request: ReadRequest) -> Reply {
     admin.links.refresh().await;
     request
-        .answer(move |request, rates| {
+        .respond_with(move |request, rates| {
             let shard = request.shard()?;
-            let mut graph = Graph::of(shard, &request.history, rates.now_ms(shard));
+            let mut graph = Graph::from_shard(shard, &request.history, rates.now_ms(shard));
             let node = &request.node;
             // The surroundings are the collections and links that the caller may see.
-            with_surroundings(
+            with_server_context(
                 node,
                 &request.caller,
                 shard.name.as_bytes(),
                 admin.links.list(),
                 |surroundings| {
-                    graph.add_collections(node, shard, surroundings.may_read);
+                    graph.add_collections(node, shard, surroundings.may_read_collection);
                     graph.add_links(&shard.name, surroundings);
                 },
             );
@@ -128,7 +128,7 @@ pub(crate) async fn show(State(admin): State<Admin>, request: ReadRequest) -> Re
             let focus = request.query.text("focus").map(|id| focus_of(&graph, id));
             ok(&topology_map(
                 &graph,
-                &Folded::of(&graph, focus.transpose()?),
+                &GroupedGraph::new(&graph, focus.transpose()?),
             ))
         })
         .await
@@ -140,7 +140,7 @@ fn focus_of(graph: &Graph<'_>, id: &str) -> Result<Focus, ApiError> {
     let (vertex, object_kind) = match kind {
         "exchange" => (graph.exchanges.get(name.as_bytes()), kind),
         "queue" | "group" => (graph.queues.get(name.as_bytes()), "queue"),
-        "collection" | "link" => (graph.others.get(id), kind),
+        "collection" | "link" => (graph.collections_and_links.get(id), kind),
         _ => {
             return Err(ApiError::bad_request(
                 "focus: expected exchange:NAME, queue:NAME, group:NAME, collection:NAME or link:HASH",
@@ -148,9 +148,9 @@ fn focus_of(graph: &Graph<'_>, id: &str) -> Result<Focus, ApiError> {
         }
     };
     let vertex = vertex.ok_or_else(|| {
-        missing(&format!(
+        not_found_with_reason(&format!(
             "focus: there is no {object_kind} '{}'",
-            Name::cut(name.as_bytes())
+            Name::truncated_from(name.as_bytes())
         ))
     })?;
     Ok(Focus {
@@ -162,23 +162,23 @@ fn focus_of(graph: &Graph<'_>, id: &str) -> Result<Focus, ApiError> {
 /// Combines the routes between the shown nodes into edges. `nodes` is keyed by unit index.
 fn edges_between(
     graph: &Graph<'_>,
-    folded: &Folded,
+    folded: &GroupedGraph,
     nodes: &BTreeMap<usize, TopologyNode>,
 ) -> Vec<TopologyEdge> {
     let mut edges = BTreeMap::new();
     for link in &graph.links {
-        let from = folded.unit_of(link.from);
-        let to = folded.unit_of(link.to);
+        let from = folded.group_of(link.from);
+        let to = folded.group_of(link.to);
         let (Some(source), Some(destination)) = (nodes.get(&from), nodes.get(&to)) else {
             continue;
         };
         let edge = edges.entry((from, to, link.kind)).or_insert_with(|| {
-            let inputs = folded.units.get(to).map_or(0, |unit| unit.inputs);
+            let inputs = folded.groups.get(to).map_or(0, |unit| unit.incoming_edges);
             // An edge has the rate of its destination only if nothing else can feed that
             // destination.
             let has_rate = destination.queues > 0
                 && inputs == 1
-                && (link.kind == LinkKind::Default || !graph.is_default_busy);
+                && (link.kind == LinkKind::Default || !graph.is_default_exchange_active);
             TopologyEdge {
                 source: source.id.clone(),
                 destination: destination.id.clone(),
@@ -193,10 +193,10 @@ fn edges_between(
     edges.into_values().collect()
 }
 
-fn topology_map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
+fn topology_map(graph: &Graph<'_>, folded: &GroupedGraph) -> TopologyMap {
     let mut nodes = BTreeMap::new();
     for &index in &folded.shown {
-        if let Some(unit) = folded.units.get(index)
+        if let Some(unit) = folded.groups.get(index)
             && let Some(node) = node(graph, unit)
         {
             nodes.insert(index, node);
@@ -207,7 +207,7 @@ fn topology_map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
     nodes.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
 
     let exchanges = folded
-        .units
+        .groups
         .iter()
         .filter(|unit| unit.is_exchange && !unit.is_unused);
     let shown = |kind| nodes.iter().filter(|node| node.kind == kind).count();
@@ -216,7 +216,7 @@ fn topology_map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
         omitted_exchanges: exchanges
             .count()
             .saturating_sub(shown(TopologyNodeKind::Exchange)),
-        omitted_others: graph.others.len().saturating_sub(others),
+        omitted_others: graph.collections_and_links.len().saturating_sub(others),
         omitted_queues: graph
             .queues
             .len()
@@ -242,27 +242,32 @@ impl TopologyEdge {
 }
 
 /// Describes a unit as a node. A group takes its ID from the member whose name sorts first.
-fn node(graph: &Graph<'_>, unit: &Unit) -> Option<TopologyNode> {
+fn node(graph: &Graph<'_>, unit: &VertexGroup) -> Option<TopologyNode> {
     let members = || unit.members().filter_map(|index| graph.vertices.get(index));
     let first: &Vertex = members().min_by_key(|vertex| &vertex.name)?;
     let count = unit.members().count();
     let name = text(&first.name);
-    let (kind, id, queues) = match &first.role {
-        Role::Exchange(_) => (TopologyNodeKind::Exchange, format!("exchange:{name}"), 0),
-        Role::Collection => (
+    let (kind, id, queues) = match &first.kind {
+        VertexKind::Exchange(_) => (TopologyNodeKind::Exchange, format!("exchange:{name}"), 0),
+        VertexKind::Collection => (
             TopologyNodeKind::Collection,
             format!("collection:{name}"),
             0,
         ),
-        Role::Link(_) => {
+        VertexKind::Link(_) => {
             let index = unit.members().next()?;
-            let (id, _) = graph.others.iter().find(|(_, vertex)| **vertex == index)?;
+            let (id, _) = graph
+                .collections_and_links
+                .iter()
+                .find(|(_, vertex)| **vertex == index)?;
             (TopologyNodeKind::Link, id.clone(), 0)
         }
-        Role::Queue | Role::Stream if count == 1 => {
+        VertexKind::Queue | VertexKind::Stream if count == 1 => {
             (TopologyNodeKind::Queue, format!("queue:{name}"), 1)
         }
-        Role::Queue | Role::Stream => (TopologyNodeKind::Group, format!("group:{name}"), count),
+        VertexKind::Queue | VertexKind::Stream => {
+            (TopologyNodeKind::Group, format!("group:{name}"), count)
+        }
     };
     Some(TopologyNode {
         id,
@@ -272,13 +277,13 @@ fn node(graph: &Graph<'_>, unit: &Unit) -> Option<TopologyNode> {
         } else {
             fold::group_name(&first.name)
         },
-        exchange_type: if let Role::Exchange(kind) = first.role {
+        exchange_type: if let VertexKind::Exchange(kind) = first.kind {
             Some(kind)
         } else {
             None
         },
-        stream: matches!(first.role, Role::Stream),
-        link: if let Role::Link(link) = &first.role {
+        stream: matches!(first.kind, VertexKind::Stream),
+        link: if let VertexKind::Link(link) = &first.kind {
             Some(LinkSummary::clone(link))
         } else {
             None

@@ -17,7 +17,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 use serde::Serialize;
 
-use crate::http::access::topics::may_use_key;
+use crate::http::access::topics::may_use_routing_key;
 use crate::http::messaging::capture::{Capture, capture_name};
 use crate::http::objects::exchanges;
 use crate::http::prelude::*;
@@ -69,7 +69,7 @@ struct UnroutableDetails {
 )))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, rates| {
+        .respond_with(|request, rates| {
             let mut rows: Vec<_> = request
                 .shards
                 .iter()
@@ -82,7 +82,7 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
             });
             request
                 .query
-                .list(rows.iter().map(|row| json!(row)).collect())
+                .list_response(rows.iter().map(|row| json!(row)).collect())
         })
         .await
 }
@@ -101,9 +101,9 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 )))]
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let exchange = exchanges::find(request.shard()?, &name)?.definition;
-    let samples = samples::of(&request, &exchange).await?;
+    let samples = samples::readable_samples(&request, &exchange).await?;
     request
-        .answer(move |request, rates| {
+        .respond_with(move |request, rates| {
             let shard = request.shard()?;
             let name = &exchange.name;
             let now_ms = rates.now_ms(shard);
@@ -114,7 +114,7 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
                 summary: summary(shard, name, unroutable.as_ref()),
                 keys: unroutable
                     .as_ref()
-                    .map_or_else(Vec::new, |unroutable| keys::of(shard, unroutable)),
+                    .map_or_else(Vec::new, |unroutable| keys::describe(shard, unroutable)),
                 samples,
             })
         })
@@ -127,14 +127,15 @@ fn withhold_keys(
     shard: &ShardDriver,
     unroutable: &mut [UnroutableExchange],
 ) {
-    if request.caller.has(Tag::Monitoring) {
+    if request.caller.has_tag(Tag::Monitoring) {
         return;
     }
-    let user = Owner::present(&request.node.users, &request.caller.identity);
+    let user = Owner::from_identity(&request.node.users, &request.caller.identity);
     for UnroutableExchange { exchange, keys, .. } in unroutable {
         let exchange = exchange.as_bytes();
         keys.retain(|entry| {
-            may_use_key(&user, shard, exchange, entry.key.as_bytes(), Right::Read).unwrap_or(false)
+            may_use_routing_key(&user, shard, exchange, entry.key.as_bytes(), Right::Read)
+                .unwrap_or(false)
         });
     }
 }
@@ -184,7 +185,7 @@ fn summary(
         top_key: unroutable
             .and_then(|unroutable| unroutable.keys.first())
             .map(|top| text(&top.key)),
-        capture: shard.inspect(|shard| Capture::of(shard, name)),
+        capture: shard.inspect(|shard| Capture::for_exchange(shard, name)),
     }
 }
 

@@ -23,10 +23,10 @@ use menzil_core::Right;
 use menzil_documents::{Error, query};
 use menzil_model::CollectionName;
 
-use crate::http::objects::queue_snapshot::Watched;
+use crate::http::objects::queue_snapshot::LiveRequest;
 use crate::http::prelude::*;
-use crate::http::request::change::missing;
-use access::Collections;
+use crate::http::request::change::not_found_with_reason;
+use access::CollectionAccess;
 
 #[derive(Default, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -61,16 +61,16 @@ struct Collection {
 #[cfg_attr(test, utoipa::path(get, path = "/api/collections/{vhost}", tag = "documents",
     responses((status = 200, body = Listing<Collection>))))]
 pub(crate) async fn list(
-    collections: Collections,
+    collections: CollectionAccess,
     query: Query,
-    watched: Option<Extension<Watched>>,
+    watched: Option<Extension<LiveRequest>>,
 ) -> Reply {
     // Wait for the backlogs of all collections, and ignore a timeout. A request from `/api/live`
     // does not wait, because that would delay the other requests of its event stream.
     if watched.is_none() {
-        let _lag = collections.catch_up_readable(|_| true).await;
+        let _lag = collections.wait_for_readable_ingest(|_| true).await;
     }
-    blocking(move || query.list(list_readable(&collections)?)).await
+    run_blocking(move || query.list_response(list_readable(&collections)?)).await
 }
 
 /// Deletes a collection with its documents and indexes.
@@ -81,13 +81,15 @@ pub(crate) async fn list(
     utoipa::path(delete, path = "/api/collections/{vhost}/{name}", tag = "documents")
 )]
 pub(crate) async fn delete(
-    collections: Collections,
+    collections: CollectionAccess,
     Path((_, name)): Path<(String, String)>,
 ) -> Reply {
-    let name = collections.permitted(&name, Right::Configure).await?;
-    blocking(move || {
+    let name = collections
+        .require_permission(&name, Right::Configure)
+        .await?;
+    run_blocking(move || {
         // This fails with 404 unless a collection has exactly this name.
-        collections.sink_of(&name)?;
+        collections.sink_for_collection(&name)?;
         collections
             .ingest
             .drop_collection(&collections.change.shard, &name)?;
@@ -104,8 +106,8 @@ pub(crate) async fn delete(
     test,
     utoipa::path(put, path = "/api/collections/{vhost}/_owner", tag = "documents")
 )]
-pub(crate) async fn take_over(caller: Caller, collections: Collections) -> Reply {
-    blocking(move || {
+pub(crate) async fn take_over(caller: Caller, collections: CollectionAccess) -> Reply {
+    run_blocking(move || {
         collections.sink()?.take_over()?;
         log::info(
             "PostgreSQL schema taken over",
@@ -131,12 +133,12 @@ pub(crate) async fn take_over(caller: Caller, collections: Collections) -> Reply
     )
 )]
 pub(crate) async fn create_index(
-    collections: Collections,
+    collections: CollectionAccess,
     Path((_, name, path)): Path<(String, String, String)>,
 ) -> Reply {
     let name = collections.with_configurable_table(&name).await?;
-    blocking(move || {
-        let is_new = query::create_index(&*collections.sink_of(&name)?, &name, &path)?;
+    run_blocking(move || {
+        let is_new = query::create_index(&*collections.sink_for_collection(&name)?, &name, &path)?;
         collections
             .ingest
             .replicate_indexes(&collections.change.shard, &name)?;
@@ -158,12 +160,14 @@ pub(crate) async fn create_index(
     )
 )]
 pub(crate) async fn delete_index(
-    collections: Collections,
+    collections: CollectionAccess,
     Path((_, name, path)): Path<(String, String, String)>,
 ) -> Reply {
     let name = collections.with_configurable_table(&name).await?;
-    blocking(move || {
-        collections.sink_of(&name)?.drop_index(&name, &path)?;
+    run_blocking(move || {
+        collections
+            .sink_for_collection(&name)?
+            .drop_index(&name, &path)?;
         collections
             .ingest
             .replicate_indexes(&collections.change.shard, &name)?;
@@ -175,7 +179,7 @@ pub(crate) async fn delete_index(
 
 /// Returns the readable collections of the sink and of the rules, ordered by name. Blocks the
 /// thread.
-fn list_readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
+fn list_readable(collections: &CollectionAccess) -> Result<Vec<Value>, ApiError> {
     let stored = collections.sink().and_then(|sink| sink.collections());
     let failure = stored.as_ref().err().cloned();
     let mut by_name = BTreeMap::<CollectionName, Collection>::new();
@@ -193,8 +197,8 @@ fn list_readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
             refused: backlog.refused,
             dropped: backlog.dropped,
             not_json: flaws.not_json.total,
-            bad_times: flaws.times.total,
-            series_skipped: flaws.skipped.total,
+            bad_times: flaws.invalid_times.total,
+            series_skipped: flaws.skipped_readings.total,
             error: backlog
                 .error
                 .or_else(|| failure.as_ref().map(Error::to_string)),
@@ -226,7 +230,7 @@ fn list_readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
 
 fn log_change(
     message: &str,
-    collections: &Collections,
+    collections: &CollectionAccess,
     name: &CollectionName,
     more: &[log::Field<'_>],
 ) {
@@ -245,7 +249,7 @@ impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         match error {
             Error::Invalid(reason) => Self::bad_request(reason),
-            Error::NotFound(reason) => missing(&reason),
+            Error::NotFound(reason) => not_found_with_reason(&reason),
             Error::Denied(reason) => Self::not_authorised(reason),
             Error::Unavailable(reason) => Self::unavailable(reason),
         }

@@ -11,10 +11,10 @@ use menzil_node::auth::owners::rule_checker;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::metadata::ingest_rules;
 
-use crate::http::access::caller::allowed;
+use crate::http::access::caller::require_allowed;
 use crate::http::prelude::*;
-use crate::http::request::catalog::{change, creator};
-use crate::http::request::change::Change;
+use crate::http::request::catalog::{authorize_creator, change};
+use crate::http::request::change::VhostRequest;
 
 /// Lists the ingest rules of all virtual hosts.
 #[cfg_attr(test, utoipa::path(get, path = "/api/ingest-rules", tag = "documents",
@@ -23,8 +23,8 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Q
     let shards = caller
         .visible_shards(&node)
         .into_iter()
-        .filter(|shard| caller.may_access(&shard.name));
-    query.list(shards.flat_map(|shard| find(&node, &shard)).collect())
+        .filter(|shard| caller.can_access_vhost(&shard.name));
+    query.list_response(shards.flat_map(|shard| find(&node, &shard)).collect())
 }
 
 /// Lists the ingest rules of a virtual host.
@@ -36,8 +36,8 @@ pub(crate) async fn list_of_vhost(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    let shard = caller.shard(&node, &vhost)?;
-    query.list(find(&node, &shard))
+    let shard = caller.accessible_shard(&node, &vhost)?;
+    query.list_response(find(&node, &shard))
 }
 
 /// Returns an ingest rule.
@@ -49,11 +49,11 @@ pub(crate) async fn show(
     Path((vhost, name)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
-    let shard = caller.shard(&node, &vhost)?;
+    let shard = caller.accessible_shard(&node, &vhost)?;
     let rule = find(&node, &shard)
         .into_iter()
         .find(|rule| rule.get("name").is_some_and(|rule_name| *rule_name == name));
-    query.object(rule.ok_or_else(ApiError::not_found)?)
+    query.object_response(rule.ok_or_else(ApiError::not_found)?)
 }
 
 /// Returns the rules of a virtual host as JSON. Each says whether the settings define it and, if it
@@ -61,7 +61,7 @@ pub(crate) async fn show(
 fn find(node: &Node, shard: &ShardDriver) -> Vec<Value> {
     let configured = ingest_rules::configured(&node.settings, &shard.name);
     let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
-    let suspended = rule_checker(node).suspended(&shard.name);
+    let suspended = rule_checker(node).suspended_rules(&shard.name);
     let shown = rules.into_iter().map(|rule| {
         let denial = suspended
             .iter()
@@ -91,7 +91,7 @@ const SUSPENDED: &str = "suspended";
 #[cfg_attr(test, utoipa::path(put, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
     request_body = schemas::IngestRule))]
 pub(crate) async fn put(
-    request: Change,
+    request: VhostRequest,
     Path((vhost, name)): Path<(String, String)>,
     Body(mut fields): Body<serde_json::Map<String, Value>>,
 ) -> Reply {
@@ -112,7 +112,7 @@ pub(crate) async fn put(
     let checked_rule = rule.clone();
     let vhost_name = request.shard.name.clone();
     // Check the caller's permissions for the rule, and get the name to store as its creator.
-    let creator = creator(&request.node, &request.caller, move |node, owner| {
+    let creator = authorize_creator(&request.node, &request.caller, move |node, owner| {
         rule_checker(node).check(owner, &vhost_name, &checked_rule)
     })
     .await?;
@@ -121,7 +121,7 @@ pub(crate) async fn put(
     let collection = [rule.collection.as_str()];
     if let Some((_, reason)) = request
         .shard
-        .inspect(|shard| ingest_rules::case_conflict(shard, collection))
+        .inspect(|shard| ingest_rules::find_case_conflict(shard, collection))
     {
         return Err(invalid(reason));
     }
@@ -139,7 +139,10 @@ pub(crate) async fn put(
     test,
     utoipa::path(delete, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents")
 )]
-pub(crate) async fn delete(request: Change, Path((vhost, name)): Path<(String, String)>) -> Reply {
+pub(crate) async fn delete(
+    request: VhostRequest,
+    Path((vhost, name)): Path<(String, String)>,
+) -> Reply {
     check_current(&request, &name).await?;
     change(request.node, request.caller, move |draft| {
         draft.delete_ingest_rule(&vhost, &name)
@@ -149,7 +152,7 @@ pub(crate) async fn delete(request: Change, Path((vhost, name)): Path<(String, S
 }
 
 /// Checks that the caller may replace or delete the rule of that name, if there is one.
-async fn check_current(request: &Change, name: &str) -> Result<(), ApiError> {
+async fn check_current(request: &VhostRequest, name: &str) -> Result<(), ApiError> {
     let catalog = request.node.catalog.read();
     match catalog
         .ingest_rules
@@ -161,9 +164,9 @@ async fn check_current(request: &Change, name: &str) -> Result<(), ApiError> {
 }
 
 /// Requires configure permission on a rule's collection, which is checked like a queue's name.
-async fn check_collection(request: &Change, rule: &IngestRule) -> Result<(), ApiError> {
+async fn check_collection(request: &VhostRequest, rule: &IngestRule) -> Result<(), ApiError> {
     let name = &rule.collection;
-    let may_configure = request.may(Subject::Queue(name.as_bytes(), Right::Configure));
+    let may_configure = request.has_permission(Subject::Queue(name.as_bytes(), Right::Configure));
     let reason = format!("the user has no configure permission on collection '{name}'");
-    allowed(may_configure.await?, &reason)
+    require_allowed(may_configure.await?, &reason)
 }

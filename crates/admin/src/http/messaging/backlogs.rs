@@ -1,12 +1,12 @@
 //! Reads messages that wait outside of queues: delayed messages, and those of an MQTT session.
 //!
 //! Both kinds of backlog are stored in internal queues, which are read with a cursor. The extractor
-//! `Change` holds the caller and the shard, which is the state of the path's virtual host.
+//! `VhostRequest` holds the caller and the shard, which is the state of the path's virtual host.
 //!
 //! A caller sees only the messages that it could also receive. Conditions apply after that check,
 //! so a search reveals nothing about the others.
 
-use menzil_base::log::timestamp;
+use menzil_base::log::format_timestamp;
 use menzil_core::{EntryState, PeekedEntry, Right, Subject, TopicNotes};
 use menzil_model::{Escaped, Message, QueueId, Sequence, StorePurpose, text_of};
 use menzil_node::auth::access::Owner;
@@ -14,13 +14,13 @@ use menzil_node::auth::users::Tag;
 use menzil_node::inspection::peek::Cursor;
 
 use super::message_filter::Filter;
-use super::payload::{Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
-use super::peek::{COUNT_DEFAULT, format_of};
+use super::payload::{BodyFormat, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
+use super::peek::{COUNT_DEFAULT, parse_body_format};
 use super::scan;
 use crate::http::mqtt::mqtt_sessions::session_access;
-use crate::http::mqtt::retained_payloads::{TopicReader, is_allowed};
+use crate::http::mqtt::retained_payloads::{TopicReadAccess, is_allowed};
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing_object};
+use crate::http::request::change::{VhostRequest, object_not_found};
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::text;
 use crate::http::response::answer::ok_with_payloads;
@@ -82,12 +82,12 @@ struct Options {
 #[cfg_attr(test, utoipa::path(get, path = "/api/delays/{vhost}/{exchange}/messages", tag = "messages", params(Options),
     responses((status = 200, body = BacklogPage))))]
 pub(crate) async fn delayed(
-    change: Change,
+    change: VhostRequest,
     Path((vhost, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
     let subject = Subject::exchange(name.as_bytes(), Right::Read);
-    if !change.may(subject).await? {
+    if !change.has_permission(subject).await? {
         return Err(ApiError::not_authorised(format_args!(
             "reading delayed messages needs read permission on exchange '{}'",
             Escaped(name.as_bytes())
@@ -99,12 +99,13 @@ pub(crate) async fn delayed(
         // The internal queue exists only if the exchange delays messages.
         shard.next_arrival(store).map(|_| store)
     });
-    let store = store.ok_or_else(|| missing_object("delayed exchange", name.as_bytes(), &vhost))?;
-    let owner = Owner::present(&change.node.users, &change.caller.identity);
-    scan::read(cursor_of(&change, store), move |cursor| {
+    let store =
+        store.ok_or_else(|| object_not_found("delayed exchange", name.as_bytes(), &vhost))?;
+    let owner = Owner::from_identity(&change.node.users, &change.caller.identity);
+    scan::read(open_cursor(&change, store), move |cursor| {
         respond(&page(cursor, &query, |message| {
             let key = message.routing_key();
-            Ok(is_allowed(owner.check_binds(
+            Ok(is_allowed(owner.check_can_bind(
                 vhost.as_bytes(),
                 name.as_bytes(),
                 key,
@@ -122,7 +123,7 @@ pub(crate) async fn delayed(
 #[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}/messages", tag = "mqtt", params(Options),
     responses((status = 200, body = BacklogPage))))]
 pub(crate) async fn of_session(
-    change: Change,
+    change: VhostRequest,
     Path((_, client_id)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
@@ -134,14 +135,14 @@ pub(crate) async fn of_session(
         .filter(|(session, _)| {
             session_access(&change.node, &change.caller, Tag::Monitoring)(session)
         })
-        .ok_or_else(|| missing_object("MQTT session", id, &text(&change.shard.name)))?;
+        .ok_or_else(|| object_not_found("MQTT session", id, &text(&change.shard.name)))?;
     // Permissions refer to a session by RabbitMQ's two queue names. Either is sufficient.
     let [qos1, qos0] = [1, 0].map(|qos| format!("mqtt-subscription-{client_id}qos{qos}"));
     let may_read = change
-        .may(Subject::Queue(qos1.as_bytes(), Right::Read))
+        .has_permission(Subject::Queue(qos1.as_bytes(), Right::Read))
         .await?
         || change
-            .may(Subject::Queue(qos0.as_bytes(), Right::Read))
+            .has_permission(Subject::Queue(qos0.as_bytes(), Right::Read))
             .await?;
     if !may_read {
         return Err(ApiError::not_authorised(format_args!(
@@ -149,8 +150,9 @@ pub(crate) async fn of_session(
             Escaped(qos1.as_bytes())
         )));
     }
-    scan::read(cursor_of(&change, queue), move |cursor| {
-        let reader = TopicReader::new(&change.node, &change.caller, change.shard.name.as_bytes());
+    scan::read(open_cursor(&change, queue), move |cursor| {
+        let reader =
+            TopicReadAccess::new(&change.node, &change.caller, change.shard.name.as_bytes());
         respond(&page(cursor, &query, |message| {
             Ok(reader.may_read(topic_of(message))?)
         })?)
@@ -163,7 +165,7 @@ fn respond(page: &BacklogPage) -> Reply {
 }
 
 /// Returns a cursor at the first ready message of a queue, which loads whole bodies.
-pub(super) fn cursor_of(change: &Change, queue: QueueId) -> Cursor {
+pub(super) fn open_cursor(change: &VhostRequest, queue: QueueId) -> Cursor {
     Cursor {
         node: Arc::clone(&change.node),
         shard: Arc::clone(&change.shard),
@@ -185,8 +187,8 @@ fn page(
     query: &Query,
     may_read: impl Fn(&Message) -> Result<bool, ApiError>,
 ) -> Result<BacklogPage, ApiError> {
-    let format = format_of(query)?;
-    let filter = Filter::of(query)?;
+    let format = parse_body_format(query)?;
+    let filter = Filter::from_query(query)?;
     let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
     let count = usize::try_from(count.clamp(1, MESSAGES_MAX)).unwrap_or(1);
     start.after = Sequence(query.number("after")?.unwrap_or(0));
@@ -201,7 +203,7 @@ fn page(
         let mut bytes = 0;
         cursor.state = state;
         let batch_size = if filter.is_empty() { count } else { usize::MAX };
-        let progress = scan::walk(&mut cursor, batch_size as u64, |entry, message| {
+        let progress = scan::visit_messages(&mut cursor, batch_size as u64, |entry, message| {
             match may_read(message) {
                 Ok(true) if filter.matches(message, None, entry.body_bytes()) => {
                     let item = backlog_message(start, entry, state, message, format);
@@ -241,12 +243,12 @@ fn backlog_message(
     entry: &PeekedEntry,
     state: EntryState,
     message: &Message,
-    format: Format,
+    format: BodyFormat,
 ) -> BacklogMessage {
     let sequence = entry.sequence().0;
     // Only the entries of a session have a QoS, which distinguishes them from delayed messages.
     let qos = entry.qos();
-    let due_at = || timestamp(cursor.shard.to_system_time(&cursor.node, entry.due_at()));
+    let due_at = || format_timestamp(cursor.shard.to_system_time(&cursor.node, entry.due_at()));
     BacklogMessage {
         id: sequence.to_string(),
         due_at: qos.is_none().then(due_at),
@@ -256,7 +258,7 @@ fn backlog_message(
         message: QueueMessage {
             payload_bytes: entry.body_bytes(),
             redelivered: entry.is_redelivered(),
-            ..QueueMessage::of(message, None, format)
+            ..QueueMessage::from_message(message, None, format)
         },
         sequence,
     }

@@ -1,6 +1,6 @@
 //! `/api/exchanges/{vhost}/{name}/capture`: keeps an exchange's unroutable messages in a queue.
 //!
-//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
 //! host.
 //!
 //! A capture is three ordinary objects with one name: a fanout exchange, a queue bound to it, and a
@@ -20,8 +20,8 @@ use serde::Serialize;
 use crate::definitions::PolicyParts;
 use crate::http::objects::exchanges;
 use crate::http::prelude::*;
-use crate::http::request::catalog::{self, creator};
-use crate::http::request::change::Change;
+use crate::http::request::catalog::{self, authorize_creator};
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::text;
 use crate::policies;
@@ -51,7 +51,7 @@ pub(crate) struct Capture {
 
 impl Capture {
     /// Derives the state of an exchange's capture from the current topology.
-    pub(crate) fn of(shard: &Shard, exchange: &Name) -> Self {
+    pub(crate) fn for_exchange(shard: &Shard, exchange: &Name) -> Self {
         let name = capture_name(exchange);
         let topology = shard.topology();
         let definition = topology.exchange(exchange.as_bytes());
@@ -110,16 +110,16 @@ impl Capture {
 #[cfg_attr(test, utoipa::path(put, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
     (status = 200, description = "The capture is active", body = Capture),
 )))]
-pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn start(change: VhostRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let exchange = exchanges::find(&change.shard, &name)?.definition.name;
     let node = Arc::clone(&change.node);
     let shard = Arc::clone(&change.shard);
     let vhost = shard.name.clone();
     let checked_exchange = exchange.clone();
     let check = move |_: &Node, owner: &Owner| check_capture(owner, &vhost, &checked_exchange);
-    let creator = creator(&node, &change.caller, check).await?;
+    let creator = authorize_creator(&node, &change.caller, check).await?;
     if let Some(obstacle) = shard
-        .inspect(|shard| Capture::of(shard, &exchange))
+        .inspect(|shard| Capture::for_exchange(shard, &exchange))
         .obstacle
     {
         return Err(ApiError::bad_request(obstacle));
@@ -127,8 +127,8 @@ pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>
 
     set_creator(&change, &exchange, creator).await?;
     execute_all(change, declarations(&capture_name(&exchange)).into()).await?;
-    blocking(move || {
-        let state = || shard.inspect(|shard| Capture::of(shard, &exchange));
+    run_blocking(move || {
+        let state = || shard.inspect(|shard| Capture::for_exchange(shard, &exchange));
         if !state().active {
             set_policy(&node, &shard, &exchange)?;
         }
@@ -149,17 +149,17 @@ pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>
 #[cfg_attr(test, utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
     (status = 200, description = "The capture is stopped", body = Capture),
 )))]
-pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn stop(change: VhostRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     // The exchange may have been deleted since the capture began.
-    let exchange = name.exchange();
+    let exchange = name.exchange_name();
     let node = Arc::clone(&change.node);
     let shard = Arc::clone(&change.shard);
     let name = capture_name(&exchange);
-    let owner = Owner::present(&node.users, &change.caller.identity);
+    let owner = Owner::from_identity(&node.users, &change.caller.identity);
     let driver = Arc::clone(&shard);
     let policy = text(&name);
     let checked_exchange = exchange.clone();
-    blocking(move || {
+    run_blocking(move || {
         check_capture(&owner, &driver.name, &checked_exchange)?;
         Ok(policies::clear(
             &node,
@@ -170,7 +170,7 @@ pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>)
     })
     .await?;
     set_creator(&change, &exchange, None).await?;
-    let state = || shard.inspect(|shard| Capture::of(shard, &exchange));
+    let state = || shard.inspect(|shard| Capture::for_exchange(shard, &exchange));
     if state().messages.unwrap_or(0) == 0 {
         let deletions = vec![
             Request::QueueDelete {
@@ -193,7 +193,7 @@ pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>)
 /// Records the user who started a capture, so that the capture stops when that user loses a
 /// permission. `None` removes the record.
 async fn set_creator(
-    change: &Change,
+    change: &VhostRequest,
     exchange: &Name,
     creator: Option<String>,
 ) -> Result<(), ApiError> {
@@ -213,10 +213,10 @@ async fn set_creator(
     .await
 }
 
-async fn execute_all(change: Change, requests: Vec<Request>) -> Result<(), ApiError> {
+async fn execute_all(change: VhostRequest, requests: Vec<Request>) -> Result<(), ApiError> {
     let work = |mut client: Client| async move {
         for request in requests {
-            client.ask(request).await?;
+            client.call(request).await?;
         }
         Ok(())
     };
@@ -292,5 +292,5 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
     };
     let set = policies::set(node, shard, &name, IS_OPERATOR_POLICY, &parts)?;
     // Only the conversion of validation errors is needed here, not the description.
-    crate::http::objects::policies::described(shard, set).map(drop)
+    crate::http::objects::policies::validate_policy(shard, set).map(drop)
 }

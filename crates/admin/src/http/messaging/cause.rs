@@ -25,7 +25,7 @@ pub(crate) struct DeadLetterCause {
 }
 
 impl DeadLetterCause {
-    pub(crate) fn of(death: &LastDeath<'_>) -> Self {
+    pub(crate) fn from_death(death: &LastDeath<'_>) -> Self {
         Self {
             queue: text_of(death.queue),
             reason: text_of(death.reason),

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use menzil_base::log::timestamp;
+use menzil_base::log::format_timestamp;
 use menzil_core::{LastDeath, QueueHead};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::inspection::peek::{self, Cursor};
@@ -16,10 +16,10 @@ use serde::Serialize;
 use super::cause::DeadLetterCause;
 use super::scan;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::{ReadRequest, text};
-use crate::http::response::list::Listed;
+use crate::http::response::list::ListItem;
 
 /// The maximum number of groups in one response.
 const GROUPS_MAX: usize = 200;
@@ -48,7 +48,7 @@ impl DeadLetterQueue {
     }
 }
 
-impl Listed for DeadLetterQueue {
+impl ListItem for DeadLetterQueue {
     fn name(&self) -> Cow<'_, str> {
         Cow::from(&self.name)
     }
@@ -109,9 +109,9 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
             queues.extend(queues_of(&request.node, shard, &mut reads_left));
         }
         queues.sort_by_key(|queue| Reverse((queue.may_hold_dead_letters(), queue.messages_ready)));
-        request.query.list(queues)
+        request.query.list_response(queues)
     };
-    request.answer(move |request, _| work(request)).await
+    request.respond_with(move |request, _| work(request)).await
 }
 
 /// Lists the dead-letter queues of a virtual host.
@@ -128,11 +128,11 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     ("after" = Option<String>, Query, description = "The `next` of the previous response"),
 ), responses((status = 200, body = DeadLetterGroups))))]
 pub(crate) async fn groups(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
-    let mut cursor = scan::open(&change, &name).await?;
+    let mut cursor = scan::open_cursor(&change, &name).await?;
     // The cause is in the headers, so no bodies are loaded.
     cursor.body_bytes = 0;
     scan::read(cursor, move |cursor| {
@@ -145,7 +145,7 @@ pub(crate) async fn groups(
 /// Returns the dead-letter queues of a virtual host, ordered by name. Each head that is read from
 /// disk decrements `reads_left`.
 fn queues_of(node: &Node, shard: &ShardDriver, reads_left: &mut usize) -> Vec<DeadLetterQueue> {
-    let mut heads = peek::heads_with_sources(shard);
+    let mut heads = peek::queues_with_dead_letter_sources(shard);
     heads.retain(|(queue, sources)| *sources > 0 || queue.head.is_some());
     // Disk reads are limited, so the likeliest queues come first: those with sources, and then
     // those without consumers.
@@ -200,9 +200,11 @@ fn group_by_cause(cursor: &mut Cursor) -> DeadLetterGroups {
     }
     let mut tallies = BTreeMap::<DeadLetterCause, Tally>::new();
     // The batch size is unlimited. The scan stops when the closure returns false.
-    let progress = scan::walk(cursor, u64::MAX, |_, message| {
+    let progress = scan::visit_messages(cursor, u64::MAX, |_, message| {
         if let Some(death) = LastDeath::of(message) {
-            let tally = tallies.entry(DeadLetterCause::of(&death)).or_default();
+            let tally = tallies
+                .entry(DeadLetterCause::from_death(&death))
+                .or_default();
             tally.count += 1;
             tally.oldest = tally.oldest.into_iter().chain(death.time).min();
             if death.replays > 0 {
@@ -219,7 +221,7 @@ fn group_by_cause(cursor: &mut Cursor) -> DeadLetterGroups {
         count: tally.count,
         oldest_at: tally
             .oldest
-            .map(|seconds| timestamp(seconds.saturating_mul(1000))),
+            .map(|seconds| format_timestamp(seconds.saturating_mul(1000))),
         failed_again: tally.failed_again,
         from_clients: tally.from_clients,
     });
@@ -228,6 +230,8 @@ fn group_by_cause(cursor: &mut Cursor) -> DeadLetterGroups {
     DeadLetterGroups {
         groups,
         scanned: progress.scanned,
-        next: progress.next.map(|entry| cursor.id_of(&entry).to_string()),
+        next: progress
+            .next
+            .map(|entry| cursor.message_id(&entry).to_string()),
     }
 }

@@ -1,12 +1,12 @@
 //! `/api/delays`: lists and cancels delayed messages.
 //!
-//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
 //! host.
 //!
 //! A page is listed with the shard locked for one exchange at a time, and routing keys are read from
 //! the journal afterwards. A message that becomes due in between is listed without its key.
 
-use menzil_base::log::{self, timestamp};
+use menzil_base::log::{self, format_timestamp};
 use menzil_core::{Delay, DelaySummary, EntryState, Right, Subject};
 use menzil_model::fact::{ExchangeKind, read_routing_key};
 use menzil_model::{Name, QueueId, Sequence, Set, StorePurpose};
@@ -15,12 +15,12 @@ use menzil_node::auth::users::Tag;
 use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
 use serde::Serialize;
 
-use super::backlogs::cursor_of;
-use crate::http::access::topics::may_use_key;
+use super::backlogs::open_cursor;
+use crate::http::access::topics::may_use_routing_key;
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, existing_shard, missing};
+use crate::http::request::change::{VhostRequest, existing_shard, not_found_with_reason};
 use crate::http::request::read_request::{ReadRequest, text};
-use crate::http::response::list::Lazy;
+use crate::http::response::list::LazyItem;
 
 /// The maximum number of messages on a page. A page can exceed it to keep together the messages of
 /// several exchanges that share an ID.
@@ -96,8 +96,8 @@ pub(crate) struct CancelResult {
 pub(crate) async fn list_exchanges(request: ReadRequest) -> Reply {
     let work = |request: &ReadRequest| {
         let exchanges = request.shards.iter().flat_map(|shard| {
-            let due_at = move |time| timestamp(shard.to_system_time(&request.node, time));
-            shard.delays().into_iter().map(move |summary| {
+            let due_at = move |time| format_timestamp(shard.to_system_time(&request.node, time));
+            shard.delay_summaries().into_iter().map(move |summary| {
                 let exchange = DelayedExchange {
                     vhost: text(&shard.name),
                     name: text(&summary.exchange),
@@ -106,15 +106,15 @@ pub(crate) async fn list_exchanges(request: ReadRequest) -> Reply {
                     refused: summary.refused,
                     next_due_at: summary.next_due_at.map(due_at),
                 };
-                Lazy {
+                LazyItem {
                     name: exchange.name.clone(),
                     to_json: move || json!(exchange),
                 }
             })
         });
-        request.query.list(exchanges.collect())
+        request.query.list_response(exchanges.collect())
     };
-    request.answer(move |request, _| work(request)).await
+    request.respond_with(move |request, _| work(request)).await
 }
 
 /// Lists the exchanges of a virtual host that delay messages.
@@ -140,7 +140,7 @@ pub(crate) async fn list(
     query: Query,
 ) -> Reply {
     let change = open_vhost(node, caller, &vhost)?;
-    let name = query.all("exchange").next();
+    let name = query.values("exchange").next();
     if let Some(name) = name {
         require_any_right(&change, name, &[Right::Read]).await?;
     }
@@ -152,7 +152,7 @@ pub(crate) async fn list(
             readable.push(summary);
         }
     }
-    blocking(move || {
+    run_blocking(move || {
         let user = restricted_user(&change);
         ok(&build_page(
             &change.node,
@@ -184,7 +184,7 @@ pub(crate) async fn cancel(
     let ids: Option<Vec<u64>> = body.ids.iter().map(number).collect();
     let ids = ids.ok_or_else(|| ApiError::bad_request("ids: expected non-negative integers"))?;
     check_count(&ids)?;
-    blocking(move || {
+    run_blocking(move || {
         // An ID that was not checked is not cancelled, because a new message could get it.
         let checked = check_keys(&change, &exchange, &ids)?;
         let (present, absent): (Vec<u64>, Vec<u64>) =
@@ -198,7 +198,7 @@ pub(crate) async fn cancel(
 
 /// A caller to whom topic permissions apply.
 struct RestrictedUser<'a> {
-    change: &'a Change,
+    change: &'a VhostRequest,
     owner: Owner,
 }
 
@@ -215,7 +215,7 @@ impl RestrictedUser<'_> {
         let Some(key) = entry.routing_key.clone().or_else(|| self.read_key(entry)) else {
             return Ok(false);
         };
-        Ok(may_use_key(
+        Ok(may_use_routing_key(
             &self.owner,
             shard,
             exchange,
@@ -233,7 +233,7 @@ impl RestrictedUser<'_> {
                 StorePurpose::Delay,
             ))
         })?;
-        let mut cursor = cursor_of(self.change, queue);
+        let mut cursor = open_cursor(self.change, queue);
         // Only the routing key is needed, so the body is not loaded.
         cursor.body_bytes = 0;
         let message = [EntryState::Ready, EntryState::Unacknowledged]
@@ -242,26 +242,26 @@ impl RestrictedUser<'_> {
                 cursor.state = state;
                 cursor.find(entry.delay.id)?.message
             })?;
-        Some(Name::cut(message.routing_key()))
+        Some(Name::truncated_from(message.routing_key()))
     }
 }
 
 /// Returns the caller, unless it is an administrator.
-fn restricted_user(change: &Change) -> Option<RestrictedUser<'_>> {
-    let is_restricted = !change.caller.has(Tag::Administrator);
+fn restricted_user(change: &VhostRequest) -> Option<RestrictedUser<'_>> {
+    let is_restricted = !change.caller.has_tag(Tag::Administrator);
     is_restricted.then(|| RestrictedUser {
         change,
-        owner: Owner::present(&change.node.users, &change.caller.identity),
+        owner: Owner::from_identity(&change.node.users, &change.caller.identity),
     })
 }
 
 /// Returns the IDs that may be cancelled. Fails if the caller may not write one of their keys.
-fn check_keys(change: &Change, exchange: &str, ids: &[u64]) -> Result<Set<u64>, ApiError> {
+fn check_keys(change: &VhostRequest, exchange: &str, ids: &[u64]) -> Result<Set<u64>, ApiError> {
     let Some(user) = restricted_user(change) else {
         return Ok(ids.iter().copied().collect());
     };
     let shard = &change.shard;
-    let name = Name::cut(exchange.as_bytes());
+    let name = Name::truncated_from(exchange.as_bytes());
     let mut listed: Vec<_> = ids
         .iter()
         .filter_map(|id| DelayEntry::find(shard, &name, *id))
@@ -284,12 +284,12 @@ fn check_keys(change: &Change, exchange: &str, ids: &[u64]) -> Result<Set<u64>, 
     Ok(permitted)
 }
 
-/// Checks the caller's access to a virtual host. Unlike the extractor of [`Change`], it names an
+/// Checks the caller's access to a virtual host. Unlike the extractor of [`VhostRequest`], it names an
 /// unknown virtual host in the error.
-fn open_vhost(node: Arc<Node>, caller: Caller, vhost: &str) -> Result<Change, ApiError> {
+fn open_vhost(node: Arc<Node>, caller: Caller, vhost: &str) -> Result<VhostRequest, ApiError> {
     existing_shard(&node, vhost)?;
-    let shard = caller.shard(&node, vhost)?;
-    Ok(Change {
+    let shard = caller.accessible_shard(&node, vhost)?;
+    Ok(VhostRequest {
         node,
         caller,
         shard,
@@ -297,15 +297,18 @@ fn open_vhost(node: Arc<Node>, caller: Caller, vhost: &str) -> Result<Change, Ap
 }
 
 async fn has_any_right(
-    change: &Change,
+    change: &VhostRequest,
     exchange: &[u8],
     rights: &[Right],
 ) -> Result<bool, ApiError> {
-    if change.caller.has(Tag::Administrator) {
+    if change.caller.has_tag(Tag::Administrator) {
         return Ok(true);
     }
     for right in rights {
-        if change.may(Subject::exchange(exchange, *right)).await? {
+        if change
+            .has_permission(Subject::exchange(exchange, *right))
+            .await?
+        {
             return Ok(true);
         }
     }
@@ -314,7 +317,7 @@ async fn has_any_right(
 
 /// Fails with 401 unless the caller has one of the permissions.
 async fn require_any_right(
-    change: &Change,
+    change: &VhostRequest,
     exchange: &str,
     rights: &[Right],
 ) -> Result<(), ApiError> {
@@ -339,7 +342,9 @@ impl DelayEntry {
     /// Looks up a delayed message by listing the first one that follows the preceding ID.
     fn find(shard: &ShardDriver, exchange: &Name, id: u64) -> Option<Self> {
         let after = Sequence(id.checked_sub(1)?);
-        let delay = shard.list_delays(exchange.as_bytes(), after, 1)?.pop()?;
+        let delay = shard
+            .list_delayed_messages(exchange.as_bytes(), after, 1)?
+            .pop()?;
         (delay.id.0 == id).then(|| Self {
             exchange: exchange.clone(),
             delay,
@@ -363,7 +368,7 @@ pub(crate) fn page(
 
 /// Returns the delayed exchange with the given name, or all of them.
 fn exchanges_of(shard: &ShardDriver, name: Option<&str>) -> Result<Vec<DelaySummary>, ApiError> {
-    let mut exchanges = shard.delays();
+    let mut exchanges = shard.delay_summaries();
     if let Some(name) = name {
         exchanges.retain(|summary| summary.exchange.as_bytes() == name.as_bytes());
         if exchanges.is_empty() {
@@ -392,7 +397,7 @@ fn build_page(
     for summary in exchanges {
         // One extra entry shows whether there is another page.
         let delays = shard
-            .list_delays(summary.exchange.as_bytes(), after, limit + 1)
+            .list_delayed_messages(summary.exchange.as_bytes(), after, limit + 1)
             .unwrap_or_default()
             .into_iter();
         listed.extend(delays.map(|delay| DelayEntry {
@@ -447,7 +452,7 @@ fn delayed_message(
     let delay = &entry.delay;
     DelayedMessage {
         body_bytes: delay.body_bytes,
-        due_at: timestamp(shard.to_system_time(node, delay.due_at)),
+        due_at: format_timestamp(shard.to_system_time(node, delay.due_at)),
         due_in_ms: delay.due_at.saturating_sub(now),
         exchange: text(&entry.exchange),
         id: delay.id.0.to_string(),
@@ -468,7 +473,7 @@ fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [DelayEntry]) {
         .collect();
     indexes.dedup();
     let last = indexes.last().copied();
-    let Ok(facts) = node.log.facts_through(shard.id, &shard.marks, last) else {
+    let Ok(facts) = node.log.fact_reader(shard.id, &shard.commit_progress, last) else {
         return;
     };
     facts.read_each(indexes.iter().copied(), &mut |position, record| {
@@ -495,7 +500,10 @@ pub(crate) fn cancel_all(
     check_count(ids)?;
     let exchange = name.as_bytes();
     // Listing zero messages only tests whether the delayed exchange exists.
-    if shard.list_delays(exchange, Sequence(0), 0).is_none() {
+    if shard
+        .list_delayed_messages(exchange, Sequence(0), 0)
+        .is_none()
+    {
         return Err(no_exchange(name, vhost));
     }
     let mut cancelled = Vec::new();
@@ -504,7 +512,7 @@ pub(crate) fn cancel_all(
         let mut to_flush = FlushList::new();
         let mut batch = shard.batch(node);
         for id in chunk {
-            let is_cancelled = batch.cancel_delay(exchange, Sequence(*id), &mut to_flush);
+            let is_cancelled = batch.cancel_delayed_message(exchange, Sequence(*id), &mut to_flush);
             let list = if is_cancelled {
                 &mut cancelled
             } else {
@@ -515,7 +523,7 @@ pub(crate) fn cancel_all(
         drop(batch);
         node.flush(&mut to_flush);
     }
-    node.log.sync_blocking(&shard.marks)?;
+    node.log.sync_blocking(&shard.commit_progress)?;
     if !cancelled.is_empty() {
         log::info(
             "delayed messages cancelled",
@@ -539,7 +547,7 @@ fn check_count(ids: &[u64]) -> Result<(), ApiError> {
 }
 
 fn no_exchange(name: &str, vhost: &str) -> ApiError {
-    missing(&format!(
+    not_found_with_reason(&format!(
         "there is no delayed exchange {name:?} in virtual host {vhost:?}"
     ))
 }

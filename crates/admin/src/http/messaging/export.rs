@@ -2,7 +2,7 @@
 //!
 //! The export alternates between reading a chunk into memory and sending it. A chunk consists of
 //! runs, which are the batches of messages that one read of the queue returns. The extractor
-//! `Change` holds the caller and the shard, which is the state of the path's virtual host.
+//! `VhostRequest` holds the caller and the shard, which is the state of the path's virtual host.
 //!
 //! Invariant: the response ends normally only if it is complete.
 
@@ -18,18 +18,18 @@ use menzil_base::log;
 use menzil_base::message_line::MessageLine;
 use menzil_model::{Message, Properties};
 use menzil_node::inspection::reader::{Reader, spawn_blocking};
-use menzil_node::inspection::selection::{Run, Selection};
+use menzil_node::inspection::selection::{ScanBatch, Selection};
 use serde::ser::{SerializeMap as _, Serializer};
 
 use super::message_filter::Filter;
 use super::payload::PayloadEncoding;
 use super::position::destroyed_count;
-use super::selection::{self, Requeued};
+use super::selection::{self, RequeuedMessages};
 use crate::http::budget;
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing};
+use crate::http::request::change::{VhostRequest, not_found_with_reason};
 use crate::http::request::fields::Short;
-use crate::http::response::answer::{Answer, KeptBytes};
+use crate::http::response::answer::{ResponseBody, ResponseMemoryBytes};
 use crate::http::response::payload::Payload;
 use crate::message_lines::Mark;
 
@@ -39,7 +39,7 @@ const CHUNK_SCANNED_MAX: u64 = 10_000;
 
 /// An export, with the chunk that is being sent.
 struct Export {
-    change: Change,
+    change: VhostRequest,
     name: Short,
     /// Accounts for the memory of the chunk in the node's budget for responses.
     reader: Arc<Reader>,
@@ -48,7 +48,7 @@ struct Export {
     remaining: u64,
     /// Whether at least one run has been read.
     has_begun: bool,
-    chunk: Answer,
+    chunk: ResponseBody,
     /// Whether a last line reports the messages that could not be examined.
     reports_missing: bool,
     /// How many of the messages that were ready at the start have not been examined.
@@ -93,14 +93,15 @@ struct Line<'a> {
     ("cause" = Option<String>, Query, description = "As in `…/scan`"),
 ), responses((status = 200, content_type = "application/x-ndjson", body = String))))]
 pub(crate) async fn export(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
     let count = query.number("count")?.unwrap_or(u64::MAX);
-    let filter = Filter::of(&query)?;
+    let filter = Filter::from_query(&query)?;
     let is_unfiltered = filter.is_empty();
-    let (selection, queue) = selection::open(&change, &name, filter, Requeued::Exclude).await?;
+    let (selection, queue) =
+        selection::open(&change, &name, filter, RequeuedMessages::Exclude).await?;
     let expected = (is_unfiltered && !selection.is_stream).then(|| {
         [(
             HeaderName::from_static("menzil-expected"),
@@ -110,18 +111,18 @@ pub(crate) async fn export(
     let export = Box::new(Export {
         change,
         name,
-        reader: budget::reader()?,
+        reader: budget::current_reader()?,
         reports_missing: query.text("report_missing") == Some("true") && !selection.is_stream,
         unexamined: queue.ready,
         destroyed_at_start: destroyed_count(&queue),
         selection,
         remaining: count,
         has_begun: false,
-        chunk: Answer::default(),
+        chunk: ResponseBody::default(),
     });
     // A failure of the first chunk can still be reported with its reason.
     let export = export.with_next_chunk().await?;
-    let kept = axum::Extension(KeptBytes(export.chunk.memory_bytes()));
+    let kept = axum::Extension(ResponseMemoryBytes(export.chunk.memory_bytes()));
     let counts = [
         ("menzil-ready", queue.ready),
         ("menzil-unacknowledged", queue.unsettled),
@@ -139,16 +140,16 @@ impl Export {
     /// Waits until the memory budget allows loading messages, and reads the next chunk. Fails if
     /// the caller may no longer read the queue.
     async fn with_next_chunk(mut self: Box<Self>) -> Result<Box<Self>, ApiError> {
-        self.chunk = Answer::default();
-        self.reader.take_turn().await?;
+        self.chunk = ResponseBody::default();
+        self.reader.acquire_permit().await?;
         let reader = Some(Arc::clone(&self.reader));
         let export = spawn_blocking(reader, move || self.read_chunk().map(|()| self))
             .await
             .map_err(ApiError::internal)??;
-        export.reader.keep(export.chunk.memory_bytes());
+        export.reader.finish_read(export.chunk.memory_bytes());
         let change = &export.change;
         // The chunk must reveal no message whose publish is not committed.
-        change.node.log.sync(&change.shard.marks).await?;
+        change.node.log.sync(&change.shard.commit_progress).await?;
         change.caller.revalidate(&change.node)?;
         selection::check_may_read(change, &export.name).await?;
         Ok(export)
@@ -180,8 +181,8 @@ impl Export {
         {
             let run = self
                 .selection
-                .read_run()
-                .ok_or_else(|| missing("the queue was deleted"))?;
+                .read_batch()
+                .ok_or_else(|| not_found_with_reason("the queue was deleted"))?;
             self.check_complete(&run)?;
             self.has_begun = true;
             scanned += run.scanned;
@@ -190,7 +191,7 @@ impl Export {
             for selected in run.selected.into_iter().take(count) {
                 self.push_line(&selected.message, selected.is_durable)?;
             }
-            match run.next {
+            match run.next_position {
                 Some(after) => self.selection.cursor.after = after,
                 None => self.finish(),
             }
@@ -220,13 +221,13 @@ impl Export {
     }
 
     /// Fails if messages of the run were unreadable, or were discarded before they were read.
-    fn check_complete(&self, run: &Run) -> Result<(), ApiError> {
-        if let Some(id) = run.unreadable {
+    fn check_complete(&self, run: &ScanBatch) -> Result<(), ApiError> {
+        if let Some(id) = run.first_unreadable {
             return Err(ApiError::unavailable(format_args!(
                 "message {id} cannot be read: its record is damaged, or only an offline replica has it"
             )));
         }
-        let Some(removed) = &run.removed else {
+        let Some(removed) = &run.removed_offsets else {
             return Ok(());
         };
         // A busy stream discards its oldest messages all the time, so the export starts behind them.
@@ -248,7 +249,7 @@ impl Export {
 
     fn push_line(&mut self, message: &Message, is_durable: bool) -> Result<(), ApiError> {
         let line = Line {
-            mark: Mark::of(message, is_durable),
+            mark: Mark::from_message(message, is_durable),
             head: MessageLine {
                 exchange: message.exchange(),
                 routing_key: message.routing_key(),
@@ -272,7 +273,10 @@ impl Serialize for Line<'_> {
         line.serialize_entry("menzil", &self.mark)?;
         self.head.serialize_head(&mut line)?;
         line.serialize_entry("payload", &self.payload)?;
-        line.serialize_entry("payload_encoding", &PayloadEncoding::of(&self.payload))?;
+        line.serialize_entry(
+            "payload_encoding",
+            &PayloadEncoding::from_payload(&self.payload),
+        )?;
         line.end()
     }
 }
@@ -288,7 +292,7 @@ impl hyper::body::Body for Lines {
         loop {
             match &mut *self {
                 Self::Sending(export) => {
-                    if let Some(piece) = export.chunk.next_piece() {
+                    if let Some(piece) = export.chunk.next_chunk() {
                         return Poll::Ready(Some(Ok(Frame::data(piece))));
                     }
                     let sent = std::mem::replace(&mut *self, Self::Ended);

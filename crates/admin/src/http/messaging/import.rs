@@ -2,29 +2,29 @@
 //!
 //! Each line is one message as JSON. The body is read, parsed and stored in batches. A long import
 //! can span several requests, which pass on their progress as `import_position`. The extractor
-//! `Change` holds the caller and the shard, which is the state of the path's virtual host.
+//! `VhostRequest` holds the caller and the shard, which is the state of the path's virtual host.
 
 mod position;
 mod result;
 mod upload;
 
 use menzil_base::entropy::entropy;
-use menzil_core::import::{LINES_REMEMBERED, LineId};
+use menzil_core::import::{LineId, RETRY_WINDOW_LINES};
 use menzil_core::{ActionStep, ImportTarget, Publish, Right, Subject};
 use menzil_model::{Name, QueueId};
 use menzil_node::client::{Client, ImportError};
-use menzil_node::inspection::moment::Moment;
+use menzil_node::inspection::moment::QueueVersion;
 
-use self::position::Position;
+use self::position::ImportPosition;
 use self::result::{ImportStop, MessagesImported};
 use self::upload::Upload;
 use super::messages::HEADER_FRAME_BYTES;
 use super::selection::find_destination;
-use crate::http::access::caller::allowed;
+use crate::http::access::caller::require_allowed;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::Short;
-use crate::http::response::error::HadNoEffect;
+use crate::http::response::error::NoEffect;
 use crate::message_lines;
 
 /// The limit of `first_line`, which is the largest integer that every JSON parser reads exactly.
@@ -57,7 +57,7 @@ type Line = (u64, Result<Publish, ImportError>);
 ), request_body(content = String, content_type = "application/x-ndjson"),
     responses((status = 200, body = MessagesImported))))]
 pub(crate) async fn import_messages(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
     request: axum::extract::Request,
@@ -75,7 +75,7 @@ pub(crate) async fn import_messages(
         )));
     }
 
-    let allows_discard = query.condition("allow_discard")?;
+    let allows_discard = query.strict_flag("allow_discard")?;
     let mut upload = Upload::new(&change, request.into_body());
     let mut result = resume(&change, &query, queue, parser.first_line)?;
     // A random ID tells the destination which messages belong to this request.
@@ -96,7 +96,7 @@ pub(crate) async fn import_messages(
         let first = number;
         number += texts.len() as u64;
         let parser = parser.clone();
-        let lines = blocking(move || Ok(parser.parse_all(first, texts))).await?;
+        let lines = run_blocking(move || Ok(parser.parse_all(first, texts))).await?;
         let stored = result.affected;
         result = store(
             &change,
@@ -115,27 +115,27 @@ pub(crate) async fn import_messages(
 /// Returns the initial result of a request. It is already stopped if the messages of earlier
 /// requests may be gone.
 fn resume(
-    change: &Change,
+    change: &VhostRequest,
     query: &Query,
     queue: QueueId,
     line: u64,
 ) -> Result<MessagesImported, ApiError> {
-    let now = Moment::now(&change.node, &change.shard, queue);
+    let now = QueueVersion::current(&change.node, &change.shard, queue);
     let earlier = match query.text("import_position") {
-        Some(text) => Position::parse(text)?,
-        None => Position::new(now),
+        Some(text) => ImportPosition::parse(text)?,
+        None => ImportPosition::new(now),
     };
     let mut result = MessagesImported::new(earlier);
-    if !earlier.moment.is_of(&change.shard, queue) {
+    if !earlier.destination_state.is_for_queue(&change.shard, queue) {
         let reason = "the queue was deleted during the import, with the earlier lines that it \
                       still held; import them again";
         result.stop(line, ImportStop::DestinationDeleted, reason.to_owned());
-    } else if earlier.has_transient && !earlier.moment.has_same_driver(&change.shard) {
+    } else if earlier.has_transient && !earlier.destination_state.has_same_driver(&change.shard) {
         let reason = "a restart or a change of leader may have removed the transient messages of \
                       earlier lines; check the queue, and import the missing lines again";
         result.stop(line, ImportStop::Restarted, reason.to_owned());
     } else {
-        result.import_position.moment = now;
+        result.import_position.destination_state = now;
     }
     Ok(result)
 }
@@ -144,7 +144,7 @@ fn respond(result: &MessagesImported) -> Reply {
     let mut response = ok(result)?;
     if result.affected == 0 {
         // This marker tells the audit trail that the request changed nothing.
-        response.extensions_mut().insert(HadNoEffect);
+        response.extensions_mut().insert(NoEffect);
     }
     Ok(response)
 }
@@ -159,13 +159,15 @@ fn with_progress(error: ApiError, stored: u64, line: u64) -> ApiError {
         "{}; {stored} of the lines before line {line} were imported, and later ones may have been",
         error.reason()
     );
-    ApiError::unavailable(reason).after_acting()
+    ApiError::unavailable(reason).with_possible_effect()
 }
 
 /// Checks for write permission on the default exchange, and returns the destination queue.
-async fn check_destination(change: &Change, name: &Short) -> Result<QueueId, ApiError> {
-    let may_write = change.may(Subject::exchange(b"", Right::Write)).await?;
-    allowed(
+async fn check_destination(change: &VhostRequest, name: &Short) -> Result<QueueId, ApiError> {
+    let may_write = change
+        .has_permission(Subject::exchange(b"", Right::Write))
+        .await?;
+    require_allowed(
         may_write,
         "this needs write permission on exchange 'amq.default'",
     )?;
@@ -175,7 +177,7 @@ async fn check_destination(change: &Change, name: &Short) -> Result<QueueId, Api
 /// Stores a batch of lines. Each batch opens its own client, so the caller's current permissions
 /// apply.
 async fn store(
-    change: &Change,
+    change: &VhostRequest,
     name: Name,
     queue: QueueId,
     action: u64,
@@ -192,7 +194,7 @@ async fn store(
                 continue;
             }
             let step = ActionStep {
-                action,
+                action_id: action,
                 earlier_bytes: result.import_position.bytes,
             };
             let bytes = publish.as_ref().map_or(0, stored_bytes_max);
@@ -236,9 +238,9 @@ impl Parser {
     }
 
     fn parse(&self, line: u64, text: &[u8]) -> Result<Publish, ImportError> {
-        if self.import_id.is_some() && line - self.first_line >= u64::from(LINES_REMEMBERED) {
+        if self.import_id.is_some() && line - self.first_line >= u64::from(RETRY_WINDOW_LINES) {
             return Err(ImportError::Refused(format!(
-                "a request with import_id can have {LINES_REMEMBERED} lines; send the others with first_line"
+                "a request with import_id can have {RETRY_WINDOW_LINES} lines; send the others with first_line"
             )));
         }
         let parsed = message_lines::read(text).map_err(ImportError::Refused)?;

@@ -7,7 +7,7 @@ use menzil_core::LastDeath;
 use menzil_model::{Message, Name};
 
 use super::cause::DeadLetterCause;
-use super::payload::Format;
+use super::payload::BodyFormat;
 use super::properties;
 use crate::http::prelude::*;
 
@@ -60,10 +60,10 @@ impl FieldCondition {
 
 impl Filter {
     /// Parses the conditions from the query options of a request.
-    pub(crate) fn of(query: &Query) -> Result<Self, ApiError> {
+    pub(crate) fn from_query(query: &Query) -> Result<Self, ApiError> {
         let mut fields = Vec::new();
         for (option, parent) in [("header", "/headers"), ("property", "")] {
-            for text in query.all(option).filter(|text| !text.is_empty()) {
+            for text in query.values(option).filter(|text| !text.is_empty()) {
                 fields.push(FieldCondition::parse(parent, text));
             }
         }
@@ -100,7 +100,7 @@ impl Filter {
     }
 
     /// Returns how many bytes of each body must be read to apply the filter and show the message.
-    pub(super) fn body_bytes_needed(&self, format: Format) -> u64 {
+    pub(super) fn body_bytes_needed(&self, format: BodyFormat) -> u64 {
         if self.reads_bodies() {
             u64::MAX
         } else {
@@ -128,7 +128,8 @@ impl Filter {
         size: u64,
     ) -> bool {
         let has_cause = |cause: &DeadLetterCause| {
-            LastDeath::of(message).is_some_and(|death| DeadLetterCause::of(&death) == *cause)
+            LastDeath::of(message)
+                .is_some_and(|death| DeadLetterCause::from_death(&death) == *cause)
         };
         let has_key =
             |pattern: &String| matches_topic_pattern(pattern.as_bytes(), message.routing_key());

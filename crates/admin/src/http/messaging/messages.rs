@@ -1,6 +1,6 @@
 //! The HTTP routes that publish a message to an exchange and get messages from a queue.
 //!
-//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
 //! host.
 //!
 //! Both run through an in-process client that has the caller's permissions.
@@ -8,19 +8,19 @@
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
 use menzil_core::{Output, Publish};
-use menzil_node::client::{Client, FetchedMessage, Settle};
+use menzil_node::client::{Client, FetchedMessage, SettleAction};
 use serde::Serialize;
 
 use super::payload::{
-    Encoding, Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, PayloadEncoding, QueueMessage,
+    BodyFormat, Encoding, MESSAGES_BYTES_MAX, MESSAGES_MAX, PayloadEncoding, QueueMessage,
 };
 use super::properties;
 use crate::http::audit::pending::PendingRecord;
-use crate::http::budget::{self, OnlyCopy};
+use crate::http::budget::{self, NonEvictable};
 use crate::http::objects::{exchanges, queues};
 use crate::http::prelude::*;
 use crate::http::request::body;
-use crate::http::request::change::{Change, missing};
+use crate::http::request::change::{VhostRequest, not_found_with_reason};
 use crate::http::request::fields::{Count, Rest, Short};
 use crate::http::response::answer::ok_with_payloads;
 
@@ -65,17 +65,18 @@ struct PublishResult {
     (status = 503, description = "An alarm blocks publishers, or the node is drained"),
 )))]
 pub(crate) async fn publish(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     request: axum::extract::Request,
 ) -> Reply {
     let body = read_body(&change.node, request, MESSAGES_BYTES_MAX).await?;
-    exchanges::find(&change.shard, &name).map_err(|_| missing("exchange_not_found"))?;
+    exchanges::find(&change.shard, &name)
+        .map_err(|_| not_found_with_reason("exchange_not_found"))?;
     let node = Arc::clone(&change.node);
-    let publish = blocking(move || build_publish(&node, &name, body::parse(&body)?)).await?;
+    let publish = run_blocking(move || build_publish(&node, &name, body::parse(&body)?)).await?;
     let work = |mut client: Client| async move {
         client.publish(publish).await?;
-        client.next().await
+        client.next_output().await
     };
     // A return precedes the confirm of a message that was not routed.
     let Output::Confirm { accepted, .. } = change.execute(work).await? else {
@@ -103,13 +104,13 @@ fn build_publish(node: &Node, exchange: &Short, message: NewMessage) -> Result<P
             "payload: larger than message_bytes_max",
         ));
     }
-    let properties = message.properties.encoded();
+    let properties = message.properties.encode();
     // A content header must fit in one frame, or no consumer could receive the message.
     if properties.len() as u64 + HEADER_FRAME_BYTES > settings.frame_max.0 {
         return Err(ApiError::bad_request("properties: larger than frame_max"));
     }
     Ok(Publish {
-        exchange: exchange.exchange(),
+        exchange: exchange.exchange_name(),
         routing_key: message.routing_key.name(),
         mandatory: true,
         properties,
@@ -156,17 +157,17 @@ enum AckMode {
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted,
     responses((status = 200, body = Vec<QueueMessage>))))]
 pub(crate) async fn get(
-    change: Change,
+    change: VhostRequest,
     Path((vhost, name)): Path<(String, Short)>,
     Body(wanted): Body<Wanted>,
 ) -> Reply {
-    queues::find(&change.shard, &name).map_err(|_| missing("queue_not_found"))?;
+    queues::find(&change.shard, &name).map_err(|_| not_found_with_reason("queue_not_found"))?;
     let settle = match wanted.ackmode {
-        AckMode::AckRequeueTrue | AckMode::RejectRequeueTrue => Settle::Requeue,
-        AckMode::AckRequeueFalse => Settle::Acknowledge,
-        AckMode::RejectRequeueFalse => Settle::Reject,
+        AckMode::AckRequeueTrue | AckMode::RejectRequeueTrue => SettleAction::Requeue,
+        AckMode::AckRequeueFalse => SettleAction::Acknowledge,
+        AckMode::RejectRequeueFalse => SettleAction::Reject,
     };
-    let action = if settle == Settle::Requeue {
+    let action = if settle == SettleAction::Requeue {
         "messages.requeued"
     } else {
         "messages.consumed"
@@ -181,13 +182,13 @@ pub(crate) async fn get(
     );
     // The reader accounts for the memory of the response. A response with removed messages holds
     // their only copy, so it must pass a further limit before anything is removed.
-    let reader = budget::reader()?;
-    if settle != Settle::Requeue {
+    let reader = budget::current_reader()?;
+    if settle != SettleAction::Requeue {
         budget::removal::admit_get(&reader)?;
     }
 
     let node = Arc::clone(&change.node);
-    let marks = change.shard.marks.clone();
+    let marks = change.shard.commit_progress.clone();
     let count_max = wanted.count.0.min(MESSAGES_MAX);
     // The messages leave the task through a channel, so that they are available even if the commit
     // fails afterwards.
@@ -202,18 +203,18 @@ pub(crate) async fn get(
             bytes += got.message.total_bytes();
             messages.push(got);
         }
-        if settle != Settle::Requeue && count_max > 0 {
-            client.note_reader(&name.name());
+        if settle != SettleAction::Requeue && count_max > 0 {
+            client.record_reader(&name.name());
         }
         // Charge the fetched messages to the memory budget for responses.
-        reader.keep(bytes);
+        reader.finish_read(bytes);
         if !messages.is_empty()
             && let Some(mut record) = record
         {
             record.add_detail("messages", messages.len());
             record.finish().await;
         }
-        if settle != Settle::Requeue && !messages.is_empty() {
+        if settle != SettleAction::Requeue && !messages.is_empty() {
             // The response must reveal no message whose publish is not committed.
             node.log.sync(&marks).await?;
         }
@@ -226,17 +227,17 @@ pub(crate) async fn get(
     let messages = settled.await.unwrap_or_default();
     // After a failed commit, the messages may have been removed nevertheless. They are returned
     // instead of the error, because this could be their only copy.
-    if settle == Settle::Requeue || messages.is_empty() {
+    if settle == SettleAction::Requeue || messages.is_empty() {
         committed?;
     }
-    blocking(move || {
+    run_blocking(move || {
         let items: Vec<_> = messages
             .iter()
             .map(|got| queue_message(got, &wanted))
             .collect();
         let mut response = ok_with_payloads(&items, items.iter().map(|item| &item.payload))?;
-        if settle != Settle::Requeue {
-            response.extensions_mut().insert(OnlyCopy);
+        if settle != SettleAction::Requeue {
+            response.extensions_mut().insert(NonEvictable);
         }
         Ok(response)
     })
@@ -244,14 +245,14 @@ pub(crate) async fn get(
 }
 
 fn queue_message(got: &FetchedMessage, wanted: &Wanted) -> QueueMessage {
-    let format = Format {
+    let format = BodyFormat {
         encoding: wanted.encoding,
         truncate: wanted.truncate.map(|bytes| bytes.0),
     };
     QueueMessage {
         message_count: got.message_count.into(),
         redelivered: got.redelivered,
-        ..QueueMessage::of(&got.message, got.properties.as_deref(), format)
+        ..QueueMessage::from_message(&got.message, got.properties.as_deref(), format)
     }
 }
 

@@ -52,7 +52,7 @@ pub(crate) enum Encoding {
 
 /// How a body is shown.
 #[derive(Clone, Copy)]
-pub(crate) struct Format {
+pub(crate) struct BodyFormat {
     pub(crate) encoding: Encoding,
     /// The maximum number of bytes to show of each body.
     pub(crate) truncate: Option<u64>,
@@ -62,17 +62,17 @@ impl QueueMessage {
     /// Converts a message, with `redelivered` false and a `message_count` of 0. If
     /// `properties_with_counts` is given, it replaces the stored properties, which lack the
     /// delivery counts.
-    pub(crate) fn of(
+    pub(crate) fn from_message(
         message: &Message,
         properties_with_counts: Option<&[u8]>,
-        format: Format,
+        format: BodyFormat,
     ) -> Self {
         let bytes_max = format.truncate.unwrap_or(u64::MAX);
         let payload = match format.encoding {
             Encoding::Auto => Payload::text_or_base64(message, bytes_max),
             Encoding::Base64 => Payload::base64(message, bytes_max),
         };
-        let payload_encoding = PayloadEncoding::of(&payload);
+        let payload_encoding = PayloadEncoding::from_payload(&payload);
         Self {
             exchange: text_of(message.exchange()),
             message_count: 0,
@@ -89,7 +89,7 @@ impl QueueMessage {
 }
 
 impl PayloadEncoding {
-    pub(crate) fn of(payload: &Payload) -> Self {
+    pub(crate) fn from_payload(payload: &Payload) -> Self {
         if payload.is_text() {
             Self::String
         } else {
@@ -105,7 +105,7 @@ fn properties_as_json<S: Serializer>(encoded: &[u8], serializer: S) -> Result<S:
 }
 
 /// Copies the first `bytes` bytes of a body.
-pub(crate) fn body_start(message: &Message, bytes: u64) -> Vec<u8> {
+pub(crate) fn body_prefix(message: &Message, bytes: u64) -> Vec<u8> {
     let length = usize::try_from(bytes.min(message.body_bytes())).unwrap_or_default();
     let mut body = Vec::with_capacity(length);
     for part in message.body_parts() {

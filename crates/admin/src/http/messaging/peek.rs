@@ -1,12 +1,12 @@
 //! Shows the messages of a queue without consuming them.
 //!
-//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
 //! host. These routes use it only to read. An entry is a message's place in a queue, and a cursor
 //! reads the entries that are in one state, such as ready.
 
 use axum::http::header;
 use axum::response::IntoResponse as _;
-use menzil_base::log::timestamp;
+use menzil_base::log::format_timestamp;
 use menzil_core::{EntryState, PeekedEntry};
 use menzil_model::{Message, Sequence};
 use menzil_node::driver::connection_view::connection;
@@ -14,13 +14,13 @@ use menzil_node::inspection::peek::Cursor;
 use serde::Serialize;
 
 use super::message_filter::Filter;
-use super::payload::{Encoding, Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
+use super::payload::{BodyFormat, Encoding, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
 use super::scan;
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing};
+use crate::http::request::change::{VhostRequest, not_found_with_reason};
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::text;
-use crate::http::response::answer::{Answer, ok_with_payloads};
+use crate::http::response::answer::{ResponseBody, ok_with_payloads};
 use crate::http::response::payload::Payload;
 
 /// Messages that are returned if `count` is not given.
@@ -117,11 +117,11 @@ struct Options {
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages", tag = "messages", params(Options),
     responses((status = 200, body = Vec<PeekedMessage>))))]
 pub(crate) async fn list(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
-    let cursor = scan::open(&change, &name).await?;
+    let cursor = scan::open_cursor(&change, &name).await?;
     scan::read(cursor, move |cursor| {
         let found = scan_matching(cursor, &query)?.messages;
         ok_with_payloads(&found, payloads(&found))
@@ -133,11 +133,11 @@ pub(crate) async fn list(
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/scan", tag = "messages", params(Options),
     responses((status = 200, body = MessageScan))))]
 pub(crate) async fn search(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
-    let cursor = scan::open(&change, &name).await?;
+    let cursor = scan::open_cursor(&change, &name).await?;
     scan::read(cursor, move |cursor| {
         let found = scan_matching(cursor, &query)?;
         ok_with_payloads(&found, payloads(&found.messages))
@@ -151,12 +151,12 @@ pub(crate) async fn search(
     ("truncate" = Option<u64>, Query, description = "Truncates the payload to this many bytes"),
 ), responses((status = 200, body = PeekedMessage))))]
 pub(crate) async fn show(
-    change: Change,
+    change: VhostRequest,
     Path((_, name, id)): Path<(String, Short, u64)>,
     query: Query,
 ) -> Reply {
-    let mut cursor = scan::open(&change, &name).await?;
-    let format = format_of(&query)?;
+    let mut cursor = scan::open_cursor(&change, &name).await?;
+    let format = parse_body_format(&query)?;
     cursor.body_bytes = format.truncate.unwrap_or(u64::MAX);
     scan::read(cursor, move |cursor| {
         let (entry, message) = find(cursor, id)?;
@@ -171,13 +171,13 @@ pub(crate) async fn show(
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages/{id}/body", tag = "messages",
     responses((status = 200, content_type = "application/octet-stream", body = String))))]
 pub(crate) async fn download(
-    change: Change,
+    change: VhostRequest,
     Path((_, name, id)): Path<(String, Short, u64)>,
 ) -> Reply {
-    let cursor = scan::open(&change, &name).await?;
+    let cursor = scan::open_cursor(&change, &name).await?;
     scan::read(cursor, move |cursor| {
         let (_, message) = find(cursor, id)?;
-        let mut body = Answer::default();
+        let mut body = ResponseBody::default();
         body.push(Payload::verbatim(message.body_parts()));
         let disposition = format!("attachment; filename=\"message-{id}.bin\"");
         let headers = [
@@ -195,8 +195,8 @@ fn payloads(messages: &[PeekedMessage]) -> impl Iterator<Item = &Payload> {
 
 /// Scans the queue for one page of the messages that match the query. Blocks the thread.
 fn scan_matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError> {
-    let format = format_of(query)?;
-    let filter = Filter::of(query)?;
+    let format = parse_body_format(query)?;
+    let filter = Filter::from_query(query)?;
     let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
     cursor.state = state_of(query)?;
     scan::seek(cursor, query)?;
@@ -215,7 +215,7 @@ fn scan_matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiE
     let mut messages = Vec::new();
     let mut bytes = 0;
     // The scan continues while the closure returns true.
-    let progress = scan::walk(cursor, batch_size, |entry, message| {
+    let progress = scan::visit_messages(cursor, batch_size, |entry, message| {
         let properties_with_counts = entry.counted_properties(message);
         if filter.matches(
             message,
@@ -232,14 +232,16 @@ fn scan_matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiE
     Ok(MessageScan {
         messages,
         scanned: progress.scanned,
-        next: progress.next.map(|entry| cursor.id_of(&entry).to_string()),
+        next: progress
+            .next
+            .map(|entry| cursor.message_id(&entry).to_string()),
     })
 }
 
 /// Finds a message in any state, and sets the cursor to that state.
 fn find(cursor: &mut Cursor, id: u64) -> Result<(PeekedEntry, Arc<Message>), ApiError> {
     use EntryState::{Ready, Retrying, Unacknowledged};
-    let sequence = cursor.place_of(id);
+    let sequence = cursor.locate(id);
     // The ready messages are searched again at the end, in case of a concurrent requeue.
     [Ready, Unacknowledged, Retrying, Ready]
         .into_iter()
@@ -248,7 +250,7 @@ fn find(cursor: &mut Cursor, id: u64) -> Result<(PeekedEntry, Arc<Message>), Api
             let item = cursor.find(sequence?)?;
             Some((item.entry, item.message?))
         })
-        .ok_or_else(|| missing(&format!("message {id} is not in the queue")))
+        .ok_or_else(|| not_found_with_reason(&format!("message {id} is not in the queue")))
 }
 
 /// Converts a message for the response. Its `message_count` is the number of ready messages that
@@ -257,7 +259,7 @@ fn describe_message(
     cursor: &Cursor,
     entry: &PeekedEntry,
     message: &Message,
-    format: Format,
+    format: BodyFormat,
 ) -> PeekedMessage {
     let properties_with_counts = entry.counted_properties(message);
     let (state, message_count) = match cursor.state {
@@ -266,21 +268,21 @@ fn describe_message(
         EntryState::Retrying => (MessageState::Retrying, 0),
     };
     PeekedMessage {
-        id: cursor.id_of(entry).to_string(),
+        id: cursor.message_id(entry).to_string(),
         state,
         holder: None,
         arrived_at: entry
             .arrival_time()
             .filter(|arrival| arrival.is_exact)
-            .map(|arrival| timestamp(cursor.shard.to_system_time(&cursor.node, arrival.at))),
+            .map(|arrival| format_timestamp(cursor.shard.to_system_time(&cursor.node, arrival.at))),
         retry_at: entry
             .retry_at
-            .map(|at| timestamp(cursor.shard.to_system_time(&cursor.node, at))),
+            .map(|at| format_timestamp(cursor.shard.to_system_time(&cursor.node, at))),
         message: QueueMessage {
             message_count,
             payload_bytes: entry.body_bytes(),
             redelivered: entry.is_redelivered(),
-            ..QueueMessage::of(message, properties_with_counts.as_deref(), format)
+            ..QueueMessage::from_message(message, properties_with_counts.as_deref(), format)
         },
         sequence: entry.sequence(),
     }
@@ -292,7 +294,7 @@ fn add_holders(cursor: &Cursor, messages: &mut [PeekedMessage]) {
         return;
     }
     let sequences: Vec<_> = messages.iter().map(|message| message.sequence).collect();
-    for holder in cursor.holders(&sequences) {
+    for holder in cursor.holding_channels(&sequences) {
         let index = sequences.binary_search(&holder.sequence).ok();
         if let Some(message) = index.and_then(|index| messages.get_mut(index))
             && let Some(connection) = connection(&cursor.node, holder.channel.connection)
@@ -306,14 +308,14 @@ fn add_holders(cursor: &Cursor, messages: &mut [PeekedMessage]) {
     }
 }
 
-pub(crate) fn format_of(query: &Query) -> Result<Format, ApiError> {
+pub(crate) fn parse_body_format(query: &Query) -> Result<BodyFormat, ApiError> {
     let encoding = match query.text("encoding") {
         None | Some("auto") => Encoding::Auto,
         Some("base64") => Encoding::Base64,
         Some(_) => return Err(ApiError::bad_request("encoding: expected auto or base64")),
     };
     let truncate = query.number("truncate")?;
-    Ok(Format { encoding, truncate })
+    Ok(BodyFormat { encoding, truncate })
 }
 
 fn state_of(query: &Query) -> Result<EntryState, ApiError> {

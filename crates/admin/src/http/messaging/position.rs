@@ -16,7 +16,7 @@ use menzil_core::{DryRunTotals, FullTargets, QueueView};
 use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::inspection::moment::Moment;
+use menzil_node::inspection::moment::QueueVersion;
 use menzil_node::inspection::selection::Selection;
 
 use crate::http::prelude::*;
@@ -34,23 +34,23 @@ pub(super) struct Position {
     /// The arrival number or stream offset of the first message that is too new to be selected.
     pub(super) end: u64,
     /// Identifies the source queue and the state of its log when the action began.
-    pub(super) began: Moment,
+    pub(super) initial_state: QueueVersion,
     /// How many messages the requests so far have examined.
     pub(super) examined: u64,
     /// How many of the messages that were ready at the start no request has examined.
     pub(super) unexamined: u64,
     /// What the action has added to its destination so far, or would have added in a dry run.
-    pub(super) checked: DryRunTotals,
+    pub(super) added: DryRunTotals,
     /// How many of the examined messages were skipped.
     pub(super) skipped: u64,
     /// The source's [`destroyed_count`] at the start, plus what this action has deleted.
     pub(super) destroyed: u64,
     /// The next offset of a destination stream when the last request ended.
-    pub(super) offset: u64,
+    pub(super) destination_offset: u64,
     /// The targets that were full earlier in a replay.
-    pub(super) full: FullTargets,
+    pub(super) full_targets: FullTargets,
     /// The ranges of the entries that were ready at the start, in ascending order.
-    pub(super) ready: Arc<[Range]>,
+    pub(super) ready_ranges: Arc<[Range]>,
 }
 
 impl Position {
@@ -65,15 +65,15 @@ impl Position {
             destination,
             after: selection.cursor.after,
             end: selection.end,
-            began: selection.began,
+            initial_state: selection.start_version,
             examined: 0,
             unexamined: source.ready,
             skipped: 0,
             destroyed: destroyed_count(source),
-            offset: 0,
-            full: FullTargets::default(),
-            checked: DryRunTotals::default(),
-            ready: selection.ready.clone().unwrap_or_default(),
+            destination_offset: 0,
+            full_targets: FullTargets::default(),
+            added: DryRunTotals::default(),
+            ready_ranges: selection.ready_ranges.clone().unwrap_or_default(),
         };
         if start.to_string().len() > TEXT_BYTES_MAX {
             return Err(ApiError::unavailable(
@@ -89,7 +89,7 @@ impl Position {
     /// messages count.
     pub(super) fn destroyed_max(&self, shard: &ShardDriver, source: Option<&QueueView>) -> u64 {
         match source {
-            Some(queue) if self.began.has_same_driver(shard) => destroyed_count(queue)
+            Some(queue) if self.initial_state.has_same_driver(shard) => destroyed_count(queue)
                 .checked_sub(self.destroyed)
                 .map_or(self.skipped, |count| count.min(self.skipped)),
             Some(_) | None => self.skipped,
@@ -100,19 +100,19 @@ impl Position {
     pub(super) fn restrict(&self, selection: &mut Selection) {
         selection.cursor.after = self.after;
         selection.end = selection.end.min(self.end);
-        selection.began = self.began;
-        selection.ready = Some(Arc::clone(&self.ready));
+        selection.start_version = self.initial_state;
+        selection.ready_ranges = Some(Arc::clone(&self.ready_ranges));
     }
 
     /// Narrows the selection to the messages that a dry run has counted. The entries after
     /// `previous` and up to `self.after` are replaced by `counted`, and all others are kept.
-    pub(super) fn keep_counted(
+    pub(super) fn restrict_to_counted(
         &mut self,
         previous: Sequence,
         counted: &[Range],
     ) -> Result<(), ApiError> {
         let later = self
-            .ready
+            .ready_ranges
             .iter()
             .filter(|range| range.last > self.after)
             .map(|range| Range {
@@ -124,7 +124,7 @@ impl Position {
             .chain(counted.iter().copied())
             .chain(later)
             .collect();
-        self.ready = ready;
+        self.ready_ranges = ready;
         if self.to_string().len() > TEXT_BYTES_MAX {
             return Err(ApiError::bad_request(
                 "too many scattered messages have this delivery count; select at most 50,000 with `count`",
@@ -135,7 +135,7 @@ impl Position {
 
     /// Returns the ranges of `ready`, cut off after the entry `last`.
     fn ready_through(&self, last: Sequence) -> impl Iterator<Item = Range> {
-        self.ready
+        self.ready_ranges
             .iter()
             .take_while(move |range| range.first <= last)
             .map(move |range| Range {
@@ -146,15 +146,15 @@ impl Position {
 
     /// Returns a position that starts again and selects only the messages examined so far. A client
     /// uses it to act on exactly what a dry run has counted.
-    pub(super) fn examined_part(&self) -> Self {
+    pub(super) fn restart_with_examined(&self) -> Self {
         Self {
             after: Sequence(0),
             examined: 0,
             unexamined: self.examined,
-            checked: DryRunTotals::default(),
-            ready: self.ready_through(self.after).collect(),
+            added: DryRunTotals::default(),
+            ready_ranges: self.ready_through(self.after).collect(),
             skipped: 0,
-            full: FullTargets::default(),
+            full_targets: FullTargets::default(),
             ..*self
         }
     }
@@ -179,7 +179,7 @@ impl Position {
 
         let (targets, _) = targets.as_chunks::<2>();
         let targets = targets.iter().map(|&[id, error]| {
-            let error = FullTargets::ERRORS.get(usize::try_from(error).ok()?)?;
+            let error = FullTargets::CAPACITY_ERRORS.get(usize::try_from(error).ok()?)?;
             Some((QueueId(id), *error))
         });
         // The client can send any number, and sums of these must not overflow.
@@ -202,18 +202,18 @@ impl Position {
             destination: QueueId(destination),
             after: Sequence(after),
             end,
-            began: Moment::from_numbers(*began),
+            initial_state: QueueVersion::from_numbers(*began),
             examined,
             unexamined,
-            checked: DryRunTotals { count, bytes },
+            added: DryRunTotals { count, bytes },
             skipped,
             destroyed,
-            offset,
-            full: FullTargets {
+            destination_offset: offset,
+            full_targets: FullTargets {
                 queues: targets.collect::<Option<_>>()?,
-                has_disk: disk != 0,
+                is_disk_full: disk != 0,
             },
-            ready: ranges.collect::<Option<_>>()?,
+            ready_ranges: ranges.collect::<Option<_>>()?,
         })
     }
 }
@@ -221,22 +221,28 @@ impl Position {
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.source.0, self.destination.0)?;
-        write!(f, "-{}-{}-{}", self.after.0, self.end, self.began)?;
-        let DryRunTotals { count, bytes } = self.checked;
+        write!(f, "-{}-{}-{}", self.after.0, self.end, self.initial_state)?;
+        let DryRunTotals { count, bytes } = self.added;
         write!(f, "-{}-{}-{count}-{bytes}", self.examined, self.unexamined)?;
-        write!(f, "-{}-{}-{}", self.skipped, self.destroyed, self.offset)?;
+        write!(
+            f,
+            "-{}-{}-{}",
+            self.skipped, self.destroyed, self.destination_offset
+        )?;
         write!(
             f,
             "-{}-{}",
-            u8::from(self.full.has_disk),
-            self.full.queues.len()
+            u8::from(self.full_targets.is_disk_full),
+            self.full_targets.queues.len()
         )?;
-        for (target, error) in &self.full.queues {
-            let index = FullTargets::ERRORS.iter().position(|known| known == error);
+        for (target, error) in &self.full_targets.queues {
+            let index = FullTargets::CAPACITY_ERRORS
+                .iter()
+                .position(|known| known == error);
             write!(f, "-{}-{}", target.0, index.unwrap_or_default())?;
         }
         let mut previous = 0;
-        for Range { first, last } in self.ready.iter() {
+        for Range { first, last } in self.ready_ranges.iter() {
             write!(f, "-{}-{}", first.0 - previous, last.0 - first.0)?;
             previous = last.0;
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use menzil_model::{Properties, Table, text_of};
 use serde_json::Map;
 
-use crate::definitions::json_of;
+use crate::definitions::table_to_json;
 use crate::http::prelude::*;
 use crate::http::request::fields::{Arguments, Count, Short};
 
@@ -30,7 +30,7 @@ pub(crate) struct Given {
 
 impl Given {
     /// Encodes the properties as in a content header.
-    pub(crate) fn encoded(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let properties = Properties {
             content_type: self.content_type.as_ref().map(Short::as_bytes),
             content_encoding: self.content_encoding.as_ref().map(Short::as_bytes),
@@ -81,7 +81,7 @@ pub(crate) fn json(encoded: &[u8]) -> Value {
     let fields = [
         ("content_type", properties.content_type.map(text)),
         ("content_encoding", properties.content_encoding.map(text)),
-        ("headers", headers.as_ref().map(json_of)),
+        ("headers", headers.as_ref().map(table_to_json)),
         ("delivery_mode", properties.delivery_mode.map(Value::from)),
         ("priority", properties.priority.map(Value::from)),
         ("correlation_id", properties.correlation_id.map(text)),

@@ -2,7 +2,7 @@
 //!
 //! A replay moves messages out of a queue and back to where they were meant to go. A captured
 //! message is an unroutable one that an alternate exchange kept. A target is a queue, stream or
-//! session that receives a replayed message. The extractor `Change` holds the caller and the shard,
+//! session that receives a replayed message. The extractor `VhostRequest` holds the caller and the shard,
 //! which is the state of the path's virtual host.
 
 mod refusal;
@@ -10,7 +10,7 @@ mod refusal;
 use axum::response::IntoResponse as _;
 use menzil_core::{QueueView, ReplayOptions, ReplayTarget, Right, Subject};
 use menzil_model::QueueId;
-use menzil_node::client::{Client, Missed, ReplayKind, ReplayWork, Replayed};
+use menzil_node::client::{Client, MissedTargets, ReplayKind, ReplayReport, ReplayTask};
 use menzil_node::inspection::selection::Selection;
 use serde::Serialize;
 
@@ -19,11 +19,11 @@ use super::cause::DeadLetterCause;
 use super::message_filter::Filter;
 use super::position::Position;
 use super::scan;
-use super::selection::{self, Requeued};
-use crate::http::access::caller::allowed;
+use super::selection::{self, RequeuedMessages};
+use crate::http::access::caller::require_allowed;
 use crate::http::objects::queues;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::{Count, Short};
 use crate::http::response::error::PartialCount;
 
@@ -78,7 +78,7 @@ impl Replay {
         ReplayKind::DeadLetters(Box::new(move |death| {
             cause
                 .as_ref()
-                .is_none_or(|cause| *cause == DeadLetterCause::of(death))
+                .is_none_or(|cause| *cause == DeadLetterCause::from_death(death))
         }))
     }
 
@@ -153,7 +153,7 @@ pub(super) struct LeftOutTarget {
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/replay", tag = "messages", request_body = Replay,
     responses((status = 200, body = ReplayResult))))]
 pub(crate) async fn replay(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<Replay>,
 ) -> Reply {
@@ -165,7 +165,7 @@ pub(crate) async fn replay(
     let resolved_ids = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
     let absent = resolved_ids
         .as_ref()
-        .map_or(0, |resolved_ids| resolved_ids.absent);
+        .map_or(0, |resolved_ids| resolved_ids.missing_count);
     let is_whole_queue = resolved_ids.is_none();
     selection.ids = resolved_ids.map(|resolved_ids| resolved_ids.sequences.into());
 
@@ -173,24 +173,24 @@ pub(crate) async fn replay(
     let options = body.options();
     let count = body.count.unwrap_or(u64::MAX);
     let shows_clients = change.caller.require_monitoring().is_ok();
-    let Change { node, caller, .. } = change.clone();
+    let VhostRequest { node, caller, .. } = change.clone();
     let selected = selection
         .ids
         .as_ref()
         .map_or(position.unexamined, |ids| ids.len() as u64);
-    let work = ReplayWork {
+    let work = ReplayTask {
         selection,
         kind: body.into_kind(),
         target,
         options,
-        count,
-        full: std::mem::take(&mut position.full),
+        count_max: count,
+        full_targets: std::mem::take(&mut position.full_targets),
         is_administrator: caller.require_administrator().is_ok(),
         // A replay can run for long, so it calls this to get the caller's current identity. `None`
         // means that the login is no longer valid.
-        login: Box::new(move || {
+        current_identity: Box::new(move || {
             caller.revalidate(&node).ok()?;
-            caller.identity.renewed(&node.users, &node.clock)
+            caller.identity.with_current_tags(&node.users, &node.clock)
         }),
     };
     let work = move |mut client: Client| async move { client.replay(work).await };
@@ -206,33 +206,33 @@ pub(crate) async fn replay(
         return Ok(response);
     }
 
-    let left_out = left_out_targets(&outcome.missed, shows_clients);
+    let left_out = skipped_targets(&outcome.missed, shows_clients);
     if outcome.is_revoked {
         // The caller lost access, so the messages that were not tried count as denied.
         outcome.denied += selected
             .saturating_sub(outcome.scanned())
-            .min(count - outcome.tried());
-        outcome.next = None;
+            .min(count - outcome.attempted());
+        outcome.next_position = None;
     }
     let unexamined = position.unexamined.saturating_sub(outcome.scanned());
     // A message that was no longer ready counts as skipped if the request named its ID, and as
     // missing if the request covers the whole queue.
     let skipped = if is_whole_queue {
-        outcome.unwanted
+        outcome.filtered_out
     } else {
         outcome.skipped + absent
     };
     let mut missing = outcome.skipped + absent - skipped;
-    if is_whole_queue && outcome.next.is_none() {
+    if is_whole_queue && outcome.next_position.is_none() {
         missing += unexamined;
     }
-    missing = missing.min(count - outcome.tried());
+    missing = missing.min(count - outcome.attempted());
 
-    let next = match outcome.next {
+    let next = match outcome.next_position {
         Some(after) if is_of_dead_letters && is_whole_queue => Some(Position {
             after,
             unexamined,
-            full: outcome.full,
+            full_targets: outcome.full_targets,
             ..position
         }),
         Some(_) | None => None,
@@ -261,7 +261,7 @@ pub(crate) async fn replay(
 
 /// Fails if the replay was interrupted. This must be an error, because clients of earlier releases
 /// treat every successful response as a complete replay.
-fn check_not_interrupted(outcome: &Replayed) -> Result<(), ApiError> {
+fn check_not_interrupted(outcome: &ReplayReport) -> Result<(), ApiError> {
     let Some(cause) = outcome.interruption else {
         return Ok(());
     };
@@ -273,10 +273,10 @@ fn check_not_interrupted(outcome: &Replayed) -> Result<(), ApiError> {
         "{cause}; {} replayed{missed}, {} remain",
         outcome.replayed, outcome.remaining
     );
-    Err(ApiError::unavailable(reason).after_acting())
+    Err(ApiError::unavailable(reason).with_possible_effect())
 }
 
-pub(super) fn left_out_targets(missed: &Missed, shows_clients: bool) -> Vec<LeftOutTarget> {
+pub(super) fn skipped_targets(missed: &MissedTargets, shows_clients: bool) -> Vec<LeftOutTarget> {
     missed
         .targets
         .iter()
@@ -287,9 +287,9 @@ pub(super) fn left_out_targets(missed: &Missed, shows_clients: bool) -> Vec<Left
         .collect()
 }
 
-async fn check_capture_queue(change: &Change, name: &Short) -> Result<(), ApiError> {
-    let may_read = change.may(Subject::Queue(name.as_bytes(), Right::Read));
-    allowed(
+async fn check_capture_queue(change: &VhostRequest, name: &Short) -> Result<(), ApiError> {
+    let may_read = change.has_permission(Subject::Queue(name.as_bytes(), Right::Read));
+    require_allowed(
         may_read.await?,
         "a replay needs read permission on the queue",
     )?;
@@ -307,20 +307,20 @@ fn check_not_exclusive(queue: &QueueView) -> Result<(), ApiError> {
 
 /// Opens the selection of a replay, at its start or where an earlier request ended.
 async fn open(
-    change: &Change,
+    change: &VhostRequest,
     name: &Short,
     body: &Replay,
 ) -> Result<(Selection, Position), ApiError> {
     // The cursor is opened only for its checks, which refuse a stream.
-    scan::open(change, name).await?;
+    scan::open_cursor(change, name).await?;
     let resumed = body.after.as_deref().map(Position::parse).transpose()?;
     // A resumed position already has the ranges of the messages that were ready at the start.
     let requeued = if resumed.is_some() {
-        Requeued::Include
+        RequeuedMessages::Include
     } else {
-        Requeued::Exclude
+        RequeuedMessages::Exclude
     };
-    let everything = Filter::of(&Query::default())?;
+    let everything = Filter::from_query(&Query::default())?;
     let (mut selection, queue) = selection::open(change, name, everything, requeued).await?;
     check_not_exclusive(&queue)?;
     let position = match resumed {
@@ -328,7 +328,10 @@ async fn open(
         // A replay has no single destination, which the queue ID 0 expresses.
         None => Position::start(&selection, QueueId(0), &queue)?,
     };
-    if !position.began.is_of(&change.shard, queue.definition.id) {
+    if !position
+        .initial_state
+        .is_for_queue(&change.shard, queue.definition.id)
+    {
         return Err(ApiError::bad_request(
             "after: expected the `next` of an earlier replay of this queue; omit it to start again",
         ));

@@ -1,18 +1,18 @@
 //! Opens a queue for reading, and walks through its messages within a budget.
 //!
-//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
 //! host.
 
 use menzil_core::{EntryState, PeekedEntry, Right, Subject};
 use menzil_model::{Escaped, Message, Sequence};
 use menzil_node::driver::connection_view::connection;
 use menzil_node::inspection::peek::Cursor;
-use menzil_node::storage::commit_log::CommitMarks;
+use menzil_node::storage::commit_log::ShardCommitProgress;
 
 use crate::http::budget;
 use crate::http::objects::queues;
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing};
+use crate::http::request::change::{VhostRequest, not_found_with_reason};
 use crate::http::request::fields::Short;
 
 /// The maximum number of messages that one request examines.
@@ -22,7 +22,7 @@ pub(crate) const SCANNED_MAX: u64 = 10_000;
 pub(crate) const SCANNED_BYTES_MAX: u64 = 64 << 20;
 
 /// How far a scan came.
-pub(crate) struct Progress {
+pub(crate) struct ScanProgress {
     pub(crate) scanned: u64,
     /// The entry behind which it continues; `None` at the end of the queue.
     pub(crate) next: Option<PeekedEntry>,
@@ -30,22 +30,25 @@ pub(crate) struct Progress {
 
 /// Returns a cursor at the head of a queue that the caller may read. An exclusive queue is open
 /// only to the user of its connection.
-pub(crate) async fn open(change: &Change, name: &Short) -> Result<Cursor, ApiError> {
+pub(crate) async fn open_cursor(change: &VhostRequest, name: &Short) -> Result<Cursor, ApiError> {
     let subject = Subject::Queue(name.as_bytes(), Right::Read);
     let shown = Escaped(name.as_bytes());
-    if !change.may(subject).await? {
+    if !change.has_permission(subject).await? {
         return Err(ApiError::not_authorised(format_args!(
             "reading messages needs read permission on queue '{shown}'{}",
             menzil_core::shared_queue_hint(name.as_bytes())
         )));
     }
-    let queue = queues::find(&change.shard, name).map_err(|_| missing("queue_not_found"))?;
+    let queue =
+        queues::find(&change.shard, name).map_err(|_| not_found_with_reason("queue_not_found"))?;
     if queue.stream.is_some() {
         return Err(ApiError::bad_request(format_args!(
             "queue '{shown}' is a stream: read it with a consumer, `menzil ctl search_stream` or …/stream/messages"
         )));
     }
-    let is_own = |id| connection(&change.node, id).is_some_and(|owner| change.caller.owns(&owner));
+    let is_own = |id| {
+        connection(&change.node, id).is_some_and(|owner| change.caller.owns_connection(&owner))
+    };
     if !queue.owner.is_none_or(is_own) {
         return Err(ApiError::bad_request(format_args!(
             "queue '{shown}' is exclusive to a connection of another user"
@@ -64,48 +67,50 @@ pub(crate) async fn open(change: &Change, name: &Short) -> Result<Cursor, ApiErr
 /// Places the cursor behind the message that the option `after` names. Blocks the thread.
 pub(crate) fn seek(cursor: &mut Cursor, query: &Query) -> Result<(), ApiError> {
     let id = query.number("after")?.unwrap_or(0);
-    cursor.after = cursor.place_of(id).ok_or_else(|| {
+    cursor.after = cursor.locate(id).ok_or_else(|| {
         ApiError::bad_request("after: this queue has no such message; omit it to start again")
     })?;
     Ok(())
 }
 
-/// Runs `work` with the cursor on a blocking thread, as [`in_turn`] describes.
+/// Runs `work` with the cursor on a blocking thread, as [`run_with_read_permit`] describes.
 pub(crate) async fn read(
     mut cursor: Cursor,
     work: impl FnOnce(&mut Cursor) -> Reply + Send + 'static,
 ) -> Reply {
     let node = Arc::clone(&cursor.node);
-    let marks = cursor.shard.marks.clone();
-    in_turn(&node, &marks, move || work(&mut cursor)).await
+    let marks = cursor.shard.commit_progress.clone();
+    run_with_read_permit(&node, &marks, move || work(&mut cursor)).await
 }
 
 /// Runs `work` on a blocking thread, and ends the request's turn, which is its permission to load
 /// messages into memory. The response is charged to the memory budget. Like a delivery, it is
 /// returned only once what it reveals is on disk.
-pub(crate) async fn in_turn(
+pub(crate) async fn run_with_read_permit(
     node: &Node,
-    marks: &CommitMarks,
+    marks: &ShardCommitProgress,
     work: impl FnOnce() -> Reply + Send + 'static,
 ) -> Reply {
-    let reader = budget::reader()?;
-    let response =
-        blocking(move || work().inspect(|response| reader.keep(budget::kept_by(response)))).await?;
+    let reader = budget::current_reader()?;
+    let response = run_blocking(move || {
+        work().inspect(|response| reader.finish_read(budget::response_memory_bytes(response)))
+    })
+    .await?;
     node.log.sync(marks).await?;
     Ok(response)
 }
 
 /// Calls `visit` with each message until it returns false or the budget is used up. Entries are
 /// read in batches of `batch_size`.
-pub(crate) fn walk(
+pub(crate) fn visit_messages(
     cursor: &mut Cursor,
     batch_size: u64,
     mut visit: impl FnMut(&PeekedEntry, &Message) -> bool,
-) -> Progress {
+) -> ScanProgress {
     let mut scanned = 0;
     let mut bytes = 0;
     loop {
-        let batch = cursor.next_run(usize::try_from(batch_size).unwrap_or(usize::MAX));
+        let batch = cursor.next_batch(usize::try_from(batch_size).unwrap_or(usize::MAX));
         // An empty batch also means that the end of the queue is reached.
         let mut is_last = true;
         for peeked in batch {
@@ -115,14 +120,14 @@ pub(crate) fn walk(
             let wants_more = message.is_none_or(|message| visit(&peeked.entry, message));
             is_last = peeked.entry.behind == 0;
             if !is_last && (!wants_more || scanned >= SCANNED_MAX || bytes >= SCANNED_BYTES_MAX) {
-                return Progress {
+                return ScanProgress {
                     scanned,
                     next: Some(peeked.entry),
                 };
             }
         }
         if is_last {
-            return Progress {
+            return ScanProgress {
                 scanned,
                 next: None,
             };

@@ -1,6 +1,6 @@
 //! Selects the messages of a queue or stream that a request moves, copies, exports or deletes.
 //!
-//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
 //! host.
 //!
 //! A selection is a cursor with a filter and a fixed end, so it excludes messages that arrive
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use menzil_core::{EntryState, QueueView, Right, Subject};
 use menzil_model::{Escaped, Message, QueueId, Sequence};
-use menzil_node::inspection::moment::Moment;
+use menzil_node::inspection::moment::QueueVersion;
 use menzil_node::inspection::peek::Cursor;
 use menzil_node::inspection::selection::Selection;
 
@@ -18,7 +18,7 @@ use super::cause::DeadLetterCause;
 use super::message_filter::Filter;
 use super::scan;
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing_object};
+use crate::http::request::change::{VhostRequest, object_not_found};
 use crate::http::request::fields::{Count, Short};
 use crate::http::request::read_request::text;
 
@@ -42,7 +42,7 @@ pub(super) struct MessageConditions {
 impl MessageConditions {
     /// Converts the conditions to a filter. An empty condition is refused, because ignoring it, as
     /// a search does, would select every message.
-    pub(super) fn filter(&self) -> Result<Filter, ApiError> {
+    pub(super) fn to_filter(&self) -> Result<Filter, ApiError> {
         // The conditions are encoded as a query string, so that they share the parser of `…/scan`.
         let given = json!(self);
         let mut pairs = Vec::new();
@@ -63,7 +63,7 @@ impl MessageConditions {
             }
         }
         let mut query = form_urlencoded::Serializer::new(String::new());
-        Filter::of(&Query::parse(query.extend_pairs(pairs).finish().as_bytes()))
+        Filter::from_query(&Query::parse(query.extend_pairs(pairs).finish().as_bytes()))
     }
 }
 
@@ -72,7 +72,7 @@ pub(super) struct ResolvedIds {
     /// The positions of the messages in their queue, in ascending order.
     pub(super) sequences: Vec<Sequence>,
     /// The number of IDs that name no message of the queue.
-    pub(super) absent: u64,
+    pub(super) missing_count: u64,
 }
 
 /// Looks up message IDs in the cursor's queue. Returns `None` if no IDs are given.
@@ -88,21 +88,24 @@ pub(super) async fn resolve(
     }
     let ids: BTreeSet<_> = ids.iter().map(|id| id.0).collect();
     let cursor = cursor.clone();
-    blocking(move || {
+    run_blocking(move || {
         let mut sequences: Vec<_> = ids
             .iter()
-            .filter_map(|id| cursor.sequence_of(*id))
+            .filter_map(|id| cursor.find_sequence(*id))
             .collect();
         sequences.sort_unstable();
         let absent = (ids.len() - sequences.len()) as u64;
-        Ok(Some(ResolvedIds { sequences, absent }))
+        Ok(Some(ResolvedIds {
+            sequences,
+            missing_count: absent,
+        }))
     })
     .await
 }
 
 /// What a selection does with a message that a consumer has now and returns later.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Requeued {
+pub(super) enum RequeuedMessages {
     Include,
     Exclude,
 }
@@ -110,26 +113,26 @@ pub(super) enum Requeued {
 /// Selects the messages that are ready now and match the filter. Returns the selection with the
 /// state of the queue at the same moment. Requires read permission.
 pub(super) async fn open(
-    change: &Change,
+    change: &VhostRequest,
     name: &Short,
     filter: Filter,
-    requeued: Requeued,
+    requeued: RequeuedMessages,
 ) -> Result<(Selection, QueueView), ApiError> {
     check_may_read(change, name).await?;
     let found = change.shard.inspect(|shard| {
         let queue = shard.view_queue(name.as_bytes())?;
         let ready = match requeued {
-            Requeued::Include => None,
-            Requeued::Exclude => shard.ready_ranges(queue.definition.id),
+            RequeuedMessages::Include => None,
+            RequeuedMessages::Exclude => shard.ready_ranges(queue.definition.id),
         };
         Some((shard.next_arrival(queue.definition.id)?, ready, queue))
     });
-    let (next_arrival, ready, queue) =
-        found.ok_or_else(|| missing_object("queue", name.as_bytes(), &text(&change.shard.name)))?;
+    let (next_arrival, ready, queue) = found
+        .ok_or_else(|| object_not_found("queue", name.as_bytes(), &text(&change.shard.name)))?;
     if queue.owner.is_some() {
         // The queue is exclusive. A cursor is opened only for its check that the queue belongs to a
         // connection of the caller.
-        scan::open(change, name).await?;
+        scan::open_cursor(change, name).await?;
     }
     let is_wanted = move |message: &Message, properties_with_counts: Option<&[u8]>, size: u64| {
         filter.matches(message, properties_with_counts, size)
@@ -147,19 +150,19 @@ pub(super) async fn open(
             body_bytes: u64::MAX,
         },
         end: stream.map_or(next_arrival, |stream| stream.next_offset),
-        began: Moment::now(&change.node, &change.shard, queue.definition.id),
-        ready: ready.as_deref().map(Arc::from),
+        start_version: QueueVersion::current(&change.node, &change.shard, queue.definition.id),
+        ready_ranges: ready.as_deref().map(Arc::from),
         includes_delivered: true,
         needs_messages: true,
         ids: None,
-        is_wanted: Arc::new(is_wanted),
+        predicate: Arc::new(is_wanted),
     };
     Ok((selection, queue))
 }
 
-pub(super) async fn check_may_read(change: &Change, name: &Short) -> Result<(), ApiError> {
+pub(super) async fn check_may_read(change: &VhostRequest, name: &Short) -> Result<(), ApiError> {
     let subject = Subject::Queue(name.as_bytes(), Right::Read);
-    if change.may(subject).await? {
+    if change.has_permission(subject).await? {
         return Ok(());
     }
     Err(ApiError::not_authorised(format_args!(
@@ -170,7 +173,7 @@ pub(super) async fn check_may_read(change: &Change, name: &Short) -> Result<(), 
 }
 
 /// Returns the queue that is to receive moved, copied or imported messages.
-pub(super) fn find_destination(change: &Change, name: &Short) -> Result<QueueId, ApiError> {
+pub(super) fn find_destination(change: &VhostRequest, name: &Short) -> Result<QueueId, ApiError> {
     let name = name.as_bytes();
     match change.shard.inspect(|shard| shard.topology().queue(name)) {
         Some(queue) => Ok(queue),
@@ -178,6 +181,6 @@ pub(super) fn find_destination(change: &Change, name: &Short) -> Result<QueueId,
             "a shared subscription receives messages only through its topic filter; choose \
              another queue, or replay the messages through their exchange",
         )),
-        None => Err(missing_object("queue", name, &text(&change.shard.name))),
+        None => Err(object_not_found("queue", name, &text(&change.shard.name))),
     }
 }

@@ -2,13 +2,13 @@
 //!
 //! A trace follows the messages of an exchange, a queue or a topic filter for a limited time. A
 //! story is the record of the steps that one traced message took through the broker. The extractor
-//! `Change` holds the caller and the shard, which is the state of the path's virtual host.
+//! `VhostRequest` holds the caller and the shard, which is the state of the path's virtual host.
 
 mod reader;
 mod search;
 mod view;
 
-use menzil_base::log::timestamp;
+use menzil_base::log::format_timestamp;
 use menzil_core::story::{MESSAGES_PER_SECOND_MAX, RETENTION_MS, Trace, TraceKind};
 use menzil_core::{Shard, Subject};
 use menzil_model::{Escaped, Name};
@@ -23,9 +23,9 @@ use menzil_node::metadata::changes;
 use menzil_node::monitoring::traces;
 
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing, missing_object};
+use crate::http::request::change::{VhostRequest, not_found_with_reason, object_not_found};
 use crate::http::request::read_request::{ReadRequest, text};
-use reader::StoryReader;
+use reader::TraceAccess;
 use search::Search;
 use view::TracedMessage;
 
@@ -108,9 +108,9 @@ struct TraceRecords {
 #[cfg_attr(test, utoipa::path(get, path = "/api/message-traces", tag = "messages", params(search::Parameters),
     responses((status = 200, body = TraceRecords))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    let search = Search::of(&request.query)?;
+    let search = Search::from_query(&request.query)?;
     request
-        .answer(move |request, _| {
+        .respond_with(move |request, _| {
             let records = request
                 .shards
                 .iter()
@@ -135,17 +135,17 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 /// Needs the `monitoring` tag, and read permission on the exchange, the queue or the topic filter.
 #[cfg_attr(test, utoipa::path(post, path = "/api/message-traces/{vhost}", tag = "messages", request_body = TraceRequest,
     responses((status = 204, description = "The trace is running"))))]
-pub(crate) async fn start(change: Change, Body(body): Body<TraceRequest>) -> Reply {
+pub(crate) async fn start(change: VhostRequest, Body(body): Body<TraceRequest>) -> Reply {
     let seconds @ 1..=SECONDS_MAX = body.seconds.unwrap_or(SECONDS_DEFAULT) else {
         return Err(ApiError::bad_request(format_args!(
             "seconds: must be from 1 to {SECONDS_MAX}"
         )));
     };
-    blocking(move || {
+    run_blocking(move || {
         let (kind, name) = authorize_trace(&change, body.kind, &body.name)?;
         let object = check_target(&change, kind, name)?;
         // First end the traces whose object was deleted or whose creator has lost the permission.
-        traces::review(&change.node, &change.shard)?;
+        traces::stop_invalid_traces(&change.node, &change.shard)?;
         let now = change.shard.system_time_ms(&change.node);
         let mut trace = MessageTrace {
             kind,
@@ -160,12 +160,12 @@ pub(crate) async fn start(change: Change, Body(body): Body<TraceRequest>) -> Rep
         if change.node.has_feature_level(feature_level::RELEASE_0_4) {
             // A trace ends when its creator loses the permission. A user of an external backend is
             // not recorded as the creator, because that user's rights are unknown after the login.
-            let owner = Owner::present(&change.node.users, &change.caller.identity);
+            let owner = Owner::from_identity(&change.node.users, &change.caller.identity);
             trace.creator = owner.creator().ok().flatten();
             trace.object = object;
         }
-        changes::change(&change.node, &change.caller.identity.name, |draft| {
-            let is_administrator = change.caller.has(Tag::Administrator);
+        changes::change_catalog(&change.node, &change.caller.identity.name, |draft| {
+            let is_administrator = change.caller.has_tag(Tag::Administrator);
             traces::start(draft, &text(&change.shard.name), trace, is_administrator)
         })?;
         no_content()
@@ -182,24 +182,25 @@ pub(crate) async fn start(change: Change, Body(body): Body<TraceRequest>) -> Rep
     ("name" = String, Query, description = "The exchange, queue or topic filter"),
 ),
     responses((status = 204, description = "The trace is stopped"))))]
-pub(crate) async fn stop(change: Change, query: Query) -> Reply {
+pub(crate) async fn stop(change: VhostRequest, query: Query) -> Reply {
     let target = TraceTarget::deserialize(json!(query.text("kind")))
         .map_err(|_| ApiError::bad_request("kind: expected exchange, queue or topic"))?;
-    blocking(move || {
+    run_blocking(move || {
         let (kind, name) =
             authorize_trace(&change, target, query.text("name").unwrap_or_default())?;
         let now = change.shard.system_time_ms(&change.node);
-        let is_administrator = change.caller.has(Tag::Administrator);
+        let is_administrator = change.caller.has_tag(Tag::Administrator);
         let may_stop =
             |stored: &MessageTrace| is_administrator || stored.user == change.caller.name();
-        let outcome = changes::change(&change.node, &change.caller.identity.name, |draft| {
-            traces::stop(draft, &text(&change.shard.name), kind, name, now, may_stop)
-        })?;
+        let outcome =
+            changes::change_catalog(&change.node, &change.caller.identity.name, |draft| {
+                traces::stop(draft, &text(&change.shard.name), kind, name, now, may_stop)
+            })?;
         match outcome {
             traces::StopOutcome::Stopped => no_content(),
-            traces::StopOutcome::NotRunning => {
-                Err(missing("no such trace is running: see `menzil trace list`"))
-            }
+            traces::StopOutcome::NotRunning => Err(not_found_with_reason(
+                "no such trace is running: see `menzil trace list`",
+            )),
             traces::StopOutcome::NotOwner => Err(ApiError::not_authorised(
                 "another user started this trace: ask that user or an administrator to stop it",
             )),
@@ -211,7 +212,7 @@ pub(crate) async fn stop(change: Change, query: Query) -> Reply {
 /// Validates a trace's name, and checks the caller's permissions on it. Returns the kind and the
 /// name as they are stored, where the default exchange has an empty name. Blocks the thread.
 fn authorize_trace<'n>(
-    change: &Change,
+    change: &VhostRequest,
     target: TraceTarget,
     name: &'n str,
 ) -> Result<(TraceKind, &'n str), ApiError> {
@@ -235,17 +236,21 @@ fn authorize_trace<'n>(
             (TraceKind::Topic, name)
         }
     };
-    let reader = StoryReader::new(&change.node, &change.caller, &change.shard);
+    let reader = TraceAccess::new(&change.node, &change.caller, &change.shard);
     reader.check_trace(kind, name.as_bytes())?;
     Ok((kind, name))
 }
 
 /// Checks that the exchange or queue exists, and is not exclusive to another user. Returns its
 /// identifier, or `None` for a topic filter.
-fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<Option<u64>, ApiError> {
+fn check_target(
+    change: &VhostRequest,
+    kind: TraceKind,
+    name: &str,
+) -> Result<Option<u64>, ApiError> {
     let shard = &*change.shard;
     let name = name.as_bytes();
-    let reader = StoryReader::new(&change.node, &change.caller, shard);
+    let reader = TraceAccess::new(&change.node, &change.caller, shard);
     if kind == TraceKind::Queue && reader.is_exclusive_to_other(name) {
         return Err(ApiError::bad_request(format_args!(
             "queue '{}' is exclusive to a connection of another user",
@@ -262,9 +267,9 @@ fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<Option<u
         TraceKind::Queue => "queue",
         TraceKind::Topic => return Ok(None),
     };
-    owners::traces::object(shard, kind, name)
+    owners::traces::find_object_id(shard, kind, name)
         .map(Some)
-        .ok_or_else(|| missing_object(object_kind, name, &text(&shard.name)))
+        .ok_or_else(|| object_not_found(object_kind, name, &text(&shard.name)))
 }
 
 /// Returns the traces and stories of a virtual host, or `None` if it has no traces or the caller
@@ -276,8 +281,8 @@ fn read_record(
 ) -> Result<Option<TraceRecord>, ApiError> {
     let node = &request.node;
     let summary = shard.inspect(Shard::story_summary);
-    let reader = StoryReader::new(node, &request.caller, shard);
-    if summary.traces.is_empty() || !reader.may(Subject::VirtualHost)? {
+    let reader = TraceAccess::new(node, &request.caller, shard);
+    if summary.traces.is_empty() || !reader.has_permission(Subject::VirtualHost)? {
         return Ok(None);
     }
     let now = shard.system_time_ms(node);
@@ -300,7 +305,7 @@ fn read_record(
     } else {
         None
     };
-    let records_since = timestamp(oldest.unwrap_or_else(|| started.max(running_since)));
+    let records_since = format_timestamp(oldest.unwrap_or_else(|| started.max(running_since)));
     let mut warnings = Vec::new();
     if summary.evicted > 0 {
         warnings.push(format!(
@@ -354,8 +359,8 @@ fn trace_state(node: &Node, shard: &ShardDriver, trace: &Trace, now: u64) -> Tra
             name
         },
         user: stored.map(|stored| stored.user.clone()).unwrap_or_default(),
-        started_at: timestamp(trace.started_at),
-        ends_at: timestamp(trace.ends_at),
+        started_at: format_timestamp(trace.started_at),
+        ends_at: format_timestamp(trace.ends_at),
         running: trace.ends_at > now,
         traced: trace.traced,
         skipped: trace.skipped,

@@ -2,22 +2,22 @@
 //!
 //! All three actions are called transfers here. The first request fixes the selection, which is the
 //! set of messages to act on. Each response has a `Position`, from which the next request
-//! continues. The extractor `Change` holds the caller and the shard, which is the state of the
+//! continues. The extractor `VhostRequest` holds the caller and the shard, which is the state of the
 //! path's virtual host.
 
 use menzil_core::{ActionStep, QueueView, Right, Subject, TransferError, TransferTarget};
 use menzil_model::{Escaped, QueueId, Sequence};
 use menzil_node::client::{
-    Action, Client, Destination, Failure, Transfer, TransferStop, Transferred,
+    Action, Client, ClientError, Destination, Transfer, TransferReport, TransferStop,
 };
 
 use super::message_filter::Filter;
 use super::position::Position;
-use super::replay::{LeftOutTarget, left_out_targets};
-use super::selection::{self, MessageConditions, Requeued};
-use crate::http::access::caller::allowed;
+use super::replay::{LeftOutTarget, skipped_targets};
+use super::selection::{self, MessageConditions, RequeuedMessages};
+use crate::http::access::caller::require_allowed;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::{Count, Short};
 use crate::http::request::read_request::text;
 
@@ -113,7 +113,7 @@ impl From<TransferError> for StopCause {
             }
             TransferError::WouldExpire
             | TransferError::ConsumersBusy
-            | TransferError::OnwardFull
+            | TransferError::DeadLetterQueueFull
             | TransferError::Unpredictable
             | TransferError::Undeliverable => Self::DestinationDiscards,
         }
@@ -153,7 +153,7 @@ struct Prepared {
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/move", tag = "messages", request_body = TransferRequest,
     responses((status = 200, body = TransferResult))))]
 pub(crate) async fn move_messages(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<TransferRequest>,
 ) -> Reply {
@@ -166,7 +166,7 @@ pub(crate) async fn move_messages(
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/copy", tag = "messages", request_body = TransferRequest,
     responses((status = 200, body = TransferResult))))]
 pub(crate) async fn copy_messages(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<TransferRequest>,
 ) -> Reply {
@@ -179,7 +179,7 @@ pub(crate) async fn copy_messages(
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/delete-messages", tag = "messages", request_body = TransferRequest,
     responses((status = 200, body = TransferResult))))]
 pub(crate) async fn delete_messages(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<TransferRequest>,
 ) -> Reply {
@@ -187,7 +187,7 @@ pub(crate) async fn delete_messages(
 }
 
 /// Executes one request of a transfer, and responds with its counts and the next position.
-async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kind) -> Reply {
+async fn transfer(change: VhostRequest, name: &Short, body: TransferRequest, kind: Kind) -> Reply {
     let resumed = body.after.as_deref().map(Position::parse).transpose()?;
     let Prepared {
         work,
@@ -201,7 +201,7 @@ async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kin
         Err(stop) => return ok(&stopped_at_once(stop, name, &body)),
     };
 
-    let count_max = work.count;
+    let count_max = work.count_max;
     let shows_clients = change.caller.require_monitoring().is_ok();
     let shard = Arc::clone(&change.shard);
     let work = move |mut client: Client| async move { client.transfer(work).await };
@@ -209,7 +209,7 @@ async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kin
 
     outcome.scanned += absent;
     let unexamined = position.unexamined.saturating_sub(outcome.scanned);
-    let is_finished = outcome.next.is_none() && outcome.stopped.is_none();
+    let is_finished = outcome.next_position.is_none() && outcome.stop_reason.is_none();
     // A message that was ready at the start and was never examined has left the queue meanwhile.
     let missing = if is_whole_queue && is_finished {
         unexamined.min(count_max - outcome.affected)
@@ -232,16 +232,16 @@ async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kin
         outcome.scanned
     };
     let mut reached = Position {
-        after: outcome.next.unwrap_or(Sequence(u64::MAX)),
+        after: outcome.next_position.unwrap_or(Sequence(u64::MAX)),
         examined: position.examined + examined,
         unexamined,
-        checked: outcome.checked,
-        offset: shard.inspect(|shard| shard.next_stream_offset(position.destination)),
+        added: outcome.totals,
+        destination_offset: shard.inspect(|shard| shard.next_stream_offset(position.destination)),
         skipped: position.skipped + outcome.skipped,
         ..position
     };
     if lists_counted {
-        reached.keep_counted(previous, &outcome.counted)?;
+        reached.restrict_to_counted(previous, &outcome.dry_run_entries)?;
     }
     if kind == Kind::Delete && body.dry_run != Some(true) {
         // The transfer's own deletions must not be reported as messages that something else
@@ -251,14 +251,14 @@ async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kin
 
     let destroyed = reached.destroyed_max(&shard, source_after.as_ref());
     let mut result = TransferResult {
-        counted: (is_preview && outcome.stopped.is_none())
-            .then(|| reached.examined_part().to_string()),
+        counted: (is_preview && outcome.stop_reason.is_none())
+            .then(|| reached.restart_with_examined().to_string()),
         remaining: source_after.as_ref().map_or(0, |queue| queue.ready),
         unacknowledged: source_after.map_or(0, |queue| queue.unsettled),
-        next: outcome.next.map(|_| reached.to_string()),
+        next: outcome.next_position.map(|_| reached.to_string()),
         missing,
         left_out: (outcome.missed.messages > 0)
-            .then(|| left_out_targets(&outcome.missed, shows_clients)),
+            .then(|| skipped_targets(&outcome.missed, shows_clients)),
         ..result_of(outcome, name, &body)
     };
     if is_whole_queue && is_finished && result.affected < count_max && destroyed > 0 {
@@ -273,15 +273,15 @@ async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kin
 /// Validates a request and prepares its work. The inner error says that a queue of the resumed
 /// position no longer exists.
 async fn prepare(
-    change: &Change,
+    change: &VhostRequest,
     name: &Short,
     body: &TransferRequest,
     kind: Kind,
     mut resumed: Option<Position>,
 ) -> Result<Result<Prepared, TransferStop>, ApiError> {
     let filter = match &body.filter {
-        Some(conditions) => conditions.filter()?,
-        None => Filter::of(&Query::default())?,
+        Some(conditions) => conditions.to_filter()?,
+        None => Filter::from_query(&Query::default())?,
     };
     let needs_bodies = kind != Kind::Delete || filter.reads_bodies();
     let needs_messages = kind != Kind::Delete || !filter.is_empty();
@@ -298,25 +298,25 @@ async fn prepare(
 
     // A resumed position already has the ranges of the messages that were ready at the start.
     let requeued = if resumed.is_some() {
-        Requeued::Include
+        RequeuedMessages::Include
     } else {
-        Requeued::Exclude
+        RequeuedMessages::Exclude
     };
     let (mut selection, queue) = selection::open(change, name, filter, requeued).await?;
     check_source(&queue, body, kind)?;
 
     let began = resumed
         .as_ref()
-        .map_or(selection.began, |position| position.began);
+        .map_or(selection.start_version, |position| position.initial_state);
     let sent_bytes = match &mut resumed {
         _ if body.dry_run == Some(true) => 0,
         Some(position) => {
             // If a response was lost, the position lacks what that request stored. Everything that
             // a destination stream has gained since is therefore attributed to this transfer.
-            position.checked.bytes += change
-                .shard
-                .inspect(|shard| shard.stream_bytes_from(position.destination, position.offset));
-            position.checked.bytes
+            position.added.bytes += change.shard.inspect(|shard| {
+                shard.stream_bytes_from(position.destination, position.destination_offset)
+            });
+            position.added.bytes
         }
         None => 0,
     };
@@ -325,7 +325,7 @@ async fn prepare(
         &queue,
         body,
         kind,
-        began.step(&change.shard, sent_bytes),
+        began.action_step(&change.shard, sent_bytes),
     )
     .await?;
     let destination = action
@@ -351,7 +351,7 @@ async fn prepare(
     let resolved_ids = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
     let absent = match &resolved_ids {
         Some(resolved_ids) if position.after == Sequence(0) && body.count != Some(0) => {
-            resolved_ids.absent
+            resolved_ids.missing_count
         }
         Some(_) | None => 0,
     };
@@ -360,9 +360,9 @@ async fn prepare(
     let work = Transfer {
         selection,
         action,
-        count: body.count.unwrap_or(u64::MAX),
+        count_max: body.count.unwrap_or(u64::MAX),
         is_dry_run: body.dry_run == Some(true),
-        checked: position.checked,
+        totals: position.added,
     };
     Ok(Ok(Prepared {
         work,
@@ -376,7 +376,7 @@ async fn prepare(
 
 /// Fails if the source or the destination of a resumed transfer has been deleted.
 fn check_queues_exist(
-    change: &Change,
+    change: &VhostRequest,
     position: &Position,
     kind: Kind,
 ) -> Result<(), TransferStop> {
@@ -385,7 +385,11 @@ fn check_queues_exist(
             .shard
             .inspect(|shard| shard.next_arrival(id).is_none())
     };
-    if is_gone(position.source) || !position.began.is_of(&change.shard, position.source) {
+    if is_gone(position.source)
+        || !position
+            .initial_state
+            .is_for_queue(&change.shard, position.source)
+    {
         return Err(TransferStop::SourceDeleted);
     }
     if kind != Kind::Delete && is_gone(position.destination) {
@@ -414,7 +418,7 @@ fn check_source(queue: &QueueView, body: &TransferRequest, kind: Kind) -> Result
 /// Validates the destination and the permission to write to it, and returns the action to apply to
 /// each message.
 async fn build_action(
-    change: &Change,
+    change: &VhostRequest,
     source: &QueueView,
     body: &TransferRequest,
     kind: Kind,
@@ -436,8 +440,10 @@ async fn build_action(
         (_, None) => return Err(ApiError::bad_request("to: name the destination queue")),
         (_, Some(to)) => to,
     };
-    let may_write = change.may(Subject::exchange(b"", Right::Write)).await?;
-    allowed(
+    let may_write = change
+        .has_permission(Subject::exchange(b"", Right::Write))
+        .await?;
+    require_allowed(
         may_write,
         "this needs write permission on exchange 'amq.default'",
     )?;
@@ -455,7 +461,7 @@ async fn build_action(
             // The original of a copy stays on disk.
             allows_transient: kind == Kind::Copy || body.allow_transient == Some(true),
             allows_discard: body.allow_discard == Some(true),
-            has_waited: false,
+            has_waited_for_consumers: false,
         },
     };
     Ok(if kind == Kind::Move {
@@ -466,20 +472,20 @@ async fn build_action(
 }
 
 fn stopped_at_once(stop: TransferStop, name: &Short, body: &TransferRequest) -> TransferResult {
-    let outcome = Transferred {
-        stopped: Some(stop),
-        ..Transferred::default()
+    let outcome = TransferReport {
+        stop_reason: Some(stop),
+        ..TransferReport::default()
     };
     result_of(outcome, name, body)
 }
 
 /// Converts an outcome to a result. The fields that depend on the position or on the source queue
 /// are left empty for the caller to fill in.
-fn result_of(outcome: Transferred, name: &Short, body: &TransferRequest) -> TransferResult {
+fn result_of(outcome: TransferReport, name: &Short, body: &TransferRequest) -> TransferResult {
     let to = body.to.as_ref().map(Short::as_bytes).unwrap_or_default();
     let skipped_details = skipped_details(&outcome, to);
     let explained = outcome
-        .stopped
+        .stop_reason
         .map(|stop| explain(stop, name.as_bytes(), to));
     let (stopped, reason) = explained.unzip();
     TransferResult {
@@ -499,20 +505,20 @@ fn result_of(outcome: Transferred, name: &Short, body: &TransferRequest) -> Tran
     }
 }
 
-fn skipped_details(outcome: &Transferred, to: &[u8]) -> Vec<String> {
+fn skipped_details(outcome: &TransferReport, to: &[u8]) -> Vec<String> {
     let mut details = Vec::new();
-    if let Some(id) = outcome.unreadable {
+    if let Some(id) = outcome.first_unreadable {
         details.push(format!("message {id} cannot be read"));
     }
     if outcome.has_oversized {
         details.push(TransferError::TooLarge.describe(to));
     }
-    if outcome.has_unrecognized {
+    if outcome.has_unverified {
         details.push(
             "transient messages were skipped after a restart or a change of leader".to_owned(),
         );
     }
-    if let Some(offsets) = &outcome.removed {
+    if let Some(offsets) = &outcome.removed_offsets {
         details.push(format!(
             "the stream discarded the offsets {} to {}",
             offsets.start,
@@ -529,10 +535,10 @@ fn explain(stop: TransferStop, source: &[u8], to: &[u8]) -> (StopCause, String) 
             format!("queue '{}' was deleted", Escaped(source)),
         ),
         TransferStop::Refused(error) => (error.into(), error.describe(to)),
-        TransferStop::Failed(Failure::Unavailable(reason)) => {
+        TransferStop::Failed(ClientError::Unavailable(reason)) => {
             (StopCause::Unavailable, reason.to_owned())
         }
-        TransferStop::Failed(refused @ Failure::Refused(_)) => (
+        TransferStop::Failed(refused @ ClientError::Refused(_)) => (
             StopCause::Denied,
             ApiError::from(refused).reason().to_owned(),
         ),

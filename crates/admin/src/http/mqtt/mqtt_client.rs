@@ -15,14 +15,14 @@ use menzil_node::auth::sessions::anonymous;
 use menzil_node::auth::sessions::authorization::{AccessContext, Authorization};
 use menzil_node::client::Session;
 
-use crate::http::access::caller::allowed;
-use crate::http::access::sessions::random_text;
+use crate::http::access::caller::require_allowed;
+use crate::http::access::sessions::random_token;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 
 /// An MQTT client with the permissions that the caller has at the time of one request.
 pub(super) struct MqttClient<'a> {
-    change: &'a Change,
+    change: &'a VhostRequest,
     client_id: Bytes,
     access: Authorization,
 }
@@ -37,7 +37,10 @@ pub(super) struct UserProperty {
 
 impl<'a> MqttClient<'a> {
     /// Authorizes the caller as an MQTT client. Fails with 401 unless it may open the virtual host.
-    pub(super) async fn of(change: &'a Change, client_id: &str) -> Result<Self, ApiError> {
+    pub(super) async fn authorize(
+        change: &'a VhostRequest,
+        client_id: &str,
+    ) -> Result<Self, ApiError> {
         let node = &change.node;
         let identity = &change.caller.identity;
         let vhost = &change.shard.name;
@@ -46,9 +49,9 @@ impl<'a> MqttClient<'a> {
             client_id: Some(&client_id),
             ..PermissionCheck::virtual_host(vhost.as_bytes())
         };
-        allowed(
+        require_allowed(
             identity
-                .may(&node.users, check)
+                .is_permitted(&node.users, check)
                 .await
                 .ok_or(LoginRefused::Unreachable)?,
             "the user has no permissions in this virtual host: grant them with set_permissions",
@@ -59,7 +62,7 @@ impl<'a> MqttClient<'a> {
             .users
             .table()
             .refusal_reason(identity.name.as_bytes(), &[], &client_id);
-        if identity.stamp.is_some()
+        if identity.password_fingerprint.is_some()
             && let Some(reason) = refusal
         {
             return Err(ApiError::not_authorised(reason));
@@ -68,16 +71,17 @@ impl<'a> MqttClient<'a> {
         let rules = node.topic_rules.lock().clone();
         let context = AccessContext {
             // Topic rules do not apply to a caller on the control socket.
-            rules: if identity.is_owner {
+            rules: if identity.is_data_dir_owner {
                 None
             } else {
                 rules.as_deref()
             },
-            scope: &[],
-            exchange: Name::cut(node.settings.mqtt_exchange.as_bytes()),
+            listener_scope: &[],
+            exchange: Name::truncated_from(node.settings.mqtt_exchange.as_bytes()),
             vhost: Some(vhost),
         };
-        let access = Authorization::of(Arc::new(identity.clone()), &client_id, context, node);
+        let access =
+            Authorization::for_client(Arc::new(identity.clone()), &client_id, context, node);
         Ok(Self {
             change,
             client_id,
@@ -87,8 +91,8 @@ impl<'a> MqttClient<'a> {
 
     /// Returns the client's topic restrictions, or `None` if it may read every topic that its
     /// filters match.
-    pub(super) fn rights(&self) -> Option<Arc<TopicRights>> {
-        self.access.topics.clone()
+    pub(super) fn topic_restrictions(&self) -> Option<Arc<TopicRights>> {
+        self.access.topic_rights.clone()
     }
 
     pub(super) async fn check_publish(&mut self, topic: &str) -> Result<(), ApiError> {
@@ -105,7 +109,7 @@ impl<'a> MqttClient<'a> {
         };
         Err(ApiError::not_authorised(format_args!(
             "publishing to '{}' is denied: {reason}",
-            Name::cut(name)
+            Name::truncated_from(name)
         )))
     }
 
@@ -115,7 +119,7 @@ impl<'a> MqttClient<'a> {
             if matches!(self.access.may_subscribe(filter), Permission::Denied(_)) {
                 return Err(ApiError::not_authorised(format_args!(
                     "subscribing to '{}' is denied: the client needs {}",
-                    Name::cut(filter),
+                    Name::truncated_from(filter),
                     self.access.missing_permission(Right::Read, filter)
                 )));
             }
@@ -124,17 +128,17 @@ impl<'a> MqttClient<'a> {
     }
 
     /// Opens a clean session, which ends when it is dropped.
-    pub(super) async fn open(self) -> Result<Session, ApiError> {
-        let Change { node, shard, .. } = self.change;
+    pub(super) async fn open_session(self) -> Result<Session, ApiError> {
+        let VhostRequest { node, shard, .. } = self.change;
         let sessions_max = node.settings.mqtt_sessions_max;
         if sessions_max > 0 && shard.inspect(menzil_core::Shard::session_count) >= sessions_max {
             return Err(ApiError::unavailable(
                 "the virtual host has reached mqtt_sessions_max: delete sessions or raise the limit",
             ));
         }
-        let owner = anonymous::stored_owner(node, &self.access.identity)
+        let owner = anonymous::encode_owner(node, &self.access.identity)
             .ok_or_else(|| ApiError::bad_request("the user name is too long for MQTT"))?;
-        let rights = self.access.topics;
+        let rights = self.access.topic_rights;
         let mut session = Session::open_temporary(
             Arc::clone(node),
             Arc::clone(shard),
@@ -142,7 +146,7 @@ impl<'a> MqttClient<'a> {
             owner,
             rights,
         );
-        if matches!(session.next().await?, SessionOutput::Opened { .. }) {
+        if matches!(session.next_output().await?, SessionOutput::Opened { .. }) {
             Ok(session)
         } else {
             Err(ApiError::unavailable(
@@ -155,7 +159,7 @@ impl<'a> MqttClient<'a> {
 /// Generates a unique client identifier, so that no session is taken over.
 pub(super) fn new_client_id() -> Result<String, ApiError> {
     let random =
-        random_text().ok_or_else(|| ApiError::internal("no random numbers are available"))?;
+        random_token().ok_or_else(|| ApiError::internal("no random numbers are available"))?;
     let random = random
         .as_bytes()
         .get(..RANDOM_CHARACTERS)

@@ -7,7 +7,7 @@ use menzil_node::auth::sessions::import::{self, ImportError};
 use crate::definitions::CONTENT_BYTES_MAX;
 use crate::http::prelude::*;
 use crate::http::request::body::parse;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 
 /// Imports MQTT sessions and retained messages. Needs the `administrator` tag.
 ///
@@ -17,10 +17,10 @@ use crate::http::request::change::Change;
 /// items, and lists the others in `left_out`.
 #[cfg_attr(test, utoipa::path(post, path = "/api/mqtt/import/{vhost}", tag = "mqtt", request_body = Object,
     responses((status = 200, body = Object))))]
-pub(crate) async fn import(change: Change, request: axum::extract::Request) -> Reply {
+pub(crate) async fn import(change: VhostRequest, request: axum::extract::Request) -> Reply {
     let bytes = read_body(&change.node, request, CONTENT_BYTES_MAX).await?;
-    blocking(move || {
-        let caller = Owner::present(&change.node.users, &change.caller.identity);
+    run_blocking(move || {
+        let caller = Owner::from_identity(&change.node.users, &change.caller.identity);
         let outcome = import::import(&change.node, &change.shard, &caller, &parse(&bytes)?)
             .map_err(|error| match error {
                 ImportError::Denied(denial) => ApiError::from(denial),

@@ -12,7 +12,7 @@ use super::mqtt_client::{MqttClient, STRING_BYTES_MAX, UserProperty, new_client_
 use crate::http::messaging::payload::{MESSAGES_BYTES_MAX, PayloadEncoding};
 use crate::http::prelude::*;
 use crate::http::request::body;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -53,11 +53,11 @@ struct ValidMessage {
     (status = 200, body = MqttPublishResult),
     (status = 503, description = "An alarm blocks publishers, or the node is drained"),
 )))]
-pub(crate) async fn publish(change: Change, request: axum::extract::Request) -> Reply {
+pub(crate) async fn publish(change: VhostRequest, request: axum::extract::Request) -> Reply {
     let bytes = read_body(&change.node, request, MESSAGES_BYTES_MAX).await?;
     let node = Arc::clone(&change.node);
-    let message = blocking(move || validate(&node.settings, body::parse(&bytes)?)).await?;
-    let mut client = MqttClient::of(&change, &new_client_id()?).await?;
+    let message = run_blocking(move || validate(&node.settings, body::parse(&bytes)?)).await?;
+    let mut client = MqttClient::authorize(&change, &new_client_id()?).await?;
     client.check_publish(&message.topic).await?;
     let publish = TopicPublish {
         // QoS 0 has no packet identifier. Otherwise any nonzero one will do for a single message.
@@ -77,7 +77,11 @@ pub(crate) async fn publish(change: Change, request: axum::extract::Request) -> 
         },
     };
     // The verdict is what a PUBACK would report. It is `None` for QoS 0.
-    let verdict = client.open().await?.publish_and_commit(&publish).await?;
+    let verdict = client
+        .open_session()
+        .await?
+        .publish_and_commit(&publish)
+        .await?;
     if verdict == Some(Verdict::Full) {
         return Err(ApiError::bad_request(
             "the message was refused: a queue, a session, the retained messages or the disk \

@@ -11,7 +11,7 @@ use menzil_node::monitoring::views;
 use super::mqtt_sessions::DeletedCount;
 use super::retained_payloads::{self, RetainedContent};
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::message_bound;
 use crate::http::request::read_request::ReadRequest;
 
@@ -48,7 +48,7 @@ pub(crate) async fn list_after(
     Body(Cursor { after }): Body<Cursor>,
 ) -> Reply {
     request
-        .answer(move |request, _| page(request, after.as_bytes()))
+        .respond_with(move |request, _| page(request, after.as_bytes()))
         .await
 }
 
@@ -59,7 +59,7 @@ pub(crate) async fn list_after(
     responses((status = 200, body = RetainedCount))))]
 pub(crate) async fn count(request: ReadRequest) -> Reply {
     request
-        .answer(|request, _| {
+        .respond_with(|request, _| {
             let filter = checked_filter(request.query.text("filter").unwrap_or("#"))?;
             // The empty cursor starts at the first topic.
             let mut found = views::retained(request.shard()?, filter, b"");
@@ -76,10 +76,10 @@ pub(crate) async fn count(request: ReadRequest) -> Reply {
     ("if-messages-at-most" = Option<u64>, Query, description = "Answer 409 rather than delete more messages than this"),
 ),
     responses((status = 200, body = DeletedCount))))]
-pub(crate) async fn delete(change: Change, query: Query) -> Reply {
-    blocking(move || {
+pub(crate) async fn delete(change: VhostRequest, query: Query) -> Reply {
+    run_blocking(move || {
         let filter = checked_filter(query.text("filter").unwrap_or_default())?;
-        let bound = message_bound::of(&query)?;
+        let bound = message_bound::from_query(&query)?;
         let count_max = usize::try_from(bound).unwrap_or(usize::MAX);
         // Messages are deleted in batches that cannot be undone. They are therefore counted first,
         // so that nothing is deleted if there are already too many.
@@ -88,7 +88,7 @@ pub(crate) async fn delete(change: Change, query: Query) -> Reply {
                 .nth(count_max)
                 .is_some()
         {
-            return Err(message_bound::exceeded(bound, 0));
+            return Err(message_bound::exceeded_error(bound, 0));
         }
         let (count, is_complete) = change
             .shard
@@ -98,14 +98,14 @@ pub(crate) async fn delete(change: Change, query: Query) -> Reply {
             "retained messages deleted by an operator",
             &[
                 ("vhost", &change.shard.name),
-                ("filter", &Name::cut(filter)),
+                ("filter", &Name::truncated_from(filter)),
                 ("count", &count),
                 ("by", &change.caller.name()),
             ],
         );
         // Messages that arrived during the deletion have exceeded the limit.
         if !is_complete {
-            return Err(message_bound::exceeded(bound, count).after_acting());
+            return Err(message_bound::exceeded_error(bound, count).with_possible_effect());
         }
         ok(&DeletedCount { deleted: count })
     })

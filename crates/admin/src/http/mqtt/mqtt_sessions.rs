@@ -2,7 +2,7 @@
 //! rules as connections.
 //!
 //! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
-//! covers. The extractor `Change` holds the caller and the shard, which is the state of the path's
+//! covers. The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's
 //! virtual host.
 
 use std::borrow::Cow;
@@ -21,17 +21,19 @@ use menzil_node::storage::commit_log::NotLeader;
 
 use crate::ages::MessageAges;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::message_bound;
-use crate::http::request::read_request::{ReadRequest, extend, found, text};
-use crate::http::response::list::Listed;
+use crate::http::request::read_request::{ReadRequest, extend_object, or_not_found, text};
+use crate::http::response::list::ListItem;
 
 /// Lists MQTT sessions. Users without the `monitoring` tag see only their own.
 #[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt",
     params(("connected" = Option<bool>, Query, description = "Only online (`true`) or offline (`false`) sessions")),
     responses((status = 200, body = Listing<MqttSession>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.answer(|request, _| list_sessions(request)).await
+    request
+        .respond_with(|request, _| list_sessions(request))
+        .await
 }
 
 /// Lists the MQTT sessions of a virtual host.
@@ -50,7 +52,7 @@ pub(crate) async fn show(
     Path((_, client_id)): Path<(String, String)>,
 ) -> Reply {
     request
-        .answer(move |request, _| session_reply(request, client_id.as_bytes()))
+        .respond_with(move |request, _| session_reply(request, client_id.as_bytes()))
         .await
 }
 
@@ -59,13 +61,13 @@ pub(crate) async fn show(
     ("if-messages-at-most" = Option<u64>, Query, description = "Answer 409 rather than delete more messages than this, including `shared_queued`"),
 )))]
 pub(crate) async fn delete(
-    change: Change,
+    change: VhostRequest,
     Path((_, client_id)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
-    let bound = message_bound::of(&query)?;
-    blocking(move || {
-        let logged_id = Name::cut(client_id.as_bytes());
+    let bound = message_bound::from_query(&query)?;
+    run_blocking(move || {
+        let logged_id = Name::truncated_from(client_id.as_bytes());
         // The limit of `if-messages-at-most` is checked while the shard is locked. This flag tells
         // afterwards whether the limit prevented the deletion.
         let exceeds_bound = Cell::new(false);
@@ -80,7 +82,7 @@ pub(crate) async fn delete(
             is_within_bound,
             ("client_id", &logged_id),
         )? {
-            0 if exceeds_bound.get() => Err(message_bound::exceeded(bound, 0)),
+            0 if exceeds_bound.get() => Err(message_bound::exceeded_error(bound, 0)),
             0 => Err(ApiError::not_found()),
             _ => no_content(),
         }
@@ -93,7 +95,7 @@ pub(crate) async fn delete(
     ("away_seconds" = u64, Query, description = "Minimum time offline, in seconds; 0 deletes all offline sessions"),
 ),
     responses((status = 200, body = DeletedCount))))]
-pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
+pub(crate) async fn delete_away(change: VhostRequest, query: Query) -> Reply {
     let seconds = query.number("away_seconds")?.ok_or_else(|| {
         ApiError::bad_request("away_seconds: required; specify the minimum time offline")
     })?;
@@ -101,7 +103,7 @@ pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
         .shard
         .now_ms(&change.node)
         .saturating_sub(seconds.saturating_mul(1000));
-    blocking(move || {
+    run_blocking(move || {
         // A bridge's session is kept, because it is offline whenever the bridge is paused or the
         // remote broker is down.
         let is_offline_long_enough = |session: &SessionSummary| {
@@ -126,7 +128,7 @@ pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
 /// Deletes the sessions of `clients` that pass `is_selected` and that the caller may delete, and
 /// returns their number. `selection_field` describes the selection in the log.
 fn delete_sessions(
-    change: &Change,
+    change: &VhostRequest,
     clients: impl IntoIterator<Item = Bytes>,
     is_selected: impl Fn(&Shard, &SessionSummary) -> bool,
     selection_field: log::Field<'_>,
@@ -162,7 +164,7 @@ pub(crate) fn session_access(
     caller: &Caller,
     tag: Tag,
 ) -> impl Fn(&SessionSummary) -> bool {
-    let has_all = caller.has(tag);
+    let has_all = caller.has_tag(tag);
     let name = &caller.identity.name;
     let is_ambiguous = menzil_node::auth::sessions::anonymous::is_anonymous_name(node, name);
     move |session| {
@@ -178,7 +180,7 @@ pub(crate) fn session_access(
 fn list_sessions(request: &ReadRequest) -> Reply {
     let sees = session_access(&request.node, &request.caller, Tag::Monitoring);
     let connected = match request.query.text("connected") {
-        Some(_) => Some(request.query.condition("connected")?),
+        Some(_) => Some(request.query.strict_flag("connected")?),
         None => None,
     };
     let is_listed = |session: &SessionSummary| {
@@ -195,7 +197,7 @@ fn list_sessions(request: &ReadRequest) -> Reply {
         }));
     }
     items.sort_by(|a, b| a.client_id.cmp(&b.client_id));
-    request.query.list(items)
+    request.query.list_response(items)
 }
 
 struct Item<'a> {
@@ -205,8 +207,8 @@ struct Item<'a> {
     session: SessionSummary,
 }
 
-impl Listed for Item<'_> {
-    const SEARCHED: &'static [&'static str] = &["user"];
+impl ListItem for Item<'_> {
+    const SEARCH_FIELDS: &'static [&'static str] = &["user"];
 
     fn name(&self) -> Cow<'_, str> {
         Cow::from(&self.client_id)
@@ -239,7 +241,7 @@ impl Listed for Item<'_> {
 fn session_reply(request: &ReadRequest, client_id: &[u8]) -> Reply {
     let sees = session_access(&request.node, &request.caller, Tag::Monitoring);
     let driver = request.shard()?;
-    let (session, subscriptions) = found(driver.inspect(|shard| {
+    let (session, subscriptions) = or_not_found(driver.inspect(|shard| {
         let session = shard.view_session(client_id).filter(&sees)?;
         Some((
             session,
@@ -249,11 +251,11 @@ fn session_reply(request: &ReadRequest, client_id: &[u8]) -> Reply {
     let mut object = json(&request.node, driver, &session);
     let details: Vec<_> = subscriptions.iter().map(describe_subscription).collect();
     let shared = driver.inspect(|shard| shard.shared_backlog_of(client_id));
-    extend(
+    extend_object(
         &mut object,
         json!({ "subscription_details": details, "shared_queued": shared }),
     );
-    request.query.object(object)
+    request.query.object_response(object)
 }
 
 #[derive(Serialize)]
@@ -347,7 +349,10 @@ fn ages(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> MessageAg
     // Most sessions are empty, and need no lock.
     let oldest = (session.ready + session.in_flight > 0)
         .then(|| shard.inspect(|shard| shard.view_oldest_of_session(&session.client_id)));
-    MessageAges::of(oldest.unwrap_or_default().resolve(), shard.now_ms(node))
+    MessageAges::new(
+        oldest.unwrap_or_default().resolve_arrival_times(),
+        shard.now_ms(node),
+    )
 }
 
 fn describe_subscription(subscription: &Subscription) -> MqttSubscription {

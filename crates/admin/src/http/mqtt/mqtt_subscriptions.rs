@@ -1,6 +1,6 @@
 //! `/api/mqtt/subscriptions`: subscriptions to MQTT topics that an HTTP client polls (ADR 0042).
 //!
-//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
 //! host.
 //!
 //! Invariant: every poll is checked against the caller's current login and permissions. No request
@@ -17,7 +17,7 @@ use menzil_mqtt::codec::TopicFilter;
 use super::mqtt_client::{MqttClient, STRING_BYTES_MAX, new_client_id, text_policy};
 use super::mqtt_retained::{TRUNCATE_MAX, checked_truncate};
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use message::MessageList;
 #[cfg(test)]
 use message::MqttMessage;
@@ -59,19 +59,19 @@ struct MqttMessages {
 /// the last request for its messages, and when the virtual host's leader changes.
 #[cfg_attr(test, utoipa::path(post, path = "/api/mqtt/subscriptions/{vhost}", tag = "mqtt", request_body = NewMqttSubscription,
     responses((status = 200, body = MqttSubscriptionId))))]
-pub(crate) async fn create(change: Change, Body(body): Body<NewMqttSubscription>) -> Reply {
+pub(crate) async fn create(change: VhostRequest, Body(body): Body<NewMqttSubscription>) -> Reply {
     check_filters(&change.node.settings, &body.filters)?;
     let truncate = checked_truncate(body.truncate)?.unwrap_or(TRUNCATE_MAX);
     let id = new_client_id()?;
-    let mut client = MqttClient::of(&change, &id).await?;
+    let mut client = MqttClient::authorize(&change, &id).await?;
     client.check_subscribe(&body.filters).await?;
     let options = ViewerOptions {
         filters: body.filters,
-        rights: client.rights(),
+        rights: client.topic_restrictions(),
         payload_bytes_max: usize::try_from(truncate).unwrap_or(usize::MAX),
         wants_retained: body.retained.unwrap_or(true),
     };
-    blocking(move || {
+    run_blocking(move || {
         Subscription::start(&change, &id, options)?;
         ok(&MqttSubscriptionId { id })
     })
@@ -85,17 +85,17 @@ pub(crate) async fn create(change: Change, Body(body): Body<NewMqttSubscription>
     (status = 200, body = MqttMessages),
     (status = 404, description = "The subscription has ended"),
 )))]
-pub(crate) async fn get(change: Change, Path((_, id)): Path<(String, String)>) -> Reply {
+pub(crate) async fn get(change: VhostRequest, Path((_, id)): Path<(String, String)>) -> Reply {
     let subscription = Subscription::find(&change, &id)?;
     let authorize = async {
-        let mut client = MqttClient::of(&change, &id).await?;
+        let mut client = MqttClient::authorize(&change, &id).await?;
         client
             .check_subscribe(&subscription.options.filters)
             .await?;
-        Ok::<_, ApiError>(client.rights())
+        Ok::<_, ApiError>(client.topic_restrictions())
     };
     let rights = authorize.await.inspect_err(|_| Subscription::end(&id))?;
-    blocking(move || {
+    run_blocking(move || {
         let ViewedMessages { messages, dropped } = subscription.poll(&change.node, rights)?;
         let messages = MessageList {
             messages,
@@ -111,7 +111,7 @@ pub(crate) async fn get(change: Change, Path((_, id)): Path<(String, String)>) -
     test,
     utoipa::path(delete, path = "/api/mqtt/subscriptions/{vhost}/{id}", tag = "mqtt")
 )]
-pub(crate) async fn delete(change: Change, Path((_, id)): Path<(String, String)>) -> Reply {
+pub(crate) async fn delete(change: VhostRequest, Path((_, id)): Path<(String, String)>) -> Reply {
     // The lookup ensures that the subscription belongs to the caller.
     Subscription::find(&change, &id)?;
     Subscription::end(&id);

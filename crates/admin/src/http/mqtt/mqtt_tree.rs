@@ -42,7 +42,7 @@ struct TopicLevel {
 ),
     responses((status = 200, body = TopicLevels))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.answer(|request, _| page(request)).await
+    request.respond_with(|request, _| page(request)).await
 }
 
 fn page(request: &ReadRequest) -> Reply {

@@ -6,7 +6,7 @@ use menzil_model::Message;
 use menzil_node::auth::access::{Denial, Owner};
 use menzil_node::inspection::peek;
 
-use crate::http::messaging::payload::{PayloadEncoding, body_start};
+use crate::http::messaging::payload::{PayloadEncoding, body_prefix};
 use crate::http::prelude::*;
 use crate::http::request::read_request::ReadRequest;
 
@@ -21,7 +21,7 @@ pub(crate) struct RetainedContent {
 impl RetainedContent {
     /// Encodes the start of a payload whose full size is `payload_bytes`. If the truncation has
     /// split a UTF-8 character, that character is dropped so that the rest is still text.
-    pub(super) fn of(mut start: Vec<u8>, payload_bytes: u64) -> Self {
+    pub(super) fn from_prefix(mut start: Vec<u8>, payload_bytes: u64) -> Self {
         if let Err(error) = std::str::from_utf8(&start)
             && error.error_len().is_none()
             && payload_bytes > start.len() as u64
@@ -44,19 +44,19 @@ impl RetainedContent {
 
 /// Checks which MQTT topics of a virtual host a caller may read. A check can block the thread while
 /// it asks an authorization backend.
-pub(crate) struct TopicReader<'a> {
+pub(crate) struct TopicReadAccess<'a> {
     vhost: &'a [u8],
     pub(crate) owner: Owner,
 }
 
-impl<'a> TopicReader<'a> {
+impl<'a> TopicReadAccess<'a> {
     pub(crate) fn new(node: &Node, caller: &Caller, vhost: &'a [u8]) -> Self {
-        let owner = Owner::present(&node.users, &caller.identity);
+        let owner = Owner::from_identity(&node.users, &caller.identity);
         Self { vhost, owner }
     }
 
     pub(crate) fn may_read(&self, topic: &[u8]) -> Result<bool, Denial> {
-        is_allowed(self.owner.check_reads_topic(self.vhost, topic))
+        is_allowed(self.owner.check_read_topic(self.vhost, topic))
     }
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn read(
 ) -> Result<Vec<Option<RetainedContent>>, ApiError> {
     let node = &request.node;
     let shard = request.shard()?;
-    let reader = TopicReader::new(node, &request.caller, shard.name.as_bytes());
+    let reader = TopicReadAccess::new(node, &request.caller, shard.name.as_bytes());
     if !is_allowed(reader.owner.check(reader.vhost, Subject::VirtualHost))? {
         return Ok(Vec::new());
     }
@@ -93,7 +93,7 @@ pub(crate) fn read(
         entries.push(entry);
     }
     // Only committed records can be read, and only those may be revealed.
-    node.log.sync_blocking(&shard.marks)?;
+    node.log.sync_blocking(&shard.commit_progress)?;
     let contents = entries.into_iter().map(|entry| {
         let peeked = peek::read(node, shard, vec![entry?], bytes).pop()?;
         let message = peeked.message?;
@@ -103,5 +103,5 @@ pub(crate) fn read(
 }
 
 fn content(message: &Message, bytes: u64) -> RetainedContent {
-    RetainedContent::of(body_start(message, bytes), message.body_bytes())
+    RetainedContent::from_prefix(body_prefix(message, bytes), message.body_bytes())
 }

@@ -3,7 +3,7 @@
 use crate::backup;
 use crate::backup_status::BackupStatus;
 use crate::http::prelude::*;
-use crate::http::response::reply::streamed;
+use crate::http::response::reply::streaming_response;
 
 /// Streams a backup for `menzil backup`. With `follow=true`, continues to stream new data.
 /// With `collections=true`, includes the SQLite collections.
@@ -13,7 +13,7 @@ pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Qu
     menzil_node::cluster::operations::catch_up::catch_up(&admin.node)
         .await
         .map_err(ApiError::unavailable)?;
-    let mut pieces = backup::start_with(
+    let mut pieces = backup::start_with_collections(
         admin.node,
         query.flag("collections").then_some(admin.ingest),
         admin.backups,
@@ -21,12 +21,12 @@ pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Qu
         caller.identity,
     )
     .map_err(ApiError::unavailable)?;
-    streamed("application/octet-stream", move |cx| pieces.poll_recv(cx))
+    streaming_response("application/octet-stream", move |cx| pieces.poll_recv(cx))
 }
 
 /// Returns the state of this node's continuous backup. `/api/nodes` has it for every node.
 #[cfg_attr(test, utoipa::path(get, path = "/api/backup/status", tag = "service",
     responses((status = 200, body = BackupStatus))))]
 pub(crate) async fn status(State(admin): State<Admin>) -> Reply {
-    ok(&BackupStatus::of(&admin.backups.monitor))
+    ok(&BackupStatus::from_monitor(&admin.backups.monitor))
 }

@@ -8,10 +8,10 @@ use menzil_base::log;
 use menzil_node::cluster::operations::quorum;
 use menzil_node::connections::maintenance::Stage;
 
-use super::process::{SOCKET_ONLY, require_socket};
+use super::process::{SOCKET_ONLY_ERROR, require_socket};
 use crate::definitions::at_start;
 use crate::http::Peer;
-use crate::http::cluster::cluster_operations::quorum_critical;
+use crate::http::cluster::cluster_operations::quorum_critical_error;
 use crate::http::diagnostics::overview::check_node;
 use crate::http::prelude::*;
 
@@ -45,8 +45,9 @@ pub(crate) async fn show(State(node): State<Arc<Node>>) -> Reply {
         being_drained: node.maintenance.is_draining(),
         connections: node.client_count(),
         handing_over: node.cluster.as_ref().map(|cluster| {
-            node.maintenance.is_deferred()
-                || node.maintenance.closes_connections() && cluster.engine().is_handing_over()
+            node.maintenance.is_close_deferred()
+                || node.maintenance.closes_connections()
+                    && cluster.engine().has_transferable_leadership()
         }),
     })
 }
@@ -59,7 +60,7 @@ pub(crate) async fn drain(
     Body(body): Body<Drain>,
 ) -> Reply {
     if !body.force.unwrap_or_default() && !node.maintenance.is_draining() {
-        quorum::check_drain(&node).map_err(quorum_critical)?;
+        quorum::check_can_drain(&node).map_err(quorum_critical_error)?;
     }
     let closes = body.close_connections.unwrap_or(true);
     log::warn(
@@ -89,20 +90,20 @@ pub(crate) async fn reset(
     caller: Caller,
     query: Query,
 ) -> Reply {
-    require_socket(&peer, SOCKET_ONLY)?;
+    require_socket(&peer, SOCKET_ONLY_ERROR)?;
     let is_forced = query.flag("force");
     // Save the audit records that are still in the virtual hosts, before those are deleted.
     menzil_node::audit::collector::collect(&node).await;
-    blocking(move || {
+    run_blocking(move || {
         // The definitions are read first, so that nothing is deleted if they are invalid.
         let definitions = at_start::read(&node.settings, &node.users)
             .map_err(|error| ApiError::bad_request(format_args!("nothing was deleted: {error}")))?;
         menzil_node::startup::reset(&node, &caller.actor(), is_forced)?;
-        at_start::import_setting(&node, definitions).map_err(|error| {
+        at_start::import_configured_files(&node, definitions).map_err(|error| {
             ApiError::bad_request(format_args!(
                 "the node was reset, but the import failed: {error}"
             ))
-            .after_acting()
+            .with_possible_effect()
         })?;
         no_content()
     })

@@ -10,11 +10,11 @@ use menzil_node::cluster::state::Cluster;
 use rustix::process::{Resource, getrlimit};
 
 use crate::backup_status::BackupStatus;
-use crate::cluster_status::ask;
-use crate::history::Reading;
-use crate::http::diagnostics::overview::product;
+use crate::cluster_status::query_nodes;
+use crate::history::ObjectMetrics;
+use crate::http::diagnostics::overview::product_fields;
 use crate::http::prelude::*;
-use crate::http::request::read_request::{ReadRequest, extend, found};
+use crate::http::request::read_request::{ReadRequest, extend_object, or_not_found};
 use crate::http::response::rates::Rates;
 
 const FIGURES_SERVICE: &str = "status-node";
@@ -23,19 +23,19 @@ const MEMORY_SERVICE: &str = "status-memory";
 const OPTIONS: [&str; 3] = ["node_stats_age", "node_stats_incr", "disable_stats"];
 
 /// Registers the services with which other nodes request this node's figures and memory use.
-pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
-    answer(admin, cluster, FIGURES_SERVICE, |admin, options| {
+pub(crate) fn register_services(admin: &Admin, cluster: &Cluster) {
+    register_query_handler(admin, cluster, FIGURES_SERVICE, |admin, options| {
         let query = Query::parse(options.as_str()?.as_bytes());
         let rates = Rates::new(&admin.node, &admin.history, &query).ok()?;
         Some(figures(admin, &rates))
     });
-    answer(admin, cluster, MEMORY_SERVICE, |admin, _| {
+    register_query_handler(admin, cluster, MEMORY_SERVICE, |admin, _| {
         Some(memory_use(&admin.node))
     });
 }
 
-/// Registers a service that other nodes call with [`ask`]. `work` runs on a blocking thread.
-pub(crate) fn answer(
+/// Registers a service that other nodes call with [`query_nodes`]. `work` runs on a blocking thread.
+pub(crate) fn register_query_handler(
     admin: &Admin,
     cluster: &Cluster,
     service: &'static str,
@@ -56,11 +56,11 @@ pub(crate) fn answer(
 pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Reply {
     let others = figures_of_others(&request, None).await;
     request
-        .answer(move |request, rates| {
+        .respond_with(move |request, rates| {
             let mut nodes = others;
             nodes.push(figures(&admin, rates));
             nodes.sort_by_key(|node| node.get("name").and_then(Value::as_str).map(str::to_owned));
-            request.query.list(nodes)
+            request.query.list_response(nodes)
         })
         .await
 }
@@ -76,12 +76,14 @@ pub(crate) async fn show(
     let other = if name == host::node_name() {
         None
     } else {
-        Some(found(figures_of_others(&request, Some(&name)).await.pop())?)
+        Some(or_not_found(
+            figures_of_others(&request, Some(&name)).await.pop(),
+        )?)
     };
     request
-        .answer(move |request, rates| {
+        .respond_with(move |request, rates| {
             let node = other.unwrap_or_else(|| figures(&admin, rates));
-            request.query.object(node)
+            request.query.object_response(node)
         })
         .await
 }
@@ -105,10 +107,10 @@ async fn figures_of_others(request: &ReadRequest, only: Option<&str>) -> Vec<Val
     let others = others(&request.node, only);
     let ids: Vec<_> = others.iter().map(|(id, _)| *id).collect();
     let options = Value::from(options(&request.query));
-    let mut answers = ask(&request.node, &ids, FIGURES_SERVICE, &options).await;
+    let mut answers = query_nodes(&request.node, &ids, FIGURES_SERVICE, &options).await;
     let view = cluster.view();
     let described = others.into_iter().map(|(id, name)| {
-        let running = view.alive.contains(&id);
+        let running = view.live_nodes.contains(&id);
         answers
             .remove(&id)
             .unwrap_or_else(|| json!({"name": name, "type": "disc", "running": running}))
@@ -128,7 +130,7 @@ fn options(query: &Query) -> String {
 
 fn figures(admin: &Admin, rates: &Rates<'_>) -> Value {
     let node = &*admin.node;
-    let limits = node.alarms.reading();
+    let limits = node.alarms.usage();
     let certificates = node.tls.certificates().into_iter().map(|certificate| {
         let expires_at = certificate.not_after.saturating_mul(1000);
         json!({
@@ -152,7 +154,7 @@ fn figures(admin: &Admin, rates: &Rates<'_>) -> Value {
         "mem_limit": limits.memory_limit,
         "mem_alarm": node.alarms.is_raised(menzil_node::resources::alarms::Alarm::Memory),
         "disk_free_limit": limits.disk_free_limit,
-        "disk_free_alarm": node.alarms.is_disk_raised(),
+        "disk_free_alarm": node.alarms.has_disk_alarm(),
         "run_queue": tokio::runtime::Handle::current().metrics().global_queue_depth(),
         "proc_total": 0,
         "partitions": [],
@@ -160,10 +162,10 @@ fn figures(admin: &Admin, rates: &Rates<'_>) -> Value {
         "enabled_plugins": [],
         "log_level": menzil_base::log::level(),
         "certificates": certificates.collect::<Vec<_>>(),
-        "backup": BackupStatus::of(&admin.backups.monitor),
+        "backup": BackupStatus::from_monitor(&admin.backups.monitor),
     });
-    extend(&mut object, product(node));
-    rates.add(&mut object, Reading::of_node(node));
+    extend_object(&mut object, product_fields(node));
+    rates.add_fields(&mut object, ObjectMetrics::from_node(node));
     object
 }
 
@@ -176,8 +178,8 @@ pub(crate) async fn memory(State(node): State<Arc<Node>>, Path(name): Path<Strin
     if name == host::node_name() {
         return ok(&memory_use(&node));
     }
-    let (id, name) = found(others(&node, Some(&name)).pop())?;
-    let mut answers = ask(&node, &[id], MEMORY_SERVICE, &Value::Null).await;
+    let (id, name) = or_not_found(others(&node, Some(&name)).pop())?;
+    let mut answers = query_nodes(&node, &[id], MEMORY_SERVICE, &Value::Null).await;
     let unreachable = || ApiError::unavailable(format_args!("node {name} is unreachable"));
     ok(&answers.remove(&id).ok_or_else(unreachable)?)
 }
@@ -191,6 +193,6 @@ fn memory_use(node: &Node) -> Value {
         "binary": summaries.iter().map(|summary| summary.content_bytes).sum::<u64>(),
         "msg_index": summaries.iter().map(|summary| summary.index_bytes).sum::<u64>(),
         "strategy": "rss",
-        "total": { "rss": node.alarms.reading().memory_used },
+        "total": { "rss": node.alarms.usage().memory_used },
     }})
 }

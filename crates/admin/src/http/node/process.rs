@@ -5,7 +5,7 @@ use menzil_base::config::{LogLevel, Settings};
 use menzil_base::log;
 
 use crate::http::Peer;
-use crate::http::cluster::cluster_operations::quorum_critical;
+use crate::http::cluster::cluster_operations::quorum_critical_error;
 use crate::http::prelude::*;
 
 /// Starts a graceful shutdown.
@@ -23,7 +23,8 @@ pub(crate) async fn stop(
         "the server can only be stopped through its data directory; run `menzil ctl --data-dir DIR stop`",
     )?;
     if !query.flag("force") {
-        menzil_node::cluster::operations::quorum::check_stop(&node).map_err(quorum_critical)?;
+        menzil_node::cluster::operations::quorum::check_can_stop(&node)
+            .map_err(quorum_critical_error)?;
     }
     node.stop_requested.notify_one();
     no_content()
@@ -71,7 +72,7 @@ struct RecentLog {
     params(("after" = Option<u64>, Query, description = "Only lines with a higher number")),
     responses((status = 200, body = RecentLog))))]
 pub(crate) async fn recent_lines(State(node): State<Arc<Node>>, query: Query) -> Reply {
-    let recent = log::recent::after(query.number("after")?.unwrap_or(0));
+    let recent = log::recent::lines_after(query.number("after")?.unwrap_or(0));
     // Without `log_file`, the log goes to standard error, which may be redirected to a file.
     let file = std::path::absolute(&node.settings.log_file)
         .or_else(|_| std::fs::read_link("/proc/self/fd/2"))
@@ -93,7 +94,7 @@ pub(crate) async fn environment(
     State(node): State<Arc<Node>>,
     Extension(peer): Extension<Peer>,
 ) -> Reply {
-    require_socket(&peer, SOCKET_ONLY)?;
+    require_socket(&peer, SOCKET_ONLY_ERROR)?;
     let settings = serde_json::to_value::<&Settings>(&node.settings).map_err(ApiError::internal)?;
     let variables = std::env::vars_os().filter_map(|(name, value)| {
         let name = name.into_string().ok()?;
@@ -135,13 +136,13 @@ fn hide_secrets(value: &mut Value, is_secret: bool) {
 }
 
 /// The default error text for [`require_socket`].
-pub(crate) const SOCKET_ONLY: &str =
+pub(crate) const SOCKET_ONLY_ERROR: &str =
     "this works only through the data directory; run `menzil ctl --data-dir DIR` on the server";
 
 /// Fails with 403 unless the request came through the socket in the data directory.
 pub(crate) fn require_socket(peer: &Peer, reason: &str) -> Result<(), ApiError> {
     match peer {
-        Peer::Owner => Ok(()),
+        Peer::ControlSocket => Ok(()),
         Peer::Tcp(_) => Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", reason)),
     }
 }

@@ -39,8 +39,8 @@ struct Watermarks {
 #[cfg_attr(test, utoipa::path(get, path = "/api/watermarks", tag = "health",
     responses((status = 200, body = Watermarks))))]
 pub(crate) async fn show_watermarks(State(node): State<Arc<Node>>) -> Reply {
-    blocking(move || {
-        let reading = node.alarms.reading();
+    run_blocking(move || {
+        let reading = node.alarms.usage();
         ok(&Watermarks {
             memory_high_watermark: watermarks::memory_watermark(&node),
             memory_used: reading.memory_used,
@@ -63,9 +63,9 @@ pub(crate) async fn move_watermarks(
     if let Some(memory) = body.memory_high_watermark {
         memory.check_of_memory().map_err(ApiError::bad_request)?;
     }
-    blocking(move || {
+    run_blocking(move || {
         if let Some(is_on) = body.disk_monitoring {
-            node.alarms.monitor_disk(is_on);
+            node.alarms.set_disk_monitoring(is_on);
         }
         watermarks::change(&node, body.memory_high_watermark, body.disk_free_limit);
         no_content()

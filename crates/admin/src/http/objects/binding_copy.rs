@@ -6,10 +6,10 @@ use menzil_node::client::Client;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 
-use super::bindings::{destination_of, request};
+use super::bindings::{build_request, destination_of};
 use super::exchanges;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::text;
 
@@ -43,20 +43,20 @@ struct CopiedBindings {
     params(("dry_run" = Option<bool>, Query, description = "Only list the destinations")),
     responses((status = 200, body = CopiedBindings))))]
 pub(crate) async fn copy(
-    change: Change,
+    change: VhostRequest,
     Path((_, source)): Path<(String, Short)>,
     query: Query,
     Body(keys): Body<BindingKeys>,
 ) -> Reply {
-    let is_dry_run = query.condition("dry_run")?;
+    let is_dry_run = query.strict_flag("dry_run")?;
     exchanges::find(&change.shard, &source)?;
     let shard = Arc::clone(&change.shard);
-    let source = source.exchange();
+    let source = source.exchange_name();
     let from = keys.from.name();
     let to = keys.to.name();
     let collections = shard.inspect(|shard| missed_collections(shard, &source, &from, &to));
 
-    let bindings = blocking(move || {
+    let bindings = run_blocking(move || {
         let old = old_bindings(&shard, &source, &from);
         if old.len() > BINDINGS_MAX || old.iter().all(|binding| binding.source != source) {
             return Err(ApiError::bad_request(format_args!(
@@ -84,9 +84,9 @@ pub(crate) async fn copy(
     destinations.sort();
     destinations.dedup();
     if !is_dry_run {
-        let bind = |binding| request(binding, Request::QueueBind, Request::ExchangeBind);
+        let bind = |binding| build_request(binding, Request::QueueBind, Request::ExchangeBind);
         let requests = bindings.into_iter().map(bind).collect();
-        let work = |mut client: Client| async move { client.ask_together(requests).await };
+        let work = |mut client: Client| async move { client.call_atomically(requests).await };
         change.execute(work).await?;
     }
     ok(&CopiedBindings {
@@ -124,7 +124,7 @@ fn old_bindings(shard: &ShardDriver, source: &Name, key: &Name) -> Vec<BindingVi
 fn missed_collections(shard: &Shard, source: &Name, from: &Name, to: &Name) -> Vec<String> {
     let [mut old, new] = [from, to].map(|key| {
         let keys = RoutingKeys::one(key.as_bytes());
-        shard.collections_reached(source, &keys, &Properties::default())
+        shard.matching_collections(source, &keys, &Properties::default())
     });
     old.retain(|name| !new.contains(name));
     old

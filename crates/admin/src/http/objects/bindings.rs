@@ -16,12 +16,12 @@ use menzil_node::monitoring::views;
 use sha2::{Digest as _, Sha256};
 
 use super::{exchanges, queues};
-use crate::definitions::json_of;
+use crate::definitions::table_to_json;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::{Arguments, Rest, Short};
-use crate::http::request::read_request::{ReadRequest, found, text};
-use crate::http::response::list::Listed;
+use crate::http::request::read_request::{ReadRequest, or_not_found, text};
+use crate::http::response::list::ListItem;
 
 /// Lists the bindings of all virtual hosts.
 #[cfg_attr(test, utoipa::path(get, path = "/api/bindings", tag = "bindings",
@@ -72,7 +72,7 @@ pub(crate) async fn to_queue(
 
 async fn list_selected(request: ReadRequest, selection: Bindings) -> Reply {
     request
-        .answer(move |request, _| answer(request, |shard| sorted_bindings(shard, &selection)))
+        .respond_with(move |request, _| answer(request, |shard| sorted_bindings(shard, &selection)))
         .await
 }
 
@@ -82,7 +82,7 @@ fn answer(request: &ReadRequest, bindings_of: impl Fn(&ShardDriver) -> Vec<Bindi
             .into_iter()
             .map(move |binding| Item { shard, binding })
     });
-    request.query.list(items.collect())
+    request.query.list_response(items.collect())
 }
 
 struct Item<'a> {
@@ -90,8 +90,8 @@ struct Item<'a> {
     binding: BindingView,
 }
 
-impl Listed for Item<'_> {
-    const SEARCHED: &'static [&'static str] = &["destination", "routing_key"];
+impl ListItem for Item<'_> {
+    const SEARCH_FIELDS: &'static [&'static str] = &["destination", "routing_key"];
 
     fn name(&self) -> Cow<'_, str> {
         text(&self.binding.source).into()
@@ -161,13 +161,13 @@ impl BindingPath {
     fn destination(&self) -> Object {
         match self.kind {
             Kind::Queue => Object::Queue(self.destination.name()),
-            Kind::Exchange => Object::Exchange(self.destination.exchange()),
+            Kind::Exchange => Object::Exchange(self.destination.exchange_name()),
         }
     }
 
     fn bindings(&self, shard: &ShardDriver) -> Vec<BindingView> {
         let mut bindings = sorted_bindings(shard, &Bindings::To(self.destination()));
-        let source = self.source.exchange();
+        let source = self.source.exchange_name();
         bindings.retain(|binding| binding.source == source);
         bindings
     }
@@ -182,7 +182,7 @@ impl BindingPath {
         let exact = bindings
             .iter()
             .find(|binding| properties_key(binding) == *wanted);
-        found(
+        or_not_found(
             exact
                 .or_else(|| bindings.iter().find(has_unencoded_key))
                 .cloned(),
@@ -195,7 +195,7 @@ impl BindingPath {
     responses((status = 200, body = Listing<Binding>))))]
 pub(crate) async fn between(request: ReadRequest, Path(path): Path<BindingPath>) -> Reply {
     request
-        .answer(move |request, _| answer(request, |shard| path.bindings(shard)))
+        .respond_with(move |request, _| answer(request, |shard| path.bindings(shard)))
         .await
 }
 
@@ -215,12 +215,12 @@ pub(crate) struct NewBinding {
 #[cfg_attr(test, utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
     request_body = NewBinding, responses((status = 201, description = "Created; `Location` has the binding's path"))))]
 pub(crate) async fn bind(
-    change: Change,
+    change: VhostRequest,
     Path(path): Path<BindingPath>,
     Body(body): Body<NewBinding>,
 ) -> Reply {
     let binding = BindingView {
-        source: path.source.exchange(),
+        source: path.source.exchange_name(),
         destination: path.destination(),
         key: body.routing_key.name(),
         arguments: body.arguments.0,
@@ -232,7 +232,11 @@ pub(crate) async fn bind(
         .replace('%', "%25")
         .replace('+', "%2B");
     change
-        .ask(request(binding, Request::QueueBind, Request::ExchangeBind))
+        .execute_and_respond(build_request(
+            binding,
+            Request::QueueBind,
+            Request::ExchangeBind,
+        ))
         .await?;
     Ok((
         StatusCode::CREATED,
@@ -247,7 +251,11 @@ pub(crate) async fn bind(
 pub(crate) async fn show(request: ReadRequest, Path(path): Path<BindingPath>) -> Reply {
     let shard = Arc::clone(request.shard()?);
     request
-        .answer(move |request, _| request.query.object(json(&shard, &path.find(&shard)?)))
+        .respond_with(move |request, _| {
+            request
+                .query
+                .object_response(json(&shard, &path.find(&shard)?))
+        })
         .await
 }
 
@@ -260,11 +268,11 @@ pub(crate) async fn show(request: ReadRequest, Path(path): Path<BindingPath>) ->
         tag = "bindings"
     )
 )]
-pub(crate) async fn unbind(change: Change, Path(path): Path<BindingPath>) -> Reply {
+pub(crate) async fn unbind(change: VhostRequest, Path(path): Path<BindingPath>) -> Reply {
     let shard = Arc::clone(&change.shard);
-    let binding = blocking(move || path.find(&shard)).await?;
+    let binding = run_blocking(move || path.find(&shard)).await?;
     change
-        .ask(request(
+        .execute_and_respond(build_request(
             binding,
             Request::QueueUnbind,
             Request::ExchangeUnbind,
@@ -273,7 +281,7 @@ pub(crate) async fn unbind(change: Change, Path(path): Path<BindingPath>) -> Rep
 }
 
 /// Builds a bind or unbind request with the constructor that fits the binding's destination.
-pub(crate) fn request(
+pub(crate) fn build_request(
     binding: BindingView,
     of_queue: fn(QueueBind) -> Request,
     of_exchange: fn(ExchangeBind) -> Request,
@@ -348,7 +356,7 @@ fn json(shard: &ShardDriver, binding: &BindingView) -> Value {
         destination: text(destination),
         destination_type: kind,
         routing_key: text(&binding.key),
-        arguments: json_of(&binding.arguments),
+        arguments: table_to_json(&binding.arguments),
         properties_key: properties_key(binding),
     })
 }

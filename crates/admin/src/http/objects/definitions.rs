@@ -8,16 +8,16 @@ use tokio::sync::mpsc;
 use crate::definitions::ImportPreview;
 use crate::definitions::export::Export;
 use crate::definitions::{self, CONTENT_BYTES_MAX, ImportError};
-use crate::http::objects::policies::check_operators_changeable;
+use crate::http::objects::policies::check_operator_policies_editable;
 use crate::http::prelude::*;
 use crate::http::request::catalog::vhost_not_found;
-use crate::http::response::reply::streamed;
+use crate::http::response::reply::streaming_response;
 
 /// Exports all definitions in RabbitMQ's format.
 #[cfg_attr(test, utoipa::path(get, path = "/api/definitions", tag = "definitions",
     responses((status = 200, body = schemas::Definitions))))]
 pub(crate) async fn export(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    blocking(move || ok(&Export::of_node(&node, &caller.identity.name)?)).await
+    run_blocking(move || ok(&Export::from_node(&node, &caller.identity.name)?)).await
 }
 
 /// Imports definitions; on an error, imports nothing.
@@ -50,7 +50,7 @@ pub(crate) async fn export_vhost(
         .shards
         .get(vhost.as_bytes())
         .ok_or_else(|| ApiError::bad_request("vhost_not_found"))?;
-    blocking(move || ok(&Export::of_vhost(&node, &caller.identity.name, &shard))).await
+    run_blocking(move || ok(&Export::from_vhost(&node, &caller.identity.name, &shard))).await
 }
 
 /// Imports into this virtual host, regardless of those that the file names.
@@ -84,11 +84,11 @@ async fn import_body(
 ) -> Reply {
     let bytes = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     let reports_progress = query.flag("progress");
-    let is_dry_run = query.condition("dry_run")?;
-    let is_restricted = check_operators_changeable(&node, &caller).is_err();
+    let is_dry_run = query.strict_flag("dry_run")?;
+    let is_restricted = check_operator_policies_editable(&node, &caller).is_err();
     let parse = move |file: &[u8]| -> Result<_, ImportError> {
         let mut parsed = match &vhost {
-            Some(vhost) => definitions::parse_into(file, vhost)?,
+            Some(vhost) => definitions::parse_for_vhost(file, vhost)?,
             None => definitions::parse(file, query.text("default_vhost"))?,
         };
         parsed.keeps_operator_policies = is_restricted;
@@ -96,12 +96,12 @@ async fn import_body(
     };
 
     if is_dry_run {
-        return blocking(move || {
+        return run_blocking(move || {
             let file = file_in_form(&bytes).unwrap_or(&bytes);
             let preview = parse(file)
                 .and_then(|parsed| definitions::preview(&node, &caller.identity.name, parsed));
             // `located` adds the place in the file to the error.
-            ok(&preview.map_err(|error| error.located(file))?)
+            ok(&preview.map_err(|error| error.with_line_number(file))?)
         })
         .await;
     }
@@ -111,11 +111,11 @@ async fn import_body(
         let actor = &caller.actor();
         parse(file)
             .and_then(|parsed| definitions::import(&node, actor, parsed, progress))
-            .map_err(|error| error.located(file))
+            .map_err(|error| error.with_line_number(file))
     };
     if !reports_progress {
         // The progress callback does nothing, because the client did not ask for reports.
-        blocking(move || Ok(import(&mut |_, _| ())?)).await?;
+        run_blocking(move || Ok(import(&mut |_, _| ())?)).await?;
         return no_content();
     }
 
@@ -134,7 +134,7 @@ async fn import_body(
             }
         }
     });
-    streamed("application/x-ndjson", move |cx| lines.poll_recv(cx))
+    streaming_response("application/x-ndjson", move |cx| lines.poll_recv(cx))
 }
 
 /// Extracts the part named `file` from a form (RFC 7578), as `curl -F file=@…` sends it. Returns

@@ -4,7 +4,7 @@ use menzil_core::{Object, SettingOrigin, SettingValue};
 use menzil_model::text_of;
 
 use crate::http::prelude::*;
-use crate::http::request::change::{existing_shard, missing_object};
+use crate::http::request::change::{existing_shard, object_not_found};
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::text;
 
@@ -37,7 +37,7 @@ pub(crate) async fn queue(
     Path((vhost, name)): ObjectPath,
 ) -> Reply {
     check_visible(&node, &caller, &vhost)?;
-    blocking(move || ok(&of(&node, &vhost, &Object::Queue(name.name()))?)).await
+    run_blocking(move || ok(&settings_json(&node, &vhost, &Object::Queue(name.name()))?)).await
 }
 
 /// Returns the `settings` of an exchange, each with the argument or policy that it comes from.
@@ -49,7 +49,14 @@ pub(crate) async fn exchange(
     Path((vhost, name)): ObjectPath,
 ) -> Reply {
     check_visible(&node, &caller, &vhost)?;
-    blocking(move || ok(&of(&node, &vhost, &Object::Exchange(name.exchange()))?)).await
+    run_blocking(move || {
+        ok(&settings_json(
+            &node,
+            &vhost,
+            &Object::Exchange(name.exchange_name()),
+        )?)
+    })
+    .await
 }
 
 fn check_visible(node: &Node, caller: &Caller, vhost: &str) -> Result<(), ApiError> {
@@ -59,12 +66,12 @@ fn check_visible(node: &Node, caller: &Caller, vhost: &str) -> Result<(), ApiErr
 }
 
 /// Returns the effective settings of a queue or exchange as JSON, without permission checks.
-pub(crate) fn of(node: &Node, vhost: &str, object: &Object) -> Result<Value, ApiError> {
+pub(crate) fn settings_json(node: &Node, vhost: &str, object: &Object) -> Result<Value, ApiError> {
     let effective = existing_shard(node, vhost)?
-        .effective(object)
+        .effective_settings(object)
         .ok_or_else(|| match object {
-            Object::Queue(name) => missing_object("queue", name.as_bytes(), vhost),
-            Object::Exchange(name) => missing_object("exchange", name.as_bytes(), vhost),
+            Object::Queue(name) => object_not_found("queue", name.as_bytes(), vhost),
+            Object::Exchange(name) => object_not_found("exchange", name.as_bytes(), vhost),
         })?;
     let settings = effective.settings.iter().map(|setting| {
         let value = match &setting.value {

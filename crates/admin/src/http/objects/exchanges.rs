@@ -1,7 +1,7 @@
 //! `/api/exchanges`: lists, shows, declares and deletes exchanges.
 //!
 //! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
-//! covers. The extractor `Change` holds the caller and the shard, which is the state of the path's
+//! covers. The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's
 //! virtual host. `Short` is a name of at most 255 bytes.
 
 use std::borrow::Cow;
@@ -11,20 +11,20 @@ use menzil_model::Name;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 
-use crate::definitions::json_of;
-use crate::history::Reading;
+use crate::definitions::table_to_json;
+use crate::history::ObjectMetrics;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::{Arguments, Flag, Rest, Short};
-use crate::http::request::read_request::{ReadRequest, add_policies, found, text};
-use crate::http::response::list::Listed;
+use crate::http::request::read_request::{ReadRequest, add_policies, or_not_found, text};
+use crate::http::response::list::ListItem;
 use crate::http::response::rates::Rates;
 
 /// Lists the exchanges of all virtual hosts.
 #[cfg_attr(test, utoipa::path(get, path = "/api/exchanges", tag = "exchanges",
     responses((status = 200, body = Listing<schemas::Exchange>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.answer(list_exchanges).await
+    request.respond_with(list_exchanges).await
 }
 
 /// Lists the exchanges of a virtual host.
@@ -51,7 +51,7 @@ fn list_exchanges(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
             rates,
         }));
     }
-    request.query.list(items)
+    request.query.list_response(items)
 }
 
 /// An exchange in a list, with everything that is needed to compute its JSON fields on demand.
@@ -62,7 +62,7 @@ struct Item<'a> {
     rates: &'a Rates<'a>,
 }
 
-impl Listed for Item<'_> {
+impl ListItem for Item<'_> {
     fn name(&self) -> Cow<'_, str> {
         text(&self.exchange.definition.name).into()
     }
@@ -76,9 +76,10 @@ impl Listed for Item<'_> {
             "name" => self.name().into(),
             "vhost" => text(&self.shard.name).into(),
             "type" => self.exchange.definition.kind.name().into(),
-            _ => self
-                .rates
-                .field(&Reading::of_exchange(self.shard.id, &self.exchange), path)?,
+            _ => self.rates.field(
+                &ObjectMetrics::from_exchange(self.shard.id, &self.exchange),
+                path,
+            )?,
         })
     }
 }
@@ -93,9 +94,9 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
         let policies = shard.inspect(Shard::view_policies);
         request
             .query
-            .object(json(shard, &policies, &exchange, rates))
+            .object_response(json(shard, &policies, &exchange, rates))
     };
-    request.answer(work).await
+    request.respond_with(work).await
 }
 
 #[derive(Deserialize)]
@@ -123,13 +124,13 @@ pub(crate) struct NewExchange {
 /// Declares an exchange.
 #[cfg_attr(test, utoipa::path(put, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", request_body = NewExchange))]
 pub(crate) async fn declare(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewExchange>,
 ) -> Reply {
-    name.check_new()?;
+    name.check_new_name()?;
     let request = Request::ExchangeDeclare(ExchangeDeclare {
-        exchange: name.exchange(),
+        exchange: name.exchange_name(),
         kind: body
             .kind
             .map_or_else(|| Name::from("direct"), |kind| kind.name()),
@@ -142,7 +143,7 @@ pub(crate) async fn declare(
     });
     // Declaring an existing exchange succeeds too, so this lookup decides between 201 and 204.
     let is_new = find(&change.shard, &name).is_err();
-    change.ask(request).await?;
+    change.execute_and_respond(request).await?;
     created(is_new)
 }
 
@@ -151,21 +152,25 @@ pub(crate) async fn declare(
     ("if-unused" = Option<bool>, Query, description = "Delete only if the exchange is the source of no binding and has no delayed messages"),
 )))]
 pub(crate) async fn delete(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
     let request = Request::ExchangeDelete {
         exchange: find(&change.shard, &name)?.definition.name,
-        if_unused: query.condition("if-unused")?,
+        if_unused: query.strict_flag("if-unused")?,
         nowait: false,
     };
-    change.ask(request).await
+    change.execute_and_respond(request).await
 }
 
 /// Returns an exchange, or fails with 404. The name `amq.default` means the default exchange.
 pub(crate) fn find(shard: &ShardDriver, name: &Short) -> Result<ExchangeView, ApiError> {
-    found(shard.inspect(|shard| shard.topology().view_exchange(name.exchange().as_bytes())))
+    or_not_found(shard.inspect(|shard| {
+        shard
+            .topology()
+            .view_exchange(name.exchange_name().as_bytes())
+    }))
 }
 
 fn json(
@@ -182,9 +187,12 @@ fn json(
         "durable": definition.durable,
         "auto_delete": definition.auto_delete,
         "internal": definition.internal,
-        "arguments": json_of(&definition.arguments),
+        "arguments": table_to_json(&definition.arguments),
     });
     add_policies(&mut object, &policies.of_exchange(&definition.name));
-    rates.add(&mut object, Reading::of_exchange(shard.id, exchange));
+    rates.add_fields(
+        &mut object,
+        ObjectMetrics::from_exchange(shard.id, exchange),
+    );
     object
 }

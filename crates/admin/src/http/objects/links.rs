@@ -15,7 +15,7 @@ use menzil_model::text_of;
 use menzil_node::metadata::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL, is_link};
 
 use crate::http::prelude::*;
-use crate::http::request::catalog::{change, creator, removed, vhost_not_found};
+use crate::http::request::catalog::{authorize_creator, change, require_removed, vhost_not_found};
 
 /// The fields that all links have.
 #[derive(Serialize)]
@@ -153,7 +153,7 @@ fn describe(link: &Link) -> Value {
         name: text_of(key.name.as_bytes()),
         state: shovel_state,
         reason: error.or_else(|| shared.paused.then(|| "paused".to_owned())),
-        blocked_status: if status.blocked.is_some() {
+        blocked_status: if status.blocked_reason.is_some() {
             "blocked"
         } else {
             "running"
@@ -173,16 +173,16 @@ fn common_status(link: &Link, status: &Status) -> LinkStatus {
         node: host::node_name(),
         vhost: text_of(link.key.vhost.as_bytes()),
         r#type: link.key.kind.name(),
-        timestamp: log::timestamp(status.since_ms),
+        timestamp: log::format_timestamp(status.since_ms),
         paused: status.state == LinkState::Paused,
         forwarded: status.forwarded,
         dropped: status.dropped,
         rate: status.rate,
         pending: status.pending,
         lag: status.lag(),
-        blocked: status.blocked.clone(),
+        blocked: status.blocked_reason.clone(),
         last_error,
-        last_error_at: at_ms.map(log::timestamp),
+        last_error_at: at_ms.map(log::format_timestamp),
     }
 }
 
@@ -234,7 +234,7 @@ pub(crate) async fn list_shovels(
     caller: Caller,
     query: Query,
 ) -> Reply {
-    query.list(list(&admin, &caller, Family::Shovel, None).await)
+    query.list_response(list(&admin, &caller, Family::Shovel, None).await)
 }
 
 /// Lists the shovels of a virtual host.
@@ -245,7 +245,7 @@ pub(crate) async fn list_shovels_of_vhost(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(list(&admin, &caller, Family::Shovel, Some(&vhost)).await)
+    query.list_response(list(&admin, &caller, Family::Shovel, Some(&vhost)).await)
 }
 
 /// Returns the status of a shovel.
@@ -256,7 +256,7 @@ pub(crate) async fn show_shovel(
     Path((vhost, name)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
-    query.object(describe(
+    query.object_response(describe(
         &*find_shovel(&admin, &caller, &vhost, &name).await?,
     ))
 }
@@ -300,7 +300,7 @@ pub(crate) async fn delete_shovel(
         ));
     }
     change(admin.node, caller, move |draft| {
-        removed(draft.remove_parameter([&vhost, SHOVEL, &name]))
+        require_removed(draft.remove_parameter([&vhost, SHOVEL, &name]))
     })
     .await?;
     no_content()
@@ -332,7 +332,7 @@ pub(crate) async fn list_federation(
     caller: Caller,
     query: Query,
 ) -> Reply {
-    query.list(list(&admin, &caller, Family::Federation, None).await)
+    query.list_response(list(&admin, &caller, Family::Federation, None).await)
 }
 
 /// Lists the federation links of a virtual host.
@@ -343,7 +343,7 @@ pub(crate) async fn list_federation_of_vhost(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(list(&admin, &caller, Family::Federation, Some(&vhost)).await)
+    query.list_response(list(&admin, &caller, Family::Federation, Some(&vhost)).await)
 }
 
 /// Makes a federation link reconnect now. The node is ignored: a link runs on its virtual host's leader.
@@ -378,7 +378,7 @@ pub(crate) async fn list_bridges(
     caller: Caller,
     query: Query,
 ) -> Reply {
-    query.list(list(&admin, &caller, Family::Bridge, None).await)
+    query.list_response(list(&admin, &caller, Family::Bridge, None).await)
 }
 
 /// Pauses a shovel, an `mqtt-bridge`, or the links of a federation upstream or set, until it is resumed.
@@ -444,7 +444,7 @@ async fn set_paused(
         return Err(ApiError::bad_request("component: only links can be paused"));
     }
     // Only the caller's name as a creator is needed, so the closure checks no permissions.
-    let created_by = creator(&admin.node, &caller, |_, _| Ok(())).await?;
+    let created_by = authorize_creator(&admin.node, &caller, |_, _| Ok(())).await?;
     change(admin.node, caller, move |draft| {
         draft.pause_link([&vhost, &component, &name], created_by, is_paused)
     })
@@ -458,7 +458,7 @@ fn is_static(admin: &Admin, key: [&str; 3]) -> bool {
 }
 
 fn validate(key: &[String; 3], value: &Value) -> Result<(), ApiError> {
-    menzil_links::check(key.each_ref().map(String::as_str), value)
+    menzil_links::validate_definition(key.each_ref().map(String::as_str), value)
         .map_err(|error| ApiError::bad_request(format_args!("Validation failed\n\n{error}\n")))
 }
 
@@ -481,8 +481,8 @@ pub(crate) async fn put(
     let [vhost, component, _] = key.clone();
     let definition = value.clone();
     // A link acts with the permissions of its creator, so the caller must have those it needs.
-    let creator = creator(&node, &caller, move |node, owner| {
-        menzil_links::permit(node, owner, &vhost, &component, &definition)
+    let creator = authorize_creator(&node, &caller, move |node, owner| {
+        menzil_links::authorize_definition(node, owner, &vhost, &component, &definition)
     })
     .await?;
     change(node, caller, move |draft| {

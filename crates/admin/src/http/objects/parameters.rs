@@ -11,7 +11,7 @@ use menzil_node::metadata::changes::VHOST_LIMITS;
 
 use crate::definitions::{OPERATOR_POLICY, export};
 use crate::http::prelude::*;
-use crate::http::request::catalog::{change, removed, vhost_not_found};
+use crate::http::request::catalog::{change, require_removed, vhost_not_found};
 use crate::http::request::fields::Rest;
 
 #[derive(Deserialize)]
@@ -26,7 +26,7 @@ pub(crate) struct ParameterBody {
 #[cfg_attr(test, utoipa::path(get, path = "/api/parameters", tag = "parameters",
     responses((status = 200, body = Listing<schemas::Parameter>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    query.list(find(&node, &caller, None, None, None)?)
+    query.list_response(find(&node, &caller, None, None, None)?)
 }
 
 /// Lists the parameters of a component.
@@ -38,7 +38,7 @@ pub(crate) async fn list_of_component(
     Path(component): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(find(&node, &caller, Some(&component), None, None)?)
+    query.list_response(find(&node, &caller, Some(&component), None, None)?)
 }
 
 /// Lists the parameters of a component in a virtual host.
@@ -50,7 +50,7 @@ pub(crate) async fn list_of_vhost(
     Path((component, vhost)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
-    query.list(find(&node, &caller, Some(&component), Some(&vhost), None)?)
+    query.list_response(find(&node, &caller, Some(&component), Some(&vhost), None)?)
 }
 
 /// Returns a parameter.
@@ -63,7 +63,7 @@ pub(crate) async fn show(
     query: Query,
 ) -> Reply {
     let mut found = find(&node, &caller, Some(&component), Some(&vhost), Some(&name))?;
-    query.object(found.pop().ok_or_else(ApiError::not_found)?)
+    query.object_response(found.pop().ok_or_else(ApiError::not_found)?)
 }
 
 /// Returns the parameters with the given component, virtual host and name, where `None` matches
@@ -76,11 +76,11 @@ fn find(
     name: Option<&str>,
 ) -> Result<Vec<Value>, ApiError> {
     let shards = match vhost {
-        Some(vhost) => vec![caller.shard(node, vhost)?],
+        Some(vhost) => vec![caller.accessible_shard(node, vhost)?],
         None => caller
             .visible_shards(node)
             .into_iter()
-            .filter(|shard| caller.may_access(&shard.name))
+            .filter(|shard| caller.can_access_vhost(&shard.name))
             .collect(),
     };
     let catalog = node.catalog.read();
@@ -154,10 +154,10 @@ pub(crate) async fn delete(
     check_changeable(&node, &caller, &component, &vhost)?;
     change(node, caller, move |draft| {
         if component != VHOST_LIMITS {
-            return removed(draft.remove_parameter([&vhost, &component, &name]));
+            return require_removed(draft.remove_parameter([&vhost, &component, &name]));
         }
         // Limits are stored with their virtual host. `removed` fails with 404 if there are none.
-        removed(!draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty())?;
+        require_removed(!draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty())?;
         draft.change_vhost(&vhost, |vhost| vhost.limits.0.clear())
     })
     .await?;
@@ -189,7 +189,7 @@ fn check_changeable(
 #[cfg_attr(test, utoipa::path(get, path = "/api/global-parameters", tag = "parameters",
     responses((status = 200, body = Listing<export::GlobalParameter>))))]
 pub(crate) async fn list_global(State(node): State<Arc<Node>>, query: Query) -> Reply {
-    query.list(export::global_parameters(&node.catalog.read()))
+    query.list_response(export::global_parameters(&node.catalog.read()))
 }
 
 /// Returns a global parameter.
@@ -206,7 +206,7 @@ pub(crate) async fn show_global(
         .get([&name])
         .ok_or_else(ApiError::not_found)?;
     let value = value.clone();
-    query.object(json!(export::GlobalParameter { name, value }))
+    query.object_response(json!(export::GlobalParameter { name, value }))
 }
 
 /// Sets a global parameter. Only `cluster_name` affects the broker, and needs an administrator.
@@ -246,7 +246,7 @@ pub(crate) async fn delete_global(
 ) -> Reply {
     check_global(&caller, &name)?;
     change(node, caller, move |draft| {
-        removed(draft.catalog.global_parameters.remove([name]))
+        require_removed(draft.catalog.global_parameters.remove([name]))
     })
     .await?;
     no_content()

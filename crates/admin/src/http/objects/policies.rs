@@ -1,6 +1,6 @@
 //! `/api/policies` and `/api/operator-policies`: lists, sets and deletes policies.
 //!
-//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
 //! host.
 //!
 //! Both kinds share their implementation, whose Boolean argument `is_operator` is true for operator
@@ -15,11 +15,11 @@ use menzil_node::auth::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::policy_usage;
-use crate::definitions::{PolicyParts, policy_of};
+use crate::definitions::{PolicyParts, parse_policy};
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::Rest;
-use crate::http::request::read_request::{ReadRequest, extend, found};
+use crate::http::request::read_request::{ReadRequest, extend_object, or_not_found};
 use crate::policies;
 
 type PolicyPath = Path<(String, String)>;
@@ -61,7 +61,7 @@ impl From<NewPolicy> for PolicyParts {
     responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, _| list_policies(request, false))
+        .respond_with(|request, _| list_policies(request, false))
         .await
 }
 
@@ -77,7 +77,9 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 #[cfg_attr(test, utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies",
     responses((status = 200, body = policies::Policy))))]
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): PolicyPath) -> Reply {
-    request.query.object(find(request.shard()?, &name, false)?)
+    request
+        .query
+        .object_response(find(request.shard()?, &name, false)?)
 }
 
 /// Creates or replaces a policy, and responds once it is applied.
@@ -87,12 +89,12 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): PolicyPath) -> R
 #[cfg_attr(test, utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
     params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording"))))]
 pub(crate) async fn put(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): PolicyPath,
     query: Query,
     Body(body): Body<NewPolicy>,
 ) -> Reply {
-    blocking(move || set(&change, &name, false, &query, body)).await
+    run_blocking(move || set(&change, &name, false, &query, body)).await
 }
 
 /// Deletes a policy.
@@ -100,8 +102,8 @@ pub(crate) async fn put(
     test,
     utoipa::path(delete, path = "/api/policies/{vhost}/{name}", tag = "policies")
 )]
-pub(crate) async fn delete(change: Change, Path((_, name)): PolicyPath) -> Reply {
-    blocking(move || clear(&change, &name, false)).await
+pub(crate) async fn delete(change: VhostRequest, Path((_, name)): PolicyPath) -> Reply {
+    run_blocking(move || clear(&change, &name, false)).await
 }
 
 /// Lists the operator policies of all virtual hosts.
@@ -110,7 +112,7 @@ pub(crate) async fn delete(change: Change, Path((_, name)): PolicyPath) -> Reply
     responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list_operators(request: ReadRequest) -> Reply {
     request
-        .answer(|request, _| list_policies(request, true))
+        .respond_with(|request, _| list_policies(request, true))
         .await
 }
 
@@ -126,20 +128,22 @@ pub(crate) async fn list_operators_in(request: ReadRequest) -> Reply {
 #[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies",
     responses((status = 200, body = policies::Policy))))]
 pub(crate) async fn show_operators(request: ReadRequest, Path((_, name)): PolicyPath) -> Reply {
-    request.query.object(find(request.shard()?, &name, true)?)
+    request
+        .query
+        .object_response(find(request.shard()?, &name, true)?)
 }
 
 /// Creates or replaces an operator policy. Takes `?describe=true` as a policy does.
 #[cfg_attr(test, utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
     params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording"))))]
 pub(crate) async fn put_operators(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): PolicyPath,
     query: Query,
     Body(body): Body<NewPolicy>,
 ) -> Reply {
-    check_operators_changeable(&change.node, &change.caller)?;
-    blocking(move || set(&change, &name, true, &query, body)).await
+    check_operator_policies_editable(&change.node, &change.caller)?;
+    run_blocking(move || set(&change, &name, true, &query, body)).await
 }
 
 /// Deletes an operator policy.
@@ -151,15 +155,20 @@ pub(crate) async fn put_operators(
         tag = "policies"
     )
 )]
-pub(crate) async fn delete_operators(change: Change, Path((_, name)): PolicyPath) -> Reply {
-    check_operators_changeable(&change.node, &change.caller)?;
-    blocking(move || clear(&change, &name, true)).await
+pub(crate) async fn delete_operators(change: VhostRequest, Path((_, name)): PolicyPath) -> Reply {
+    check_operator_policies_editable(&change.node, &change.caller)?;
+    run_blocking(move || clear(&change, &name, true)).await
 }
 
 /// Fails if the settings disable changes to operator policies. Like `rabbitmqctl`, the control
 /// socket is exempt.
-pub(crate) fn check_operators_changeable(node: &Node, caller: &Caller) -> Result<(), ApiError> {
-    if node.settings.disables("operator_policy_changes") && !caller.identity.is_owner {
+pub(crate) fn check_operator_policies_editable(
+    node: &Node,
+    caller: &Caller,
+) -> Result<(), ApiError> {
+    if node.settings.is_feature_disabled("operator_policy_changes")
+        && !caller.identity.is_data_dir_owner
+    {
         return Err(ApiError::new(
             StatusCode::METHOD_NOT_ALLOWED,
             "method_not_allowed",
@@ -173,7 +182,7 @@ fn list_policies(request: &ReadRequest, is_operator: bool) -> Reply {
     let mut items = Vec::new();
     // Counting the objects that use each policy can take long, so the counts are omitted after this
     // deadline.
-    let deadline = Instant::now() + policy_usage::MATCHING_MAX;
+    let deadline = Instant::now() + policy_usage::MATCHING_TIME_MAX;
     for shard in &request.shards {
         let mut definitions = shard.policies();
         definitions.retain(|policy| policy.is_operator == is_operator);
@@ -198,27 +207,33 @@ fn list_policies(request: &ReadRequest, is_operator: bool) -> Reply {
             );
         }
     }
-    request.query.list(items)
+    request.query.list_response(items)
 }
 
 fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, ApiError> {
     let policy = shard.policies().into_iter().find(|policy| {
         policy.is_operator == is_operator && policy.name.as_bytes() == name.as_bytes()
     });
-    Ok(policies::json(&shard.name, &found(policy)?))
+    Ok(policies::json(&shard.name, &or_not_found(policy)?))
 }
 
-fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewPolicy) -> Reply {
+fn set(
+    change: &VhostRequest,
+    name: &str,
+    is_operator: bool,
+    query: &Query,
+    body: NewPolicy,
+) -> Reply {
     let parts = body.into();
     // An invalid policy needs no permission checks, because `policies::set` refuses it below.
-    if let Ok(policy) = policy_of(name, is_operator, &parts) {
+    if let Ok(policy) = parse_policy(name, is_operator, &parts) {
         check_redirection(change, &policy)?;
         check_backlogs(change, name, Some(policy))?;
     }
     let is_new = find(&change.shard, name, is_operator).is_err();
     let set = policies::set(&change.node, &change.shard, name, is_operator, &parts)?;
     if query.flag("describe") {
-        return ok(&described(&change.shard, set)?);
+        return ok(&validate_policy(&change.shard, set)?);
     }
     set.map_err(invalid)?;
     created(is_new)
@@ -229,10 +244,10 @@ fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewP
 /// The caller needs the permissions that the same arguments need in a declaration, for every name
 /// that the policy can match. A policymaker with no permissions and no topic restrictions only
 /// manages policies for others, and is exempt.
-fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), Denial> {
+fn check_redirection(change: &VhostRequest, policy: &PolicyDefinition) -> Result<(), Denial> {
     let shard = &change.shard;
     let identity = &change.caller.identity;
-    let owner = Owner::present(&change.node.users, identity);
+    let owner = Owner::from_identity(&change.node.users, identity);
     let vhost = shard.name.as_bytes();
     let has_right = |right| identity.authority.allows_some_name(vhost, right);
     if owner.is_administrator() {
@@ -259,7 +274,7 @@ fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), D
         {
             owner.check(vhost, Subject::exchange(target, Right::Write))?;
         }
-        owner.check_reads_all(vhost, &policy.pattern)?;
+        owner.check_read_pattern(vhost, &policy.pattern)?;
         if key == "alternate-exchange" {
             owner.check_reads_all_topics(vhost, &policy.pattern)?;
         } else if matches!(
@@ -278,26 +293,26 @@ fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), D
 /// `policy` is the new definition, or `None` for a deletion. A deletion can remove messages too,
 /// because the next matching policy then applies.
 fn check_backlogs(
-    change: &Change,
+    change: &VhostRequest,
     name: &str,
     policy: Option<PolicyDefinition>,
 ) -> Result<(), Denial> {
     let shard = &change.shard;
     let vhost = shard.name.as_bytes();
-    let owner = Owner::present(&change.node.users, &change.caller.identity);
+    let owner = Owner::from_identity(&change.node.users, &change.caller.identity);
     if owner.is_administrator() || !owner.has_topic_restrictions(vhost) {
         return Ok(());
     }
     // Apply the change to a copy of the policies, and look for a queue that it would shorten.
     let mut policies = shard.inspect(Shard::view_policies);
-    policies.replace(&Name::cut(name.as_bytes()), policy);
+    policies.replace(&Name::truncated_from(name.as_bytes()), policy);
     for id in shard.inspect(Shard::shared_queues) {
-        if let Some(queue) = shard.inspect(|shard| shard.name_if_trimmed(id, &policies))
+        if let Some(queue) = shard.inspect(|shard| shard.queue_name_if_limit_lowered(id, &policies))
             && owner
                 .check(vhost, Subject::Queue(queue.as_bytes(), Right::Read))
                 .is_err()
         {
-            return Err(owner.refuse(format_args!(
+            return Err(owner.denial(format_args!(
                 "may not read the shared subscription '{queue}', and a length limit could remove \
                  its messages: narrow the policy's pattern, or ask an administrator"
             )));
@@ -307,7 +322,7 @@ fn check_backlogs(
 }
 
 /// Returns the policy and the kinds of object that it can affect, or its errors in plain words.
-pub(crate) fn described(
+pub(crate) fn validate_policy(
     shard: &ShardDriver,
     set: Result<PolicyDefinition, Vec<PolicyError>>,
 ) -> Result<Value, ApiError> {
@@ -315,7 +330,7 @@ pub(crate) fn described(
     let PolicyReach { exchanges, queues } = PolicyReach::of(&policy);
     let mut shown = policies::json(&shard.name, &policy);
     let more = json!({"operator": policy.is_operator, "exchanges": exchanges, "queues": queues});
-    extend(&mut shown, more);
+    extend_object(&mut shown, more);
     Ok(shown)
 }
 
@@ -334,7 +349,7 @@ fn invalid(errors: Vec<PolicyError>) -> ApiError {
     ApiError::bad_request(format_args!("Validation failed\n\n{}\n", lines.join("\n")))
 }
 
-fn clear(change: &Change, name: &str, is_operator: bool) -> Reply {
+fn clear(change: &VhostRequest, name: &str, is_operator: bool) -> Reply {
     check_backlogs(change, name, None)?;
     if policies::clear(&change.node, &change.shard, name, is_operator)? {
         no_content()

@@ -11,7 +11,7 @@ use super::queue_snapshot::QueueSnapshot;
 use crate::policies::Usage;
 
 /// The time limit for counting, over all virtual hosts of one request.
-pub(super) const MATCHING_MAX: Duration = Duration::from_millis(500);
+pub(super) const MATCHING_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Returns the usage of each policy that is in use, or `None` if the deadline passes.
 pub(super) fn count(
@@ -27,7 +27,7 @@ pub(super) fn count(
         }
         for name in snapshot
             .policies
-            .used_by_queue(&queue.definition, is_operator)
+            .policy_names_for_queue(&queue.definition, is_operator)
         {
             usage.entry(name.clone()).or_default().queues += 1;
         }
@@ -38,7 +38,7 @@ pub(super) fn count(
         }
         for name in snapshot
             .policies
-            .used_by_exchange(&exchange.definition.name, is_operator)
+            .policy_names_for_exchange(&exchange.definition.name, is_operator)
         {
             usage.entry(name.clone()).or_default().exchanges += 1;
         }

@@ -13,10 +13,10 @@ use menzil_node::metadata::catalog::Permission;
 use menzil_node::monitoring::views;
 
 use super::policies::{NewPolicy, invalid_in_plain_words};
-use crate::definitions::policy_of;
+use crate::definitions::parse_policy;
 use crate::http::access::permissions::PermissionBody;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::read_request::{ReadRequest, text};
 
 #[derive(Deserialize)]
@@ -86,7 +86,7 @@ struct PolicyMatch {
 #[cfg_attr(test, utoipa::path(post, path = "/api/previews/policy/{vhost}", tag = "policies", request_body = PolicyDraft,
     responses((status = 200, body = PolicyPreview))))]
 pub(crate) async fn policy(
-    Change { caller, shard, .. }: Change,
+    VhostRequest { caller, shard, .. }: VhostRequest,
     request: ReadRequest,
     Body(draft): Body<PolicyDraft>,
 ) -> Reply {
@@ -94,7 +94,7 @@ pub(crate) async fn policy(
         caller.require_administrator()?;
     }
     let work = move || {
-        let policy = policy_of(&draft.name, draft.operator, &draft.policy.into())
+        let policy = parse_policy(&draft.name, draft.operator, &draft.policy.into())
             .map_err(invalid_in_plain_words)?;
         let name = &policy.name;
         let layered: BTreeSet<_> = shard
@@ -125,7 +125,7 @@ pub(crate) async fn policy(
         })?;
         ok(&preview)
     };
-    request.answer(|_, _| work()).await
+    request.respond_with(|_, _| work()).await
 }
 
 fn is_layered(policy: &PolicyDefinition) -> bool {
@@ -213,7 +213,7 @@ struct PermittedNames {
     responses((status = 200, body = PermissionPreview))))]
 pub(crate) async fn permissions(request: ReadRequest, Body(body): Body<PermissionBody>) -> Reply {
     request
-        .answer(move |request, _| ok(&preview_permissions(request, &body.into())?))
+        .respond_with(move |request, _| ok(&preview_permissions(request, &body.into())?))
         .await
 }
 

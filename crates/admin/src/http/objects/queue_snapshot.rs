@@ -17,12 +17,12 @@ use menzil_node::monitoring::views;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::history::Lengths;
-use crate::http::response::reply::thread_time;
+use crate::history::QueueLengthTotals;
+use crate::http::response::reply::thread_cpu_time;
 
 pub(crate) struct QueueSnapshot {
     pub(crate) policies: PoliciesView,
-    pub(crate) lengths: Lengths,
+    pub(crate) lengths: QueueLengthTotals,
     taken_at: Instant,
     queues: Vec<QueueView>,
     /// The concatenated names of all queues. One buffer makes sorting and filtering faster.
@@ -35,7 +35,7 @@ pub(crate) struct QueueSnapshot {
 }
 
 impl QueueSnapshot {
-    pub(crate) fn of(shard: &ShardDriver) -> Self {
+    pub(crate) fn from_shard(shard: &ShardDriver) -> Self {
         let taken_at = Instant::now();
         let queues: Vec<_> = views::queues(shard).collect();
         let mut names = String::new();
@@ -51,7 +51,7 @@ impl QueueSnapshot {
         order.dedup_by(|a, b| name(a) == name(b));
         Self {
             policies: shard.inspect(Shard::view_policies),
-            lengths: Lengths::of(queues.iter()),
+            lengths: QueueLengthTotals::from_queues(queues.iter()),
             taken_at,
             queues,
             names,
@@ -87,26 +87,26 @@ pub(crate) struct SharedSnapshots(Mutex<Map<ShardId, Arc<QueueSnapshot>>>);
 
 /// Marks a request of a live stream.
 #[derive(Clone)]
-pub(crate) struct Watched {
+pub(crate) struct LiveRequest {
     pub(crate) snapshots: Arc<SharedSnapshots>,
-    pub(crate) stream_opened: Instant,
+    pub(crate) stream_opened_at: Instant,
 }
 
-impl Watched {
+impl LiveRequest {
     /// Returns the shared snapshot if it is not older than the stream, and otherwise takes a new
     /// one. Blocks the thread.
     pub(crate) fn snapshot(&self, shard: &ShardDriver) -> Arc<QueueSnapshot> {
         let shared = self.snapshots.0.lock().get(&shard.id).cloned();
-        if let Some(shared) = shared.filter(|shared| shared.taken_at >= self.stream_opened) {
+        if let Some(shared) = shared.filter(|shared| shared.taken_at >= self.stream_opened_at) {
             return shared;
         }
-        let began = thread_time();
-        let snapshot = Arc::new(QueueSnapshot::of(shard));
+        let began = thread_cpu_time();
+        let snapshot = Arc::new(QueueSnapshot::from_shard(shard));
         if snapshot.queues.len() < SHARED_QUEUES_MIN {
             return snapshot;
         }
 
-        let lifetime = thread_time().saturating_sub(began) * LIFETIME_PER_COPY_TIME;
+        let lifetime = thread_cpu_time().saturating_sub(began) * LIFETIME_PER_COPY_TIME;
         let snapshots = Arc::clone(&self.snapshots);
         let id = shard.id;
         let taken_at = snapshot.taken_at;

@@ -1,7 +1,7 @@
 //! `/api/queues`: lists, shows, declares, purges and deletes queues.
 //!
 //! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
-//! covers. The extractor `Change` holds the caller and the shard, which is the state of the path's
+//! covers. The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's
 //! virtual host. `Short` is a name of at most 255 bytes.
 
 mod storage;
@@ -18,15 +18,17 @@ use self::storage::StorageCounter;
 use super::streams;
 use crate::ages::MessageAges;
 use crate::cluster_status::vhost_status;
-use crate::definitions::json_of;
-use crate::history::{Key, Reading};
+use crate::definitions::table_to_json;
+use crate::history::{Key, ObjectMetrics};
 use crate::http::clients::{connections, consumers};
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::{Arguments, Flag, Rest, Short};
 use crate::http::request::message_bound;
-use crate::http::request::read_request::{ReadRequest, add_policies, extend, found, text};
-use crate::http::response::list::Listed;
+use crate::http::request::read_request::{
+    ReadRequest, add_policies, extend_object, or_not_found, text,
+};
+use crate::http::response::list::ListItem;
 use crate::http::response::rates::Rates;
 
 /// Lists the queues of all virtual hosts.
@@ -34,7 +36,7 @@ use crate::http::response::rates::Rates;
     params(("streams" = Option<String>, Query, description = "`only` or `exclude`")),
     responses((status = 200, body = Listing<schemas::Queue>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.answer(list_queues).await
+    request.respond_with(list_queues).await
 }
 
 /// Same as `/api/queues`.
@@ -64,7 +66,7 @@ fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
         .map(|shard| replicas(&request.node, shard))
         .collect();
     // The counter adds the fields about where messages are stored, if the request needs them.
-    let counter = StorageCounter::of(request);
+    let counter = StorageCounter::for_request(request);
 
     let mut items = Vec::new();
     let mut keys = Vec::new();
@@ -98,7 +100,7 @@ fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
         Some("exclude") => items.retain(|item| item.queue.stream.is_none()),
         Some(_) => return Err(ApiError::bad_request("streams: expected only or exclude")),
     }
-    request.query.list(items)
+    request.query.list_response(items)
 }
 
 /// Returns a queue and its consumers.
@@ -107,7 +109,7 @@ fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     responses((status = 200, body = schemas::Queue))))]
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     request
-        .answer(move |request, rates| queue_reply(request, rates, &name))
+        .respond_with(move |request, rates| queue_reply(request, rates, &name))
         .await
 }
 
@@ -123,7 +125,7 @@ fn queue_reply(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply 
         replicas: &replicas(node, shard),
         queue,
         rates,
-        counter: StorageCounter::of(request),
+        counter: StorageCounter::for_request(request),
         sort_key: None,
     }
     .json();
@@ -146,14 +148,14 @@ fn queue_reply(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply 
         "exclusive_consumer_tag": tag(|consumer| consumer.exclusive),
         "single_active_consumer_tag": tag(|consumer| consumer.single_active == Some(true)),
     });
-    extend(&mut object, consumer_fields);
+    extend_object(&mut object, consumer_fields);
     if let Some(owner) = queue.owner.and_then(|id| views::connection(node, id)) {
-        extend(
+        extend_object(
             &mut object,
             json!({ "owner_pid_details": connections::details(&owner) }),
         );
     }
-    request.query.object(object)
+    request.query.object_response(object)
 }
 
 #[derive(Deserialize)]
@@ -181,11 +183,11 @@ pub(crate) struct NewQueue {
 /// Declares a queue.
 #[cfg_attr(test, utoipa::path(put, path = "/api/queues/{vhost}/{name}", tag = "queues", request_body = NewQueue))]
 pub(crate) async fn declare(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewQueue>,
 ) -> Reply {
-    name.check_new()?;
+    name.check_new_name()?;
     if name.as_bytes().starts_with(menzil_core::DIRECT_REPLY_TO) {
         return Err(ApiError::bad_request("name: reserved for direct reply-to"));
     }
@@ -201,7 +203,7 @@ pub(crate) async fn declare(
         entropy: 0,
     });
     let is_new = find(&change.shard, &name).is_err();
-    change.ask(request).await?;
+    change.execute_and_respond(request).await?;
     created(is_new)
 }
 
@@ -225,28 +227,28 @@ fn with_type(arguments: Table, kind: Option<&str>) -> Table {
     ("if-unused" = Option<bool>, Query, description = "Delete only if the queue has no consumers"),
 )))]
 pub(crate) async fn delete(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
     let request = Request::QueueDelete {
         queue: find(&change.shard, &name)?.definition.name,
-        if_unused: query.condition("if-unused")?,
-        if_empty: query.condition("if-empty")?,
+        if_unused: query.strict_flag("if-unused")?,
+        if_empty: query.strict_flag("if-empty")?,
         nowait: false,
     };
-    // The limit of `if-messages-at-most` is checked together with the deletion. `ask_if` returns
+    // The limit of `if-messages-at-most` is checked together with the deletion. `call_if` returns
     // `None` if the check fails.
-    let bound = message_bound::of(&query)?;
+    let bound = message_bound::from_query(&query)?;
     let is_within_bound = move |shard: &Shard| {
         shard
             .view_queue(name.as_bytes())
             .is_none_or(|queue| queue.ready + queue.unsettled <= bound)
     };
     change
-        .execute(move |mut client| async move { client.ask_if(request, is_within_bound).await })
+        .execute(move |mut client| async move { client.call_if(request, is_within_bound).await })
         .await?
-        .ok_or_else(|| message_bound::exceeded(bound, 0))?;
+        .ok_or_else(|| message_bound::exceeded_error(bound, 0))?;
     no_content()
 }
 
@@ -255,10 +257,10 @@ pub(crate) async fn delete(
     test,
     utoipa::path(delete, path = "/api/queues/{vhost}/{name}/contents", tag = "queues")
 )]
-pub(crate) async fn purge(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn purge(change: VhostRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let queue = find(&change.shard, &name)?.definition.name;
     change
-        .ask(Request::QueuePurge {
+        .execute_and_respond(Request::QueuePurge {
             queue,
             nowait: false,
         })
@@ -266,7 +268,7 @@ pub(crate) async fn purge(change: Change, Path((_, name)): Path<(String, Short)>
 }
 
 pub(crate) fn find(shard: &ShardDriver, name: &Short) -> Result<QueueView, ApiError> {
-    found(shard.inspect(|shard| shard.view_queue(name.as_bytes())))
+    or_not_found(shard.inspect(|shard| shard.view_queue(name.as_bytes())))
 }
 
 /// Returns the fields `leader`, `members` and `online`, which are the same for all replicated
@@ -290,7 +292,7 @@ struct Item<'a> {
     sort_key: Option<&'a Value>,
 }
 
-impl Listed for Item<'_> {
+impl ListItem for Item<'_> {
     fn name(&self) -> Cow<'_, str> {
         self.name.into()
     }
@@ -301,36 +303,38 @@ impl Listed for Item<'_> {
             .map(|(field, get)| (*field, get(self)))
             .collect();
         let applied = self.policies.of_queue(&self.queue.definition);
-        extend(
+        extend_object(
             &mut object,
-            json!({ "effective_policy_definition": json_of(&applied.definition) }),
+            json!({ "effective_policy_definition": table_to_json(&applied.definition) }),
         );
         add_policies(&mut object, &applied);
-        extend(&mut object, json!(ages(self)));
+        extend_object(&mut object, json!(ages(self)));
         if let Some(limit) = delivery_limit(self.queue) {
-            extend(&mut object, json!({ "delivery_limit": limit }));
+            extend_object(&mut object, json!({ "delivery_limit": limit }));
         }
         if let Some(stream) = self.queue.stream {
             let first = stream.first_offset;
             let next = stream.next_offset;
             let lag = stream.lag_max;
-            extend(
+            extend_object(
                 &mut object,
                 json!({ "first_offset": first, "next_offset": next, "offset_lag": lag }),
             );
         }
         if self.queue.definition.durable && !self.queue.definition.exclusive {
-            extend(&mut object, self.replicas.clone());
+            extend_object(&mut object, self.replicas.clone());
         }
         if let Some(counter) = self.counter {
-            counter.add(&mut object, self.shard, self.queue);
+            counter.add_fields(&mut object, self.shard, self.queue);
         }
-        self.rates
-            .add(&mut object, Reading::of_queue(self.shard.id, self.queue));
+        self.rates.add_fields(
+            &mut object,
+            ObjectMetrics::from_queue(self.shard.id, self.queue),
+        );
         object
     }
 
-    fn known_sort_key(&self) -> Option<&Value> {
+    fn cached_sort_key(&self) -> Option<&Value> {
         self.sort_key
     }
 
@@ -339,7 +343,7 @@ impl Listed for Item<'_> {
             Some((_, get)) => Some(get(self)),
             None => MessageAges::field(path, || ages(self)).or_else(|| {
                 self.rates
-                    .field(&Reading::of_queue(self.shard.id, self.queue), path)
+                    .field(&ObjectMetrics::from_queue(self.shard.id, self.queue), path)
             }),
         }
     }
@@ -355,7 +359,10 @@ fn delivery_limit(queue: &QueueView) -> Option<Value> {
 }
 
 fn ages(item: &Item<'_>) -> MessageAges {
-    MessageAges::of(item.queue.oldest().resolve(), item.rates.now_ms(item.shard))
+    MessageAges::new(
+        item.queue.oldest_entries().resolve_arrival_times(),
+        item.rates.now_ms(item.shard),
+    )
 }
 
 fn capacity(item: &Item<'_>) -> Value {
@@ -397,7 +404,7 @@ const SIMPLE_FIELDS: [Field; 18] = [
     ("consumer_capacity", capacity),
     ("consumer_utilisation", capacity),
     ("arguments", |Item { queue, .. }| {
-        json_of(&with_type(
+        table_to_json(&with_type(
             queue.definition.arguments.clone(),
             Some(queue.kind),
         ))

@@ -1,7 +1,7 @@
 //! `/api/queues/{vhost}/{name}/stream`: the offsets and readers of a stream, and its truncation.
 //!
 //! A reader is a connected consumer of a stream. A stored offset is the last offset that a named
-//! consumer has processed. Links, such as shovels, store offsets too. The extractor `Change` holds
+//! consumer has processed. Links, such as shovels, store offsets too. The extractor `VhostRequest` holds
 //! the caller and the shard, which is the state of the path's virtual host.
 
 pub(crate) mod clients;
@@ -11,14 +11,14 @@ pub(crate) mod super_streams;
 
 use std::collections::BTreeMap;
 
-use menzil_base::log::{self, timestamp};
+use menzil_base::log::{self, format_timestamp};
 use menzil_core::{ReaderKind, ReaderView, Right, StreamView, Subject};
 use menzil_model::{Escaped, Name};
 use menzil_node::driver::shard_driver::{Batch, FlushList, ShardDriver};
 use menzil_node::monitoring::views;
 
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing, missing_object};
+use crate::http::request::change::{VhostRequest, not_found_with_reason, object_not_found};
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::{ReadRequest, text};
 
@@ -87,7 +87,7 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
     ok(&StreamStatus {
         first_offset: summary.first_offset,
         next_offset: summary.next_offset,
-        first_time: summary.first_time_ms.map(timestamp),
+        first_time: summary.first_time_ms.map(format_timestamp),
         bytes: summary.bytes,
         readers: readers.iter().map(|view| reader(&request, view)).collect(),
         stored_offsets: stored.collect(),
@@ -101,8 +101,8 @@ fn reader(request: &ReadRequest, view: &ReaderView) -> StreamReader {
             connection, number, ..
         } => (*connection, subscription_tag(*number)),
     };
-    let connection =
-        views::connection(&request.node, connection).filter(|connection| request.sees(connection));
+    let connection = views::connection(&request.node, connection)
+        .filter(|connection| request.can_see_connection(connection));
     StreamReader {
         connection: connection.map(|connection| connection.name()),
         consumer_tag,
@@ -152,7 +152,7 @@ pub(crate) async fn tracking(
 async fn committed_view(request: &ReadRequest, name: &Short) -> Result<StreamView, ApiError> {
     let shard = request.shard()?;
     let view = shard.inspect(|shard| shard.view_stream(name.as_bytes()));
-    request.node.log.sync(&shard.marks).await?;
+    request.node.log.sync(&shard.commit_progress).await?;
     view.ok_or_else(|| no_stream(shard, name))
 }
 
@@ -177,7 +177,7 @@ struct Truncated {
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/stream/truncate", tag = "streams",
     request_body = Truncation, responses((status = 200, body = Truncated))))]
 pub(crate) async fn truncate(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<Truncation>,
 ) -> Reply {
@@ -231,7 +231,7 @@ pub(crate) struct NewOffset {
 #[cfg_attr(test, utoipa::path(put, path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}", tag = "streams",
     request_body = NewOffset))]
 pub(crate) async fn set_offset(
-    change: Change,
+    change: VhostRequest,
     Path((_, name, consumer)): Path<(String, Short, Short)>,
     Body(body): Body<NewOffset>,
 ) -> Reply {
@@ -250,14 +250,14 @@ pub(crate) async fn set_offset(
     )
 )]
 pub(crate) async fn delete_offset(
-    change: Change,
+    change: VhostRequest,
     Path((_, name, consumer)): Path<(String, Short, Short)>,
 ) -> Reply {
     store(&change, &name, consumer.name(), None).await
 }
 
 /// Stores a consumer's offset, or removes it if `offset` is `None`.
-async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64>) -> Reply {
+async fn store(change: &VhostRequest, name: &Short, consumer: Name, offset: Option<u64>) -> Reply {
     check_offset_rights(change, name, &consumer).await?;
     commit(change, |batch, to_flush| {
         let shard = batch.shard();
@@ -288,19 +288,22 @@ async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64
 /// Runs `work` with the shard locked, and returns its result once its changes are on disk. The
 /// flush list collects the connections that have new output, which is written after unlocking.
 async fn commit<T>(
-    change: &Change,
+    change: &VhostRequest,
     work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T,
 ) -> Result<T, ApiError> {
     let mut to_flush = FlushList::new();
     let result = work(&mut change.shard.batch(&change.node), &mut to_flush);
     change.node.flush(&mut to_flush);
-    change.node.log.sync(&change.shard.marks).await?;
+    change.node.log.sync(&change.shard.commit_progress).await?;
     Ok(result)
 }
 
 /// Fails with 401 unless the caller has the permission.
-async fn check(change: &Change, stream: &Short, right: Right) -> Result<(), ApiError> {
-    if change.may(Subject::Queue(stream.as_bytes(), right)).await? {
+async fn check(change: &VhostRequest, stream: &Short, right: Right) -> Result<(), ApiError> {
+    if change
+        .has_permission(Subject::Queue(stream.as_bytes(), right))
+        .await?
+    {
         return Ok(());
     }
     let right = right.name();
@@ -312,7 +315,7 @@ async fn check(change: &Change, stream: &Short, right: Right) -> Result<(), ApiE
 
 /// Fails with 401 unless the caller may change the stored offset of this consumer.
 async fn check_offset_rights(
-    change: &Change,
+    change: &VhostRequest,
     stream: &Short,
     consumer: &Name,
 ) -> Result<(), ApiError> {
@@ -324,11 +327,11 @@ async fn check_offset_rights(
 }
 
 fn no_offset(consumer: &Name) -> ApiError {
-    missing(&format!(
+    not_found_with_reason(&format!(
         "the stream has no offset for consumer '{consumer}'"
     ))
 }
 
 fn no_stream(shard: &ShardDriver, name: &Short) -> ApiError {
-    missing_object("stream", name.as_bytes(), &text(&shard.name))
+    object_not_found("stream", name.as_bytes(), &text(&shard.name))
 }

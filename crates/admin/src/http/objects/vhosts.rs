@@ -23,7 +23,7 @@ use crate::http::response::rates::Rates;
     responses((status = 200, body = Listing<schemas::VirtualHost>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, rates| {
+        .respond_with(|request, rates| {
             // Computing the other fields would visit every queue.
             let wants_names = request.query.text("columns") == Some("name")
                 && request.query.text("sort").is_none();
@@ -36,11 +36,16 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
             });
             // In a cluster, the virtual hosts whose leaders did not answer are listed without
             // statistics.
-            let missing = request.query.part().map_or(&[][..], |part| &part.missing);
+            let missing = request
+                .query
+                .list_part()
+                .map_or(&[][..], |part| &part.missing_vhosts);
             let missing = missing
                 .iter()
                 .map(|name| catalog_fields(&request.node, name));
-            request.query.list(served_here.chain(missing).collect())
+            request
+                .query
+                .list_response(served_here.chain(missing).collect())
         })
         .await
 }
@@ -50,10 +55,10 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
     responses((status = 200, body = schemas::VirtualHost))))]
 pub(crate) async fn show(request: ReadRequest) -> Reply {
     request
-        .answer(|request, rates| {
+        .respond_with(|request, rates| {
             request
                 .query
-                .object(with_statistics(&request.node, request.shard()?, rates))
+                .object_response(with_statistics(&request.node, request.shard()?, rates))
         })
         .await
 }
@@ -87,7 +92,7 @@ fn cluster_state(node: &Node, vhost: &[u8]) -> Value {
     };
     let view = cluster.view();
     let has_leader = cluster.leader_of(vhost).is_ok();
-    let state = |id| match (view.alive.contains(&id), has_leader) {
+    let state = |id| match (view.live_nodes.contains(&id), has_leader) {
         (false, _) => "nodedown",
         (true, false) => "stopped",
         (true, true) => "running",
@@ -135,13 +140,13 @@ pub(crate) async fn put(
     Body(body): Body<VirtualHostBody>,
 ) -> Reply {
     // Only a user of the broker's own database has a stamp, and can be granted permissions.
-    let internal_user = caller.identity.stamp.map(|_| caller.name());
+    let internal_user = caller.identity.password_fingerprint.map(|_| caller.name());
     let name = vhost.clone();
     let is_new = change(Arc::clone(&node), caller, move |draft| {
         let is_new = draft.add_vhost(&vhost)?;
         body.apply(draft, &vhost)?;
         if is_new && let Some(user) = internal_user {
-            draft.set_permission(&user, &vhost, Permission::everything())?;
+            draft.set_permission(&user, &vhost, Permission::full_access())?;
         }
         Ok(is_new)
     })
@@ -183,8 +188,8 @@ impl VirtualHostBody {
             tracing: self.tracing.map(|flag| flag.0),
         };
         // The top-level fields are applied last, so that they override those in `metadata`.
-        draft.describe_vhost(vhost, &self.metadata.unwrap_or_default())?;
-        draft.describe_vhost(vhost, &description)
+        draft.update_vhost_metadata(vhost, &self.metadata.unwrap_or_default())?;
+        draft.update_vhost_metadata(vhost, &description)
     }
 }
 
@@ -200,7 +205,7 @@ pub(crate) async fn delete(
 ) -> Reply {
     // Audit records that are still in the virtual host would be deleted with it.
     menzil_node::audit::collector::collect(&node).await;
-    blocking(move || Ok(changes::delete_vhost(&node, &caller.actor(), &vhost)?)).await?;
+    run_blocking(move || Ok(changes::delete_vhost(&node, &caller.actor(), &vhost)?)).await?;
     no_content()
 }
 

@@ -49,7 +49,7 @@ pub(crate) async fn asset(Path(name): Path<String>, request: HeaderMap) -> Reply
     if !accepts_gzip(&request) {
         return Ok((headers, file.data).into_response());
     }
-    let compressed = blocking(move || compressed(path, &file)).await?;
+    let compressed = run_blocking(move || compressed(path, &file)).await?;
     Ok((headers, [(header::CONTENT_ENCODING, "gzip")], compressed).into_response())
 }
 

@@ -87,9 +87,9 @@ pub(crate) async fn read_body(
     let caller = parts
         .extensions
         .get::<Caller>()
-        .ok_or_else(ApiError::login_needed)?;
+        .ok_or_else(ApiError::login_required)?;
     // The setting does not apply to a caller on the control socket.
-    let limit = if caller.identity.is_owner {
+    let limit = if caller.identity.is_data_dir_owner {
         bytes_max
     } else {
         bytes_max.min(node.settings.http_body_bytes_max.as_usize())

@@ -4,7 +4,7 @@ use menzil_base::login::LoginRefused;
 use menzil_node::auth::access::{Denial, Owner};
 use menzil_node::metadata::changes::{self, CatalogDraft, ChangeError};
 
-use super::change::missing;
+use super::change::not_found_with_reason;
 use crate::http::prelude::*;
 
 /// Changes the catalog on behalf of the caller. The handler must have checked the permissions.
@@ -13,49 +13,49 @@ pub(crate) async fn change<T: Send + 'static>(
     caller: Caller,
     work: impl FnOnce(&mut CatalogDraft<'_>) -> Result<T, ChangeError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    blocking(move || Ok(changes::change(&node, caller.actor(), work)?)).await
+    run_blocking(move || Ok(changes::change_catalog(&node, caller.actor(), work)?)).await
 }
 
 /// Runs a permission check for an object that will act on the caller's behalf, such as a shovel or
 /// an ingest rule. Returns the user name to store as the object's creator, if there is one.
-pub(crate) async fn creator(
+pub(crate) async fn authorize_creator(
     node: &Arc<Node>,
     caller: &Caller,
     check: impl FnOnce(&Node, &Owner) -> Result<(), Denial> + Send + 'static,
 ) -> Result<Option<String>, ApiError> {
-    let owner = Owner::present(&node.users, &caller.identity);
+    let owner = Owner::from_identity(&node.users, &caller.identity);
     let node = Arc::clone(node);
     let creator = owner.creator()?;
-    blocking(move || Ok(check(&node, &owner)?)).await?;
+    run_blocking(move || Ok(check(&node, &owner)?)).await?;
     Ok(creator)
 }
 
 /// Converts the result of a removal into an error (404) if the object did not exist.
-pub(crate) fn removed(existed: bool) -> Result<(), ChangeError> {
+pub(crate) fn require_removed(existed: bool) -> Result<(), ChangeError> {
     if existed {
         Ok(())
     } else {
-        Err(ChangeError::Absent)
+        Err(ChangeError::NotFound)
     }
 }
 
 /// Returns the error for a change to a virtual host that does not exist.
 pub(crate) fn vhost_not_found() -> ApiError {
-    missing("vhost_not_found")
+    not_found_with_reason("vhost_not_found")
 }
 
 impl From<ChangeError> for ApiError {
     fn from(error: ChangeError) -> Self {
         match error {
             ChangeError::Invalid(_) => Self::bad_request(error),
-            ChangeError::NoUser(_) | ChangeError::Absent => Self::not_found(),
-            ChangeError::NoVirtualHost(_) => vhost_not_found(),
+            ChangeError::UserNotFound(_) | ChangeError::NotFound => Self::not_found(),
+            ChangeError::VirtualHostNotFound(_) => vhost_not_found(),
             ChangeError::Protected(_) | ChangeError::UserExists(_) => Self::new(
                 StatusCode::PRECONDITION_FAILED,
                 "precondition_failed",
                 error,
             ),
-            ChangeError::NoRoom | ChangeError::Stopping | ChangeError::Unavailable(_) => {
+            ChangeError::DiskFull | ChangeError::Stopping | ChangeError::Unavailable(_) => {
                 Self::unavailable(error)
             }
         }

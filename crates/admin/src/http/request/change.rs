@@ -8,39 +8,39 @@ use menzil_base::login::LoginRefused;
 use menzil_core::{Request, Subject};
 use menzil_model::{Escaped, text_of};
 use menzil_node::auth::access::PermissionCheck;
-use menzil_node::client::{Client, Failure};
+use menzil_node::client::{Client, ClientError};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::metadata::changes::unknown_vhost;
+use menzil_node::metadata::changes::unknown_vhost_text;
 use menzil_node::storage::commit_log::NotLeader;
 
-use super::read_request::{found, vhost_of};
+use super::read_request::{or_not_found, path_vhost};
 use crate::http::prelude::*;
 use crate::http::{Admin, budget};
 
 /// The caller of a request and the shard, or state, of the virtual host that its path names. The
 /// extractor requires access to that virtual host, so routes that read messages use it too.
 #[derive(Clone)]
-pub(crate) struct Change {
+pub(crate) struct VhostRequest {
     pub(crate) node: Arc<Node>,
     pub(crate) caller: Caller,
     pub(crate) shard: Arc<ShardDriver>,
 }
 
-impl FromRequestParts<Admin> for Change {
+impl FromRequestParts<Admin> for VhostRequest {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
         let caller = Caller::from_request_parts(parts, admin).await?;
-        let vhost = found(vhost_of(parts).await?)?;
+        let vhost = or_not_found(path_vhost(parts).await?)?;
         // A `PUT` or `POST` says that the virtual host is missing. A read or a deletion gets the
         // generic 404 below.
         if !parts.method.is_safe()
             && parts.method != "DELETE"
             && admin.node.shards.get(vhost.as_bytes()).is_none()
         {
-            return Err(missing("vhost_not_found"));
+            return Err(not_found_with_reason("vhost_not_found"));
         }
-        let shard = caller.shard(&admin.node, &vhost)?;
+        let shard = caller.accessible_shard(&admin.node, &vhost)?;
         Ok(Self {
             node: Arc::clone(&admin.node),
             caller,
@@ -49,20 +49,24 @@ impl FromRequestParts<Admin> for Change {
     }
 }
 
-impl Change {
+impl VhostRequest {
     /// Returns whether the caller has a permission in the virtual host.
-    pub(crate) async fn may(&self, subject: Subject<'_>) -> Result<bool, ApiError> {
+    pub(crate) async fn has_permission(&self, subject: Subject<'_>) -> Result<bool, ApiError> {
         let check = PermissionCheck {
             subject,
             ..PermissionCheck::virtual_host(self.shard.name.as_bytes())
         };
-        let is_allowed = self.caller.identity.may(&self.node.users, check).await;
+        let is_allowed = self
+            .caller
+            .identity
+            .is_permitted(&self.node.users, check)
+            .await;
         Ok(is_allowed.ok_or(LoginRefused::Unreachable)?)
     }
 
     /// Executes one request and responds with 204.
-    pub(crate) async fn ask(self, request: Request) -> Reply {
-        let work = |mut client: Client| async move { client.ask(request).await };
+    pub(crate) async fn execute_and_respond(self, request: Request) -> Reply {
+        let work = |mut client: Client| async move { client.call(request).await };
         self.execute(work).await?;
         no_content()
     }
@@ -71,17 +75,17 @@ impl Change {
     /// It runs to its end even if the HTTP client disconnects.
     pub(crate) async fn execute<
         T: Send + 'static,
-        F: Future<Output = Result<T, Failure>> + Send,
+        F: Future<Output = Result<T, ClientError>> + Send,
     >(
         self,
         work: impl FnOnce(Client) -> F + Send + 'static,
     ) -> Result<T, ApiError> {
         // The request's account in the memory budget is task-local, so it is passed to the new
         // task.
-        let reader = budget::reader().ok();
+        let reader = budget::current_reader().ok();
         let task = tokio::spawn(async move {
             let node = Arc::clone(&self.node);
-            let marks = self.shard.marks.clone();
+            let marks = self.shard.commit_progress.clone();
             let mut client = Client::open(self.node, self.shard, &self.caller.identity).await?;
             client.set_reader(reader.clone());
             // While this guard exists, the audit trail attributes the client's actions to the
@@ -90,19 +94,19 @@ impl Change {
             let result = work(client).await;
             // Other requests may load messages while this one waits for the commit.
             if let Some(reader) = reader {
-                reader.end_turn();
+                reader.release_permit();
             }
             node.log.sync(&marks).await?;
             result
         });
         task.await
             .map_err(ApiError::internal)?
-            .map_err(|failure| ApiError::from(failure).after_acting())
+            .map_err(|failure| ApiError::from(failure).with_possible_effect())
     }
 }
 
 /// Returns a 404 with a reason, for a missing object that the request refers to.
-pub(crate) fn missing(reason: &str) -> ApiError {
+pub(crate) fn not_found_with_reason(reason: &str) -> ApiError {
     // Released versions of `menzil ctl` depend on the wording "not_found", and on a reason of
     // several words, to distinguish this response from a generic 404.
     ApiError::new(StatusCode::NOT_FOUND, "not_found", reason)
@@ -112,14 +116,14 @@ pub(crate) fn missing(reason: &str) -> ApiError {
 pub(crate) fn existing_shard(node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, ApiError> {
     node.shards
         .get(vhost.as_bytes())
-        .ok_or_else(|| missing(&unknown_vhost(vhost)))
+        .ok_or_else(|| not_found_with_reason(&unknown_vhost_text(vhost)))
 }
 
 /// Returns a 404 that names a missing queue, exchange or other object.
-pub(crate) fn missing_object(kind: &str, name: &[u8], vhost: &str) -> ApiError {
+pub(crate) fn object_not_found(kind: &str, name: &[u8], vhost: &str) -> ApiError {
     let name = Escaped(name);
     let vhost = Escaped(vhost.as_bytes());
-    missing(&format!(
+    not_found_with_reason(&format!(
         "there is no {kind} '{name}' in virtual host '{vhost}'"
     ))
 }
@@ -130,15 +134,15 @@ impl From<NotLeader> for ApiError {
     }
 }
 
-impl From<Failure> for ApiError {
-    fn from(failure: Failure) -> Self {
+impl From<ClientError> for ApiError {
+    fn from(failure: ClientError) -> Self {
         let violation = match failure {
-            Failure::Refused(violation) => violation,
-            Failure::Unavailable(reason) => return Self::unavailable(reason),
+            ClientError::Refused(violation) => violation,
+            ClientError::Unavailable(reason) => return Self::unavailable(reason),
         };
         let reason = text_of(&violation.detail);
         if violation.code == Code::NotFound {
-            missing(&reason)
+            not_found_with_reason(&reason)
         } else if violation.code == Code::AccessRefused {
             Self::not_authorised(reason)
         } else {

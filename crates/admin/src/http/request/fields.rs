@@ -3,7 +3,7 @@
 use menzil_model::{Name, Table};
 use serde_json::Map;
 
-use crate::definitions::table_of_fields;
+use crate::definitions::table_from_json_fields;
 use crate::http::prelude::*;
 
 /// A boolean, or the string `true` or `false`.
@@ -48,11 +48,11 @@ impl Short {
     }
 
     pub(crate) fn name(&self) -> Name {
-        Name::cut(self.as_bytes())
+        Name::truncated_from(self.as_bytes())
     }
 
     /// Returns the exchange name. In a path, `amq.default` stands for the default exchange.
-    pub(crate) fn exchange(&self) -> Name {
+    pub(crate) fn exchange_name(&self) -> Name {
         if self.0 == "amq.default" {
             Name::empty()
         } else {
@@ -62,7 +62,7 @@ impl Short {
 
     /// Validates the name of a new object. AMQP strips line breaks from names, so its clients could
     /// not use a name that contains one.
-    pub(crate) fn check_new(&self) -> Result<(), ApiError> {
+    pub(crate) fn check_new_name(&self) -> Result<(), ApiError> {
         if self.0.contains(['\r', '\n']) {
             return Err(ApiError::bad_request("name: must not contain a line break"));
         }
@@ -96,7 +96,7 @@ impl TryFrom<Value> for Arguments {
             return Ok(Self::default());
         }
         let fields = value.as_object().ok_or("expected an object")?;
-        table_of_fields(fields.iter().map(|(key, value)| (key.as_str(), value))).map(Self)
+        table_from_json_fields(fields.iter().map(|(key, value)| (key.as_str(), value))).map(Self)
     }
 }
 

@@ -7,7 +7,7 @@ use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
 
 use crate::http::response::error::ApiError;
-use crate::http::response::list::Part;
+use crate::http::response::list::ListPart;
 
 /// Like axum's `Path` extractor, but reports errors as JSON.
 pub(crate) struct Path<T>(pub(crate) T);
@@ -28,7 +28,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Query {
     pairs: Vec<(String, String)>,
-    part: Option<Part>,
+    list_part: Option<ListPart>,
 }
 
 impl Query {
@@ -36,13 +36,13 @@ impl Query {
     pub(crate) fn parse(encoded: &[u8]) -> Self {
         Self {
             pairs: form_urlencoded::parse(encoded).into_owned().collect(),
-            part: None,
+            list_part: None,
         }
     }
 
-    /// Returns the [`Part`] if this node's list will be merged with the lists of other nodes.
-    pub(crate) fn part(&self) -> Option<&Part> {
-        self.part.as_ref()
+    /// Returns the [`ListPart`] if this node's list will be merged with the lists of other nodes.
+    pub(crate) fn list_part(&self) -> Option<&ListPart> {
+        self.list_part.as_ref()
     }
 
     pub(crate) fn pairs(&self) -> &[(String, String)] {
@@ -50,7 +50,7 @@ impl Query {
     }
 
     /// Returns every value of an option.
-    pub(crate) fn all(&self, key: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn values(&self, key: &str) -> impl Iterator<Item = &str> {
         self.pairs
             .iter()
             .filter(move |(name, _)| name == key)
@@ -59,22 +59,22 @@ impl Query {
 
     /// Returns the first non-empty value of an option.
     pub(crate) fn text(&self, key: &str) -> Option<&str> {
-        self.all(key).find(|value| !value.is_empty())
+        self.values(key).find(|value| !value.is_empty())
     }
 
     /// Returns whether any value of the option is `true`.
     pub(crate) fn flag(&self, key: &str) -> bool {
-        self.all(key)
+        self.values(key)
             .any(|value| value.eq_ignore_ascii_case("true"))
     }
 
     /// Like [`Query::flag`], for an option that guards against a deletion. A mistyped value fails
     /// with 400 instead of counting as false.
-    pub(crate) fn condition(&self, key: &str) -> Result<bool, ApiError> {
+    pub(crate) fn strict_flag(&self, key: &str) -> Result<bool, ApiError> {
         let is_set = self.flag(key);
         if is_set
             || self
-                .all(key)
+                .values(key)
                 .all(|value| value.eq_ignore_ascii_case("false"))
         {
             return Ok(is_set);
@@ -97,7 +97,7 @@ impl<S: Sync> FromRequestParts<S> for Query {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
         let mut query = Self::parse(parts.uri.query().unwrap_or_default().as_bytes());
-        query.part = parts.extensions.get().cloned();
+        query.list_part = parts.extensions.get().cloned();
         Ok(query)
     }
 }

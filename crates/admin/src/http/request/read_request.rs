@@ -9,9 +9,9 @@ use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::sync::Semaphore;
 
-use crate::history::Lengths;
+use crate::history::QueueLengthTotals;
 use crate::http::Admin;
-use crate::http::objects::queue_snapshot::{QueueSnapshot, Watched};
+use crate::http::objects::queue_snapshot::{LiveRequest, QueueSnapshot};
 use crate::http::prelude::*;
 use crate::http::response::rates::Rates;
 
@@ -27,7 +27,7 @@ pub(crate) struct ReadRequest {
     /// The virtual host that the path names, or else all that are visible to the caller.
     pub(crate) shards: Vec<Arc<ShardDriver>>,
     /// Set if `/api/live` repeats the request, which may then use a shared snapshot of the queues.
-    watched: Option<Watched>,
+    watched: Option<LiveRequest>,
 }
 
 impl FromRequestParts<Admin> for ReadRequest {
@@ -36,7 +36,7 @@ impl FromRequestParts<Admin> for ReadRequest {
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
         let caller = Caller::from_request_parts(parts, admin).await?;
         let Ok(query) = Query::from_request_parts(parts, admin).await;
-        let shards = match vhost_of(parts).await? {
+        let shards = match path_vhost(parts).await? {
             Some(vhost) => vec![caller.visible_shard(&admin.node, &vhost)?],
             None => caller.visible_shards(&admin.node),
         };
@@ -53,7 +53,7 @@ impl FromRequestParts<Admin> for ReadRequest {
 }
 
 /// Returns the `{vhost}` parameter of the path, if the route has one.
-pub(crate) async fn vhost_of(parts: &mut Parts) -> Result<Option<String>, ApiError> {
+pub(crate) async fn path_vhost(parts: &mut Parts) -> Result<Option<String>, ApiError> {
     let Path(parameters) = Path::<Vec<(String, String)>>::from_request_parts(parts, &()).await?;
     Ok(parameters
         .into_iter()
@@ -63,7 +63,7 @@ pub(crate) async fn vhost_of(parts: &mut Parts) -> Result<Option<String>, ApiErr
 impl ReadRequest {
     /// Builds the response on a blocking thread. Copying and sorting are expensive, so only a few
     /// requests run at once.
-    pub(crate) async fn answer(
+    pub(crate) async fn respond_with(
         self,
         work: impl FnOnce(&Self, &Rates<'_>) -> Reply + Send + 'static,
     ) -> Reply {
@@ -73,7 +73,7 @@ impl ReadRequest {
             .acquire_owned()
             .await;
         let global_permit = PERMITS.acquire().await;
-        blocking(move || {
+        run_blocking(move || {
             let _permits = (user_permit, global_permit);
             work(&self, &Rates::new(&self.node, &self.history, &self.query)?)
         })
@@ -84,36 +84,37 @@ impl ReadRequest {
     pub(crate) fn queues(&self, shard: &ShardDriver) -> Arc<QueueSnapshot> {
         match &self.watched {
             Some(watched) => watched.snapshot(shard),
-            None => Arc::new(QueueSnapshot::of(shard)),
+            None => Arc::new(QueueSnapshot::from_shard(shard)),
         }
     }
 
     /// Returns the total length of a virtual host's queues. Blocks the thread.
-    pub(crate) fn lengths(&self, shard: &ShardDriver) -> Lengths {
+    pub(crate) fn queue_totals(&self, shard: &ShardDriver) -> QueueLengthTotals {
         match &self.watched {
             Some(watched) => watched.snapshot(shard).lengths,
-            None => Lengths::of(menzil_node::monitoring::views::queues(shard)),
+            None => QueueLengthTotals::from_queues(menzil_node::monitoring::views::queues(shard)),
         }
     }
 
     /// Returns the virtual host that the path names.
     pub(crate) fn shard(&self) -> Result<&Arc<ShardDriver>, ApiError> {
-        found(self.shards.first())
+        or_not_found(self.shards.first())
     }
 
     /// Returns whether the connection is visible to the caller. Users without the `monitoring` tag
     /// see only their own connections.
-    pub(crate) fn sees(&self, connection: &ConnectionView) -> bool {
+    pub(crate) fn can_see_connection(&self, connection: &ConnectionView) -> bool {
         // The shards are sorted by name.
         let index = self
             .shards
             .binary_search_by(|shard| shard.name.cmp(&connection.shard.name));
-        index.is_ok() && (self.caller.has(Tag::Monitoring) || self.caller.owns(connection))
+        index.is_ok()
+            && (self.caller.has_tag(Tag::Monitoring) || self.caller.owns_connection(connection))
     }
 }
 
 /// Converts `None` into a 404.
-pub(crate) fn found<T>(object: Option<T>) -> Result<T, ApiError> {
+pub(crate) fn or_not_found<T>(object: Option<T>) -> Result<T, ApiError> {
     object.ok_or_else(ApiError::not_found)
 }
 
@@ -122,7 +123,7 @@ pub(crate) fn text(name: &Name) -> String {
 }
 
 /// Adds the fields of one JSON object to another.
-pub(crate) fn extend(object: &mut Value, more: Value) {
+pub(crate) fn extend_object(object: &mut Value, more: Value) {
     if let (Some(object), Value::Object(more)) = (object.as_object_mut(), more) {
         object.extend(more);
     }
@@ -136,7 +137,7 @@ pub(crate) fn add_policies(object: &mut Value, applied: &Applied) {
         ("operator_policy", &applied.operator_policy),
     ] {
         if let Some(policy) = policy {
-            extend(object, json!({ field: text(policy) }));
+            extend_object(object, json!({ field: text(policy) }));
         }
     }
 }

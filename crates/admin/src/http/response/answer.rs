@@ -23,14 +23,14 @@ use super::error::ApiError;
 use super::payload::Payload;
 
 /// The size at which a piece, which is one frame of the HTTP body, is complete.
-pub(crate) const PIECE_BYTES: usize = 32 << 10;
+pub(crate) const CHUNK_BYTES: usize = 32 << 10;
 
 /// The byte that marks the place of a payload. It cannot occur otherwise, because JSON escapes it.
 const MARK: u8 = 0;
 
 /// The part of a body that is not sent yet.
 #[derive(Default)]
-pub(crate) struct Answer {
+pub(crate) struct ResponseBody {
     parts: VecDeque<Payload>,
     memory_bytes: u64,
     unsent_bytes: u64,
@@ -38,12 +38,12 @@ pub(crate) struct Answer {
 
 /// The memory that a response keeps until it is sent, if that is not the length of its body.
 #[derive(Clone, Copy)]
-pub(crate) struct KeptBytes(pub(crate) u64);
+pub(crate) struct ResponseMemoryBytes(pub(crate) u64);
 
 /// A JSON formatter that writes a [`MARK`] for each [`Payload`], which serializes as a byte array.
 struct MarkFormatter;
 
-impl Answer {
+impl ResponseBody {
     /// Appends a value as JSON. `payloads` must be those in the value, in their order.
     pub(crate) fn push_json<'a>(
         &mut self,
@@ -80,9 +80,9 @@ impl Answer {
     }
 
     /// Encodes the next piece of the body. Returns `None` at the end.
-    pub(crate) fn next_piece(&mut self) -> Option<Bytes> {
+    pub(crate) fn next_chunk(&mut self) -> Option<Bytes> {
         let mut piece = Vec::new();
-        while piece.len() < PIECE_BYTES
+        while piece.len() < CHUNK_BYTES
             && let Some(part) = self.parts.front_mut()
         {
             if !part.encode_next(&mut piece) {
@@ -94,7 +94,7 @@ impl Answer {
     }
 
     pub(crate) fn respond(self, content_type: &'static str) -> Response {
-        let kept = axum::Extension(KeptBytes(self.memory_bytes));
+        let kept = axum::Extension(ResponseMemoryBytes(self.memory_bytes));
         let headers = [(header::CONTENT_TYPE, content_type)];
         (headers, kept, Body::new(self)).into_response()
     }
@@ -105,12 +105,12 @@ pub(crate) fn ok_with_payloads<'a>(
     value: &impl Serialize,
     payloads: impl IntoIterator<Item = &'a Payload>,
 ) -> Result<Response, ApiError> {
-    let mut answer = Answer::default();
+    let mut answer = ResponseBody::default();
     answer.push_json(value, payloads)?;
     Ok(answer.respond("application/json"))
 }
 
-impl HttpBody for Answer {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -118,7 +118,7 @@ impl HttpBody for Answer {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        Poll::Ready(self.next_piece().map(|piece| Ok(Frame::data(piece))))
+        Poll::Ready(self.next_chunk().map(|piece| Ok(Frame::data(piece))))
     }
 
     fn size_hint(&self) -> SizeHint {

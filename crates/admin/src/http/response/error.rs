@@ -6,7 +6,7 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use menzil_base::login::LoginRefused;
-use menzil_node::cluster::state::Unavailable;
+use menzil_node::cluster::state::UnavailableReason;
 use serde::Serialize;
 
 /// The reason for which a request failed.
@@ -26,7 +26,7 @@ pub(crate) struct ApiError {
 
 /// Marks the response to a request that failed after its work had begun.
 #[derive(Clone, Copy)]
-pub(crate) struct MayHaveActed;
+pub(crate) struct PossibleEffect;
 
 /// Tells the audit trail how much a failed request had done.
 #[derive(Clone, Copy)]
@@ -37,7 +37,7 @@ pub(crate) struct PartialCount {
 
 /// Marks a successful response whose request changed nothing, so that it leaves no audit record.
 #[derive(Clone, Copy)]
-pub(crate) struct HadNoEffect;
+pub(crate) struct NoEffect;
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, error: &'static str, reason: impl Display) -> Self {
@@ -78,7 +78,7 @@ impl ApiError {
     }
 
     /// 401: there are no credentials.
-    pub(crate) fn login_needed() -> Self {
+    pub(crate) fn login_required() -> Self {
         Self {
             sends_challenge: true,
             ..Self::login_refused()
@@ -91,7 +91,7 @@ impl ApiError {
     }
 
     /// 503: `messages` acknowledged messages have not reached their collection yet.
-    pub(crate) fn lagging(messages: u64, reason: impl Display) -> Self {
+    pub(crate) fn ingest_lagging(messages: u64, reason: impl Display) -> Self {
         Self {
             lag: Some(messages),
             ..Self::unavailable(reason)
@@ -99,7 +99,7 @@ impl ApiError {
     }
 
     /// Marks the request as one that may have had an effect, so that it keeps its audit record.
-    pub(crate) fn after_acting(self) -> Self {
+    pub(crate) fn with_possible_effect(self) -> Self {
         Self {
             may_have_acted: true,
             ..self
@@ -135,8 +135,8 @@ impl From<LoginRefused> for ApiError {
     }
 }
 
-impl From<Unavailable> for ApiError {
-    fn from(reason: Unavailable) -> Self {
+impl From<UnavailableReason> for ApiError {
+    fn from(reason: UnavailableReason) -> Self {
         Self::unavailable(reason)
     }
 }
@@ -162,7 +162,7 @@ impl IntoResponse for ApiError {
         });
         let mut response = (self.status, body).into_response();
         if self.may_have_acted {
-            response.extensions_mut().insert(MayHaveActed);
+            response.extensions_mut().insert(PossibleEffect);
         }
         if self.sends_challenge {
             let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");

@@ -19,10 +19,10 @@ use serde_json::{Map, Value};
 use super::error::ApiError;
 use super::reply::{Reply, ok};
 use crate::http::request::query::Query;
-pub(crate) use parts::Part;
+pub(crate) use parts::ListPart;
 
 /// An item of a list.
-pub(crate) trait Listed {
+pub(crate) trait ListItem {
     /// Returns the text that the `name` option filters on.
     fn name(&self) -> Cow<'_, str>;
 
@@ -40,18 +40,18 @@ pub(crate) trait Listed {
         value.unwrap_or_default()
     }
 
-    /// Returns the value of [`Listed::sort_key`] for the request's `sort` option, if it is cached.
-    fn known_sort_key(&self) -> Option<&Value> {
+    /// Returns the value of [`ListItem::sort_key`] for the request's `sort` option, if it is cached.
+    fn cached_sort_key(&self) -> Option<&Value> {
         None
     }
 
-    /// The fields that the option `search` looks at besides the name. [`Listed::field`] must
+    /// The fields that the option `search` looks at besides the name. [`ListItem::field`] must
     /// provide them.
-    const SEARCHED: &'static [&'static str] = &[];
+    const SEARCH_FIELDS: &'static [&'static str] = &[];
 }
 
-impl Listed for Value {
-    const SEARCHED: &'static [&'static str] = &[
+impl ListItem for Value {
+    const SEARCH_FIELDS: &'static [&'static str] = &[
         "user",
         "vhost",
         "exchange",
@@ -77,12 +77,12 @@ impl Listed for Value {
 }
 
 /// A named item whose JSON is built only when it is needed.
-pub(crate) struct Lazy<F> {
+pub(crate) struct LazyItem<F> {
     pub(crate) name: String,
     pub(crate) to_json: F,
 }
 
-impl<F: Fn() -> Value> Listed for Lazy<F> {
+impl<F: Fn() -> Value> ListItem for LazyItem<F> {
     fn name(&self) -> Cow<'_, str> {
         Cow::from(&self.name)
     }
@@ -98,16 +98,16 @@ impl<F: Fn() -> Value> Listed for Lazy<F> {
 
 impl Query {
     /// Responds with the requested columns of one object.
-    pub(crate) fn object(&self, object: Value) -> Reply {
+    pub(crate) fn object_response(&self, object: Value) -> Reply {
         ok(&self.columns()?.select(object))
     }
 
     /// Responds with a filtered, sorted and paginated list. Without a sort option, the items keep
     /// their order.
-    pub(crate) fn list<T: Listed>(&self, mut items: Vec<T>) -> Reply {
+    pub(crate) fn list_response<T: ListItem>(&self, mut items: Vec<T>) -> Reply {
         let columns = self.columns()?;
         let total_count = items.len();
-        self.filter(&mut items, "search", T::SEARCHED)?;
+        self.filter(&mut items, "search", T::SEARCH_FIELDS)?;
         // The option `name` applies only to paginated lists, and matches no other fields.
         if self.page()?.is_some() {
             self.filter(&mut items, "name", &[])?;
@@ -117,9 +117,9 @@ impl Query {
         let wanted = self.page_range()?;
         // In a cluster, this list may be one part that another node merges. Any of its items up to
         // the end of the page may belong on the merged page, so all are sent with their sort keys.
-        if let Some(part) = self.part() {
+        if let Some(part) = self.list_part() {
             let mut rows = self.sorted(&items, 0..wanted.end).into_iter().map(|item| {
-                let keys = part.keys(self, &|path| item.sort_key(path));
+                let keys = part.sort_keys(self, &|path| item.sort_key(path));
                 (keys, columns.select(item.json()))
             });
             return parts::reply(total_count, filtered_count, &mut rows);
@@ -196,7 +196,7 @@ impl Query {
     }
 
     /// Keeps the items whose name, or one of whose `fields`, matches the option.
-    fn filter<T: Listed>(
+    fn filter<T: ListItem>(
         &self,
         items: &mut Vec<T>,
         option: &str,
@@ -232,12 +232,12 @@ impl Query {
     }
 
     /// Returns the items at these positions of the requested order. Equal items keep their order.
-    fn sorted<'i, T: Listed>(&self, items: &'i [T], wanted: Range<usize>) -> Vec<&'i T> {
+    fn sorted<'i, T: ListItem>(&self, items: &'i [T], wanted: Range<usize>) -> Vec<&'i T> {
         let is_reversed = self.flag("sort_reverse");
         let keys: Vec<_> = match self.text("sort") {
             Some(path) => items
                 .iter()
-                .map(|item| match item.known_sort_key() {
+                .map(|item| match item.cached_sort_key() {
                     Some(key) => Cow::Borrowed(key),
                     None => Cow::Owned(item.sort_key(path)),
                 })
@@ -282,7 +282,7 @@ impl Query {
 }
 
 /// Returns whether the item's name or one of its `fields` matches.
-fn item_matches(item: &impl Listed, fields: &[&str], is_match: &dyn Fn(&str) -> bool) -> bool {
+fn item_matches(item: &impl ListItem, fields: &[&str], is_match: &dyn Fn(&str) -> bool) -> bool {
     let mut values = fields.iter().filter_map(|path| item.field(path));
     is_match(&item.name()) || values.any(|value| value.as_str().is_some_and(is_match))
 }
@@ -319,7 +319,7 @@ struct Items<'a, T> {
     items: &'a [&'a T],
 }
 
-impl<T: Listed> Serialize for Items<'_, T> {
+impl<T: ListItem> Serialize for Items<'_, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(
             self.items

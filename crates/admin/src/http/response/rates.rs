@@ -12,7 +12,7 @@ use menzil_node::monitoring::views;
 use serde_json::Map;
 
 use crate::history::History;
-use crate::history::{Group, Key, Lengths, Reading, slope};
+use crate::history::{Key, MetricGroup, ObjectMetrics, QueueLengthTotals, slope};
 use crate::http::prelude::*;
 
 /// Formats rates and samples with the options of one request.
@@ -21,7 +21,7 @@ pub(crate) struct Rates<'a> {
     /// The time of the whole response, by the node's clock.
     node_ms: u64,
     /// For each group whose samples are requested, their maximum age and their interval in seconds.
-    ranges: Vec<(Group, (u64, u64))>,
+    ranges: Vec<(MetricGroup, (u64, u64))>,
     /// Whether the `_details` objects with rates are included.
     has_details: bool,
     /// Limits the samples in the response. A day of every counter of every queue would take
@@ -63,55 +63,59 @@ impl<'a> Rates<'a> {
     /// can differ from the node's.
     pub(crate) fn now_ms(&self, shard: &ShardDriver) -> u64 {
         shard
-            .marks
+            .commit_progress
             .leadership()
             .map_or(self.node_ms, |leadership| leadership.time_ms(self.node_ms))
     }
 
     /// Adds counters and rates to an object. As in RabbitMQ, `message_stats` is absent until the
     /// first message.
-    pub(crate) fn add(&self, object: &mut Value, reading: Reading) {
+    pub(crate) fn add_fields(&self, object: &mut Value, reading: ObjectMetrics) {
         let has_messages = reading
-            .figures
+            .values
             .iter()
-            .any(|(group, _, value)| *group == Group::Messages && *value > 0);
+            .any(|(group, _, value)| *group == MetricGroup::Messages && *value > 0);
         let Some(object) = object.as_object_mut() else {
             return;
         };
         let readings = [reading];
-        for group in [Group::Length, Group::Data, Group::Resources] {
+        for group in [
+            MetricGroup::Length,
+            MetricGroup::Data,
+            MetricGroup::Resources,
+        ] {
             object.extend(self.sum(&readings, group));
         }
         if has_messages {
             object.insert(
                 "message_stats".to_owned(),
-                self.sum(&readings, Group::Messages).into(),
+                self.sum(&readings, MetricGroup::Messages).into(),
             );
         }
     }
 
     /// Adds the counters and rates of a virtual host. This visits all of its queues.
     pub(crate) fn add_of_virtual_host(&self, object: &mut Value, shard: &ShardDriver) {
-        self.add(
+        self.add_fields(
             object,
-            Reading::of_virtual_host(shard, Lengths::of(views::queues(shard))),
+            ObjectMetrics::from_vhost(shard, QueueLengthTotals::from_queues(views::queues(shard))),
         );
     }
 
     /// Sums one group of counters over objects of the same kind.
-    pub(crate) fn sum(&self, readings: &[Reading], group: Group) -> Map<String, Value> {
+    pub(crate) fn sum(&self, readings: &[ObjectMetrics], group: MetricGroup) -> Map<String, Value> {
         let keys: Vec<_> = readings.iter().map(|reading| reading.key).collect();
         let mut fields = Map::new();
         let Some(first) = readings.first() else {
             return fields;
         };
-        for (index, (figure_group, name, _)) in first.figures.iter().enumerate() {
+        for (index, (figure_group, name, _)) in first.values.iter().enumerate() {
             if *figure_group != group {
                 continue;
             }
             let values = readings
                 .iter()
-                .filter_map(|reading| reading.figures.get(index))
+                .filter_map(|reading| reading.values.get(index))
                 .map(|(.., value)| *value);
             fields.insert((*name).to_owned(), values.sum::<u64>().into());
             if self.has_details {
@@ -131,25 +135,25 @@ impl<'a> Rates<'a> {
     }
 
     /// Returns the counter or rate at a path, for sorting.
-    pub(crate) fn field(&self, reading: &Reading, path: &str) -> Option<Value> {
+    pub(crate) fn field(&self, reading: &ObjectMetrics, path: &str) -> Option<Value> {
         let path = path.strip_prefix("message_stats.").unwrap_or(path);
         let rate_of = path.strip_suffix("_details.rate");
         let wanted = rate_of.unwrap_or(path);
         let index = reading
-            .figures
+            .values
             .iter()
             .position(|(_, name, _)| *name == wanted)?;
         if rate_of.is_some() {
             return Some(self.history.rate(&[reading.key], index).into());
         }
-        let (.., value) = reading.figures.get(index)?;
+        let (.., value) = reading.values.get(index)?;
         Some((*value).into())
     }
 
     /// Returns the `_details` object of the figure at `index`, summed over the objects in `keys`.
     /// It has samples only if they were requested and the response's limit is not used up.
     #[expect(clippy::cast_precision_loss, reason = "an average")]
-    fn details(&self, keys: &[Key], index: usize, group: Group) -> Value {
+    fn details(&self, keys: &[Key], index: usize, group: MetricGroup) -> Value {
         let history = self.history;
         let left = self.samples_left.get();
         let rate = history.rate(keys, index);
@@ -181,12 +185,12 @@ impl<'a> Rates<'a> {
 }
 
 /// The prefix of the options `…_age` and `…_incr` that request the samples of each group.
-const OPTIONS: [(Group, &str); 5] = [
-    (Group::Length, "lengths"),
-    (Group::Messages, "msg_rates"),
-    (Group::Churn, "msg_rates"),
-    (Group::Data, "data_rates"),
-    (Group::Resources, "node_stats"),
+const OPTIONS: [(MetricGroup, &str); 5] = [
+    (MetricGroup::Length, "lengths"),
+    (MetricGroup::Messages, "msg_rates"),
+    (MetricGroup::Churn, "msg_rates"),
+    (MetricGroup::Data, "data_rates"),
+    (MetricGroup::Resources, "node_stats"),
 ];
 const SAMPLES_MAX: u64 = 500;
 const RESPONSE_SAMPLES_MAX: usize = 500_000;

@@ -42,7 +42,7 @@ pub(crate) fn no_content() -> Reply {
 }
 
 /// Responds with 200 and a body that is sent as `poll` yields its chunks.
-pub(crate) fn streamed(
+pub(crate) fn streaming_response(
     content_type: &'static str,
     poll: impl FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Send + Unpin + 'static,
 ) -> Reply {
@@ -68,7 +68,7 @@ impl<F: FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Unpin> hyper::body::B
 
 /// Runs slow or disk-bound work on a blocking thread. The work completes even if the client
 /// disconnects.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
@@ -86,22 +86,22 @@ pub(crate) async fn blocking<T: Send + 'static>(
 /// because each type of task adds to the build time.
 async fn run_charged(work: Box<dyn FnOnce() + Send>) {
     let timed = || {
-        let began = thread_time();
+        let began = thread_cpu_time();
         work();
-        thread_time().saturating_sub(began)
+        thread_cpu_time().saturating_sub(began)
     };
-    if let Ok(used) = spawn_blocking(budget::reader().ok(), timed).await {
-        charge(used);
+    if let Ok(used) = spawn_blocking(budget::current_reader().ok(), timed).await {
+        add_cpu_time(used);
     }
 }
 
-/// Adds processor time to the total of the enclosing [`metered`] call, if there is one.
-pub(crate) fn charge(used: Duration) {
+/// Adds processor time to the total of the enclosing [`measure_cpu_time`] call, if there is one.
+pub(crate) fn add_cpu_time(used: Duration) {
     let _ = USED.try_with(|sum| sum.set(sum.get() + used));
 }
 
-/// Runs a request, and returns with its result the processor time that it used in [`blocking`].
-pub(crate) async fn metered<T>(request: impl Future<Output = T>) -> (T, Duration) {
+/// Runs a request, and returns with its result the processor time that it used in [`run_blocking`].
+pub(crate) async fn measure_cpu_time<T>(request: impl Future<Output = T>) -> (T, Duration) {
     let measured = async { (request.await, USED.with(Cell::get)) };
     USED.scope(Cell::default(), measured).await
 }
@@ -111,6 +111,6 @@ tokio::task_local! {
 }
 
 /// Returns the processor time that the current thread has used.
-pub(crate) fn thread_time() -> Duration {
+pub(crate) fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

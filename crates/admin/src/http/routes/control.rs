@@ -36,7 +36,7 @@ fn check_vhost(options: &Options, body: &BTreeMap<String, &RawValue>) -> Result<
     let vhost = named.as_deref().unwrap_or("/");
     if options
         .query
-        .all("vhost")
+        .values("vhost")
         .all(|given| given.is_empty() || given == vhost)
     {
         return Ok(());

@@ -40,21 +40,21 @@ impl Effect {
 pub(crate) struct Action {
     /// The action in the audit trail, or the first words that all of the route's actions share.
     pub(crate) name: &'static str,
-    pub(crate) recording: Recording,
+    pub(crate) audit_mode: AuditMode,
     pub(crate) fields: &'static [Field],
     pub(crate) body_bytes_max: usize,
-    pub(super) echo: Echo,
+    pub(super) repeatable_fields: RepeatableFields,
 }
 
 /// The fields that clients may repeat in a request. They only describe the object, so the guards do
 /// not refuse them as selections.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Echo {
+pub(super) enum RepeatableFields {
     /// Only the parameters of the path.
     Path,
     /// A body with a `name` is what a `GET` returned for the object.
     Object,
-    /// As [`Echo::Object`], and the body may also have the topic, exchange or key of an ingest
+    /// As [`RepeatableFields::Object`], and the body may also have the topic, exchange or key of an ingest
     /// rule.
     IngestRule,
     /// `name` is the path's virtual host.
@@ -65,7 +65,7 @@ pub(super) enum Echo {
 
 /// When and by whom the audit record of a request is written.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Recording {
+pub(crate) enum AuditMode {
     /// The record is committed before the first effect, and gets the outcome before the response.
     Committed,
     /// The record is appended to the log of its virtual host, ahead of the request's effects, and
@@ -78,27 +78,30 @@ pub(crate) enum Recording {
 }
 
 impl Action {
-    const fn new(name: &'static str, recording: Recording) -> Self {
+    const fn new(name: &'static str, recording: AuditMode) -> Self {
         Self {
             name,
-            recording,
+            audit_mode: recording,
             fields: &[],
             body_bytes_max: JSON_BYTES_MAX,
-            echo: Echo::Path,
+            repeatable_fields: RepeatableFields::Path,
         }
     }
 
     /// Sets the options that the handler obeys, and the values that the record keeps.
-    pub(super) const fn with(self, fields: &'static [Field]) -> Self {
+    pub(super) const fn with_fields(self, fields: &'static [Field]) -> Self {
         Self { fields, ..self }
     }
 
-    pub(super) const fn accepts(self, echo: Echo) -> Self {
-        Self { echo, ..self }
+    pub(super) const fn with_repeatable(self, echo: RepeatableFields) -> Self {
+        Self {
+            repeatable_fields: echo,
+            ..self
+        }
     }
 
     /// Allows a body of more than 1 MiB.
-    pub(super) const fn upload(self, body_bytes_max: usize) -> Self {
+    pub(super) const fn with_body_limit(self, body_bytes_max: usize) -> Self {
         Self {
             body_bytes_max,
             ..self
@@ -107,8 +110,8 @@ impl Action {
 
     /// Lets the handler read a long body as it arrives. It must limit its memory, and refuse unknown
     /// fields.
-    pub(super) const fn streamed(self) -> Self {
-        self.upload(usize::MAX)
+    pub(super) const fn with_streamed_body(self) -> Self {
+        self.with_body_limit(usize::MAX)
     }
 
     pub(super) fn is_streamed(&self) -> bool {
@@ -116,19 +119,19 @@ impl Action {
     }
 }
 
-/// Returns an action with [`Recording::Committed`], which is the usual choice.
+/// Returns an action with [`AuditMode::Committed`], which is the usual choice.
 pub(super) const fn audit(name: &'static str) -> Action {
-    Action::new(name, Recording::Committed)
+    Action::new(name, AuditMode::Committed)
 }
 
-pub(super) const fn appended(name: &'static str) -> Action {
-    Action::new(name, Recording::Appended)
+pub(super) const fn appended_audit(name: &'static str) -> Action {
+    Action::new(name, AuditMode::Appended)
 }
 
 pub(super) const fn final_audit(name: &'static str) -> Action {
-    Action::new(name, Recording::Final)
+    Action::new(name, AuditMode::Final)
 }
 
-pub(super) const fn delegated(name: &'static str) -> Action {
-    Action::new(name, Recording::Delegated)
+pub(super) const fn delegated_audit(name: &'static str) -> Action {
+    Action::new(name, AuditMode::Delegated)
 }

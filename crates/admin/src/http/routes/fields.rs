@@ -5,7 +5,7 @@
 //! are refused. It also names the values that the audit record keeps. Never record a secret or a
 //! part of a message.
 
-use Usage::{DryRun, Presence, Unrecorded, Value};
+use AuditUsage::{DryRun, Presence, Unrecorded, Value};
 
 use menzil_node::feature_level;
 
@@ -15,7 +15,7 @@ use crate::http::request::message_bound;
 pub(crate) struct Field {
     pub(crate) source: Source,
     pub(crate) name: &'static str,
-    pub(crate) usage: Usage,
+    pub(crate) usage: AuditUsage,
     /// The feature level that a cluster needs before all of its nodes obey this query option. Every
     /// release has level 1.
     pub(super) feature_level: u32,
@@ -31,7 +31,7 @@ pub(crate) enum Source {
 
 /// What the audit record keeps of a field.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Usage {
+pub(crate) enum AuditUsage {
     /// The value is recorded. For an array, its length is recorded.
     Value,
     /// Only `true` is recorded, if the field is given and not empty.
@@ -42,7 +42,7 @@ pub(crate) enum Usage {
     DryRun,
 }
 
-const fn query(name: &'static str, usage: Usage) -> Field {
+const fn query(name: &'static str, usage: AuditUsage) -> Field {
     Field {
         source: Source::Query,
         name,
@@ -51,7 +51,7 @@ const fn query(name: &'static str, usage: Usage) -> Field {
     }
 }
 
-const fn body(name: &'static str, usage: Usage) -> Field {
+const fn body(name: &'static str, usage: AuditUsage) -> Field {
     Field {
         source: Source::Body,
         name,
@@ -184,7 +184,7 @@ pub(super) const CANCELLATION: &[Field] = &[body("ids", Unrecorded), response("c
 
 // MQTT and documents
 pub(super) const SESSION_DELETION: &[Field] = &[MESSAGE_BOUND];
-pub(super) const AWAY_SESSIONS: &[Field] = &[query("away_seconds", Value), response("deleted")];
+pub(super) const OFFLINE_SESSIONS: &[Field] = &[query("away_seconds", Value), response("deleted")];
 pub(super) const MQTT_IMPORT: &[Field] = &[
     response("sessions"),
     response("retained"),

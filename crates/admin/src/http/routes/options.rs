@@ -3,7 +3,7 @@
 //! A selection is an option that narrows a request, such as `count`. If a deletion ignored a
 //! selection or `dry_run`, it would remove more than the client intended. Each route therefore has
 //! a row in the route table, whose `Action` lists the fields that its handler obeys. The action's
-//! `Echo` says which description of the object a client may repeat in the body.
+//! `RepeatableFields` says which description of the object a client may repeat in the body.
 //!
 //! Invariant: an option that narrows a request reaches the handler only in the spelling and the place
 //! that its row lists. Other unknown options are harmless, and tools send many.
@@ -14,8 +14,8 @@ use memchr::memmem;
 use percent_encoding::percent_decode_str;
 use serde_json::value::RawValue;
 
-use super::effect::{Action, Echo, Effect};
-use super::fields::{Source, Usage};
+use super::effect::{Action, Effect, RepeatableFields};
+use super::fields::{AuditUsage, Source};
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
 
@@ -40,8 +40,8 @@ impl Options {
             .fields
             .iter()
             .any(|field| match (field.usage, field.source) {
-                (Usage::DryRun, Source::Query) => self.query.flag(field.name),
-                (Usage::DryRun, Source::Body) => {
+                (AuditUsage::DryRun, Source::Query) => self.query.flag(field.name),
+                (AuditUsage::DryRun, Source::Body) => {
                     self.body.get(field.name) == Some(&Value::Bool(true))
                 }
                 _ => false,
@@ -50,7 +50,7 @@ impl Options {
 }
 
 /// The check of one request.
-pub(super) struct Check {
+pub(super) struct OptionCheck {
     /// The path of the route's row.
     pub(super) route: &'static str,
     pub(super) effect: &'static Effect,
@@ -58,7 +58,7 @@ pub(super) struct Check {
     pub(super) options: Options,
 }
 
-impl Check {
+impl OptionCheck {
     /// Checks every option in the query and the body, and returns the options of the request.
     pub(super) fn run(mut self, body: &[u8]) -> Result<Options, ApiError> {
         for (name, value) in self.options.query.pairs() {
@@ -76,14 +76,18 @@ impl Check {
         // The route `/api/control` takes different fields for each of its commands.
         super::control::check(&self.options, given)?;
         // A client may delete an object by sending what a `GET` returned for it.
-        let is_object = matches!(self.action.echo, Echo::Object | Echo::IngestRule)
-            && given.contains_key("name");
+        let is_object = matches!(
+            self.action.repeatable_fields,
+            RepeatableFields::Object | RepeatableFields::IngestRule
+        ) && given.contains_key("name");
         for (name, value) in given.iter().filter(|(_, value)| value.get() != "null") {
             let is_attribute = matches!(Kind::of(name), Some(Kind::Attribute) | None);
             if is_object && is_attribute && self.options.parameter(name).is_none() {
                 continue;
             }
-            if self.action.echo == Echo::IngestRule && RULE_SOURCE.contains(&name.as_str()) {
+            if self.action.repeatable_fields == RepeatableFields::IngestRule
+                && RULE_SOURCE.contains(&name.as_str())
+            {
                 continue;
             }
             // A string is compared without its quotes, and any other value as its JSON text.
@@ -98,7 +102,7 @@ impl Check {
         // Keep the values that the audit record and the test for a dry run need.
         for field in self.action.fields {
             if field.source == Source::Body
-                && field.usage != Usage::Unrecorded
+                && field.usage != AuditUsage::Unrecorded
                 && let Some(value) = given.get(field.name)
                 && let Ok(value) = serde_json::from_str(value.get())
             {
@@ -168,7 +172,8 @@ impl Check {
                 || text == percent_decode_str(value).decode_utf8_lossy()
                 || (text == "amq.default" && value.is_empty())
         };
-        let names_vhost = name == "name" && self.action.echo == Echo::VhostName;
+        let names_vhost =
+            name == "name" && self.action.repeatable_fields == RepeatableFields::VhostName;
         let name = if names_vhost { "vhost" } else { name };
         if let Some(text) = self.options.parameter(name) {
             return is_same(text);
@@ -198,7 +203,7 @@ impl Check {
     /// the deletion of a binding, the same names only describe the binding.
     fn selects_by_content(&self, name: &str) -> bool {
         ["routingkey", "headers", "properties"].contains(&normalized(name).as_str())
-            && self.action.echo != Echo::Binding
+            && self.action.repeatable_fields != RepeatableFields::Binding
     }
 
     /// Returns whether the route destroys data and reads no field from the body.

@@ -13,15 +13,19 @@
 use super::Access::{Administrator, Login, Monitoring, Policymaker, Public};
 use super::Budget::{Documents, Messages, Plain};
 use super::effect::Effect::{Changes, Destroys, Exports, Reads};
-use super::effect::{Echo, appended, audit, delegated, final_audit};
+use super::effect::{RepeatableFields, appended_audit, audit, delegated_audit, final_audit};
 use super::{Route, fields};
 use crate::definitions::CONTENT_BYTES_MAX;
 use crate::http::access::{auth, limits, login, oauth2, permissions, rights, users, verify};
 use crate::http::audit::search as audit;
 use crate::http::clients::{amqp1_sessions, channels, connections, consumers};
 use crate::http::cluster;
-use crate::http::cluster::dispatch::Merge::{Concatenated, Each, Findings, List, Owner, Totals};
-use crate::http::cluster::dispatch::Rule::{All, Committing, Leader, LeaderOfBody, Local, Node};
+use crate::http::cluster::dispatch::DispatchRule::{
+    All, Committing, Leader, LeaderOfBody, Local, Node,
+};
+use crate::http::cluster::dispatch::MergeStrategy::{
+    Concatenated, Each, Findings, List, Owner, Totals,
+};
 use crate::http::cluster::{cluster_operations, join_tokens, quorum_status};
 use crate::http::compatibility::{control, feature_flags, unsupported};
 use crate::http::diagnostics::{
@@ -54,7 +58,7 @@ macro_rules! routes {
             path: $path,
             handler: |request, admin| axum::handler::Handler::call($($handler)::+, request, admin),
             access: $access,
-            rule: $rule,
+            dispatch_rule: $rule,
             effect: $effect,
             budget: $budget,
             feature_level: $feature_level,
@@ -91,9 +95,9 @@ routes! {
         GET "/api/auth/attempts/{node}/source" => auth::attempts_by_source, Monitoring, Node,
             Reads, Plain, 1;
         PUT "/api/auth/attempts/{node}/source" => auth::track_sources, Administrator, Node,
-            Changes(audit("auth.tracking.set").with(fields::SOURCE_TRACKING)), Plain, 1;
+            Changes(audit("auth.tracking.set").with_fields(fields::SOURCE_TRACKING)), Plain, 1;
         PUT "/api/auth/signing-keys/{id}" => oauth2::add_signing_key, Administrator, Local,
-            Changes(audit("auth.key.added").with(fields::SIGNING_KEY)), Plain, 1;
+            Changes(audit("auth.key.added").with_fields(fields::SIGNING_KEY)), Plain, 1;
         GET "/api/auth/hash_password/{password}" => auth::hash_password, Administrator, Local,
             Reads, Plain, 1;
         DELETE "/api/auth/cache" => auth::clear_cache, Administrator, All(Each),
@@ -105,13 +109,13 @@ routes! {
             Reads, Plain, 1;
         GET "/api/users/{user}" => users::show, Administrator, Local, Reads, Plain, 1;
         PUT "/api/users/{user}" => users::put, Administrator, Local,
-            Changes(delegated("user")), Plain, 1;
+            Changes(delegated_audit("user")), Plain, 1;
         PATCH "/api/users/{user}" => users::patch, Administrator, Local,
-            Changes(delegated("user")), Plain, 1;
+            Changes(delegated_audit("user")), Plain, 1;
         DELETE "/api/users/{user}" => users::delete, Administrator, Local,
-            Destroys(delegated("user.deleted")), Plain, 1;
+            Destroys(delegated_audit("user.deleted")), Plain, 1;
         POST "/api/users/bulk-delete" => users::bulk_delete, Administrator, Local,
-            Destroys(delegated("user.deleted").with(fields::USERS)), Plain, 1;
+            Destroys(delegated_audit("user.deleted").with_fields(fields::USERS)), Plain, 1;
         GET "/api/permissions" => permissions::list, Administrator, Local, Reads, Plain, 1;
         GET "/api/vhosts/{vhost}/permissions" => permissions::list_of_vhost, Administrator, Local,
             Reads, Plain, 1;
@@ -126,34 +130,34 @@ routes! {
         GET "/api/permissions/{vhost}/{user}" => permissions::show, Administrator, Local,
             Reads, Plain, 1;
         PUT "/api/permissions/{vhost}/{user}" => permissions::put, Administrator, Local,
-            Changes(delegated("permission.created")), Plain, 1;
+            Changes(delegated_audit("permission.created")), Plain, 1;
         DELETE "/api/permissions/{vhost}/{user}" => permissions::delete, Administrator, Local,
-            Destroys(delegated("permission.deleted")), Plain, 1;
+            Destroys(delegated_audit("permission.deleted")), Plain, 1;
         GET "/api/topic-permissions/{vhost}/{user}"
             => permissions::show_topics, Administrator, Local, Reads, Plain, 1;
         PUT "/api/topic-permissions/{vhost}/{user}"
             => permissions::put_topic, Administrator, Leader,
-            Changes(delegated("topic.permission.created")), Plain, 1;
+            Changes(delegated_audit("topic.permission.created")), Plain, 1;
         DELETE "/api/topic-permissions/{vhost}/{user}"
             => permissions::delete_topics, Administrator, Local,
-            Destroys(delegated("topic.permission.deleted")), Plain, 1;
+            Destroys(delegated_audit("topic.permission.deleted")), Plain, 1;
         DELETE "/api/topic-permissions/{vhost}/{user}/{exchange}"
             => permissions::delete_topic, Administrator, Local,
-            Destroys(delegated("topic.permission.deleted")), Plain, 1;
+            Destroys(delegated_audit("topic.permission.deleted")), Plain, 1;
         GET "/api/topic-permissions/{vhost}/{user}/{exchange}"
             => permissions::show_topic, Administrator, Local, Reads, Plain, 1;
         GET "/api/vhost-limits" => limits::list_of_vhosts, Login, Local, Reads, Plain, 1;
         GET "/api/vhost-limits/{vhost}" => limits::show_of_vhost, Login, Local, Reads, Plain, 1;
         PUT "/api/vhost-limits/{vhost}/{name}" => limits::put_of_vhost, Administrator, Local,
-            Changes(delegated("vhost.limits")), Plain, 1;
+            Changes(delegated_audit("vhost.limits")), Plain, 1;
         DELETE "/api/vhost-limits/{vhost}/{name}" => limits::delete_of_vhost, Administrator, Local,
-            Destroys(delegated("vhost.limits").accepts(Echo::Object)), Plain, 1;
+            Destroys(delegated_audit("vhost.limits").with_repeatable(RepeatableFields::Object)), Plain, 1;
         GET "/api/user-limits" => limits::list_of_users, Administrator, Local, Reads, Plain, 1;
         GET "/api/user-limits/{user}" => limits::show_of_user, Login, Local, Reads, Plain, 1;
         PUT "/api/user-limits/{user}/{name}" => limits::put_of_user, Administrator, Local,
-            Changes(delegated("user.limits")), Plain, 1;
+            Changes(delegated_audit("user.limits")), Plain, 1;
         DELETE "/api/user-limits/{user}/{name}" => limits::delete_of_user, Administrator, Local,
-            Destroys(delegated("user.limits").accepts(Echo::Object)), Plain, 1;
+            Destroys(delegated_audit("user.limits").with_repeatable(RepeatableFields::Object)), Plain, 1;
         GET "/api/audit" => audit::list, Administrator, Local, Reads, Plain, 1;
         GET "/api/audit/status" => audit::status, Administrator, Local, Reads, Plain, 1;
 
@@ -161,24 +165,24 @@ routes! {
         GET "/api/vhosts" => vhosts::list, Login, All(List(&["name"])), Reads, Plain, 1;
         GET "/api/vhosts/{vhost}" => vhosts::show, Administrator, Leader, Reads, Plain, 1;
         PUT "/api/vhosts/{vhost}" => vhosts::put, Administrator, Local,
-            Changes(delegated("vhost").accepts(Echo::VhostName)), Plain, 1;
+            Changes(delegated_audit("vhost").with_repeatable(RepeatableFields::VhostName)), Plain, 1;
         PATCH "/api/vhosts/{vhost}" => vhosts::patch, Administrator, Local,
-            Changes(delegated("vhost.updated").accepts(Echo::VhostName)), Plain, 1;
+            Changes(delegated_audit("vhost.updated").with_repeatable(RepeatableFields::VhostName)), Plain, 1;
         DELETE "/api/vhosts/{vhost}" => vhosts::delete, Administrator, Local,
-            Destroys(delegated("vhost.deleted").accepts(Echo::VhostName)), Plain, 1;
+            Destroys(delegated_audit("vhost.deleted").with_repeatable(RepeatableFields::VhostName)), Plain, 1;
         POST "/api/vhosts/{vhost}/deletion/protection" => vhosts::protect, Administrator, Local,
-            Changes(delegated("vhost.updated").accepts(Echo::VhostName)), Plain, 1;
+            Changes(delegated_audit("vhost.updated").with_repeatable(RepeatableFields::VhostName)), Plain, 1;
         DELETE "/api/vhosts/{vhost}/deletion/protection" => vhosts::unprotect, Administrator, Local,
-            Changes(delegated("vhost.updated").accepts(Echo::VhostName)), Plain, 1;
+            Changes(delegated_audit("vhost.updated").with_repeatable(RepeatableFields::VhostName)), Plain, 1;
         POST "/api/vhosts/{vhost}/start/{node}" => vhosts::start, Administrator, Node,
             Reads, Plain, 1;
         GET "/api/exchanges" => exchanges::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
         GET "/api/exchanges/{vhost}" => exchanges::list_in, Login, Leader, Reads, Plain, 1;
         GET "/api/exchanges/{vhost}/{name}" => exchanges::show, Login, Leader, Reads, Plain, 1;
         PUT "/api/exchanges/{vhost}/{name}" => exchanges::declare, Login, Leader,
-            Changes(appended("exchange.declared").with(fields::EXCHANGE)), Plain, 1;
+            Changes(appended_audit("exchange.declared").with_fields(fields::EXCHANGE)), Plain, 1;
         DELETE "/api/exchanges/{vhost}/{name}" => exchanges::delete, Login, Leader,
-            Destroys(delegated("exchange.deleted").with(fields::EXCHANGE_DELETION).accepts(Echo::Object)),
+            Destroys(delegated_audit("exchange.deleted").with_fields(fields::EXCHANGE_DELETION).with_repeatable(RepeatableFields::Object)),
             Plain, 1;
         GET "/api/bindings" => bindings::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
         GET "/api/bindings/{vhost}" => bindings::list_in, Login, Leader, Reads, Plain, 1;
@@ -192,26 +196,26 @@ routes! {
             => bindings::between, Login, Leader, Reads, Plain, 1;
         POST "/api/bindings/{vhost}/e/{source}/{kind}/{destination}"
             => bindings::bind, Login, Leader,
-            Changes(appended("binding.created").with(fields::BINDING)), Plain, 1;
+            Changes(appended_audit("binding.created").with_fields(fields::BINDING)), Plain, 1;
         GET "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}"
             => bindings::show, Login, Leader, Reads, Plain, 1;
         DELETE "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}"
             => bindings::unbind, Login, Leader,
-            Destroys(delegated("binding.deleted").accepts(Echo::Binding)), Plain, 1;
+            Destroys(delegated_audit("binding.deleted").with_repeatable(RepeatableFields::Binding)), Plain, 1;
         POST "/api/bindings/{vhost}/e/{source}/copy" => binding_copy::copy, Login, Leader,
-            Changes(audit("binding.copied").with(fields::BINDING_COPY)), Plain, 1;
+            Changes(audit("binding.copied").with_fields(fields::BINDING_COPY)), Plain, 1;
         GET "/api/queues" => queues::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
         GET "/api/queues/detailed" => queues::list_detailed, Login, All(List(&["vhost"])),
             Reads, Plain, 1;
         GET "/api/queues/{vhost}" => queues::list_in, Login, Leader, Reads, Plain, 1;
         GET "/api/queues/{vhost}/{name}" => queues::show, Login, Leader, Reads, Plain, 1;
         PUT "/api/queues/{vhost}/{name}" => queues::declare, Login, Leader,
-            Changes(appended("queue.declared").with(fields::QUEUE)), Plain, 1;
+            Changes(appended_audit("queue.declared").with_fields(fields::QUEUE)), Plain, 1;
         DELETE "/api/queues/{vhost}/{name}" => queues::delete, Login, Leader,
-            Destroys(delegated("queue.deleted").with(fields::QUEUE_DELETION).accepts(Echo::Object)),
+            Destroys(delegated_audit("queue.deleted").with_fields(fields::QUEUE_DELETION).with_repeatable(RepeatableFields::Object)),
             Plain, 1;
         DELETE "/api/queues/{vhost}/{name}/contents" => queues::purge, Login, Leader,
-            Destroys(delegated("queue.purged")), Plain, 1;
+            Destroys(delegated_audit("queue.purged")), Plain, 1;
         GET "/api/queues/{vhost}/{name}/effective-settings" => effective::queue, Login, Leader,
             Reads, Plain, 1;
         GET "/api/exchanges/{vhost}/{name}/effective-settings"
@@ -220,33 +224,33 @@ routes! {
         GET "/api/stream/{vhost}/{name}/tracking" => streams::tracking, Login, Leader,
             Reads, Plain, 1;
         POST "/api/queues/{vhost}/{name}/stream/truncate" => streams::truncate, Login, Leader,
-            Destroys(audit("stream.truncated").with(fields::TRUNCATION)), Plain, 1;
+            Destroys(audit("stream.truncated").with_fields(fields::TRUNCATION)), Plain, 1;
         PUT "/api/queues/{vhost}/{name}/stream/offsets/{consumer}"
             => streams::set_offset, Login, Leader,
-            Changes(audit("stream.offset.set").with(fields::OFFSET)), Plain, 1;
+            Changes(audit("stream.offset.set").with_fields(fields::OFFSET)), Plain, 1;
         DELETE "/api/queues/{vhost}/{name}/stream/offsets/{consumer}"
             => streams::delete_offset, Login, Leader,
             Destroys(audit("stream.offset.deleted")), Plain, 1;
         POST "/api/queues/{vhost}/{name}/stream/offsets/{consumer}/reset"
             => streams::offsets::reset, Login, Leader,
-            Changes(audit("stream.offset.reset").with(fields::OFFSET_RESET)), Plain, 1;
+            Changes(audit("stream.offset.reset").with_fields(fields::OFFSET_RESET)), Plain, 1;
         GET "/api/stream/offsets" => streams::offsets::list, Login, All(List(&["vhost"])),
             Reads, Plain, 1;
         GET "/api/stream/offsets/{vhost}" => streams::offsets::list_in, Login, Leader,
             Reads, Plain, 1;
         PUT "/api/stream/super-streams/{vhost}/{name}"
             => streams::super_streams::create, Login, Leader,
-            Changes(audit("stream.super.declared").with(fields::SUPER_STREAM)), Plain, 1;
+            Changes(audit("stream.super.declared").with_fields(fields::SUPER_STREAM)), Plain, 1;
         DELETE "/api/stream/super-streams/{vhost}/{name}"
             => streams::super_streams::delete, Login, Leader,
-            Destroys(audit("stream.super.deleted").accepts(Echo::Object)), Plain, 1;
+            Destroys(audit("stream.super.deleted").with_repeatable(RepeatableFields::Object)), Plain, 1;
         GET "/api/policies" => policies::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
         GET "/api/policies/{vhost}" => policies::list_in, Login, Leader, Reads, Plain, 1;
         GET "/api/policies/{vhost}/{name}" => policies::show, Policymaker, Leader, Reads, Plain, 1;
         PUT "/api/policies/{vhost}/{name}" => policies::put, Policymaker, Leader,
-            Changes(audit("policy.set").with(fields::POLICY)), Plain, 1;
+            Changes(audit("policy.set").with_fields(fields::POLICY)), Plain, 1;
         DELETE "/api/policies/{vhost}/{name}" => policies::delete, Policymaker, Leader,
-            Destroys(audit("policy.cleared").accepts(Echo::Object)), Plain, 1;
+            Destroys(audit("policy.cleared").with_repeatable(RepeatableFields::Object)), Plain, 1;
         GET "/api/operator-policies" => policies::list_operators, Login, All(List(&["vhost"])),
             Reads, Plain, 1;
         GET "/api/operator-policies/{vhost}" => policies::list_operators_in, Login, Leader,
@@ -255,10 +259,10 @@ routes! {
             => policies::show_operators, Administrator, Leader, Reads, Plain, 1;
         PUT "/api/operator-policies/{vhost}/{name}"
             => policies::put_operators, Administrator, Leader,
-            Changes(audit("policy.operator.set").with(fields::POLICY)), Plain, 1;
+            Changes(audit("policy.operator.set").with_fields(fields::POLICY)), Plain, 1;
         DELETE "/api/operator-policies/{vhost}/{name}"
             => policies::delete_operators, Administrator, Leader,
-            Destroys(audit("policy.operator.cleared").accepts(Echo::Object)), Plain, 1;
+            Destroys(audit("policy.operator.cleared").with_repeatable(RepeatableFields::Object)), Plain, 1;
         POST "/api/previews/policy/{vhost}" => previews::policy, Policymaker, Leader,
             Reads, Plain, 1;
         POST "/api/previews/permissions/{vhost}" => previews::permissions, Administrator, Leader,
@@ -272,32 +276,32 @@ routes! {
         GET "/api/parameters/{component}/{vhost}/{name}" => parameters::show, Policymaker, Leader,
             Reads, Plain, 1;
         PUT "/api/parameters/{component}/{vhost}/{name}" => parameters::put, Policymaker, Local,
-            Changes(delegated("parameter.set")), Plain, 1;
+            Changes(delegated_audit("parameter.set")), Plain, 1;
         DELETE "/api/parameters/{component}/{vhost}/{name}"
             => parameters::delete, Policymaker, Local,
-            Destroys(delegated("parameter.cleared").accepts(Echo::Object)), Plain, 1;
+            Destroys(delegated_audit("parameter.cleared").with_repeatable(RepeatableFields::Object)), Plain, 1;
         GET "/api/global-parameters" => parameters::list_global, Policymaker, Local,
             Reads, Plain, 1;
         GET "/api/global-parameters/{name}" => parameters::show_global, Policymaker, Local,
             Reads, Plain, 1;
         PUT "/api/global-parameters/{name}" => parameters::put_global, Policymaker, Local,
-            Changes(delegated("parameter.set")), Plain, 1;
+            Changes(delegated_audit("parameter.set")), Plain, 1;
         DELETE "/api/global-parameters/{name}" => parameters::delete_global, Policymaker, Local,
-            Destroys(delegated("parameter.cleared").accepts(Echo::Object)), Plain, 1;
+            Destroys(delegated_audit("parameter.cleared").with_repeatable(RepeatableFields::Object)), Plain, 1;
         GET "/api/cluster-name" => parameters::show_cluster_name, Login, Local, Reads, Plain, 1;
         PUT "/api/cluster-name" => parameters::put_cluster_name, Administrator, Local,
-            Changes(delegated("parameter.set")), Plain, 1;
+            Changes(delegated_audit("parameter.set")), Plain, 1;
         GET "/api/links" => links::overview::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
         GET "/api/links/{vhost}" => links::overview::list_of_vhost, Login, Leader, Reads, Plain, 1;
         GET "/api/links/{vhost}/{id}" => links::overview::show, Login, Leader, Reads, Plain, 1;
         PATCH "/api/links/{vhost}/{id}" => links::edit::edit, Policymaker, Local,
-            Changes(delegated("parameter.set")), Plain, 1;
+            Changes(delegated_audit("parameter.set")), Plain, 1;
         GET "/api/shovels" => links::list_shovels, Login, All(List(&["vhost"])), Reads, Plain, 1;
         GET "/api/shovels/{vhost}" => links::list_shovels_of_vhost, Login, Leader, Reads, Plain, 1;
         GET "/api/shovels/vhost/{vhost}/{name}" => links::show_shovel, Login, Leader,
             Reads, Plain, 1;
         DELETE "/api/shovels/vhost/{vhost}/{name}" => links::delete_shovel, Policymaker, Leader,
-            Destroys(delegated("parameter.cleared").accepts(Echo::Object)), Plain, 1;
+            Destroys(delegated_audit("parameter.cleared").with_repeatable(RepeatableFields::Object)), Plain, 1;
         DELETE "/api/shovels/vhost/{vhost}/{name}/restart"
             => links::restart_shovel, Policymaker, Leader,
             Changes(audit("link.restarted")), Plain, 1;
@@ -311,25 +315,25 @@ routes! {
         GET "/api/mqtt/bridges" => links::list_bridges, Login, All(List(&["vhost"])),
             Reads, Plain, 1;
         PUT "/api/parameters/{component}/{vhost}/{name}/pause" => links::pause, Policymaker, Local,
-            Changes(delegated("link.paused")), Plain, 1;
+            Changes(delegated_audit("link.paused")), Plain, 1;
         PUT "/api/parameters/{component}/{vhost}/{name}/resume"
-            => links::resume, Policymaker, Local, Changes(delegated("link.resumed")), Plain, 1;
+            => links::resume, Policymaker, Local, Changes(delegated_audit("link.resumed")), Plain, 1;
         GET "/api/definitions" => definitions::export, Administrator, Local,
             Exports(audit("definitions.exported")), Plain, 1;
         POST "/api/definitions"
             => definitions::import, Administrator, Local,
-            Changes(delegated("definitions.imported").with(fields::DRY_RUN).upload(CONTENT_BYTES_MAX)), Plain, 1;
+            Changes(delegated_audit("definitions.imported").with_fields(fields::DRY_RUN).with_body_limit(CONTENT_BYTES_MAX)), Plain, 1;
         GET "/api/definitions/{vhost}" => definitions::export_vhost, Administrator, Leader,
             Exports(audit("definitions.exported")), Plain, 1;
         POST "/api/definitions/{vhost}"
             => definitions::import_vhost, Administrator, Local,
-            Changes(delegated("definitions.imported").with(fields::DRY_RUN).upload(CONTENT_BYTES_MAX)), Plain, 1;
+            Changes(delegated_audit("definitions.imported").with_fields(fields::DRY_RUN).with_body_limit(CONTENT_BYTES_MAX)), Plain, 1;
 
         // Messages
         POST "/api/exchanges/{vhost}/{name}/publish" => messages::publish, Login, Committing,
-            Changes(appended("messages.published").upload(MESSAGES_BYTES_MAX)), Plain, 1;
+            Changes(appended_audit("messages.published").with_body_limit(MESSAGES_BYTES_MAX)), Plain, 1;
         POST "/api/queues/{vhost}/{name}/get" => messages::get, Login, Committing,
-            Destroys(delegated("messages").with(fields::GET)), Messages, 1;
+            Destroys(delegated_audit("messages").with_fields(fields::GET)), Messages, 1;
         GET "/api/queues/{vhost}/{name}/messages" => peek::list, Login, Leader, Reads, Messages, 1;
         GET "/api/queues/{vhost}/{name}/scan" => peek::search, Login, Leader, Reads, Messages, 1;
         GET "/api/queues/{vhost}/{name}/messages/{id}" => peek::show, Login, Leader,
@@ -346,18 +350,18 @@ routes! {
         GET "/api/queues/{vhost}/{name}/dead-letters" => dead_letters::groups, Login, Leader,
             Reads, Messages, 1;
         POST "/api/queues/{vhost}/{name}/replay" => replay::replay, Login, Leader,
-            Destroys(audit("messages.replayed").with(fields::REPLAY)), Messages, 1;
+            Destroys(audit("messages.replayed").with_fields(fields::REPLAY)), Messages, 1;
         POST "/api/queues/{vhost}/{name}/move" => transfer::move_messages, Login, Leader,
-            Destroys(audit("messages.moved").with(fields::TRANSFER)), Messages, 1;
+            Destroys(audit("messages.moved").with_fields(fields::TRANSFER)), Messages, 1;
         POST "/api/queues/{vhost}/{name}/copy" => transfer::copy_messages, Login, Leader,
-            Changes(audit("messages.copied").with(fields::TRANSFER)), Messages, 1;
+            Changes(audit("messages.copied").with_fields(fields::TRANSFER)), Messages, 1;
         POST "/api/queues/{vhost}/{name}/delete-messages"
             => transfer::delete_messages, Login, Leader,
-            Destroys(audit("messages.deleted").with(fields::TRANSFER)), Messages, 1;
+            Destroys(audit("messages.deleted").with_fields(fields::TRANSFER)), Messages, 1;
         GET "/api/queues/{vhost}/{name}/export" => export::export, Login, Leader,
-            Exports(audit("messages.exported").with(fields::EXPORT)), Messages, 1;
+            Exports(audit("messages.exported").with_fields(fields::EXPORT)), Messages, 1;
         POST "/api/queues/{vhost}/{name}/import" => import::import_messages, Login, Leader,
-            Changes(audit("messages.imported").with(fields::MESSAGE_IMPORT).streamed()), Plain, 3;
+            Changes(audit("messages.imported").with_fields(fields::MESSAGE_IMPORT).with_streamed_body()), Plain, 3;
         GET "/api/delayed-exchanges" => delays::list_exchanges, Login, All(List(&["vhost"])),
             Reads, Plain, 1;
         GET "/api/delayed-exchanges/{vhost}" => delays::list_exchanges_in, Login, Leader,
@@ -366,7 +370,7 @@ routes! {
         GET "/api/delays/{vhost}/{exchange}/messages" => backlogs::delayed, Login, Leader,
             Reads, Messages, 1;
         POST "/api/delays/{vhost}/{exchange}/cancel" => delays::cancel, Login, Leader,
-            Destroys(audit("delayed.deleted").with(fields::CANCELLATION)), Plain, 1;
+            Destroys(audit("delayed.deleted").with_fields(fields::CANCELLATION)), Plain, 1;
         PUT "/api/exchanges/{vhost}/{name}/capture" => capture::start, Policymaker, Leader,
             Changes(audit("capture.started")), Plain, 1;
         DELETE "/api/exchanges/{vhost}/{name}/capture" => capture::stop, Policymaker, Leader,
@@ -378,7 +382,7 @@ routes! {
             Reads, Plain, 1;
         GET "/api/connections/{name}" => connections::show, Login, All(Owner), Reads, Plain, 1;
         DELETE "/api/connections/{name}" => connections::close, Login, All(Owner),
-            Destroys(delegated("connection.closed").accepts(Echo::Object)), Plain, 1;
+            Destroys(delegated_audit("connection.closed").with_repeatable(RepeatableFields::Object)), Plain, 1;
         GET "/api/connections/username/{user}"
             => connections::list_of_user, Login, All(List(&["name"])), Reads, Plain, 1;
         DELETE "/api/connections/username/{user}" => connections::close_of_user, Login, All(Each),
@@ -401,7 +405,7 @@ routes! {
             => streams::clients::show_connection, Login, Leader, Reads, Plain, 1;
         DELETE "/api/stream/connections/{vhost}/{name}"
             => streams::clients::close_connection, Login, Leader,
-            Destroys(delegated("connection.closed").accepts(Echo::Object)), Plain, 1;
+            Destroys(delegated_audit("connection.closed").with_repeatable(RepeatableFields::Object)), Plain, 1;
         GET "/api/stream/connections/{vhost}/{name}/publishers"
             => streams::clients::publishers_of_connection, Login, Leader, Reads, Plain, 1;
         GET "/api/stream/connections/{vhost}/{name}/consumers"
@@ -424,20 +428,20 @@ routes! {
             Reads, Plain, 1;
         GET "/api/mqtt/sessions/{vhost}" => mqtt_sessions::list_in, Login, Leader, Reads, Plain, 1;
         DELETE "/api/mqtt/sessions/{vhost}" => mqtt_sessions::delete_away, Login, Leader,
-            Destroys(audit("session.deleted").with(fields::AWAY_SESSIONS)), Plain, 1;
+            Destroys(audit("session.deleted").with_fields(fields::OFFLINE_SESSIONS)), Plain, 1;
         GET "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::show, Login, Leader,
             Reads, Plain, 1;
         DELETE "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::delete, Login, Leader,
-            Destroys(audit("session.deleted").with(fields::SESSION_DELETION)), Plain, 1;
+            Destroys(audit("session.deleted").with_fields(fields::SESSION_DELETION)), Plain, 1;
         GET "/api/mqtt/sessions/{vhost}/{client_id}/messages"
             => backlogs::of_session, Login, Leader, Reads, Messages, 1;
         POST "/api/mqtt/import/{vhost}" => mqtt_import::import, Administrator, Leader,
-            Changes(audit("session.imported").with(fields::MQTT_IMPORT).upload(CONTENT_BYTES_MAX)),
+            Changes(audit("session.imported").with_fields(fields::MQTT_IMPORT).with_body_limit(CONTENT_BYTES_MAX)),
             Plain, 1;
         GET "/api/mqtt/retained/{vhost}" => mqtt_retained::list, Monitoring, Leader,
             Reads, Messages, 1;
         DELETE "/api/mqtt/retained/{vhost}" => mqtt_retained::delete, Administrator, Leader,
-            Destroys(audit("retained.deleted").with(fields::RETAINED)), Plain, 1;
+            Destroys(audit("retained.deleted").with_fields(fields::RETAINED)), Plain, 1;
         POST "/api/mqtt/retained/{vhost}/page" => mqtt_retained::list_after, Monitoring, Leader,
             Reads, Messages, 1;
         GET "/api/mqtt/retained/{vhost}/count" => mqtt_retained::count, Monitoring, Leader,
@@ -446,7 +450,7 @@ routes! {
             Reads, Messages, 1;
         POST "/api/mqtt/publish/{vhost}"
             => mqtt_publish::publish, Login, Committing,
-            Changes(appended("messages.published").with(fields::MQTT_PUBLISH).upload(MESSAGES_BYTES_MAX)), Plain, 1;
+            Changes(appended_audit("messages.published").with_fields(fields::MQTT_PUBLISH).with_body_limit(MESSAGES_BYTES_MAX)), Plain, 1;
         POST "/api/mqtt/subscriptions/{vhost}" => mqtt_subscriptions::create, Login, Committing,
             Reads, Plain, 1;
         POST "/api/mqtt/subscriptions/{vhost}/{id}/get"
@@ -462,12 +466,12 @@ routes! {
         GET "/api/ingest-rules/{vhost}/{name}" => ingest_rules::show, Login, Leader,
             Reads, Plain, 1;
         PUT "/api/ingest-rules/{vhost}/{name}" => ingest_rules::put, Policymaker, Leader,
-            Changes(delegated("ingest.rule.set").with(fields::INGEST_RULE)), Plain, 1;
+            Changes(delegated_audit("ingest.rule.set").with_fields(fields::INGEST_RULE)), Plain, 1;
         DELETE "/api/ingest-rules/{vhost}/{name}" => ingest_rules::delete, Policymaker, Leader,
-            Destroys(delegated("ingest.rule.cleared").accepts(Echo::IngestRule)), Plain, 1;
+            Destroys(delegated_audit("ingest.rule.cleared").with_repeatable(RepeatableFields::IngestRule)), Plain, 1;
         GET "/api/collections/{vhost}" => collections::list, Login, Leader, Reads, Plain, 1;
         DELETE "/api/collections/{vhost}/{name}" => collections::delete, Login, Leader,
-            Destroys(audit("collection.deleted").accepts(Echo::Object)), Plain, 1;
+            Destroys(audit("collection.deleted").with_repeatable(RepeatableFields::Object)), Plain, 1;
         PUT "/api/collections/{vhost}/_owner" => collections::take_over, Administrator, Leader,
             Changes(audit("collection.owner.changed")), Plain, 1;
         PUT "/api/collections/{vhost}/{name}/indexes/{path}"
@@ -484,7 +488,7 @@ routes! {
             => collections::queries::aggregate, Login, Leader, Reads, Documents, 1;
         POST "/api/collections/{vhost}/{name}/export"
             => collections::queries::export, Login, Leader,
-            Exports(audit("collection.exported").with(fields::DOCUMENTS)), Documents, 1;
+            Exports(audit("collection.exported").with_fields(fields::DOCUMENTS)), Documents, 1;
         GET "/api/series/{vhost}/{name}" => collections::series::buckets, Login, Leader,
             Reads, Plain, 1;
         GET "/api/series/{vhost}/{name}/latest" => collections::series::latest, Login, Leader,
@@ -503,48 +507,48 @@ routes! {
         GET "/api/nodes/{node}/maintenance" => maintenance::show_node, Monitoring, Node,
             Reads, Plain, 1;
         PUT "/api/nodes/{node}/maintenance" => maintenance::drain_node, Administrator, Node,
-            Changes(audit("node.drained").with(fields::DRAIN)), Plain, 1;
+            Changes(audit("node.drained").with_fields(fields::DRAIN)), Plain, 1;
         DELETE "/api/nodes/{node}/maintenance" => maintenance::revive_node, Administrator, Node,
             Changes(audit("node.revived")), Plain, 1;
         GET "/api/maintenance" => maintenance::show, Monitoring, Local, Reads, Plain, 1;
         PUT "/api/maintenance" => maintenance::drain, Administrator, Local,
-            Changes(audit("node.drained").with(fields::DRAIN)), Plain, 1;
+            Changes(audit("node.drained").with_fields(fields::DRAIN)), Plain, 1;
         DELETE "/api/maintenance" => maintenance::revive, Administrator, Local,
             Changes(audit("node.revived")), Plain, 1;
         POST "/api/maintenance/reset" => maintenance::reset, Administrator, Local,
-            Destroys(audit("node.data.deleted").with(fields::FORCE)), Plain, 1;
+            Destroys(audit("node.data.deleted").with_fields(fields::FORCE)), Plain, 1;
         GET "/api/watermarks" => watermarks::show_watermarks, Monitoring, Local, Reads, Plain, 1;
         PUT "/api/watermarks" => watermarks::move_watermarks, Administrator, Local,
-            Changes(audit("node.watermarks.set").with(fields::WATERMARKS)), Plain, 1;
+            Changes(audit("node.watermarks.set").with_fields(fields::WATERMARKS)), Plain, 1;
         POST "/api/stop" => process::stop, Administrator, Local,
-            Changes(final_audit("node.stopped").with(fields::FORCE)), Plain, 1;
+            Changes(final_audit("node.stopped").with_fields(fields::FORCE)), Plain, 1;
         PUT "/api/log-level" => process::set_log_level, Administrator, Local,
-            Changes(audit("node.log.level.set").with(fields::LOG_LEVEL)), Plain, 1;
+            Changes(audit("node.log.level.set").with_fields(fields::LOG_LEVEL)), Plain, 1;
         GET "/api/log" => process::recent_lines, Administrator, Local, Reads, Plain, 1, diagnostic;
         GET "/api/environment" => process::environment, Administrator, Local,
             Reads, Plain, 1, diagnostic;
         GET "/api/backup" => backup::stream, Administrator, Local,
-            Exports(audit("backup.exported").with(fields::BACKUP)), Plain, 1;
+            Exports(audit("backup.exported").with_fields(fields::BACKUP)), Plain, 1;
         GET "/api/backup/status" => backup::status, Monitoring, Local, Reads, Plain, 1, diagnostic;
         GET "/api/standby" => standby::show, Monitoring, Local, Reads, Plain, 1, diagnostic;
         POST "/api/standby/promote" => standby::promote, Administrator, Local,
-            Changes(delegated("standby.promoted")), Plain, 1, diagnostic;
+            Changes(delegated_audit("standby.promoted")), Plain, 1, diagnostic;
 
         // The cluster
         GET "/api/cluster" => cluster::show, Monitoring, Local, Reads, Plain, 1, diagnostic;
         POST "/api/cluster/removals" => cluster_operations::begin_removal, Administrator, Local,
-            Destroys(audit("cluster.node.removed").with(fields::REMOVAL)), Plain, 1;
+            Destroys(audit("cluster.node.removed").with_fields(fields::REMOVAL)), Plain, 1;
         GET "/api/cluster/removals/{id}" => cluster_operations::show_removal, Monitoring, Local,
             Reads, Plain, 1, diagnostic;
         POST "/api/cluster/recoveries" => cluster_operations::recover_vhost, Administrator, Local,
-            Destroys(audit("cluster.recovery.requested").with(fields::RECOVERY)), Plain, 1;
+            Destroys(audit("cluster.recovery.requested").with_fields(fields::RECOVERY)), Plain, 1;
         POST "/api/cluster/rebalance" => cluster_operations::rebalance_step, Administrator, Local,
             Changes(audit("cluster.rebalanced")), Plain, 1;
         POST "/api/cluster/rebalance/leaders"
             => cluster_operations::rebalance_leaders, Administrator, Local,
-            Changes(audit("cluster.rebalanced").with(fields::LEADERS)), Plain, 1;
+            Changes(audit("cluster.rebalanced").with_fields(fields::LEADERS)), Plain, 1;
         POST "/api/cluster/transfers" => cluster_operations::transfer_leader, Administrator, Local,
-            Changes(audit("cluster.transfer.requested").with(fields::LEADER)), Plain, 1;
+            Changes(audit("cluster.transfer.requested").with_fields(fields::LEADER)), Plain, 1;
         POST "/api/rebalance/queues" => cluster_operations::rebalance_queues, Administrator, Local,
             Changes(audit("cluster.rebalanced")), Plain, 1;
         POST "/api/cluster/tokens" => join_tokens::create_join_token, Administrator, Local,
@@ -578,9 +582,9 @@ routes! {
             Reads, Plain, 1;
         GET "/api/message-traces/{vhost}" => traces::list_in, Monitoring, Leader, Reads, Plain, 1;
         POST "/api/message-traces/{vhost}" => traces::start, Monitoring, Leader,
-            Changes(audit("trace.started").with(fields::TRACE_START)), Plain, 2;
+            Changes(audit("trace.started").with_fields(fields::TRACE_START)), Plain, 2;
         DELETE "/api/message-traces/{vhost}" => traces::stop, Monitoring, Leader,
-            Changes(audit("trace.stopped").with(fields::TRACE_STOP)), Plain, 1;
+            Changes(audit("trace.stopped").with_fields(fields::TRACE_STOP)), Plain, 1;
         GET "/api/unroutable"
             => unroutable::list, Login, All(List(&["-dropped_rate", "-dropped", "vhost"])),
             Reads, Plain, 1;
@@ -616,7 +620,7 @@ routes! {
 
         // Compatibility
         POST "/api/control/{question}" => control::ask, Administrator, LeaderOfBody,
-            Destroys(delegated("").with(fields::CONTROL).upload(CONTENT_BYTES_MAX)), Plain, 1;
+            Destroys(delegated_audit("").with_fields(fields::CONTROL).with_body_limit(CONTENT_BYTES_MAX)), Plain, 1;
         GET "/api/feature-flags" => feature_flags::list, Login, Local, Reads, Plain, 1;
         PUT "/api/feature-flags/{name}/enable" => feature_flags::enable, Administrator, Local,
             Reads, Plain, 1;
@@ -640,7 +644,7 @@ routes! {
             Exports(audit("definitions.exported")), Plain, 1;
         POST "/api/all-configuration"
             => definitions::import, Administrator, Local,
-            Changes(delegated("definitions.imported").with(fields::DRY_RUN).upload(CONTENT_BYTES_MAX)), Plain, 1;
+            Changes(delegated_audit("definitions.imported").with_fields(fields::DRY_RUN).with_body_limit(CONTENT_BYTES_MAX)), Plain, 1;
         GET "/api/extensions" => unsupported::empty_list, Login, Local, Reads, Plain, 1;
         GET "/api/deprecated-features" => unsupported::empty_list, Login, Local, Reads, Plain, 1;
         GET "/api/deprecated-features/used" => unsupported::empty_list, Login, Local,

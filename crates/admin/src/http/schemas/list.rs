@@ -9,7 +9,7 @@ use utoipa::openapi::{ArrayBuilder, OneOfBuilder, Ref, RefOr, Schema};
 
 use crate::http::response::list::Page;
 
-/// The response schema of `Query::list`: an array of `T`, or a page of them if `page` is given.
+/// The response schema of `Query::list_response`: an array of `T`, or a page of them if `page` is given.
 pub(crate) struct Listing<T>(PhantomData<T>);
 
 /// Not derived, because the derived schema would repeat `T` twice instead of referring to it.

@@ -8,7 +8,10 @@ use crate::http::response::error::ApiError;
 
 /// Refuses a cross-origin change from a browser, which would add the saved password to it. Other
 /// clients send neither `Sec-Fetch-Site` nor `Origin`.
-pub(crate) fn refuse_forgery(method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(crate) fn refuse_cross_origin_change(
+    method: &Method,
+    headers: &HeaderMap,
+) -> Result<(), ApiError> {
     if is_same_origin(headers) || method.is_safe() {
         return Ok(());
     }
@@ -29,14 +32,14 @@ pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
 
 /// Returns whether the request came through a proxy, or names a foreign host that could resolve to
 /// 127.0.0.1 (DNS rebinding). A loopback address then does not identify the sender.
-pub(crate) fn is_from_elsewhere(headers: &HeaderMap) -> bool {
+pub(crate) fn is_proxied_or_foreign_host(headers: &HeaderMap) -> bool {
     PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
         || text(headers, "host").is_some_and(|host| !host::is_own_host(host))
 }
 
 /// Forbids framing, type sniffing, caching and scripts of other origins, unless the response has
 /// its own header for that.
-pub(crate) fn protect(headers: &mut HeaderMap) {
+pub(crate) fn add_security_headers(headers: &mut HeaderMap) {
     for (name, value) in [
         (
             header::CONTENT_SECURITY_POLICY,

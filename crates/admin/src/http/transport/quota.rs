@@ -24,10 +24,10 @@ use crate::http::request::body_memory::USER_BYTES_MAX;
 
 /// The clients whose requests share one quota.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Party {
+pub(crate) enum QuotaKey {
     User(Name),
     /// The owner of the data directory, who is distinct from every named user.
-    Owner,
+    DataDirOwner,
     /// All clients of the metrics port.
     Scrapers,
 }
@@ -52,10 +52,10 @@ pub(crate) struct Quota {
 
 impl Quota {
     /// Returns the party's quota, and creates it if necessary.
-    pub(crate) fn of(node: &Node, party: Party) -> Arc<Self> {
-        static QUOTAS: Mutex<BTreeMap<Party, Arc<Quota>>> = Mutex::new(BTreeMap::new());
+    pub(crate) fn get_or_create(node: &Node, party: QuotaKey) -> Arc<Self> {
+        static QUOTAS: Mutex<BTreeMap<QuotaKey, Arc<Quota>>> = Mutex::new(BTreeMap::new());
         let permits = |count| Arc::new(Semaphore::new(count));
-        let stall_max = if party == Party::Scrapers {
+        let stall_max = if party == QuotaKey::Scrapers {
             SCRAPER_STALL_MAX
         } else {
             Duration::from_secs(node.settings.handshake_timeout_seconds) / 3
@@ -176,7 +176,7 @@ impl RequestPermit {
     }
 
     /// Holds the permit until the client has read the body, if the body is large and in memory.
-    pub(crate) fn keep_for(self, body: Body) -> Body {
+    pub(crate) fn hold_until_sent(self, body: Body) -> Body {
         if body.size_hint().lower() <= PIECE_BYTES as u64 {
             return body;
         }

@@ -24,7 +24,7 @@ use tower_service::Service as _;
 use super::access_log::AccessEntry;
 use super::client_io::ClientIo;
 use super::quota::RequestPermit;
-use super::site::{Site, Visit};
+use super::site::{RequestInfo, SiteConfig};
 use super::slots::{Slot, Slots};
 use crate::http::request::body::CachedBody;
 
@@ -34,7 +34,7 @@ pub enum Peer {
     /// The network.
     Tcp(SocketAddr),
     /// The socket in the data directory, which only its owner can open.
-    Owner,
+    ControlSocket,
 }
 
 /// What the connections of an HTTP listener have in common.
@@ -44,7 +44,7 @@ pub struct Service {
     /// Limits the number of open connections. Each holds one slot.
     slots: Arc<Slots>,
     /// The path prefix, the added headers and the CORS origins of the listener.
-    site: Arc<Site>,
+    site: Arc<SiteConfig>,
     system_user: Option<Arc<SystemUser>>,
 }
 
@@ -59,9 +59,9 @@ impl Service {
     }
 
     /// Serves the API with the prefix, headers and origins of the settings.
-    pub fn of_api(router: Router, settings: &Settings) -> Self {
+    pub fn for_api(router: Router, settings: &Settings) -> Self {
         Self {
-            site: Arc::new(Site::new(settings)),
+            site: Arc::new(SiteConfig::new(settings)),
             ..Self::new(router)
         }
     }
@@ -76,8 +76,8 @@ impl Service {
 
     /// Reserves a slot for a newly accepted connection. Returns `None` if there are too many
     /// connections.
-    pub fn slot(&self, peer: IpAddr) -> Option<Arc<Slot>> {
-        self.slots.take(peer)
+    pub fn reserve_slot(&self, peer: IpAddr) -> Option<Arc<Slot>> {
+        self.slots.reserve(peer)
     }
 
     /// Answers requests until the client leaves or stalls, or the server stops.
@@ -125,14 +125,14 @@ impl Service {
             has_request.store(true, Ordering::Relaxed);
             let log_entry = match peer {
                 Peer::Tcp(address) => AccessEntry::start(address.ip(), &mut request),
-                Peer::Owner => None,
+                Peer::ControlSocket => None,
             };
             if let Some(user) = &self.system_user {
                 request.extensions_mut().insert(Arc::clone(user));
             }
             let site = Arc::clone(&self.site);
             // Remove the path prefix, and note what the headers of the response will need.
-            let visit = self.site.enter(&mut request);
+            let visit = self.site.prepare_request(&mut request);
             let router = router.clone();
             let permit = RequestPermit::new(&slot);
             is_query.store(queries_documents(&request), Ordering::Relaxed);
@@ -186,8 +186,8 @@ impl Service {
 /// Normalizes a request's path, routes the request, and completes the headers of its response.
 async fn answer(
     mut router: Router,
-    site: &Site,
-    visit: Visit,
+    site: &SiteConfig,
+    visit: RequestInfo,
     peer: Peer,
     permit: RequestPermit,
     mut request: Request<Incoming>,
@@ -208,8 +208,8 @@ async fn answer(
         Some(response) => response,
         None => router.call(request).await?,
     };
-    site.leave(visit, response.headers_mut());
-    Ok(response.map(|body| permit.keep_for(body)))
+    site.add_response_headers(visit, response.headers_mut());
+    Ok(response.map(|body| permit.hold_until_sent(body)))
 }
 
 /// Removes a trailing slash, because clients also request paths such as `/api/queues/`.

@@ -1,27 +1,27 @@
 //! How the API is published on its listeners: the path prefix, added headers, and CORS.
 //!
-//! A request passes through [`Site::enter`] and [`Site::intercept`] before it is routed, and its
-//! response through [`Site::leave`].
+//! A request passes through [`SiteConfig::prepare_request`] and [`SiteConfig::intercept`] before it is routed, and its
+//! response through [`SiteConfig::add_response_headers`].
 
 use axum::http::header::{self, HeaderName};
 use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderMap, HeaderValue, Method, Request};
 use axum::response::{IntoResponse as _, Redirect, Response};
-use menzil_base::config::{Settings, pairs, url_path};
+use menzil_base::config::{Settings, name_value_pairs, normalize_url_path};
 
 use super::browser;
 
 /// The settings of an API listener. The default has no prefix, adds no header, and allows no other
 /// origin.
 #[derive(Default)]
-pub(super) struct Site {
+pub(super) struct SiteConfig {
     prefix: String,
     headers: HeaderMap,
     origins: Vec<String>,
 }
 
 /// The properties of a request that determine the headers of its response.
-pub(super) struct Visit {
+pub(super) struct RequestInfo {
     has_prefix: bool,
     /// The value of `Access-Control-Allow-Origin`.
     origin: Option<HeaderValue>,
@@ -30,9 +30,9 @@ pub(super) struct Visit {
 /// Marks a request from a page that only the origin `*` admits. Any site can send such requests
 /// through a local browser, so they do not count as loopback.
 #[derive(Clone, Copy)]
-pub(crate) struct FromAnyOrigin;
+pub(crate) struct WildcardOrigin;
 
-impl Site {
+impl SiteConfig {
     pub(super) fn new(settings: &Settings) -> Self {
         let header = |(name, value): (&str, &str)| {
             Some((
@@ -41,14 +41,16 @@ impl Site {
             ))
         };
         Self {
-            prefix: url_path(&settings.http_path_prefix),
-            headers: pairs(&settings.http_headers).filter_map(header).collect(),
+            prefix: normalize_url_path(&settings.http_path_prefix),
+            headers: name_value_pairs(&settings.http_headers)
+                .filter_map(header)
+                .collect(),
             origins: settings.http_origins.clone(),
         }
     }
 
     /// Removes the prefix from the request's path, and looks its origin up.
-    pub(super) fn enter<B>(&self, request: &mut Request<B>) -> Visit {
+    pub(super) fn prepare_request<B>(&self, request: &mut Request<B>) -> RequestInfo {
         let target = request.uri().path_and_query().map(PathAndQuery::as_str);
         let uri = target
             .and_then(|target| target.strip_prefix(&self.prefix))
@@ -60,9 +62,9 @@ impl Site {
         }
         let origin = self.allowed_origin(request.headers());
         if origin.as_ref().is_some_and(|origin| origin == "*") {
-            request.extensions_mut().insert(FromAnyOrigin);
+            request.extensions_mut().insert(WildcardOrigin);
         }
-        Visit { has_prefix, origin }
+        RequestInfo { has_prefix, origin }
     }
 
     /// Returns the value of `Access-Control-Allow-Origin`, or `None` if the request is not
@@ -82,7 +84,11 @@ impl Site {
     /// Returns a response if the request must not reach the router. A request for the bare prefix
     /// is redirected to add the slash that the console's relative links need. A CORS preflight is
     /// answered, and a cross-site request forgery is refused.
-    pub(super) fn intercept<B>(&self, visit: &Visit, request: &Request<B>) -> Option<Response> {
+    pub(super) fn intercept<B>(
+        &self,
+        visit: &RequestInfo,
+        request: &Request<B>,
+    ) -> Option<Response> {
         let method = request.method();
         let headers = request.headers();
         if !visit.has_prefix && request.uri().path() == self.prefix {
@@ -108,12 +114,12 @@ impl Site {
         {
             return None;
         }
-        let refused = browser::refuse_forgery(method, headers).err()?;
+        let refused = browser::refuse_cross_origin_change(method, headers).err()?;
         Some(refused.into_response())
     }
 
     /// Completes the headers of a response.
-    pub(super) fn leave(&self, visit: Visit, headers: &mut HeaderMap) {
+    pub(super) fn add_response_headers(&self, visit: RequestInfo, headers: &mut HeaderMap) {
         if visit.has_prefix
             && let Some(location) = headers.get(header::LOCATION)
             && let Ok(path) = location.to_str()
@@ -133,7 +139,7 @@ impl Site {
             headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         }
         headers.extend(self.headers.clone());
-        browser::protect(headers);
+        browser::add_security_headers(headers);
     }
 }
 

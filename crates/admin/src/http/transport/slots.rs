@@ -30,7 +30,7 @@ struct Table {
 
 impl Slots {
     /// Reserves a slot. Returns `None` if every slot belongs to a connection that has logged in.
-    pub(crate) fn take(self: &Arc<Self>, peer: IpAddr) -> Option<Arc<Slot>> {
+    pub(crate) fn reserve(self: &Arc<Self>, peer: IpAddr) -> Option<Arc<Slot>> {
         let mut table = self.0.lock();
         if table.addresses.len() >= CONNECTIONS_MAX {
             table.evict_unauthenticated()?;
@@ -86,7 +86,7 @@ pub struct Slot {
 
 impl Slot {
     /// Runs the connection's work, unless it is evicted first.
-    pub async fn hold(&self, work: impl Future<Output = ()>) {
+    pub async fn run_until_evicted(&self, work: impl Future<Output = ()>) {
         tokio::select! {
             () = work => {}
             () = self.evicted.notified() => {}
@@ -94,7 +94,7 @@ impl Slot {
     }
 
     /// Marks the connection as authenticated, so that no new connection replaces it.
-    pub(crate) fn keep(&self) {
+    pub(crate) fn mark_authenticated(&self) {
         self.slots.0.lock().remove_unauthenticated(self.number);
     }
 

@@ -41,7 +41,7 @@ impl Socket {
     }
 
     /// Creates a symbolic link to the socket at `link`, unless that path is empty.
-    pub fn link_at(&self, link: &Path) {
+    pub fn create_symlink(&self, link: &Path) {
         if !link.as_os_str().is_empty()
             && let Err(error) = create_link(&self.path, link)
         {
@@ -83,16 +83,16 @@ impl Socket {
                 continue;
             };
             // Without a free slot, there are too many connections, and this one is dropped.
-            let Some(slot) = api.slot(Ipv4Addr::LOCALHOST.into()) else {
+            let Some(slot) = api.reserve_slot(Ipv4Addr::LOCALHOST.into()) else {
                 continue;
             };
             let node = Arc::clone(&node);
             let api = api.clone();
             tokio::spawn(async move {
-                let api = api.for_system_user(system_user::of_peer(&stream).await);
+                let api = api.for_system_user(system_user::from_socket(&stream).await);
                 // The last argument is `has_mqtt`: this socket does not serve MQTT over WebSocket.
-                let served = api.serve(&node, &mut stream, Peer::Owner, &slot, false);
-                slot.hold(async {
+                let served = api.serve(&node, &mut stream, Peer::ControlSocket, &slot, false);
+                slot.run_until_evicted(async {
                     served.await;
                 })
                 .await;

@@ -8,7 +8,7 @@ use tokio::net::UnixStream;
 /// The login UID of a process that no login has started.
 const NO_LOGIN: u32 = u32::MAX;
 
-pub(crate) async fn of_peer(stream: &UnixStream) -> Option<SystemUser> {
+pub(crate) async fn from_socket(stream: &UnixStream) -> Option<SystemUser> {
     let peer = stream.peer_cred().ok()?;
     let lookup = tokio::task::spawn_blocking(move || {
         let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();

@@ -125,7 +125,7 @@ pub(super) fn names(frames: &[u8]) -> Vec<String> {
 pub(super) fn counts(publishes: u64, requests: u64) -> ChannelProgress {
     ChannelProgress {
         channel: 1,
-        opening: 1,
+        open_ordinal: 1,
         publishes,
         requests,
         ..ChannelProgress::default()

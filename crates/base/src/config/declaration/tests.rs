@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use toml::{Table, Value};
 
 use super::*;
-use crate::config::protocols::built_in;
+use crate::config::protocols::built_in_listener;
 use crate::config::{Settings, Size, Watermark};
 
 const REFERENCE: &str = include_str!("../../../../../docs/reference/configuration.md");
@@ -133,7 +133,7 @@ fn each_field_can_hold_the_values_that_its_rule_accepts() {
 fn each_listener_setting_is_in_the_protocol_table() {
     for Declaration { name, rule, .. } in DECLARATIONS {
         let is_listener = matches!(rule, Rule::Listener);
-        assert_eq!(is_listener, built_in(name).is_some(), "{name}");
+        assert_eq!(is_listener, built_in_listener(name).is_some(), "{name}");
     }
 }
 

@@ -35,59 +35,60 @@ impl Entry {
     }
 
     /// The error for a restriction that Menzil cannot enforce.
-    pub(super) fn refusal(&self, advice: &str) -> ConfigError {
+    pub(super) fn unsupported_restriction_error(&self, advice: &str) -> ConfigError {
         self.error(format_args!(
             "this restricts access, and Menzil cannot enforce it: {advice}"
         ))
     }
 
     /// The value up to the first space, since mosquitto ignores the rest of such lines.
-    pub(super) fn word(&self) -> &str {
+    pub(super) fn first_word(&self) -> &str {
         self.value.split_whitespace().next().unwrap_or_default()
     }
 
     /// Returns the error for an invalid value. `expected` describes the valid values.
-    pub(super) fn invalid(&self, expected: &str) -> ConfigError {
+    pub(super) fn invalid_value_error(&self, expected: &str) -> ConfigError {
         self.error(format_args!(
             "{:?} is invalid: write {expected}",
             self.value
         ))
     }
 
-    pub(super) fn boolean(&self) -> Result<bool, ConfigError> {
-        text::boolean(self.word()).ok_or_else(|| self.invalid("true or false"))
+    pub(super) fn parse_boolean(&self) -> Result<bool, ConfigError> {
+        text::parse_boolean(self.first_word())
+            .ok_or_else(|| self.invalid_value_error("true or false"))
     }
 
     pub(super) fn is_false(&self) -> bool {
-        text::boolean(&self.value) == Some(false)
+        text::parse_boolean(&self.value) == Some(false)
     }
 
-    pub(super) fn size(&self) -> Result<u64, ConfigError> {
+    pub(super) fn parse_size(&self) -> Result<u64, ConfigError> {
         self.value
             .parse()
             .map(|Size(bytes)| bytes)
-            .map_err(|_| self.invalid(size::FORMS))
+            .map_err(|_| self.invalid_value_error(size::SYNTAX_HINT))
     }
 
-    pub(super) fn number(&self) -> Result<u64, ConfigError> {
-        self.word()
+    pub(super) fn parse_number(&self) -> Result<u64, ConfigError> {
+        self.first_word()
             .parse()
-            .map_err(|_| self.invalid("a whole number"))
+            .map_err(|_| self.invalid_value_error("a whole number"))
     }
 
     /// Parses the value as a limit. Returns `u64::MAX` for 0, -1 and `infinity`, which mean no
     /// limit.
-    pub(super) fn limit(&self) -> Result<u64, ConfigError> {
-        match self.word() {
+    pub(super) fn parse_limit(&self) -> Result<u64, ConfigError> {
+        match self.first_word() {
             "0" | "-1" | "infinity" => Ok(u64::MAX),
-            _ => self.number(),
+            _ => self.parse_number(),
         }
     }
 
     /// Parses `text`, which is a part of the value, as a port. An error names this entry.
-    pub(super) fn port(&self, text: &str) -> Result<u16, ConfigError> {
+    pub(super) fn parse_port(&self, text: &str) -> Result<u16, ConfigError> {
         text.parse()
-            .map_err(|_| self.invalid("a port from 0 to 65535"))
+            .map_err(|_| self.invalid_value_error("a port from 0 to 65535"))
     }
 
     /// The value as a path. A relative path starts at the working directory, as in the other
@@ -119,18 +120,20 @@ impl Entries {
     }
 
     /// Whether any key has the form `PREFIX.NAME`.
-    pub(super) fn has_under(&self, prefix: &str) -> bool {
+    pub(super) fn has_prefix(&self, prefix: &str) -> bool {
         let prefix = format!("{prefix}.");
         self.0.keys().any(|key| key.starts_with(&prefix))
     }
 
     /// Takes a boolean; `None` if it is not set.
     pub(super) fn take_boolean(&mut self, key: &str) -> Result<Option<bool>, ConfigError> {
-        self.take(key).map(|entry| entry.boolean()).transpose()
+        self.take(key)
+            .map(|entry| entry.parse_boolean())
+            .transpose()
     }
 
     /// Takes the entries `PREFIX.NAME`, each with its name. Numeric names sort as numbers.
-    pub(super) fn take_under(&mut self, prefix: &str) -> Vec<(String, Entry)> {
+    pub(super) fn take_with_prefix(&mut self, prefix: &str) -> Vec<(String, Entry)> {
         let prefix = format!("{prefix}.");
         let taken = self.0.extract_if(.., |key, _| key.starts_with(&prefix));
         let mut entries: Vec<_> = taken
@@ -149,13 +152,13 @@ impl Entries {
 ///
 /// Undecodable bytes are an error except in comments. `has_trailing_comments` says whether the
 /// format allows a comment after a value. Such comments remain in the returned lines.
-pub(super) fn lines<'a>(
+pub(super) fn content_lines<'a>(
     path: &Path,
     text: &'a Text<'_>,
     has_trailing_comments: bool,
 ) -> Result<Vec<(String, &'a str)>, ConfigError> {
     let mut lines = Vec::new();
-    for (line, number) in text.lossy().lines().map(str::trim_ascii).zip(1..) {
+    for (line, number) in text.as_str_lossy().lines().map(str::trim_ascii).zip(1..) {
         let place = format!("{}:{number}", path.display());
         let is_comment = line.starts_with('#');
         // After a quote, `#` may be part of the value, so the whole line must be decodable.
@@ -164,7 +167,7 @@ pub(super) fn lines<'a>(
             Some(_) | None => line,
         };
         if !text.is_intact(code) || line.contains('\0') {
-            let what = crate::text_file::NotText { line: number }.to_string();
+            let what = crate::text_file::EncodingError { line: number }.to_string();
             return Err(ConfigError { place, what });
         }
         if !line.is_empty() && !is_comment {
@@ -175,7 +178,7 @@ pub(super) fn lines<'a>(
 }
 
 /// The files in `directory` whose names end in `suffix`, in alphabetical order.
-pub(super) fn files_in(directory: &Path, suffix: &str) -> std::io::Result<Vec<PathBuf>> {
+pub(super) fn files_with_suffix(directory: &Path, suffix: &str) -> std::io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();

@@ -13,7 +13,7 @@ use super::entry::{Entries, Entry};
 use crate::config::ConfigError;
 use crate::text_file::Text;
 
-pub(super) use keys::is_key;
+pub(super) use keys::is_known_key;
 
 /// Mosquitto's limits for which 0 or -1 means unlimited, each with Menzil's setting.
 const LIMITS: [(&str, &str); 5] = [
@@ -37,23 +37,23 @@ pub(in crate::config) fn translate(
 
     // Start from mosquitto's behaviour. The file's keys override these values.
     for setting in ["amqp", "mqtt", "stream", "http", "metrics"] {
-        out.assume(setting, "off");
+        out.set_derived(setting, "off");
     }
-    out.assume("guest", false);
-    out.assume("mqtt_anonymous_user", "");
-    out.assume("mqtt_dollar_topics", true);
-    out.assume("mqtt_denied_before_5", "silent");
-    out.assume("mqtt_acknowledges_denied", true);
-    out.assume("mqtt_session_limit", "drop-newest");
+    out.set_derived("guest", false);
+    out.set_derived("mqtt_anonymous_user", "");
+    out.set_derived("mqtt_dollar_topics", true);
+    out.set_derived("mqtt_denied_before_5", "silent");
+    out.set_derived("mqtt_acknowledges_denied", true);
+    out.set_derived("mqtt_session_limit", "drop-newest");
 
     if !file.bridges.is_empty() {
-        out.assume("mqtt_bridges", std::mem::take(&mut file.bridges));
+        out.set_derived("mqtt_bridges", std::mem::take(&mut file.bridges));
     }
     translate_limits(&mut file.global, &mut out)?;
     translate_storage(&mut file.global, &mut out)?;
     listeners::translate(&mut file, &mut out)?;
     for entry in file.global.into_values() {
-        keys::report(&entry, &mut out)?;
+        keys::report_untranslated(&entry, &mut out)?;
     }
     Ok(out)
 }
@@ -61,14 +61,14 @@ pub(in crate::config) fn translate(
 fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (key, setting) in LIMITS {
         if let Some(entry) = entries.take(key) {
-            out.set_number(setting, entry.limit()?, &entry)?;
+            out.set_number(setting, entry.parse_limit()?, &entry)?;
         }
     }
 
     let mut packet_bytes = u64::MAX;
     for (key, extra) in [("max_packet_size", 0), ("message_size_limit", HEADER_BYTES)] {
         if let Some(entry) = entries.take(key) {
-            packet_bytes = packet_bytes.min(entry.limit()?.saturating_add(extra));
+            packet_bytes = packet_bytes.min(entry.parse_limit()?.saturating_add(extra));
             out.set_number("mqtt_packet_bytes_max", packet_bytes, &entry)?;
         }
     }
@@ -78,9 +78,9 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
         ("sys_interval", "mqtt_sys_interval_seconds"),
     ] {
         if let Some(entry) = entries.take(key) {
-            out.set_number(setting, entry.number()?, &entry)?;
-            if key == "max_keepalive" && (1..65_535).contains(&entry.number()?) {
-                out.report(&entry, "applies only to MQTT 5 clients".to_owned());
+            out.set_number(setting, entry.parse_number()?, &entry)?;
+            if key == "max_keepalive" && (1..65_535).contains(&entry.parse_number()?) {
+                out.add_notice(&entry, "applies only to MQTT 5 clients".to_owned());
             }
         }
     }
@@ -89,7 +89,7 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
         ("retain_available", "mqtt_retain"),
     ] {
         if let Some(entry) = entries.take(key) {
-            out.set(setting, entry.boolean()?, &entry)?;
+            out.set(setting, entry.parse_boolean()?, &entry)?;
         }
     }
     if let Some(entry) = entries.take("persistent_client_expiration") {
@@ -111,20 +111,20 @@ fn parse_seconds(entry: &Entry) -> Result<u64, ConfigError> {
         ('y', 365 * DAY),
     ];
     for (unit, unit_seconds) in units {
-        if let Some(digits) = entry.word().strip_suffix(unit)
+        if let Some(digits) = entry.first_word().strip_suffix(unit)
             && let Ok(count) = digits.parse::<u64>()
         {
             return Ok(count.saturating_mul(unit_seconds));
         }
     }
-    Err(entry.invalid("a number followed by s, h, d, w, m or y"))
+    Err(entry.invalid_value_error("a number followed by s, h, d, w, m or y"))
 }
 
 fn translate_storage(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     if let Some(entry) = entries.take("persistence")
-        && !entry.boolean()?
+        && !entry.parse_boolean()?
     {
-        out.ignore(&entry, "Menzil always stores what it acknowledges");
+        out.report_ignored(&entry, "Menzil always stores what it acknowledges");
     }
     let Some(entry) = entries.take("persistence_location") else {
         return Ok(());
@@ -137,7 +137,7 @@ fn translate_storage(entries: &mut Entries, out: &mut Translation) -> Result<(),
     )?;
     if location.join("mosquitto.db").exists() {
         let what = "has a mosquitto.db, which is read only by `menzil migrate --mosquitto-db`";
-        out.report(&entry, what.to_owned());
+        out.add_notice(&entry, what.to_owned());
     }
     Ok(())
 }

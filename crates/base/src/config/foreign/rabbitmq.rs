@@ -22,11 +22,11 @@ use std::path::{Path, PathBuf};
 use super::entry::{Entries, Entry};
 use super::{Environment, Translation};
 use crate::config::plugins::{self, Support};
-use crate::config::rules::{Rule, rule};
+use crate::config::rules::{Rule, rule_for_setting};
 use crate::config::{ConfigError, Watermark};
 use crate::text_file::Text;
 
-pub(super) use ignored::is_key;
+pub(super) use ignored::is_known_key;
 
 /// How the value of a key is converted for its setting.
 #[derive(Clone, Copy)]
@@ -139,7 +139,7 @@ pub(in crate::config) fn config_file(environment: Environment<'_>) -> Option<Pat
 }
 
 /// Translates only the `RABBITMQ_*` variables. This applies when there is no `rabbitmq.conf`.
-pub(in crate::config) fn of_variables(
+pub(in crate::config) fn translate_variables(
     environment: Environment<'_>,
 ) -> Result<Translation, ConfigError> {
     let mut entries = Entries::default();
@@ -161,8 +161,8 @@ pub(in crate::config) fn translate(
     let mut entries = syntax::read_all(path, text, environment)?;
     variables::read(environment, &mut entries, &mut out)?;
     // These values reproduce the defaults of RabbitMQ's MQTT plugin.
-    out.assume("mqtt_translation", "plain");
-    out.assume("mqtt_anonymous_user", "guest");
+    out.set_derived("mqtt_translation", "plain");
+    out.set_derived("mqtt_anonymous_user", "guest");
 
     let file = environment
         .get("RABBITMQ_ENABLED_PLUGINS_FILE")
@@ -192,7 +192,7 @@ fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, Conf
     if let Some(size) = out.table.get("message_bytes_max").cloned()
         && size.as_integer() > Some(256 << 20)
     {
-        out.assume("assembling_bytes_per_connection", size);
+        out.set_derived("assembling_bytes_per_connection", size);
     }
     if let Some(entry) = entries
         .take("mqtt.vhost")
@@ -212,7 +212,7 @@ fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, Conf
     backends::translate(&mut entries, &mut out)?;
 
     for entry in entries.into_values() {
-        ignored::report(&entry, &mut out)?;
+        ignored::report_untranslated(&entry, &mut out)?;
     }
     Ok(out)
 }
@@ -227,16 +227,18 @@ fn set_direct(
 ) -> Result<(), ConfigError> {
     let number = match kind {
         Kind::Text => return out.set(setting, entry.value.as_str(), entry),
-        Kind::Boolean => return out.set(setting, entry.boolean()?, entry),
-        _ if matches!(entry.word(), "infinity" | "undefined" | "false") => u64::MAX,
-        Kind::Limit if entry.limit() == Ok(u64::MAX) => u64::MAX,
-        Kind::Number | Kind::Limit if matches!(rule(setting), Some(Rule::Bytes(..))) => {
-            entry.size()?
+        Kind::Boolean => return out.set(setting, entry.parse_boolean()?, entry),
+        _ if matches!(entry.first_word(), "infinity" | "undefined" | "false") => u64::MAX,
+        Kind::Limit if entry.parse_limit() == Ok(u64::MAX) => u64::MAX,
+        Kind::Number | Kind::Limit
+            if matches!(rule_for_setting(setting), Some(Rule::Bytes(..))) =>
+        {
+            entry.parse_size()?
         }
-        Kind::Number => entry.number()?,
-        Kind::Limit => entry.limit()?,
-        Kind::Milliseconds => entry.number()?.div_ceil(1000),
-        Kind::Minutes => entry.number()?.saturating_mul(60),
+        Kind::Number => entry.parse_number()?,
+        Kind::Limit => entry.parse_limit()?,
+        Kind::Milliseconds => entry.parse_number()?.div_ceil(1000),
+        Kind::Minutes => entry.parse_number()?.saturating_mul(60),
     };
     out.set_number(setting, number, entry)
 }
@@ -249,17 +251,19 @@ fn translate_watermarks(entries: &mut Entries, out: &mut Translation) -> Result<
         let relative = entries.take(&format!("{prefix}.relative"));
         if let Some(entry) = entries.take(&format!("{prefix}.absolute")) {
             let Ok(size @ Watermark::Absolute(_)) = entry.value.parse() else {
-                return Err(entry.invalid("a whole number of bytes, or one with a unit: 2GB"));
+                return Err(
+                    entry.invalid_value_error("a whole number of bytes, or one with a unit: 2GB")
+                );
             };
             out.set(setting, size.to_string(), &entry)?;
             if let Some(relative) = relative {
-                out.ignore(&relative, "the absolute limit takes precedence");
+                out.report_ignored(&relative, "the absolute limit takes precedence");
             }
         } else if let Some(entry) = relative {
             let fraction = entry
                 .value
                 .parse::<f64>()
-                .map_err(|_| entry.invalid("a fraction, such as 0.6"))?;
+                .map_err(|_| entry.invalid_value_error("a fraction, such as 0.6"))?;
             out.set(setting, format!("{fraction:?}"), &entry)?;
         }
     }
@@ -276,8 +280,8 @@ fn apply_trust_store_plugin(
     out: &mut Translation,
 ) {
     if !enabled.iter().any(|name| name == TRUST_STORE_PLUGIN) {
-        for (_, entry) in entries.take_under("trust_store") {
-            out.ignore(&entry, "enabled_plugins does not list its plugin");
+        for (_, entry) in entries.take_with_prefix("trust_store") {
+            out.report_ignored(&entry, "enabled_plugins does not list its plugin");
         }
     } else if entries.get("trust_store.directory").is_some() {
         enabled.retain(|name| name != TRUST_STORE_PLUGIN);
@@ -294,14 +298,14 @@ fn report_plugins(file: &Path, names: &[String], out: &mut Translation) -> Resul
         };
         match plugins::support(name) {
             Support::BuiltIn => {}
-            Support::Inactive if name.starts_with(plugins::PEER_DISCOVERY) => {
-                out.ignore(&entry, "list the cluster's nodes in MENZIL_CLUSTER_PEERS");
+            Support::Inactive if name.starts_with(plugins::PEER_DISCOVERY_PREFIX) => {
+                out.report_ignored(&entry, "list the cluster's nodes in MENZIL_CLUSTER_PEERS");
             }
-            Support::Inactive => out.ignore(&entry, "this plugin is inactive in Menzil"),
+            Support::Inactive => out.report_ignored(&entry, "this plugin is inactive in Menzil"),
             Support::Missing if name == TRUST_STORE_PLUGIN => {
-                return Err(entry.refusal(ignored::TRUST_STORE));
+                return Err(entry.unsupported_restriction_error(ignored::TRUST_STORE_ADVICE));
             }
-            Support::Missing => out.ignore(&entry, "Menzil does not have this plugin"),
+            Support::Missing => out.report_ignored(&entry, "Menzil does not have this plugin"),
         }
     }
     Ok(())

@@ -6,9 +6,9 @@ use std::fmt;
 use toml::{Table, Value};
 
 use super::entry::Entry;
-use crate::ciphers::is_cipher;
+use crate::ciphers::is_supported_cipher;
 use crate::config::ConfigError;
-use crate::config::rules::{Rule, rule};
+use crate::config::rules::{Rule, rule_for_setting};
 
 /// The cipher suites of TLS 1.3. They stay enabled if a file lists only TLS 1.2 suites.
 const TLS_1_3_CIPHERS: [&str; 3] = [
@@ -58,7 +58,7 @@ pub(in crate::config) struct Translation {
 impl Translation {
     /// Stores a setting without validating it or recording its source. This is for derived values,
     /// such as the other broker's defaults.
-    pub(super) fn assume(&mut self, setting: &str, value: impl Into<Value>) {
+    pub(super) fn set_derived(&mut self, setting: &str, value: impl Into<Value>) {
         self.table.insert(setting.to_owned(), value.into());
     }
 
@@ -71,20 +71,20 @@ impl Translation {
     ) -> Result<(), ConfigError> {
         let value = value.into();
         if let Some((table, key)) = setting.split_once('.') {
-            self.set_in(table, key, value);
+            self.set_in_table(table, key, value);
             return Ok(());
         }
-        if let Some(rule) = rule(setting) {
+        if let Some(rule) = rule_for_setting(setting) {
             rule.check(setting, &value)
                 .map_err(|what| entry.error(what))?;
         }
         self.places.insert(setting.to_owned(), entry.place.clone());
-        self.assume(setting, value);
+        self.set_derived(setting, value);
         Ok(())
     }
 
     /// Sets a key of a table, and creates the table if it is missing.
-    pub(super) fn set_in(&mut self, table: &str, key: &str, value: impl Into<Value>) {
+    pub(super) fn set_in_table(&mut self, table: &str, key: &str, value: impl Into<Value>) {
         let table = self.table.entry(table).or_insert(Table::new().into());
         if let Some(table) = table.as_table_mut() {
             table.insert(key.to_owned(), value.into());
@@ -106,31 +106,31 @@ impl Translation {
         number: u64,
         entry: &Entry,
     ) -> Result<(), ConfigError> {
-        let number = self.nearest(setting, number, entry);
+        let number = self.clamp_to_range(setting, number, entry);
         self.set(setting, number, entry)
     }
 
     /// Clamps `number` to the range of `setting`, and adds a notice if that changes it. `u64::MAX`
     /// means "no limit", and is clamped without a notice.
-    pub(super) fn nearest(&mut self, setting: &str, number: u64, entry: &Entry) -> i64 {
-        let allowed = match rule(setting) {
+    pub(super) fn clamp_to_range(&mut self, setting: &str, number: u64, entry: &Entry) -> i64 {
+        let allowed = match rule_for_setting(setting) {
             Some(Rule::Number(min, max) | Rule::Bytes(min, max)) => number.clamp(min, max),
             _ => number,
         };
         if allowed != number && number != u64::MAX {
             let what = format!("is applied as {setting} = {allowed}, the nearest valid value");
-            self.report(entry, what);
+            self.add_notice(entry, what);
         }
         i64::try_from(allowed).unwrap_or(i64::MAX)
     }
 
     /// Reports that an entry has no effect.
-    pub(super) fn ignore(&mut self, entry: &Entry, reason: &str) {
-        self.report(entry, format!("has no effect: {reason}"));
+    pub(super) fn report_ignored(&mut self, entry: &Entry, reason: &str) {
+        self.add_notice(entry, format!("has no effect: {reason}"));
     }
 
     /// Adds a notice about `entry`, unless its key already has the same notice.
-    pub(super) fn report(&mut self, entry: &Entry, what: String) {
+    pub(super) fn add_notice(&mut self, entry: &Entry, what: String) {
         let is_same = |notice: &Notice| notice.key == entry.key && notice.what == what;
         if !self.notices.iter().any(is_same) {
             self.notices.push(Notice {
@@ -147,7 +147,7 @@ impl Translation {
     pub(super) fn set_tls(&mut self, listener: &str, options: &Table) {
         let Some(first) = &self.tls else {
             for (key, value) in options {
-                self.assume(&format!("tls_{key}"), value.clone());
+                self.set_derived(&format!("tls_{key}"), value.clone());
             }
             self.tls = Some(options.clone());
             return;
@@ -158,22 +158,27 @@ impl Translation {
         overrides.extend(options.clone());
         overrides.retain(|key, value| first.get(key) != Some(value));
         if !overrides.is_empty() {
-            self.set_in("tls_listeners", listener, overrides);
+            self.set_in_table("tls_listeners", listener, overrides);
         }
     }
 
     /// Requires a PROXY header on a listener. Like the other broker, it trusts every sender.
     pub(super) fn require_proxy_header(&mut self, listener: &str) {
         self.push("proxy_listeners", listener);
-        self.assume("proxy_trusted", vec!["0.0.0.0/0", "::/0"]);
+        self.set_derived("proxy_trusted", vec!["0.0.0.0/0", "::/0"]);
     }
 
     /// Returns the cipher suites in `names` that Menzil supports, or an error if there is none. All
     /// TLS 1.3 suites are added if `names` lists none of them.
-    pub(super) fn ciphers(&mut self, names: &[&str], entry: &Entry) -> Result<Value, ConfigError> {
-        let (mut known, unknown): (Vec<_>, Vec<_>) = names.iter().partition(|name| is_cipher(name));
+    pub(super) fn supported_ciphers(
+        &mut self,
+        names: &[&str],
+        entry: &Entry,
+    ) -> Result<Value, ConfigError> {
+        let (mut known, unknown): (Vec<_>, Vec<_>) =
+            names.iter().partition(|name| is_supported_cipher(name));
         if known.is_empty() {
-            return Err(entry.refusal(
+            return Err(entry.unsupported_restriction_error(
                 "Menzil has none of these cipher suites; add an ECDHE suite with GCM or ChaCha20, \
                  or remove the list",
             ));
@@ -183,7 +188,7 @@ impl Translation {
                 "is applied without {}, which Menzil lacks",
                 unknown.join(", ")
             );
-            self.report(entry, what);
+            self.add_notice(entry, what);
         }
         if !known.iter().any(|name| TLS_1_3_CIPHERS.contains(name)) {
             known.extend(TLS_1_3_CIPHERS);
@@ -193,7 +198,7 @@ impl Translation {
 }
 
 /// `HOST:PORT`, with brackets around an IPv6 address.
-pub(super) fn address(host: &str, port: u16) -> String {
+pub(super) fn format_address(host: &str, port: u16) -> String {
     if host.contains(':') && !host.starts_with('[') {
         format!("[{host}]:{port}")
     } else {

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::pairs;
+use super::name_value_pairs;
 use crate::config::constraints::SettingError;
 use crate::config::{LogLevel, Settings};
 
@@ -16,7 +16,7 @@ const DAEMON_FACILITY: usize = 3;
 
 /// When log files are rotated.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Schedule {
+pub(crate) struct RotationSchedule {
     /// The day of the week; 0 is Sunday.
     pub(crate) weekday: Option<u64>,
     /// The day of the month. A shorter month uses its last day.
@@ -26,7 +26,7 @@ pub(crate) struct Schedule {
     pub(crate) minute: u64,
 }
 
-impl Schedule {
+impl RotationSchedule {
     /// Parses the part of newsyslog's notation that RabbitMQ accepts, such as `$W0D23` for Sunday
     /// at 23:00. `W` precedes the weekday, `M` the day of the month, `D` the hour and `H` the
     /// minute. Returns `None` if the text is invalid.
@@ -120,14 +120,14 @@ fn level(name: &str) -> Option<LogLevel> {
 
 impl Settings {
     /// The level that `log_levels` gives a category or destination.
-    pub(crate) fn log_level_of(&self, name: &str) -> Option<LogLevel> {
-        let (_, value) = pairs(&self.log_levels).find(|(key, _)| *key == name)?;
+    pub(crate) fn log_level_for(&self, name: &str) -> Option<LogLevel> {
+        let (_, value) = name_value_pairs(&self.log_levels).find(|(key, _)| *key == name)?;
         level(value)
     }
 
     pub(super) fn check_logging(&self) -> Result<(), SettingError> {
         let date = &self.log_rotation_date;
-        if !date.is_empty() && Schedule::parse(date).is_none() {
+        if !date.is_empty() && RotationSchedule::parse(date).is_none() {
             let message = format!(
                 "log_rotation_date is {date:?}: write $H30 (hourly), $D0 (daily), $W0D23 (weekly), \
                  or $M1 or $ML (monthly)"

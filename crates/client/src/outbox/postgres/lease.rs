@@ -24,7 +24,7 @@ use tokio_postgres::{Client, Row};
 
 use super::{Parameters, PostgresOutbox, label};
 use crate::outbox::RelayOptions;
-use crate::outbox::row::{Label, Stored};
+use crate::outbox::row::{RowIdentity, StoredMessage};
 use crate::outbox::worker::{Batch, Outcomes, Store};
 use crate::{Error, ErrorKind};
 
@@ -32,11 +32,11 @@ const LEASE_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_hours(24);
 
 pub(super) type Connection = Box<dyn Borrow<Client> + Send + Sync>;
-pub(super) type Connecting = BoxFuture<'static, Result<Connection, Error>>;
+pub(super) type ConnectFuture = BoxFuture<'static, Result<Connection, Error>>;
 
 pub(super) struct Leases {
     outbox: PostgresOutbox,
-    connect: Box<dyn FnMut() -> Connecting + Send>,
+    connect: Box<dyn FnMut() -> ConnectFuture + Send>,
     connection: Option<Connection>,
     options: RelayOptions,
     /// The random ID of the current batch's lease. It is stored in the rows, so that a relay whose
@@ -63,7 +63,7 @@ struct Claim {
 impl Leases {
     pub(super) fn new(
         outbox: PostgresOutbox,
-        connect: Box<dyn FnMut() -> Connecting + Send>,
+        connect: Box<dyn FnMut() -> ConnectFuture + Send>,
         mut options: RelayOptions,
     ) -> Self {
         options.lease = options.lease.clamp(LEASE_MIN, DELAY_MAX);
@@ -127,7 +127,10 @@ impl Leases {
 
     /// Reads the leased rows. This is a separate statement, so that a relay that freezes while it
     /// receives the bodies holds no row locks.
-    async fn read_rows(&mut self, row_ids: &[i64]) -> Result<Vec<(Label, Stored)>, Error> {
+    async fn read_rows(
+        &mut self,
+        row_ids: &[i64],
+    ) -> Result<Vec<(RowIdentity, StoredMessage)>, Error> {
         if row_ids.is_empty() {
             return Ok(Vec::new());
         }
@@ -138,7 +141,7 @@ impl Leases {
         );
         let parameters: &Parameters<'_> = &[(&row_ids, Type::INT8_ARRAY)];
         self.query(&sql, parameters, |row| {
-            let stored = Stored {
+            let stored = StoredMessage {
                 exchange: row.try_get(3)?,
                 routing_key: row.try_get(4)?,
                 mandatory: row.try_get(5)?,

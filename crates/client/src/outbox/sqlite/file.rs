@@ -15,7 +15,7 @@ use std::time::Duration;
 use rusqlite::{Connection, ErrorCode, Result, Row, params};
 
 use super::{NewRow, WaitingRow};
-use crate::outbox::row::{Label, Stored, readable};
+use crate::outbox::row::{RowIdentity, StoredMessage, message_id_to_text};
 use crate::outbox::{FORMAT, FailedRow, OutboxCounts, RelayOptions};
 use crate::{Error, ErrorKind};
 
@@ -39,13 +39,13 @@ const SCHEMA: &str = "
     CREATE TABLE progress (last_number INTEGER) STRICT;
     INSERT INTO progress VALUES (NULL);
     CREATE INDEX outbox_failed ON outbox (id) WHERE failure IS NOT NULL;";
-pub(super) const RETRY: &str =
+pub(super) const RETRY_SQL: &str =
     "UPDATE outbox SET failure = NULL WHERE id = ? AND failure IS NOT NULL";
-pub(super) const DISCARD: &str = "DELETE FROM outbox WHERE id = ? AND failure IS NOT NULL";
+pub(super) const DISCARD_SQL: &str = "DELETE FROM outbox WHERE id = ? AND failure IS NOT NULL";
 
 /// A batch of waiting rows, each with its identifiers and its encoded message.
 pub(super) struct Page {
-    pub(super) rows: Vec<(Label, Stored)>,
+    pub(super) rows: Vec<(RowIdentity, StoredMessage)>,
     /// The row ID after which the next page starts.
     pub(super) position: i64,
     pub(super) is_last: bool,
@@ -57,8 +57,8 @@ pub(super) fn open(path: &Path) -> Result<Connection, Error> {
     let path = std::path::absolute(path).map_err(database_error)?;
     create(&path).map_err(database_error)?;
 
-    let file = Connection::open(path).map_err(|error| explain(&error))?;
-    let (application_id, format) = lock(&file).map_err(|error| explain(&error))?;
+    let file = Connection::open(path).map_err(|error| from_sqlite_error(&error))?;
+    let (application_id, format) = lock(&file).map_err(|error| from_sqlite_error(&error))?;
     let is_new = match (application_id, format) {
         (APPLICATION_ID, FORMAT) => false,
         (APPLICATION_ID, format) => {
@@ -68,10 +68,10 @@ pub(super) fn open(path: &Path) -> Result<Connection, Error> {
             )));
         }
         // A new SQLite file has neither an application ID nor a version.
-        (0, 0) if is_blank(&file).map_err(|error| explain(&error))? => true,
+        (0, 0) if is_blank(&file).map_err(|error| from_sqlite_error(&error))? => true,
         _ => return Err(Error::invalid(NOT_AN_OUTBOX)),
     };
-    prepare(&file, is_new).map_err(|error| explain(&error))?;
+    prepare(&file, is_new).map_err(|error| from_sqlite_error(&error))?;
     Ok(file)
 }
 
@@ -128,7 +128,7 @@ fn prepare(file: &Connection, is_new: bool) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn explain(error: &rusqlite::Error) -> Error {
+pub(super) fn from_sqlite_error(error: &rusqlite::Error) -> Error {
     match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseBusy) => Error::new(
             ErrorKind::Database,
@@ -152,7 +152,7 @@ pub(super) fn insert(file: &mut Connection, rows: &[NewRow]) -> Result<Range<i64
     for row in rows {
         let row_id = insert.insert(params![
             row.number.map(u64::cast_signed),
-            readable(&row.message_id),
+            message_id_to_text(&row.message_id),
             row.stored.exchange,
             row.stored.routing_key,
             row.stored.mandatory,
@@ -183,7 +183,7 @@ pub(super) fn set_last_number(file: &Connection, number: Option<u64>) -> Result<
 }
 
 /// Reads the next batch of waiting rows, whose row IDs are above `after`.
-pub(super) fn read(file: &Connection, after: i64, options: &RelayOptions) -> Result<Page> {
+pub(super) fn read_page(file: &Connection, after: i64, options: &RelayOptions) -> Result<Page> {
     let mut select = file.prepare_cached(
         "SELECT id, number, message_id, exchange, routing_key, mandatory, properties, body
          FROM outbox WHERE id > ? AND failure IS NULL ORDER BY id",
@@ -192,7 +192,7 @@ pub(super) fn read(file: &Connection, after: i64, options: &RelayOptions) -> Res
     let mut bytes = 0;
     let mut found = select.query([after])?;
     while let Some(row) = found.next()? {
-        let stored = Stored {
+        let stored = StoredMessage {
             exchange: row.get(3)?,
             routing_key: row.get(4)?,
             mandatory: row.get(5)?,
@@ -251,7 +251,7 @@ pub(super) fn settle(file: &mut Connection, confirmed: &[i64], failed: &[FailedR
 }
 
 /// Runs a statement for each row ID in one transaction. Returns the number of rows changed.
-pub(super) fn change_each(file: &mut Connection, sql: &str, row_ids: &[i64]) -> Result<u64> {
+pub(super) fn execute_for_each(file: &mut Connection, sql: &str, row_ids: &[i64]) -> Result<u64> {
     let transaction = file.transaction()?;
     let mut count = 0;
     for row_id in row_ids {
@@ -268,18 +268,18 @@ pub(super) fn counts(file: &Connection) -> Result<OutboxCounts> {
     Ok(OutboxCounts { waiting, failed })
 }
 
-pub(super) fn failed(file: &Connection, after: i64, limit: u32) -> Result<Vec<FailedRow>> {
+pub(super) fn list_failed(file: &Connection, after: i64, limit: u32) -> Result<Vec<FailedRow>> {
     let mut select = file.prepare_cached(
         "SELECT id, number, message_id, failure FROM outbox
          WHERE id > ? AND failure IS NOT NULL ORDER BY id LIMIT ?",
     )?;
     let rows = select.query_map(params![after, limit], |row| {
-        Ok(label(row)?.failed(row.get(3)?))
+        Ok(label(row)?.into_failed_row(row.get(3)?))
     })?;
     rows.collect()
 }
 
-pub(super) fn waiting(file: &Connection, after: i64, limit: u32) -> Result<Vec<WaitingRow>> {
+pub(super) fn list_waiting(file: &Connection, after: i64, limit: u32) -> Result<Vec<WaitingRow>> {
     let mut select = file.prepare_cached(
         "SELECT id, number FROM outbox WHERE id > ? AND failure IS NULL ORDER BY id LIMIT ?",
     )?;
@@ -293,8 +293,8 @@ pub(super) fn waiting(file: &Connection, after: i64, limit: u32) -> Result<Vec<W
 }
 
 /// Reads the first three columns, which identify a row in reports.
-fn label(row: &Row<'_>) -> Result<Label> {
-    Ok(Label {
+fn label(row: &Row<'_>) -> Result<RowIdentity> {
+    Ok(RowIdentity {
         row_id: row.get(0)?,
         number: row.get::<_, Option<i64>>(1)?.map(i64::cast_unsigned),
         key: None,

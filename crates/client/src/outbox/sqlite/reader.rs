@@ -14,7 +14,7 @@ use super::{SqliteOutbox, file};
 use crate::Error;
 use crate::outbox::RelayOptions;
 use crate::outbox::worker::{Batch, Outcomes, Store};
-use crate::publisher::after;
+use crate::publisher::saturating_deadline;
 
 pub(super) struct Reader {
     outbox: SqliteOutbox,
@@ -60,7 +60,7 @@ impl Store for Reader {
         let options = self.options.clone();
         let page = self
             .outbox
-            .call(move |file| file::read(file, position, &options))
+            .call(move |file| file::read_page(file, position, &options))
             .await?;
         self.position = page.position;
         self.is_at_end = page.is_last;
@@ -76,7 +76,7 @@ impl Store for Reader {
             self.position = 0;
             self.retry_at = None;
         } else if !outcomes.postponed.is_empty() {
-            let due = after(Instant::now(), self.options.retry_delay);
+            let due = saturating_deadline(Instant::now(), self.options.retry_delay);
             self.retry_at.get_or_insert(due);
         }
         let confirmed = outcomes.confirmed.clone();
@@ -86,7 +86,7 @@ impl Store for Reader {
             .await
     }
 
-    async fn added(&mut self) {
+    async fn wait_for_rows(&mut self) {
         self.outbox.0.added.notified().await;
     }
 }

@@ -143,7 +143,9 @@ impl Model {
                     headers.remove("BCC");
                     headers.insert("received", 1);
                 }
-                self.window.returned(312, b"NO_ROUTE", &message).unwrap();
+                self.window
+                    .handle_return(312, b"NO_ROUTE", &message)
+                    .unwrap();
                 self.end(index, Some(Failure::Returned));
             }
         }
@@ -181,7 +183,7 @@ impl Model {
 
     fn lose(&mut self, refused: Option<usize>) {
         let error = Error::reply(ErrorKind::ChannelClosed, 406, b"PRECONDITION_FAILED");
-        let unknown = self.window.lose_channel(refused.map(|_| &error));
+        let unknown = self.window.handle_channel_loss(refused.map(|_| &error));
         let pending = self.pending();
         let cause = refused.filter(|index| pending == [*index] && !self.has_expired_pending);
         if let Some(index) = cause {
@@ -250,7 +252,7 @@ impl Model {
             open.iter().map(describe).collect::<Vec<_>>()
         );
         assert_eq!(
-            self.window.freed,
+            self.window.freed_permits,
             ended
                 .iter()
                 .map(|item| item.permits as usize)
@@ -339,7 +341,7 @@ fn a_refusal_costs_few_copies_and_round_trips() {
             *copies.entry(*number).or_default() += 1;
         }
         if batch.contains(&bad) {
-            window.lose_channel(Some(&error));
+            window.handle_channel_loss(Some(&error));
         } else {
             window.confirm(0, true, true, now).unwrap();
         }

@@ -35,7 +35,7 @@ fn start(node: NodeId) -> (Engine<MemoryDisk>, Arc<Journal<MemoryDisk>>) {
     let options = Options {
         node,
         seed: node,
-        log_bytes: 1 << 20,
+        log_retention_bytes: 1 << 20,
         entry_bytes: 1 << 16,
         node_timeout_ms: 1000,
         shard: ShardSettings::default(),
@@ -43,8 +43,8 @@ fn start(node: NodeId) -> (Engine<MemoryDisk>, Arc<Journal<MemoryDisk>>) {
     let mut engine =
         Engine::new(Arc::clone(&journal), recovery.finish(), options, 0, || ()).unwrap();
     let placement = Placement {
-        founders: NODES.to_vec(),
-        members: Members::voting(NODES.to_vec()),
+        initial_voters: NODES.to_vec(),
+        members: Members::from_voters(NODES.to_vec()),
     };
     engine.set_nodes(&NODES);
     engine.set_prepares_transfers(true);
@@ -97,7 +97,7 @@ impl Cluster {
         let now_ms = self.now_ms;
         let place = usize::try_from(node).unwrap() - 1;
         let (engine, journal) = &mut self.engines[place];
-        let has_more = engine.turn(now_ms).unwrap();
+        let has_more = engine.process_pending(now_ms).unwrap();
         let journal = Arc::clone(journal);
         let events = engine.take_events();
         let is_busy = journal.step().unwrap().is_some() || has_more || !events.is_empty();
@@ -124,11 +124,11 @@ impl Cluster {
     /// Plans a transfer, appends a fact before the log is closed and one after it, and commits.
     fn close_log(&mut self, to: NodeId) -> (Arc<Leadership>, ClosedLog) {
         let (node, leadership) = self.leader();
-        assert!(self.engine(node).transfer(GROUP, to));
+        assert!(self.engine(node).transfer_leadership(GROUP, to));
         let kept = append(&leadership);
         let closed = self.engine(node).close_log(&leadership).unwrap();
         let discarded = append(&leadership);
-        assert!(leadership.is_over() && leadership.committed() < kept);
+        assert!(leadership.is_log_closed() && leadership.committed() < kept);
         self.tick(2);
         assert_eq!(leadership.committed(), closed.last_fact);
         assert!((kept..discarded).contains(&closed.last_fact) && !leadership.has_ended());
@@ -139,7 +139,7 @@ impl Cluster {
 fn append(leadership: &Leadership) -> u64 {
     let name = Name::from("/");
     leadership
-        .propose()
+        .begin_proposal()
         .append(&Fact::VirtualHostCreated { name }, 0)
 }
 
@@ -151,15 +151,18 @@ fn only_the_next_leadership_follows_a_closed_log_and_it_needs_no_tick() {
     assert!(cluster.engine(1).complete_transfer(&old));
     cluster.settle();
     let (node, next) = cluster.leader();
-    assert_eq!((node, next.follows), (2, closed.position));
+    assert_eq!((node, next.previous_log_end), (2, closed.position));
 
     // Node 2 writes no fact, but may have delivered transient messages.
-    assert!(cluster.engine(2).transfer(GROUP, 1));
+    assert!(cluster.engine(2).transfer_leadership(GROUP, 1));
     assert!(cluster.engine(2).complete_transfer(&next));
     cluster.settle();
     let (node, third) = cluster.leader();
-    assert_eq!((node, third.follows.facts), (1, closed.position.facts));
-    assert_ne!(third.follows, closed.position);
+    assert_eq!(
+        (node, third.previous_log_end.facts),
+        (1, closed.position.facts)
+    );
+    assert_ne!(third.previous_log_end, closed.position);
 }
 
 #[test]
@@ -176,8 +179,8 @@ fn after_a_failed_transfer_the_old_leader_follows_its_own_log_in_a_later_term() 
             cluster.tick(25);
         }
         let (node, next) = cluster.leader();
-        assert_eq!((node, next.follows), (1, closed.position));
-        assert!(old.has_ended() && next.term > old.term && !next.is_over());
+        assert_eq!((node, next.previous_log_end), (1, closed.position));
+        assert!(old.has_ended() && next.term > old.term && !next.is_log_closed());
     }
 }
 
@@ -187,7 +190,7 @@ fn a_drain_waits_for_the_host_plans_again_after_a_cancel_and_prefers_upgraded_no
     let (_, leadership) = cluster.leader();
     cluster.engine(1).set_draining(true);
     for outdated in [2, 3] {
-        cluster.engine(1).set_outdated(vec![1, outdated]);
+        cluster.engine(1).set_outdated_nodes(vec![1, outdated]);
         cluster.tick(10);
         let fact = append(&leadership);
         cluster.settle();
@@ -199,14 +202,14 @@ fn a_drain_waits_for_the_host_plans_again_after_a_cancel_and_prefers_upgraded_no
     cluster.tick(1);
     cluster.engine(1).mark_lost(2);
     assert!(!cluster.engine(1).confirm_transfer(&leadership));
-    assert!(!cluster.engine(1).complete_transfer(&leadership) && !leadership.is_over());
+    assert!(!cluster.engine(1).complete_transfer(&leadership) && !leadership.is_log_closed());
 }
 
 #[test]
 fn a_host_that_prepares_nothing_has_its_groups_transferred_at_once() {
     let mut cluster = Cluster::new();
     cluster.engine(1).set_prepares_transfers(false);
-    assert!(cluster.engine(1).transfer(GROUP, 3));
+    assert!(cluster.engine(1).transfer_leadership(GROUP, 3));
     cluster.settle();
     assert_eq!((cluster.leader().0, cluster.plans.len()), (3, 0));
 }

@@ -20,16 +20,16 @@ pub enum Step<'a> {
     Begin(Bytes),
     /// Appends a message to an incomplete session. Messages that were sent come first, with their
     /// packet identifiers.
-    Enqueue(QueueId, TopicPublish<'a>, Stage),
+    Enqueue(QueueId, TopicPublish<'a>, DeliveryStage),
     /// Adds a subscription, which is not shared, to an incomplete session.
     Subscribe(QueueId, Subscription),
     /// Completes a session, after which its client can resume it.
-    Finish(QueueId, Completion),
+    Finish(QueueId, FinalSessionState),
 }
 
 /// How far the delivery of a message has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
+pub enum DeliveryStage {
     /// The message has not been sent.
     Queued,
     /// The client may have received the PUBLISH.
@@ -40,7 +40,7 @@ pub enum Stage {
 
 /// The rest of a session's state.
 #[derive(Clone, Debug)]
-pub struct Completion {
+pub struct FinalSessionState {
     /// The encoded owner of the session, as in [`crate::SessionOpen::user`].
     pub user: Name,
     /// The exchange that the session uses instead of the default MQTT exchange, if any.
@@ -50,7 +50,7 @@ pub struct Completion {
     /// How much of the session expiry interval remains, or `None` if it has not begun.
     pub remaining_ms: Option<u64>,
     /// The packet identifiers of the client's QoS 2 messages that await PUBREL.
-    pub received: Vec<u16>,
+    pub awaiting_pubrel: Vec<u16>,
 }
 
 /// Why a step was not carried out.

@@ -15,7 +15,9 @@ pub(crate) use filter::{SHARE_PREFIX, split_shared_filter};
 pub use filter::{matches, plain_filter};
 pub use notes::TopicNotes;
 pub use options::Options;
-pub use output::{Copy, CopyContent, EndReason, OwnedCopy, SessionOutput, Verdict};
+pub use output::{
+    CopyContent, EndReason, OwnedTopicDelivery, SessionOutput, TopicDelivery, Verdict,
+};
 pub use owner::SessionOwner;
 pub use request::{Filter, SessionOpen, SessionRequest, TopicPublish};
 pub use rights::{TopicRights, overlaps};

@@ -24,7 +24,7 @@ impl Options {
 
     /// An ended subscription whose queued messages the client is not permitted to read. Unlike a
     /// suspended subscription, it never resumes.
-    pub(crate) const WITHDRAWN: Self = Self(0xC0);
+    pub(crate) const ENDED_AND_FORBIDDEN: Self = Self(0xC0);
 
     /// An ended subscription whose queued messages the client may still read. The suspended bit is
     /// set because it collects no new messages. A cluster stores this value only from feature level
@@ -35,8 +35,8 @@ impl Options {
 
     /// The options without the reserved bits.
     pub(crate) fn without_reserved_bits(self) -> Self {
-        // `WITHDRAWN` consists of exactly the two reserved bits.
-        Self(self.0 & !Self::WITHDRAWN.0)
+        // `ENDED_AND_FORBIDDEN` consists of exactly the two reserved bits.
+        Self(self.0 & !Self::ENDED_AND_FORBIDDEN.0)
     }
 
     /// Whether the subscription collects no messages, because the client has lost the permission
@@ -47,7 +47,7 @@ impl Options {
 
     /// Whether the client has unsubscribed, and the filter is kept only for permission checks.
     pub(crate) fn is_ended(self) -> bool {
-        self == Self::WITHDRAWN || self == Self::ENDED
+        self == Self::ENDED_AND_FORBIDDEN || self == Self::ENDED
     }
 
     /// Whether the messages that were queued for this filter must not be delivered.

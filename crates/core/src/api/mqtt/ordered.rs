@@ -45,13 +45,13 @@ impl OrderedRules {
     /// Whether the client may subscribe to `filter`. A shared subscription is checked again without
     /// its `$share/GROUP/` prefix, so that the prefix cannot bypass a denial.
     pub fn may_subscribe(&self, filter: &[u8]) -> bool {
-        decide(&self.subscribe, filter, covers) == Some(true)
-            && decide(&self.subscribe, plain_filter(filter), covers) != Some(false)
+        decide(&self.subscribe, filter, filter_covers) == Some(true)
+            && decide(&self.subscribe, plain_filter(filter), filter_covers) != Some(false)
     }
 
     /// Whether the client may end that subscription.
     pub fn may_unsubscribe(&self, filter: &[u8]) -> bool {
-        decide(&self.unsubscribe, filter, covers) == Some(true)
+        decide(&self.unsubscribe, filter, filter_covers) == Some(true)
     }
 
     /// Whether the client may publish to the topic. Returns `None` if no rule applies.
@@ -79,7 +79,7 @@ fn decide(rules: &[OrderedRule], text: &[u8], applies: fn(&[u8], &[u8]) -> bool)
 
 /// Whether the filter `wide` covers the filter `narrow`, compared level by level. Unlike in topic
 /// matching, a leading wildcard also covers a level that begins with `$`.
-pub(super) fn covers(wide: &[u8], narrow: &[u8]) -> bool {
+pub(super) fn filter_covers(wide: &[u8], narrow: &[u8]) -> bool {
     let is_separator = |byte: &u8| *byte == b'/';
     let mut wide = wide.split(is_separator);
     let mut narrow = narrow.split(is_separator);

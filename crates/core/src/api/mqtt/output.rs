@@ -20,7 +20,7 @@ pub enum SessionOutput {
         session_present: bool,
     },
     /// PUBLISH
-    Copy(OwnedCopy),
+    Copy(OwnedTopicDelivery),
     /// PUBACK or PUBREC, depending on the QoS.
     Published {
         /// The packet identifier of the PUBLISH.
@@ -95,7 +95,7 @@ pub enum EndReason {
 
 /// An outgoing PUBLISH that borrows its message.
 #[derive(Clone, Copy, Debug)]
-pub struct Copy<'a> {
+pub struct TopicDelivery<'a> {
     /// The receiving connection.
     pub to: ConnectionId,
     /// The journal index that must be committed before this is sent; 0 means no wait.
@@ -130,10 +130,10 @@ pub enum CopyContent<'a> {
     },
 }
 
-impl Copy<'_> {
+impl TopicDelivery<'_> {
     /// Converts to an outgoing PUBLISH that owns its message.
-    pub fn to_owned(&self) -> OwnedCopy {
-        OwnedCopy {
+    pub fn to_owned(&self) -> OwnedTopicDelivery {
+        OwnedTopicDelivery {
             packet_id: self.packet_id,
             qos: self.qos,
             dup: self.dup,
@@ -168,7 +168,7 @@ impl Copy<'_> {
 
 /// An outgoing PUBLISH that owns its message, unlike a [`Copy`].
 #[derive(Clone, Debug)]
-pub struct OwnedCopy {
+pub struct OwnedTopicDelivery {
     /// The packet identifier; 0 for QoS 0.
     pub packet_id: u16,
     /// Quality of service.
@@ -185,10 +185,10 @@ pub struct OwnedCopy {
     pub message: Arc<Message>,
 }
 
-impl OwnedCopy {
+impl OwnedTopicDelivery {
     /// Borrows this as an outgoing PUBLISH for the connection `to`.
-    pub fn borrowed(&self, to: ConnectionId, after: u64) -> Copy<'_> {
-        Copy {
+    pub fn borrowed(&self, to: ConnectionId, after: u64) -> TopicDelivery<'_> {
+        TopicDelivery {
             to,
             after,
             packet_id: self.packet_id,

@@ -52,29 +52,30 @@ impl SessionOwner {
     pub fn decode(stored: &Name) -> Self {
         let (_, owner) = split_listener(stored.as_bytes());
         match owner.split_first() {
-            Some((&ANONYMOUS, name)) => Self::Anonymous(Name::cut(name)),
-            Some((&USER, name)) => Self::User(Name::cut(name)),
-            Some((&CERTIFICATE, name)) => Self::Certificate(Name::cut(name)),
+            Some((&ANONYMOUS, name)) => Self::Anonymous(Name::truncated_from(name)),
+            Some((&USER, name)) => Self::User(Name::truncated_from(name)),
+            Some((&CERTIFICATE, name)) => Self::Certificate(Name::truncated_from(name)),
             Some((&UNVERIFIED, names)) => {
                 let mut names = names.splitn(2, |byte| *byte == UNVERIFIED);
-                let mut next = || Name::cut(names.next().unwrap_or_default());
+                let mut next = || Name::truncated_from(names.next().unwrap_or_default());
                 let listed = next();
                 let given = next();
                 Self::Unverified { listed, given }
             }
-            Some(_) | None => Self::Unmarked(Name::cut(owner)),
+            Some(_) | None => Self::Unmarked(Name::truncated_from(owner)),
         }
     }
 
     /// Encodes the owner as the value for [`crate::SessionOpen::user`].
     pub fn encode(&self) -> Name {
-        let marked = |mark: u8, name: &Name| Name::cut(&[&[mark], name.as_bytes()].concat());
+        let marked =
+            |mark: u8, name: &Name| Name::truncated_from(&[&[mark], name.as_bytes()].concat());
         match self {
             Self::Anonymous(name) => marked(ANONYMOUS, name),
             Self::Unverified { listed, given } => {
                 let listed = marked(UNVERIFIED, listed);
                 let given = marked(UNVERIFIED, given);
-                Name::cut(&[listed.as_bytes(), given.as_bytes()].concat())
+                Name::truncated_from(&[listed.as_bytes(), given.as_bytes()].concat())
             }
             Self::User(name) => marked(USER, name),
             Self::Certificate(name) => marked(CERTIFICATE, name),
@@ -85,7 +86,7 @@ impl SessionOwner {
     /// Encodes the owner together with the listener whose access rules apply to the session. An
     /// empty listener name is left out. Returns `None` if the result is too long for a name.
     #[doc(hidden)]
-    pub fn encode_on(&self, listener: &[u8]) -> Option<Name> {
+    pub fn encode_with_listener(&self, listener: &[u8]) -> Option<Name> {
         let owner = self.encode();
         if listener.is_empty() {
             return Some(owner);
@@ -106,10 +107,10 @@ impl SessionOwner {
         stored.as_bytes().starts_with(&[EXTERNAL])
     }
 
-    /// The listener that [`SessionOwner::encode_on`] recorded, or the empty name.
-    pub(crate) fn listener_of(stored: &Name) -> Name {
+    /// The listener that [`SessionOwner::encode_with_listener`] recorded, or the empty name.
+    pub(crate) fn decode_listener(stored: &Name) -> Name {
         let (listener, _) = split_listener(stored.as_bytes());
-        Name::cut(listener)
+        Name::truncated_from(listener)
     }
 
     /// Whether two encoded owners are the same. The `USER` mark is ignored, because a user has it

@@ -164,8 +164,8 @@ impl TopicPublish<'_> {
             }
             Body::Parts(parts) => parts.to_vec(),
         };
-        let exchange = Name::cut(exchange);
-        let routing_key = Name::cut(routing_key);
+        let exchange = Name::truncated_from(exchange);
+        let routing_key = Name::truncated_from(routing_key);
         Message::new(&exchange, &routing_key, properties, parts, inline_bytes_max)
             .with_notes(&notes)
     }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::filter::{matches, plain_filter, split_shared_filter};
-use super::ordered::{OrderedRules, Target, covers};
+use super::ordered::{self, OrderedRules, Target};
 
 /// The topic permissions of one client. An unrestricted client has no `TopicRights`, so nothing is
 /// checked for it.
@@ -100,7 +100,7 @@ fn may_receive_all(ordered: &OrderedRules, filter: &[u8]) -> Option<bool> {
 
 /// Whether every topic that matches `narrow` also matches `wide`, compared level by level.
 fn filter_covers(wide: &[u8], narrow: &[u8]) -> bool {
-    !is_dollar_topic_excluded(narrow, wide) && covers(wide, narrow)
+    !is_dollar_topic_excluded(narrow, wide) && ordered::filter_covers(wide, narrow)
 }
 
 /// Whether some topic matches both filters.

@@ -52,7 +52,7 @@ pub struct ViewedMessage {
 impl ViewedMessage {
     /// Copies the first `bytes_max` payload bytes of a retained message. `message` may have been
     /// read only that far, so `payload_bytes` gives the size of the whole payload.
-    pub fn of_retained(
+    pub fn from_retained(
         message: &Message,
         payload_bytes: u64,
         bytes_max: usize,
@@ -61,7 +61,7 @@ impl ViewedMessage {
         Self {
             notes: Bytes::copy_from_slice(message.notes()),
             retain: true,
-            payload: copy_start(message.body_parts(), bytes_max),
+            payload: copy_body_prefix(message.body_parts(), bytes_max),
             payload_bytes,
             received_at,
         }
@@ -89,7 +89,7 @@ pub struct ViewedMessages {
 }
 
 /// Copies the first bytes of a body. A slice would keep the whole body in memory.
-pub(crate) fn copy_start(
+pub(crate) fn copy_body_prefix(
     parts: impl IntoIterator<Item = impl AsRef<[u8]>>,
     bytes_max: usize,
 ) -> Bytes {

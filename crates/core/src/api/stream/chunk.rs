@@ -36,9 +36,9 @@ pub struct Chunk {
     pub credit_bytes: u64,
     pub(crate) entries: Vec<LoadedEntry>,
     /// The first offset of the first entry.
-    pub(crate) start: u64,
+    pub(crate) first_offset: u64,
     /// The first offset that the subscriber wants, which may be inside the first entry.
-    pub(crate) from: u64,
+    pub(crate) requested_offset: u64,
 }
 
 /// The message of a stream entry, in memory. Its clones share the bytes and their checksum.
@@ -91,13 +91,13 @@ impl Chunk {
         mut visit: impl FnMut(Bytes, Option<&OnceLock<u32>>),
     ) -> ChunkContent {
         let mut content = ChunkContent {
-            first_offset: self.start,
+            first_offset: self.first_offset,
             ..ChunkContent::default()
         };
         let mut rest = self.entries.as_slice();
         // If the subscriber starts inside the first batch, omit the messages before its offset.
         if let [first, others @ ..] = rest
-            && self.start < self.from
+            && self.first_offset < self.requested_offset
             && let Some(batch) = BatchMetadata::from_message(&first.message)
         {
             content.entries = batch.entries;
@@ -136,7 +136,7 @@ impl Chunk {
         let mut reader = Reader::new(body);
         let mut wanted = body;
         while let Ok(entry) = StreamEntry::read(&mut reader)
-            && content.first_offset + u64::from(entry.messages) <= self.from
+            && content.first_offset + u64::from(entry.messages) <= self.requested_offset
             && content.entries > 1
         {
             wanted = reader.rest();

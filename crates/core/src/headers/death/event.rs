@@ -1,6 +1,6 @@
 //! The reason and destination of one dead-lettering.
 
-use menzil_model::{Name, fact::Why};
+use menzil_model::{Name, fact::RemovalReason};
 
 pub(in crate::headers) const REJECTED: &[u8] = b"rejected";
 
@@ -29,23 +29,25 @@ impl DeadLetterReason {
 
     /// Converts the removal reason stored in a journal fact. Returns `None` if it does not cause
     /// dead-lettering.
-    pub(crate) fn from_removal_reason(reason: Why) -> Option<Self> {
+    pub(crate) fn from_removal_reason(reason: RemovalReason) -> Option<Self> {
         Some(match reason {
-            Why::Expired => Self::Expired,
-            Why::Rejected => Self::Rejected,
-            Why::Overflow => Self::MaxLength,
-            Why::DeliveryLimit => Self::DeliveryLimit,
-            Why::Acknowledged | Why::Purged | Why::Damaged => return None,
+            RemovalReason::Expired => Self::Expired,
+            RemovalReason::Rejected => Self::Rejected,
+            RemovalReason::Overflow => Self::MaxLength,
+            RemovalReason::DeliveryLimit => Self::DeliveryLimit,
+            RemovalReason::Acknowledged | RemovalReason::Purged | RemovalReason::Damaged => {
+                return None;
+            }
         })
     }
 
     /// Returns the reason as it is stored in a journal fact.
-    pub(crate) fn to_removal_reason(self) -> Why {
+    pub(crate) fn to_removal_reason(self) -> RemovalReason {
         match self {
-            Self::Expired => Why::Expired,
-            Self::Rejected => Why::Rejected,
-            Self::MaxLength => Why::Overflow,
-            Self::DeliveryLimit => Why::DeliveryLimit,
+            Self::Expired => RemovalReason::Expired,
+            Self::Rejected => RemovalReason::Rejected,
+            Self::MaxLength => RemovalReason::Overflow,
+            Self::DeliveryLimit => RemovalReason::DeliveryLimit,
         }
     }
 }

@@ -85,7 +85,7 @@ pub(in crate::headers) fn x_death_entries<'a>(
 }
 
 /// Whether an `x-death` entry has the event's queue and reason.
-pub(super) fn is_entry_of(death: &DeadLetterEvent<'_>, entry: Fields<'_>) -> bool {
+pub(super) fn entry_matches_event(death: &DeadLetterEvent<'_>, entry: Fields<'_>) -> bool {
     find_string_field(entry, b"queue") == Some(death.queue.as_bytes())
         && find_string_field(entry, b"reason") == Some(death.reason.header_value())
 }
@@ -100,7 +100,7 @@ fn write_x_death_header<'a>(
     entries_max: usize,
     out: &mut Vec<u8>,
 ) {
-    let is_same_cause = |fields: &Fields<'_>| is_entry_of(death, *fields);
+    let is_same_cause = |fields: &Fields<'_>| entry_matches_event(death, *fields);
     let mut deaths = Vec::new();
     match past.clone().find(is_same_cause) {
         Some(existing) => put_table(&mut deaths, &increment_death_count(existing)),

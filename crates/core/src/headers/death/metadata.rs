@@ -49,7 +49,7 @@ pub(crate) struct DeadLetterMetadata<'a> {
     /// How many `x-death` entries are newer than the last move by an operator, if there was one.
     pub(super) deaths_since_transfer: Option<u16>,
     /// The routing keys of the removed `BCC` header.
-    pub(super) keys: &'a [u8],
+    pub(super) encoded_bcc_keys: &'a [u8],
     /// The encoded ids of the target queues that have yet to receive this dead letter, if only some
     /// have accepted it.
     pending_queue_ids: &'a [u8],
@@ -84,7 +84,7 @@ impl<'a> DeadLetterMetadata<'a> {
             is_trace: *flags & TRACE != 0,
             is_unverified: *flags & UNVERIFIED != 0,
             deaths_since_transfer,
-            keys,
+            encoded_bcc_keys: keys,
             pending_queue_ids,
         }
     }
@@ -101,7 +101,7 @@ impl<'a> DeadLetterMetadata<'a> {
     pub(crate) fn encode_with_pending_queues(&self, queues: &[QueueId]) -> Vec<u8> {
         let mut notes = Self::encode(
             self.encode_flags() | PENDING_QUEUES,
-            self.keys,
+            self.encoded_bcc_keys,
             self.deaths_since_transfer,
         );
         notes.put(&KEYS_END);
@@ -117,8 +117,10 @@ impl<'a> DeadLetterMetadata<'a> {
     /// letter.
     pub(crate) fn encode_without_pending_queues(&self) -> Vec<u8> {
         match self.encode_flags() {
-            0 if self.keys.is_empty() && self.deaths_since_transfer.is_none() => Vec::new(),
-            flags => Self::encode(flags, self.keys, self.deaths_since_transfer),
+            0 if self.encoded_bcc_keys.is_empty() && self.deaths_since_transfer.is_none() => {
+                Vec::new()
+            }
+            flags => Self::encode(flags, self.encoded_bcc_keys, self.deaths_since_transfer),
         }
     }
 
@@ -143,7 +145,7 @@ impl<'a> DeadLetterMetadata<'a> {
         let imported = DeadLetterMetadata {
             has_broker_history: self.has_broker_history,
             is_unverified: self.is_unverified || has_foreign_history,
-            keys: &keys,
+            encoded_bcc_keys: &keys,
             ..DeadLetterMetadata::default()
         };
         imported.encode_without_pending_queues()
@@ -155,7 +157,7 @@ impl<'a> DeadLetterMetadata<'a> {
             .bcc_keys()
             .map(|key| size_of::<u32>() + key.len())
             .sum();
-        self.keys.get(..bytes).unwrap_or_default()
+        self.encoded_bcc_keys.get(..bytes).unwrap_or_default()
     }
 
     pub(in crate::headers) fn deaths_since_transfer(&self) -> Option<u16> {
@@ -180,7 +182,7 @@ impl<'a> DeadLetterMetadata<'a> {
 
     /// Returns the routing keys of the removed `BCC` header.
     pub(crate) fn bcc_keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        let mut reader = Reader::new(self.keys);
+        let mut reader = Reader::new(self.encoded_bcc_keys);
         std::iter::from_fn(move || reader.long_string().ok())
     }
 

@@ -41,8 +41,8 @@ pub(crate) fn with_routing_and_properties(
         return Message::copied(exchange, key, properties, message.inline_body());
     }
     Message::new(
-        &Name::cut(exchange),
-        &Name::cut(key),
+        &Name::truncated_from(exchange),
+        &Name::truncated_from(key),
         properties,
         message.chunks().to_vec(),
         0,

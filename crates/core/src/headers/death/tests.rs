@@ -259,7 +259,7 @@ fn a_history_is_bounded_and_forgets_the_oldest() {
     let exchange = Name::from("dlx");
     let mut message = message_with_headers(None, None);
     for number in 0..1_100 {
-        let queue = Name::cut(format!("a queue, number {number}").as_bytes());
+        let queue = Name::truncated_from(format!("a queue, number {number}").as_bytes());
         message = build_dead_letter(
             &message,
             &dead_letter_event(&queue, DeadLetterReason::Expired, &exchange),

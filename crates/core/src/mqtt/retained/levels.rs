@@ -22,7 +22,7 @@ impl RetainedTopics {
     }
 
     /// The number of topics below a topic, and whether counting stopped at its limit.
-    pub(crate) fn count_below(&self, topic: &[u8]) -> (usize, bool) {
+    pub(crate) fn count_subtopics(&self, topic: &[u8]) -> (usize, bool) {
         let key = topic_to_sort_key(topic);
         // The keys of subtopics continue with the separator, which is stored as 0.
         let from = [&key[..], &[0]].concat();

@@ -27,14 +27,14 @@ pub enum Inclusion {
     Complete,
     /// The outer pattern misses some names. The value is one of the shortest names that only the
     /// inner pattern matches.
-    Lacks(Vec<u8>),
+    Counterexample(Vec<u8>),
     /// The answer depends on a construct that needs backtracking, or the patterns are too large.
     Unknown,
 }
 
 impl Inclusion {
     /// Checks whether `outer` matches every name that `inner` matches.
-    pub fn of(inner: &[u8], outer: &[u8]) -> Self {
+    pub fn check(inner: &[u8], outer: &[u8]) -> Self {
         if inner == outer {
             return Self::Complete;
         }
@@ -70,7 +70,7 @@ fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
             }
             let name = [&prefix[..], &[byte]].concat();
             if inner.is_accepting_state(inner_next)? && !outer.is_accepting_state(outer_next)? {
-                return is_exact.then_some(Inclusion::Lacks(name));
+                return is_exact.then_some(Inclusion::Counterexample(name));
             }
             pending.push_back(((inner_next, outer_next), name));
         }
@@ -150,7 +150,7 @@ mod tests {
     use super::Inclusion;
 
     fn check_inclusion(inner: &str, outer: &str) -> Inclusion {
-        Inclusion::of(inner.as_bytes(), outer.as_bytes())
+        Inclusion::check(inner.as_bytes(), outer.as_bytes())
     }
 
     #[test]
@@ -173,7 +173,7 @@ mod tests {
             check_inclusion(r"^(?!bob\.)", r"^ada\."),
             Inclusion::Unknown
         );
-        let lacks = |name: &[u8]| Inclusion::Lacks(name.to_vec());
+        let lacks = |name: &[u8]| Inclusion::Counterexample(name.to_vec());
         assert_eq!(check_inclusion(r"ada\.", r"^ada\."), lacks(b"aada."));
         assert_eq!(check_inclusion("^ada.", r"^ada\."), lacks(b"adaa"));
         assert_eq!(
@@ -212,7 +212,7 @@ mod tests {
             let is_outside = |name: &[u8]| first.is_match(name) && !second.is_match(name);
             match check_inclusion(&inner, &outer) {
                 Inclusion::Complete => prop_assert!(!names.iter().any(|name| is_outside(name.as_bytes()))),
-                Inclusion::Lacks(name) => prop_assert!(is_outside(&name)),
+                Inclusion::Counterexample(name) => prop_assert!(is_outside(&name)),
                 Inclusion::Unknown => prop_assert!(false, "undecided"),
             }
         }

@@ -74,8 +74,8 @@ impl QueueIndex {
         let Some(mut loaded) = self.take_entry_in_any_state(returned.sequence) else {
             return false;
         };
-        loaded.item.failed = returned.failed;
-        loaded.item.acquired = returned.acquired;
+        loaded.item.failed_count = returned.failed;
+        loaded.item.acquired_count = returned.acquired;
         match returned.ready_at {
             Some(at) => {
                 loaded.item.redelivered = true;

@@ -122,7 +122,7 @@ impl QueueIndex {
         }
 
         for page in &self.pages {
-            let Some(first) = page.expires_first else {
+            let Some(first) = page.earliest_expiry else {
                 continue;
             };
             if first > scan.now || scan.due.len() >= scan.count_max {

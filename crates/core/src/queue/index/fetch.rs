@@ -53,7 +53,7 @@ pub(crate) struct DiskReadLimits {
     pub(crate) messages: usize,
     pub(crate) bytes: u64,
     /// Entries at or above this sequence are not read.
-    pub(crate) below: Sequence,
+    pub(crate) end_sequence: Sequence,
 }
 
 /// A read request under construction.
@@ -170,7 +170,7 @@ impl QueueIndex {
     fn fill_read_batch(&mut self, batch: &mut DiskReadBatch, limits: DiskReadLimits) {
         let mut try_add = |loaded: &mut LoadedItem| {
             batch.requests.len() < limits.messages
-                && loaded.sequence() < limits.below
+                && loaded.sequence() < limits.end_sequence
                 && batch.add(loaded)
         };
         let mut head = self.head.iter_mut().peekable();

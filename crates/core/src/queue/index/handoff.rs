@@ -13,18 +13,18 @@ use crate::queue::settle_batch::sequences_to_ranges;
 
 /// The state of an entry on the previous leader.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MovedEntry {
+pub(crate) struct HandoffEntry {
     pub(crate) sequence: Sequence,
     pub(crate) placement: Placement,
     pub(crate) redelivered: bool,
     /// The number of failed deliveries.
-    pub(crate) failed: u16,
+    pub(crate) failed_count: u16,
     /// The number of deliveries that ended in a requeue, whether or not they failed.
-    pub(crate) acquired: u16,
+    pub(crate) acquired_count: u16,
     /// The message group that an unacknowledged or delayed entry blocks.
     pub(crate) group: Option<u64>,
     /// For a transient entry, the position of its message among those that are transferred.
-    pub(crate) message: Option<usize>,
+    pub(crate) message_position: Option<usize>,
     /// When a transient entry expires.
     pub(crate) expires_at: Option<u64>,
 }
@@ -41,7 +41,7 @@ pub(crate) enum Placement {
 /// Describes which entries may have been delivered before the last crash. The fields are the
 /// arguments of [`QueueIndex::set_delivered_before_crash`].
 #[derive(Debug)]
-pub(crate) struct RecoveredMarks {
+pub(crate) struct RecoveredWatermarks {
     pub(crate) below: Vec<u64>,
     pub(crate) sent_bits: u64,
     pub(crate) end: u64,
@@ -49,7 +49,7 @@ pub(crate) struct RecoveredMarks {
 
 impl QueueIndex {
     /// Iterates over the entries to transfer, in no particular order.
-    pub(crate) fn entries_to_move(&self) -> impl Iterator<Item = (LoadedItem, Placement)> {
+    pub(crate) fn handoff_entries(&self) -> impl Iterator<Item = (LoadedItem, Placement)> {
         let ready = self
             .ready_entries_to_move()
             .map(|loaded| (loaded, Placement::Ready));
@@ -80,9 +80,9 @@ impl QueueIndex {
         let in_pages = self
             .pages
             .iter()
-            .filter(move |page| match &page.form {
-                IndexPageContent::Packed(page) => may_be_transient || page.has_delivery_history(),
-                IndexPageContent::Plain(_) => true,
+            .filter(move |page| match &page.content {
+                IndexPageContent::Encoded(page) => may_be_transient || page.has_delivery_history(),
+                IndexPageContent::Decoded(_) => true,
             })
             .flat_map(|page| page.clone().into_entries(self.durable));
 
@@ -102,10 +102,10 @@ impl QueueIndex {
     }
 
     /// Returns which entries may have been delivered before the last crash.
-    pub(crate) fn recovered_marks(&self) -> RecoveredMarks {
+    pub(crate) fn recovered_watermarks(&self) -> RecoveredWatermarks {
         let recovered = &self.recovered;
         let classes = recovered.classes.as_deref();
-        RecoveredMarks {
+        RecoveredWatermarks {
             below: classes.map_or_else(|| vec![recovered.below], <[u64]>::to_vec),
             sent_bits: recovered.sent_bits,
             end: recovered.end,
@@ -148,11 +148,13 @@ impl QueueIndex {
     /// Any other unacknowledged entry is requeued. `memory_limit` is as in [`QueueIndex::insert`].
     pub(crate) fn restore_entries(
         &mut self,
-        entries: &[MovedEntry],
+        entries: &[HandoffEntry],
         messages: &[Arc<Message>],
         memory_limit: u64,
     ) {
-        let durable = entries.iter().filter(|entry| entry.message.is_none());
+        let durable = entries
+            .iter()
+            .filter(|entry| entry.message_position.is_none());
         let ranges = sequences_to_ranges(durable.map(|entry| entry.sequence).collect());
         if !ranges.is_empty() {
             // This only moves the entries to `unsettled`; nothing is dead-lettered.
@@ -161,7 +163,7 @@ impl QueueIndex {
 
         let mut taken = std::mem::take(&mut self.unsettled);
         for entry in entries {
-            let loaded = match entry.message {
+            let loaded = match entry.message_position {
                 None => taken.remove(entry.sequence),
                 Some(number) => messages.get(number).map(|message| entry.load(message)),
             };
@@ -174,9 +176,9 @@ impl QueueIndex {
         }
     }
 
-    fn restore_entry(&mut self, entry: &MovedEntry, mut loaded: LoadedItem, memory_limit: u64) {
-        loaded.item.failed = entry.failed;
-        loaded.item.acquired = entry.acquired;
+    fn restore_entry(&mut self, entry: &HandoffEntry, mut loaded: LoadedItem, memory_limit: u64) {
+        loaded.item.failed_count = entry.failed_count;
+        loaded.item.acquired_count = entry.acquired_count;
         loaded.item.redelivered = entry.redelivered;
 
         let item = loaded.item;
@@ -201,7 +203,7 @@ fn must_be_moved(loaded: &LoadedItem) -> bool {
     !loaded.item.durable || loaded.item.redelivered
 }
 
-impl MovedEntry {
+impl HandoffEntry {
     /// Builds the transient entry, whose message is only in memory.
     fn load(&self, message: &Arc<Message>) -> LoadedItem {
         let entry = Entry {

@@ -226,9 +226,9 @@ impl QueueIndex {
 
     /// Checks the limits on decoded index pages, page sizes and insertion buffers; for tests.
     pub(super) fn check_index_page_invariants(&self) {
-        let could_be_encoded = |page: &&IndexPage| match &page.form {
-            IndexPageContent::Packed(_) => false,
-            IndexPageContent::Plain(entries) => {
+        let could_be_encoded = |page: &&IndexPage| match &page.content {
+            IndexPageContent::Encoded(_) => false,
+            IndexPageContent::Decoded(entries) => {
                 entries.iter().all(IndexPage::can_be_stored_compactly)
             }
         };
@@ -244,7 +244,7 @@ impl QueueIndex {
         assert!(self.pages.iter().all(|page| page.count <= entries_max));
         let buffered_max = self.buffered_insertions_max();
         for page in &self.pages {
-            if let IndexPageContent::Packed(page) = &page.form {
+            if let IndexPageContent::Encoded(page) = &page.content {
                 assert!(page.buffered_insertion_count() <= buffered_max);
             }
         }
@@ -266,14 +266,14 @@ fn insert_sorted(list: &mut VecDeque<LoadedItem>, loaded: LoadedItem) {
 
 impl IndexPage {
     fn is_decoded(&self) -> bool {
-        matches!(self.form, IndexPageContent::Plain(_))
+        matches!(self.content, IndexPageContent::Decoded(_))
     }
 
     /// Returns the number of entries in a decoded index page up to and including `sequence`.
     fn count_entries_up_to(&self, sequence: Sequence) -> usize {
-        match &self.form {
-            IndexPageContent::Packed(_) => 0,
-            IndexPageContent::Plain(entries) => {
+        match &self.content {
+            IndexPageContent::Encoded(_) => 0,
+            IndexPageContent::Decoded(entries) => {
                 entries.partition_point(|loaded| loaded.sequence() <= sequence)
             }
         }
@@ -281,20 +281,20 @@ impl IndexPage {
 
     /// Whether the index page is encoded and can buffer the entry without being decoded.
     fn can_buffer_insertion(&self, loaded: &LoadedItem, buffered_max: usize) -> bool {
-        match &self.form {
-            IndexPageContent::Packed(page) => {
+        match &self.content {
+            IndexPageContent::Encoded(page) => {
                 page.buffered_insertion_count() < buffered_max
                     && !page.has_delivery_history()
                     && Self::can_be_stored_compactly(loaded)
             }
-            IndexPageContent::Plain(_) => false,
+            IndexPageContent::Decoded(_) => false,
         }
     }
 
     /// Buffers an inserted entry, so that the index page need not be decoded.
     fn buffer_insertion(&mut self, loaded: &LoadedItem) {
         self.add_to_totals(loaded);
-        if let IndexPageContent::Packed(page) = &mut self.form {
+        if let IndexPageContent::Encoded(page) = &mut self.content {
             page.buffer_insertion(&loaded.item.to_stored_entry());
         }
     }
@@ -303,10 +303,10 @@ impl IndexPage {
         self.count += 1;
         self.body_bytes += loaded.item.extent.body_bytes;
         self.total_bytes += loaded.item.extent.total_bytes;
-        self.content_bytes += loaded.evictable_bytes();
+        self.evictable_bytes += loaded.evictable_bytes();
         self.transient_bytes += loaded.item.memory_only_bytes();
-        let expiries = [self.expires_first, loaded.item.expires_at];
-        self.expires_first = expiries.into_iter().flatten().min();
+        let expiries = [self.earliest_expiry, loaded.item.expires_at];
+        self.earliest_expiry = expiries.into_iter().flatten().min();
         self.first = self.first.min(loaded.sequence());
         self.last = self.last.max(loaded.sequence());
     }
@@ -315,7 +315,7 @@ impl IndexPage {
     fn insert(&mut self, loaded: LoadedItem, durable: bool) -> usize {
         self.add_to_totals(&loaded);
         self.decode_in_place(durable);
-        let IndexPageContent::Plain(entries) = &mut self.form else {
+        let IndexPageContent::Decoded(entries) = &mut self.content else {
             return 0;
         };
         let entries = Arc::make_mut(entries);
@@ -326,9 +326,9 @@ impl IndexPage {
     }
 
     fn decode_in_place(&mut self, durable: bool) {
-        if matches!(self.form, IndexPageContent::Packed(_)) {
+        if matches!(self.content, IndexPageContent::Encoded(_)) {
             let entries = self.take_entries(durable);
-            self.form = IndexPageContent::Plain(Arc::new(entries));
+            self.content = IndexPageContent::Decoded(Arc::new(entries));
         }
     }
 }

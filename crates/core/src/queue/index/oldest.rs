@@ -15,21 +15,21 @@ use crate::queue::order::DeliveryOrder;
 use crate::queue::packed_page::EncodedIndexPage;
 use crate::queue::page::IndexPageContent;
 
-/// The unfinished search for the ready entry that arrived first. [`OldestReady::counter`] finishes
+/// The unfinished search for the ready entry that arrived first. [`OldestReadySearch::arrival_counter`] finishes
 /// it by decoding the pages that may hold an older entry.
 #[derive(Clone, Debug)]
-pub(crate) struct OldestReady {
+pub(crate) struct OldestReadySearch {
     order: DeliveryOrder,
     /// The lowest arrival counter that was found without decoding a page.
-    counter: Option<u64>,
+    arrival_counter: Option<u64>,
     /// The encoded pages in which a priority begins. They may be on disk.
     pages: Vec<EncodedIndexPage>,
 }
 
-impl OldestReady {
+impl OldestReadySearch {
     /// Returns the entry's arrival counter. It may read index pages from disk.
-    pub(crate) fn counter(&self) -> Option<u64> {
-        let mut oldest = self.counter?;
+    pub(crate) fn arrival_counter(&self) -> Option<u64> {
+        let mut oldest = self.arrival_counter?;
         for page in &self.pages {
             page.for_each_entry(|entry| {
                 oldest = oldest.min(self.order.arrival_counter_of(entry.sequence));
@@ -41,22 +41,22 @@ impl OldestReady {
 
 impl QueueIndex {
     /// Looks for the ready entry that arrived first. It reads nothing from disk.
-    pub(crate) fn oldest_ready(&self, order: DeliveryOrder) -> OldestReady {
+    pub(crate) fn search_oldest_ready(&self, order: DeliveryOrder) -> OldestReadySearch {
         let mut pages = Vec::new();
         let listed = lowest_counter(order, |from| self.first_ready_from(from, &mut pages));
         let requeued = lowest_counter(order, |from| {
             let (sequence, _) = self.requeued.range(from..).next()?;
             Some(*sequence)
         });
-        OldestReady {
+        OldestReadySearch {
             order,
-            counter: listed.into_iter().chain(requeued).min(),
+            arrival_counter: listed.into_iter().chain(requeued).min(),
             pages,
         }
     }
 
     /// Returns the lowest arrival counter of the unacknowledged and the delayed entries.
-    pub(crate) fn oldest_unsettled(&self, order: DeliveryOrder) -> Option<u64> {
+    pub(crate) fn oldest_unsettled_counter(&self, order: DeliveryOrder) -> Option<u64> {
         lowest_counter(order, |from| {
             let (mut in_order, mut out_of_order) = self.unsettled.iter_from(from);
             let delayed = self
@@ -98,12 +98,12 @@ impl QueueIndex {
         if page.first >= from {
             return Some(page.first);
         }
-        match &page.form {
-            IndexPageContent::Plain(entries) => {
+        match &page.content {
+            IndexPageContent::Decoded(entries) => {
                 let position = entries.partition_point(|loaded| loaded.sequence() < from);
                 entries.get(position).map(LoadedItem::sequence)
             }
-            IndexPageContent::Packed(packed) => {
+            IndexPageContent::Encoded(packed) => {
                 encoded.push(packed.clone());
                 Some(page.last)
             }

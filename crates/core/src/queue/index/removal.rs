@@ -272,7 +272,7 @@ impl QueueIndex {
         self.read_ahead.record_eviction();
 
         for page in &mut self.pages {
-            if page.content_bytes == 0 {
+            if page.evictable_bytes == 0 {
                 continue;
             }
             let mut entries = page.clone().into_entries(self.durable);
@@ -311,7 +311,7 @@ impl RemovedEntryTotals {
         self.count += page.count;
         self.body_bytes += page.body_bytes;
         self.total_bytes += page.total_bytes;
-        self.content_bytes += page.content_bytes;
+        self.content_bytes += page.evictable_bytes;
         self.transient_bytes += page.transient_bytes;
     }
 }

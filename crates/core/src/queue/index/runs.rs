@@ -24,7 +24,7 @@ impl QueueIndex {
             .map_or(Sequence(0), |loaded| loaded.item.sequence);
         // There is no run if a requeued entry may come first, or if a later entry is
         // unacknowledged.
-        let is_in_order = self.requeued.is_empty() && self.unsettled.is_before(first);
+        let is_in_order = self.requeued.is_empty() && self.unsettled.can_append(first);
         let count = if is_in_order {
             self.deliveries_until_read_ahead()
         } else {
@@ -36,7 +36,7 @@ impl QueueIndex {
             let item = &loaded.item;
             let is_new = item.sequence.0 == sequence
                 && !item.redelivered
-                && item.acquired == 0
+                && item.acquired_count == 0
                 && !self.recovered.was_delivered(item.sequence);
             if !is_new {
                 return None;

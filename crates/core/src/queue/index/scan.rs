@@ -82,7 +82,7 @@ impl QueueIndex {
         // Only the last page that starts before `time`, and the entries after it, need a search.
         let pages = self
             .pages
-            .partition_point(|page| is_before(page.expires_first));
+            .partition_point(|page| is_before(page.earliest_expiry));
         let page = pages.checked_sub(1).and_then(|at| self.pages.get(at));
         let after = Sequence(page.map_or(0, |page| page.first.0 - 1));
         let before = self

@@ -34,9 +34,9 @@ impl QueueIndex {
         let step = self.pages.len().div_ceil(PAGES_SAMPLED).max(1);
         let sample = self.pages.iter().step_by(step);
         let count = sample.len().max(1) as u64;
-        let bytes = sample.map(|page| match &page.form {
-            IndexPageContent::Packed(page) => page.bytes_in_memory(),
-            IndexPageContent::Plain(_) => 0,
+        let bytes = sample.map(|page| match &page.content {
+            IndexPageContent::Encoded(page) => page.bytes_in_memory(),
+            IndexPageContent::Decoded(_) => 0,
         });
         bytes.sum::<u64>() * self.pages.len() as u64 / count
     }

@@ -3,7 +3,7 @@
 use super::QueueIndex;
 use crate::queue::item::{ENTRY_OVERHEAD_BYTES, LoadedItem};
 use crate::queue::page::{IndexPage, IndexPageContent};
-use crate::statistics::{QueueStorage, Tally};
+use crate::statistics::{MessageTotals, QueueStorage};
 
 /// The most entries that one count visits.
 const VISITS_MAX: u64 = 50_000;
@@ -11,9 +11,9 @@ const VISITS_MAX: u64 = 50_000;
 /// The totals of the entries that have been visited.
 #[derive(Default)]
 struct EntryTotals {
-    total: Tally,
-    persistent: Tally,
-    in_memory: Tally,
+    total: MessageTotals,
+    persistent: MessageTotals,
+    in_memory: MessageTotals,
 }
 
 impl EntryTotals {
@@ -34,10 +34,10 @@ impl EntryTotals {
 impl QueueIndex {
     /// Counts the persistent messages and those in memory. `may_be_paged` says that encoded entries
     /// may belong to transient messages that were paged out.
-    pub(crate) fn storage(&self, may_be_paged: bool) -> QueueStorage {
+    pub(crate) fn storage_stats(&self, may_be_paged: bool) -> QueueStorage {
         let mut storage = self.count(may_be_paged).unwrap_or_default();
         if !self.durable {
-            storage.persistent = Some(Tally::default());
+            storage.persistent = Some(MessageTotals::default());
         }
         storage
     }
@@ -51,13 +51,13 @@ impl QueueIndex {
         let mut ready = EntryTotals::default();
         let mut unacked = EntryTotals::default();
         for page in &self.pages {
-            match &page.form {
-                IndexPageContent::Packed(_) => {}
-                IndexPageContent::Plain(_) if is_only_in_memory(page) => {
+            match &page.content {
+                IndexPageContent::Encoded(_) => {}
+                IndexPageContent::Decoded(_) if is_only_in_memory(page) => {
                     ready.total.add(page.count, page.body_bytes);
                     ready.in_memory.add(page.count, page.body_bytes);
                 }
-                IndexPageContent::Plain(entries) => {
+                IndexPageContent::Decoded(entries) => {
                     budget = budget.checked_sub(page.count)?;
                     ready.visit(entries.iter());
                 }
@@ -78,7 +78,7 @@ impl QueueIndex {
         // case they must be decoded, which is done only within the limit on visits.
         let on_disk = if !self.durable || !may_be_paged {
             let bytes = self.ready_bytes.saturating_sub(ready.total.bytes);
-            Some(Tally {
+            Some(MessageTotals {
                 count: encoded,
                 bytes,
             })
@@ -99,13 +99,13 @@ impl QueueIndex {
         })
     }
 
-    fn persistent_among_encoded(&self) -> Tally {
+    fn persistent_among_encoded(&self) -> MessageTotals {
         let items = self
             .pages
             .iter()
-            .filter(|page| matches!(page.form, IndexPageContent::Packed(_)))
+            .filter(|page| matches!(page.content, IndexPageContent::Encoded(_)))
             .flat_map(|page| page.items(self.durable));
-        let mut sum = Tally::default();
+        let mut sum = MessageTotals::default();
         for item in items.chain(self.decoded_tail_items()) {
             if item.durable {
                 sum.add(1, item.extent.body_bytes);

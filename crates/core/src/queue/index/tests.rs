@@ -106,8 +106,8 @@ fn test_item(sequence: u64, size: u64, expires_at: Option<u64>, stored: bool) ->
         durable: stored,
         stays_unpacked: false,
         redelivered: false,
-        failed: 0,
-        acquired: 0,
+        failed_count: 0,
+        acquired_count: 0,
     }
 }
 
@@ -314,7 +314,7 @@ fn simulate_disk_read(
     let max = DiskReadLimits {
         messages,
         bytes: 500,
-        below: Sequence(u64::MAX),
+        end_sequence: Sequence(u64::MAX),
     };
     let wanted = index.plan_disk_reads(max);
     prop_assert!(wanted.len() <= messages);
@@ -353,8 +353,8 @@ fn reload_from_checkpoint(index: &QueueIndex) -> Result<QueueIndex, TestCaseErro
     };
 
     let first = pages.first().map(|form| match form {
-        IndexPageContent::Packed(page) => page.encode_all_entries().unwrap().summary().first,
-        IndexPageContent::Plain(entries) => entries[0].sequence(),
+        IndexPageContent::Encoded(page) => page.encode_all_entries().unwrap().summary().first,
+        IndexPageContent::Decoded(entries) => entries[0].sequence(),
     });
     let (before, after): (Vec<QueueItem>, Vec<QueueItem>) = plain
         .iter()
@@ -366,8 +366,8 @@ fn reload_from_checkpoint(index: &QueueIndex) -> Result<QueueIndex, TestCaseErro
     }
     for form in pages {
         load(match form {
-            IndexPageContent::Packed(page) => page.encode_all_entries(),
-            IndexPageContent::Plain(entries) => {
+            IndexPageContent::Encoded(page) => page.encode_all_entries(),
+            IndexPageContent::Decoded(entries) => {
                 let stored: Vec<_> = entries
                     .iter()
                     .filter(|loaded| loaded.item.durable)
@@ -455,7 +455,7 @@ fn first_insertions_into_a_page_do_not_unpack_it() {
     for at in 0..6400 {
         index.insert(test_item(100 * at, 100, None, true), None, 0);
     }
-    let is_open = |page: &&IndexPage| matches!(page.form, IndexPageContent::Plain(_));
+    let is_open = |page: &&IndexPage| matches!(page.content, IndexPageContent::Decoded(_));
     for round in 1..=8 {
         let positions = (1..90).map(|page| 6400 * page + 1000 - 100 * round + 50);
         for position in positions {

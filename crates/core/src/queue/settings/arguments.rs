@@ -233,7 +233,7 @@ impl ArgumentParser<'_> {
             None => Ok(()),
             Some(name) => Err(Refusal::ArgumentOfOtherType {
                 object: self.declared_object(),
-                argument: Name::cut(name),
+                argument: Name::truncated_from(name),
                 kind,
             }),
         }

@@ -28,7 +28,7 @@ pub(crate) enum MatchedMessages {
     /// Encoded references to messages in the journal, numbered from 1, and their count.
     Stored(StoredIndexPage, u64),
     /// Messages that exist only in memory.
-    Volatile(Vec<MemoryOnlyMessage>),
+    MemoryOnly(Vec<MemoryOnlyMessage>),
 }
 
 /// The retained messages that a replay has matched for one queue, in order.
@@ -93,7 +93,7 @@ impl ReplayMatches {
                 continue;
             }
             if !volatile.is_empty() {
-                runs.push(MatchedMessages::Volatile(std::mem::take(&mut volatile)));
+                runs.push(MatchedMessages::MemoryOnly(std::mem::take(&mut volatile)));
             }
             stored.push(item);
             if stored.len() >= page_entries {
@@ -102,7 +102,7 @@ impl ReplayMatches {
         }
         runs.extend(encode_as_index_page(&mut stored, page_budget));
         if !volatile.is_empty() {
-            runs.push(MatchedMessages::Volatile(volatile));
+            runs.push(MatchedMessages::MemoryOnly(volatile));
         }
         if prepend {
             for run in runs.into_iter().rev() {
@@ -146,14 +146,14 @@ impl ReplayMatches {
                         runs.push_back(MatchedMessages::Stored(page, count));
                     }
                 }
-                MatchedMessages::Volatile(mut messages) => {
+                MatchedMessages::MemoryOnly(mut messages) => {
                     let admitted = messages
                         .iter()
                         .take_while(|message| allowance.admit(&message.extent))
                         .count();
                     messages.truncate(admitted);
                     kept += admitted as u64;
-                    runs.push_back(MatchedMessages::Volatile(messages));
+                    runs.push_back(MatchedMessages::MemoryOnly(messages));
                 }
             }
         }

@@ -129,19 +129,19 @@ impl Shard {
             LinkRequest::CheckTarget(_) => return Ok(()),
             LinkRequest::Release => {
                 if let Some(link) = self.clients.link_mut(key) {
-                    link.releases = true;
+                    link.is_detaching = true;
                 }
                 return Ok(());
             }
-            LinkRequest::Hold => {
+            LinkRequest::HoldQueue => {
                 self.hold_queues_of_channel(key, cx.log);
                 return Ok(());
             }
             LinkRequest::Sync => {
-                let index = self.store_first_offsets(cx.log, key)?;
+                let index = self.store_initial_offsets(cx.log, key)?;
                 self.queues.settle_batch.write_to_journal(cx.log);
                 (
-                    self.queues.settle_batch.written.max(index),
+                    self.queues.settle_batch.last_written_index.max(index),
                     LinkOutput::Synced,
                 )
             }
@@ -248,7 +248,7 @@ impl Shard {
             .clients
             .channels
             .get(&key)
-            .and_then(|channel| channel.replies.as_ref());
+            .and_then(|channel| channel.reply_consumer.as_ref());
         Ok(LinkOutput::Attached {
             reply_name: replies.map(|replies| replies.name.clone()),
             is_stream,
@@ -292,7 +292,7 @@ impl Shard {
             && let Some(reader) = self.streams.get_and_schedule_reader(consumer.queue, *id)
             && let ReaderProtocol::Consumer {
                 selector: current, ..
-            } = &mut reader.role
+            } = &mut reader.protocol
         {
             *current = selector;
         }
@@ -319,8 +319,8 @@ impl Shard {
             return;
         };
         link.tag_max = *last_tag + u64::from(credit);
-        link.drains = drains;
-        link.echoes |= echoes;
+        link.is_drain_requested = drains;
+        link.is_echo_requested |= echoes;
         let bytes_max = cx.effects.link_message_bytes_max(key);
         link.message_bytes_max = bytes_max.filter(|bytes| *bytes < u64::MAX);
         let Some((id, _)) = link.queue else {
@@ -449,10 +449,11 @@ impl Clients {
             return false;
         };
 
-        let is_drained = link.drains && (!messages.has_more || link.tag_max <= *last_tag);
+        let is_drained =
+            link.is_drain_requested && (!messages.has_more || link.tag_max <= *last_tag);
         if is_drained {
             link.tag_max = *last_tag;
-            link.drains = false;
+            link.is_drain_requested = false;
         }
         // Whether the consumer is active is reported only when it changes.
         let mut is_active = None;
@@ -461,8 +462,8 @@ impl Clients {
             is_active = messages.is_active;
         }
 
-        let echoes = link.echoes && !link.drains;
-        link.echoes = false;
+        let echoes = link.is_echo_requested && !link.is_drain_requested;
+        link.is_echo_requested = false;
         if is_drained || echoes || is_active.is_some() {
             cx.send_to_amqp1_link(
                 key,
@@ -474,7 +475,7 @@ impl Clients {
                 },
             );
         }
-        link.drains || messages.is_active.is_some()
+        link.is_drain_requested || messages.is_active.is_some()
     }
 
     /// Returns what the queue has available for the link's consumer, or `None` if the link has no
@@ -491,7 +492,9 @@ impl Clients {
         let queue = queues.by_id.get(&consumer.queue)?;
         let readers = streams.readers.get(&consumer.queue);
         if let Some(reader) = readers.and_then(|readers| readers.get(&id)) {
-            let available = queue.stream_end_offset().saturating_sub(reader.cursor.next);
+            let available = queue
+                .stream_end_offset()
+                .saturating_sub(reader.cursor.next_offset);
             return Some(AvailableMessages {
                 available,
                 has_more: available > 0,
@@ -516,7 +519,7 @@ impl Clients {
 
         // Ready messages in message groups that are assigned to other consumers are not available
         // to this one.
-        let is_assigned_to_others = queue.groups.is_some()
+        let is_assigned_to_others = queue.message_groups.is_some()
             && self.can_accept_delivery(consumer)
             && !(queue.index.is_reading_from_disk()
                 || queues.over_limit.is_suspended(consumer.queue)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use menzil_model::{Name, Properties};
 
 use crate::api::{
-    Body, ChannelKey, Consume, Context, DIRECT_REPLY_TO, Delivering, DeliveryContent, PublishRef,
+    Body, ChannelKey, Consume, Context, DIRECT_REPLY_TO, DeliveryContent, DeliveryRef, PublishRef,
     Refusal, Reply, generated_name,
 };
 use crate::delivery::DirectReplyConsumer;
@@ -57,7 +57,7 @@ impl Dispatcher<'_> {
                 DeliveryContent::Stored(&message)
             }
         };
-        self.send_direct_replies(cx, &route.replies, content)
+        self.send_direct_replies(cx, &route.reply_addresses, content)
     }
 
     /// Sends a message to the named reply consumers. Returns false if none received it.
@@ -96,7 +96,7 @@ impl Dispatcher<'_> {
             .clients
             .channels
             .get(&to)
-            .is_some_and(|channel| channel.link.is_some() && !channel.has_prefetch_room());
+            .is_some_and(|channel| channel.link.is_some() && !channel.has_prefetch_capacity());
         if connection.credit <= -reply_bytes_max || has_no_credit {
             let source = DiscardSource::Queue(name.clone());
             self.monitoring
@@ -108,17 +108,17 @@ impl Dispatcher<'_> {
         };
 
         let delivery_tag = channel.next_delivery_tag();
-        let Some(replies) = channel.replies.as_deref() else {
+        let Some(replies) = channel.reply_consumer.as_deref() else {
             return false;
         };
         // A reply is not stored, so it waits for no journal commit (`after` is 0). It is flagged as
         // redelivered if its publisher is resending it after a change of leader.
-        let delivering = Delivering {
+        let delivering = DeliveryRef {
             to,
             after: 0,
             consumer_tag: &replies.consumer_tag,
             delivery_tag,
-            redelivered: self.queues.is_resending,
+            redelivered: self.queues.is_resent_publish,
             properties: None,
             content,
         };
@@ -139,7 +139,7 @@ impl Clients {
         let Some(channel) = self.channels.get_mut(&key) else {
             return false;
         };
-        let replies = &mut channel.replies;
+        let replies = &mut channel.reply_consumer;
         match replies.take_if(|replies| replies.consumer_tag == *consumer_tag) {
             Some(replies) => self.reply_consumers.remove(&replies.name).is_some(),
             None => false,
@@ -163,7 +163,7 @@ impl Clients {
         let replies = self
             .channels
             .get(&key)
-            .and_then(|channel| channel.replies.as_ref())
+            .and_then(|channel| channel.reply_consumer.as_ref())
             .ok_or(Refusal::NoReplyConsumer)?;
         let mut encoded = Vec::new();
         let rewritten = Properties {
@@ -182,9 +182,9 @@ impl Clients {
     ) {
         for key in keys.filter(|key| is_direct_reply_name(key)) {
             if let Some(name) = Name::new(key).filter(|name| self.has_reply_consumer(name))
-                && !route.replies.contains(&name)
+                && !route.reply_addresses.contains(&name)
             {
-                route.replies.push(name);
+                route.reply_addresses.push(name);
             }
         }
     }
@@ -203,7 +203,7 @@ impl Clients {
         if !consume.no_ack {
             return Err(Refusal::ReplyConsumerAcknowledges);
         }
-        if channel.replies.is_some() {
+        if channel.reply_consumer.is_some() {
             return Err(Refusal::ReplyConsumerExists);
         }
 
@@ -214,7 +214,7 @@ impl Clients {
             consume.consumer_tag
         };
         self.reply_consumers.insert(name.clone(), key);
-        channel.replies = Some(Box::new(DirectReplyConsumer {
+        channel.reply_consumer = Some(Box::new(DirectReplyConsumer {
             consumer_tag: consumer_tag.clone(),
             name,
         }));

@@ -77,7 +77,7 @@ impl Shard {
             .clients
             .channels
             .get_mut(&key)
-            .and_then(|channel| channel.blocked.take())
+            .and_then(|channel| channel.blocked_requests.take())
         else {
             return;
         };
@@ -119,7 +119,7 @@ impl Shard {
 
         self.unregister_client(cx.log, connection);
         self.streams.close_stream_client(cx, connection);
-        for queue in state.owned {
+        for queue in state.exclusive_queues {
             self.delete_queue(cx, queue);
         }
     }
@@ -167,11 +167,11 @@ impl Shard {
         // Unacknowledged deliveries return to their queues in any case. They count as failed
         // attempts unless the broker caused the close, the client opted out, or the consumer is a
         // shovel or federation link.
-        let is_excused = self.lockout.excused_channels.remove(&key);
+        let is_excused = self.lockout.failure_exempt_channels.remove(&key);
         let is_plain_requeue = is_excused
             || nacks_on_close
             || channel.link_source.is_some()
-            || channel.link.as_ref().is_some_and(|link| link.releases)
+            || channel.link.as_ref().is_some_and(|link| link.is_detaching)
             || self.clients.is_closed_by_broker(key.connection);
         let settlement = if is_plain_requeue {
             Settlement::Requeue
@@ -200,10 +200,10 @@ impl Shard {
         if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
             self.clients.channel_timers.remove(&(at, key));
         }
-        if let Some(replies) = &channel.replies {
+        if let Some(replies) = &channel.reply_consumer {
             self.clients.reply_consumers.remove(&replies.name);
         }
-        if let Some(blocked) = &channel.blocked {
+        if let Some(blocked) = &channel.blocked_requests {
             self.replays.detach_closed_channel(blocked);
         }
     }
@@ -220,7 +220,7 @@ impl Shard {
             self.delivery_settler()
                 .apply_settlement(cx, delivery, settlement);
         }
-        if let Some(source) = channel.link_source.filter(|source| source.is_released) {
+        if let Some(source) = channel.link_source.filter(|source| source.is_link_deleted) {
             self.end_link_hold(cx, source);
         }
         if let Some(link) = &channel.link
@@ -233,7 +233,7 @@ impl Shard {
         }
 
         if let ChannelMode::Transaction(transaction) = channel.mode {
-            for uncommitted in transaction.settles {
+            for uncommitted in transaction.settlements {
                 self.delivery_settler()
                     .apply_settlement(cx, &uncommitted.delivery, settlement);
             }
@@ -277,7 +277,7 @@ impl Clients {
             is_paused: false,
             dispatch_count: 0,
             channels: BTreeSet::new(),
-            owned: BTreeSet::new(),
+            exclusive_queues: BTreeSet::new(),
             session: None,
             import_queue: None,
         };

@@ -42,7 +42,7 @@ pub(crate) struct Lockout {
     /// When the node was last seen to accept MQTT clients.
     accepted_sessions_at: u64,
     /// The offline sessions whose timers start when the lockout ends.
-    pub(crate) sessions: BTreeSet<QueueId>,
+    pub(crate) paused_sessions: BTreeSet<QueueId>,
     /// The sessions that the broker disconnected while it served other clients. Their disconnect
     /// time is not stored, so the next start or leader begins their timers again, as after a crash.
     pub(crate) interrupted_sessions: BTreeSet<QueueId>,
@@ -55,9 +55,9 @@ pub(crate) struct Lockout {
     /// The user who created a link, by the name of the link's source queue.
     link_creators: Arc<BTreeMap<Name, Name>>,
     /// The auto-delete queues that outlive their last consumer only because of a link.
-    pub(crate) kept_sources: BTreeSet<QueueId>,
+    pub(crate) preserved_link_sources: BTreeSet<QueueId>,
     /// The channels whose deliveries do not count as failed when they close.
-    pub(crate) excused_channels: BTreeSet<ChannelKey>,
+    pub(crate) failure_exempt_channels: BTreeSet<ChannelKey>,
     /// The queues on hold, and for each whether the journal records that.
     holds: BTreeMap<QueueId, bool>,
     /// Whether the feature level allows holds to be written to the journal.
@@ -116,7 +116,7 @@ impl Shard {
 
     /// Puts the session and the queues that a connection consumes from on hold.
     #[doc(hidden)]
-    pub fn hold_queues_of(&mut self, connection: ConnectionId, log: &mut dyn Log) {
+    pub fn hold_connection_queues(&mut self, connection: ConnectionId, log: &mut dyn Log) {
         let consumers = self.clients.consumers_of_connection(connection);
         let mut queues: Vec<_> = consumers.map(|consumer| consumer.queue).collect();
         queues.extend(self.session_of_connection(connection));
@@ -129,7 +129,7 @@ impl Shard {
     /// for lack of a permission or of disk space, so that the close deletes no durable queue and
     /// fails no delivery.
     pub(crate) fn hold_queues_of_channel(&mut self, key: ChannelKey, log: &mut dyn Log) {
-        self.excuse_deliveries(key);
+        self.exempt_from_failure_count(key);
         let consumers = self.clients.consumers_of_channel(key);
         let queues: Vec<_> = consumers.map(|consumer| consumer.queue).collect();
         for id in queues {
@@ -184,22 +184,22 @@ impl Shard {
     /// Keeps the channel's deliveries from counting as failed when it closes. This is used when one
     /// of its consumers has lost its permission.
     #[doc(hidden)]
-    pub fn excuse_deliveries(&mut self, key: ChannelKey) {
+    pub fn exempt_from_failure_count(&mut self, key: ChannelKey) {
         if self.clients.channels.contains_key(&key) {
-            self.lockout.excused_channels.insert(key);
+            self.lockout.failure_exempt_channels.insert(key);
         }
     }
 
     /// Returns the queues and sessions that are protected from deletion: those on hold, the sources
     /// of links, and those whose expiry was postponed because their readers were refused.
     #[doc(hidden)]
-    pub fn holds(&self) -> Vec<QueueId> {
+    pub fn protected_queues(&self) -> Vec<QueueId> {
         let names = self.lockout.link_sources.iter();
         let mut kept: BTreeSet<_> = names
             .filter_map(|name| self.queue_id(name.as_bytes()))
             .chain(self.lockout.link_holds.queues())
             .filter_map(|id| self.queues.by_id.get(&id))
-            .filter(|queue| self.lockout.keeps(queue))
+            .filter(|queue| self.lockout.prevents_deletion(queue))
             .map(|queue| queue.definition.id)
             .collect();
         kept.extend(self.lockout.holds.keys());
@@ -227,8 +227,8 @@ impl Shard {
     /// Ends a hold because the queue has a new consumer or the session's client has returned. The
     /// holds of links stay.
     pub(crate) fn end_hold(&mut self, connection: ConnectionId, id: QueueId, log: &mut dyn Log) {
-        self.lockout.kept_sources.remove(&id);
-        self.lockout.sessions.remove(&id);
+        self.lockout.preserved_link_sources.remove(&id);
+        self.lockout.paused_sessions.remove(&id);
         self.lockout.interrupted_sessions.remove(&id);
         if let Some(is_journaled) = self.lockout.holds.get(&id).copied()
             && !self.lockout.outdated_logins.contains(&connection)
@@ -239,7 +239,7 @@ impl Shard {
 
     /// Deletes a queue whose `x-expires` has passed, unless its clients were locked out meanwhile.
     pub(crate) fn expire_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        self.note_link_creator(id, cx.log);
+        self.record_link_creator(id, cx.log);
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
@@ -252,7 +252,7 @@ impl Shard {
                 // Clients were refused after the queue's last use, so the expiry period restarts
                 // from that time.
                 queue.unused_since = since;
-                self.lockout.users.note_renewal(id, since);
+                self.lockout.users.record_expiry_renewal(id, since);
             }
             None => queue.unused_since = cx.now + RECHECK_DELAY_MS,
         }
@@ -265,7 +265,7 @@ impl Shard {
             return;
         }
         for _ in 0..EXPIRED_PER_CALL {
-            let Some(id) = self.lockout.sessions.pop_first() else {
+            let Some(id) = self.lockout.paused_sessions.pop_first() else {
                 return;
             };
             self.mark_session_offline(cx, id);
@@ -294,7 +294,7 @@ impl Lockout {
         let refused_at = self.users.refused_at(queue.definition.id);
         // The empty name stands for link sources that are not known yet.
         let may_be_source = queue.is_durable() && self.link_sources.contains(&Name::empty());
-        if self.is_active || may_be_source || self.keeps(queue) {
+        if self.is_active || may_be_source || self.prevents_deletion(queue) {
             return None;
         }
         Some(queue.unused_since.max(self.ended_at).max(refused_at))
@@ -302,18 +302,18 @@ impl Lockout {
 
     /// Whether the queue is protected from expiry and auto-deletion, because it is on hold or is
     /// the source of a link.
-    pub(crate) fn keeps(&self, queue: &Queue) -> bool {
+    pub(crate) fn prevents_deletion(&self, queue: &Queue) -> bool {
         let id = queue.definition.id;
         let is_idle_source = || {
             queue.consumers.has_no_consumers() && self.link_sources.contains(&queue.definition.name)
         };
         self.is_on_hold(id)
             || (may_be_deleted_when_unused(queue)
-                && (self.link_holds.has_any(id) || is_idle_source()))
+                && (self.link_holds.is_held(id) || is_idle_source()))
     }
 
     pub(crate) fn has_timers_to_restart(&self) -> bool {
-        !self.sessions.is_empty() && !self.pauses_sessions()
+        !self.paused_sessions.is_empty() && !self.pauses_sessions()
     }
 
     /// Applies a metadata fact, if it concerns a hold or the users of a queue.
@@ -333,13 +333,13 @@ impl Lockout {
         }
     }
 
-    pub(crate) fn forget_queue(&mut self, id: QueueId) {
+    pub(crate) fn remove_queue(&mut self, id: QueueId) {
         self.holds.remove(&id);
-        self.sessions.remove(&id);
+        self.paused_sessions.remove(&id);
         self.interrupted_sessions.remove(&id);
-        self.link_holds.forget_queue(id);
-        self.kept_sources.remove(&id);
-        self.users.forget_queue(id);
+        self.link_holds.remove_queue(id);
+        self.preserved_link_sources.remove(&id);
+        self.users.remove_queue(id);
     }
 
     /// The holds that belong in a checkpoint.
@@ -369,7 +369,7 @@ fn may_be_deleted_when_unused(queue: &Queue) -> bool {
 }
 
 fn key_of_queue(id: QueueId) -> Vec<Name> {
-    vec![Name::cut(id.0.to_string().as_bytes())]
+    vec![Name::truncated_from(id.0.to_string().as_bytes())]
 }
 
 fn queue_of_key(key: &[Name]) -> Option<QueueId> {

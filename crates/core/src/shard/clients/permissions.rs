@@ -69,13 +69,13 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         // The user's queues must not expire only because the broker refuses access to them.
-        self.note_refusal(now, key.connection);
+        self.record_refusal(now, key.connection);
         if let Refusal::Access {
             object: Object::Queue(queue),
             ..
         } = &refusal
         {
-            self.resume_renewals(key.connection, queue);
+            self.resume_expiry_renewals(key.connection, queue);
         }
         self.flush_blocked_channel_requests(&mut cx, key);
         if self.clients.channels.contains_key(&key) {
@@ -119,7 +119,7 @@ impl Shard {
         // deliveries to those.
         for key in keys {
             if let Some(channel) = self.clients.channel_mut(key) {
-                channel.stop_ended_link(key, cx.effects);
+                channel.revoke_credit_if_ended(key, cx.effects);
             }
         }
         self.streams.recheck_stream_permissions(
@@ -163,7 +163,7 @@ impl Shard {
             // The client did not cause this cancellation, so the queue is protected from deletion
             // and the deliveries do not count as failed.
             self.hold_queue(queue.definition.id, cx.log);
-            self.excuse_deliveries(key);
+            self.exempt_from_failure_count(key);
             if !cancel_notify {
                 self.hold_queues_of_channel(key, cx.log);
                 self.refuse_request(cx, key, refusal, NO_METHOD);
@@ -277,7 +277,7 @@ impl PermissionChecker<'_> {
             LinkRequest::Credit { .. }
             | LinkRequest::Annotate { .. }
             | LinkRequest::Release
-            | LinkRequest::Hold
+            | LinkRequest::HoldQueue
             | LinkRequest::Sync => Ok(()),
         }
     }
@@ -327,7 +327,7 @@ impl PermissionChecker<'_> {
     /// and to every exchange and routing key that the message claims to have been published with.
     fn check_import(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
         self.check_exchange_permission(b"", Write)?;
-        for (exchange, key) in self.shard.claims_of_import(publish)? {
+        for (exchange, key) in self.shard.claimed_origins(publish)? {
             self.check_exchange_permission(exchange.as_bytes(), Write)?;
             if self.needs_topic_permission_check(exchange.as_bytes()) {
                 self.check_topic_permission(exchange.as_bytes(), &key, Write)?;
@@ -385,7 +385,7 @@ impl PermissionChecker<'_> {
                 &self.shard.topology,
                 self.key,
                 queue,
-                &Name::cut(link),
+                &Name::truncated_from(link),
             )
         {
             self.check_queue_permission(queue, Configure)?;
@@ -422,7 +422,7 @@ impl PermissionChecker<'_> {
     fn resolve_queue_name(&self, name: &Name) -> Result<Name, Refusal> {
         if name.is_empty()
             && let Some(channel) = self.shard.clients.channels.get(&self.key)
-            && let Some(blocked) = &channel.blocked
+            && let Some(blocked) = &channel.blocked_requests
         {
             for request in blocked.queued.iter().rev() {
                 if let Request::QueueDeclare(declare) = request {
@@ -438,7 +438,7 @@ impl PermissionChecker<'_> {
             .clients
             .channels
             .get(&self.key)
-            .is_some_and(|channel| channel.blocked.is_some())
+            .is_some_and(|channel| channel.blocked_requests.is_some())
     }
 
     fn needs_topic_permission_check(&self, exchange: &[u8]) -> bool {
@@ -461,7 +461,7 @@ impl PermissionChecker<'_> {
         let name = if name.is_empty() {
             Name::from("amq.default")
         } else {
-            Name::cut(name)
+            Name::truncated_from(name)
         };
         Err(self.access_refusal(right, Object::Exchange(name), None))
     }
@@ -481,8 +481,8 @@ impl PermissionChecker<'_> {
         }
         Err(self.access_refusal(
             right,
-            Object::Exchange(Name::cut(exchange)),
-            Some(Name::cut(key)),
+            Object::Exchange(Name::truncated_from(exchange)),
+            Some(Name::truncated_from(key)),
         ))
     }
 

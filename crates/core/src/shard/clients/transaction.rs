@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Chunks, Ranges, Why};
+use menzil_model::fact::{Chunks, Ranges, RemovalReason};
 use menzil_model::{ConnectionId, Fact, Map, QueueId, Sequence};
 
 use crate::api::{ChannelKey, Context, DeliveryContent, Output, Refusal, Reply};
@@ -37,10 +37,10 @@ fn max_transaction_record_bytes(
         .zip(admissions)
         .filter(|(_, admission)| admission.needs_journal_record());
     let bytes = written.map(|(publish, admission)| {
-        let entries = (1 + admission.entries.len() + admission.companions.len()) as u64;
+        let entries = (1 + admission.entries.len() + admission.accompanying_facts.len()) as u64;
         publish.message.total_bytes() + entries * ENTRY_BYTES
     });
-    let settles = transaction.settles.len() as u64 * ENTRY_BYTES;
+    let settles = transaction.settlements.len() as u64 * ENTRY_BYTES;
     Some(bytes.reduce(u64::saturating_add)? + settles)
 }
 
@@ -51,7 +51,7 @@ impl Shard {
         cx: &mut Context<'_>,
         key: ChannelKey,
     ) -> Result<(), Refusal> {
-        self.store_first_offsets(cx.log, key)?;
+        self.store_initial_offsets(cx.log, key)?;
         let transaction = self.clients.take_transaction(key)?;
         self.budget.spend(transaction.weight * COMMIT_STEPS);
         let mut pending = PendingEntries::for_transaction();
@@ -66,13 +66,13 @@ impl Shard {
 
         // A commit that is resent after a change of leader may repeat messages, which are then
         // flagged as redelivered.
-        self.queues.is_resending = self.clients.take_resent_commit(key);
+        self.queues.is_resent_publish = self.clients.take_resent_commit(key);
         let index = self.journal_transaction(cx, &transaction, admissions, &pending);
         self.send_transaction_output(cx, key, &transaction);
-        self.queues.is_resending = false;
+        self.queues.is_resent_publish = false;
 
         self.complete_settlements(cx, key, &transaction);
-        let index = index.max(self.commit_offsets(cx.log, &transaction.settles));
+        let index = index.max(self.commit_offsets(cx.log, &transaction.settlements));
         cx.send_reply(key, false, index, Reply::TxCommitOk);
         Ok(())
     }
@@ -84,8 +84,8 @@ impl Shard {
         key: ChannelKey,
         transaction: &Transaction,
     ) {
-        for message in &transaction.viewed {
-            self.show_message(cx.now, message);
+        for message in &transaction.viewer_messages {
+            self.copy_message_to_viewers(cx.now, message);
         }
         for publish in transaction
             .publishes
@@ -106,7 +106,7 @@ impl Shard {
         for publish in &transaction.publishes {
             self.dispatcher().send_direct_replies(
                 cx,
-                &publish.replies,
+                &publish.reply_addresses,
                 DeliveryContent::Stored(&publish.message),
             );
         }
@@ -120,7 +120,7 @@ impl Shard {
         key: ChannelKey,
         transaction: &Transaction,
     ) {
-        for uncommitted in &transaction.settles {
+        for uncommitted in &transaction.settlements {
             if let Some(slot) = self.clients.channel_slot(key) {
                 self.clients
                     .release_prefetch(&mut self.queues, key, slot, &uncommitted.delivery);
@@ -130,7 +130,7 @@ impl Shard {
                 self.delivery_settler().apply_settlement(
                     cx,
                     &uncommitted.delivery,
-                    uncommitted.verdict,
+                    uncommitted.settlement,
                 );
             }
         }
@@ -189,7 +189,7 @@ impl Shard {
                 self.queues.counters.routed += 1;
             }
             self.queues.count_duplicates(&admission.duplicates);
-            after = after.max(admission.duplicates.after);
+            after = after.max(admission.duplicates.commit_index);
             if !admission.is_accepted() {
                 continue;
             }
@@ -201,7 +201,7 @@ impl Shard {
             let is_written = admission.needs_journal_record();
             let message = Arc::clone(&publish.message);
             let (fact, companions) =
-                admission.into_journal_records(cx, message, Chunks::default(), durable.len());
+                admission.into_facts(cx, message, Chunks::default(), durable.len());
             if is_written {
                 durable.push(fact);
                 durable.extend(companions);
@@ -272,7 +272,7 @@ impl Queues {
         let mut groups: Map<SettlementGroup, Vec<Sequence>> = Map::default();
         let mut order = Vec::new();
         for uncommitted in transaction
-            .settles
+            .settlements
             .iter()
             .filter(|uncommitted| self.is_journaled_with_transaction(uncommitted))
         {
@@ -283,7 +283,7 @@ impl Queues {
 
             let group = SettlementGroup {
                 queue: delivery.queue,
-                settlement: uncommitted.verdict,
+                settlement: uncommitted.settlement,
                 is_durable: queue.index.is_unacked_and_durable(delivery.sequence),
             };
             let sequences = groups.entry(group).or_insert_with(|| {
@@ -300,8 +300,10 @@ impl Queues {
                 is_durable,
             } = group;
             let why = match settlement {
-                Settlement::Acknowledge => Why::Acknowledged,
-                Settlement::Reject | Settlement::Requeue | Settlement::Fail => Why::Rejected,
+                Settlement::Acknowledge => RemovalReason::Acknowledged,
+                Settlement::Reject | Settlement::Requeue | Settlement::Fail => {
+                    RemovalReason::Rejected
+                }
             };
             let ranges: Ranges = sequences_to_ranges(groups.remove(&group).unwrap_or_default());
             let fact = Fact::Settled { queue, ranges, why };
@@ -319,7 +321,7 @@ impl Queues {
     fn is_journaled_with_transaction(&self, uncommitted: &UncommittedSettlement) -> bool {
         let delivery = &uncommitted.delivery;
         let queue = self.by_id.get_by_slot(delivery.queue_slot, delivery.queue);
-        match uncommitted.verdict {
+        match uncommitted.settlement {
             _ if queue.is_some_and(|queue| queue.role.is_stream()) => false,
             Settlement::Acknowledge => true,
             Settlement::Reject => !self.has_dead_letter_exchange(delivery.queue_ref()),
@@ -360,7 +362,7 @@ impl Clients {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
-        for uncommitted in &transaction.settles {
+        for uncommitted in &transaction.settlements {
             channel.deliveries.insert(uncommitted.delivery);
         }
     }
@@ -398,21 +400,23 @@ impl Clients {
         transaction.bytes += publish.message.total_bytes() + entries;
         if transaction.bytes > bytes_max {
             let bytes = transaction.bytes;
-            self.uncount_publish(key);
+            self.undo_publish_count(key);
             return Err(Refusal::TransactionTooLarge { bytes, bytes_max });
         }
         transaction.weight += publish.transaction_weight();
         if let Some(limit) = settings.rules.transaction_messages_max
             && transaction.weight > limit
         {
-            self.uncount_publish(key);
+            self.undo_publish_count(key);
             let what = "uncommitted messages (each counts once for every 8 queues or sessions \
                         that it reaches; commit more often, or raise tx_messages_max)";
             return Err(Refusal::LimitReached { what, limit });
         }
 
-        if publish.is_viewed {
-            transaction.viewed.push(Arc::clone(&publish.message));
+        if publish.has_viewers {
+            transaction
+                .viewer_messages
+                .push(Arc::clone(&publish.message));
         }
         transaction.publishes.push(publish);
         Ok(())

@@ -4,7 +4,7 @@
 //! consumer gets it. The mark is normally only in memory. It is journaled if the move has to wait
 //! or the broker stops, so that the entry is not delivered again after a restart.
 
-use menzil_model::fact::{Range, Why};
+use menzil_model::fact::{Range, RemovalReason};
 use menzil_model::{QueueId, Sequence};
 
 use super::DeadLetterRoute;
@@ -63,13 +63,18 @@ impl Queues {
 
         let ranges = sequences_to_ranges(sequences);
         queue.index.take_for_dead_letter(&ranges);
-        if let Some(groups) = &mut queue.groups {
+        if let Some(groups) = &mut queue.message_groups {
             groups.remove_entries_in_ranges(&ranges);
         }
     }
 
     /// Applies the journal record that marks entries as waiting to be dead-lettered.
-    pub(crate) fn apply_pending_dead_letters(&mut self, id: QueueId, why: Why, ranges: &[Range]) {
+    pub(crate) fn apply_pending_dead_letters(
+        &mut self,
+        id: QueueId,
+        why: RemovalReason,
+        ranges: &[Range],
+    ) {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
@@ -78,7 +83,7 @@ impl Queues {
         };
 
         let sequences = queue.index.take_for_dead_letter(ranges);
-        if let Some(groups) = &mut queue.groups {
+        if let Some(groups) = &mut queue.message_groups {
             groups.remove_entries_in_ranges(ranges);
         }
         let pending_letters = queue.pending_dead_letters.get_or_insert_default();
@@ -217,8 +222,8 @@ impl Queues {
     ) {
         let limits = DiskReadLimits {
             messages: READ_MESSAGES_MAX,
-            bytes: self.content.disk_read_batch_bytes(),
-            below: Sequence(u64::MAX),
+            bytes: self.content_memory.disk_read_batch_bytes(),
+            end_sequence: Sequence(u64::MAX),
         };
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;

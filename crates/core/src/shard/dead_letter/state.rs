@@ -91,7 +91,7 @@ impl DeadLetterState {
     }
 
     /// Whether a nack for the connection waits for dead-letter copies.
-    pub(crate) fn holds_nack_of(&self, connection: ConnectionId) -> bool {
+    pub(crate) fn has_deferred_nack_for(&self, connection: ConnectionId) -> bool {
         self.held_nacks
             .values()
             .any(|nack| nack.channel.connection == connection)
@@ -296,7 +296,7 @@ impl DeadLetterState {
         self.schedule_dead_letter_copies(
             queues,
             monitoring,
-            &admission.dead_letters,
+            &admission.dead_lettered_by,
             &publish.message,
             publish.persistent,
             nack_id,

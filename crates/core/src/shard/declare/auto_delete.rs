@@ -42,7 +42,7 @@ impl Shard {
 pub(crate) fn transient_binding_marker(exchange: ExchangeId) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
-        key: vec![Name::cut(exchange.to_string().as_bytes())],
+        key: vec![Name::truncated_from(exchange.to_string().as_bytes())],
         value: Some("true".into()),
     }
 }

@@ -315,7 +315,7 @@ impl Shard {
             Definition::Queue(declare) => {
                 let is_new = self.topology.queue(declare.queue.as_bytes()).is_none();
                 if is_new {
-                    self.new_queue(&mut cx, declare)?;
+                    self.create_queue_unchecked(&mut cx, declare)?;
                 }
                 is_new
             }

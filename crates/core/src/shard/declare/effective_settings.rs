@@ -83,7 +83,7 @@ impl Setting {
 
     fn from_argument(key: &[u8], value: Value<'_>) -> Self {
         Self {
-            key: Name::cut(key),
+            key: Name::truncated_from(key),
             value: SettingValue::new(value),
             origin: SettingOrigin::Argument,
         }
@@ -114,7 +114,7 @@ fn effective_settings_of_queue(
     name: &Name,
     definition: &QueueDefinition,
 ) -> Vec<Setting> {
-    let kind = ObjectKind::of_queue(definition);
+    let kind = ObjectKind::for_queue(definition);
     let arguments = &definition.arguments;
     let mut policy_values = policies.effective_values(kind, name.as_bytes());
     policy_values.retain(|policy| {

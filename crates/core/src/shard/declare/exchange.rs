@@ -332,7 +332,7 @@ fn check_arguments(arguments: &Table, object: &Object) -> Result<(), Refusal> {
             (b"alternate-exchange", _) => {
                 return Err(Refusal::InvalidType {
                     object: object.clone(),
-                    argument: Name::cut(name),
+                    argument: Name::truncated_from(name),
                     kind: value.type_name(),
                 });
             }

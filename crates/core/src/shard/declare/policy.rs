@@ -30,7 +30,7 @@ const OBJECTS_PER_CALL_MIN: usize = 10;
 
 /// The maximum number of entries that a length limit drops in one call, or for one publish in
 /// addition to the entries that it displaces.
-pub(crate) const DROPPED_PER_CALL: usize = 10_000;
+pub(crate) const DROPS_PER_CALL_MAX: usize = 10_000;
 
 /// The queues and exchanges whose settings have not been recomputed since policies changed.
 #[derive(Debug, Default)]
@@ -157,7 +157,11 @@ impl Shard {
     /// Returns the queue's name if these policies would lower a length limit that drops its
     /// messages.
     #[doc(hidden)]
-    pub fn name_if_trimmed(&self, id: QueueId, policies: &PoliciesView) -> Option<Name> {
+    pub fn queue_name_if_limit_lowered(
+        &self,
+        id: QueueId,
+        policies: &PoliciesView,
+    ) -> Option<Name> {
         let queue = self.queues.by_id.get(&id)?;
         let settings = effective_queue_settings(&queue.definition, &policies.0);
         let old = &queue.settings;
@@ -207,9 +211,9 @@ impl Shard {
                     );
                     // The policy may have given the queue an expiry. Its users must then be stored,
                     // and it must be protected if one of its readers can no longer log in.
-                    self.journal_users(id, cx.log);
+                    self.journal_queue_users(id, cx.log);
                     self.hold_for_outdated_logins(id, cx.log);
-                    self.drop_overflow(cx, id, DROPPED_PER_CALL);
+                    self.drop_overflow(cx, id, DROPS_PER_CALL_MAX);
                     // Looking for one entry is enough to learn whether the queue is still over its
                     // limit.
                     let excess = self.queues.find_overflow_entries(

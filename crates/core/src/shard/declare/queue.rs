@@ -3,7 +3,9 @@
 //! Replies wait for the commit of `topology_index`, the journal index of the latest change to the
 //! topology, so that a client never sees a durable change that a crash could undo.
 
-use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition, Why};
+use menzil_model::fact::{
+    Binding, Destination, ExchangeDefinition, QueueDefinition, RemovalReason,
+};
 use menzil_model::{Fact, Name, QueueId, Table, Value};
 
 use super::exchange::{
@@ -17,7 +19,7 @@ use crate::arguments::{
     ArgumentTarget, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
 };
 use crate::delivery::Consumer;
-use crate::mqtt::GROUP_PREFIX;
+use crate::mqtt::SHARED_QUEUE_PREFIX;
 use crate::queue::{Queue, Settings, arguments_compared_on_redeclare, queue_type};
 use crate::retention::ReplayRequester;
 use crate::shard::clients::direct_reply::is_direct_reply_name;
@@ -93,7 +95,7 @@ impl Shard {
         };
         self.queues.counters.queues_declared += 1;
         // Remember that this user has declared the queue, without counting the user as a reader.
-        self.note_user(key, id, false, cx.log);
+        self.record_queue_user(key, id, false, cx.log);
         // A shovel that reads a stream is told how many messages it has yet to read.
         let backlog = self
             .streams
@@ -153,18 +155,18 @@ impl Shard {
         key: ChannelKey,
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
-        // `new_queue` validates too, but an invalid declaration must be reported before the queue
+        // `create_queue_unchecked` validates too, but an invalid declaration must be reported before the queue
         // limit.
         check_new_queue(declare)?;
         self.settings.rules.check_queue(declare)?;
         self.check_room_for_queue(0, &declare.queue)?;
-        let id = self.new_queue(cx, declare)?;
+        let id = self.create_queue_unchecked(cx, declare)?;
         if declare.exclusive
             && let Some(queue) = self.queues.by_id.get_mut(&id)
         {
             queue.owner = Some(key.connection);
             if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
-                connection.owned.insert(id);
+                connection.exclusive_queues.insert(id);
             }
             self.record_queue_owner(cx.log, key.connection, id);
         }
@@ -172,7 +174,7 @@ impl Shard {
     }
 
     /// Creates a queue that does not exist yet. The caller has checked `max-queues`.
-    pub(crate) fn new_queue(
+    pub(crate) fn create_queue_unchecked(
         &mut self,
         cx: &mut Context<'_>,
         declare: &QueueDeclare,
@@ -252,7 +254,7 @@ impl Shard {
             .owner
             .and_then(|owner| self.clients.connections.get_mut(&owner))
         {
-            connection.owned.remove(&id);
+            connection.exclusive_queues.remove(&id);
         }
 
         let has_links = self.links.on_queue_deleted(id);
@@ -298,13 +300,13 @@ impl Shard {
         let ranges = queue.index.ready_sequence_ranges();
         let message_count = queue.index.ready_count();
         let durable = queue.definition.durable;
-        self.audit_queue(cx, key.connection, "queue.purged", id, message_count);
+        self.audit_queue_action(cx, key.connection, "queue.purged", id, message_count);
         let mut after = self.topology_index;
         if message_count > 0 {
             let fact = Fact::Settled {
                 queue: id,
                 ranges,
-                why: Why::Purged,
+                why: RemovalReason::Purged,
             };
             after = after.max(self.journal_and_apply(cx, fact, durable));
         }
@@ -508,7 +510,7 @@ pub(crate) fn generate_name_if_empty(declare: &mut QueueDeclare) -> Result<bool,
 
     let prefix = prefix.as_deref().unwrap_or(b"amq.gen");
     if prefix.len() > NAME_PREFIX_BYTES_MAX {
-        return Err(Refusal::NamePrefixTooLong(Name::cut(prefix)));
+        return Err(Refusal::NamePrefixTooLong(Name::truncated_from(prefix)));
     }
     declare.queue = generated_name([prefix, b"-"].concat(), declare.entropy);
     Ok(true)
@@ -591,7 +593,7 @@ pub(crate) fn build_queue_definition(id: QueueId, declare: &QueueDeclare) -> Que
 /// Validates the declaration of a new queue.
 pub(crate) fn check_new_queue(declare: &QueueDeclare) -> Result<(), Refusal> {
     // This prefix is reserved for the queues of MQTT shared subscriptions.
-    if declare.queue.as_bytes().starts_with(GROUP_PREFIX) {
+    if declare.queue.as_bytes().starts_with(SHARED_QUEUE_PREFIX) {
         return Err(Refusal::ReservedPrefix(Object::Queue(
             declare.queue.clone(),
         )));

@@ -102,7 +102,7 @@ impl Shard {
         let mut to_requeue = channel.deliveries.take_leaving_placeholders(has_timed_out);
         // A delivery that was settled in an uncommitted transaction still times out.
         if let ChannelMode::Transaction(transaction) = &mut channel.mode {
-            for uncommitted in &mut transaction.settles {
+            for uncommitted in &mut transaction.settlements {
                 if has_timed_out(&uncommitted.delivery) {
                     to_requeue.push(uncommitted.delivery.take_leaving_placeholder());
                 }

@@ -51,7 +51,7 @@ impl Shard {
         // A crash loses the `no-ack` deliveries in transit. A client that can continue on the next
         // leader would not notice the loss, so these deliveries count as transient messages.
         self.queues.has_transient_messages |=
-            consume.no_ack && self.client_of(key.connection).is_some();
+            consume.no_ack && self.resumable_client_id(key.connection).is_some();
         if queue.as_bytes() == DIRECT_REPLY_TO {
             // Replicate the reply address, so that the next leader can restore it.
             self.record_channel_extras(cx.log, key, Some(reply_address(&consume)));
@@ -101,7 +101,7 @@ impl Shard {
         let exclusive = exclusive && !queue.is_single_active_quorum() && stream_options.is_none();
         let forbids_exclusive =
             queue.consumers.is_single_active_consumer() || !queue.consumers.has_no_consumers();
-        if queue.exclusive_consumer || (exclusive && forbids_exclusive) {
+        if queue.has_exclusive_consumer || (exclusive && forbids_exclusive) {
             return Err(Refusal::ExclusiveUse(name));
         }
 
@@ -134,13 +134,13 @@ impl Shard {
         // A generated tag can report the consumer's starting position in a stream. `tag_index` is
         // the journal index that the reply must then wait for, and otherwise 0.
         let (tag, tag_index) = if consumer_tag.is_empty() {
-            self.position_tag(cx, id, &arguments, stream_options.as_ref(), consume.entropy)
+            self.stream_position_tag(cx, id, &arguments, stream_options.as_ref(), consume.entropy)
                 .unwrap_or_else(|| (generated_name("amq.ctag-", consume.entropy), 0))
         } else {
             (consumer_tag, 0)
         };
 
-        let link = forwarding::link_of_consumer(&arguments);
+        let link = forwarding::consumer_link_hash(&arguments);
         let reader = stream_options
             .as_ref()
             .and_then(|options| options.name.as_ref());
@@ -169,7 +169,7 @@ impl Shard {
             unsettled: 0,
             last_served: 0,
             ack_timeout: timeout.map(|timeout| Box::new(AckTimeout::new(timeout))),
-            ids,
+            id_generator: ids,
             arguments,
         };
         let recipient = self.register_consumer(consumer_id, consumer);
@@ -184,7 +184,7 @@ impl Shard {
         self.record_queue_consumer(cx.log, id);
         self.update_hold_for_consumer(key, id, cx.log);
         // Remember the user as a reader, so that the queue is put on hold if the user loses access.
-        self.note_user(key, id, true, cx.log);
+        self.record_queue_user(key, id, true, cx.log);
         if let Some(arguments) = stream_options {
             self.streams.add_stream_consumer(
                 &self.queues,
@@ -225,7 +225,7 @@ impl Shard {
         };
         if let Some(queue) = self.queues.by_id.get_mut(&queue_id) {
             queue.consumers.add(recipient, priority);
-            queue.exclusive_consumer = exclusive;
+            queue.has_exclusive_consumer = exclusive;
         }
         recipient
     }
@@ -243,7 +243,7 @@ impl Shard {
             && let Some(channel) = self.clients.channels.get_mut(&key)
             && let Some(source) = &mut channel.link_source
         {
-            source.is_released = true;
+            source.is_link_deleted = true;
         }
 
         let channel = self.clients.channels.get(&key);
@@ -271,7 +271,7 @@ impl Shard {
         if !self.lockout.is_on_hold(consumer.queue) {
             // A queue remembers only a few users, so this reader may have been displaced since the
             // consumer began. Record it again.
-            self.note_user(consumer.channel, consumer.queue, true, cx.log);
+            self.record_queue_user(consumer.channel, consumer.queue, true, cx.log);
         }
 
         self.hold_link_source(consumer.channel, cx.log);
@@ -282,24 +282,24 @@ impl Shard {
             return;
         };
         queue.consumers.remove(id);
-        if let Some(groups) = &mut queue.groups {
+        if let Some(groups) = &mut queue.message_groups {
             groups.remove_consumer(id);
         }
 
         if consumer.exclusive {
-            queue.exclusive_consumer = false;
+            queue.has_exclusive_consumer = false;
         }
         if queue.consumers.has_no_consumers() {
             queue.unused_since = cx.now;
             let is_kept =
                 (is_interrupted && queue.is_durable()) || self.lockout.is_on_hold(consumer.queue);
             if queue.definition.auto_delete && !is_kept {
-                if !self.lockout.keeps(queue) {
+                if !self.lockout.prevents_deletion(queue) {
                     self.delete_queue(cx, consumer.queue);
                     return;
                 }
                 // A link still needs the queue, so its deletion is postponed.
-                self.lockout.kept_sources.insert(consumer.queue);
+                self.lockout.preserved_link_sources.insert(consumer.queue);
             }
             // The journaled watermark runs ahead of deliveries. Record the exact position now, so
             // that a crash does not flag undelivered messages as redelivered.

@@ -86,7 +86,7 @@ impl Shard {
             // The queue was deleted during the read, and a `basic.get` may still wait for it.
             self.resume_blocked_basic_gets(cx, id);
         }
-        let Some(reservation) = self.clients.reservations.remove(&id) else {
+        let Some(reservation) = self.clients.credit_reservations.remove(&id) else {
             return;
         };
 
@@ -102,8 +102,8 @@ impl Shard {
         );
         let mut was_full = false;
         if let Some(channel) = self.clients.channels.get_mut(&key) {
-            was_full = !channel.has_prefetch_room();
-            channel.reserved.retain(|queue| *queue != id);
+            was_full = !channel.has_prefetch_capacity();
+            channel.prefetch_reservations.retain(|queue| *queue != id);
         }
 
         if let Some(slot) = self.queues.by_id.slot_of(&id) {
@@ -184,7 +184,7 @@ impl Clients {
             && let Some(channel) = self.channels.get_mut(&key)
             && channel.prefetch_channel != 0
         {
-            channel.reserved.push(id);
+            channel.prefetch_reservations.push(id);
         }
     }
 
@@ -200,7 +200,7 @@ impl Clients {
         let is_shared = self
             .consumers_of_connection(key.connection)
             .any(|consumer| consumer.queue != id);
-        if !is_shared || self.reservations.contains_key(&id) {
+        if !is_shared || self.credit_reservations.contains_key(&id) {
             return false;
         }
 
@@ -213,7 +213,7 @@ impl Clients {
         // Reserve one disk read's worth, but no more than the queue holds or the connection has
         // left. The next message is always covered.
         let credit_bytes = queues
-            .content
+            .content_memory
             .disk_read_batch_bytes()
             .min(ready_bytes)
             .min(u64::try_from(connection.credit).unwrap_or(0))
@@ -223,7 +223,7 @@ impl Clients {
             channel: key,
             credit_bytes,
         };
-        self.reservations.insert(id, reservation);
+        self.credit_reservations.insert(id, reservation);
         true
     }
 }

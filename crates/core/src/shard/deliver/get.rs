@@ -16,7 +16,7 @@ use crate::delivery::{BlockedRequests, ChannelBlockReason, Delivery};
 use crate::memory::SlotIndex;
 use crate::queue::{MessageGroupKey, MessageLoadState};
 use crate::shard::clients::method_ids::NO_METHOD;
-use crate::shard::monitoring::Recipient;
+use crate::shard::monitoring::DeliveryRecipient;
 use crate::shard::queues::QueueRef;
 use crate::shard::{Clients, Queues, Shard};
 use crate::statistics::DeliveryCounters;
@@ -62,7 +62,7 @@ impl Shard {
                 if queue.settings.expires.is_some() && !queue.definition.auto_delete {
                     self.end_hold(key.connection, id, cx.log);
                 }
-                self.note_user(key, id, true, cx.log);
+                self.record_queue_user(key, id, true, cx.log);
             }
         }
 
@@ -133,7 +133,7 @@ impl Shard {
             return GetStatus::MustWait;
         }
 
-        if queue.groups.is_some() {
+        if queue.message_groups.is_some() {
             return match self.find_entry_of_unassigned_group(cx, id, slot) {
                 MessageGroupSearchResult::Nothing => GetStatus::Empty,
                 MessageGroupSearchResult::Pending => GetStatus::MustWait,
@@ -195,7 +195,7 @@ impl Shard {
         if let Some(recorder) = self.monitoring.recorder_mut()
             && let Some(connection) = self.clients.connections.get(&key.connection)
         {
-            let recipient = Recipient::of_get(key, &connection.user, no_ack);
+            let recipient = DeliveryRecipient::for_basic_get(key, &connection.user, no_ack);
             recorder.record_delivery((id, item.sequence), &recipient, item.redelivered);
         }
 
@@ -280,8 +280,8 @@ impl Shard {
     ) {
         let is_selected = |key: &&ChannelKey| {
             let channel = self.clients.channels.get(key);
-            let blocked = channel.and_then(|channel| channel.blocked.as_ref());
-            blocked.is_some_and(|blocked| should_resume(key, &blocked.waiting))
+            let blocked = channel.and_then(|channel| channel.blocked_requests.as_ref());
+            blocked.is_some_and(|blocked| should_resume(key, &blocked.reason))
         };
         let keys: Vec<ChannelKey> = self
             .clients
@@ -298,12 +298,12 @@ impl Shard {
                 .clients
                 .channels
                 .get_mut(&key)
-                .and_then(|channel| channel.blocked.take())
+                .and_then(|channel| channel.blocked_requests.take())
             else {
                 continue;
             };
 
-            if let ChannelBlockReason::Get { queue, no_ack } = blocked.waiting {
+            if let ChannelBlockReason::Get { queue, no_ack } = blocked.reason {
                 self.answer_basic_get(cx, key, queue, no_ack);
             }
             // The request that blocked the channel counts as executed only now. A client that
@@ -322,7 +322,7 @@ impl Clients {
         self.blocked_channels
             .iter()
             .filter(|key| key.connection == connection)
-            .filter_map(|key| self.channels.get(key)?.blocked.as_ref())
+            .filter_map(|key| self.channels.get(key)?.blocked_requests.as_ref())
             .map(|blocked| blocked.queued_bytes)
             .reduce(|sum, bytes| sum + bytes)
     }
@@ -331,8 +331,8 @@ impl Clients {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
-        channel.blocked = Some(BlockedRequests {
-            waiting,
+        channel.blocked_requests = Some(BlockedRequests {
+            reason: waiting,
             queued: std::collections::VecDeque::new(),
             queued_bytes: 0,
         });

@@ -96,7 +96,11 @@ impl Shard {
     ) -> MessageGroupSearchResult {
         let queue_ref = QueueRef { id, slot };
         let next_step = |queues: &Queues, _: &Clients| {
-            let groups = queues.by_id.get_by_ref(queue_ref)?.groups.as_deref()?;
+            let groups = queues
+                .by_id
+                .get_by_ref(queue_ref)?
+                .message_groups
+                .as_deref()?;
             Some(groups.next_unassigned_group_step())
         };
         let found = self.queues.find_deliverable_entry(
@@ -136,7 +140,7 @@ impl Shard {
             MessageLoadState::InMemory => {}
             MessageLoadState::Loading => return false,
             MessageLoadState::OnDisk => {
-                let groups = queue.groups.as_deref();
+                let groups = queue.message_groups.as_deref();
                 let sequences = groups.map(|groups| {
                     groups.waiting_entries_from(sequence, group, GROUP_READ_MESSAGES_MAX)
                 });
@@ -182,8 +186,8 @@ impl Queues {
     ) {
         let limits = DiskReadLimits {
             messages: READ_MESSAGES_MAX,
-            bytes: self.content.disk_read_batch_bytes(),
-            below: Sequence(u64::MAX),
+            bytes: self.content_memory.disk_read_batch_bytes(),
+            end_sequence: Sequence(u64::MAX),
         };
         let queue = self.by_id.get_by_slot_mut(slot, id);
         let requests = queue.map(|queue| queue.index.plan_disk_reads_for(sequences, limits));
@@ -248,7 +252,7 @@ impl Queues {
             !queue.consumers.is_single_active_consumer()
                 || eligible.any(|recipient| recipient.consumer == consumer)
         };
-        let groups = queue.groups.as_deref()?;
+        let groups = queue.message_groups.as_deref()?;
         Some(groups.next_dispatch_step(|consumer| {
             let state = clients.consumers.get(&consumer);
             state.is_some_and(|state| lookup.can_accept_delivery(state)) && is_eligible(consumer)
@@ -316,7 +320,7 @@ impl Queues {
         queue_ref: QueueRef,
         range: Range,
     ) -> Option<MessageGroupSearchResult> {
-        let memory_limit = self.content.queue_memory_limit(true);
+        let memory_limit = self.content_memory.queue_memory_limit(true);
         let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
             return Some(MessageGroupSearchResult::Nothing);
         };
@@ -326,7 +330,8 @@ impl Queues {
             .index
             .first_ready_in_range(range)
             .and_then(|found| queue.index.ready_entry_with_message(found));
-        let (Some((item, message, load_state)), Some(groups)) = (entry, &mut queue.groups) else {
+        let (Some((item, message, load_state)), Some(groups)) = (entry, &mut queue.message_groups)
+        else {
             return Some(MessageGroupSearchResult::Nothing);
         };
 
@@ -361,11 +366,11 @@ impl Queues {
         group: MessageGroupKey,
         holder: Option<ConsumerId>,
     ) -> Option<MessageGroupSearchResult> {
-        let memory_limit = self.content.queue_memory_limit(true);
+        let memory_limit = self.content_memory.queue_memory_limit(true);
         let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
             return Some(MessageGroupSearchResult::Nothing);
         };
-        let Some(groups) = &mut queue.groups else {
+        let Some(groups) = &mut queue.message_groups else {
             return Some(MessageGroupSearchResult::Nothing);
         };
         queue.index.reencode_excess_entries();

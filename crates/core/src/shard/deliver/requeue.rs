@@ -5,8 +5,8 @@
 //! many of those failed. Only failures count toward the delivery limit. *Annotations* are headers
 //! that an AMQP 1.0 consumer adds to a message when it returns it.
 
-use menzil_amqp1_codec::{delivery_time_ms, with_kept_annotations, write_kept_headers};
-use menzil_model::fact::{Returned, Why};
+use menzil_amqp1_codec::{delivery_time_ms, with_exact_annotations, write_annotation_headers};
+use menzil_model::fact::{RemovalReason, Returned};
 use menzil_model::table::write_value;
 use menzil_model::wire::Writer;
 use menzil_model::{DeliveryTag, Fact, Message, Properties, QueueId, Sequence, Table, Value};
@@ -151,7 +151,7 @@ impl Queues {
             has_failed,
         };
         // Earlier requeues are still deferred, and this one must not overtake them.
-        if queue.requeuing.is_some() {
+        if queue.deferred_requeues.is_some() {
             queue.defer_requeue(requeue, now);
             return;
         }
@@ -174,7 +174,7 @@ impl Queues {
         slot: SlotIndex,
     ) -> bool {
         while let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
-            && queue.requeuing.is_some()
+            && queue.deferred_requeues.is_some()
         {
             if !self.over_limit.try_spend_requeue_budget() {
                 queue.index.compact_requeued_entries();
@@ -252,9 +252,9 @@ impl Queues {
         };
 
         let failed = if has_failed {
-            item.failed.saturating_add(1)
+            item.failed_count.saturating_add(1)
         } else {
-            item.failed
+            item.failed_count
         };
         let limit = queue.settings.delivery_limit;
         if limit.is_some_and(|limit| u64::from(failed) > limit) {
@@ -265,7 +265,11 @@ impl Queues {
                     DeadLetterReason::DeliveryLimit,
                 );
             } else {
-                self.settle(QueueRef { id, slot }, sequence, Why::DeliveryLimit);
+                self.settle(
+                    QueueRef { id, slot },
+                    sequence,
+                    RemovalReason::DeliveryLimit,
+                );
                 monitoring.record_discard(self, id, DiscardReason::DeliveryLimit, 1);
                 if let Some(recorder) = monitoring.recorder_mut() {
                     recorder.record_drop(id, sequence.0..=sequence.0, "the delivery limit");
@@ -288,9 +292,9 @@ impl Queues {
         let returned = Returned {
             sequence,
             failed,
-            acquired: item.acquired.saturating_add(1),
+            acquired: item.acquired_count.saturating_add(1),
             ready_at,
-            group: match &queue.groups {
+            group: match &queue.message_groups {
                 Some(groups) if ready_at.is_some() => groups.group_of_unacked(sequence),
                 Some(_) | None => None,
             },
@@ -309,7 +313,7 @@ pub(crate) fn properties_with_delivery_count(
     item: &QueueItem,
     message: &Message,
 ) -> Option<Vec<u8>> {
-    (item.acquired > 0).then(|| with_delivery_count_headers(item, message, None))
+    (item.acquired_count > 0).then(|| with_delivery_count_headers(item, message, None))
 }
 
 /// Returns a delivery's properties, with delivery counts and headers that consumers added.
@@ -321,7 +325,7 @@ pub(crate) fn properties_for_delivery(
     item: &QueueItem,
     message: &Message,
 ) -> Option<Vec<u8>> {
-    (item.acquired > 0)
+    (item.acquired_count > 0)
         .then(|| with_delivery_count_headers(item, message, queue.annotations_of(item.sequence)))
 }
 
@@ -352,10 +356,10 @@ fn with_delivery_count_headers(
     annotations: Option<&Table>,
 ) -> Vec<u8> {
     let mut headers = Vec::new();
-    write_count_header(&mut headers, "x-acquired-count", item.acquired);
+    write_count_header(&mut headers, "x-acquired-count", item.acquired_count);
     // A count that a client has written is overwritten, so that it is not mistaken for the queue's.
-    if item.failed > 0 || has_delivery_count_header(message, annotations) {
-        write_count_header(&mut headers, "x-delivery-count", item.failed);
+    if item.failed_count > 0 || has_delivery_count_header(message, annotations) {
+        write_count_header(&mut headers, "x-delivery-count", item.failed_count);
     }
 
     match annotations {
@@ -366,9 +370,9 @@ fn with_delivery_count_headers(
 
 /// The properties of a message with more headers, and with the annotations that consumers added.
 fn annotated_properties(message: &Message, mut headers: Vec<u8>, annotations: &Table) -> Vec<u8> {
-    write_kept_headers(annotations, &mut headers);
+    write_annotation_headers(annotations, &mut headers);
     let properties = death::with_headers(message.properties(), &headers);
-    with_kept_annotations(properties, annotations)
+    with_exact_annotations(properties, annotations)
 }
 
 fn write_count_header(headers: &mut Vec<u8>, name: &str, count: u16) {

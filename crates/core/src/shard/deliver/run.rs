@@ -48,7 +48,7 @@ impl DeliveryTarget<'_> {
         // Some deliveries need work for each message: a shovel gets message identifiers (`ids`), an
         // AMQP 1.0 link may limit the size, and monitoring may trace the message.
         if count_max < RUN_MESSAGES_MIN
-            || self.consumer.ids.is_some()
+            || self.consumer.id_generator.is_some()
             || self.channel.has_size_limit()
             || (shard.monitoring.observes_deliveries()
                 && shard

@@ -3,7 +3,7 @@
 //! To *settle* a delivery is to end its unacknowledged state. This frees its prefetch capacity, and
 //! removes, dead-letters or requeues its *entry*, the message's place in the queue.
 
-use menzil_model::fact::Why;
+use menzil_model::fact::RemovalReason;
 use menzil_model::{DeliveryTag, Sequence};
 
 use crate::api::{ChannelKey, Context, Refusal, Rejection, Reply};
@@ -67,7 +67,7 @@ impl DeliverySettler<'_> {
         }
 
         if let Some(recorder) = self.monitoring.recorder_mut() {
-            recorder.record_delivery_tags(channel, tags);
+            recorder.record_acknowledged_tags(channel, tags);
         }
         let mut remaining_tags = tags.iter();
         let mut next = take_next_delivery(channel, &mut remaining_tags)?;
@@ -88,8 +88,8 @@ impl DeliverySettler<'_> {
                     .get_by_slot_mut(recipient.slot, recipient.consumer)
             });
             let mut settled = SettleContext {
-                releases: &mut self.queues.releases,
-                pool: &mut self.queues.pool,
+                releases: &mut self.queues.pending_releases,
+                pool: &mut self.queues.message_pool,
                 settle_batch: &mut self.queues.settle_batch,
             };
             let mut delivery = first;
@@ -140,7 +140,7 @@ impl DeliverySettler<'_> {
             };
             // The queue may be able to deliver again, because prefetch capacity or a message group
             // was freed.
-            let frees_group = queue.is_some_and(|queue| queue.groups.is_some());
+            let frees_group = queue.is_some_and(|queue| queue.message_groups.is_some());
             if consumer.is_some() || frees_group {
                 self.queues
                     .schedule_queue_at_slot(first.queue, first.queue_slot);
@@ -225,9 +225,9 @@ impl DeliverySettler<'_> {
             channel.acknowledged += 1;
         }
         if let ChannelMode::Transaction(transaction) = &mut channel.mode {
-            transaction.settles.push(UncommittedSettlement {
+            transaction.settlements.push(UncommittedSettlement {
                 delivery: *delivery,
-                verdict: settlement,
+                settlement,
             });
             return;
         }
@@ -259,7 +259,7 @@ impl DeliverySettler<'_> {
         match settlement {
             Settlement::Acknowledge => {
                 self.queues
-                    .settle(queue, delivery.sequence, Why::Acknowledged);
+                    .settle(queue, delivery.sequence, RemovalReason::Acknowledged);
             }
             Settlement::Reject if self.queues.has_dead_letter_exchange(queue) => {
                 self.queues.mark_for_dead_letter(
@@ -268,7 +268,10 @@ impl DeliverySettler<'_> {
                     DeadLetterReason::Rejected,
                 );
             }
-            Settlement::Reject => self.queues.settle(queue, delivery.sequence, Why::Rejected),
+            Settlement::Reject => {
+                self.queues
+                    .settle(queue, delivery.sequence, RemovalReason::Rejected)
+            }
             // The last argument says whether the delivery counts as failed.
             Settlement::Requeue => self
                 .queues
@@ -327,7 +330,7 @@ impl Clients {
             return;
         };
 
-        let was_full = !channel.has_prefetch_room();
+        let was_full = !channel.has_prefetch_capacity();
         channel.consumer_unacked -= 1;
         if was_full {
             self.schedule_channel_queues(queues, key);

@@ -17,7 +17,7 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Entry, Published, Ranges, Why};
+use menzil_model::fact::{Entry, Published, Ranges, RemovalReason};
 use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 
 use crate::api::Context;
@@ -309,8 +309,8 @@ impl Shard {
         };
         if route.publish.has_no_recipients() && !route.publish.retain {
             self.drop_unroutable_delayed(cx, id, item, message);
-            if route.publish.is_viewed {
-                self.show_message(cx.now, &route.publish.message);
+            if route.publish.has_viewers {
+                self.copy_message_to_viewers(cx.now, &route.publish.message);
             }
             return DelayedRoutingResult::Removed;
         }
@@ -362,7 +362,7 @@ impl Shard {
             publish,
             None,
         );
-        let removal = build_settlement_record(id, item.sequence, Why::Acknowledged);
+        let removal = build_settlement_fact(id, item.sequence, RemovalReason::Acknowledged);
         let source_changes = if remaining.is_empty() {
             self.queues.counters.undelayed += 1;
             SourceChanges {
@@ -435,7 +435,7 @@ impl Shard {
             self.monitoring
                 .record_discard_from(source, DiscardReason::DelayedUnroutable, 1);
         }
-        let settled = build_settlement_record(id, item.sequence, Why::Acknowledged);
+        let settled = build_settlement_fact(id, item.sequence, RemovalReason::Acknowledged);
         self.journal_without_fsync(cx.log, settled, item.durable);
     }
 }
@@ -477,17 +477,17 @@ impl Router<'_> {
             let _routed = self.topology.route(exchange, &keys, &properties, targets);
             subscribers =
                 self.mqtt_recipients(targets, &keys, &properties, &mut TrieScratch::default());
-            is_viewed = self.is_viewed(targets, &keys);
+            is_viewed = self.has_matching_viewer(targets, &keys);
             let mut queues = [targets.queues(), targets.stores()].concat();
-            add_missing_ingest_queues(&mut queues, &subscribers.backlogs);
+            add_missing_ingest_queues(&mut queues, &subscribers.ingest_queues);
 
             queues
         };
         let ttl = properties.expiration.map(parse_expiration).transpose();
         let message = match &rewritten {
             Some(properties) => Message::new(
-                &Name::cut(message.exchange()),
-                &Name::cut(message.routing_key()),
+                &Name::truncated_from(message.exchange()),
+                &Name::truncated_from(message.routing_key()),
                 properties,
                 message.body_parts().collect(),
                 self.settings.chunk_bytes,
@@ -507,15 +507,15 @@ impl Router<'_> {
                 priority: properties.priority.unwrap_or_default(),
                 targets: queues,
                 sessions: subscribers.sessions,
-                groups: subscribers.groups,
-                retain: subscribers.retains,
-                is_viewed,
+                shared_queues: subscribers.groups,
+                retain: subscribers.should_retain,
+                has_viewers: is_viewed,
                 unroutable: false,
                 delay: 0,
                 // A delayed dead letter is only moving between queues, and so is not deduplicated.
                 // A delayed publish reaches its queues for the first time.
                 is_moved: notes.is_dead_letter(),
-                replies: Vec::new(),
+                reply_addresses: Vec::new(),
             },
             atomic: definition.is_some_and(|definition| has_atomic_routing(&definition.arguments)),
             is_remainder,
@@ -552,8 +552,8 @@ impl Queues {
     fn fetch_refused_messages(&mut self, cx: &mut Context<'_>, id: QueueId, target: QueueId) {
         let limits = DiskReadLimits {
             messages: ROUTED_PER_CALL,
-            bytes: self.content.disk_read_batch_bytes(),
-            below: Sequence(u64::MAX),
+            bytes: self.content_memory.disk_read_batch_bytes(),
+            end_sequence: Sequence(u64::MAX),
         };
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
@@ -598,7 +598,7 @@ impl Queues {
         let refused = admission.refused_by.iter().copied();
         let is_remaining = |id: &QueueId| {
             let queue = self.by_id.get(id);
-            let is_dead_lettered = admission.dead_letters.contains(id)
+            let is_dead_lettered = admission.dead_lettered_by.contains(id)
                 && queue.is_some_and(Queue::has_dead_letter_exchange);
             queue.is_some() && (atomic || !is_dead_lettered)
         };
@@ -659,7 +659,11 @@ impl Queues {
 }
 
 /// Builds the journal fact that removes one entry from a queue for the reason `why`.
-pub(crate) fn build_settlement_record(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
+pub(crate) fn build_settlement_fact(
+    queue: QueueId,
+    sequence: Sequence,
+    why: RemovalReason,
+) -> Fact {
     Fact::Settled {
         queue,
         ranges: Ranges::from_slice(&[single_range(sequence)]),

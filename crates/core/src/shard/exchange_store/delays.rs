@@ -8,10 +8,10 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Entries, ExchangeDefinition, Origin, Why};
+use menzil_model::fact::{Entries, ExchangeDefinition, Origin, RemovalReason};
 use menzil_model::{Message, Name, QueueId, Sequence, StorePurpose};
 
-use super::delay_routing::build_settlement_record;
+use super::delay_routing::build_settlement_fact;
 use crate::api::{Context, Effects, Log};
 use crate::queue::{Queue, QueueItem, QueueRole, time_of_sequence};
 use crate::shard::{Queues, Shard, ShardSettings};
@@ -93,7 +93,7 @@ impl DelayedMessageState {
         if self.unroutable.len() < UNROUTABLE_DELAYED_MAX {
             self.unroutable.push(UnroutableDelayed {
                 exchange: queues.exchange_of_delay_queue(store),
-                routing_key: Name::cut(message.routing_key()),
+                routing_key: Name::truncated_from(message.routing_key()),
                 due_at: time_of_sequence(item.sequence),
                 body_bytes: item.extent.body_bytes,
                 refused,
@@ -243,7 +243,7 @@ impl Shard {
         self.queues.counters.delays_cancelled += 1;
         self.journal_without_fsync(
             cx.log,
-            build_settlement_record(id, number, Why::Purged),
+            build_settlement_fact(id, number, RemovalReason::Purged),
             durable,
         );
         self.queues.schedule_queue(id);

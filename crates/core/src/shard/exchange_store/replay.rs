@@ -55,12 +55,12 @@ impl Replays {
     pub(crate) fn can_advance(&self) -> bool {
         self.running
             .values()
-            .any(|replay| replay.waits_for.is_none())
+            .any(|replay| replay.pending_reads.is_none())
     }
 
     /// Detaches a closed channel from its replay, which then completes without a reply.
     pub(crate) fn detach_closed_channel(&mut self, blocked: &BlockedRequests) {
-        if let ChannelBlockReason::Replay(id) = blocked.waiting
+        if let ChannelBlockReason::Replay(id) = blocked.reason
             && let Some(replay) = self.running.get_mut(&id)
         {
             replay.requester.channel = None;
@@ -75,7 +75,7 @@ impl Replays {
             let known = queue
                 .role
                 .retention_state()
-                .map_or(0, |store| store.readers);
+                .map_or(0, |store| store.active_replays);
             assert_eq!(known, readers.count(), "readers of a store are off");
         }
     }
@@ -130,23 +130,23 @@ impl Shard {
         // pending entries) are 0 because no message is being added.
         let end = queue.sequence_for_new_message(0, 0, 0);
         if let Some(state) = queue.role.retention_state_mut() {
-            state.readers += 1;
+            state.active_replays += 1;
         }
         let mut replay = Replay {
             requester,
             binding,
             durable,
-            ends,
+            source_and_destination: ends,
             store,
-            probe,
+            matcher: probe,
             backward_scan: None,
-            next: end,
-            first,
-            end,
+            next_sequence: end,
+            first_sequence: first,
+            end_sequence: end,
             needs_content,
-            found: BTreeMap::new(),
-            live: BTreeMap::new(),
-            waits_for: None,
+            scanned_matches: BTreeMap::new(),
+            live_matches: BTreeMap::new(),
+            pending_reads: None,
         };
         replay.set_scan_start(start);
         let channel = replay.requester.channel;
@@ -184,7 +184,7 @@ impl Shard {
             return;
         };
         let mut budget = ENTRIES_PER_CALL;
-        while replay.waits_for.is_none() {
+        while replay.pending_reads.is_none() {
             let Some(queue) = self.queues.by_id.get(&replay.store) else {
                 self.send_bind_reply(
                     cx,
@@ -198,9 +198,11 @@ impl Shard {
             let mut entries = match replay.backward_scan {
                 Some((_, 0)) => Vec::new(),
                 Some((below, _)) => queue.index.scan_entries_before(below, ENTRIES_PER_READ),
-                None => queue.index.scan_entries_from(replay.next, ENTRIES_PER_READ),
+                None => queue
+                    .index
+                    .scan_entries_from(replay.next_sequence, ENTRIES_PER_READ),
             };
-            let wanted = replay.first..replay.end;
+            let wanted = replay.first_sequence..replay.end_sequence;
             entries.retain(|entry| wanted.contains(&entry.item.sequence));
             if entries.is_empty() {
                 self.complete_replay(cx, replay);
@@ -229,14 +231,14 @@ impl Shard {
                 continue;
             };
             if replay.store == store
-                && let Some(mut entries) = replay.waits_for.take()
+                && let Some(mut entries) = replay.pending_reads.take()
             {
                 if attach_fetched_messages(&mut entries, messages) {
                     // Drop the unreadable retained messages, unless another replay of this exchange
                     // runs.
                     if let Some(queue) = self.queues.by_id.get(&replay.store)
                         && let Some(state) = queue.role.retention_state()
-                        && state.readers == 1
+                        && state.active_replays == 1
                     {
                         for lost in entries.iter().filter(|entry| entry.content.is_none()) {
                             self.drop_damaged_entry(cx, replay.store, lost.item.sequence);
@@ -245,7 +247,7 @@ impl Shard {
                     self.replay_matcher()
                         .match_entries(cx, &mut replay, entries);
                 } else {
-                    replay.waits_for = Some(entries);
+                    replay.pending_reads = Some(entries);
                 }
             }
             self.replays.running.insert(id, replay);
@@ -256,21 +258,25 @@ impl Shard {
     fn complete_replay(&mut self, cx: &mut Context<'_>, mut replay: Replay) {
         let page_entries = self.settings.index_page_entries.max(1);
         let is_backward = replay.backward_scan.is_some();
-        for matches in replay.found.values_mut() {
+        for matches in replay.scanned_matches.values_mut() {
             matches.encode_remaining_matches(page_entries, &self.queues.page_budget, is_backward);
         }
         // Live matches come last, and were always collected in forward order.
-        for (key, mut matches) in std::mem::take(&mut replay.live) {
+        for (key, mut matches) in std::mem::take(&mut replay.live_matches) {
             matches.encode_remaining_matches(page_entries, &self.queues.page_budget, false);
-            replay.found.entry(key).or_default().append(matches);
+            replay
+                .scanned_matches
+                .entry(key)
+                .or_default()
+                .append(matches);
         }
 
         let result = self.enqueue_replayed_messages(cx, &mut replay);
         if let Some(queue) = self.queues.by_id.get_mut(&replay.store)
             && let Some(store) = queue.role.retention_state_mut()
         {
-            store.readers -= 1;
-            if store.readers == 0 {
+            store.active_replays -= 1;
+            if store.active_replays == 0 {
                 queue.index.evict_all_messages();
             }
         }
@@ -322,7 +328,7 @@ fn retention_queue_of(exchange: &ExchangeDefinition) -> QueueId {
 }
 
 fn source_exchange_of(replay: &Replay) -> Object {
-    let [source, _] = &replay.ends;
+    let [source, _] = &replay.source_and_destination;
     source.clone()
 }
 

@@ -116,7 +116,7 @@ impl FrequentUnroutableKeys {
             .entries
             .iter()
             .map(|entry| UnroutableKey {
-                key: Name::cut(&entry.key),
+                key: Name::truncated_from(&entry.key),
                 counts: entry.counts,
                 first_at: entry.first_at,
                 last_at: entry.last_at,

@@ -19,7 +19,7 @@ impl Shard {
             queue.check_invariants();
         }
         self.queues
-            .content
+            .content_memory
             .check_invariants(self.queues.by_id.values().map(|queue| queue.memory));
         self.clients
             .check_deliveries(&self.queues, self.queues.assigned_shared_entry_count());
@@ -62,7 +62,7 @@ impl Clients {
             if let ChannelMode::Transaction(transaction) = &channel.mode {
                 deliveries.extend(
                     transaction
-                        .settles
+                        .settlements
                         .iter()
                         .map(|settlement| settlement.delivery),
                 );
@@ -136,7 +136,7 @@ impl Clients {
         }
         for queue in queues.by_id.values() {
             // A queue with message groups may hold back a ready entry, so it is not checked.
-            let is_stuck = queue.groups.is_none()
+            let is_stuck = queue.message_groups.is_none()
                 && matches!(
                     queue.index.head_with_load_state(),
                     Some((_, MessageLoadState::InMemory))

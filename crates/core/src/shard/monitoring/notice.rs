@@ -49,7 +49,7 @@ impl Notice {
     pub fn event(routing_key: &str) -> Self {
         Self {
             kind: NoticeKind::Event,
-            routing_key: Name::cut(routing_key.as_bytes()),
+            routing_key: Name::truncated_from(routing_key.as_bytes()),
             headers: TableBuilder::new(),
             connection: None,
             body: Vec::new(),
@@ -162,10 +162,10 @@ impl Shard {
             delay: 0,
             targets,
             sessions: Vec::new(),
-            groups: Vec::new(),
+            shared_queues: Vec::new(),
             retain: false,
-            is_viewed: false,
-            replies: Vec::new(),
+            has_viewers: false,
+            reply_addresses: Vec::new(),
             unroutable: false,
             is_moved: false,
         };

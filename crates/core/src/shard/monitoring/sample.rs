@@ -54,7 +54,7 @@ impl UnroutableSamples {
         let body = message.body_head;
         self.0.push_front(UnroutableSample {
             at,
-            key: Name::cut(message.key),
+            key: Name::truncated_from(message.key),
             fate: message.fate,
             properties: (properties.len() <= PROPERTIES_BYTES_MAX).then(|| properties.to_vec()),
             body_head: body.get(..BODY_BYTES_MAX).unwrap_or(body).to_vec(),

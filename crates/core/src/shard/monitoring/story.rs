@@ -3,7 +3,7 @@
 //! *trace* is an operator's request to record the messages of an exchange, a queue or a topic. The
 //! *driver* is the code outside this crate that performs the shard's I/O.
 //!
-//! A shard has a [`Recorder`] only from the start of a trace until its stories are discarded, so
+//! A shard has a [`TraceRecorder`] only from the start of a trace until its stories are discarded, so
 //! each hook otherwise costs one branch. A selected message takes the general publish path, and is
 //! then tracked through its queue entries.
 
@@ -22,14 +22,15 @@ use menzil_model::{ConnectionId, Map, Message, Name};
 use super::Shard;
 use crate::api::ChannelKey;
 use crate::api::story::{
-    Bindings, Client, Envelope, Exported, RETENTION_MS, RecordSummary, Story, Trace, Unfinished,
+    Bindings, Client, Envelope, ExportedSteps, PendingStepFields, RETENTION_MS, Story, Trace,
+    TracingSummary,
 };
-use record::Record;
-use selection::Selection;
+use record::TraceStore;
+use selection::TraceSelector;
 
-pub(crate) use entries::Recipient;
-pub(crate) use envelope::Candidate;
-pub(crate) use publish::RECORDING_STEPS;
+pub(crate) use entries::DeliveryRecipient;
+pub(crate) use envelope::TraceCandidate;
+pub(crate) use publish::RECORDING_COST_STEPS;
 
 /// The most connections whose descriptions are kept for reuse.
 const CLIENTS_MAX: usize = 1024;
@@ -38,12 +39,12 @@ const CLIENT_BYTES: usize = 512;
 
 /// The traces of a shard and their stories.
 #[derive(Debug, Default)]
-pub(crate) struct Recorder {
-    selection: Selection,
+pub(crate) struct TraceRecorder {
+    selection: TraceSelector,
     /// The stories that are kept.
-    record: Record,
+    record: TraceStore,
     /// The message that is being published.
-    current: Option<publish::Publishing>,
+    current: Option<publish::TracedPublish>,
     /// For each open transaction, the position of each traced publish and the number of its story.
     uncommitted: Map<ChannelKey, Vec<(usize, u64)>>,
     /// Refused messages that wait to be dead-lettered, with their stories.
@@ -53,7 +54,7 @@ pub(crate) struct Recorder {
     clients: Map<ConnectionId, Arc<Client>>,
     /// The details that only the driver can add to the recorded steps: the peers of connections,
     /// and the commit that confirms wait for.
-    unfinished: Unfinished,
+    unfinished: PendingStepFields,
     /// How far the shard's clock is ahead of the wall clock.
     clock_lead_ms: u64,
 }
@@ -66,7 +67,7 @@ struct CachedBindings {
     bindings: Arc<Bindings>,
 }
 
-impl Recorder {
+impl TraceRecorder {
     /// Returns the description of a connection. A new one counts against the size of `story`.
     fn client(&mut self, story: u64, connection: ConnectionId, user: &Name) -> Arc<Client> {
         if let Some(known) = self.clients.get(&connection) {
@@ -82,7 +83,7 @@ impl Recorder {
         });
         self.clients.insert(connection, Arc::clone(&client));
         self.unfinished.clients.push(Arc::clone(&client));
-        self.record.charge(story, CLIENT_BYTES);
+        self.record.add_bytes(story, CLIENT_BYTES);
         client
     }
 }
@@ -95,7 +96,7 @@ impl Shard {
     pub fn set_traces(&mut self, traces: Vec<Trace>, exports_steps: bool) {
         if !traces.is_empty() || self.monitoring.has_recorder() {
             let recorder = self.monitoring.recorder.get_or_insert_default();
-            recorder.selection.replace(traces);
+            recorder.selection.set_traces(traces);
             recorder.record.exports_steps = exports_steps;
             self.monitoring.update_flags();
         }
@@ -114,7 +115,7 @@ impl Shard {
         if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.clock_lead_ms = self.settings.clock_lead_ms;
             recorder.record.now = self.settings.to_wall_clock(now);
-            recorder.selection.advance(recorder.record.now);
+            recorder.selection.advance_time(recorder.record.now);
         }
         self.monitoring.update_flags();
     }
@@ -126,18 +127,18 @@ impl Shard {
     }
 
     /// Takes what the driver must complete for the steps of this batch of commands.
-    pub fn take_unfinished_steps(&mut self) -> Unfinished {
+    pub fn take_unfinished_steps(&mut self) -> PendingStepFields {
         match self.monitoring.recorder_mut() {
             Some(recorder) => std::mem::take(&mut recorder.unfinished),
-            None => Unfinished::default(),
+            None => PendingStepFields::default(),
         }
     }
 
     /// Takes the steps to export since the last call.
-    pub fn take_exported_steps(&mut self) -> Exported {
+    pub fn take_exported_steps(&mut self) -> ExportedSteps {
         match self.monitoring.recorder_mut() {
-            Some(recorder) => std::mem::take(&mut recorder.record.exported),
-            None => Exported::default(),
+            Some(recorder) => std::mem::take(&mut recorder.record.exported_steps),
+            None => ExportedSteps::default(),
         }
     }
 
@@ -148,7 +149,8 @@ impl Shard {
         let Some(recorder) = self.monitoring.recorder_mut() else {
             return false;
         };
-        let has_expired = recorder.selection.last_end() + RETENTION_MS <= recorder.record.now;
+        let has_expired =
+            recorder.selection.latest_end_time() + RETENTION_MS <= recorder.record.now;
         recorder.record.bytes_max = if has_expired { 0 } else { bytes_max };
         let has_more = recorder.record.evict_excess();
         if has_expired && !has_more {
@@ -159,10 +161,10 @@ impl Shard {
     }
 
     /// Returns the traces and the size of their record.
-    pub fn story_summary(&self) -> RecordSummary {
+    pub fn story_summary(&self) -> TracingSummary {
         match &self.monitoring.recorder {
             Some(recorder) => recorder.record.summary(recorder.selection.traces()),
-            None => RecordSummary::default(),
+            None => TracingSummary::default(),
         }
     }
 

@@ -96,7 +96,7 @@ impl Shard {
             consumers: self.clients.consumers.len() as u64,
             subscriptions: self.subscription_count(),
             retained_topics: self.retained_count(),
-            content_bytes: self.queues.content.used_bytes(),
+            content_bytes: self.queues.content_memory.used_bytes(),
             index_bytes: self.queues.page_budget.bytes_in_memory(),
             index_scratch_bytes: self.queues.page_budget.bytes_on_disk(),
             ..Summary::default()

@@ -3,7 +3,7 @@
 use menzil_model::table::Fields;
 use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, Table, TableBuilder, Value};
 
-use super::{Monitoring, Notice, NoticeKind, Recipient, Shard};
+use super::{DeliveryRecipient, Monitoring, Notice, NoticeKind, Shard};
 use crate::api::ChannelKey;
 use crate::delivery::Consumer;
 use crate::headers::is_firehose_trace;
@@ -63,9 +63,13 @@ impl Monitoring {
         }
         let key = (queue.definition.id, item.sequence);
         if let Some(recorder) = &mut self.recorder
-            && recorder.follows(key)
+            && recorder.is_entry_traced(key)
         {
-            recorder.record_delivery(key, &Recipient::consumer(consumer, user), item.redelivered);
+            recorder.record_delivery(
+                key,
+                &DeliveryRecipient::for_consumer(consumer, user),
+                item.redelivered,
+            );
         }
     }
 
@@ -82,7 +86,7 @@ impl Monitoring {
             return false;
         };
         let first = head.sequence.0;
-        recorder.follows_any(queue.definition.id, first..=first.saturating_add(count))
+        recorder.is_any_entry_traced(queue.definition.id, first..=first.saturating_add(count))
     }
 
     #[cold]
@@ -131,7 +135,7 @@ fn build_trace_message(
     };
     Notice {
         kind: NoticeKind::Trace,
-        routing_key: Name::cut(&[key_prefix, name].concat()),
+        routing_key: Name::truncated_from(&[key_prefix, name].concat()),
         headers,
         connection: Some(connection),
         body: message.body_parts().collect(),

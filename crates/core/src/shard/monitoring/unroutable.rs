@@ -255,7 +255,7 @@ impl Shard {
                 .as_bytes()
                 .starts_with(CAPTURE_PREFIX.as_bytes())
             && publish.sessions.is_empty()
-            && publish.groups.is_empty()
+            && publish.shared_queues.is_empty()
             && !publish.message.exchange().is_empty()
         {
             let unroutable =

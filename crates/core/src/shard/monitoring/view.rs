@@ -10,7 +10,7 @@ use crate::api::ChannelKey;
 use crate::delivery::{Channel, ChannelMode, Consumer, ConsumerId};
 use crate::policy::PoliciesView;
 use crate::queue::{ConsumerLag, Queue, QueueCounters, Settings};
-use crate::shard::{Clients, OldestView, Queues, Shard};
+use crate::shard::{Clients, OldestEntriesView, Queues, Shard};
 use crate::statistics::{Consumed, Publishes, QueueStorage};
 use crate::stream::StreamSummary;
 use crate::topology::VIEW_PAGE_SLOTS;
@@ -46,15 +46,15 @@ pub struct QueueView {
     pub is_on_hold: bool,
     /// Measures how much of the time entries have waited for a consumer.
     lag: Option<ConsumerLag>,
-    oldest: OldestView,
+    oldest_entries: OldestEntriesView,
     settings: Arc<Settings>,
 }
 
 impl QueueView {
     /// The queue's oldest entries.
     #[doc(hidden)]
-    pub fn oldest(&self) -> &OldestView {
-        &self.oldest
+    pub fn oldest_entries(&self) -> &OldestEntriesView {
+        &self.oldest_entries
     }
 
     /// The queue's limits on ready messages and on their bytes, from arguments and policies.
@@ -168,7 +168,7 @@ impl Shard {
         if queue.role.stream().is_some() {
             return None;
         }
-        Some(queue.index.storage(may_be_paged))
+        Some(queue.index.storage_stats(may_be_paged))
     }
 
     /// Whether the queue is empty while a consumer waits. Consumers with a negative priority do not
@@ -306,7 +306,7 @@ fn channel_view(key: ChannelKey, channel: &Channel) -> ChannelView {
             None,
             Some((
                 transaction.publishes.len() as u64,
-                transaction.settles.len() as u64,
+                transaction.settlements.len() as u64,
             )),
         ),
     };
@@ -335,9 +335,9 @@ fn queue_view(shard: &Shard, queue: &Queue) -> QueueView {
         unsettled_bytes: queue.index.unsettled_bytes(),
         memory_bytes: queue.memory_bytes(),
         lag: queue.lag.as_deref().copied(),
-        oldest: OldestView::of(queue),
+        oldest_entries: OldestEntriesView::from_queue(queue),
         settings: Arc::clone(&queue.settings),
-        is_on_hold: shard.lockout.keeps(queue),
+        is_on_hold: shard.lockout.prevents_deletion(queue),
         consumers: shard.streams.consumer_count(queue),
         counters: queue.counters,
         consumed: queue.delivery_and_ack_counts(),

@@ -41,7 +41,7 @@ impl Monitoring {
         for argument in misplaced_arguments(target, arguments) {
             self.warnings.add(Warning::IgnoredArgument {
                 object: object.clone(),
-                argument: Name::cut(argument),
+                argument: Name::truncated_from(argument),
             });
         }
     }

@@ -113,12 +113,12 @@ impl Shard {
     ) {
         if let Some(queue) = self.view_queue_by_id(id) {
             let messages = queue.ready + queue.unsettled;
-            self.audit_queue(cx, connection, "queue.deleted", id, messages);
+            self.audit_queue_action(cx, connection, "queue.deleted", id, messages);
         }
     }
 
     /// Records that a connection is about to delete or purge a queue, unless it is exclusive.
-    pub(crate) fn audit_queue(
+    pub(crate) fn audit_queue_action(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
@@ -160,7 +160,7 @@ impl Shard {
         {
             return;
         }
-        connection.import_queue = Some(Box::new((Name::cut(queue), id)));
+        connection.import_queue = Some(Box::new((Name::truncated_from(queue), id)));
         // The record has no message count and no further details.
         let record = cx
             .effects
@@ -243,7 +243,7 @@ fn stored_fact(number: u64) -> Fact {
 fn numbered_fact(section: &'static str, number: u64, value: Bytes) -> Fact {
     Fact::Catalogued {
         section: Name::from(section),
-        key: vec![Name::cut(number.to_string().as_bytes())],
+        key: vec![Name::truncated_from(number.to_string().as_bytes())],
         value: Some(value),
     }
 }

@@ -18,10 +18,10 @@ mod verdict;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::fact::Why;
+use menzil_model::fact::RemovalReason;
 use menzil_model::{Fact, Message, Name, Properties, QueueId};
 
-use super::reroute::{ReplayOptions, republish_to_queues, republished_properties};
+use super::reroute::{ReplayOptions, build_republish, republished_properties};
 use crate::api::{Context, TransferError};
 use crate::arguments::parse_expiration;
 use crate::delivery::{ForwardedMessageId, RoutedPublish, sequences_to_ranges};
@@ -32,10 +32,10 @@ use crate::shard::deliver::requeue::with_annotations;
 use crate::shard::publish::{PendingEntries, SourceChanges};
 
 pub use actions::ActionStep;
-pub(crate) use actions::Actions;
-pub(crate) use checks::{Checked, Requirements, TargetError};
+pub(crate) use actions::ActionStreamBytes;
+pub(crate) use checks::{CheckedMessage, TargetError, TargetRequirements};
 pub use order::FullTargets;
-pub(crate) use verdict::{Verdict, expires_at_once};
+pub(crate) use verdict::{TargetOutcome, expires_on_enqueue};
 
 /// The queue that messages are moved, copied or imported to.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +48,7 @@ pub struct TransferTarget {
     pub allows_discard: bool,
     /// Whether the action has already waited for the target's busy consumers without success.
     /// `allows_discard` overrides busy consumers only after that wait.
-    pub has_waited: bool,
+    pub has_waited_for_consumers: bool,
     /// The action that sends the message. It is `None` for a shovel or federation link, whose
     /// messages a stream's retention may discard like any others.
     pub step: Option<ActionStep>,
@@ -65,9 +65,9 @@ pub struct DryRunTotals {
 
 /// Where a message comes from, which decides what else its journal record holds.
 #[derive(Clone, Copy)]
-pub(crate) enum Source<'a> {
+pub(crate) enum MessageSource<'a> {
     /// The message is moved, so the record also removes this entry from this queue.
-    Entry(QueueId, &'a QueueItem),
+    Move(QueueId, &'a QueueItem),
     /// The message is copied, and the original stays in this queue. The queue only affects whether
     /// to wait for busy consumers, so a dry run, which never waits, passes `None`.
     Copy(Option<QueueId>),
@@ -82,47 +82,47 @@ impl Shard {
     pub(crate) fn check_destination(
         &mut self,
         cx: &Context<'_>,
-        source: Source<'_>,
+        source: MessageSource<'_>,
         message: &Arc<Message>,
         is_durable: bool,
         target: TransferTarget,
         pending: DryRunTotals,
-    ) -> Result<Checked, TransferError> {
+    ) -> Result<CheckedMessage, TransferError> {
         if !self.queues.by_id.contains_key(&target.queue) {
             return Err(TransferError::TargetDeleted);
         }
 
-        let requirements = Requirements {
+        let requirements = TargetRequirements {
             is_durable,
             options: ReplayOptions {
                 allows_full: false,
                 allows_transient: target.allows_transient,
                 allows_discard: target.allows_discard,
             },
-            pending,
+            dry_run_totals: pending,
             step: target.step,
-            has_waited: target.has_waited,
+            has_waited_for_consumers: target.has_waited_for_consumers,
             is_captured: false,
             replayed_queue: None,
         };
         let properties = republished_properties(message.properties(), is_durable);
-        let publish = republish_to_queues(vec![target.queue], Arc::clone(message), &properties);
+        let publish = build_republish(vec![target.queue], Arc::clone(message), &properties);
         self.check_targets(cx, source, publish, requirements)
             .map_err(|refused| refused.error)
     }
 
     /// Stores the message in its targets with one record, or in none of them. Returns the journal
     /// index to wait for.
-    pub(crate) fn store_checked(
+    pub(crate) fn store_checked_message(
         &mut self,
         cx: &mut Context<'_>,
-        source: Source<'_>,
-        checked: &Checked,
+        source: MessageSource<'_>,
+        checked: &CheckedMessage,
     ) -> Result<u64, TargetError> {
         let publish = checked.publish();
         let requirements = checked.requirements;
         let mut pending = PendingEntries::default();
-        if let Source::Entry(_, item) = source
+        if let MessageSource::Move(_, item) = source
             && item.is_on_disk()
         {
             pending.chunks = self.queues.reusable_body_chunks(item);
@@ -147,16 +147,17 @@ impl Shard {
             return Err(TransferError::TargetDeleted.into());
         }
 
-        if let Source::Import(_) = source {
-            admission.keys = self.queues.deduplication_keys_of_import(cx.now, publish);
+        if let MessageSource::Import(_) = source {
+            admission.deduplication_keys =
+                self.queues.deduplication_keys_of_import(cx.now, publish);
         }
         if let Some(step) = requirements.step {
             self.count_stream_bytes(step, publish);
         }
         self.restart_queue_expiry(cx.now, checked);
         let is_written = admission.needs_journal_record();
-        if is_written && let Source::Import(Some(id)) = source {
-            admission.companions.push(id.to_journal_record());
+        if is_written && let MessageSource::Import(Some(id)) = source {
+            admission.accompanying_facts.push(id.to_fact());
         }
 
         let index = self.enqueue_message(
@@ -166,15 +167,15 @@ impl Shard {
             &pending,
             source.removal(),
         );
-        if let Source::Import(Some(id)) = source {
+        if let MessageSource::Import(Some(id)) = source {
             self.forwarded.remember_id(id, is_written, index);
         }
         Ok(index)
     }
 
     /// Restarts the `x-expires` period of the queues that get the message.
-    fn restart_queue_expiry(&mut self, now: u64, checked: &Checked) {
-        for id in &checked.reached {
+    fn restart_queue_expiry(&mut self, now: u64, checked: &CheckedMessage) {
+        for id in &checked.reached_queues {
             if let Some(queue) = self.queues.by_id.get_mut(id)
                 && matches!(queue.role, QueueRole::Classic)
                 && queue.settings.expires.is_some()
@@ -201,14 +202,18 @@ impl Shard {
     ///
     /// A moved message includes the headers that consumers have added. Detection of dead-letter
     /// cycles starts afresh, so that the message's earlier history does not cause it to be dropped.
-    fn transferred_message(&self, source: Source<'_>, message: Arc<Message>) -> Arc<Message> {
+    fn transferred_message(
+        &self,
+        source: MessageSource<'_>,
+        message: Arc<Message>,
+    ) -> Arc<Message> {
         let changed = match source {
-            Source::Entry(id, item) => self
+            MessageSource::Move(id, item) => self
                 .queues
                 .by_id
                 .get(&id)
                 .and_then(|queue| with_annotations(queue, item.sequence, &message)),
-            Source::Copy(_) | Source::Import(_) => {
+            MessageSource::Copy(_) | MessageSource::Import(_) => {
                 with_chunked_body(&message, self.settings.chunk_bytes)
             }
         };
@@ -216,10 +221,10 @@ impl Shard {
     }
 }
 
-impl Source<'_> {
+impl MessageSource<'_> {
     fn queue(self) -> Option<QueueId> {
         match self {
-            Self::Entry(queue, _) => Some(queue),
+            Self::Move(queue, _) => Some(queue),
             Self::Copy(queue) => queue,
             Self::Import(_) => None,
         }
@@ -227,13 +232,13 @@ impl Source<'_> {
 
     /// Returns the changes that remove the message from its source.
     fn removal(self) -> SourceChanges {
-        let Self::Entry(queue, item) = self else {
+        let Self::Move(queue, item) = self else {
             return SourceChanges::default();
         };
         let settled = Fact::Settled {
             queue,
             ranges: sequences_to_ranges(vec![item.sequence]),
-            why: Why::Acknowledged,
+            why: RemovalReason::Acknowledged,
         };
         SourceChanges {
             facts: vec![settled],
@@ -257,8 +262,8 @@ fn with_chunked_body(message: &Message, chunk_bytes: usize) -> Option<Message> {
         parts.extend(part.chunks(chunk_bytes).map(|chunk| part.slice_ref(chunk)));
     }
 
-    let exchange = Name::cut(message.exchange());
-    let key = Name::cut(message.routing_key());
+    let exchange = Name::truncated_from(message.exchange());
+    let key = Name::truncated_from(message.routing_key());
     let chunked = Message::new(&exchange, &key, message.properties(), parts, chunk_bytes);
     Some(chunked.with_notes(message.notes()))
 }

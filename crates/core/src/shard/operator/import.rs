@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use menzil_model::{Name, Properties, QueueId};
 
-use super::destination::{ActionStep, DryRunTotals, Source, TransferTarget};
+use super::destination::{ActionStep, DryRunTotals, MessageSource, TransferTarget};
 use crate::api::forwarding::link_id;
-use crate::api::import::{Import, LINES_REMEMBERED, LineId};
+use crate::api::import::{ImportedMessage, LineId, RETRY_WINDOW_LINES};
 use crate::api::{ChannelKey, Context, Effects, Log, Object, PublishRef, Refusal, TransferError};
 use crate::delivery::{AnnouncedMessageIds, ChannelMode, ForwardedMessageId};
 use crate::memory::SlotIndex;
@@ -39,7 +39,7 @@ pub struct ImportedLine {
     /// Whether the message survives a restart.
     pub is_durable: bool,
     /// Whether a target queue may have discarded this message or another one.
-    pub is_incomplete: bool,
+    pub may_have_discarded: bool,
 }
 
 /// Who sends an imported message.
@@ -78,7 +78,7 @@ impl Shard {
         let stored = self.store_import(&mut cx, key, publish, Sender::Request(target));
         self.process_pending_work(&mut cx);
         let is_incomplete = stored?.is_incomplete;
-        let import = Import::from_properties(publish.properties)?;
+        let import = ImportedMessage::from_properties(publish.properties)?;
         let wants_persistence =
             import.is_durable || Properties::of_stored(import.properties).is_persistent();
         let queue = self.queues.by_id.get(&target.queue);
@@ -90,7 +90,7 @@ impl Shard {
         });
         Ok(ImportedLine {
             is_durable,
-            is_incomplete,
+            may_have_discarded: is_incomplete,
         })
     }
 
@@ -116,7 +116,7 @@ impl Shard {
             announced.map_or(Sender::Channel, Sender::Link),
         );
         // `count_import` may have set this flag, which applies to one message only.
-        self.queues.is_resending = false;
+        self.queues.is_resent_publish = false;
         let index = stored?.index;
         self.audit_import(cx, key, publish.routing_key);
         self.queues
@@ -155,7 +155,7 @@ impl Shard {
             if let Some(id) = self.topology.queue(publish.routing_key) {
                 route.targets.push((id, SlotIndex::default()));
             }
-            self.queues.is_resending = self.begin_replicated_publish(key, &route);
+            self.queues.is_resent_publish = self.begin_replicated_publish(key, &route);
         }
         Ok((sequence, announced))
     }
@@ -168,12 +168,12 @@ impl Shard {
         publish: &PublishRef<'_>,
         sender: Sender,
     ) -> Result<StoredImport, Refusal> {
-        let import = Import::from_properties(publish.properties)?;
+        let import = ImportedMessage::from_properties(publish.properties)?;
         let announced = match sender {
             Sender::Link(id) => Some(id),
             Sender::Request(_) | Sender::Channel => None,
         };
-        let name = Name::cut(publish.routing_key);
+        let name = Name::truncated_from(publish.routing_key);
         let Some(queue) = self.topology.queue(publish.routing_key) else {
             return Err(Refusal::NotFound(Object::Queue(name)));
         };
@@ -189,13 +189,13 @@ impl Shard {
         }
 
         let is_unverified = self.claims_internal_exchange(&import);
-        let message = validation::checked_message(
+        let message = validation::build_validated_message(
             &import,
             publish.body,
             self.settings.chunk_bytes,
             is_unverified,
         )?;
-        self.permit_user_id(key, &message)?;
+        self.authorize_user_id(key, &message)?;
         let id = announced.or_else(|| self.id_of_line(key, queue, import.id?));
 
         // A line does not say whether it was sent before, so each one is looked up.
@@ -214,24 +214,24 @@ impl Shard {
 
         let step = match sender {
             Sender::Request(ImportTarget { step, .. }) => Some(ActionStep {
-                action: id.map_or(step.action, |id| id.link),
+                action_id: id.map_or(step.action_id, |id| id.link),
                 ..step
             }),
             Sender::Link(_) => None,
             // A publisher may keep the same line identifiers across several imports, so the
             // connection identifies the action instead.
             Sender::Channel => Some(ActionStep {
-                action: key.connection.0,
+                action_id: key.connection.0,
                 earlier_bytes: import.earlier_bytes,
             }),
         };
-        let source = Source::Import(id);
+        let source = MessageSource::Import(id);
         let target = TransferTarget {
             queue,
             allows_transient: import.allows_transient,
             allows_discard: matches!(sender, Sender::Request(target) if target.allows_discard),
             // The sender retries for as long as the consumers are busy.
-            has_waited: false,
+            has_waited_for_consumers: false,
             step,
         };
         let to_refusal = |error| Refusal::Destination {
@@ -250,11 +250,11 @@ impl Shard {
             )
             .map_err(to_refusal)?;
         let index = self
-            .store_checked(cx, source, &checked)
+            .store_checked_message(cx, source, &checked)
             .map_err(|refused| to_refusal(refused.error))?;
         Ok(StoredImport {
             index,
-            is_incomplete: !checked.missed.is_empty(),
+            is_incomplete: !checked.lossy_targets.is_empty(),
         })
     }
 
@@ -283,7 +283,7 @@ impl Shard {
         let user = &self.clients.connections.get(&key.connection)?.user;
         Some(ForwardedMessageId {
             link: link_id(id.import, &[user.as_bytes(), &queue.0.to_be_bytes()]),
-            keep: LINES_REMEMBERED,
+            window_size: RETRY_WINDOW_LINES,
             // The lowest bit of an identifier is reserved for a flag.
             number: id.line << 1,
             is_resent: false,

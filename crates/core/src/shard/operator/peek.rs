@@ -12,7 +12,7 @@ use menzil_model::{Message, Name, Properties, QueueId, Sequence};
 use crate::api::{ChannelKey, FetchRequest};
 use crate::mqtt::DeliveryFlags;
 use crate::queue::{
-    Arrival, Arrivals, DeliveryOrder, EntriesSnapshot, EntryState, LoadedItem, QueueItem,
+    Arrival, ArrivalTimes, DeliveryOrder, EntriesSnapshot, EntryState, LoadedItem, QueueItem,
 };
 use crate::shard::deliver::requeue::{properties_with_delivery_count, with_annotations};
 use crate::shard::{Receipt, Shard};
@@ -28,7 +28,7 @@ const BINDINGS_MAX: usize = 1000;
 #[derive(Debug)]
 pub struct QueueSlice {
     slice: EntriesSnapshot,
-    arrivals: Arrivals,
+    arrivals: ArrivalTimes,
     order: DeliveryOrder,
 }
 
@@ -37,7 +37,7 @@ pub struct QueueSlice {
 pub struct PeekedEntry {
     loaded: LoadedItem,
     /// The queue's record of arrival times.
-    arrivals: Arrivals,
+    arrivals: ArrivalTimes,
     /// The queue's delivery order, which determines how a sequence is decoded.
     order: DeliveryOrder,
     /// When the entry's retry delay ends, in milliseconds since 1970.
@@ -97,8 +97,8 @@ impl PeekedEntry {
     pub(crate) fn from_stored_item(item: QueueItem) -> Self {
         Self {
             loaded: LoadedItem::new(item, None),
-            order: DeliveryOrder::Arrival,
-            arrivals: Arrivals::default(),
+            order: DeliveryOrder::Fifo,
+            arrivals: ArrivalTimes::default(),
             retry_at: None,
             behind: 0,
         }
@@ -117,13 +117,13 @@ impl PeekedEntry {
     /// When the entry arrived in its queue.
     #[doc(hidden)]
     pub fn arrival_time(&self) -> Option<Arrival> {
-        self.arrivals.of(self.arrival())
+        self.arrivals.lookup(self.arrival())
     }
 
     /// Whether this entry may have overtaken messages that arrived earlier, because of its
     /// priority.
     pub fn has_priority(&self) -> bool {
-        self.order.may_have_overtaken(self.sequence())
+        self.order.may_precede_older_entries(self.sequence())
     }
 
     /// Whether the entry survives a restart.

@@ -11,7 +11,9 @@ use std::sync::Arc;
 
 use menzil_model::{DeliveryTag, ExchangeId, Message, Name, Properties, QueueId, Sequence};
 
-use super::destination::{ActionStep, Checked, FullTargets, Requirements, Source};
+use super::destination::{
+    ActionStep, CheckedMessage, FullTargets, MessageSource, TargetRequirements,
+};
 use crate::api::{
     ChannelKey, Context, Effects, Log, Refusal, ReplayRefusal, TargetName, TransferError,
 };
@@ -72,7 +74,7 @@ pub struct ReplayedEntry<'a> {
     /// Whether the message goes to `origin` or through its exchange.
     pub target: ReplayTarget,
     /// The queue that receives the message with [`ReplayTarget::Queue`].
-    pub origin: &'a Name,
+    pub origin_queue: &'a Name,
 }
 
 /// The message that a replay stores.
@@ -85,9 +87,9 @@ pub struct ReplayedMessage<'a> {
     /// The action that the message belongs to, or `None` if it is replayed alone.
     pub step: Option<ActionStep>,
     /// The targets that had no room for an earlier message.
-    pub full: &'a FullTargets,
+    pub full_targets: &'a FullTargets,
     /// Whether the replay has waited in vain for busy consumers.
-    pub has_waited: bool,
+    pub has_waited_for_consumers: bool,
     /// Whether the message is a captured unroutable message, and not a dead letter.
     pub is_captured: bool,
 }
@@ -113,7 +115,9 @@ impl Shard {
         if self.is_internal_exchange(message.exchange())
             && !DeadLetterMetadata::from_message(message).has_verified_origin()
         {
-            return Err(Refusal::InternalExchange(Name::cut(message.exchange())));
+            return Err(Refusal::InternalExchange(Name::truncated_from(
+                message.exchange(),
+            )));
         }
         Ok(())
     }
@@ -138,8 +142,8 @@ impl Shard {
             message,
             options: ReplayOptions::default(),
             step: None,
-            full: &FullTargets::default(),
-            has_waited: false,
+            full_targets: &FullTargets::default(),
+            has_waited_for_consumers: false,
             is_captured: true,
         };
         let (key, tag) = delivery;
@@ -182,15 +186,15 @@ impl Shard {
             message,
             options: ReplayOptions::default(),
             step: None,
-            full: &FullTargets::default(),
-            has_waited: false,
+            full_targets: &FullTargets::default(),
+            has_waited_for_consumers: false,
             is_captured: false,
         };
         let entry = ReplayedEntry {
             queue,
             sequence,
             target,
-            origin,
+            origin_queue: origin,
         };
         self.replay_ready_entry(now, entry, replayed, log, effects)
             .map(|moved| moved.map(drop).map_err(MoveError::from))
@@ -221,7 +225,9 @@ impl Shard {
             .filter(|item| !item.has_expired(now))?;
         let message = &self.marked_if_unverified(replayed.message);
         let publish = match entry.target {
-            ReplayTarget::Queue => route_to_queue(&self.topology, entry.origin, message, &item),
+            ReplayTarget::Queue => {
+                route_to_queue(&self.topology, entry.origin_queue, message, &item)
+            }
             ReplayTarget::Exchange => self
                 .with_router(|router, targets| router.route_via_exchange(message, &item, targets)),
         };
@@ -274,26 +280,26 @@ impl Shard {
         if publish.has_no_recipients() || publish.targets.contains(&source) {
             return Err(ReplayError::Unroutable);
         }
-        let requirements = Requirements {
+        let requirements = TargetRequirements {
             is_durable: item.durable,
             options,
             step,
-            has_waited: replayed.has_waited,
+            has_waited_for_consumers: replayed.has_waited_for_consumers,
             is_captured: replayed.is_captured,
             replayed_queue: Some(source),
-            ..Requirements::default()
+            ..TargetRequirements::default()
         };
-        let entry = Source::Entry(source, item);
+        let entry = MessageSource::Move(source, item);
         let stored = self
             .check_targets(cx, entry, publish, requirements)
             .and_then(|checked| {
                 // The message must not overtake an earlier one that a full target refused.
-                replayed.full.check(checked.publish())?;
-                self.store_checked(cx, entry, &checked)?;
+                replayed.full_targets.check(checked.publish())?;
+                self.store_checked_message(cx, entry, &checked)?;
                 Ok(checked)
             });
         match stored {
-            Ok(checked) => Ok(self.missed_targets(&checked)),
+            Ok(checked) => Ok(self.lossy_target_names(&checked)),
             Err(refused) if refused.error == TransferError::TargetDeleted => {
                 Err(ReplayError::Unroutable)
             }
@@ -308,9 +314,9 @@ impl Shard {
     }
 
     /// Returns the names of the targets that were left out or may discard a message.
-    pub(crate) fn missed_targets(&self, checked: &Checked) -> Vec<TargetName> {
+    pub(crate) fn lossy_target_names(&self, checked: &CheckedMessage) -> Vec<TargetName> {
         checked
-            .missed
+            .lossy_targets
             .iter()
             .filter_map(|id| self.queues.by_id.get(id))
             .map(name_of_target)
@@ -386,13 +392,13 @@ impl Router<'_> {
         };
 
         let mut queues = [targets.queues(), targets.delays()].concat();
-        add_missing_ingest_queues(&mut queues, &subscribers.backlogs);
+        add_missing_ingest_queues(&mut queues, &subscribers.ingest_queues);
         RoutedPublish {
             sessions: subscribers.sessions,
-            groups: subscribers.groups,
-            is_viewed: self.is_viewed(targets, &keys),
+            shared_queues: subscribers.groups,
+            has_viewers: self.has_matching_viewer(targets, &keys),
             delay,
-            ..republish_to_queues(queues, message, properties)
+            ..build_republish(queues, message, properties)
         }
     }
 }
@@ -409,7 +415,7 @@ pub(crate) fn republished_properties(stored: &[u8], was_durable: bool) -> Proper
 }
 
 /// Builds the publish for a message that the broker moves to `targets`.
-pub(crate) fn republish_to_queues(
+pub(crate) fn build_republish(
     targets: Vec<QueueId>,
     message: Arc<Message>,
     properties: &Properties<'_>,
@@ -421,10 +427,10 @@ pub(crate) fn republish_to_queues(
         priority: properties.priority.unwrap_or_default(),
         targets,
         sessions: Vec::new(),
-        groups: Vec::new(),
+        shared_queues: Vec::new(),
         retain: false,
-        is_viewed: false,
-        replies: Vec::new(),
+        has_viewers: false,
+        reply_addresses: Vec::new(),
         unroutable: false,
         delay: 0,
         is_moved: true,
@@ -440,9 +446,5 @@ fn route_to_queue(
     let queue = topology.queue(name.as_bytes());
     let properties = republished_properties(message.properties(), item.durable);
     let targets = vec![queue.ok_or(ReplayError::Unroutable)?];
-    Ok(republish_to_queues(
-        targets,
-        Arc::clone(message),
-        &properties,
-    ))
+    Ok(build_republish(targets, Arc::clone(message), &properties))
 }

@@ -7,10 +7,10 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::Why;
+use menzil_model::fact::RemovalReason;
 use menzil_model::{Fact, Message, QueueId, Sequence};
 
-use super::destination::{DryRunTotals, Source, TransferTarget, expires_at_once};
+use super::destination::{DryRunTotals, MessageSource, TransferTarget, expires_on_enqueue};
 use super::peek::PeekedEntry;
 use crate::api::{Context, Effects, Log, TargetName, TransferError};
 use crate::delivery::sequences_to_ranges;
@@ -39,7 +39,7 @@ pub struct TransferOutcome {
     /// The size of the stored message.
     pub bytes: u64,
     /// The target queues that may discard this message, or another one to make space for it.
-    pub missed: Vec<TargetName>,
+    pub lossy_targets: Vec<TargetName>,
 }
 
 impl Shard {
@@ -60,7 +60,7 @@ impl Shard {
             .and_then(|queue| queue.index.find_ready_entry(source.sequence))
             .filter(|item| !item.has_expired(now))
             .ok_or(TransferError::NotReady)?;
-        let entry = Source::Entry(source.queue, &item);
+        let entry = MessageSource::Move(source.queue, &item);
         let moved = self.store_and_measure(&mut cx, entry, source.message, item.durable, target);
         self.queues.schedule_queue(source.queue);
         self.process_pending_work(&mut cx);
@@ -78,7 +78,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Result<TransferOutcome, TransferError> {
         let mut cx = Context { now, log, effects };
-        let copy = Source::Copy(Some(source.queue));
+        let copy = MessageSource::Copy(Some(source.queue));
         let copied =
             self.store_and_measure(&mut cx, copy, source.message, source.is_durable, target)?;
         self.process_pending_work(&mut cx);
@@ -90,7 +90,7 @@ impl Shard {
     fn store_and_measure(
         &mut self,
         cx: &mut Context<'_>,
-        source: Source<'_>,
+        source: MessageSource<'_>,
         message: &Arc<Message>,
         is_durable: bool,
         target: TransferTarget,
@@ -99,11 +99,11 @@ impl Shard {
         // added.
         let pending = DryRunTotals::default();
         let checked = self.check_destination(cx, source, message, is_durable, target, pending)?;
-        self.store_checked(cx, source, &checked)
+        self.store_checked_message(cx, source, &checked)
             .map_err(|refused| refused.error)?;
         Ok(TransferOutcome {
             bytes: checked.publish().message.total_bytes(),
-            missed: self.missed_targets(&checked),
+            lossy_targets: self.lossy_target_names(&checked),
         })
     }
 
@@ -134,7 +134,7 @@ impl Shard {
         let cx = Context { now, log, effects };
         let checked = match self.check_destination(
             &cx,
-            Source::Copy(None),
+            MessageSource::Copy(None),
             source.message,
             source.is_durable,
             target,
@@ -161,7 +161,7 @@ impl Shard {
         };
         let publish = checked.publish();
         if let Some(queue) = self.queues.by_id.get(&target.queue)
-            && !expires_at_once(queue, publish.ttl)
+            && !expires_on_enqueue(queue, publish.ttl)
         {
             totals.count += 1;
             totals.bytes += if queue.role.is_stream() {
@@ -170,7 +170,7 @@ impl Shard {
                 queue.message_size_for_limit(&publish.message)
             };
         }
-        Ok(self.missed_targets(&checked))
+        Ok(self.lossy_target_names(&checked))
     }
 
     /// The offset of a stream's next message. Returns 0 for any other queue.
@@ -234,7 +234,7 @@ impl Shard {
             let fact = Fact::Settled {
                 queue: id,
                 ranges: sequences_to_ranges(sequences),
-                why: Why::Purged,
+                why: RemovalReason::Purged,
             };
             self.journal_and_apply(&mut cx, fact, durable);
             self.queues.schedule_queue(id);

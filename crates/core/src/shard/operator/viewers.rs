@@ -14,7 +14,7 @@ use bytes::Bytes;
 use menzil_model::{Message, Properties};
 
 use crate::api::mqtt::viewer::{
-    OVERHEAD_BYTES, ViewedMessage, ViewedMessages, ViewerId, ViewerOptions, copy_start,
+    OVERHEAD_BYTES, ViewedMessage, ViewedMessages, ViewerId, ViewerOptions, copy_body_prefix,
 };
 use crate::api::{Body, ChannelKey};
 use crate::delivery::{ChannelMode, Transaction};
@@ -62,22 +62,22 @@ impl Shard {
         id: ViewerId,
         rights: Option<Arc<TopicRights>>,
     ) -> Option<ViewedMessages> {
-        self.viewers.take(id, rights)
+        self.viewers.take_messages(id, rights)
     }
 
     /// Gives viewers copies of an MQTT publish.
     #[cold]
-    pub(crate) fn show_topic_publish(&mut self, now: u64, publish: &TopicPublish<'_>) {
+    pub(crate) fn copy_mqtt_publish_to_viewers(&mut self, now: u64, publish: &TopicPublish<'_>) {
         let received_at = self.settings.to_wall_clock(now);
-        let ids = self.viewers.of_topic(publish.topic);
-        self.viewers.show(&ids, |bytes_max| {
+        let ids = self.viewers.matching_topic(publish.topic);
+        self.viewers.buffer_message(&ids, |bytes_max| {
             copy_publish(publish, bytes_max, received_at)
         });
     }
 
-    /// Gives viewers copies of an AMQP message for which [`Router::is_viewed`] is true.
+    /// Gives viewers copies of an AMQP message for which [`Router::has_matching_viewer`] is true.
     #[cold]
-    pub(crate) fn show_message(&mut self, now: u64, message: &Message) {
+    pub(crate) fn copy_message_to_viewers(&mut self, now: u64, message: &Message) {
         let properties = Properties::of_stored(message.properties());
         let sessions = &self.settings.sessions;
         let converted = from_amqp(
@@ -94,13 +94,14 @@ impl Shard {
                 others: &[],
                 properties: &converted,
             };
-            self.viewers.show(&ids, |bytes_max| ViewedMessage {
-                notes: encode(&notes),
-                retain: has_retain_header(&properties),
-                payload: copy_start(message.body_parts(), bytes_max),
-                payload_bytes: message.body_bytes(),
-                received_at,
-            });
+            self.viewers
+                .buffer_message(&ids, |bytes_max| ViewedMessage {
+                    notes: encode(&notes),
+                    retain: has_retain_header(&properties),
+                    payload: copy_body_prefix(message.body_parts(), bytes_max),
+                    payload_bytes: message.body_bytes(),
+                    received_at,
+                });
         }
     }
 
@@ -108,13 +109,18 @@ impl Shard {
     /// message is kept until the commit. Such messages have their own size limit, so that a viewer
     /// cannot make a transaction fail; beyond it, the copies count as dropped.
     #[cold]
-    pub(crate) fn show_unroutable_publish(&mut self, now: u64, key: ChannelKey, message: Message) {
+    pub(crate) fn copy_unroutable_to_viewers(
+        &mut self,
+        now: u64,
+        key: ChannelKey,
+        message: Message,
+    ) {
         let Some(transaction) = self.transaction_of(key) else {
-            return self.show_message(now, &message);
+            return self.copy_message_to_viewers(now, &message);
         };
-        transaction.viewed_bytes += message.total_bytes() + OVERHEAD_BYTES as u64;
-        if transaction.viewed_bytes <= VIEWER_BYTES_MAX as u64 {
-            transaction.viewed.push(Arc::new(message));
+        transaction.viewer_only_bytes += message.total_bytes() + OVERHEAD_BYTES as u64;
+        if transaction.viewer_only_bytes <= VIEWER_BYTES_MAX as u64 {
+            transaction.viewer_messages.push(Arc::new(message));
             return;
         }
         for (_, ids) in self.viewers_of_message(&message) {
@@ -132,8 +138,8 @@ impl Shard {
     fn show_system_topics(&mut self, now: u64, id: ViewerId) {
         let received_at = self.settings.to_wall_clock(now);
         for publish in self.sessions.system_topics() {
-            if self.viewers.of_topic(publish.topic).contains(&id) {
-                self.viewers.show(&[id], |bytes_max| {
+            if self.viewers.matching_topic(publish.topic).contains(&id) {
+                self.viewers.buffer_message(&[id], |bytes_max| {
                     copy_publish(&publish, bytes_max, received_at)
                 });
             }
@@ -149,7 +155,7 @@ impl Shard {
             .with_extra_keys(DeadLetterMetadata::from_message(message).bcc_keys());
         let mut groups: Vec<(Vec<u8>, Vec<ViewerId>)> = Vec::new();
         for topic in keys.iter().filter_map(|key| topic_of(&self.settings, key)) {
-            let mut ids = self.viewers.of_topic(&topic);
+            let mut ids = self.viewers.matching_topic(&topic);
             ids.retain(|id| groups.iter().all(|(_, earlier)| !earlier.contains(id)));
             if !ids.is_empty() {
                 groups.push((topic.into_owned(), ids));
@@ -163,7 +169,7 @@ impl Router<'_> {
     /// Whether the message that was just routed to `targets` passed through the MQTT exchange with
     /// a key that a viewer's filter matches.
     #[inline]
-    pub(crate) fn is_viewed(&self, targets: &Targets, keys: &RoutingKeys<'_>) -> bool {
+    pub(crate) fn has_matching_viewer(&self, targets: &Targets, keys: &RoutingKeys<'_>) -> bool {
         !self.viewers.is_empty() && self.matches_a_viewer(targets, keys)
     }
 
@@ -190,8 +196,8 @@ fn copy_publish(publish: &TopicPublish<'_>, bytes_max: usize, received_at: u64) 
         notes: encode(&publish.notes()),
         retain: publish.retain,
         payload: match publish.payload {
-            Body::Whole(body) => copy_start([body], bytes_max),
-            Body::Parts(parts) => copy_start(parts, bytes_max),
+            Body::Whole(body) => copy_body_prefix([body], bytes_max),
+            Body::Parts(parts) => copy_body_prefix(parts, bytes_max),
         },
         payload_bytes: publish.payload_bytes(),
         received_at,

@@ -35,7 +35,7 @@ pub(crate) struct PendingEntries {
     pub(crate) durable_bytes: u64,
     by_queue: Map<QueueId, PendingQueueEntries>,
     /// The queues in `by_queue`, in the order in which they were added.
-    pub(super) order: SmallVec<[QueueId; 2]>,
+    pub(super) queue_order: SmallVec<[QueueId; 2]>,
     keys: PendingDeduplicationKeys,
     /// The journal records that already hold the chunks of the message's large body, if any.
     pub(crate) chunks: Chunks,
@@ -86,7 +86,7 @@ impl PendingEntries {
     pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, size: u64, durable: bool) {
         let added = self.by_queue.entry(queue).or_default();
         if added.entries.is_empty() {
-            self.order.push(queue);
+            self.queue_order.push(queue);
         }
         added.entries.push(PendingEntry {
             sequence,
@@ -103,50 +103,50 @@ pub(crate) struct AdmissionResult {
     /// The entries to create in the queues that accept the message.
     pub(crate) entries: Entries,
     /// The message's deduplication keys in the queues that accept it.
-    pub(crate) keys: Option<Box<Keys>>,
+    pub(crate) deduplication_keys: Option<Box<Keys>>,
     /// The queues that refused the message.
     pub(crate) refused_by: Vec<QueueId>,
     /// The refusing queues that dead-letter the message.
-    pub(crate) dead_letters: Vec<QueueId>,
+    pub(crate) dead_lettered_by: Vec<QueueId>,
     /// Whether a refusal was caused by a full disk instead of a queue limit.
     pub(crate) is_disk_full: bool,
     /// The queues in which the message is a duplicate.
     pub(crate) duplicates: QueuesWithDuplicate,
     /// Other state changes written in the message's journal record, such as its MQTT retained state
     /// or packet identifier.
-    pub(crate) companions: Vec<Fact>,
+    pub(crate) accompanying_facts: Vec<Fact>,
     /// Whether the message should have become an MQTT retained message but there was no room.
-    pub(crate) is_not_retained: bool,
+    pub(crate) is_retain_refused: bool,
     /// Whether viewers (subscriptions of the HTTP API) get a copy. Like MQTT subscribers, they get
     /// none if an atomic publish is refused.
-    pub(crate) is_viewed: bool,
+    pub(crate) has_matching_viewer: bool,
 }
 
 impl AdmissionResult {
     /// Whether the publisher gets a nack.
     pub(crate) fn is_refused(&self) -> bool {
-        !self.refused_by.is_empty() || self.is_not_retained
+        !self.refused_by.is_empty() || self.is_retain_refused
     }
 
     /// Whether the message, or a state change that accompanies it, must be written to the journal.
     pub(crate) fn needs_journal_record(&self) -> bool {
-        self.has_durable_entry() || !self.companions.is_empty()
+        self.has_durable_entry() || !self.accompanying_facts.is_empty()
     }
 
     /// Whether any entry is durable, so that the entries can read the message from the journal.
     pub(crate) fn has_durable_entry(&self) -> bool {
-        rules::is_stored(&self.entries)
+        rules::is_journaled(&self.entries)
     }
 
     /// Whether the publish changes anything: it creates a queue entry or changes MQTT state.
     pub(crate) fn is_accepted(&self) -> bool {
-        !self.entries.is_empty() || !self.companions.is_empty()
+        !self.entries.is_empty() || !self.accompanying_facts.is_empty()
     }
 
     /// Builds the journal fact for the published message, which will be at position `part` in its
     /// record, and returns it with the accompanying facts. `chunks` are the existing records of a
     /// large body; if empty, they are written now.
-    pub(crate) fn into_journal_records(
+    pub(crate) fn into_facts(
         mut self,
         cx: &mut Context<'_>,
         message: Arc<Message>,
@@ -160,7 +160,7 @@ impl AdmissionResult {
         } else {
             0
         };
-        let kept = self.companions.iter_mut().find_map(|fact| {
+        let kept = self.accompanying_facts.iter_mut().find_map(|fact| {
             let Fact::Retained { kept, .. } = fact else {
                 return None;
             };
@@ -179,9 +179,9 @@ impl AdmissionResult {
             message: Some(message),
             extent,
             entries: self.entries,
-            keys: self.keys,
+            keys: self.deduplication_keys,
         });
-        (published, self.companions)
+        (published, self.accompanying_facts)
     }
 
     /// Whether a queue accepts the message or already has it, not counting exchanges that retain or
@@ -271,7 +271,7 @@ impl AdmissionChecker<'_> {
                 admission.is_disk_full |= is_disk_full;
                 admission.refused_by.push(*id);
                 if is_full && overflow == Overflow::RejectPublishDeadLetter {
-                    admission.dead_letters.push(*id);
+                    admission.dead_lettered_by.push(*id);
                 }
                 if let Some(queue) = self.queues.by_id.get_mut(id) {
                     queue.counters.refused += 1;
@@ -298,7 +298,7 @@ impl AdmissionChecker<'_> {
             admission.entries.clear();
             keys.clear();
         } else {
-            admission.is_viewed = publish.is_viewed;
+            admission.has_matching_viewer = publish.has_viewers;
             self.admit_to_sessions(cx, publish, pending, &mut admission);
             self.sessions.admit_retained_message(
                 self.monitoring,
@@ -321,7 +321,7 @@ impl AdmissionChecker<'_> {
                 pending.add(entry.queue, entry.sequence, size, entry.durable);
             }
         }
-        admission.keys = deduplication_keys_of(cx.now, keys);
+        admission.deduplication_keys = deduplication_keys_of(cx.now, keys);
         admission
     }
 }

@@ -18,13 +18,13 @@ use crate::shard::Queues;
 pub(crate) struct QueuesWithDuplicate {
     pub(crate) queues: SmallVec<[QueueId; 1]>,
     /// The journal index at whose commit the originals of these duplicates are on disk.
-    pub(crate) after: u64,
+    pub(crate) commit_index: u64,
 }
 
 impl QueuesWithDuplicate {
     pub(crate) fn add(&mut self, queue: QueueId, after: u64) {
         self.queues.push(queue);
-        self.after = self.after.max(after);
+        self.commit_index = self.commit_index.max(after);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -107,7 +107,10 @@ impl Queues {
                 // index to wait for is 0.
                 return Some(0);
             }
-            let window = queue.windows.as_ref()?.window_for_durability(is_durable);
+            let window = queue
+                .deduplication_windows
+                .as_ref()?
+                .window_for_durability(is_durable);
             // The `count` pending keys will push as many old keys out of the window.
             window.find(key, count, now, rule).map(|seen| seen.index)
         };

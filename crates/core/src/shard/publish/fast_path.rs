@@ -14,7 +14,7 @@ use menzil_model::fact::{Chunks, Entries, Entry, Extent, Origin, PublishedRef};
 use menzil_model::{DeliveryTag, Message, QueueId, Sequence};
 
 use crate::api::{
-    Body, ChannelKey, Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent, PublishRef,
+    Body, ChannelKey, Context, DELIVERY_OVERHEAD_BYTES, DeliveryContent, DeliveryRef, PublishRef,
 };
 use crate::delivery::{ChannelMode, ConsumerRef, Delivery};
 use crate::memory::{MessagePool, SlotIndex};
@@ -22,7 +22,7 @@ use crate::publish_rules as rules;
 use crate::queue::{Queue, QueueItem};
 use crate::routing::Route;
 use crate::shard::deliver::{AvailableConsumer, ConsumerLookup, Dispatcher};
-use crate::shard::queues::NewlyRetained;
+use crate::shard::queues::NewlyRetainedMessage;
 use crate::shard::{Queues, Shard};
 
 /// A publish on the fast path.
@@ -99,7 +99,7 @@ impl Shard {
         };
         // A blocked channel must queue the publish, and messages with identifiers from a shovel
         // need duplicate detection.
-        if channel.blocked.is_some() || channel.publish_ids.is_some() {
+        if channel.blocked_requests.is_some() || channel.publish_ids.is_some() {
             return false;
         }
         // The route is taken out of the channel so that the shard can be borrowed. It is put back
@@ -120,7 +120,7 @@ impl Shard {
             if is_published {
                 // The internal queues in which exchanges retain messages (`stores`) do not count as
                 // recipients.
-                let copies = route.targets.len() - route.stores;
+                let copies = route.targets.len() - route.retention_store_count;
                 channel.publishes.count_publish(copies, false);
                 self.topology.count_publish(route.exchange, copies, false);
                 if let ChannelMode::Confirm { last } = &mut channel.mode {
@@ -162,7 +162,7 @@ impl Dispatcher<'_> {
         }
 
         // The message is not a duplicate, so there is no original whose record to wait for (0).
-        let after = rules::confirm_waits_for(fast.origin.index, 0);
+        let after = rules::confirm_commit_index(fast.origin.index, 0);
         self.queues.send_confirm(cx, key, confirm, after, true);
         if !route.is_unroutable() {
             self.queues.counters.routed += 1;
@@ -204,7 +204,7 @@ impl Dispatcher<'_> {
         };
         if queue.index.ready_count() > 0
             || queue.consumers.eligible_consumers().is_empty()
-            || queue.requeuing.is_some()
+            || queue.deferred_requeues.is_some()
         {
             return false;
         }
@@ -240,7 +240,7 @@ impl Dispatcher<'_> {
             return false;
         };
         // A shovel or federation link needs a message identifier, which only normal dispatch adds.
-        if consumer.ids.is_some() {
+        if consumer.id_generator.is_some() {
             return false;
         }
 
@@ -261,7 +261,7 @@ impl Dispatcher<'_> {
             0
         };
 
-        let after = rules::delivery_waits_for(
+        let after = rules::delivery_commit_index(
             fast.origin.index,
             watermark_index,
             self.queues.is_replicated,
@@ -287,7 +287,7 @@ impl Dispatcher<'_> {
             self.monitoring
                 .trace_delivery(to, &queue.definition.name, &message, false);
         }
-        cx.effects.deliver(&Delivering {
+        cx.effects.deliver(&DeliveryRef {
             to,
             after,
             consumer_tag: &consumer.tag,
@@ -302,7 +302,7 @@ impl Dispatcher<'_> {
         // A message over an AMQP 1.0 link's size limit ends the link, which must get no further
         // deliveries.
         if channel.has_size_limit() {
-            channel.stop_ended_link(to, cx.effects);
+            channel.revoke_credit_if_ended(to, cx.effects);
         }
 
         if consumer.no_ack {
@@ -325,7 +325,7 @@ impl Dispatcher<'_> {
         };
         if consumer.no_ack {
             self.queues
-                .releases
+                .pending_releases
                 .add_removed_entry(&fast.queue_item(&entry));
             if durable {
                 self.queues.settle_batch.add_auto_ack(id, sequence);
@@ -350,7 +350,8 @@ impl Dispatcher<'_> {
         let id = entry.queue;
         let item = fast.queue_item(entry);
         // A message that is on disk is not kept in memory; it is read again if it is requeued.
-        let message = (!item.is_on_disk()).then(|| fast.shared_message(&mut self.queues.pool));
+        let message =
+            (!item.is_on_disk()).then(|| fast.shared_message(&mut self.queues.message_pool));
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
             queue.memory.mark_recently_used();
             queue.index.insert_unacked(item, message);
@@ -417,7 +418,7 @@ impl Queues {
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         // Buffered acknowledgements go first, because a confirm also guarantees that they are on
         // disk.
-        rules::write_settles(&mut self.settle_batch, cx.log, is_confirmed);
+        rules::flush_settlements(&mut self.settle_batch, cx.log, is_confirmed);
         fast.origin.index = cx.log.append_published(&published, references);
         true
     }
@@ -445,17 +446,19 @@ impl Queues {
 
         queue.counters.entered += 1;
         let item = fast.queue_item(entry);
-        let memory_limit =
-            self.content
-                .memory_limit_for_entry(queue, &item, !queue.consumers.has_no_consumers());
+        let memory_limit = self.content_memory.memory_limit_for_entry(
+            queue,
+            &item,
+            !queue.consumers.has_no_consumers(),
+        );
         queue
             .index
             .insert_with_lazy_message(item, memory_limit, || {
-                Some(fast.shared_message(&mut self.pool))
+                Some(fast.shared_message(&mut self.message_pool))
             });
         if queue.is_being_replayed() {
-            let message = fast.shared_message(&mut self.pool);
-            self.newly_retained.push(NewlyRetained {
+            let message = fast.shared_message(&mut self.message_pool);
+            self.newly_retained.push(NewlyRetainedMessage {
                 store: id,
                 item,
                 message,

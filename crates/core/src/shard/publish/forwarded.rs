@@ -89,10 +89,10 @@ struct WindowSnapshot {
 }
 
 impl ForwardedMessageId {
-    pub(crate) fn to_journal_record(self) -> Fact {
+    pub(crate) fn to_fact(self) -> Fact {
         Fact::Forwarded {
             link: self.link,
-            keep: self.keep,
+            keep: self.window_size,
             ids: smallvec![self.number],
         }
     }
@@ -105,7 +105,7 @@ impl RestartEpoch {
         Fact::Forwarded {
             link: EPOCHS_LINK,
             keep: 2 * EPOCHS_MAX,
-            ids: smallvec![self.after << 1, self.seed],
+            ids: smallvec![self.starts_after_index << 1, self.seed],
         }
     }
 }
@@ -131,7 +131,7 @@ impl ForwardedIds {
     pub(crate) fn remember_id(&mut self, id: ForwardedMessageId, is_written: bool, index: u64) {
         // The identifier of a written message was already added when its record was applied.
         if !is_written {
-            self.add_message_ids(index, id.link, id.keep, &[id.number | TRANSIENT_BIT]);
+            self.add_message_ids(index, id.link, id.window_size, &[id.number | TRANSIENT_BIT]);
         }
         if id.is_resent
             && let Some(window) = self.windows.get_mut(&id.link)
@@ -182,7 +182,7 @@ impl ForwardedIds {
         let (pairs, _) = numbers.as_chunks();
         for &[after, seed] in pairs {
             self.epochs.push(RestartEpoch {
-                after: after >> 1,
+                starts_after_index: after >> 1,
                 seed,
             });
         }
@@ -245,7 +245,15 @@ impl Shard {
         if let Some(identity) = self.forwarded.identity {
             let after = self.journal_and_apply(cx, Fact::Identity(identity), true);
             let seed = hash_with_seed(after, &cx.now.to_be_bytes()) & !TRANSIENT_BIT;
-            self.journal_and_apply(cx, RestartEpoch { after, seed }.to_journal_record(), true);
+            self.journal_and_apply(
+                cx,
+                RestartEpoch {
+                    starts_after_index: after,
+                    seed,
+                }
+                .to_journal_record(),
+                true,
+            );
         }
     }
 
@@ -309,7 +317,7 @@ impl Clients {
                 } else {
                     identify.link
                 },
-                keep: redeliveries_after_crash_max(identify.prefetch),
+                window_size: redeliveries_after_crash_max(identify.prefetch),
                 ids: identify.ids.into(),
             }));
         }
@@ -324,7 +332,7 @@ mod tests {
     fn resent_message_id(link: u64, number: u64) -> ForwardedMessageId {
         ForwardedMessageId {
             link,
-            keep: 3,
+            window_size: 3,
             number,
             is_resent: true,
         }

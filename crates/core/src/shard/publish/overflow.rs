@@ -3,14 +3,14 @@
 //! An *entry* is a message's place in a queue. *Pending* entries belong to the current publish or
 //! transaction: they have been accepted but are not enqueued yet.
 
-use menzil_model::fact::{Ranges, Why};
+use menzil_model::fact::{Ranges, RemovalReason};
 use menzil_model::{Fact, Message, QueueId};
 
 use super::admission::{PendingEntries, PendingEntry};
 use crate::delivery::{ConsumerRef, sequences_to_ranges};
 use crate::publish_rules as rules;
 use crate::queue::Overflow;
-use crate::shard::declare::policy::DROPPED_PER_CALL;
+use crate::shard::declare::policy::DROPS_PER_CALL_MAX;
 use crate::shard::{Clients, Queues};
 
 impl Queues {
@@ -39,15 +39,15 @@ impl Queues {
         pending: &PendingEntries,
     ) -> Vec<(Fact, bool)> {
         pending
-            .order
+            .queue_order
             .iter()
             .filter_map(|&queue| {
                 let (ranges, durable) =
-                    self.find_overflow_entries(clients, queue, pending, DROPPED_PER_CALL)?;
+                    self.find_overflow_entries(clients, queue, pending, DROPS_PER_CALL_MAX)?;
                 let fact = Fact::Settled {
                     queue,
                     ranges,
-                    why: Why::Overflow,
+                    why: RemovalReason::Overflow,
                 };
                 Some((fact, durable))
             })

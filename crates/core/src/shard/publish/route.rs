@@ -125,13 +125,13 @@ impl Shard {
         };
         if !matched.has_same_properties {
             let values = self.clients.read_plain_properties(key, publish)?;
-            route.change_properties(values, publish);
-        } else if !route.is_plain {
+            route.replace_properties(values, publish);
+        } else if !route.has_no_routing_header {
             return None;
         }
 
         if let Some(cached) = cached {
-            route.change_key(generation, publish, cached);
+            route.apply_cached_route(generation, publish, cached);
         }
         self.next_route += 1;
         route.number = self.next_route;
@@ -146,11 +146,13 @@ impl Shard {
         route: &mut Route,
     ) -> Result<(), Refusal> {
         let Some((definition, slot)) = self.topology.exchange_with_slot(publish.exchange) else {
-            let name = Name::cut(publish.exchange);
+            let name = Name::truncated_from(publish.exchange);
             return Err(Refusal::NotFound(Object::Exchange(name)));
         };
         if definition.internal {
-            return Err(Refusal::InternalExchange(Name::cut(publish.exchange)));
+            return Err(Refusal::InternalExchange(Name::truncated_from(
+                publish.exchange,
+            )));
         }
         route.exchange = slot;
         route.atomic = has_atomic_routing(&definition.arguments);
@@ -161,9 +163,9 @@ impl Shard {
             is_plain &= !is_routing_header(name);
         })
         .unwrap_or_default();
-        route.is_plain = is_plain;
+        route.has_no_routing_header = is_plain;
         let with_reply_to = self.clients.rewrite_reply_to_property(key, &properties)?;
-        route.set_entry_properties(EntryProperties::of(&properties)?);
+        route.set_entry_properties(EntryProperties::parse(&properties)?);
         let keys = if is_plain {
             RoutingKeys::one(publish.routing_key)
         } else {
@@ -204,13 +206,13 @@ impl Shard {
             router.find_target_queues(&request, route, targets)
         });
         self.add_mqtt_recipients_to_route(&targets, &keys, &properties, route);
-        route.is_viewed = self.router().is_viewed(&targets, &keys);
+        route.has_viewers = self.router().has_matching_viewer(&targets, &keys);
         route.depends_on_key_only = is_plain
-            && !route.is_viewed
+            && !route.has_viewers
             && dependency == RouteDependency::Keys
             && !targets.used_headers()
             && route.notes.is_empty()
-            && route.replies.is_empty();
+            && route.reply_addresses.is_empty();
         self.targets = targets;
         let summary = self.queues.summarize_target_queues(route);
         route.set_target_summary(summary);
@@ -218,7 +220,7 @@ impl Shard {
         if dependency == RouteDependency::Chance {
             route.mark_uncacheable();
         } else if route.depends_on_key_only
-            && route.stores == 0
+            && route.retention_store_count == 0
             && let [(queue, slot)] = *route.targets
         {
             let cached = CachedRoute {
@@ -261,7 +263,7 @@ impl Router<'_> {
             publisher,
             mandatory,
         } = *request;
-        if !route.is_plain {
+        if !route.has_no_routing_header {
             route.delay = message_delay_ms(properties).unwrap_or_default();
         }
 
@@ -279,7 +281,7 @@ impl Router<'_> {
         route
             .targets
             .extend(found.map(|queue| (*queue, SlotIndex::default())));
-        route.stores = targets.stores().len();
+        route.retention_store_count = targets.stores().len();
         let dependency = targets.route_dependency();
         if targets.delays().is_empty() {
             route.delay = 0;
@@ -380,7 +382,7 @@ impl Clients {
         if let Some(given) = properties.user_id {
             self.check_user_id_property(key, given).ok()?;
         }
-        EntryProperties::of(&properties).ok()
+        EntryProperties::parse(&properties).ok()
     }
 
     /// Checks that the `user_id` property names the connection's user, unless it may impersonate.
@@ -394,7 +396,7 @@ impl Clients {
             && connection.user.as_bytes() != given
         {
             return Err(Refusal::UserId {
-                given: Name::cut(given),
+                given: Name::truncated_from(given),
                 user: connection.user.clone(),
             });
         }

@@ -8,30 +8,32 @@
 //! ```
 //!
 //! `Catalogued` is the journal's generic key-value record, and a *block* is a part of the output of
-//! `Arrivals::encode`. The *driver* is the code that calls the shard and performs its I/O.
+//! `ArrivalTimes::encode`. The *driver* is the code that calls the shard and performs its I/O.
 
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Fact, Name, QueueId};
 
-use crate::queue::{Arrivals, Oldest, OldestEntries, Queue};
+use crate::queue::{ArrivalTimes, OldestArrivals, OldestEntries, Queue};
 use crate::shard::{Queues, Shard};
 
 const SECTION: &str = "arrivals";
 
 /// The oldest entries of a queue or session, as copied while the shard was locked.
 #[derive(Clone, Debug, Default)]
-pub struct OldestView(Option<Box<OldestEntries>>);
+pub struct OldestEntriesView(Option<Box<OldestEntries>>);
 
-impl OldestView {
-    pub(crate) fn of(queue: &Queue) -> Self {
+impl OldestEntriesView {
+    pub(crate) fn from_queue(queue: &Queue) -> Self {
         Self(queue.oldest_entries())
     }
 
     /// Looks up the entries' arrival times. This may read from disk, so the shard must not be
     /// locked.
-    pub fn resolve(&self) -> Oldest {
+    pub fn resolve_arrival_times(&self) -> OldestArrivals {
         let entries = self.0.as_deref();
-        entries.map(OldestEntries::resolve).unwrap_or_default()
+        entries
+            .map(OldestEntries::arrival_times)
+            .unwrap_or_default()
     }
 }
 
@@ -46,16 +48,16 @@ impl Shard {
 
     /// Returns the oldest entries of a session.
     #[doc(hidden)]
-    pub fn view_oldest_of_session(&self, client_id: &[u8]) -> OldestView {
+    pub fn view_oldest_of_session(&self, client_id: &[u8]) -> OldestEntriesView {
         let id = self.session_queue(client_id);
         let queue = id.and_then(|id| self.queues.by_id.get(&id));
-        queue.map(OldestView::of).unwrap_or_default()
+        queue.map(OldestEntriesView::from_queue).unwrap_or_default()
     }
 }
 
 impl Queues {
     /// Restores one block of a queue's arrival times from the value of a checkpoint fact.
-    pub(crate) fn apply_arrivals(&mut self, value: &[u8]) {
+    pub(crate) fn restore_arrival_times(&mut self, value: &[u8]) {
         let mut reader = Reader::new(value);
         if let Ok(id) = reader.varint()
             && let Some(queue) = self.by_id.get_mut(&QueueId(id))
@@ -65,12 +67,16 @@ impl Queues {
     }
 }
 
-pub(crate) fn is_arrivals_section(section: &Name) -> bool {
+pub(crate) fn is_arrival_times_section(section: &Name) -> bool {
     section.as_bytes() == SECTION.as_bytes()
 }
 
 /// Writes the arrival times of a queue to a checkpoint.
-pub(crate) fn write_arrivals(queue: QueueId, arrivals: &Arrivals, sink: &mut dyn FnMut(&Fact)) {
+pub(crate) fn write_arrival_times(
+    queue: QueueId,
+    arrivals: &ArrivalTimes,
+    sink: &mut dyn FnMut(&Fact),
+) {
     for block in arrivals.encode() {
         let mut value = Vec::new();
         value.put_varint(queue.0);

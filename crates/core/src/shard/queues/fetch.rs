@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Ranges, Why};
+use menzil_model::fact::{Ranges, RemovalReason};
 use menzil_model::{Fact, Message, QueueId, Sequence, StorePurpose};
 
 use crate::api::{Context, Effect, FetchRequest};
@@ -92,7 +92,7 @@ impl Shard {
         let fact = Fact::Settled {
             queue,
             ranges: Ranges::from_slice(&[range]),
-            why: Why::Damaged,
+            why: RemovalReason::Damaged,
         };
         self.journal_and_apply(cx, fact, durable);
     }
@@ -100,13 +100,13 @@ impl Shard {
     /// Bytes of the queued messages in memory that count against the limit, and of the entries
     /// that the readers of streams share.
     pub fn content_bytes(&self) -> u64 {
-        self.queues.content.used_bytes() + self.shared_stream_bytes()
+        self.queues.content_memory.used_bytes() + self.shared_stream_bytes()
     }
 
     /// Replaces [`crate::shard::ShardSettings::content_bytes_max`], and frees what is over the new
     /// limit.
     pub fn set_content_bytes_max(&mut self, bytes_max: u64) {
-        if self.queues.content.set_bytes_max(bytes_max) {
+        if self.queues.content_memory.set_bytes_max(bytes_max) {
             // No queue has this id, so messages may be evicted from every queue.
             self.queues.evict_messages(QueueId(0));
         }
@@ -150,10 +150,10 @@ impl Queues {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
-        let bytes = self.content.disk_read_batch_bytes();
+        let bytes = self.content_memory.disk_read_batch_bytes();
         // The memory is divided among the queues that currently hold messages in it.
-        let readers = self.content.eviction_list_len().max(1) as u64;
-        let share = bytes.max(self.content.queue_memory_limit(true) / readers);
+        let readers = self.content_memory.eviction_list_len().max(1) as u64;
+        let share = bytes.max(self.content_memory.queue_memory_limit(true) / readers);
         let messages = usize::try_from(share / READ_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
         let is_read_ahead = queue.index.needs_read_ahead() && !queue.consumers.has_no_consumers();
         let messages_max = if is_read_ahead {
@@ -166,7 +166,7 @@ impl Queues {
         let limits = DiskReadLimits {
             messages: messages.clamp(READ_MESSAGES_MIN, messages_max),
             bytes,
-            below: if matches!(id.store(), Some((_, StorePurpose::Delay))) {
+            end_sequence: if matches!(id.store(), Some((_, StorePurpose::Delay))) {
                 read_ahead_end_sequence(cx.now)
             } else {
                 Sequence(u64::MAX)
@@ -184,7 +184,7 @@ impl Queues {
         wanted: Vec<FetchRequest>,
     ) {
         if !wanted.is_empty() {
-            let spare = self.pool.take_pooled_messages(wanted.len());
+            let spare = self.message_pool.take_pooled_messages(wanted.len());
             cx.effects.effect(Effect::Fetch {
                 queue: id,
                 wanted,
@@ -198,9 +198,10 @@ impl Queues {
     pub(crate) fn update_message_memory_usage(&mut self, id: QueueId, slot: SlotIndex) {
         if let Some(queue) = self.by_id.get_by_slot_mut(slot, id) {
             let bytes = queue.memory.measure_bytes(&queue.index);
-            self.content.record_usage(id, &mut queue.memory, bytes);
+            self.content_memory
+                .record_usage(id, &mut queue.memory, bytes);
         }
-        if self.content.is_over_limit() {
+        if self.content_memory.is_over_limit() {
             self.evict_messages(id);
         }
     }
@@ -210,27 +211,31 @@ impl Queues {
     #[cold]
     fn evict_messages(&mut self, id: QueueId) {
         // Two passes are allowed, because the first skips the recently used queues.
-        let mut attempts = 2 * self.content.eviction_list_len();
-        while self.content.is_over_limit() && attempts > 0 {
+        let mut attempts = 2 * self.content_memory.eviction_list_len();
+        while self.content_memory.is_over_limit() && attempts > 0 {
             attempts -= 1;
-            let Some(next) = self.content.next_queue_to_evict() else {
+            let Some(next) = self.content_memory.next_queue_to_evict() else {
                 return;
             };
             let Some(queue) = self.by_id.get_mut(&next) else {
-                self.content.decrement_deleted_queue_count();
+                self.content_memory.decrement_deleted_queue_count();
                 continue;
             };
 
             if next == id {
-                self.content.postpone_eviction(id);
-            } else if !self.content.skip_if_recently_used(next, &mut queue.memory) {
+                self.content_memory.postpone_eviction(id);
+            } else if !self
+                .content_memory
+                .skip_if_recently_used(next, &mut queue.memory)
+            {
                 queue.index.evict_all_messages();
                 if queue.memory.has_pageable_messages(&queue.index) {
                     // This queue is idle, so not even its next message is kept in memory (`false`).
-                    self.content.page_out_messages(next, queue, false);
+                    self.content_memory.page_out_messages(next, queue, false);
                 }
                 let bytes = queue.memory.measure_bytes(&queue.index);
-                self.content.record_eviction(next, &mut queue.memory, bytes);
+                self.content_memory
+                    .record_eviction(next, &mut queue.memory, bytes);
             }
         }
 
@@ -238,7 +243,7 @@ impl Queues {
             queue.memory.has_pageable_messages(&queue.index)
                 && queue.index.pageable_bytes() > PAGE_OUT_BYTES_MIN
         };
-        if self.content.is_over_limit() && self.by_id.get(&id).is_some_and(is_large) {
+        if self.content_memory.is_over_limit() && self.by_id.get(&id).is_some_and(is_large) {
             self.page_out_messages(id);
         }
     }
@@ -246,17 +251,18 @@ impl Queues {
     /// Pages out the messages of a queue, except one that a consumer is about to take.
     fn page_out_messages(&mut self, id: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id) {
-            self.content
+            self.content_memory
                 .page_out_messages(id, queue, queue.has_consumer_or_mqtt_client());
             let bytes = queue.memory.measure_bytes(&queue.index);
-            self.content.record_usage(id, &mut queue.memory, bytes);
+            self.content_memory
+                .record_usage(id, &mut queue.memory, bytes);
         }
     }
 
     /// Retries paging out messages for which there was no disk space, so that a memory alarm ends
     /// once the disk has room again.
     pub(crate) fn retry_paging_out(&mut self, now: u64) {
-        for id in self.content.take_queues_to_retry_paging(now) {
+        for id in self.content_memory.take_queues_to_retry_paging(now) {
             self.page_out_messages(id);
         }
     }

@@ -8,14 +8,14 @@
 
 use std::collections::BTreeMap;
 
-use menzil_model::fact::Why;
+use menzil_model::fact::RemovalReason;
 use menzil_model::{Fact, QueueId};
 
 use super::QueueRef;
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::queue::{PendingDeadLetters, Queue};
-use crate::shard::declare::policy::DROPPED_PER_CALL;
+use crate::shard::declare::policy::DROPS_PER_CALL_MAX;
 use crate::shard::publish::PendingEntries;
 use crate::shard::{Queues, Shard};
 
@@ -45,7 +45,7 @@ pub(crate) struct OverLimitQueues {
 impl OverLimitQueues {
     /// Resets the number of drops and requeues allowed, for a new call into the shard.
     pub(crate) fn reset_work_budget(&mut self) {
-        self.drops_left = DROPPED_PER_CALL;
+        self.drops_left = DROPS_PER_CALL_MAX;
         self.requeues_left = REQUEUES_PER_CALL;
     }
 
@@ -148,7 +148,7 @@ impl Shard {
             let fact = Fact::Settled {
                 queue,
                 ranges,
-                why: Why::Overflow,
+                why: RemovalReason::Overflow,
             };
             self.journal_and_apply(cx, fact, durable);
         }

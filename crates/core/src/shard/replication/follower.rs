@@ -1,12 +1,12 @@
 //! Follower mode: a shard that applies the committed facts of a leader and decides nothing.
 //!
 //! A *fact* is the content of a journal record. The journal keeps a record for as long as queue
-//! entries or retained messages refer to it. [`Shard::needs`] lists those references as *runs*,
+//! entries or retained messages refer to it. [`Shard::for_each_reference`] lists those references as *runs*,
 //! each of which is a first index and a number of consecutive records.
 //!
 //! A follower stores every journal record with a reference count of zero, and derives the counts by
 //! applying the facts. Invariant: after [`Shard::finish_following`] has returned false, the counts
-//! reported to the log equal those of [`Shard::needs`].
+//! reported to the log equal those of [`Shard::for_each_reference`].
 
 use menzil_model::fact::{Chunks, Origin};
 use menzil_model::{Fact, QueueId};
@@ -18,9 +18,9 @@ use crate::shard::{Queues, Shard};
 
 impl Shard {
     /// Makes a recovered shard a replication follower. Call it once, after the last
-    /// [`Shard::apply`] and after [`Shard::needs`]. [`Shard::start`] promotes it to leader.
+    /// [`Shard::apply`] and after [`Shard::for_each_reference`]. [`Shard::start`] promotes it to leader.
     pub fn start_following(&mut self) {
-        self.queues.releases.enable_reference_release();
+        self.queues.pending_releases.enable_reference_release();
     }
 
     /// Applies a journal fact that the leader committed, and reports to `log` the references to
@@ -50,7 +50,7 @@ impl Shard {
                 *queue,
             );
             if self.queues.by_id.contains_key(queue) {
-                entries.needs(&mut |first, count| log.retain_run(first, count));
+                entries.for_each_reference(&mut |first, count| log.retain_run(first, count));
             }
         } else if let Fact::Retained {
             kept: Some(kept), ..
@@ -68,7 +68,7 @@ impl Shard {
             self.queues.compact_queue_on_follower(*queue);
         } else if resets_virtual_host(&self.name, &fact) {
             // The fact empties the shard, so release all its references first.
-            self.needs(&mut |first, count, _| log.release_run(first, count));
+            self.for_each_reference(&mut |first, count, _| log.release_run(first, count));
             while self.finish_following(log) {}
             self.apply_state_change(origin, fact);
             self.start_following();
@@ -91,9 +91,9 @@ impl Shard {
         self.take_discards();
         self.take_warnings();
         self.queues
-            .releases
+            .pending_releases
             .release_next_batch(log, &self.queues.page_budget);
-        self.queues.releases.has_pending_releases()
+        self.queues.pending_releases.has_pending_releases()
             || self.topology.has_pending_cleanup()
             || !self.policy_refresh.is_up_to_date()
     }
@@ -113,7 +113,7 @@ impl Queues {
             return;
         };
         queue.prune_settled_dead_letters();
-        if queue.groups.is_none() {
+        if queue.message_groups.is_none() {
             queue.index.compact_requeued_entries();
         }
     }

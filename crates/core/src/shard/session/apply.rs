@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::fact::{Kept, Origin, QueueDefinition, SessionChange};
+use menzil_model::fact::{Origin, QueueDefinition, RetainedRecord, SessionChange};
 use menzil_model::{Name, QueueId, Sequence, Table};
 
 use super::open::{session_expires_at, will_due_at};
@@ -82,18 +82,20 @@ impl Shard {
                     // The map holds the journal index of the received QoS 2 message, where 0 means
                     // "not in the journal". One restored from a checkpoint has index 0 but is
                     // committed, so store at least 1.
-                    session.received.insert(packet_id, origin.index.max(1));
+                    session
+                        .awaiting_pubrel
+                        .insert(packet_id, origin.index.max(1));
                 }
             }
             SessionChange::PacketReleased { packet_id } => {
                 if let Some(session) = self.queues.session_by_id(id) {
-                    session.received.remove(&packet_id);
+                    session.awaiting_pubrel.remove(&packet_id);
                 }
             }
             SessionChange::DeliveryReceived { sequence } => {
                 // The client has answered a QoS 2 delivery with PUBREC.
                 if let Some(session) = self.queues.session_by_id(id) {
-                    session.released.insert(sequence);
+                    session.awaiting_pubcomp.insert(sequence);
                 }
             }
             SessionChange::Lent { group, entries } => {
@@ -189,7 +191,7 @@ impl Sessions {
         queues: &mut Queues,
         origin: Origin,
         topic: &Bytes,
-        mut kept: Option<Kept>,
+        mut kept: Option<RetainedRecord>,
     ) {
         // An index of 0 means that the message is in the same record as this fact.
         if let Some(kept) = &mut kept
@@ -217,7 +219,7 @@ impl Sessions {
                 self.retained_expiry.remove(&(expires_at, topic.clone()));
             }
             queues
-                .releases
+                .pending_releases
                 .add_removed_entry(&item_for_retained_message(&previous));
         }
     }
@@ -305,7 +307,7 @@ impl Queues {
 }
 
 /// Represents a retained message as a queue entry that references the message's journal record.
-pub(super) fn item_for_retained_message(kept: &Kept) -> QueueItem {
+pub(super) fn item_for_retained_message(kept: &RetainedRecord) -> QueueItem {
     QueueItem {
         sequence: Sequence(0),
         origin: kept.origin,
@@ -314,7 +316,7 @@ pub(super) fn item_for_retained_message(kept: &Kept) -> QueueItem {
         durable: true,
         stays_unpacked: false,
         redelivered: false,
-        failed: 0,
-        acquired: 0,
+        failed_count: 0,
+        acquired_count: 0,
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::fact::{Entry, Lent, Packed, SessionChange, StoredEntry};
+use menzil_model::fact::{AssignedEntry, Entry, Packed, SessionChange, StoredEntry};
 use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::qos0::is_droppable_qos0;
@@ -159,7 +159,7 @@ impl Shard {
         let flags = DeliveryFlags {
             qos: published.qos.min(member.options.qos()),
             retain: published.retain && member.options.retain_as_published(),
-            sent: assignments.is_none(),
+            was_sent_on_arrival: assignments.is_none(),
             shared: true,
         };
         // Assignments that are not applied yet will take the member's next sequences.
@@ -169,7 +169,7 @@ impl Shard {
             .map_or(0, |assignments| assignments.len() as u64);
         let target = self.queues.by_id.get_by_slot_mut(member.slot, session)?;
         if let Some(session) = target.role.session_mut() {
-            session.last_group = group_ref.id;
+            session.last_shared_queue = group_ref.id;
         }
 
         let sequence = mqtt_session_sequence(target.next_sequence + pending, flags.to_bits());
@@ -278,7 +278,7 @@ impl Shard {
             durable: false,
         };
         if let Some(session) = queue.role.session_mut() {
-            session.assigned.insert(item.sequence, source);
+            session.shared_assignments.insert(item.sequence, source);
             session.record_enqueued_message(item.sequence);
         }
         self.queues.schedule_queue_at_slot(session, slot);
@@ -306,7 +306,7 @@ impl Shard {
             // group's queue.
             let entries = batch
                 .iter()
-                .map(|assignment| Lent {
+                .map(|assignment| AssignedEntry {
                     here: assignment.entry.sequence,
                     there: assignment.group_sequence,
                 })
@@ -418,7 +418,7 @@ impl Sessions {
             .shared_subscription_filters()
             .filter_map(assignable)
             .collect();
-        groups.sort_unstable_by_key(|group| (group.id <= member.last_group, group.id));
+        groups.sort_unstable_by_key(|group| (group.id <= member.last_shared_queue, group.id));
         for group in groups {
             queues.schedule_queue_at_slot(group.id, group.slot);
         }
@@ -510,7 +510,7 @@ impl AdmissionChecker<'_> {
         let has_consumer = has_connected_member || !queue.consumers.has_no_consumers();
         let published = TopicNotes::read(publish.message.notes()).unwrap_or_default();
         let queues_qos0 = self.settings.sessions.queue_qos0;
-        if rules::drops_offline(published.qos, has_consumer, queues_qos0) {
+        if rules::drops_while_offline(published.qos, has_consumer, queues_qos0) {
             self.queues.counters.session_offline_dropped += 1;
             return None;
         }

@@ -41,19 +41,19 @@ pub(crate) struct Subscribers {
     pub(crate) sessions: Vec<SessionTarget>,
     pub(crate) groups: Vec<(QueueId, SlotIndex)>,
     /// The database ingest queues whose rules match the message's topic.
-    pub(crate) backlogs: Vec<QueueId>,
+    pub(crate) ingest_queues: Vec<QueueId>,
     /// The message's MQTT metadata, as encoded `TopicNotes`; empty if its routing key is not a
     /// valid topic or has no recipient.
     pub(crate) notes: Vec<u8>,
     /// Whether the message becomes the retained message of its topic.
-    pub(crate) retains: bool,
+    pub(crate) should_retain: bool,
     /// The CPU time spent on matching Redis clients' glob patterns, in steps of [`crate::budget`].
     pattern_steps: u64,
 }
 
 impl Subscribers {
     pub(crate) fn is_empty(&self) -> bool {
-        self.sessions.is_empty() && self.groups.is_empty() && self.backlogs.is_empty()
+        self.sessions.is_empty() && self.groups.is_empty() && self.ingest_queues.is_empty()
     }
 }
 
@@ -112,7 +112,7 @@ impl Shard {
         properties: &Properties<'_>,
         route: &mut Route,
     ) {
-        if !self.sessions.has_topic_subscribers(&self.ingest) && route.is_plain {
+        if !self.sessions.has_topic_subscribers(&self.ingest) && route.has_no_routing_header {
             return;
         }
         let mut scratch = std::mem::take(&mut self.sessions.scratch);
@@ -121,16 +121,16 @@ impl Shard {
             .mqtt_recipients(targets, keys, properties, &mut scratch);
         self.sessions.scratch = scratch;
         self.budget.spend(recipients.pattern_steps);
-        for backlog in recipients.backlogs {
+        for backlog in recipients.ingest_queues {
             if !route.target_queues().any(|queue| queue == backlog) {
                 // Insert at the front: the queues of retained and delayed messages must stay last.
                 route.targets.insert(0, (backlog, SlotIndex::default()));
             }
         }
-        route.groups = recipients.groups;
+        route.shared_queues = recipients.groups;
         route.sessions = recipients.sessions;
         route.notes = recipients.notes;
-        route.retains = recipients.retains;
+        route.retains = recipients.should_retain;
     }
 }
 
@@ -144,10 +144,10 @@ impl Router<'_> {
         scratch: &mut TrieScratch,
     ) -> Subscribers {
         let mut recipients = Subscribers {
-            retains: has_retain_header(properties),
+            should_retain: has_retain_header(properties),
             ..Subscribers::default()
         };
-        if !self.sessions.has_topic_subscribers(self.ingest) && !recipients.retains {
+        if !self.sessions.has_topic_subscribers(self.ingest) && !recipients.should_retain {
             return recipients;
         }
 
@@ -164,7 +164,7 @@ impl Router<'_> {
                 .iter()
                 .any(|other| passed_through(other.as_bytes()));
         if !is_bridged {
-            recipients.retains = false;
+            recipients.should_retain = false;
             return recipients;
         }
 
@@ -189,7 +189,9 @@ impl Router<'_> {
                         slot: subscriber.slot,
                         options: subscriber.options,
                     }),
-                    TopicMatch::Group(queue, slot) => recipients.groups.push((queue, slot)),
+                    TopicMatch::SharedSubscription(queue, slot) => {
+                        recipients.groups.push((queue, slot))
+                    }
                 });
             if !other_exchanges.is_empty() {
                 // A session receives only the messages that passed through its own exchange.
@@ -205,11 +207,11 @@ impl Router<'_> {
                 && self.ingest.find_ingest_queues_by_topic(
                     &topic,
                     scratch,
-                    &mut recipients.backlogs,
+                    &mut recipients.ingest_queues,
                 );
             let has_new_recipient =
                 has_ingest_queue || route.sessions.len() + recipients.groups.len() > count_before;
-            if message_topic.is_none() && (has_new_recipient || recipients.retains) {
+            if message_topic.is_none() && (has_new_recipient || recipients.should_retain) {
                 message_topic = Some(topic);
             }
         }
@@ -233,7 +235,7 @@ impl Router<'_> {
         recipients.groups.sort_unstable_by_key(|(queue, _)| *queue);
         recipients.groups.dedup_by_key(|(queue, _)| *queue);
         match message_topic {
-            None => recipients.retains = false,
+            None => recipients.should_retain = false,
             Some(topic) => TopicNotes {
                 qos: u8::from(properties.is_persistent()),
                 topic: &topic,

@@ -31,13 +31,13 @@ impl Shard {
     ) {
         self.journal_and_apply(
             &mut Context { now, log, effects },
-            user_deletion_marker(number),
+            user_deletion_fact(number),
             true,
         );
     }
 }
 
-pub(crate) fn user_deletion_marker(number: u64) -> Fact {
+pub(crate) fn user_deletion_fact(number: u64) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
         key: Vec::new(),
@@ -45,7 +45,7 @@ pub(crate) fn user_deletion_marker(number: u64) -> Fact {
     }
 }
 
-/// Decodes the number that [`user_deletion_marker`] stored under this key; `None` for any other
+/// Decodes the number that [`user_deletion_fact`] stored under this key; `None` for any other
 /// key.
 pub(crate) fn parse_user_deletion_marker(section: &Name, value: Option<&[u8]>) -> Option<u64> {
     if section.as_bytes() != SECTION.as_bytes() {

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{SessionChange, Why};
+use menzil_model::fact::{RemovalReason, SessionChange};
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::Sessions;
@@ -15,7 +15,8 @@ use super::qos0::is_droppable_qos0;
 use crate::api::{Context, DELIVERY_OVERHEAD_BYTES};
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    Copy, CopyContent, DeliveryFlags, SessionConnection, SessionOutput, SubscriptionIds, TopicNotes,
+    CopyContent, DeliveryFlags, SessionConnection, SessionOutput, SubscriptionIds, TopicDelivery,
+    TopicNotes,
 };
 use crate::queue::{MessageLoadState, Queue, QueueItem, SettleContext};
 use crate::shard::clients::{Clients, Connection};
@@ -26,19 +27,19 @@ use crate::shard::{DiscardReason, Shard};
 /// Why the first entry (the head) of a session's queue cannot be delivered right away.
 pub(super) enum SessionStopReason {
     /// No message is available, or the client cannot accept more.
-    End,
+    NothingToDeliver,
     /// The first entry of the queue has expired.
     Expired,
     /// The first entry was queued for a subscription that the client may no longer read.
     Revoked,
     /// The journal must first record that entries below this sequence are being delivered.
-    RecordDelivering(Sequence),
+    NeedsDeliveryRecord(Sequence),
     /// The first entry, which has this sequence, would get a packet identifier that is still in
     /// use. That identifier must be skipped.
-    Renumber(Sequence),
+    PacketIdInUse(Sequence),
     /// The next messages must be read from disk. With `waits`, the first entry's message is among
     /// them, so delivery waits for the read.
-    Fetch { waits: bool },
+    NeedsDiskRead { waits: bool },
 }
 
 /// An entry that is about to be sent to a session's client.
@@ -72,7 +73,7 @@ impl Shard {
                 .queues
                 .session_stop_reason(&self.clients, cx.now, &client, session_ref)
             {
-                Some(SessionStopReason::End) => {
+                Some(SessionStopReason::NothingToDeliver) => {
                     self.enqueue_more_retained_messages(cx, session_ref);
                     self.sessions.schedule_shared_subscriptions(
                         &mut self.queues,
@@ -95,7 +96,7 @@ impl Shard {
                         session_ref,
                     );
                 }
-                Some(SessionStopReason::RecordDelivering(below)) => {
+                Some(SessionStopReason::NeedsDeliveryRecord(below)) => {
                     let write_to_journal = true;
                     self.journal_and_apply(
                         cx,
@@ -103,10 +104,10 @@ impl Shard {
                         write_to_journal,
                     );
                 }
-                Some(SessionStopReason::Renumber(head)) => {
+                Some(SessionStopReason::PacketIdInUse(head)) => {
                     self.skip_packet_ids_in_use(cx, session_ref, head);
                 }
-                Some(SessionStopReason::Fetch { waits }) => {
+                Some(SessionStopReason::NeedsDiskRead { waits }) => {
                     self.queues.fetch_next_messages(cx, id);
                     if waits {
                         self.sessions.schedule_shared_subscriptions(
@@ -169,7 +170,8 @@ impl Shard {
             return;
         };
         let session = queue.role.session();
-        let is_released = session.is_some_and(|session| session.released.contains(&sequence));
+        let is_released =
+            session.is_some_and(|session| session.awaiting_pubcomp.contains(&sequence));
         let taken = match ahead {
             None => queue.index.take_head(),
             Some(_) => queue.index.take_for_delivery(sequence),
@@ -186,7 +188,7 @@ impl Shard {
         }
 
         // Find the journal index whose commit the delivery waits for.
-        let mut after = if flags.qos > 0 && !flags.sent && item.durable {
+        let mut after = if flags.qos > 0 && !flags.was_sent_on_arrival && item.durable {
             queue.record_delivery(&item)
         } else {
             queue.commit_wait.commit_index_for_delivery(&item)
@@ -236,7 +238,7 @@ impl Shard {
             }
         }
 
-        self.queues.pool.recycle(content);
+        self.queues.message_pool.recycle(content);
         if flags.qos == 0 {
             self.sessions
                 .settle_without_ack(&mut self.queues, session_ref, &item);
@@ -262,14 +264,14 @@ impl Queues {
         let queue = self.by_id.get_by_ref(session_ref)?;
         let session = queue.role.session()?;
         let Some((head, load_state)) = queue.index.head_with_load_state() else {
-            return Some(SessionStopReason::End);
+            return Some(SessionStopReason::NothingToDeliver);
         };
         let connection = clients
             .connections
             .get_by_slot(client.slot, client.connection);
         let credit = connection.map_or(0, Connection::delivery_credit);
         if credit <= 0 {
-            return Some(SessionStopReason::End);
+            return Some(SessionStopReason::NothingToDeliver);
         }
 
         let flags = DeliveryFlags::from_sequence(head.sequence);
@@ -280,13 +282,13 @@ impl Queues {
                 || queue.is_durable() && queue.index.is_exempt_from_expiry(head)
                 || session.in_flight.has_message_after(head.sequence);
             return Some(if waits {
-                SessionStopReason::End
+                SessionStopReason::NothingToDeliver
             } else {
-                SessionStopReason::Renumber(head.sequence)
+                SessionStopReason::PacketIdInUse(head.sequence)
             });
         }
 
-        if session.released.contains(&head.sequence) {
+        if session.awaiting_pubcomp.contains(&head.sequence) {
             // Only a PUBREL is sent, so the message is not needed.
             return None;
         }
@@ -300,7 +302,7 @@ impl Queues {
 
         match load_state {
             MessageLoadState::InMemory if queue.index.needs_read_ahead() => {
-                Some(SessionStopReason::Fetch { waits: false })
+                Some(SessionStopReason::NeedsDiskRead { waits: false })
             }
             MessageLoadState::InMemory
                 if head.sequence < session.revoked_below && is_head_unauthorized(queue) =>
@@ -312,13 +314,13 @@ impl Queues {
                 Some(if discards {
                     SessionStopReason::Revoked
                 } else {
-                    SessionStopReason::End
+                    SessionStopReason::NothingToDeliver
                 })
             }
             MessageLoadState::InMemory => {
                 let needs_mark = head.durable
                     && flags.qos > 0
-                    && !flags.sent
+                    && !flags.was_sent_on_arrival
                     && queue
                         .watermarks
                         .next_watermark_to_journal(head.sequence)
@@ -327,10 +329,10 @@ impl Queues {
                     return None;
                 }
                 let end = end_of_deliverable_sequences(queue, client, credit, self.is_replicated);
-                Some(SessionStopReason::RecordDelivering(end))
+                Some(SessionStopReason::NeedsDeliveryRecord(end))
             }
-            MessageLoadState::OnDisk => Some(SessionStopReason::Fetch { waits: true }),
-            MessageLoadState::Loading => Some(SessionStopReason::End),
+            MessageLoadState::OnDisk => Some(SessionStopReason::NeedsDiskRead { waits: true }),
+            MessageLoadState::Loading => Some(SessionStopReason::NothingToDeliver),
         }
     }
 }
@@ -369,15 +371,15 @@ impl Sessions {
             return;
         };
         let mut settled = SettleContext {
-            releases: &mut queues.releases,
-            pool: &mut queues.pool,
+            releases: &mut queues.pending_releases,
+            pool: &mut queues.message_pool,
             settle_batch: &mut queues.settle_batch,
         };
         if queue.auto_acknowledge(sequence, &mut settled) {
             queues.counters.acknowledged += 1;
         }
         if DeliveryFlags::from_sequence(sequence).shared {
-            queues.settle_shared_entry(session_ref.id, sequence, Why::Acknowledged);
+            queues.settle_shared_entry(session_ref.id, sequence, RemovalReason::Acknowledged);
         }
     }
 }
@@ -422,7 +424,7 @@ fn send_publish(
         }
         Some(_) | None => SubscriptionIds::new(),
     };
-    let copy = Copy {
+    let copy = TopicDelivery {
         to,
         after,
         packet_id,

@@ -17,7 +17,7 @@ use super::{SessionSettings, Sessions};
 use crate::api::{Body, Context};
 use crate::memory::MessagePool;
 use crate::mqtt::{
-    Copy, CopyContent, DeliveryFlags, SessionConnection, SessionTarget, SubscriptionIds,
+    CopyContent, DeliveryFlags, SessionConnection, SessionTarget, SubscriptionIds, TopicDelivery,
     TopicPublish, TopicRoute, Verdict,
 };
 use crate::publish_rules as rules;
@@ -36,7 +36,7 @@ pub(super) enum FastPathAction {
     /// Add the message to the session's queue.
     Enqueue(Entry),
     /// Drop the message, because it has QoS 0 and the client is offline.
-    Dropped,
+    Drop,
 }
 
 impl FastPathAction {
@@ -61,7 +61,7 @@ pub(super) struct DirectPublish<'a> {
     pub(super) publish: &'a TopicPublish<'a>,
     pub(super) route: &'a TopicRoute,
     /// The journal index whose commit the deliveries wait for.
-    pub(super) after: u64,
+    pub(super) commit_index: u64,
 }
 
 impl Shard {
@@ -86,10 +86,10 @@ impl Shard {
             Body::Whole(_) | Body::Parts(_) => return false,
         };
 
-        let reaches_only_sessions = route.queues.is_empty() && route.groups.is_empty();
+        let reaches_only_sessions = route.queues.is_empty() && route.shared_queues.is_empty();
         // A retained message, and the packet identifier of a stored QoS 2 message, need journal
         // facts that only the general path writes.
-        let needs_other_facts = publish.retain || publish.qos == 2 && route.has_durable;
+        let needs_other_facts = publish.retain || publish.qos == 2 && route.has_durable_recipient;
         if !reaches_only_sessions || needs_other_facts {
             return false;
         }
@@ -110,8 +110,8 @@ impl Shard {
         let mut is_accepted = actions.len() == route.sessions.len()
             && actions
                 .iter()
-                .any(|action| !matches!(action, FastPathAction::Dropped));
-        if is_accepted && route.has_durable {
+                .any(|action| !matches!(action, FastPathAction::Drop));
+        if is_accepted && route.has_durable_recipient {
             is_accepted = queues.journal_mqtt_fast_publish(cx, &mut incoming, &actions);
         }
         if !is_accepted {
@@ -120,7 +120,7 @@ impl Shard {
         }
 
         queues.counters.routed += 1;
-        let confirm_after = rules::confirm_waits_for(incoming.origin.index, 0);
+        let confirm_after = rules::confirm_commit_index(incoming.origin.index, 0);
         queues.send_puback_or_pubrec(cx, publisher, publish, Verdict::Accepted, confirm_after);
         if queues.is_replicated && !queues.has_transient_messages {
             queues.has_transient_messages = actions.iter().any(FastPathAction::is_transient_entry);
@@ -129,7 +129,11 @@ impl Shard {
         let direct = DirectPublish {
             publish,
             route,
-            after: rules::delivery_waits_for(incoming.origin.index, 0, queues.is_replicated),
+            commit_index: rules::delivery_commit_index(
+                incoming.origin.index,
+                0,
+                queues.is_replicated,
+            ),
         };
         for (target, action) in route.sessions.iter().zip(&actions) {
             match action {
@@ -145,7 +149,7 @@ impl Shard {
                 FastPathAction::Enqueue(entry) => {
                     sessions.enqueue_in_session(queues, cx.now, &mut incoming, target, entry);
                 }
-                FastPathAction::Dropped => queues.count_qos0_dropped_offline(target.session_ref()),
+                FastPathAction::Drop => queues.count_qos0_dropped_offline(target.session_ref()),
             }
         }
         sessions.fast_path_actions = actions;
@@ -178,7 +182,7 @@ impl Sessions {
         queue.record_arrival(queues.arrival_second);
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
-        let memory_limit = queues.content.memory_limit_for_entry(
+        let memory_limit = queues.content_memory.memory_limit_for_entry(
             queue,
             &item,
             queue.has_consumer_or_mqtt_client(),
@@ -186,7 +190,7 @@ impl Sessions {
         queue
             .index
             .insert_with_lazy_message(item, memory_limit, || {
-                Some(incoming.shared_message(&mut queues.pool))
+                Some(incoming.shared_message(&mut queues.message_pool))
             });
         if let Some(session) = queue.role.session_mut() {
             session.record_enqueued_message(item.sequence);
@@ -249,7 +253,11 @@ impl Queues {
         let entry = |sent| Entry {
             queue: target.session,
             sequence: queue.sequence_for_new_message(
-                DeliveryFlags { sent, ..flags }.to_bits(),
+                DeliveryFlags {
+                    was_sent_on_arrival: sent,
+                    ..flags
+                }
+                .to_bits(),
                 now,
                 0,
             ),
@@ -261,8 +269,8 @@ impl Queues {
             Some(client) => Some(FastPathAction::DeliverUnacked(client, entry(true))),
             None => {
                 let is_connected = queue.has_consumer_or_mqtt_client();
-                if rules::drops_offline(flags.qos, is_connected, settings.queue_qos0) {
-                    Some(FastPathAction::Dropped)
+                if rules::drops_while_offline(flags.qos, is_connected, settings.queue_qos0) {
+                    Some(FastPathAction::Drop)
                 } else if rules::exceeds_limit(
                     queue,
                     rules::PendingTotals::NONE,
@@ -287,10 +295,10 @@ impl Queues {
             FastPathAction::DeliverUnacked(_, entry) | FastPathAction::Enqueue(entry) => {
                 Some(*entry)
             }
-            FastPathAction::Deliver(_) | FastPathAction::Dropped => None,
+            FastPathAction::Deliver(_) | FastPathAction::Drop => None,
         };
         let entries: Entries = actions.iter().filter_map(entry).collect();
-        if !rules::is_stored(&entries) {
+        if !rules::is_journaled(&entries) {
             return true;
         }
 
@@ -309,7 +317,7 @@ impl Queues {
         }
 
         // The reply also guarantees that earlier acknowledgements are on disk, so they go first.
-        rules::write_settles(&mut self.settle_batch, cx.log, true);
+        rules::flush_settlements(&mut self.settle_batch, cx.log, true);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         incoming.origin.index = cx.log.append_published(&published, references);
         true
@@ -328,7 +336,7 @@ impl Queues {
             return 0;
         };
         let item = QueueItem::from_entry(entry, incoming.origin, incoming.message_sizes());
-        let message = (!item.is_on_disk()).then(|| incoming.shared_message(&mut self.pool));
+        let message = (!item.is_on_disk()).then(|| incoming.shared_message(&mut self.message_pool));
         queue.record_arrival(self.arrival_second);
         queue.advance_sequence_past(item.sequence);
         queue.memory.mark_recently_used();
@@ -372,9 +380,9 @@ impl Queues {
             }
             Some(_) | None => SubscriptionIds::new(),
         };
-        let copy = Copy {
+        let copy = TopicDelivery {
             to: client.connection,
-            after: direct.after,
+            after: direct.commit_index,
             packet_id,
             qos: flags.qos,
             dup: false,
@@ -427,7 +435,7 @@ impl Clients {
         let session = queue.role.session()?;
         let head = queue.index.head()?.sequence;
         session.connection.filter(|client| {
-            head > session.ordered_until
+            head > session.qos0_barrier
                 && session.is_in_flight_limit_reached(client)
                 && self.session_has_credit(client)
         })
@@ -462,7 +470,7 @@ fn delivery_flags_for(publish: &TopicPublish<'_>, target: &SessionTarget) -> Del
     DeliveryFlags {
         qos: publish.qos.min(target.options.qos()),
         retain: publish.retain && target.options.retain_as_published(),
-        sent: false,
+        was_sent_on_arrival: false,
         shared: false,
     }
 }

@@ -11,14 +11,14 @@ use menzil_model::{ConnectionId, Message, QueueId, Sequence, Set};
 use super::Sessions;
 use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, InFlightWindow, Session, SharedSubscriptionGroup};
-use crate::queue::{MovedEntry, Placement};
+use crate::queue::{HandoffEntry, Placement};
 use crate::shard::Shard;
 use crate::shard::queues::QueueRef;
 use crate::shard::replication::handoff::{MovedSession, MovedSessionClient};
 
 impl MovedSession {
     /// Copies the state of a session that the next leader cannot read from the journal.
-    pub(crate) fn of(session: &Session) -> Self {
+    pub(crate) fn from_session(session: &Session) -> Self {
         let Session {
             rights,
             revoked_below,
@@ -26,17 +26,17 @@ impl MovedSession {
             defers_discards: _,
             had_will,
             connection,
-            assigned,
-            last_group,
+            shared_assignments: assigned,
+            last_shared_queue: last_group,
             retained_cursors,
-            retained_ids,
+            retained_subscription_ids: retained_ids,
             in_flight,
-            left_in_flight,
-            received,
-            released,
-            ordered_until,
+            in_flight_at_handoff: left_in_flight,
+            awaiting_pubrel: received,
+            awaiting_pubcomp: released,
+            qos0_barrier: ordered_until,
             dropped_offline,
-            connects: _,
+            connect_count: _,
             // The journal has these.
             client_id: _,
             user: _,
@@ -44,7 +44,7 @@ impl MovedSession {
             subscriptions: _,
             due_at: _,
             // A Redis client does not move, and the route is only a cache.
-            patterns: _,
+            redis_patterns: _,
             route: _,
         } = session;
         Self {
@@ -64,8 +64,8 @@ impl MovedSession {
                 .map(|message| (message.sequence, message.is_released))
                 .chain(left_in_flight.iter().map(|sequence| (*sequence, false)))
                 .collect(),
-            shifts: in_flight.packet_id_offsets().to_vec(),
-            received: received
+            packet_id_offsets: in_flight.packet_id_offsets().to_vec(),
+            awaiting_pubrel: received
                 .iter()
                 .map(|(id, index)| (*id, *index > 0))
                 .collect(),
@@ -82,7 +82,7 @@ impl MovedSession {
         // affect them.
         let mut window = InFlightWindow::default();
         let mut used = Set::default();
-        window.set_packet_id_offsets(self.shifts.clone(), 0);
+        window.set_packet_id_offsets(self.packet_id_offsets.clone(), 0);
         let mut sent = Vec::new();
         for &sequence in self.in_flight.keys() {
             let packet_id = if let Some(reserved) = window.restore_reservation(sequence, false) {
@@ -128,22 +128,24 @@ impl Shard {
         let index = &queue.index;
         session.revoked_below = moved.revoked_below;
         session.had_will |= moved.had_will;
-        session.assigned = moved.assigned;
-        session.last_group = moved.last_group;
+        session.shared_assignments = moved.assigned;
+        session.last_shared_queue = moved.last_group;
         session.retained_cursors = moved.retained_cursors;
-        session.retained_ids = moved.retained_ids;
+        session.retained_subscription_ids = moved.retained_ids;
 
         // The map holds journal indexes, with 0 for a message that is not in the journal. The whole
         // log is committed, so 1 can stand for any other index.
-        session.received = moved
-            .received
+        session.awaiting_pubrel = moved
+            .awaiting_pubrel
             .into_iter()
             .map(|(id, is_journaled)| (id, u64::from(is_journaled)))
             .collect();
-        session.released = moved.released;
-        session.ordered_until = moved.ordered_until;
+        session.awaiting_pubcomp = moved.released;
+        session.qos0_barrier = moved.ordered_until;
         session.dropped_offline = moved.dropped_offline;
-        session.in_flight.set_packet_id_offsets(moved.shifts, 0);
+        session
+            .in_flight
+            .set_packet_id_offsets(moved.packet_id_offsets, 0);
         for (sequence, is_released) in moved.in_flight {
             if let Some(item) = index.unacked_item(sequence) {
                 session
@@ -154,9 +156,9 @@ impl Shard {
                 // still holds.
                 session.in_flight.restore_reservation(sequence, is_released);
             } else if index.find_ready_entry(sequence).is_some() {
-                session.left_in_flight.push(sequence);
+                session.in_flight_at_handoff.push(sequence);
                 if is_released {
-                    session.released.insert(sequence);
+                    session.awaiting_pubcomp.insert(sequence);
                 }
             }
         }
@@ -193,7 +195,7 @@ impl Shard {
     pub(crate) fn count_imported_qos0(
         &mut self,
         id: QueueId,
-        entries: &[MovedEntry],
+        entries: &[HandoffEntry],
         messages: &[Arc<Message>],
     ) {
         let Some(queue) = self.queues.by_id.get(&id) else {
@@ -208,7 +210,9 @@ impl Shard {
             .iter()
             .filter(|entry| entry.placement == Placement::Ready)
         {
-            if let Some(message) = entry.message.and_then(|number| messages.get(number))
+            if let Some(message) = entry
+                .message_position
+                .and_then(|number| messages.get(number))
                 && (is_all_qos0 || DeliveryFlags::from_sequence(entry.sequence).qos == 0)
             {
                 self.sessions

@@ -11,7 +11,7 @@ impl Shard {
         let table = &mut self.queues.by_id;
         let end = table.slot_count().min(from.saturating_add(SLOTS_PER_CALL));
         for position in from..end {
-            table.compact(SlotIndex::at(position));
+            table.make_dormant_if_idle(SlotIndex::from_position(position));
         }
         (end < table.slot_count()).then_some(end)
     }
@@ -28,7 +28,7 @@ impl Shard {
     pub(super) fn compact_previous_session(&mut self, current: SlotIndex) {
         let previous = self.sessions.last_changed.replace(current);
         if let Some(previous) = previous.filter(|previous| *previous != current) {
-            self.queues.by_id.compact(previous);
+            self.queues.by_id.make_dormant_if_idle(previous);
         }
     }
 }

@@ -13,7 +13,7 @@ use menzil_model::fact::{SessionChange, SessionState, Shift, Subscription};
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
 use super::open::NEVER_EXPIRES;
-use crate::api::mqtt::import::{Completion, Refusal, Stage, Step};
+use crate::api::mqtt::import::{DeliveryStage, FinalSessionState, Refusal, Step};
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
@@ -128,11 +128,11 @@ impl Shard {
         cx: &mut Context<'_>,
         id: QueueId,
         publish: &TopicPublish<'_>,
-        stage: Stage,
+        stage: DeliveryStage,
     ) -> Result<(), Refusal> {
         let slot = self.incomplete_session(id)?.slot;
         // An imported session has no connected client, so the rule for offline clients applies.
-        if rules::drops_offline(publish.qos, false, self.settings.sessions.queue_qos0) {
+        if rules::drops_while_offline(publish.qos, false, self.settings.sessions.queue_qos0) {
             return Err(Refusal::Qos0);
         }
         let queue = self.queues.by_id.get_by_slot(slot, id);
@@ -161,11 +161,11 @@ impl Shard {
             &pending,
             SourceChanges::default(),
         );
-        if stage != Stage::Queued && publish.qos > 0 {
+        if stage != DeliveryStage::Queued && publish.qos > 0 {
             self.mark_as_sent(cx, id, slot, sequence, publish.packet_id);
         }
 
-        if stage == Stage::Released && publish.qos == 2 {
+        if stage == DeliveryStage::Released && publish.qos == 2 {
             self.record_changes(cx, id, [SessionChange::DeliveryReceived { sequence }]);
         }
         Ok(())
@@ -229,7 +229,7 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        completion: Completion,
+        completion: FinalSessionState,
     ) -> Result<(), Refusal> {
         let client_id = self
             .queues
@@ -258,7 +258,7 @@ impl Shard {
             durable: true,
         };
         let received = completion
-            .received
+            .awaiting_pubrel
             .into_iter()
             .map(|packet_id| SessionChange::PacketReceived { packet_id });
         let changes = [opened, SessionChange::State(state)];

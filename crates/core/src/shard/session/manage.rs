@@ -1,7 +1,7 @@
 //! Listing and deleting sessions and retained messages for operators, in bounded batches.
 
 use bytes::Bytes;
-use menzil_model::fact::{Kept, Subscription};
+use menzil_model::fact::{RetainedRecord, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::Sessions;
@@ -107,7 +107,7 @@ impl Shard {
         // Dormant sessions are idle and stored in a compact form, so each is expanded temporarily.
         let dormant = table
             .dormant_in_slots(from, VIEW_PAGE_SLOTS)
-            .filter_map(|session| summary_of(&table.rebuild(session)));
+            .filter_map(|session| summary_of(&table.copy_dormant_queue(session)));
         Some(resident.filter_map(summary_of).chain(dormant).collect())
     }
 
@@ -198,7 +198,7 @@ impl Shard {
         let retained = &self.sessions.retained;
         let name = retained.next_level(prefix, after)?;
         let topic = [prefix, name].concat();
-        let (topics_below, has_more) = retained.count_below(&topic);
+        let (topics_below, has_more) = retained.count_subtopics(&topic);
         Some(RetainedLevel {
             name: name.to_vec(),
             retained: retained.get(&topic).map(|kept| retained_view(topic, kept)),
@@ -246,7 +246,7 @@ impl Sessions {
     }
 }
 
-fn retained_view(topic: Vec<u8>, kept: Kept) -> RetainedView {
+fn retained_view(topic: Vec<u8>, kept: RetainedRecord) -> RetainedView {
     RetainedView {
         topic: topic.into(),
         qos: kept.qos,

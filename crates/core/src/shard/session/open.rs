@@ -117,8 +117,8 @@ impl Shard {
         }
         let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
         if let Some(session) = self.queues.session_mut(session_ref) {
-            session.left_in_flight = Vec::new();
-            session.connects += 1;
+            session.in_flight_at_handoff = Vec::new();
+            session.connect_count += 1;
             session.connection = Some(SessionConnection {
                 connection,
                 slot,
@@ -292,7 +292,7 @@ impl Shard {
             if is_interrupted && with_will && self.lockout.pauses_sessions() {
                 // As after a crash, its timers start when the client can return.
                 state.left_at = None;
-                self.lockout.sessions.insert(session_ref.id);
+                self.lockout.paused_sessions.insert(session_ref.id);
             } else if is_interrupted && with_will {
                 self.lockout.interrupted_sessions.insert(session_ref.id);
             }
@@ -352,7 +352,7 @@ impl Shard {
                 // A lockout or a hold protects the session, so the session is kept and its
                 // timers are stopped.
                 if self.lockout.pauses_sessions() {
-                    self.lockout.sessions.insert(id);
+                    self.lockout.paused_sessions.insert(id);
                 } else if let Some(will) = state.will.take() {
                     let force_persistent = false;
                     self.publish_will(cx, id, &will, force_persistent);

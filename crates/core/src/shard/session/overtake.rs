@@ -44,7 +44,7 @@ impl Shard {
             || session.is_in_flight_limit_reached(client)
             || !self.clients.session_has_credit(client)
             || !session
-                .assigned
+                .shared_assignments
                 .keys()
                 .all(|assigned| queue.index.is_unacked(*assigned))
         {
@@ -73,14 +73,14 @@ impl Shard {
                     session_ref.id,
                 )
             })
-            .filter(|(group, _)| group.id > session.last_group)
+            .filter(|(group, _)| group.id > session.last_shared_queue)
             .min_by_key(|(group, _)| group.id);
         if let Some((group, member)) = next_group {
             while self.send_shared_message_early(cx, client, group, session_ref.id, member) {}
             self.queues.schedule_queue_at_slot(group.id, group.slot);
         } else if let Some(session) = self.queues.session_mut(session_ref) {
             // Each group has had its turn, so the next call starts with the first one.
-            session.last_group = QueueId(0);
+            session.last_shared_queue = QueueId(0);
         }
     }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use menzil_model::ConnectionId;
-use menzil_model::mqtt::channel_of_topic;
+use menzil_model::mqtt::topic_to_channel;
 
 use crate::budget::CpuBudget;
 use crate::mqtt::{Glob, SessionTarget, TopicPublish, TopicRoute};
@@ -29,7 +29,7 @@ impl Shard {
         if let Some(session_ref) = self.clients.session_of(connection)
             && let Some(session) = self.queues.session_mut(session_ref)
         {
-            session.patterns = (!patterns.is_empty()).then_some(patterns);
+            session.redis_patterns = (!patterns.is_empty()).then_some(patterns);
             self.sessions.has_patterns = true;
             self.topology.invalidate_routes();
         }
@@ -52,7 +52,7 @@ impl Shard {
             return 0;
         };
         let route = self.cached_or_new_topic_route(session_ref, publish);
-        let count = route.sessions.len() + route.groups.len();
+        let count = route.sessions.len() + route.shared_queues.len();
         if let Some(session) = self.queues.session_mut(session_ref) {
             session.route = Some(route);
         }
@@ -72,7 +72,7 @@ impl Queues {
         topic: &[u8],
         route: &mut TopicRoute,
     ) {
-        let channel = channel_of_topic(topic);
+        let channel = topic_to_channel(topic);
         let steps_of = |target: &SessionTarget| {
             let session = self.session(target.session_ref());
             session.map_or(0, |session| session.pattern_matching_cost(&channel))
@@ -107,20 +107,20 @@ impl Queues {
     /// Removes from a route the sessions whose Redis glob patterns exclude the topic. Returns the
     /// CPU time used, in steps of [`crate::budget`].
     pub(super) fn apply_glob_filters(&self, topic: &[u8], route: &mut TopicRoute) -> u64 {
-        let channel = channel_of_topic(topic);
+        let channel = topic_to_channel(topic);
         let mut total_steps = 0;
         route.sessions.retain(|target| {
             let Some(session) = self.session(target.session_ref()) else {
                 return true;
             };
-            let patterns = session.patterns.as_deref().map_or(0, <[_]>::len) as u64;
+            let patterns = session.redis_patterns.as_deref().map_or(0, <[_]>::len) as u64;
             let steps = session.pattern_matching_cost(&channel) + patterns * PREFIX_STEPS;
             let is_admitted = session.redis_patterns_match(topic, &channel);
             total_steps += steps;
             // Count this CPU time again for each message: the Redis connection repeats the matching
             // to tell its client which patterns matched.
             if is_admitted {
-                route.pattern_steps += steps;
+                route.pattern_matching_cost += steps;
             }
             is_admitted
         });

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use menzil_model::ConnectionId;
 
 use super::Sessions;
-use crate::api::{Body, ChannelKey, Delivering, DeliveryRun, Effect, Effects, Log};
-use crate::mqtt::{Copy, SessionOutput, TopicPublish, TopicRoute, Verdict};
+use crate::api::{Body, ChannelKey, DeliveryRef, DeliveryRun, Effect, Effects, Log};
+use crate::mqtt::{SessionOutput, TopicDelivery, TopicPublish, TopicRoute, Verdict};
 use crate::shard::Shard;
 use crate::shard::queues::{QueueRef, Queues};
 
@@ -59,11 +59,11 @@ impl Shard {
             return self.clients.count_session_publish(connection, false, None);
         }
 
-        let mut held = HeldEffects::new(effects, 0);
+        let mut held = DeferredEffects::new(effects, 0);
         if publish.qos != 1 {
             held.after = after;
             self.with_route(session_ref, publish, |queues, route| {
-                queues.hold_transient_deliveries(route, publish.qos, after);
+                queues.defer_transient_deliveries(route, publish.qos, after);
             });
         }
 
@@ -120,9 +120,9 @@ impl Shard {
             payload: Body::Parts(&parts),
             ..*publish
         };
-        self.queues.is_resending = true;
+        self.queues.is_resent_publish = true;
         self.publish_topic(now, connection, &in_parts, log, effects);
-        self.queues.is_resending = false;
+        self.queues.is_resent_publish = false;
     }
 
     /// Calls `action` with the route of a publish, and caches the route for that publish.
@@ -171,7 +171,7 @@ impl Queues {
     }
 
     /// Delays the deliveries to recipients that get no durable entry until `after` is committed.
-    pub(super) fn hold_transient_deliveries(&mut self, route: &TopicRoute, qos: u8, after: u64) {
+    pub(super) fn defer_transient_deliveries(&mut self, route: &TopicRoute, qos: u8, after: u64) {
         for target in &route.sessions {
             if let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session)
                 && !(queue.is_durable() && qos.min(target.options.qos()) > 0)
@@ -186,7 +186,7 @@ impl Queues {
                 queue.commit_wait.wait_for_enqueue_commit(after);
             }
         }
-        for (id, slot) in &route.groups {
+        for (id, slot) in &route.shared_queues {
             if let Some(queue) = self.by_id.get_by_slot_mut(*slot, *id) {
                 queue.commit_wait.wait_for_enqueue_commit(after);
             }
@@ -196,13 +196,13 @@ impl Queues {
 
 /// A wrapper for the output of one publish. It makes every MQTT delivery wait for the commit of the
 /// journal index `after`, and records the result that is sent to the publisher.
-pub(super) struct HeldEffects<'a> {
+pub(super) struct DeferredEffects<'a> {
     effects: &'a mut dyn Effects,
     after: u64,
     verdict: Verdict,
 }
 
-impl<'a> HeldEffects<'a> {
+impl<'a> DeferredEffects<'a> {
     pub(super) fn new(effects: &'a mut dyn Effects, after: u64) -> Self {
         Self {
             effects,
@@ -212,7 +212,7 @@ impl<'a> HeldEffects<'a> {
     }
 }
 
-impl Effects for HeldEffects<'_> {
+impl Effects for DeferredEffects<'_> {
     fn effect(&mut self, effect: Effect) {
         if let Effect::Session {
             output: SessionOutput::Published { verdict, .. },
@@ -224,7 +224,7 @@ impl Effects for HeldEffects<'_> {
         self.effects.effect(effect);
     }
 
-    fn deliver(&mut self, delivery: &Delivering<'_>) {
+    fn deliver(&mut self, delivery: &DeliveryRef<'_>) {
         self.effects.deliver(delivery);
     }
 
@@ -236,9 +236,9 @@ impl Effects for HeldEffects<'_> {
         self.effects.link_message_bytes_max(link)
     }
 
-    fn deliver_copy(&mut self, copy: &Copy<'_>) {
+    fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
         let after = copy.after.max(self.after);
-        self.effects.deliver_copy(&Copy { after, ..*copy });
+        self.effects.deliver_copy(&TopicDelivery { after, ..*copy });
     }
 
     fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {

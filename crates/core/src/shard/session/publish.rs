@@ -14,7 +14,7 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId};
 use super::Sessions;
 use super::bridge::to_amqp_properties;
 use super::fast_path::DirectPublish;
-use super::progress::HeldEffects;
+use super::progress::DeferredEffects;
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
@@ -77,9 +77,9 @@ impl Shard {
 
         self.queues.counters.published += 1;
         let route = self.cached_or_new_topic_route(session_ref, publish);
-        self.budget.spend(route.pattern_steps);
+        self.budget.spend(route.pattern_matching_cost);
         if let Some(exchange) = route.exchange {
-            let copies = route.sessions.len() + route.queues.len() + route.groups.len();
+            let copies = route.sessions.len() + route.queues.len() + route.shared_queues.len();
             // A retained message does not count as unroutable.
             let copies = if publish.retain {
                 copies.max(1)
@@ -116,7 +116,10 @@ impl Shard {
             session.route = route.is_cacheable().then_some(route);
             // The packet identifier of a refused message is free at once (MQTT-4.3.3-9).
             if publish.qos == 2 && verdict != Verdict::Full {
-                session.received.entry(publish.packet_id).or_insert(after);
+                session
+                    .awaiting_pubrel
+                    .entry(publish.packet_id)
+                    .or_insert(after);
             }
         }
 
@@ -126,7 +129,7 @@ impl Shard {
         }
         // A client may repeat a refused QoS 2 message, which must still be seen only once.
         if !self.viewers.is_empty() && (publish.qos < 2 || verdict != Verdict::Full) {
-            self.show_topic_publish(cx.now, publish);
+            self.copy_mqtt_publish_to_viewers(cx.now, publish);
         }
     }
 
@@ -142,7 +145,7 @@ impl Shard {
         let Some(session) = self.queues.session(session_ref) else {
             return false;
         };
-        if let Some(after) = session.received.get(&publish.packet_id).copied() {
+        if let Some(after) = session.awaiting_pubrel.get(&publish.packet_id).copied() {
             // A duplicate of a message that was already received (MQTT-4.3.3-10).
             self.queues
                 .send_puback_or_pubrec(cx, connection, publish, Verdict::Accepted, after);
@@ -151,7 +154,7 @@ impl Shard {
 
         // An MQTT bridge is exempt from Receive Maximum: the other broker may send up to 65,535
         // messages at once.
-        if session.received.len() >= usize::from(self.settings.sessions.receive_max)
+        if session.awaiting_pubrel.len() >= usize::from(self.settings.sessions.receive_max)
             && SessionOwner::decode(&session.user) != SessionOwner::bridge()
         {
             let output = SessionOutput::Ended(EndReason::TooManyAtOnce);
@@ -184,20 +187,20 @@ impl Shard {
         let after = self.resumption.closed_index();
         if after > 0 {
             self.queues
-                .hold_transient_deliveries(&route, publish.qos, after);
+                .defer_transient_deliveries(&route, publish.qos, after);
         }
 
         let cx = &mut Context {
             now: cx.now,
             log: &mut *cx.log,
-            effects: &mut HeldEffects::new(&mut *cx.effects, after),
+            effects: &mut DeferredEffects::new(&mut *cx.effects, after),
         };
         let is_traced = self.begin_mqtt_story(None, session, publish, &route);
         self.publish_on_mqtt_slow_path(cx, publisher, publish, &route);
         if is_traced {
             self.end_mqtt_story(&route, None);
         }
-        self.show_topic_publish(cx.now, publish);
+        self.copy_mqtt_publish_to_viewers(cx.now, publish);
     }
 
     /// Returns the route of a PUBLISH, reusing the client's last route if it is still valid.
@@ -241,8 +244,8 @@ impl Shard {
         route.reset(self.topology.generation(), &publish.notes());
         route.queues = self.route_to_amqp_queues(publisher, publish);
         let sessions = &mut self.sessions;
-        route.is_bridged = !route.queues.is_empty();
-        route.is_single_use = route.is_bridged && sessions.bridge.was_last_route_random();
+        route.has_amqp_binding = !route.queues.is_empty();
+        route.is_single_use = route.has_amqp_binding && sessions.bridge.was_last_route_random();
         self.ingest.find_ingest_queues_by_topic(
             publish.topic,
             &mut sessions.scratch,
@@ -254,7 +257,9 @@ impl Shard {
             |found| match found {
                 TopicMatch::Session(subscriber)
                     if subscriber.options.no_local() && subscriber.session == publisher => {}
-                TopicMatch::Session(_) | TopicMatch::Group(..) => route.add_recipient(found),
+                TopicMatch::Session(_) | TopicMatch::SharedSubscription(..) => {
+                    route.add_recipient(found)
+                }
             },
         );
         route.merge_duplicate_sessions();
@@ -262,7 +267,7 @@ impl Shard {
             &self.queues,
             publish.topic,
             &mut route.sessions,
-            &mut route.groups,
+            &mut route.shared_queues,
         );
         if self.sessions.has_patterns {
             self.queues.apply_glob_filters_in_budget(
@@ -272,9 +277,11 @@ impl Shard {
                 route,
             );
         }
-        route.has_durable =
-            self.sessions
-                .has_durable_recipient(&self.queues, &route.sessions, &route.groups);
+        route.has_durable_recipient = self.sessions.has_durable_recipient(
+            &self.queues,
+            &route.sessions,
+            &route.shared_queues,
+        );
     }
 
     /// Enqueues a message for all recipients. Returns the result for the publisher, and the journal
@@ -348,7 +355,7 @@ impl Shard {
             && admission.needs_journal_record()
             && !is_refused
         {
-            admission.companions.push(Fact::Session {
+            admission.accompanying_facts.push(Fact::Session {
                 session: publisher.session,
                 change: SessionChange::PacketReceived {
                     packet_id: publish.packet_id,
@@ -357,11 +364,12 @@ impl Shard {
         }
 
         // Record that the will was published, or a restart would repeat it to durable recipients.
-        let is_durable_will =
-            is_will && admission.is_accepted() && (route.has_durable || !route.queues.is_empty());
+        let is_durable_will = is_will
+            && admission.is_accepted()
+            && (route.has_durable_recipient || !route.queues.is_empty());
         let mut facts = Vec::new();
         if is_durable_will {
-            facts.extend(self.queues.will_removal_record(publisher.session));
+            facts.extend(self.queues.will_removal_fact(publisher.session));
         }
 
         let after = self.enqueue_message(
@@ -378,7 +386,7 @@ impl Shard {
         let direct = DirectPublish {
             publish,
             route,
-            after: rules::delivery_waits_for(after, 0, self.queues.is_replicated),
+            commit_index: rules::delivery_commit_index(after, 0, self.queues.is_replicated),
         };
         for (target, client) in &immediate {
             if self.monitoring.has_recorder() {
@@ -424,12 +432,14 @@ impl Shard {
         let queues = &self.queues;
         let settings = &self.settings;
         let message = build_stored_message(queues, settings, publisher, publish, route);
-        if !route.is_bridged || settings.rules.stamps.is_none() {
+        if !route.has_amqp_binding || settings.rules.publish_interceptors.is_none() {
             return message;
         }
         let session = queues.find_session(publisher);
         let client_id = session.map(|session| &*session.client_id);
-        let Some(properties) = settings.stamped(now, message.properties(), client_id) else {
+        let Some(properties) =
+            settings.apply_publish_interceptors(now, message.properties(), client_id)
+        else {
             return message;
         };
         let envelope = (message.exchange(), message.routing_key(), &*properties);
@@ -454,7 +464,7 @@ impl AdmissionChecker<'_> {
             && self.sessions.has_durable_recipient(
                 self.queues,
                 &outgoing.sessions,
-                &outgoing.groups,
+                &outgoing.shared_queues,
             );
         let has_room = is_stored_by_queue || rules::fits_on_disk(cx.log, wants_record, bytes);
         let is_stored = is_stored_by_queue || wants_record && has_room;
@@ -471,7 +481,7 @@ impl AdmissionChecker<'_> {
             }
         }
 
-        for &(id, slot) in &outgoing.groups {
+        for &(id, slot) in &outgoing.shared_queues {
             if is_disk_full
                 && self
                     .sessions
@@ -506,7 +516,7 @@ impl AdmissionChecker<'_> {
         let published = TopicNotes::read(outgoing.message.notes()).unwrap_or_default();
         let qos = published.qos.min(target.options.qos());
         let is_connected = session.connection.is_some();
-        if rules::drops_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
+        if rules::drops_while_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
             self.queues.count_qos0_dropped_offline(target.session_ref());
             return None;
         }
@@ -514,7 +524,7 @@ impl AdmissionChecker<'_> {
         let flags = DeliveryFlags {
             qos,
             retain: outgoing.retain && target.options.retain_as_published(),
-            sent: false,
+            was_sent_on_arrival: false,
             shared: false,
         };
         let pending_totals = pending.totals_of(target.session);
@@ -550,7 +560,10 @@ impl AdmissionChecker<'_> {
         }
 
         let sent = can_send_now && qos > 0;
-        let flags = DeliveryFlags { sent, ..flags };
+        let flags = DeliveryFlags {
+            was_sent_on_arrival: sent,
+            ..flags
+        };
         let sequence =
             queue.sequence_for_new_message(flags.to_bits(), cx.now, pending_totals.count);
         if qos == 0 {
@@ -609,7 +622,7 @@ pub(super) fn build_stored_message(
     route: &TopicRoute,
 ) -> Message {
     let chunk_bytes = settings.chunk_bytes;
-    if !route.is_bridged && route.groups.is_empty() {
+    if !route.has_amqp_binding && route.shared_queues.is_empty() {
         return publish.message(chunk_bytes);
     }
     message_with_amqp_fields(queues, settings, publisher, publish)
@@ -673,10 +686,10 @@ impl RoutedPublish {
             delay: 0,
             targets: route.queues.clone(),
             sessions,
-            groups: route.groups.clone(),
+            shared_queues: route.shared_queues.clone(),
             retain: publish.retain,
-            is_viewed: false,
-            replies: Vec::new(),
+            has_viewers: false,
+            reply_addresses: Vec::new(),
             unroutable: false,
             is_moved: false,
         }

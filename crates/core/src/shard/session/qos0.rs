@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use menzil_model::fact::{Ranges, Why};
+use menzil_model::fact::{Ranges, RemovalReason};
 use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
 use crate::api::Context;
@@ -125,7 +125,7 @@ impl Qos0Backlogs {
     }
 
     /// Whether one more message stays within the memory limit. A single message always does.
-    pub(super) fn has_room_for(&self, total_bytes: u64) -> bool {
+    pub(super) fn has_capacity_for(&self, total_bytes: u64) -> bool {
         self.bytes == 0
             || self
                 .bytes_max
@@ -318,7 +318,7 @@ impl Shard {
         let fact = Fact::Settled {
             queue: id,
             ranges,
-            why: Why::Overflow,
+            why: RemovalReason::Overflow,
         };
         self.sessions.qos0.is_dropping = true;
         self.journal_without_fsync(log, fact, durable);

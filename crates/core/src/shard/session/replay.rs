@@ -13,7 +13,7 @@ use crate::mqtt::{SharedSubscriptionGroup, TopicNotes};
 use crate::publish_rules as rules;
 use crate::queue::Queue;
 use crate::shard::Shard;
-use crate::shard::operator::destination::{Requirements, Verdict, expires_at_once};
+use crate::shard::operator::destination::{TargetOutcome, TargetRequirements, expires_on_enqueue};
 use crate::shard::queues::QueueRef;
 
 /// The largest Remaining Length of a packet (MQTT 5.0 §2.1.4).
@@ -50,17 +50,17 @@ impl Shard {
     /// Decides whether a session or shared subscription would keep the message. `limit_check` is the
     /// result of checking its limits.
     ///
-    /// [`Verdict::Keeps`] means that the message is safe there. [`Verdict::Takes`] means that it is
-    /// accepted without the required guarantees, and [`Verdict::MayDrop`] that it may be discarded.
+    /// [`TargetOutcome::Kept`] means that the message is safe there. [`TargetOutcome::AcceptedAsExtraCopy`] means that it is
+    /// accepted without the required guarantees, and [`TargetOutcome::MayBeDropped`] that it may be discarded.
     /// The last two carry the reason.
-    pub(crate) fn subscriber_verdict(
+    pub(crate) fn predict_subscriber_outcome(
         &self,
         queue: &Queue,
         qos_max: u8,
         publish: &RoutedPublish,
         limit_check: Result<(), TransferError>,
-        requirements: Requirements,
-    ) -> Result<Verdict, TransferError> {
+        requirements: TargetRequirements,
+    ) -> Result<TargetOutcome, TransferError> {
         let notes = TopicNotes::read(publish.message.notes()).unwrap_or_default();
         let qos = notes.qos.min(qos_max);
         let group = self
@@ -68,13 +68,13 @@ impl Shard {
             .shared_subscription_of(&self.queues, queue.definition.id);
         let is_connected = queue.has_consumer_or_mqtt_client()
             || group.is_some_and(SharedSubscriptionGroup::has_connected_member);
-        if rules::drops_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
-            return Ok(Verdict::MayDrop(TransferError::WouldExpire));
+        if rules::drops_while_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
+            return Ok(TargetOutcome::MayBeDropped(TransferError::WouldExpire));
         }
 
         limit_check?;
-        if expires_at_once(queue, publish.ttl) {
-            return Ok(Verdict::MayDrop(TransferError::WouldExpire));
+        if expires_on_enqueue(queue, publish.ttl) {
+            return Ok(TargetOutcome::MayBeDropped(TransferError::WouldExpire));
         }
         // Any member of a shared subscription may be given the message.
         let all_sessions = |check: &dyn Fn(QueueId) -> bool| match group {
@@ -84,7 +84,7 @@ impl Shard {
             None => check(queue.definition.id),
         };
         if !all_sessions(&|id| self.can_receive(id, publish)) {
-            return Ok(Verdict::MayDrop(TransferError::Undeliverable));
+            return Ok(TargetOutcome::MayBeDropped(TransferError::Undeliverable));
         }
 
         let is_qos0 =
@@ -93,30 +93,36 @@ impl Shard {
             && !self
                 .sessions
                 .qos0
-                .has_room_for(publish.message.total_bytes())
+                .has_capacity_for(publish.message.total_bytes())
         {
-            return Ok(Verdict::MayDrop(TransferError::TargetFull));
+            return Ok(TargetOutcome::MayBeDropped(TransferError::TargetFull));
         }
 
         let is_durable = match group {
-            Some(group) => group.keeps_until_acknowledged(qos),
+            Some(group) => group.persists_until_acknowledged(qos),
             None => queue.is_durable(),
         };
-        if requirements.needs_disk() && !rules::is_session_entry_durable(true, qos, is_durable) {
-            return Ok(Verdict::Takes(TransferError::WouldBeTransient));
+        if requirements.requires_durable_target()
+            && !rules::is_session_entry_durable(true, qos, is_durable)
+        {
+            return Ok(TargetOutcome::AcceptedAsExtraCopy(
+                TransferError::WouldBeTransient,
+            ));
         }
 
         if !requirements.options.allows_transient && !all_sessions(&|id| self.knows_limits(id)) {
-            return Ok(Verdict::Takes(TransferError::UnknownLimits));
+            return Ok(TargetOutcome::AcceptedAsExtraCopy(
+                TransferError::UnknownLimits,
+            ));
         }
-        Ok(Verdict::Keeps)
+        Ok(TargetOutcome::Kept)
     }
 
     /// Whether the session's client has connected to this shard, so that its limits are known.
     fn knows_limits(&self, id: QueueId) -> bool {
         self.queues
             .find_session(id)
-            .is_some_and(|session| session.connects > 0)
+            .is_some_and(|session| session.connect_count > 0)
     }
 
     /// Whether the session's current or last connection would send the message to its client.

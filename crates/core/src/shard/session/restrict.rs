@@ -74,15 +74,17 @@ impl Shard {
             session: id,
             client_id: session.client_id.clone(),
             owner: SessionOwner::decode(&session.user),
-            listener: SessionOwner::listener_of(&session.user),
-            exchange: Name::cut(self.settings.sessions.exchange_name_for(&self.queues, id)),
+            listener: SessionOwner::decode_listener(&session.user),
+            exchange: Name::truncated_from(
+                self.settings.sessions.exchange_name_for(&self.queues, id),
+            ),
             connection: session.connection.map(|client| client.connection),
         })
     }
 
     /// Returns the sessions, connected or offline, whose owner matches the predicate.
     pub fn sessions_of(&self, matches_owner: impl Fn(&Name) -> bool) -> Vec<QueueId> {
-        let resident = self.queues.by_id.resident().filter(|queue| {
+        let resident = self.queues.by_id.iter_non_dormant().filter(|queue| {
             let session = queue.role.session();
             session.is_some_and(|session| matches_owner(&session.user))
         });
@@ -176,7 +178,7 @@ impl Shard {
     /// Sets what happens when the next message of a session is no longer permitted. If `defers` is
     /// true, delivery stops at that message. Otherwise the message is discarded.
     #[doc(hidden)]
-    pub fn defer_discards(
+    pub fn set_discards_deferred(
         &mut self,
         now: u64,
         id: QueueId,
@@ -428,13 +430,13 @@ impl Shard {
     }
 
     /// Returns the options with which the filter of an ended subscription is kept, or `None` if the
-    /// filter is removed. `WITHDRAWN` marks a forbidden filter, and `ENDED` a permitted one. A
+    /// filter is removed. `ENDED_AND_FORBIDDEN` marks a forbidden filter, and `ENDED` a permitted one. A
     /// cluster can use `ENDED` only from feature level 3 on.
     fn options_of_ended(&self, session_ref: QueueRef, is_permitted: bool) -> Option<Options> {
         if !self.has_session_backlog(session_ref) {
             None
         } else if !is_permitted {
-            Some(Options::WITHDRAWN)
+            Some(Options::ENDED_AND_FORBIDDEN)
         } else if self.is_below_feature_level_3() {
             None
         } else {

@@ -16,7 +16,7 @@ use super::progress::ResentInput;
 use crate::api::resume::{ChannelProgress, ChannelState, ClientId, ClientState};
 use crate::api::{Context, Effects, Log};
 use crate::mqtt::{
-    ClientInFlight, DeliveryFlags, HeldDelivery, InFlightMessage, SessionOwner, TopicRights,
+    ClientDelivery, ClientInFlight, DeliveryFlags, InFlightMessage, SessionOwner, TopicRights,
 };
 use crate::shard::Shard;
 use crate::shard::queues::{QueueRef, Queues};
@@ -78,7 +78,7 @@ impl Shard {
             open.credit = 0;
         }
 
-        self.adopt_record(cx, connection, client, &counts_of(in_flight));
+        self.attach_client_record(cx, connection, client, &counts_of(in_flight));
         let resent = ResentInput {
             publishes: in_flight.resent_publishes,
             requests: in_flight.repeated_requests,
@@ -119,13 +119,13 @@ impl Shard {
             deliveries: session
                 .in_flight
                 .iter()
-                .map(InFlightMessage::as_held)
+                .map(InFlightMessage::to_client_delivery)
                 .collect(),
-            has_earlier_releases: session
-                .released
+            has_resent_all_pubrels: session
+                .awaiting_pubcomp
                 .iter()
                 .all(|sequence| queue.index.is_unacked(*sequence)),
-            received: session.received.keys().copied().collect(),
+            incoming_qos2_ids: session.awaiting_pubrel.keys().copied().collect(),
             ..ClientInFlight::default()
         })
     }
@@ -142,11 +142,11 @@ impl Queues {
         };
 
         let index = &mut queue.index;
-        for packet_id in &client.received {
+        for packet_id in &client.incoming_qos2_ids {
             // The journal index 0 means that the packet identifier is not in the journal.
-            session.received.entry(*packet_id).or_insert(0);
+            session.awaiting_pubrel.entry(*packet_id).or_insert(0);
         }
-        let mut held: Map<u16, HeldDelivery> = client
+        let mut held: Map<u16, ClientDelivery> = client
             .deliveries
             .iter()
             .map(|delivery| (delivery.packet_id, *delivery))
@@ -155,7 +155,7 @@ impl Queues {
         // Find the entries that the client may have received. A planned change of leader lists
         // them. After a crash only durable entries are left. They are delivered in order, after the
         // journal has marked them as delivered, and that mark makes them exempt from expiry.
-        let listed = session.left_in_flight.iter();
+        let listed = session.in_flight_at_handoff.iter();
         let marked = index
             .ready_items()
             .filter(|item| DeliveryFlags::from_sequence(item.sequence).qos > 0)
@@ -167,13 +167,13 @@ impl Queues {
         let mut completed = Vec::new();
         for item in sent {
             let sequence = item.sequence;
-            let is_released = session.released.contains(&item.sequence);
+            let is_released = session.awaiting_pubcomp.contains(&item.sequence);
             let packet_id = session.in_flight.packet_id_of(sequence);
             let is_held = held.get(&packet_id).is_some_and(|delivery| {
                 delivery.qos == DeliveryFlags::from_sequence(sequence).qos
                     && (is_released || !delivery.is_released)
             });
-            let is_complete = is_released && client.has_earlier_releases;
+            let is_complete = is_released && client.has_resent_all_pubrels;
             if !is_held && !is_complete {
                 continue;
             }
@@ -186,7 +186,7 @@ impl Queues {
                     .in_flight
                     .record_sent(sequence, item.extent.total_bytes, is_released);
             } else {
-                session.released.remove(&sequence);
+                session.awaiting_pubcomp.remove(&sequence);
                 completed.push(sequence);
             }
         }
@@ -210,7 +210,7 @@ fn counts_of(in_flight: &ClientInFlight) -> ClientState {
         ..ChannelProgress::default()
     };
     ClientState {
-        openings: 0,
+        channels_opened: 0,
         channels: vec![ChannelState {
             progress,
             ..ChannelState::default()

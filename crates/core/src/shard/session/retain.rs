@@ -3,12 +3,12 @@
 //! Retained messages enter the session's queue by reference, in batches, as the client consumes
 //! them. A subscription to a million topics therefore needs memory for only a few hundred entries.
 //!
-//! A [`Kept`] holds the journal location, size, QoS and expiry time of a retained message.
+//! A [`RetainedRecord`] holds the journal location, size, QoS and expiry time of a retained message.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use menzil_model::fact::{Kept, Packed, SessionChange, StoredEntry};
+use menzil_model::fact::{Packed, RetainedRecord, SessionChange, StoredEntry};
 use menzil_model::{Fact, QueueId};
 
 use super::apply::item_for_retained_message;
@@ -167,7 +167,7 @@ impl Shard {
             let flags = DeliveryFlags {
                 qos: options.qos().min(kept.qos),
                 retain: true,
-                sent: false,
+                was_sent_on_arrival: false,
                 shared: false,
             };
             StoredEntry {
@@ -254,7 +254,7 @@ impl Sessions {
         let topic = Bytes::copy_from_slice(notes.topic);
         if publish.message.body_bytes() == 0 {
             admission
-                .companions
+                .accompanying_facts
                 .push(Fact::Retained { topic, kept: None });
             return;
         }
@@ -267,24 +267,26 @@ impl Sessions {
             self.exceeded_retained_limit(settings, replaced_bytes, publish.message.total_bytes())
         {
             monitoring.record_discard_from(DiscardSource::Topic(topic), reason, 1);
-            admission.is_not_retained = true;
+            admission.is_retain_refused = true;
             return;
         }
 
         let has_room = rules::fits_on_disk(cx.log, true, bytes)
             && (replaced_bytes.is_some() || cx.log.may_grow(notes.topic.len() as u64));
         if !has_room {
-            admission.is_not_retained = true;
+            admission.is_retain_refused = true;
             return;
         }
 
         // The message's location and size are filled in when it is written.
-        let kept = Some(Kept {
+        let kept = Some(RetainedRecord {
             expires_at: publish.ttl.map(|ttl| cx.now.saturating_add(ttl)),
             qos: notes.qos,
-            ..Kept::default()
+            ..RetainedRecord::default()
         });
-        admission.companions.push(Fact::Retained { topic, kept });
+        admission
+            .accompanying_facts
+            .push(Fact::Retained { topic, kept });
     }
 
     /// Returns a snapshot of all retained messages.

@@ -3,7 +3,7 @@
 //! To *settle* an entry is to remove it from the session's queue. Each reply waits for the commit
 //! of a journal index, where 0 means that it is sent at once.
 
-use menzil_model::fact::{SessionChange, Why};
+use menzil_model::fact::{RemovalReason, SessionChange};
 use menzil_model::{ConnectionId, Fact, Sequence};
 
 use crate::api::Context;
@@ -29,7 +29,7 @@ impl Shard {
         match session.in_flight.find_by_packet_id(packet_id) {
             Some((position, &mut message)) if is_valid_for(&message) => {
                 session.in_flight.remove_at(position);
-                session.released.remove(&message.sequence);
+                session.awaiting_pubcomp.remove(&message.sequence);
                 if self.monitoring.has_recorder() {
                     self.record_session_settlement(session_ref.id, message.sequence);
                 }
@@ -123,7 +123,7 @@ impl Shard {
         let Some(session) = self.queues.session_mut(session_ref) else {
             return;
         };
-        let received = session.received.remove(&packet_id);
+        let received = session.awaiting_pubrel.remove(&packet_id);
         let after = match received {
             // The packet identifier was never written to the journal, so its release need not be.
             None | Some(0) => 0,
@@ -156,15 +156,15 @@ impl Queues {
             return;
         };
         let mut settled = SettleContext {
-            releases: &mut self.releases,
-            pool: &mut self.pool,
+            releases: &mut self.pending_releases,
+            pool: &mut self.message_pool,
             settle_batch: &mut self.settle_batch,
         };
         if queue.acknowledge_in_mqtt_session(sequence, &mut settled) {
             self.counters.acknowledged += 1;
         }
         if DeliveryFlags::from_sequence(sequence).shared {
-            self.settle_shared_entry(session_ref.id, sequence, Why::Acknowledged);
+            self.settle_shared_entry(session_ref.id, sequence, RemovalReason::Acknowledged);
         }
         let Some(queue) = self.by_id.get_by_ref(session_ref) else {
             return;

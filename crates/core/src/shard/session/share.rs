@@ -2,17 +2,19 @@
 //!
 //! A message waits as an *entry* in the group's queue until it is *assigned* to one member. It is
 //! then also in that member's queue, and stays unacknowledged in the group's queue until the member
-//! settles or returns it. The journal calls an assignment [`Lent`] and a return [`GivenBack`]. A
+//! settles or returns it. The journal calls an assignment [`AssignedEntry`] and a return [`GivenBack`]. A
 //! member is *suspended* while it lacks the read permission.
 
 use bytes::Bytes;
-use menzil_model::fact::{GivenBack, Lent, Origin, QueueDefinition, SessionChange, Why};
+use menzil_model::fact::{
+    AssignedEntry, GivenBack, Origin, QueueDefinition, RemovalReason, SessionChange,
+};
 use menzil_model::{Fact, QueueId, Sequence, Table, TableBuilder, Value};
 
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::mqtt::{
-    DeliveryFlags, GROUP_ARGUMENT, GroupMember, Session, SharedMessageAssignment,
+    DeliveryFlags, GroupMember, SHARED_FILTER_ARGUMENT, Session, SharedMessageAssignment,
     SharedSubscriptionGroup, plain_filter, shared_queue_name, split_shared_filter,
 };
 use crate::queue::{Queue, RemovedEntryCounter, sequence_range_ignoring_flags};
@@ -48,7 +50,7 @@ impl Shard {
             {
                 let assigned = self.queues.find_session(id).map_or(0, |session| {
                     session
-                        .assigned
+                        .shared_assignments
                         .values()
                         .filter(|assignment| assignment.group == queue_id)
                         .count()
@@ -105,7 +107,7 @@ impl Shard {
         let Some(session) = self.queues.session_mut(session_ref) else {
             return 0;
         };
-        let Some(assignment) = session.assigned.get(&sequence).copied() else {
+        let Some(assignment) = session.shared_assignments.get(&sequence).copied() else {
             return 0;
         };
         if DeliveryFlags::from_sequence(sequence).qos == 1 || assignment.durable {
@@ -126,14 +128,14 @@ impl Shard {
         }
 
         if let Some(session) = self.queues.session_mut(session_ref) {
-            session.assigned.remove(&sequence);
+            session.shared_assignments.remove(&sequence);
         }
         let fact = Fact::Settled {
             queue: assignment.group,
             ranges: [sequence_range_ignoring_flags(assignment.group_sequence)]
                 .into_iter()
                 .collect(),
-            why: Why::Acknowledged,
+            why: RemovalReason::Acknowledged,
         };
         let write_to_journal = true;
         self.journal_and_apply(cx, fact, write_to_journal)
@@ -157,7 +159,7 @@ impl Shard {
         let mut entries = Vec::new();
         let mut groups = Vec::new();
         let mut durable = false;
-        for (&sequence, assignment) in &session.assigned {
+        for (&sequence, assignment) in &session.shared_assignments {
             let Some(was_sent) = queue.index.was_sent(sequence) else {
                 continue;
             };
@@ -256,7 +258,7 @@ impl Shard {
         // On an assigned entry, `flags.sent` means that it was sent ahead of the member's own
         // backlog.
         self.return_to_shared_queues(cx, session_ref, |flags, was_sent, _| {
-            !was_sent || flags.sent
+            !was_sent || flags.was_sent_on_arrival
         });
     }
 }
@@ -380,7 +382,7 @@ impl Sessions {
             let Some(session) = queue.role.session() else {
                 continue;
             };
-            for (sequence, assignment) in &session.assigned {
+            for (sequence, assignment) in &session.shared_assignments {
                 let group = queues.by_id.get(&assignment.group);
                 assert!(
                     group.is_none_or(|group| group.index.is_unacked(assignment.group_sequence))
@@ -421,7 +423,7 @@ impl Queues {
         self.by_id
             .values()
             .filter_map(|queue| queue.role.session())
-            .flat_map(|session| session.assigned.values())
+            .flat_map(|session| session.shared_assignments.values())
             .filter(|assignment| self.by_id.contains_key(&assignment.group))
             .count() as u64
     }
@@ -432,7 +434,7 @@ impl Queues {
         &mut self,
         id: QueueId,
         group: QueueId,
-        entries: &[Lent],
+        entries: &[AssignedEntry],
     ) {
         let Some(session) = self.session_by_id(id) else {
             return;
@@ -445,7 +447,7 @@ impl Queues {
                 group_sequence: entry.there,
                 durable: true,
             };
-            session.assigned.insert(entry.here, assignment);
+            session.shared_assignments.insert(entry.here, assignment);
         }
         let Some(queue) = self.by_id.get_mut(&group) else {
             return;
@@ -473,13 +475,13 @@ impl Queues {
             };
             let session = queue.role.session_mut();
             let Some(assignment) =
-                session.and_then(|session| session.assigned.remove(&entry.sequence))
+                session.and_then(|session| session.shared_assignments.remove(&entry.sequence))
             else {
                 continue;
             };
             let mut removed = RemovedEntryCounter {
                 count: 0,
-                releases: &mut self.releases,
+                releases: &mut self.pending_releases,
             };
             queue.index.remove(entry.sequence, &mut removed);
             queue.subtract_from_enqueue_count(removed.count);
@@ -498,11 +500,19 @@ impl Queues {
     }
 
     /// Removes an entry that a session has settled from its shared subscription's queue too.
-    pub(crate) fn settle_shared_entry(&mut self, id: QueueId, sequence: Sequence, why: Why) {
-        let assignment = self
-            .by_id
-            .get_mut(&id)
-            .and_then(|queue| queue.role.session_mut()?.assigned.remove(&sequence));
+    pub(crate) fn settle_shared_entry(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        why: RemovalReason,
+    ) {
+        let assignment = self.by_id.get_mut(&id).and_then(|queue| {
+            queue
+                .role
+                .session_mut()?
+                .shared_assignments
+                .remove(&sequence)
+        });
         if let Some(assignment) = assignment {
             self.settle_in_shared_queue(assignment, why);
         }
@@ -510,27 +520,32 @@ impl Queues {
 
     /// Settles a member's message in its shared subscription's queue. This needs its own journal
     /// record only if the assignment was not journaled; otherwise the session's record implies it.
-    pub(crate) fn settle_in_shared_queue(&mut self, assignment: SharedMessageAssignment, why: Why) {
+    pub(crate) fn settle_in_shared_queue(
+        &mut self,
+        assignment: SharedMessageAssignment,
+        why: RemovalReason,
+    ) {
         let Some(queue) = self.by_id.get_mut(&assignment.group) else {
             return;
         };
         let sequence = assignment.group_sequence;
-        let Some(durable) = queue
-            .index
-            .settle(sequence, &mut self.releases, &mut self.pool)
+        let Some(durable) =
+            queue
+                .index
+                .settle(sequence, &mut self.pending_releases, &mut self.message_pool)
         else {
             return;
         };
 
         let counters = &mut queue.counters;
         let counter = match why {
-            Why::Acknowledged => &mut counters.acknowledged,
-            Why::Rejected => &mut counters.rejected,
-            Why::Expired => &mut counters.expired,
-            Why::Overflow => &mut counters.overflowed,
-            Why::Purged => &mut counters.purged,
-            Why::Damaged => &mut counters.damaged,
-            Why::DeliveryLimit => &mut counters.limited,
+            RemovalReason::Acknowledged => &mut counters.acknowledged,
+            RemovalReason::Rejected => &mut counters.rejected,
+            RemovalReason::Expired => &mut counters.expired,
+            RemovalReason::Overflow => &mut counters.overflowed,
+            RemovalReason::Purged => &mut counters.purged,
+            RemovalReason::Damaged => &mut counters.damaged,
+            RemovalReason::DeliveryLimit => &mut counters.limited,
         };
         *counter += 1;
         if durable && !assignment.durable {
@@ -551,7 +566,7 @@ impl Queues {
         let session = self
             .session(session_ref)
             .filter(|session| session.subscriptions.has_subscription_ids())?;
-        let assignment = session.assigned.get(&sequence)?;
+        let assignment = session.shared_assignments.get(&sequence)?;
         let filter = self
             .by_id
             .get(&assignment.group)?
@@ -582,7 +597,7 @@ impl SessionSettings {
             .field("x-max-length-bytes", number(self.bytes_max))
             .field("x-overflow", Value::LongString(overflow))
             .field(
-                &String::from_utf8_lossy(GROUP_ARGUMENT),
+                &String::from_utf8_lossy(SHARED_FILTER_ARGUMENT),
                 Value::LongString(filter),
             );
         arguments.build()

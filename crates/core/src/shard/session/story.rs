@@ -10,7 +10,7 @@ use super::bridge::to_amqp_properties;
 use crate::api::story::Detail;
 use crate::mqtt::{DeliveryFlags, SessionOwner, TopicPublish, TopicRoute, Verdict};
 use crate::shard::Shard;
-use crate::shard::monitoring::{Candidate, RECORDING_STEPS, Recipient};
+use crate::shard::monitoring::{DeliveryRecipient, RECORDING_COST_STEPS, TraceCandidate};
 use crate::shard::queues::Queues;
 
 impl Shard {
@@ -30,16 +30,17 @@ impl Shard {
         let settings = &self.settings.sessions;
         let exchange = settings.exchange_name_for(&self.queues, publisher);
         let topic = Some(publish.topic);
-        let reaches =
-            |id| route.queues.contains(&id) || route.groups.iter().any(|(queue, _)| *queue == id);
-        if !recorder.select(&self.topology, Some(exchange), topic, reaches) {
+        let reaches = |id| {
+            route.queues.contains(&id) || route.shared_queues.iter().any(|(queue, _)| *queue == id)
+        };
+        if !recorder.select_for_tracing(&self.topology, Some(exchange), topic, reaches) {
             return false;
         }
 
-        self.budget.spend(RECORDING_STEPS);
+        self.budget.spend(RECORDING_COST_STEPS);
         let key = settings.translation.key_of(publish.topic);
         let properties = to_amqp_properties(&self.queues, settings, publish, None);
-        let message = Candidate {
+        let message = TraceCandidate {
             exchange,
             routing_key: key.as_deref().unwrap_or_default(),
             topic,
@@ -71,7 +72,8 @@ impl Shard {
         if let Some(recorder) = self.monitoring.recorder_mut() {
             if verdict != Some(Verdict::Full) {
                 let sessions = route.sessions.iter().map(|target| target.session);
-                let recipients = sessions.chain(route.groups.iter().map(|(queue, _)| *queue));
+                let recipients =
+                    sessions.chain(route.shared_queues.iter().map(|(queue, _)| *queue));
                 recorder.record_missed_subscribers(&self.queues, &route.notes, recipients);
             }
             recorder.end_publish(verdict.map(|verdict| verdict != Verdict::Full));
@@ -87,7 +89,7 @@ impl Shard {
         route: &TopicRoute,
     ) {
         if let Some(recorder) = self.monitoring.recorder_mut()
-            && recorder.is_publishing()
+            && recorder.is_tracing_publish()
             && let Some(session) = self.queues.find_session(id)
         {
             let owner = SessionOwner::decode(&session.user);
@@ -109,7 +111,7 @@ impl Shard {
         let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
-        if !recorder.follows(key) {
+        if !recorder.is_entry_traced(key) {
             return;
         }
 
@@ -117,17 +119,17 @@ impl Shard {
             return;
         };
         // For a released entry, only the PUBREL is sent.
-        if session.released.contains(&sequence) {
+        if session.awaiting_pubcomp.contains(&sequence) {
             return;
         }
 
         let qos = DeliveryFlags::from_sequence(sequence).qos;
         if qos == 2
-            && let Some(assignment) = session.assigned.get(&sequence)
+            && let Some(assignment) = session.shared_assignments.get(&sequence)
             && !assignment.durable
         {
             // The entry leaves the shared subscription's queue before it is sent.
-            recorder.rename_entry(key, (id, sequence));
+            recorder.change_entry_key(key, (id, sequence));
             key = (id, sequence);
         }
         let owner = SessionOwner::decode(&session.user);
@@ -167,7 +169,7 @@ impl Queues {
     fn followed_key(&self, id: QueueId, sequence: Sequence) -> (QueueId, Sequence) {
         if DeliveryFlags::from_sequence(sequence).shared
             && let Some(session) = self.find_session(id)
-            && let Some(assignment) = session.assigned.get(&sequence)
+            && let Some(assignment) = session.shared_assignments.get(&sequence)
         {
             (assignment.group, assignment.group_sequence)
         } else {
@@ -176,8 +178,8 @@ impl Queues {
     }
 }
 
-fn recipient(connection: ConnectionId, owner: &SessionOwner, qos: u8) -> Recipient<'_> {
-    Recipient {
+fn recipient(connection: ConnectionId, owner: &SessionOwner, qos: u8) -> DeliveryRecipient<'_> {
+    DeliveryRecipient {
         connection,
         user: owner.name(),
         channel: None,

@@ -63,7 +63,7 @@ impl Shard {
         // After a change of leader, this can be a request that the previous leader already
         // executed.
         let is_repeated = self.count_subscription_request(connection);
-        let to_create_max = self.room_for_queues();
+        let to_create_max = self.remaining_queue_quota();
         let Some(session) = self.queues.session(session_ref) else {
             return;
         };

@@ -76,7 +76,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         self.publish_system_topic(&mut cx, topic, value, route);
         // Clients of the HTTP API that watch the topic get a copy too.
-        self.show_topic_publish(now, &system_publish(topic, value));
+        self.copy_mqtt_publish_to_viewers(now, &system_publish(topic, value));
         self.process_pending_work(&mut cx);
     }
 

@@ -44,7 +44,7 @@ impl Shard {
 impl Queues {
     /// Returns the journal fact that removes a session's will. It shares a record with the will
     /// message, whose deliveries wait for the commit, so a crash neither loses nor repeats a will.
-    pub(super) fn will_removal_record(&self, session: QueueId) -> Option<Fact> {
+    pub(super) fn will_removal_fact(&self, session: QueueId) -> Option<Fact> {
         let mut state = self.by_id.get(&session)?.role.session()?.state.clone();
         state.will = None;
         let change = SessionChange::State(state);

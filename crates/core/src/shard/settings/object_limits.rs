@@ -27,7 +27,7 @@ pub struct ObjectLimits {
 pub struct ObjectLimit {
     limit: u64,
     /// The number of objects in this node's shards.
-    here: AtomicU64,
+    local_count: AtomicU64,
     /// The number of objects in the virtual hosts that other nodes lead.
     elsewhere: AtomicU64,
 }
@@ -37,18 +37,18 @@ impl ObjectLimit {
     pub fn new(limit: u64) -> Self {
         Self {
             limit,
-            here: AtomicU64::new(0),
+            local_count: AtomicU64::new(0),
             elsewhere: AtomicU64::new(0),
         }
     }
 
     /// Returns the number of objects in this node's shards.
-    pub fn here(&self) -> u64 {
-        self.here.load(Ordering::Relaxed)
+    pub fn local_count(&self) -> u64 {
+        self.local_count.load(Ordering::Relaxed)
     }
 
     /// Sets the number of objects in the virtual hosts that other nodes lead.
-    pub fn set_elsewhere(&self, count: u64) {
+    pub fn set_remote_count(&self, count: u64) {
         self.elsewhere.store(count, Ordering::Relaxed);
     }
 
@@ -56,7 +56,7 @@ impl ObjectLimit {
     fn remaining(&self) -> u64 {
         let elsewhere = self.elsewhere.load(Ordering::Relaxed);
         self.limit
-            .saturating_sub(self.here())
+            .saturating_sub(self.local_count())
             .saturating_sub(elsewhere)
     }
 
@@ -75,7 +75,7 @@ impl ObjectLimit {
         let before = std::mem::replace(counted, count as u64);
         if before != *counted {
             // The difference wraps around if the count fell, so that adding it subtracts.
-            self.here
+            self.local_count
                 .fetch_add(counted.wrapping_sub(before), Ordering::Relaxed);
         }
     }
@@ -83,13 +83,13 @@ impl ObjectLimit {
 
 /// What one shard has added to the shared counts.
 #[derive(Debug)]
-pub(crate) struct CountedObjects {
+pub(crate) struct ShardObjectCounts {
     limits: Arc<ObjectLimits>,
     queues: u64,
     exchanges: u64,
 }
 
-impl CountedObjects {
+impl ShardObjectCounts {
     fn set(&mut self, queues: usize, exchanges: usize) {
         self.limits.queues.replace(&mut self.queues, queues);
         self.limits
@@ -98,7 +98,7 @@ impl CountedObjects {
     }
 }
 
-impl Drop for CountedObjects {
+impl Drop for ShardObjectCounts {
     fn drop(&mut self) {
         self.set(0, 0);
     }
@@ -110,17 +110,17 @@ impl Shard {
         if self.counted_objects.is_none()
             && let Some(limits) = &self.settings.rules.object_limits
         {
-            self.counted_objects = Some(CountedObjects {
+            self.counted_objects = Some(ShardObjectCounts {
                 limits: Arc::clone(limits),
                 queues: 0,
                 exchanges: 0,
             });
         }
-        self.count_objects();
+        self.update_object_counts();
     }
 
     /// Updates the shared counts and returns them, if there are limits.
-    pub(crate) fn count_objects(&mut self) -> Option<&ObjectLimits> {
+    pub(crate) fn update_object_counts(&mut self) -> Option<&ObjectLimits> {
         // Return early, without counting, if this shard takes no part in the limits.
         self.counted_objects.as_ref()?;
         let queues = self.queue_count_for_limit();
@@ -139,7 +139,7 @@ impl Shard {
     ) -> Result<(), Refusal> {
         self.options
             .check_queue_limit(self.queue_count_for_limit() + planned, queue)?;
-        match self.count_objects() {
+        match self.update_object_counts() {
             Some(limits) => limits.queues.check(planned, Object::Queue(queue.clone())),
             None => Ok(()),
         }
@@ -147,7 +147,7 @@ impl Shard {
 
     /// Checks that the cluster has room for `exchange`.
     pub(crate) fn check_room_for_exchange(&mut self, exchange: &Name) -> Result<(), Refusal> {
-        match self.count_objects() {
+        match self.update_object_counts() {
             Some(limits) => limits
                 .exchanges
                 .check(0, Object::Exchange(exchange.clone())),
@@ -156,13 +156,15 @@ impl Shard {
     }
 
     /// Returns how many more queues the virtual host and the cluster allow; `None` means no limit.
-    pub(crate) fn room_for_queues(&mut self) -> Option<u64> {
+    pub(crate) fn remaining_queue_quota(&mut self) -> Option<u64> {
         let count = self.queue_count_for_limit() as u64;
         let in_vhost = self
             .options
             .queues_max
             .map(|limit| limit.saturating_sub(count));
-        let in_cluster = self.count_objects().map(|limits| limits.queues.remaining());
+        let in_cluster = self
+            .update_object_counts()
+            .map(|limits| limits.queues.remaining());
         in_vhost.into_iter().chain(in_cluster).min()
     }
 }

@@ -24,13 +24,13 @@ pub struct ShardRules {
     /// The default acknowledgement timeout, for queues that set none. It does not apply to streams.
     pub consumer_timeout_ms: Option<u64>,
     /// Policies that a new virtual host gets if the pattern matches its name.
-    pub first_policies: Vec<(Pattern, PolicyDefinition)>,
+    pub default_policies: Vec<(Pattern, PolicyDefinition)>,
     /// The names of the features that the setting `disabled_features` turns off.
-    pub disabled: Vec<String>,
+    pub disabled_features: Vec<String>,
     /// What is added to each published message, if anything.
-    pub stamps: Option<Box<Stamps>>,
+    pub publish_interceptors: Option<Box<PublishInterceptors>>,
     /// Whether the I/O driver passes deliveries through [`ShardRules::with_sent_time`].
-    pub stamps_deliveries: bool,
+    pub adds_sent_time: bool,
     /// The limits for all virtual hosts together, if there are any.
     pub object_limits: Option<Arc<ObjectLimits>>,
     /// The maximum number of messages in a transaction. It is limited because a commit cannot be
@@ -51,20 +51,20 @@ pub struct ShardRules {
 /// The stamps that are added to published messages. They correspond to RabbitMQ's interceptors for
 /// incoming messages.
 #[derive(Clone, Debug)]
-pub struct Stamps {
+pub struct PublishInterceptors {
     /// When to set the property `timestamp` and the header `timestamp_in_ms`.
-    pub timestamp: Stamp,
+    pub timestamp: InterceptorMode,
     /// When to set the header `x-routed-by`.
-    pub node: Stamp,
+    pub routed_by: InterceptorMode,
     /// The value of the header `x-routed-by`.
     pub node_name: String,
     /// When to set the header `x-opt-mqtt-client-id`.
-    pub mqtt_client_id: Stamp,
+    pub mqtt_client_id: InterceptorMode,
 }
 
 /// When a stamp is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stamp {
+pub enum InterceptorMode {
     /// The stamp is never set.
     Off,
     /// The stamp is set unless the publisher has supplied a value.
@@ -73,7 +73,7 @@ pub enum Stamp {
     Overwrite,
 }
 
-impl Stamp {
+impl InterceptorMode {
     fn applies(self, is_present: bool) -> bool {
         match self {
             Self::Off => false,
@@ -93,13 +93,15 @@ impl ShardRules {
         properties.replacing(stored)
     }
 
-    pub(crate) fn disables(&self, feature: &str) -> bool {
-        self.disabled.iter().any(|disabled| disabled == feature)
+    pub(crate) fn is_feature_disabled(&self, feature: &str) -> bool {
+        self.disabled_features
+            .iter()
+            .any(|disabled| disabled == feature)
     }
 
     /// Refuses a client's new queue if it needs a disabled feature.
     pub(crate) fn check_queue(&self, declare: &QueueDeclare) -> Result<(), Refusal> {
-        if self.disabled.is_empty() {
+        if self.disabled_features.is_empty() {
             return Ok(());
         }
         let type_feature = format!("{}_queues", queue_type(&declare.arguments));
@@ -110,7 +112,7 @@ impl ShardRules {
             (is_transient, "durable", "transient_queues"),
             (has_locator, MASTER_LOCATOR, "queue_master_locator"),
         ] {
-            if is_used && self.disables(feature) {
+            if is_used && self.is_feature_disabled(feature) {
                 let object = Object::Queue(declare.queue.clone());
                 return Err(disabled_feature_refusal(object, argument, feature));
             }
@@ -121,7 +123,8 @@ impl ShardRules {
     /// Refuses a client's new exchange if it needs a disabled feature.
     pub(crate) fn check_exchange(&self, name: &Name, kind: &[u8]) -> Result<(), Refusal> {
         let feature = "local_random_exchanges";
-        if kind == ExchangeKind::LocalRandom.name().as_bytes() && self.disables(feature) {
+        if kind == ExchangeKind::LocalRandom.name().as_bytes() && self.is_feature_disabled(feature)
+        {
             return Err(disabled_feature_refusal(
                 Object::Exchange(name.clone()),
                 "type",
@@ -134,7 +137,7 @@ impl ShardRules {
     /// Turns a classic redeclaration of a quorum queue into a quorum one, if the feature
     /// `queue_type_check` is disabled.
     pub(crate) fn relax_redeclaration(&self, current: &Table, declare: &mut QueueDeclare) {
-        if !self.disables("queue_type_check")
+        if !self.is_feature_disabled("queue_type_check")
             || queue_type(current) != "quorum"
             || queue_type(&declare.arguments) != "classic"
         {
@@ -163,8 +166,8 @@ fn disabled_feature_refusal(object: Object, argument: &'static str, feature: &st
 
 impl Shard {
     /// Gives a virtual host that was just created its operator policies.
-    pub(crate) fn add_first_policies(&mut self, cx: &mut Context<'_>, name: &Name) {
-        for (pattern, policy) in self.settings.rules.first_policies.clone() {
+    pub(crate) fn add_default_policies(&mut self, cx: &mut Context<'_>, name: &Name) {
+        for (pattern, policy) in self.settings.rules.default_policies.clone() {
             if pattern.is_match(name.as_bytes()) {
                 self.journal_and_apply(cx, Fact::PolicySet(policy), true);
             }
@@ -176,18 +179,18 @@ impl ShardSettings {
     /// Returns the properties of a published message with its stamps, or `None` if none are
     /// configured.
     #[inline]
-    pub(crate) fn stamped(
+    pub(crate) fn apply_publish_interceptors(
         &self,
         now: u64,
         properties: &[u8],
         client_id: Option<&[u8]>,
     ) -> Option<Vec<u8>> {
-        let stamps = self.rules.stamps.as_ref()?;
+        let stamps = self.rules.publish_interceptors.as_ref()?;
         Some(stamps.add(self.to_wall_clock(now), properties, client_id))
     }
 }
 
-impl Stamps {
+impl PublishInterceptors {
     /// Returns the encoded properties `stored` with the stamps added. `client_id` is `None` unless
     /// an MQTT client published the message.
     #[cold]
@@ -196,9 +199,9 @@ impl Stamps {
         let mut added = Vec::new();
         let time = Value::I64(wall_clock_ms.cast_signed());
         let node = Value::LongString(self.node_name.as_bytes());
-        let candidates: [(Stamp, &[u8], _); 3] = [
+        let candidates: [(InterceptorMode, &[u8], _); 3] = [
             (self.timestamp, b"timestamp_in_ms", Some(time)),
-            (self.node, b"x-routed-by", Some(node)),
+            (self.routed_by, b"x-routed-by", Some(node)),
             (
                 self.mqtt_client_id,
                 b"x-opt-mqtt-client-id",

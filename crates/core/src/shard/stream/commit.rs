@@ -46,13 +46,13 @@ impl Shard {
             .readers
             .get_mut(&stream)?
             .insert(consumer, reader);
-        Some(self.queues.stream_state(stream)?.index)
+        Some(self.queues.stream_state(stream)?.last_change_index)
     }
 
     /// Stores an initial offset for each named consumer of the channel, or of its transaction, that
     /// has none yet. A full disk can refuse only a consumer's first offset, so later ones are then
     /// sure to be stored. Returns the journal index to wait for.
-    pub(crate) fn store_first_offsets(
+    pub(crate) fn store_initial_offsets(
         &mut self,
         log: &mut dyn Log,
         key: ChannelKey,
@@ -65,7 +65,7 @@ impl Shard {
         }
 
         let readers = if let ChannelMode::Transaction(transaction) = &channel.mode {
-            self.readers_of(&transaction.settles)
+            self.readers_of(&transaction.settlements)
         } else {
             channel
                 .consumers
@@ -77,18 +77,18 @@ impl Shard {
         for (id, consumer) in readers {
             if let Some(tracker) = self.offset_tracker(id, consumer)
                 && let Some(stream) = self.queues.stream_state(id)
-                && !stream.consumers.contains_key(&tracker.name)
+                && !stream.consumer_offsets.contains_key(&tracker.name)
             {
                 // The stored offset is that of the last processed message. For a consumer that
                 // starts at 0, it wraps around to the marker `BEFORE_FIRST`.
-                let offset = tracker.resumes_at.wrapping_sub(1);
+                let offset = tracker.resume_offset.wrapping_sub(1);
                 if !self.store_offset(id, tracker.name.clone(), Some(offset), log) {
                     return Err(Refusal::NoRoom);
                 }
                 index = self
                     .queues
                     .stream_state(id)
-                    .map_or(index, |stream| stream.index);
+                    .map_or(index, |stream| stream.last_change_index);
             }
         }
         Ok(index)
@@ -115,7 +115,7 @@ impl Shard {
         consumer: ConsumerId,
     ) -> Option<&ConsumerOffsetTracker> {
         let reader = self.streams.readers.get(&stream)?.get(&consumer)?;
-        let ReaderProtocol::Consumer { progress, .. } = &reader.role else {
+        let ReaderProtocol::Consumer { progress, .. } = &reader.protocol else {
             return None;
         };
         progress.as_ref()

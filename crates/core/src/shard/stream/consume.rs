@@ -32,11 +32,11 @@ impl Shard {
             consumer,
             progress: Some(progress),
             ..
-        } = &mut reader.role
+        } = &mut reader.protocol
         else {
             return false;
         };
-        if let Some(offset) = progress.next_offset_to_store(reader.cursor.next) {
+        if let Some(offset) = progress.next_offset_to_store(reader.cursor.next_offset) {
             self.store_offset(id, progress.name.clone(), Some(offset), log);
         }
         if let Some(consumer) = *consumer {
@@ -77,14 +77,14 @@ impl Shard {
 impl Queues {
     /// Returns the offset at which a new consumer starts: after its stored offset if it has one,
     /// and otherwise where its arguments say.
-    pub(super) fn consumer_start(
+    pub(super) fn consumer_start_offset(
         &self,
         settings: &ShardSettings,
         id: QueueId,
         arguments: &StreamConsumerArguments,
     ) -> u64 {
         let name = arguments.name.as_ref();
-        match name.and_then(|name| self.stream_state(id)?.consumers.get(name)) {
+        match name.and_then(|name| self.stream_state(id)?.consumer_offsets.get(name)) {
             // The marker `BEFORE_FIRST` wraps around to offset 0.
             Some(last) => last.wrapping_add(1),
             None => self.resolve_start_offset(settings, id, arguments.start),
@@ -108,13 +108,13 @@ impl Streams {
         let stored = arguments
             .name
             .as_ref()
-            .and_then(|name| stream.consumers.get(name));
-        let next = queues.consumer_start(settings, id, &arguments);
+            .and_then(|name| stream.consumer_offsets.get(name));
+        let next = queues.consumer_start_offset(settings, id, &arguments);
         let progress = arguments.name.map(|name| ConsumerOffsetTracker {
             name,
             unacked: BTreeSet::new(),
-            requeued: None,
-            resumes_at: next,
+            lowest_requeued: None,
+            resume_offset: next,
             has_changed: false,
             is_new: stored.is_none(),
             is_resumed: stored.is_some(),
@@ -123,8 +123,8 @@ impl Streams {
             cursor: Cursor::new(next, queue.stream_end_offset()),
             filter: arguments.filter,
             delivered: 0,
-            is_in_rotation: false,
-            role: ReaderProtocol::Consumer {
+            is_scheduled: false,
+            protocol: ReaderProtocol::Consumer {
                 consumer: Some(consumer_ref),
                 messages: None,
                 selector: Selector::default(),
@@ -145,12 +145,12 @@ impl Streams {
             messages,
             progress: Some(_),
             ..
-        } = &mut reader.role
+        } = &mut reader.protocol
         {
             *consumer = None;
             *messages = None;
             // A new cursor at the same position frees the entries that were read ahead.
-            reader.cursor = Cursor::new(reader.cursor.next, 0);
+            reader.cursor = Cursor::new(reader.cursor.next_offset, 0);
         } else {
             self.remove_reader(stream, id);
         }
@@ -168,12 +168,12 @@ impl Streams {
         let (queue, stream) = queues.stream(id)?;
         let consumer = clients.channels.get(&key)?.consumers.values().next()?;
         // Only the consumer of a shovel or a federation link has message identifiers.
-        clients.consumers.get(consumer)?.ids.as_ref()?;
-        let next = self.readers.get(&id)?.get(consumer)?.cursor.next;
+        clients.consumers.get(consumer)?.id_generator.as_ref()?;
+        let next = self.readers.get(&id)?.get(consumer)?.cursor.next_offset;
         Some(
             queue
                 .stream_end_offset()
-                .saturating_sub(next.max(stream.first)),
+                .saturating_sub(next.max(stream.first_offset)),
         )
     }
 
@@ -202,13 +202,16 @@ impl Streams {
             && let ReaderProtocol::Consumer {
                 progress: Some(progress),
                 ..
-            } = &mut reader.role
+            } = &mut reader.protocol
         {
             let offset = delivery.sequence.0;
             progress.unacked.remove(&offset);
             if matches!(verdict, Settlement::Requeue | Settlement::Fail) {
-                progress.requeued =
-                    Some(progress.requeued.map_or(offset, |other| other.min(offset)));
+                progress.lowest_requeued = Some(
+                    progress
+                        .lowest_requeued
+                        .map_or(offset, |other| other.min(offset)),
+                );
             } else {
                 progress.has_changed = true;
             }

@@ -45,7 +45,7 @@ impl Shard {
         // The first argument counts the other queues that the same request creates.
         self.check_room_for_queue(0, &declare.queue)?;
         self.settings.rules.check_queue(&declare)?;
-        self.new_queue(cx, &declare)?;
+        self.create_queue_unchecked(cx, &declare)?;
         Ok(())
     }
 

@@ -14,11 +14,11 @@ use menzil_model::{Message, Name, QueueId, Sequence};
 
 use super::Shard;
 use crate::api::forwarding::{SYNC_PERIOD, redeliveries_after_crash_max};
-use crate::api::{Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent};
+use crate::api::{Context, DELIVERY_OVERHEAD_BYTES, DeliveryContent, DeliveryRef};
 use crate::budget::CpuBudget;
 use crate::delivery::{ConsumerId, ConsumerRef, Delivery};
 use crate::shard::clients::Clients;
-use crate::shard::monitoring::{Monitoring, Recipient};
+use crate::shard::monitoring::{DeliveryRecipient, Monitoring};
 use crate::shard::queues::Queues;
 use crate::shard::{DiscardReason, ShardSettings};
 use crate::stream::{
@@ -103,12 +103,12 @@ impl Shard {
         };
         let mut rotation = self
             .streams
-            .rotations
+            .round_robins
             .get_mut(&id)
             .map(std::mem::take)
             .unwrap_or_default();
         let mut ended = Vec::new();
-        for consumer in rotation.changed.drain(..) {
+        for consumer in rotation.changed_consumers.drain(..) {
             if let Some(reader) = readers.get_mut(&consumer)
                 && self.store_acknowledged_offset(cx.log, id, reader)
             {
@@ -116,12 +116,12 @@ impl Shard {
             }
         }
 
-        if self.budget.is_spent() {
-            self.streams.unfinished.insert(id);
+        if self.budget.is_exhausted() {
+            self.streams.pending_streams.insert(id);
         } else if let Some(source) = self.queues.stream_snapshot(id) {
             self.deliver_to_waiting_readers(cx, &source, &mut rotation, &mut readers);
         }
-        self.streams.rotations.insert(id, rotation);
+        self.streams.round_robins.insert(id, rotation);
         self.streams.readers.insert(id, readers);
         for consumer in ended {
             self.streams.remove_reader(id, consumer);
@@ -136,16 +136,16 @@ impl Shard {
         rotation: &mut ReaderRoundRobin,
         readers: &mut BTreeMap<ConsumerId, Reader>,
     ) {
-        if rotation.end != source.end {
+        if rotation.end_offset != source.end {
             // The stream has new entries, so every reader is waiting again.
-            rotation.end = source.end;
+            rotation.end_offset = source.end;
             for (consumer, reader) in readers.iter_mut() {
                 rotation.enqueue_reader(*consumer, reader);
             }
         }
 
         self.streams
-            .decompressed
+            .decompression_cache
             .resume_decompression(&mut self.budget);
         let mut idle_visits = 0;
         let has_other_readers = readers.len() > 1;
@@ -156,7 +156,7 @@ impl Shard {
             let Some(reader) = readers.get_mut(&consumer) else {
                 continue;
             };
-            reader.is_in_rotation = false;
+            reader.is_scheduled = false;
             if reader.is_active() {
                 let delivered = reader.delivered;
                 let mut dispatcher = StreamDispatcher {
@@ -173,25 +173,25 @@ impl Shard {
                     idle_visits += 1;
                 }
                 self.store_acknowledged_offset(cx.log, source.id, reader);
-                if reader.cursor.next < source.end {
+                if reader.cursor.next_offset < source.end {
                     rotation.enqueue_reader(consumer, reader);
                 }
             }
-            if self.budget.is_spent() {
-                self.streams.unfinished.insert(source.id);
+            if self.budget.is_exhausted() {
+                self.streams.pending_streams.insert(source.id);
                 break;
             }
         }
 
         if rotation.waiting.is_empty() {
             // Every reader is at the end of the stream.
-            self.streams.shared.release_stream(source.id);
+            self.streams.shared_entries.release_stream(source.id);
         }
         // The CPU time for readers that got nothing is charged after the loop. Otherwise many
         // readers without credit would use up the budget in every call.
         self.budget.spend(idle_visits * VISIT_STEPS);
-        if self.budget.is_spent() {
-            self.streams.last_busy = Some(source.id);
+        if self.budget.is_exhausted() {
+            self.streams.last_busy_stream = Some(source.id);
         }
     }
 }
@@ -204,8 +204,8 @@ impl StreamDispatcher<'_> {
         reader: &mut Reader,
     ) {
         while self.deliver_and_read_ahead(cx, source, reader) {
-            if self.budget.is_spent() {
-                self.streams.unfinished.insert(source.id);
+            if self.budget.is_exhausted() {
+                self.streams.pending_streams.insert(source.id);
                 break;
             }
         }
@@ -220,7 +220,7 @@ impl StreamDispatcher<'_> {
         source: &StreamSnapshot,
         reader: &mut Reader,
     ) -> bool {
-        let stop = match reader.role {
+        let stop = match reader.protocol {
             ReaderProtocol::Consumer {
                 consumer: Some(consumer_ref),
                 ..
@@ -229,13 +229,13 @@ impl StreamDispatcher<'_> {
             ReaderProtocol::Subscription(_) => self.deliver_to_subscription(cx, source, reader),
         };
         if stop == StopReason::Postponed {
-            self.streams.unfinished.insert(source.id);
-        } else if stop == StopReason::Full && reader.cursor.next >= source.end {
+            self.streams.pending_streams.insert(source.id);
+        } else if stop == StopReason::Full && reader.cursor.next_offset >= source.end {
             // Delivery to this reader pauses here, so free the entries that it has consumed.
             reader.cursor.peek(source.first);
         }
 
-        let missed = std::mem::take(&mut reader.cursor.missed);
+        let missed = std::mem::take(&mut reader.cursor.missed_count);
         if missed > 0 {
             self.monitoring.record_discard(
                 self.queues,
@@ -279,7 +279,7 @@ impl StreamDispatcher<'_> {
             cursor,
             filter,
             delivered,
-            role:
+            protocol:
                 ReaderProtocol::Consumer {
                     messages,
                     selector,
@@ -305,24 +305,24 @@ impl StreamDispatcher<'_> {
             if !consumer.is_some_and(|consumer| self.clients.can_accept_delivery(consumer)) {
                 break StopReason::Full;
             }
-            if self.budget.is_spent() {
+            if self.budget.is_exhausted() {
                 break StopReason::Postponed;
             }
             if messages.is_none() {
                 skip_filtered_out_entries(cursor, filter.as_ref(), source.first, self.budget);
             }
-            let from = cursor.next;
+            let from = cursor.next_offset;
             let Some(entry) = cursor.peek(source.first) else {
                 break StopReason::NotInMemory;
             };
             let index = entry.index;
-            let end = entry.end;
+            let end = entry.end_offset;
             let unread = messages.get_or_insert_with(|| {
                 StreamMessages::new(&source.name, &entry.loaded.message, from, end)
             });
             if !unread.prepare_decompressed_batch(
                 source.id,
-                &mut self.streams.decompressed,
+                &mut self.streams.decompression_cache,
                 self.budget,
             ) {
                 // This return skips the release below, so the batch stays in the cache while the
@@ -331,10 +331,10 @@ impl StreamDispatcher<'_> {
             }
             // If the entry yields fewer messages than it should, the rest count as undecodable.
             let (offset, message) = unread.next().unwrap_or((end - 1, None));
-            self.budget.spend(std::mem::take(&mut unread.steps));
-            let count = (offset + 1).saturating_sub(cursor.next);
-            cursor.next = offset + 1;
-            if cursor.next >= end {
+            self.budget.spend(std::mem::take(&mut unread.cost_steps));
+            let count = (offset + 1).saturating_sub(cursor.next_offset);
+            cursor.next_offset = offset + 1;
+            if cursor.next_offset >= end {
                 *messages = None;
             }
             let Some(message) = message else {
@@ -415,7 +415,7 @@ impl StreamDispatcher<'_> {
         let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
         let offset = position.offset;
         let message_id;
-        let mut delivering = Delivering {
+        let mut delivering = DeliveryRef {
             to,
             after: position.after,
             consumer_tag: &consumer.tag,
@@ -426,7 +426,7 @@ impl StreamDispatcher<'_> {
         };
 
         // A shovel or federation link gets the message's identifier in place of the consumer tag.
-        if let Some(ids) = &consumer.ids
+        if let Some(ids) = &consumer.id_generator
             && let Some(stream) = queue.role.stream_mut()
         {
             message_id = ids.message_id_for_stream_offset(offset, position.index, message);
@@ -444,7 +444,7 @@ impl StreamDispatcher<'_> {
             // Periodically, a delivery waits until the stored offset is committed. This limits how
             // many messages a crash can cause to be repeated.
             if tag.0 % SYNC_PERIOD == 1 {
-                delivering.after = delivering.after.max(stream.index);
+                delivering.after = delivering.after.max(stream.last_change_index);
             }
         }
 
@@ -457,7 +457,7 @@ impl StreamDispatcher<'_> {
             if let Some(recorder) = self.monitoring.recorder_mut() {
                 recorder.record_stream_delivery(id, offset..offset + 1, || {
                     let connection = self.clients.connections.get(&to.connection)?;
-                    Some(Recipient::consumer(consumer, &connection.user))
+                    Some(DeliveryRecipient::for_consumer(consumer, &connection.user))
                 });
             }
         }
@@ -467,7 +467,7 @@ impl StreamDispatcher<'_> {
             self.queues.count_auto_acked_deliveries(id, 1);
             let channel = self.clients.channels.get_by_slot_mut(channel_slot, to)?;
             if channel.has_size_limit() {
-                channel.stop_ended_link(to, cx.effects);
+                channel.revoke_credit_if_ended(to, cx.effects);
             }
             return Some(());
         }
@@ -500,7 +500,7 @@ impl StreamDispatcher<'_> {
             cursor,
             filter,
             delivered,
-            role: ReaderProtocol::Subscription(subscription),
+            protocol: ReaderProtocol::Subscription(subscription),
             ..
         } = reader
         else {
@@ -525,14 +525,18 @@ impl StreamDispatcher<'_> {
             ) else {
                 return StopReason::NotInMemory;
             };
-            let count = cursor.next - chunk.from;
+            let count = cursor.next_offset - chunk.requested_offset;
             if let Some(recorder) = self.monitoring.recorder_mut() {
-                recorder.record_stream_delivery(source.id, chunk.from..cursor.next, || {
-                    Some(Recipient::subscription(
-                        to,
-                        &self.clients.connections.get(&to)?.user,
-                    ))
-                });
+                recorder.record_stream_delivery(
+                    source.id,
+                    chunk.requested_offset..cursor.next_offset,
+                    || {
+                        Some(DeliveryRecipient::for_subscription(
+                            to,
+                            &self.clients.connections.get(&to)?.user,
+                        ))
+                    },
+                );
             }
             subscription.credit -= 1;
             *delivered += count;
@@ -552,10 +556,10 @@ impl Queues {
         Some(StreamSnapshot {
             id,
             name: queue.definition.name.clone(),
-            first: stream.first,
+            first: stream.first_offset,
             end: queue.stream_end_offset(),
-            copied_index: stream.copied_index,
-            last_entry: (stream.last_entry, stream.index),
+            copied_index: stream.last_copy_index,
+            last_entry: (stream.last_entry_offset, stream.last_change_index),
         })
     }
 
@@ -584,26 +588,33 @@ impl Streams {
         filter: Option<&StreamFilter>,
     ) -> Option<(Chunk, u64)> {
         let bytes_max = self.clients.get(&subscription.connection)?.chunk_bytes;
-        let EntryAtCursor { start, time, .. } = cursor.peek(source.first)?;
+        let EntryAtCursor {
+            start_offset: start,
+            appended_at: time,
+            ..
+        } = cursor.peek(source.first)?;
         let mut chunk = Chunk {
             subscription: subscription.number,
             time_ms: settings.to_wall_clock(time),
             last_entry: source.last_entry,
             credit_bytes: 0,
             entries: Vec::new(),
-            start,
-            from: cursor.next,
+            first_offset: start,
+            requested_offset: cursor.next_offset,
         };
         let mut after = source.copied_index;
         let mut entries = 0;
         let mut end = start;
-        while let Some(entry) = cursor.peek(source.first).filter(|entry| entry.start == end) {
+        while let Some(entry) = cursor
+            .peek(source.first)
+            .filter(|entry| entry.start_offset == end)
+        {
             let message = &entry.loaded.message;
             let bytes = chunk.credit_bytes + message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
             entries += BatchMetadata::from_message(message).map_or(1, |batch| batch.entries);
             let fits = bytes <= bytes_max
                 && entries <= CHUNK_ENTRIES_MAX
-                && entry.time.saturating_sub(time) <= CHUNK_SPAN_MS;
+                && entry.appended_at.saturating_sub(time) <= CHUNK_SPAN_MS;
             // The first entry is always included, whatever its size.
             let is_included = chunk.entries.is_empty()
                 || fits && filter.is_none_or(|filter| filter.matches(message));
@@ -613,8 +624,8 @@ impl Streams {
             chunk.entries.push(entry.loaded.clone());
             chunk.credit_bytes = bytes;
             after = after.max(entry.index);
-            end = entry.end;
-            cursor.next = end;
+            end = entry.end_offset;
+            cursor.next_offset = end;
         }
         Some((chunk, after))
     }
@@ -635,6 +646,6 @@ fn skip_filtered_out_entries(
         let message = &entry.loaded.message;
         let filtered_bytes = message.notes().len() + message.properties().len();
         budget.spend(VISIT_STEPS + filtered_bytes as u64);
-        cursor.next = entry.end;
+        cursor.next_offset = entry.end_offset;
     }
 }

@@ -31,7 +31,7 @@ impl Shard {
 
     /// Returns the tag `x-menzil-stream-id:IDENTITY:START:END:RANDOM` if a new consumer asks for
     /// it, with the journal index that must be committed before the tag is sent.
-    pub(crate) fn position_tag(
+    pub(crate) fn stream_position_tag(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -42,12 +42,12 @@ impl Shard {
         arguments.find(STREAM_ID.as_bytes())?;
         let start = self
             .queues
-            .consumer_start(&self.settings, id, stream_arguments?);
+            .consumer_start_offset(&self.settings, id, stream_arguments?);
         let identity = self.queue_identity(cx, id, entropy);
         let (queue, stream) = self.queues.stream(id)?;
-        let start = start.max(stream.first);
+        let start = start.max(stream.first_offset);
         let end = queue.stream_end_offset();
         let prefix = format!("{STREAM_ID}:{identity:016x}:{start}:{end}:");
-        Some((generated_name(prefix, entropy), stream.index))
+        Some((generated_name(prefix, entropy), stream.last_change_index))
     }
 }

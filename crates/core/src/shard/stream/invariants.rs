@@ -15,13 +15,13 @@ impl Streams {
         for queue in queues.by_id.values() {
             if let Some(stream) = queue.role.stream() {
                 assert!(
-                    stream.first <= queue.stream_end_offset(),
+                    stream.first_offset <= queue.stream_end_offset(),
                     "a stream starts after its end"
                 );
             }
         }
-        assert_eq!(self.rotations.len(), self.readers.len());
-        self.shared
+        assert_eq!(self.round_robins.len(), self.readers.len());
+        self.shared_entries
             .check_invariants(|stream| self.readers.contains_key(&stream));
         for (id, readers) in &self.readers {
             assert!(!readers.is_empty(), "a stream has an empty map of readers");
@@ -35,17 +35,17 @@ impl Streams {
         self.check_clients(queues, clients);
     }
 
-    /// Asserts that a reader is in the stream's round-robin list once if `is_in_rotation` is set,
+    /// Asserts that a reader is in the stream's round-robin list once if `is_scheduled` is set,
     /// and otherwise not at all. The list may also have removed readers, which are skipped.
     fn check_reader_round_robin(&self, stream: QueueId) {
-        let rotation = self.rotations.get(&stream);
+        let rotation = self.round_robins.get(&stream);
         assert!(rotation.is_some(), "a stream has readers but no rotation");
         let mut waiting = BTreeSet::new();
         for id in rotation.into_iter().flat_map(|rotation| &rotation.waiting) {
             assert!(waiting.insert(id), "a reader is in the rotation twice");
         }
         for (id, reader) in self.readers_of(stream) {
-            assert_eq!(reader.is_in_rotation, waiting.contains(id));
+            assert_eq!(reader.is_scheduled, waiting.contains(id));
         }
     }
 
@@ -54,7 +54,7 @@ impl Streams {
     fn check_readers(&self, clients: &Clients, stream: QueueId) {
         let mut active_groups = BTreeSet::new();
         for (id, reader) in self.readers_of(stream) {
-            match &reader.role {
+            match &reader.protocol {
                 ReaderProtocol::Consumer {
                     consumer: Some(consumer),
                     ..
@@ -79,7 +79,7 @@ impl Streams {
                         client.and_then(|client| client.subscriptions.get(&subscription.number));
                     assert_eq!(listed, Some(&(stream, *id)));
                     if let Some(group) = &subscription.group
-                        && subscription.activity != ActiveConsumerState::Inactive
+                        && subscription.active_state != ActiveConsumerState::Inactive
                     {
                         assert!(
                             active_groups.insert(group),

@@ -20,7 +20,7 @@ mod view;
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Entry, Extent, Published, Range, Ranges, StreamChange, Why};
+use menzil_model::fact::{Entry, Extent, Published, Range, Ranges, RemovalReason, StreamChange};
 use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::Shard;
@@ -51,27 +51,32 @@ impl Shard {
     /// Bytes of the stream entries that are kept for readers that have yet to reach them.
     #[doc(hidden)]
     pub fn shared_stream_bytes(&self) -> u64 {
-        self.streams.shared.bytes()
+        self.streams.shared_entries.bytes()
     }
 
     /// Writes a stream's newest entries again as one journal record, if they are so scattered that
     /// a reader would need a disk read for each. Returns the index of that record, or `None` if
     /// nothing was written.
     fn defragment_stream_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
-        let tail = self.streams.tails.take_entries_to_defragment(id)?;
+        let tail = self
+            .streams
+            .defragmentation_buffers
+            .take_entries_to_defragment(id)?;
         let (queue, stream) = self.queues.stream(id)?;
         let bytes = tail
             .entries
             .iter()
             .map(|(item, _)| item.message_memory_bytes())
             .sum();
-        let is_intact =
-            tail.start >= stream.first && tail.end_offset() == queue.stream_end_offset();
+        let is_intact = tail.start_offset >= stream.first_offset
+            && tail.end_offset() == queue.stream_end_offset();
         if !is_intact || !cx.log.may_grow(bytes) || !cx.log.has_room_for_record(bytes) {
             return None;
         }
 
-        let change = StreamChange::Regrouped { from: tail.start };
+        let change = StreamChange::Regrouped {
+            from: tail.start_offset,
+        };
         let entries = tail.merged_entries(self.settings.chunk_bytes);
         let mut facts = Vec::with_capacity(1 + entries.len());
         facts.push(Fact::Stream { queue: id, change });
@@ -85,9 +90,9 @@ impl Shard {
     pub(crate) fn process_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.deliver_to_stream_readers(cx, id);
         self.defragment_stream_entries(cx, id);
-        if self.queues.exceeds_stream_size_limit(id) && !self.queues.grown.contains(&id) {
+        if self.queues.exceeds_stream_size_limit(id) && !self.queues.grown_queues.contains(&id) {
             // The size limit is enforced later for the queues in this list.
-            self.queues.grown.push(id);
+            self.queues.grown_queues.push(id);
         }
         self.queues.reset_queue_timer(id);
         self.clients.start_ack_timers();
@@ -99,7 +104,11 @@ impl Shard {
         if let Some(queue) = self.queues.by_id.get(&id)
             && let Some(last) = last_entry_to_drop_for_size(queue, DROP_BATCH_MAX)
         {
-            self.journal_without_fsync(log, build_truncation_record(id, last, Why::Overflow), true);
+            self.journal_without_fsync(
+                log,
+                build_truncation_record(id, last, RemovalReason::Overflow),
+                true,
+            );
         }
         self.queues.exceeds_stream_size_limit(id)
     }
@@ -113,7 +122,7 @@ impl Shard {
         if let Some(last) = last {
             self.journal_without_fsync(
                 cx.log,
-                build_truncation_record(id, last, Why::Expired),
+                build_truncation_record(id, last, RemovalReason::Expired),
                 true,
             );
         }
@@ -130,12 +139,12 @@ impl Shard {
         let id = self.queues.stream_id(&self.topology, name)?;
         let (queue, stream) = self.queues.stream(id)?;
         let before = before.min(queue.stream_end_offset());
-        let count = before.saturating_sub(stream.first);
+        let count = before.saturating_sub(stream.first_offset);
         if count > 0 {
             let mut cx = Context { now, log, effects };
             self.journal_and_apply(
                 &mut cx,
-                build_truncation_record(id, Sequence(before), Why::Purged),
+                build_truncation_record(id, Sequence(before), RemovalReason::Purged),
                 true,
             );
             if let Some(readers) = self.streams.readers.get_mut(&id) {
@@ -172,15 +181,16 @@ impl Streams {
             return queue.index.insert(item, None, 0);
         }
         if let Some(stream) = queue.role.stream_mut() {
-            stream.last_entry = start.min(item.sequence.0.saturating_sub(1));
-            stream.index = stream.index.max(item.origin.index);
+            stream.last_entry_offset = start.min(item.sequence.0.saturating_sub(1));
+            stream.last_change_index = stream.last_change_index.max(item.origin.index);
         }
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += item.sequence.0.saturating_sub(start);
         // The index keeps only the entry's location, so it gets no message and no memory allowance.
         queue.index.insert(item, None, 0);
         let unshared_message = if is_only_target { message } else { None };
-        self.tails.add(id, start, item, unshared_message);
+        self.defragmentation_buffers
+            .add(id, start, item, unshared_message);
         if let Some(message) = message {
             self.offer_appended_entry(queues, settings, id, start, &item, message);
         }
@@ -204,7 +214,7 @@ impl Queues {
             };
             let mut removed = RemovedEntryCounter {
                 count: 0,
-                releases: &mut self.releases,
+                releases: &mut self.pending_releases,
             };
             queue.index.remove_sequence_ranges(&[range], &mut removed);
         }
@@ -244,7 +254,7 @@ impl Queues {
         };
         let offset = match start {
             StartOffset::First => 0,
-            StartOffset::Last => stream.last_entry,
+            StartOffset::Last => stream.last_entry_offset,
             StartOffset::Next => queue.stream_end_offset(),
             StartOffset::Offset(offset) => offset,
             StartOffset::Time(at) => {
@@ -257,7 +267,7 @@ impl Queues {
                     .map_or(0, |sequence| sequence.0)
             }
         };
-        offset.max(stream.first)
+        offset.max(stream.first_offset)
     }
 }
 
@@ -282,7 +292,7 @@ fn build_rewrite_record(queue: QueueId, item: &QueueItem, message: Arc<Message>)
 }
 
 /// Returns the journal fact that removes the messages before the offset `end`.
-fn build_truncation_record(queue: QueueId, end: Sequence, why: Why) -> Fact {
+fn build_truncation_record(queue: QueueId, end: Sequence, why: RemovalReason) -> Fact {
     let ranges = Ranges::from_slice(&[Range {
         first: Sequence(0),
         last: end,

@@ -38,7 +38,7 @@ impl Shard {
             return true;
         };
 
-        let current = stream.consumers.get(&name).copied();
+        let current = stream.consumer_offsets.get(&name).copied();
         if current == offset {
             return true;
         }
@@ -54,7 +54,7 @@ impl Shard {
         // the stream ends, in a form that version 0.2.0 ignores.
         let from = queue.stream_end_offset();
         let mut changes = vec![StreamChange::Regrouped { from }];
-        if offset.is_none() && stream.owners.contains_key(&name) {
+        if offset.is_none() && stream.offset_owners.contains_key(&name) {
             changes.push(set_offset_owner_change(&name, None));
         }
 
@@ -89,7 +89,9 @@ impl Shard {
             .get_by_slot(consumer_ref.slot, consumer_ref.consumer)?;
         let owner = self.clients.hash_of_channel_user(consumer.channel)?;
         let stream = self.queues.stream_state(id)?;
-        if stream.consumers.contains_key(link) && stream.owners.get(link) != Some(&owner) {
+        if stream.consumer_offsets.contains_key(link)
+            && stream.offset_owners.get(link) != Some(&owner)
+        {
             self.journal_stream_changes(log, id, vec![set_offset_owner_change(link, Some(owner))]);
         }
         Some(())
@@ -112,7 +114,7 @@ impl Shard {
         let index = log.append_lazy(&fact);
         // For a stream, storing an offset takes the place of settling deliveries, so this record
         // counts as the last written settlement.
-        self.queues.settle_batch.written = index;
+        self.queues.settle_batch.last_written_index = index;
         self.apply(index, fact);
     }
 }
@@ -129,7 +131,7 @@ impl Queues {
         link: &Name,
     ) -> bool {
         let id = self.stream_id(topology, stream.as_bytes());
-        let owner = id.and_then(|id| self.stream_state(id)?.owners.get(link).copied());
+        let owner = id.and_then(|id| self.stream_state(id)?.offset_owners.get(link).copied());
         owner.is_some() && owner != clients.hash_of_channel_user(key)
     }
 
@@ -145,7 +147,7 @@ impl Queues {
         let is_full = id
             .and_then(|id| self.stream_state(id))
             .is_some_and(|state| {
-                state.owners.len() >= NAMES_MAX && !state.consumers.contains_key(link)
+                state.offset_owners.len() >= NAMES_MAX && !state.consumer_offsets.contains_key(link)
             });
         if is_full && is_link_name(link.as_bytes()) {
             return Err(Refusal::LimitReached {
@@ -181,11 +183,11 @@ impl Monitoring {
 fn consumer_offset_to_evict(stream: &Stream) -> Option<Name> {
     // The total includes the offsets of links, so this is only a quick check before the exact
     // count.
-    if stream.consumers.len() < NAMES_MAX {
+    if stream.consumer_offsets.len() < NAMES_MAX {
         return None;
     }
     let consumers = stream
-        .consumers
+        .consumer_offsets
         .iter()
         .filter(|(name, _)| !is_link_name(name.as_bytes()));
     if consumers.clone().count() < NAMES_MAX {

@@ -122,10 +122,14 @@ impl Shard {
             let is_duplicate = is_named && last_id.is_some_and(|last| publish.id <= last);
             let error = if let Err(reason) = publish.entry.validate(bytes_max) {
                 Some(StreamError::Invalid(reason))
-            } else if !is_duplicate && publisher.gap.is_some_and(|gap| publish.id > gap) {
+            } else if !is_duplicate
+                && publisher
+                    .disk_refused_id
+                    .is_some_and(|gap| publish.id > gap)
+            {
                 // An earlier message was refused for lack of room, and must be stored first.
                 Some(StreamError::NoRoom)
-            } else if is_duplicate && publisher.refused.was_skipped(publish.id) {
+            } else if is_duplicate && publisher.refused_ids.was_skipped(publish.id) {
                 Some(StreamError::Invalid(SKIPPED))
             } else {
                 None
@@ -137,7 +141,7 @@ impl Shard {
                 {
                     let ids = publishes.iter().map(|publish| publish.id);
                     for id in ids.filter(|id| Some(*id) > last_id) {
-                        publisher.refused.record_refused(id);
+                        publisher.refused_ids.record_refused(id);
                     }
                     return (publishes.len(), Err(error));
                 }
@@ -149,9 +153,9 @@ impl Shard {
                 None => {
                     batch.add(publish);
                     first_id.get_or_insert(publish.id);
-                    publisher.refused.record_stored(publish.id);
+                    publisher.refused_ids.record_stored(publish.id);
                     last_id = Some(publish.id);
-                    publisher.gap = None;
+                    publisher.disk_refused_id = None;
                 }
             }
             count += 1;
@@ -165,7 +169,7 @@ impl Shard {
                 self.write_batch_to_journal(cx, publisher, &batch, last_id)
             }
             // All were duplicates, whose originals may not be committed yet.
-            Some(_) | None => Ok(rules::confirm_waits_for(0, stream.index)),
+            Some(_) | None => Ok(rules::confirm_commit_index(0, stream.last_change_index)),
         };
         if let Some(queue) = self.queues.by_id.get_mut(&publisher.stream) {
             if result.is_ok() {
@@ -175,7 +179,7 @@ impl Shard {
                 queue.counters.refused += batch.messages;
                 queue.counters.refused_for_disk += batch.messages;
                 // The publisher must send this ID again before any later ID is accepted.
-                publisher.gap = if is_named { first_id } else { None };
+                publisher.disk_refused_id = if is_named { first_id } else { None };
             }
         }
         (count, result)
@@ -228,7 +232,7 @@ impl Shard {
         self.queues.schedule_queue(id);
         let write_to_journal = true;
         let index = self.journal_and_apply(cx, fact, write_to_journal);
-        Ok(rules::confirm_waits_for(index, 0))
+        Ok(rules::confirm_commit_index(index, 0))
     }
 }
 
@@ -258,8 +262,8 @@ impl Streams {
         let publisher = StreamPublisher {
             stream,
             name,
-            gap: None,
-            refused: RefusedIds::default(),
+            disk_refused_id: None,
+            refused_ids: RefusedIds::default(),
             confirmed: 0,
             errored: 0,
         };

@@ -54,7 +54,7 @@ impl Streams {
             return 0;
         };
         let read_bytes_max = self.disk_read_bytes_max(settings);
-        let bytes_max = queues.content.shared_stream_bytes_max();
+        let bytes_max = queues.content_memory.shared_stream_bytes_max();
         let mut requests = Vec::new();
         let mut shared_count = 0;
         cursor.read_ahead(
@@ -62,7 +62,7 @@ impl Streams {
             queue.stream_end_offset(),
             read_bytes_max,
             |item| {
-                if let Some(entry) = self.shared.get(id, item) {
+                if let Some(entry) = self.shared_entries.get(id, item) {
                     shared_count += 1;
                     return entry.loaded.clone();
                 }
@@ -70,14 +70,15 @@ impl Streams {
                 if has_other_readers {
                     // An entry without a message tells the other readers that the read is already
                     // requested.
-                    self.shared.insert(id, item, None, bytes_max);
+                    self.shared_entries.insert(id, item, None, bytes_max);
                 }
                 None
             },
         );
         if let Some(last) = requests.last() {
             // Defragmentation must not release journal records that are being read.
-            self.tails.discard_if_read_overlaps(id, last.sequence.0);
+            self.defragmentation_buffers
+                .discard_if_read_overlaps(id, last.sequence.0);
         }
         queues.request_disk_read(cx, id, requests);
         shared_count
@@ -100,9 +101,10 @@ impl Streams {
                 slowest = slowest.min(reader.cursor.read_ahead_end());
             }
         }
-        self.shared.release_through(id, slowest);
+        self.shared_entries.release_through(id, slowest);
         for (sequence, entry) in entries.iter().filter(|(sequence, _)| sequence.0 > slowest) {
-            self.shared.complete_read((id, sequence.0), entry.as_ref());
+            self.shared_entries
+                .complete_read((id, sequence.0), entry.as_ref());
         }
     }
 
@@ -138,12 +140,12 @@ impl Streams {
             }
         }
 
-        self.shared.release_through(id, slowest);
+        self.shared_entries.release_through(id, slowest);
         // The distance is estimated from the size of this entry.
         let entries_behind = nearest.map(|position| (end - position).div_ceil(end - start));
-        let bytes_max = queues.content.shared_stream_bytes_max();
+        let bytes_max = queues.content_memory.shared_stream_bytes_max();
         if entries_behind.is_some_and(|count| SharedEntries::could_hold(count, item, bytes_max)) {
-            self.shared.insert(id, item, Some(entry), bytes_max);
+            self.shared_entries.insert(id, item, Some(entry), bytes_max);
         }
     }
 

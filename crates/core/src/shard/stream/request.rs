@@ -9,7 +9,8 @@ use crate::api::forwarding::is_link_name;
 use crate::api::{Context, Effects, Log, Subject};
 use crate::shard::queues::Queues;
 use crate::stream::{
-    BEFORE_FIRST, StreamAction, StreamClient, StreamError, StreamOutput, StreamReply, Streams,
+    OFFSET_BEFORE_FIRST, StreamAction, StreamClient, StreamError, StreamOutput, StreamReply,
+    Streams,
 };
 use crate::topology::Topology;
 
@@ -229,9 +230,9 @@ impl Shard {
             StreamAction::QueryOffset { name, stream } => {
                 let (_, stream) = find_stream(stream)?;
                 let offset = stream
-                    .consumers
+                    .consumer_offsets
                     .get(&parse_client_reference(name)?)
-                    .filter(|offset| **offset != BEFORE_FIRST);
+                    .filter(|offset| **offset != OFFSET_BEFORE_FIRST);
                 return Ok(StreamReply::Number(*offset.ok_or(StreamError::NoOffset)?));
             }
             StreamAction::ResolveOffset { stream, start } => {
@@ -243,11 +244,12 @@ impl Shard {
             }
             StreamAction::Stats { stream } => {
                 let (queue, stream) = find_stream(stream)?;
-                let first = stream.first;
+                let first = stream.first_offset;
                 let end = queue.stream_end_offset();
                 // The reply has the first offset, the start of the newest entry, and the last
                 // offset.
-                let offsets = (first < end).then(|| [first, stream.last_entry.max(first), end - 1]);
+                let offsets =
+                    (first < end).then(|| [first, stream.last_entry_offset.max(first), end - 1]);
                 return Ok(StreamReply::Stats(offsets));
             }
             StreamAction::Metadata { ref streams } => {
@@ -411,7 +413,7 @@ impl Queues {
         let found = self
             .stream_id(topology, stream)
             .and_then(|id| self.stream(id));
-        found.map_or(0, |(_, stream)| stream.index)
+        found.map_or(0, |(_, stream)| stream.last_change_index)
     }
 
     fn stream_names_reply(

@@ -7,7 +7,7 @@ use menzil_model::{ConnectionId, QueueId, Sequence};
 use super::Shard;
 use crate::api::story::Detail;
 use crate::api::stream::StreamPublish;
-use crate::shard::monitoring::{Candidate, RECORDING_STEPS};
+use crate::shard::monitoring::{RECORDING_COST_STEPS, TraceCandidate};
 
 impl Shard {
     /// Records the publishes of one batch, which were stored at the stream's end or else refused.
@@ -47,13 +47,17 @@ impl Shard {
             end += u64::from(publish.entry.messages);
             // The message has neither an exchange nor a topic, so a trace selects it by its stream.
             if publish.entry.sub_batch.is_some()
-                || !recorder.select(&self.topology, None, None, |id| id == stream)
+                || !recorder.select_for_tracing(&self.topology, None, None, |id| id == stream)
             {
                 continue;
             }
-            self.budget.spend(RECORDING_STEPS);
+            self.budget.spend(RECORDING_COST_STEPS);
             let message = from_stream(publish.entry.data, queue.definition.name.as_bytes());
-            recorder.begin_publish(Candidate::of_message(&message), publisher, Detail::None);
+            recorder.begin_publish(
+                TraceCandidate::from_message(&message),
+                publisher,
+                Detail::None,
+            );
             let entry = Entry {
                 queue: stream,
                 sequence: Sequence(end),

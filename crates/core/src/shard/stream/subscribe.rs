@@ -33,8 +33,8 @@ impl Streams {
             .values()
             .map(|(stream, _)| *stream)
             .collect();
-        client.rotation = (client.rotation + 1) % streams.len().max(1);
-        streams.rotate_left(client.rotation);
+        client.round_robin_counter = (client.round_robin_counter + 1) % streams.len().max(1);
+        streams.rotate_left(client.round_robin_counter);
         for stream in streams {
             queues.schedule_queue(stream);
         }
@@ -118,7 +118,7 @@ impl Streams {
             .subscription_mut()?;
         subscription.credit = subscription.credit.saturating_add(credit.into());
         queues.schedule_queue(stream);
-        Some(subscription.activity == ActiveConsumerState::Active)
+        Some(subscription.active_state == ActiveConsumerState::Active)
     }
 
     /// If a new subscription joined a single active consumer group, chooses the group's active
@@ -159,11 +159,11 @@ impl Streams {
 
         let current = members
             .iter()
-            .find(|(_, member)| member.activity != ActiveConsumerState::Inactive);
+            .find(|(_, member)| member.active_state != ActiveConsumerState::Inactive);
         let (id, is_active) = match current {
             None => (chosen, true),
             Some((id, member))
-                if *id != chosen && member.activity == ActiveConsumerState::Active =>
+                if *id != chosen && member.active_state == ActiveConsumerState::Active =>
             {
                 (*id, false)
             }
@@ -177,10 +177,10 @@ impl Streams {
             .get_mut(&id)?
             .subscription_mut()?;
         let client = self.clients.get_mut(&member.connection)?;
-        client.last_correlation = client.last_correlation.wrapping_add(1);
+        client.last_correlation_id = client.last_correlation_id.wrapping_add(1);
         let subscription = member.number;
-        let correlation = client.last_correlation;
-        member.activity = if is_active {
+        let correlation = client.last_correlation_id;
+        member.active_state = if is_active {
             ActiveConsumerState::Activating(correlation)
         } else {
             ActiveConsumerState::Deactivating(correlation)
@@ -222,15 +222,15 @@ impl Streams {
             .find_map(|&(stream, id)| {
                 let member = self.readers.get(&stream)?.get(&id)?.subscription()?;
                 awaited
-                    .contains(&member.activity)
+                    .contains(&member.active_state)
                     .then_some((stream, id, member))
             })?;
-        let is_active = member.activity == ActiveConsumerState::Activating(correlation);
+        let is_active = member.active_state == ActiveConsumerState::Activating(correlation);
         let group = member.group.clone()?;
         let cursor = queues.cursor_at_start_offset(settings, stream, start.unwrap_or(member.start));
         let reader = self.get_and_schedule_reader(stream, id)?;
         reader.cursor = cursor;
-        reader.subscription_mut()?.activity = if is_active {
+        reader.subscription_mut()?.active_state = if is_active {
             ActiveConsumerState::Active
         } else {
             ActiveConsumerState::Inactive
@@ -274,7 +274,7 @@ impl Shard {
             number,
             credit: credit.into(),
             start,
-            activity: if group.is_some() {
+            active_state: if group.is_some() {
                 ActiveConsumerState::Inactive
             } else {
                 ActiveConsumerState::Active
@@ -297,8 +297,8 @@ impl Shard {
                 property(b"match-unfiltered") == Some(b"true"),
             ),
             delivered: 0,
-            is_in_rotation: false,
-            role: ReaderProtocol::Subscription(subscription),
+            is_scheduled: false,
+            protocol: ReaderProtocol::Subscription(subscription),
         })
     }
 }

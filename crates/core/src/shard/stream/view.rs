@@ -1,5 +1,5 @@
 //! Copies of the state of streams, for operators. A *reader* is an AMQP consumer or a stream
-//! protocol subscription. The stored offset `BEFORE_FIRST` marks a named consumer that has
+//! protocol subscription. The stored offset `OFFSET_BEFORE_FIRST` marks a named consumer that has
 //! processed no message yet.
 
 use menzil_model::{ConnectionId, Name, QueueId, Sequence};
@@ -11,8 +11,8 @@ use crate::queue::Queue;
 use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
 use crate::stream::{
-    BEFORE_FIRST, PublisherView, Reader, ReaderKind, ReaderProtocol, ReaderView, StartOffset,
-    StreamRun, StreamSummary, StreamView, Streams,
+    OFFSET_BEFORE_FIRST, PublisherView, Reader, ReaderKind, ReaderProtocol, ReaderView,
+    StartOffset, StreamRun, StreamSummary, StreamView, Streams,
 };
 
 impl Shard {
@@ -28,10 +28,10 @@ impl Shard {
                 .filter_map(|(_, reader)| self.clients.reader_view(queue, reader))
                 .collect(),
             offsets: stream
-                .consumers
+                .consumer_offsets
                 .clone()
                 .into_iter()
-                .filter(|(_, offset)| *offset != BEFORE_FIRST)
+                .filter(|(_, offset)| *offset != OFFSET_BEFORE_FIRST)
                 .collect(),
             sequences: stream
                 .publishers
@@ -45,7 +45,7 @@ impl Shard {
     pub fn stored_offset(&self, stream: QueueId, name: &Name) -> Option<u64> {
         self.queues
             .stream_state(stream)?
-            .consumers
+            .consumer_offsets
             .get(name)
             .copied()
     }
@@ -55,9 +55,9 @@ impl Shard {
     #[doc(hidden)]
     pub fn resume_offsets(&self, name: &[u8]) -> Option<Vec<(Name, u64)>> {
         let stream = self.queues.stream_state(self.stream_id(name)?)?;
-        // `BEFORE_FIRST` wraps around to offset 0.
+        // `OFFSET_BEFORE_FIRST` wraps around to offset 0.
         let next = |(name, last): (&Name, &u64)| (name.clone(), last.wrapping_add(1));
-        Some(stream.consumers.iter().map(next).collect())
+        Some(stream.consumer_offsets.iter().map(next).collect())
     }
 
     /// The publishers and subscriptions of a connection of the stream protocol.
@@ -115,7 +115,7 @@ impl Streams {
         settings: &ShardSettings,
         queue: &Queue,
     ) -> Option<StreamSummary> {
-        let first_offset = queue.role.stream()?.first;
+        let first_offset = queue.role.stream()?.first_offset;
         let lags = self
             .readers_of(queue.definition.id)
             .map(|(_, reader)| reader_lag(queue, reader));
@@ -161,7 +161,7 @@ impl Streams {
 
 impl Clients {
     fn reader_view(&self, queue: &Queue, reader: &Reader) -> Option<ReaderView> {
-        let (kind, name) = match &reader.role {
+        let (kind, name) = match &reader.protocol {
             ReaderProtocol::Consumer {
                 consumer: consumer_ref,
                 progress,
@@ -190,7 +190,7 @@ impl Clients {
             stream: queue.definition.name.clone(),
             kind,
             name,
-            next_offset: reader.cursor.next,
+            next_offset: reader.cursor.next_offset,
             lag: reader_lag(queue, reader),
             delivered: reader.delivered,
             is_active: reader.is_active(),
@@ -201,7 +201,9 @@ impl Clients {
 /// Returns the number of messages that a reader has yet to receive, or 0 if it is inactive.
 fn reader_lag(queue: &Queue, reader: &Reader) -> u64 {
     if reader.is_active() {
-        queue.stream_end_offset().saturating_sub(reader.cursor.next)
+        queue
+            .stream_end_offset()
+            .saturating_sub(reader.cursor.next_offset)
     } else {
         0
     }

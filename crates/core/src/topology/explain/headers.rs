@@ -56,7 +56,7 @@ fn explain_unmet_condition(
     headers: Fields<'_>,
     budget: &mut ComparisonBudget,
 ) -> Option<(u32, Miss)> {
-    let header = Name::cut(name);
+    let header = Name::truncated_from(name);
     let wanted_text = if matches!(wanted, Value::Void) {
         None
     } else {
@@ -124,7 +124,7 @@ fn most_similar_header(
         if let Some(distance) = typo_distance(name, other, budget)
             && similar.as_ref().is_none_or(|(best, _)| distance < *best)
         {
-            similar = Some((distance, Name::cut(other)));
+            similar = Some((distance, Name::truncated_from(other)));
         }
     }
     similar

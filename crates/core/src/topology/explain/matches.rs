@@ -4,7 +4,7 @@ use menzil_model::{Name, Properties, QueueId};
 
 use super::super::Topology;
 use super::super::carbon_copy::RoutingKeys;
-use super::{ChosenBy, Taken};
+use super::{ChosenBy, MatchedBinding};
 use crate::api::Object;
 use crate::api::story::{Binding, Bindings};
 
@@ -17,7 +17,7 @@ impl Topology {
     /// A random exchange's choice cannot be repeated, so `is_reached` tells which queues the
     /// message actually reached. Of such an exchange's bindings to queues, only those to the
     /// reached queues are included.
-    pub(crate) fn bindings_of_story(
+    pub(crate) fn bindings_for_traced_message(
         &self,
         exchange: &Name,
         keys: &RoutingKeys<'_>,
@@ -29,11 +29,11 @@ impl Topology {
             return found;
         };
 
-        let was_chosen = |taken: &Taken| match &taken.to {
+        let was_chosen = |taken: &MatchedBinding| match &taken.to {
             Object::Queue(name) => self.queue(name.as_bytes()).is_some_and(&is_reached),
             Object::Exchange(_) => true,
         };
-        for (visit, _) in trace.steps.into_iter().filter_map(|step| step.listed) {
+        for (visit, _) in trace.steps.into_iter().filter_map(|step| step.listed_visit) {
             let is_random = visit
                 .choice
                 .is_some_and(|choice| choice.by == ChosenBy::Chance);

@@ -67,7 +67,7 @@ pub struct Visit {
     /// The number of matching bindings, including any that are not listed.
     pub matched_count: usize,
     /// The matching bindings. For a random exchange, all the candidates.
-    pub matched: Vec<Taken>,
+    pub matched: Vec<MatchedBinding>,
     /// The bindings that almost match, closest first.
     pub near: Vec<Near>,
     /// How the destination is chosen, if the exchange routes to only one.
@@ -98,9 +98,13 @@ pub enum Arrival {
     AlternateOf(Name),
 }
 
+#[deprecated(note = "use `MatchedBinding`")]
+#[doc(hidden)]
+pub type Taken = MatchedBinding;
+
 /// A binding and its destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taken {
+pub struct MatchedBinding {
     /// The binding key.
     pub key: Name,
     /// The binding arguments.
@@ -116,7 +120,7 @@ pub struct Taken {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Near {
     /// The binding.
-    pub binding: Taken,
+    pub binding: MatchedBinding,
     /// The reasons why the binding does not match.
     pub misses: Vec<Miss>,
 }
@@ -233,14 +237,14 @@ impl Topology {
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
     ) -> Explanation {
-        explain_in_slices(self, exchange, keys, properties)
+        explain_incrementally(self, exchange, keys, properties)
     }
 }
 
 /// Explains a route like [`Topology::explain`], but in many short reads of the topology. The route
 /// reflects the first read. Queues and bindings that are deleted after that read may be left out.
 #[doc(hidden)]
-pub fn explain_in_slices(
+pub fn explain_incrementally(
     reader: &impl TopologyReader,
     exchange: &Name,
     keys: &RoutingKeys<'_>,
@@ -265,14 +269,20 @@ pub fn explain_in_slices(
     };
 
     let mut queues = name_queues(reader, &trace.reached_queues());
-    let is_cut = trace.is_cut || queues.len() > QUEUES_MAX;
+    let is_cut = trace.is_truncated || queues.len() > QUEUES_MAX;
     queues.truncate(QUEUES_MAX);
 
     let mut budget = ComparisonBudget(COMPARISONS_MAX);
     let visits = trace.steps.into_iter().filter_map(|step| {
-        let (mut visit, search) = step.listed?;
+        let (mut visit, search) = step.listed_visit?;
         if let Some(search) = search {
-            visit.near = search.run(reader, keys, properties, &step.matched, &mut budget);
+            visit.near = search.run(
+                reader,
+                keys,
+                properties,
+                &step.matched_bindings,
+                &mut budget,
+            );
         }
         Some(visit)
     });

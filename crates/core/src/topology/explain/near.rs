@@ -14,7 +14,7 @@ use super::super::index::{BindingIndex, IndexedBinding};
 use super::super::node::{Exchange, NodeRole};
 use super::trace::implicit_binding;
 use super::words::{self, ComparisonBudget};
-use super::{Miss, NEAR_MISSES_MAX, Near, SLICE_ITEMS, Taken, TopologyReader, headers};
+use super::{MatchedBinding, Miss, NEAR_MISSES_MAX, Near, SLICE_ITEMS, TopologyReader, headers};
 
 /// A search among the bindings that an exchange had when the route was traced.
 pub(super) struct NearMissSearch {
@@ -52,7 +52,7 @@ struct NearCandidate {
 
 impl NearMissSearch {
     /// Prepares the search of an exchange. Returns `None` if its type has no near misses.
-    pub(super) fn of(topology: &Topology, exchange: &Exchange) -> Option<Self> {
+    pub(super) fn for_exchange(topology: &Topology, exchange: &Exchange) -> Option<Self> {
         let source = exchange.definition.id;
         let node = topology.find_node(Destination::Exchange(source))?;
         let mut positions = node.outgoing.len();
@@ -66,7 +66,7 @@ impl NearMissSearch {
             BindingIndex::Headers(_) => Compared::Headers {
                 empty_matches_any: empty_string_matches_any(&exchange.definition_with_policies()),
             },
-            BindingIndex::Fanout(_) | BindingIndex::Single(_) => return None,
+            BindingIndex::Fanout(_) | BindingIndex::SingleDestination(_) => return None,
         };
         Some(Self {
             source,
@@ -189,7 +189,7 @@ impl NearMissSearch {
     }
 
     /// Describes the candidate, if it still exists.
-    fn describe(&self, topology: &Topology, candidate: Candidate) -> Option<Taken> {
+    fn describe(&self, topology: &Topology, candidate: Candidate) -> Option<MatchedBinding> {
         if matches!(self.compared, Compared::QueueNames) {
             topology.queue(candidate.key.as_bytes())?;
             return Some(implicit_binding(candidate.key));

@@ -14,33 +14,33 @@ use super::super::federation::may_forward_message;
 use super::super::index::{BindingIndex, BindingMatchBuffers, IndexedBinding};
 use super::super::node::{Exchange, TopologyNode};
 use super::near::NearMissSearch;
-use super::{Alternate, Arrival, Choice, ChosenBy, LISTED_MAX, Taken, Visit, Wait};
+use super::{Alternate, Arrival, Choice, ChosenBy, LISTED_MAX, MatchedBinding, Visit, Wait};
 use crate::api::{Object, Refusal};
 use crate::headers::message_delay_ms;
 
 /// The exchanges that a message visits and the bindings that it matches.
-pub(super) struct Trace {
+pub(super) struct RouteTrace {
     /// One step for each exchange, in the order of the visits.
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<RouteTraceStep>,
     /// Whether visits or matching bindings are left out of the lists.
-    pub(super) is_cut: bool,
+    pub(super) is_truncated: bool,
 }
 
 /// The visit of one exchange.
-pub(super) struct Step {
+pub(super) struct RouteTraceStep {
     /// The exchange's slot.
     node: usize,
     /// The matching bindings, in ascending order of their slots.
-    pub(super) matched: Vec<IndexedBinding>,
+    pub(super) matched_bindings: Vec<IndexedBinding>,
     /// Whether the exchange follows only one of the matching bindings, chosen at random.
     by_chance: bool,
     /// The slot of the alternate exchange, if the message goes there.
     alternate: Option<usize>,
     /// The visit without its near misses, and the search for them. `None` if it is not listed.
-    pub(super) listed: Option<(Visit, Option<NearMissSearch>)>,
+    pub(super) listed_visit: Option<(Visit, Option<NearMissSearch>)>,
 }
 
-/// The state of the traversal that builds a [`Trace`].
+/// The state of the traversal that builds a [`RouteTrace`].
 struct Traversal<'a, 'k, 'p> {
     topology: &'a Topology,
     keys: &'a RoutingKeys<'k>,
@@ -52,7 +52,7 @@ struct Traversal<'a, 'k, 'p> {
     seen: Set<usize>,
     /// The message's `x-delay`, in milliseconds.
     delay: Option<u64>,
-    trace: Trace,
+    trace: RouteTrace,
 }
 
 /// An exchange that the message has reached.
@@ -64,21 +64,19 @@ struct PendingVisit {
     was_delayed: bool,
 }
 
-impl Trace {
+impl RouteTrace {
     /// Returns each queue that the message reaches, and whether it does so only by a random choice.
     pub(super) fn reached_queues(&self) -> Vec<(QueueId, bool)> {
         let certain = self.certain_exchanges();
         let mut queues = Vec::new();
         for step in &self.steps {
             let by_chance = step.by_chance || !certain.contains(&step.node);
-            queues.extend(
-                step.matched
-                    .iter()
-                    .filter_map(|entry| match entry.destination {
-                        Destination::Queue(id) => Some((id, by_chance)),
-                        Destination::Exchange(_) => None,
-                    }),
-            );
+            queues.extend(step.matched_bindings.iter().filter_map(
+                |entry| match entry.destination {
+                    Destination::Queue(id) => Some((id, by_chance)),
+                    Destination::Exchange(_) => None,
+                },
+            ));
         }
         // A route without a random choice sorts first, so it is the one that is kept for its queue.
         queues.sort_unstable();
@@ -94,7 +92,7 @@ impl Trace {
         while let Some(step) = pending.pop() {
             if certain.insert(step.node) && !step.by_chance {
                 let next = step
-                    .matched
+                    .matched_bindings
                     .iter()
                     .map(|entry| entry.node)
                     .chain(step.alternate);
@@ -112,7 +110,7 @@ impl Topology {
         exchange: &Name,
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
-    ) -> Result<Trace, Refusal> {
+    ) -> Result<RouteTrace, Refusal> {
         let Some(start) = self.exchange_names.get(exchange).copied() else {
             return Err(Refusal::NotFound(Object::Exchange(exchange.clone())));
         };
@@ -133,9 +131,9 @@ impl Topology {
             }],
             seen: Set::from_iter([start]),
             delay: message_delay_ms(properties),
-            trace: Trace {
+            trace: RouteTrace {
                 steps: Vec::new(),
-                is_cut: false,
+                is_truncated: false,
             },
         };
         let mut next = 0;
@@ -153,10 +151,10 @@ impl Topology {
     }
 
     /// Describes the binding in a slot, unless its source or destination is deleted.
-    pub(super) fn describe_binding(&self, slot: usize) -> Option<Taken> {
+    pub(super) fn describe_binding(&self, slot: usize) -> Option<MatchedBinding> {
         let view = self.binding_view(slot)?;
         let source = self.exchange_with_policies(self.binding_at_slot(slot)?.source);
-        Some(Taken {
+        Some(MatchedBinding {
             key: view.key,
             arguments: view.arguments,
             empty_matches_any: source.as_ref().is_some_and(empty_string_matches_any),
@@ -166,8 +164,8 @@ impl Topology {
 }
 
 /// Describes the default exchange's implicit binding to a queue.
-pub(super) fn implicit_binding(queue: Name) -> Taken {
-    Taken {
+pub(super) fn implicit_binding(queue: Name) -> MatchedBinding {
+    MatchedBinding {
         key: queue.clone(),
         arguments: Table::empty(),
         empty_matches_any: false,
@@ -220,7 +218,7 @@ impl Traversal<'_, '_, '_> {
         }
 
         let is_listed = self.trace.steps.len() < LISTED_MAX;
-        self.trace.is_cut |= !is_listed || matched.len() > LISTED_MAX;
+        self.trace.is_truncated |= !is_listed || matched.len() > LISTED_MAX;
         let listed = is_listed.then(|| {
             let visit = Visit {
                 exchange: definition.name.clone(),
@@ -235,14 +233,14 @@ impl Traversal<'_, '_, '_> {
                 choice,
                 alternate: self.describe_alternate(exchange, takes_alternate),
             };
-            (visit, NearMissSearch::of(topology, exchange))
+            (visit, NearMissSearch::for_exchange(topology, exchange))
         });
-        self.trace.steps.push(Step {
+        self.trace.steps.push(RouteTraceStep {
             node: pending.slot,
             by_chance: is_random && matched.len() > 1,
-            matched,
+            matched_bindings: matched,
             alternate,
-            listed,
+            listed_visit: listed,
         });
     }
 
@@ -277,7 +275,7 @@ impl Traversal<'_, '_, '_> {
         let mut choice = None;
         match index {
             BindingIndex::Default => entries.extend(self.default_exchange_matches()),
-            BindingIndex::Single(single) => {
+            BindingIndex::SingleDestination(single) => {
                 let described = single.describe_destination_choice(self.properties);
                 // A random exchange may choose any destination, so all of them are reported.
                 if described.by == ChosenBy::Chance {
@@ -321,7 +319,11 @@ impl Traversal<'_, '_, '_> {
         self.topology.count_from(exchange.definition.id)
     }
 
-    fn describe_matches(&self, exchange: &Exchange, matched: &[IndexedBinding]) -> Vec<Taken> {
+    fn describe_matches(
+        &self,
+        exchange: &Exchange,
+        matched: &[IndexedBinding],
+    ) -> Vec<MatchedBinding> {
         let described = matched.iter().take(LISTED_MAX).filter_map(|entry| {
             if matches!(exchange.index, BindingIndex::Default) {
                 let queue = self.topology.nodes.get(entry.node)?.name()?;

@@ -243,8 +243,8 @@ fn cheapest_edit(
 
 fn describe_edit(edit: WordEdit, pattern: &[&[u8]], key: &[&[u8]]) -> Miss {
     let Reverse((in_pattern, in_key)) = edit.place;
-    let wanted = Name::cut(pattern.get(in_pattern).copied().unwrap_or_default());
-    let given = Name::cut(key.get(in_key).copied().unwrap_or_default());
+    let wanted = Name::truncated_from(pattern.get(in_pattern).copied().unwrap_or_default());
+    let given = Name::truncated_from(key.get(in_key).copied().unwrap_or_default());
     let place = in_key + 1;
     match edit.kind {
         WordEditKind::Misspelt | WordEditKind::DifferentWord => Miss::Word {

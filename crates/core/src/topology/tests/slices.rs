@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 
 use super::*;
-use crate::topology::explain::{Explanation, TopologyReader, explain_in_slices};
+use crate::topology::explain::{Explanation, TopologyReader, explain_incrementally};
 use crate::topology::index::binding_order_matters;
 
 thread_local! {
@@ -139,7 +139,8 @@ fn explain_with_change(after: usize, change: impl Fn(&mut Topology)) -> (Explana
         change,
     };
     let keys = RoutingKeys::one(b"order.step");
-    let explanation = explain_in_slices(&reader, &Name::from("x"), &keys, &Properties::default());
+    let explanation =
+        explain_incrementally(&reader, &Name::from("x"), &keys, &Properties::default());
     (explanation, reader.reads.get())
 }
 

@@ -98,7 +98,7 @@ impl Leader {
             } else if self.shard.deadline().is_some_and(|at| at <= self.now) {
                 self.shard.expire(self.now, &mut self.log, &mut effects);
             } else {
-                self.shard.take_progress();
+                self.shard.take_progress_reports();
                 return all;
             }
         }
@@ -166,9 +166,12 @@ impl Leader {
     /// Exports the shard with these connections.
     pub(super) fn export(&mut self, connections: &[u64]) -> Vec<u8> {
         let ids: Vec<_> = connections.iter().map(|one| self.id(*one)).collect();
-        let export = self.shard.export(&ids, &mut self.log);
+        let export = self.shard.export_handoff(&ids, &mut self.log);
         let read = |one| self.log.message(one, None);
-        let messages = export.unread().iter().map(|one| (one.sequence, read(one)));
+        let messages = export
+            .pending_disk_reads()
+            .iter()
+            .map(|one| (one.sequence, read(one)));
         let messages = messages.collect();
         export.encode(messages).unwrap()
     }

@@ -45,7 +45,7 @@ fn only_resent_transient_messages_are_flagged_as_redelivered() {
     world.declare_with("q", false, Table::empty());
     world.consume(key(1, 1), "q", "tag");
     let mut state = describe(&world, 1);
-    state.channels[0].resent = 2;
+    state.channels[0].resent_publishes = 2;
     fail_over(&mut world);
     resume(&mut world, 1, &state, true);
     for (tag, is_resent) in (1..).zip([true, true, false, false]) {
@@ -64,7 +64,7 @@ fn a_resent_message_keeps_its_flag_when_it_is_paged_out() {
     });
     world.declare("q");
     let mut state = describe(&world, 1);
-    state.channels[0].resent = 20;
+    state.channels[0].resent_publishes = 20;
     fail_over(&mut world);
     resume(&mut world, 1, &state, true);
     for _ in 0..40 {
@@ -81,7 +81,7 @@ fn a_resent_transaction_is_flagged_as_redelivered() {
     world.consume(key(1, 1), "q", "tag");
     world.request(key(1, 1), Request::TxSelect);
     let mut state = describe(&world, 1);
-    state.channels[0].resent = 1;
+    state.channels[0].resent_publishes = 1;
     fail_over(&mut world);
     resume(&mut world, 1, &state, true);
     for (tag, is_resent) in (1..).zip([true, false]) {

@@ -22,12 +22,12 @@ fn transient_publishes_without_confirms_are_reported_but_not_written() {
     world.declare("q");
     world.publish("", "q", "stored");
     publish_transient(&mut world, "q", "first");
-    world.shard.take_progress();
+    world.shard.take_progress_reports();
     let written = world.log.records.len();
     world.log.batch_start = Some(written);
     publish_transient(&mut world, "q", "second");
     assert_eq!(world.log.records.len(), written);
-    let reports = world.shard.take_progress();
+    let reports = world.shard.take_progress_reports();
     let [(ConnectionId(1), after, progress)] = reports.as_slice() else {
         panic!("{reports:?}");
     };
@@ -83,7 +83,7 @@ fn a_closed_channel_keeps_its_counts_until_it_is_opened_again() {
     assert_eq!(counts(&world), (1, 2));
     world.open(key(1, 1));
     assert_eq!(counts(&world), (0, 0));
-    assert_eq!(recorded(&world, 1, 1).unwrap().opening, 2);
+    assert_eq!(recorded(&world, 1, 1).unwrap().open_ordinal, 2);
     let connection = ConnectionId(1);
     world.execute(Command::ConnectionClosed { connection });
     assert_eq!(recorded(&world, 1, 1), None);
@@ -110,15 +110,21 @@ fn outcomes_are_merged_and_bounded() {
         outcome(4, 4, Outcome::RETURNED),
     ];
     assert_eq!(progress.outcomes, expected);
-    assert_eq!((progress.returned, progress.forgotten), (1, 0));
+    assert_eq!(
+        (progress.returned, progress.outcomes_dropped_through),
+        (1, 0)
+    );
 
     for _ in 0..255 {
         world.publish("", "nowhere", "dropped");
         world.publish("", "full", "c");
     }
     let progress = recorded(&world, 1, 1).unwrap();
-    assert_eq!((progress.outcomes.len(), progress.forgotten), (256, 3));
-    let (.., reported) = world.shard.take_progress().pop().unwrap();
+    assert_eq!(
+        (progress.outcomes.len(), progress.outcomes_dropped_through),
+        (256, 3)
+    );
+    let (.., reported) = world.shard.take_progress_reports().pop().unwrap();
     assert_eq!(reported.channels, [progress]);
     assert!(world.log.records.last().unwrap().len() < 64);
 }
@@ -136,7 +142,7 @@ fn a_full_disk_drops_all_records_until_there_is_room() {
     assert!(!world.shard.is_resumable());
     assert_eq!(recorded(&world, 1, 1), None);
     // A report must not reach the entry node while a next leader could still have the old record.
-    let (_, after, _) = world.shard.take_progress().pop().unwrap();
+    let (_, after, _) = world.shard.take_progress_reports().pop().unwrap();
     world.log.full = false;
     let later = world.log.records.split_off(after as usize);
     assert_eq!(recorded(&world, 1, 1), None);
@@ -144,7 +150,7 @@ fn a_full_disk_drops_all_records_until_there_is_room() {
 
     world.publish("", "q", "b");
     assert_eq!(counts(&world).0, 2);
-    assert_eq!(recorded(&world, 2, 1).unwrap().opening, 1);
+    assert_eq!(recorded(&world, 2, 1).unwrap().open_ordinal, 1);
 }
 
 #[test]

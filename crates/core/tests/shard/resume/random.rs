@@ -122,7 +122,7 @@ proptest! {
             let promoted = promote(replica, &mut world.log.clone(), world.now);
             prop_assert_eq!(objects_of(&promoted), objects_of(&world.shard));
             let one = promoted.pending_clients().remove(0).1.channels.remove(0);
-            let counts = (one.opening, one.publishes, one.requests);
+            let counts = (one.open_ordinal, one.publishes, one.requests);
             prop_assert_eq!(counts, (opening, publishes, requests));
         }
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
 
-use super::request::unexpected;
+use super::request::unexpected_response;
 use crate::error::{Error, Exit};
 
 /// The maximum number of columns that are discovered from the documents, without `--fields`.
@@ -25,9 +25,9 @@ impl<'a> Cells<'a> {
     /// Flattens a JSON document. If `fields` is empty, every nested object is expanded into its
     /// members. Otherwise objects and arrays are expanded only as far as needed to reach the paths
     /// in `fields`.
-    pub(super) fn of(document: &'a str, fields: &[String]) -> Result<Self, Error> {
+    pub(super) fn from_document(document: &'a str, fields: &[String]) -> Result<Self, Error> {
         let members: BTreeMap<String, &RawValue> =
-            serde_json::from_str(document).map_err(|_| unexpected())?;
+            serde_json::from_str(document).map_err(|_| unexpected_response())?;
         let mut cells = Self(BTreeMap::new());
         for (key, value) in members {
             cells.add(escape_key(key), value, fields, 1);
@@ -79,7 +79,7 @@ impl Columns {
             }
         }
         if self.0.len() > COLUMNS_MAX {
-            return Err(Exit::Data.because(format!(
+            return Err(Exit::Data.with_message(format!(
                 "the documents have more than {COLUMNS_MAX} different fields; select some with --fields"
             )));
         }
@@ -96,7 +96,7 @@ impl Columns {
 }
 
 /// Returns the text of a cell: the content of a string, or the JSON of any other value.
-pub(super) fn text(value: &RawValue) -> Cow<'_, str> {
+pub(super) fn cell_text(value: &RawValue) -> Cow<'_, str> {
     let json = value.get();
     if json.starts_with('"')
         && let Ok(string) = serde_json::from_str(json)
@@ -132,11 +132,11 @@ mod tests {
 
     fn flattened(document: &str, fields: &[&str]) -> Vec<String> {
         let fields: Vec<_> = fields.iter().map(|&field| field.to_owned()).collect();
-        Cells::of(document, &fields)
+        Cells::from_document(document, &fields)
             .unwrap()
             .0
             .into_iter()
-            .map(|(path, value)| format!("{path}={}", text(value)))
+            .map(|(path, value)| format!("{path}={}", cell_text(value)))
             .collect()
     }
 

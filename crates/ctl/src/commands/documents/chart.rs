@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::clock::Clock;
-use crate::output::{joined, safe};
-use crate::top::cell::{clipped, width};
+use super::clock::DisplayZone;
+use crate::output::{escape_for_terminal, join};
+use crate::top::cell::{display_width, truncate_to_width};
 
 pub(super) const WIDTH_MIN: usize = 30;
 pub(super) const WIDTH_MAX: usize = 500;
@@ -42,9 +42,9 @@ pub(super) struct Bucket {
 pub(super) struct Chart<'a> {
     pub(super) field: &'a str,
     /// The name by which the readings are grouped, from `--by`.
-    pub(super) by: Option<&'a str>,
+    pub(super) group_by: Option<&'a str>,
     pub(super) step: &'a str,
-    pub(super) clock: &'a Clock,
+    pub(super) zone: &'a DisplayZone,
     /// The buckets in order of time. There is at least one.
     pub(super) buckets: &'a [Bucket],
     pub(super) width: usize,
@@ -73,17 +73,24 @@ pub(super) fn buckets_max(width: usize, has_groups: bool) -> usize {
 }
 
 impl Chart<'_> {
-    pub(super) fn lines(&self) -> Vec<String> {
+    pub(super) fn render(&self) -> Vec<String> {
         let Range { start, end } = self.period();
-        let clock = self.clock;
+        let clock = self.zone;
         let mut lines = self.wrapped(&[
-            format!("{} per {},", safe(self.field), safe(self.step)),
-            clock.short(start),
-            format!("to {}", clock.short(end)),
+            format!(
+                "{} per {},",
+                escape_for_terminal(self.field),
+                escape_for_terminal(self.step)
+            ),
+            clock.format_short(start),
+            format!("to {}", clock.format_short(end)),
             format!("({})", clock.name()),
         ]);
-        lines.extend(self.by.map_or_else(|| self.plot(), |by| self.groups(by)));
-        let fitted = |line: &String| clipped(line.trim_end(), self.width);
+        lines.extend(
+            self.group_by
+                .map_or_else(|| self.plot(), |by| self.groups(by)),
+        );
+        let fitted = |line: &String| truncate_to_width(line.trim_end(), self.width);
         lines.iter().map(fitted).collect()
     }
 
@@ -113,13 +120,13 @@ impl Chart<'_> {
         let mut lines: Vec<_> = labels.iter().enumerate().rev().map(draw).collect();
         lines.extend(self.time_axis(margin + 1, '└', count));
         lines.extend(self.wrapped(&[
-            format!("{MEAN} mean {} ", rounded(total.mean())),
+            format!("{MEAN} mean {} ", format_rounded(total.mean())),
             format!(
                 "{BAND} min {}, max {} ",
-                rounded(total.min),
-                rounded(total.max)
+                format_rounded(total.min),
+                format_rounded(total.max)
             ),
-            format!("last {} ", rounded(total.last)),
+            format!("last {} ", format_rounded(total.last)),
             format!("count {}", total.count),
         ]));
         lines
@@ -135,7 +142,12 @@ impl Chart<'_> {
             .chain(groups.keys().copied())
             .map(|name| end_of(name, self.width / 3))
             .collect();
-        let margin = names.iter().map(|name| width(name)).max().unwrap_or(0) + 1;
+        let margin = names
+            .iter()
+            .map(|name| display_width(name))
+            .max()
+            .unwrap_or(0)
+            + 1;
 
         let mut numbers = numbers(groups.values());
         let mut count =
@@ -152,8 +164,8 @@ impl Chart<'_> {
         let means = || rows.iter().flatten().flatten().map(Summary::mean);
         let low = means().fold(f64::INFINITY, f64::min);
         let high = means().fold(f64::NEG_INFINITY, f64::max);
-        let low_label = rounded(low);
-        let high_label = rounded(high);
+        let low_label = format_rounded(low);
+        let high_label = format_rounded(high);
         // Rounding errors alone must not fill the scale.
         let range = (high - low).max(high.abs() * 1e-9);
         let bar = |column: &Option<Summary>| {
@@ -168,7 +180,10 @@ impl Chart<'_> {
             .map(|row| row.iter().map(bar).collect::<String>());
         let bars = std::iter::once(" ".repeat(count)).chain(bars);
         let draw = |((name, bars), numbers): ((&String, String), &String)| {
-            format!("{name}{}{bars}{numbers}", " ".repeat(margin - width(name)))
+            format!(
+                "{name}{}{bars}{numbers}",
+                " ".repeat(margin - display_width(name))
+            )
         };
         let mut lines: Vec<_> = names.iter().zip(bars).zip(&numbers).map(draw).collect();
         lines.extend(self.time_axis(margin - 1, ' ', count));
@@ -190,7 +205,7 @@ impl Chart<'_> {
         let period = self.period();
         for bucket in buckets {
             let first = column(bucket.time, &period, count);
-            let end = column(self.clock.after(bucket.time, self.step), &period, count);
+            let end = column(self.zone.bucket_end(bucket.time, self.step), &period, count);
             for summary in columns.iter_mut().take(end.max(first + 1)).skip(first) {
                 summary.get_or_insert(Summary::EMPTY).add(bucket);
             }
@@ -205,7 +220,7 @@ impl Chart<'_> {
         let distance = (end - start) * TICK_COLUMNS / i64::try_from(count).unwrap_or(1);
         let mut axis = vec!['─'; count];
         let mut labels = String::new();
-        for (time, label) in self.clock.ticks(start, end, distance) {
+        for (time, label) in self.zone.axis_ticks(start, end, distance) {
             let at = column(time, &(start..end), count);
             let is_free = labels.is_empty() || labels.len() < at;
             if let Some(mark) = axis.get_mut(at)
@@ -224,7 +239,7 @@ impl Chart<'_> {
 
     fn period(&self) -> Range<i64> {
         let time = |bucket: Option<&Bucket>| bucket.map_or(0, |bucket| bucket.time);
-        let end = self.clock.after(time(self.buckets.last()), self.step);
+        let end = self.zone.bucket_end(time(self.buckets.last()), self.step);
         time(self.buckets.first())..end
     }
 
@@ -233,7 +248,7 @@ impl Chart<'_> {
         let mut lines = Vec::<String>::new();
         for part in parts {
             match lines.last_mut() {
-                Some(line) if width(line) + width(part) < self.width => {
+                Some(line) if display_width(line) + display_width(part) < self.width => {
                     line.push(' ');
                     line.push_str(part);
                 }
@@ -320,21 +335,21 @@ fn numbers<'a>(groups: impl Iterator<Item = &'a Vec<&'a Bucket>>) -> Vec<String>
     let mut rows = vec![["min", "max", "last"].map(str::to_owned)];
     rows.extend(groups.map(|group| {
         let total = Summary::of(group.iter().copied());
-        [total.min, total.max, total.last].map(rounded)
+        [total.min, total.max, total.last].map(format_rounded)
     }));
     let size = rows.iter().flatten().map(String::len).max().unwrap_or(0) + 1;
-    let line = |row: &[String; 3]| joined(row.iter().map(|cell| format!("{cell:>size$}")), "");
+    let line = |row: &[String; 3]| join(row.iter().map(|cell| format!("{cell:>size$}")), "");
     rows.iter().map(line).collect()
 }
 
 /// Shortens a name to the width `cells`. It keeps the end, where topic names differ most.
 fn end_of(name: &str, cells: usize) -> String {
-    let name = safe(name);
-    if width(&name) <= cells {
+    let name = escape_for_terminal(name);
+    if display_width(&name) <= cells {
         return name;
     }
     let reversed: String = name.chars().rev().collect();
-    clipped(&reversed, cells).chars().rev().collect()
+    truncate_to_width(&reversed, cells).chars().rev().collect()
 }
 
 /// Returns the column of a time, if `period` is drawn in `count` columns.
@@ -355,7 +370,7 @@ fn index(number: f64) -> usize {
 }
 
 /// Formats a number with all its digits, and with an exponent if it is very large or small.
-pub(super) fn exact(number: f64) -> String {
+pub(super) fn format_exact(number: f64) -> String {
     if number == 0.0 || (1e-6..1e16).contains(&number.abs()) {
         number.to_string()
     } else {
@@ -365,11 +380,11 @@ pub(super) fn exact(number: f64) -> String {
 
 /// Formats a number with up to three decimals. A number below 0.1 keeps three significant digits,
 /// and a very large number keeps six.
-pub(super) fn rounded(number: f64) -> String {
+pub(super) fn format_rounded(number: f64) -> String {
     let text = match number.abs() {
         ..0.1 => format!("{number:.2e}"),
         0.1..1e16 => format!("{number:.3}"),
         _ => format!("{number:.5e}"),
     };
-    exact(text.parse().unwrap_or(number))
+    format_exact(text.parse().unwrap_or(number))
 }

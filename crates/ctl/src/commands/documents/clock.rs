@@ -21,12 +21,12 @@ const INTERVALS: [(i64, &[i64]); 5] = [
 
 /// A time zone, with the name by which the user selected it.
 #[derive(Clone, Debug)]
-pub(super) struct Clock {
+pub(super) struct DisplayZone {
     name: String,
     zone: TimeZone,
 }
 
-impl Default for Clock {
+impl Default for DisplayZone {
     fn default() -> Self {
         Self {
             name: "UTC".to_owned(),
@@ -35,7 +35,7 @@ impl Default for Clock {
     }
 }
 
-impl Clock {
+impl DisplayZone {
     pub(super) fn parse(name: &str) -> Result<Self, &'static str> {
         let zone = parse_zone(name)
             .map_err(|_| "expected a name such as Europe/Istanbul, or an offset such as +03:00")?;
@@ -50,7 +50,7 @@ impl Clock {
     }
 
     /// ISO 8601, with a fraction only if the time has one.
-    pub(super) fn iso(&self, time: i64) -> String {
+    pub(super) fn format_iso(&self, time: i64) -> String {
         let local = self.local(time);
         if local.offset() == Offset::UTC {
             return local.timestamp().to_string();
@@ -59,7 +59,7 @@ impl Clock {
     }
 
     /// Formats the date and the time of day. It omits zero seconds, and the whole time at midnight.
-    pub(super) fn short(&self, time: i64) -> String {
+    pub(super) fn format_short(&self, time: i64) -> String {
         let local = self.local(time);
         match time_of_day(&local) {
             Some(time) => format!("{} {time}", local.date()),
@@ -68,7 +68,7 @@ impl Clock {
     }
 
     /// The end of the bucket that starts at `time`. `step` is such as `15m` or `1mo`.
-    pub(super) fn after(&self, time: i64, step: &str) -> i64 {
+    pub(super) fn bucket_end(&self, time: i64, step: &str) -> i64 {
         let end = step
             .parse::<Span>()
             .and_then(|span| self.local(time).checked_add(span));
@@ -77,7 +77,7 @@ impl Clock {
 
     /// Returns the time and label of each tick of an axis from `start` to just before `end`. Ticks
     /// fall on round local times, about `distance` milliseconds or more apart.
-    pub(super) fn ticks(&self, start: i64, end: i64, distance: i64) -> Vec<(i64, String)> {
+    pub(super) fn axis_ticks(&self, start: i64, end: i64, distance: i64) -> Vec<(i64, String)> {
         let interval = INTERVALS
             .iter()
             .flat_map(|(unit, counts)| counts.iter().map(move |count| (*unit, *count)))
@@ -125,7 +125,7 @@ fn time_of_day(local: &ZonedDateTime) -> Option<String> {
 }
 
 /// Formats an age, such as `45s` or `2h05m`. It is negative if a device's clock is ahead.
-pub(super) fn age(milliseconds: i64) -> String {
+pub(super) fn format_age(milliseconds: i64) -> String {
     let sign = if milliseconds <= -SECOND { "-" } else { "" };
     let age = milliseconds.saturating_abs();
     match age {

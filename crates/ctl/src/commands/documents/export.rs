@@ -10,10 +10,10 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::value::RawValue;
 
 use super::cells::{self, Cells, Columns};
-use super::request::{Selection, Server, failure_reason};
-use super::show::safe_json;
+use super::request::{CollectionClient, Selection, failure_reason};
+use super::show::terminal_safe_json;
 use crate::error::{Error, Exit};
-use crate::output::safe;
+use crate::output::escape_for_terminal;
 use crate::output_file::{DEFAULT_MODE, write_file};
 use crate::spreadsheet::{Cell, CsvWriter};
 
@@ -79,20 +79,22 @@ impl From<csv::Error> for Failure {
 }
 
 impl Arguments {
-    pub(super) fn run(self, server: &Server) -> Result<(), Error> {
+    pub(super) fn run(self, server: &CollectionClient) -> Result<(), Error> {
         self.check_extension()?;
         if self.format() == Format::Ndjson && !self.fields.is_empty() {
-            return Err(
-                Exit::Usage.because("--fields needs --format csv; for NDJSON use --projection")
-            );
+            return Err(Exit::Usage
+                .with_message("--fields needs --format csv; for NDJSON use --projection"));
         }
         if self.format() == Format::Ndjson && self.bom {
-            return Err(Exit::Usage.because("--bom needs --format csv"));
+            return Err(Exit::Usage.with_message("--bom needs --format csv"));
         }
 
         let progress = self.progress(server);
-        let response =
-            server.stream(&self.selection.collection, "export", &self.selection.body())?;
+        let response = server.stream_query(
+            &self.selection.collection,
+            "export",
+            &self.selection.request_body(),
+        )?;
         let documents = Documents {
             lines: BufReader::with_capacity(BUFFER_BYTES, response),
             progress: &progress,
@@ -107,9 +109,8 @@ impl Arguments {
                     self.write(documents, file)
                 });
                 if !is_created && let Err(Failure::Output(error)) = &written {
-                    return Err(
-                        Exit::Data.because(format!("cannot create {}: {error}", name.display()))
-                    );
+                    return Err(Exit::Data
+                        .with_message(format!("cannot create {}: {error}", name.display())));
                 }
                 written
             }
@@ -131,7 +132,7 @@ impl Arguments {
             Err(Failure::Output(error)) => format!("cannot write: {error}"),
             Err(Failure::Input(error)) => error.to_string(),
         };
-        Err(Exit::Unavailable.because(format!("the export is incomplete: {reason}")))
+        Err(Exit::Unavailable.with_message(format!("the export is incomplete: {reason}")))
     }
 
     fn check_extension(&self) -> Result<(), Error> {
@@ -139,7 +140,7 @@ impl Arguments {
         let is_named =
             |name: &&str| extension.is_some_and(|extension| extension.eq_ignore_ascii_case(name));
         match OTHER_FORMATS.into_iter().find(is_named) {
-            Some(name) if self.format.is_none() => Err(Exit::Usage.because(format!(
+            Some(name) if self.format.is_none() => Err(Exit::Usage.with_message(format!(
                 "cannot export to a .{name} file: the formats are ndjson and csv; name the file \
                  FILE.ndjson or FILE.csv, or use --format"
             ))),
@@ -159,7 +160,7 @@ impl Arguments {
     }
 
     /// Creates the progress bar. It is shown only on a terminal that does not get the documents.
-    fn progress(&self, server: &Server) -> ProgressBar {
+    fn progress(&self, server: &CollectionClient) -> ProgressBar {
         if !io::stderr().is_terminal() || self.writes_to_terminal() {
             return ProgressBar::hidden();
         }
@@ -188,7 +189,8 @@ impl Arguments {
         let is_terminal = self.writes_to_terminal();
         match self.format() {
             Format::Ndjson if is_terminal => {
-                documents.each(|document| Ok(writeln!(output, "{}", safe_json(document))?))?;
+                documents
+                    .each(|document| Ok(writeln!(output, "{}", terminal_safe_json(document))?))?;
             }
             Format::Ndjson => documents.each(|document| Ok(writeln!(output, "{document}")?))?,
             Format::Csv if self.fields.is_empty() => {
@@ -221,7 +223,7 @@ impl Arguments {
         let mut saved = BufWriter::with_capacity(BUFFER_BYTES, file);
         let mut columns = Columns::default();
         documents.each(|document| {
-            columns.add(&Cells::of(document, &[])?)?;
+            columns.add(&Cells::from_document(document, &[])?)?;
             Ok(writeln!(saved, "{document}")?)
         })?;
         let mut file = saved.into_inner().map_err(io::Error::from)?;
@@ -246,7 +248,7 @@ impl Arguments {
         // `is_number` exempts a cell from the escaping of spreadsheet formulas.
         let csv_cell = |text: &str, is_number| {
             if is_terminal {
-                Cell::new(&safe(text), is_number)
+                Cell::new(&escape_for_terminal(text), is_number)
             } else {
                 Cell::new(text, is_number)
             }
@@ -255,7 +257,7 @@ impl Arguments {
         let cell = |value: Option<&RawValue>| match value.filter(|value| value.get() != "null") {
             None => csv_cell("", false),
             Some(value) => csv_cell(
-                &cells::text(value),
+                &cells::cell_text(value),
                 !value.get().starts_with(['"', '[', '{']),
             ),
         };
@@ -263,10 +265,10 @@ impl Arguments {
             output.write_all("\u{feff}".as_bytes())?;
         }
         let mut writer = CsvWriter::new(output, QuoteStyle::Necessary);
-        writer.row(paths.iter().map(|path| csv_cell(path, false)))?;
+        writer.write_row(paths.iter().map(|path| csv_cell(path, false)))?;
         documents.each(|document| {
-            let cells = Cells::of(document, &self.fields)?;
-            Ok(writer.row(paths.iter().map(|path| cell(cells.get(path))))?)
+            let cells = Cells::from_document(document, &self.fields)?;
+            Ok(writer.write_row(paths.iter().map(|path| cell(cells.get(path))))?)
         })?;
         Ok(writer.flush()?)
     }
@@ -282,7 +284,7 @@ impl<R: BufRead> Documents<'_, R> {
     /// Calls `visit` for each document. It fails if the server ends the stream with an error line,
     /// or if the last line is incomplete.
     fn each(mut self, mut visit: impl FnMut(&str) -> Result<(), Failure>) -> Result<(), Failure> {
-        let failed = |reason: String| Failure::Input(Exit::Unavailable.because(reason));
+        let failed = |reason: String| Failure::Input(Exit::Unavailable.with_message(reason));
         let mut line = String::new();
         loop {
             line.clear();

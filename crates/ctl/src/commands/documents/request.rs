@@ -7,9 +7,9 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::show::Output;
-use crate::client::{Client, path};
+use crate::client::{Client, encode_path};
 use crate::error::{Cause, Error, Exit};
-use crate::output::{field, joined, safe, warning};
+use crate::output::{escape_for_terminal, field, join, print_warning};
 
 /// The number of documents that `find` returns without `--limit`. It equals the server's default.
 const LIMIT_DEFAULT: u16 = 1000;
@@ -23,10 +23,10 @@ pub(super) struct Selection {
     /// Collection name
     pub(super) collection: String,
     /// MongoDB filter, such as '{"temp": {"$gt": 8}}'
-    #[arg(value_parser = json_object)]
+    #[arg(value_parser = parse_json_object)]
     filter: Option<Json>,
     /// Sort order, such as '{"temp": -1}'
-    #[arg(long, value_name = "JSON", value_parser = json_object)]
+    #[arg(long, value_name = "JSON", value_parser = parse_json_object)]
     sort: Option<Json>,
     /// Number of documents to skip
     #[arg(long, value_name = "N")]
@@ -35,12 +35,12 @@ pub(super) struct Selection {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Fields to keep or omit, such as '{"_id": 0}'
-    #[arg(long, value_name = "JSON", value_parser = json_object)]
+    #[arg(long, value_name = "JSON", value_parser = parse_json_object)]
     projection: Option<Json>,
 }
 
 impl Selection {
-    pub(super) fn body(&self) -> String {
+    pub(super) fn request_body(&self) -> String {
         self.body_with(self.limit)
     }
 
@@ -55,21 +55,18 @@ impl Selection {
             ("projection", self.projection.as_ref().map(Json::to_string)),
         ];
         let member = |(name, value): (&str, Option<String>)| Some(format!("\"{name}\":{}", value?));
-        format!(
-            "{{{}}}",
-            joined(members.into_iter().filter_map(member), ",")
-        )
+        format!("{{{}}}", join(members.into_iter().filter_map(member), ","))
     }
 
     /// Counts the documents that are currently selected.
-    pub(super) fn count(&self, server: &Server) -> Result<u64, Error> {
+    pub(super) fn count(&self, server: &CollectionClient) -> Result<u64, Error> {
         let matching = server.count(&self.collection, self.filter.as_ref())?;
         let rest = matching.saturating_sub(self.skip.unwrap_or(0));
         Ok(rest.min(self.limit.unwrap_or(u64::MAX)))
     }
 
     /// Prints the result of `find`, and a note if the default limit leaves out documents.
-    pub(super) fn find(&self, server: &Server, output: &Output) -> Result<(), Error> {
+    pub(super) fn find(&self, server: &CollectionClient, output: &Output) -> Result<(), Error> {
         // One extra document reveals a truncation, even without the header `Menzil-Truncated`.
         let limit = self.limit.unwrap_or_else(|| u64::from(LIMIT_DEFAULT) + 1);
         let mut found = server.query(&self.collection, "find", &self.body_with(Some(limit)))?;
@@ -77,9 +74,9 @@ impl Selection {
         if is_truncated {
             found.pop();
         }
-        output.documents(&found)?;
+        output.print_documents(&found)?;
         if is_truncated {
-            warning(&format!(
+            print_warning(&format!(
                 "menzil: note: more documents match, but the result is limited to \
                  {LIMIT_DEFAULT}; use --limit or export"
             ));
@@ -89,16 +86,16 @@ impl Selection {
 }
 
 /// A client of the server, with the virtual host whose collections it queries.
-pub(super) struct Server {
+pub(super) struct CollectionClient {
     pub(super) client: Client,
     pub(super) vhost: String,
 }
 
-impl Server {
+impl CollectionClient {
     pub(super) fn collections(&self) -> Result<Value, Error> {
         self.client
             .get(&["collections", &self.vhost])
-            .map_err(|error| self.explain(error))
+            .map_err(|error| self.explain_error(error))
     }
 
     pub(super) fn count(&self, collection: &str, filter: Option<&Json>) -> Result<u64, Error> {
@@ -108,7 +105,9 @@ impl Server {
         );
         let response = self.read(collection, "count", &body)?;
         let response = serde_json::from_str(&response).unwrap_or_default();
-        field(&response, "count").as_u64().ok_or_else(unexpected)
+        field(&response, "count")
+            .as_u64()
+            .ok_or_else(unexpected_response)
     }
 
     /// The documents of a `find` or an `aggregate`.
@@ -118,25 +117,26 @@ impl Server {
         operation: &str,
         body: &str,
     ) -> Result<Vec<Json>, Error> {
-        serde_json::from_str(&self.read(collection, operation, body)?).map_err(|_| unexpected())
+        serde_json::from_str(&self.read(collection, operation, body)?)
+            .map_err(|_| unexpected_response())
     }
 
     /// The response to a query, as it arrives.
-    pub(super) fn stream(
+    pub(super) fn stream_query(
         &self,
         collection: &str,
         operation: &str,
         body: &str,
     ) -> Result<impl Read + use<>, Error> {
-        let route = path(&["collections", &self.vhost, collection, operation]);
+        let route = encode_path(&["collections", &self.vhost, collection, operation]);
         let request = self.client.request("POST", &route);
         self.client
-            .answer(request, body.as_bytes())
-            .map_err(|error| self.explain(error))
+            .send_streaming(request, body.as_bytes())
+            .map_err(|error| self.explain_error(error))
     }
 
     /// Explains the 404s that do not say what is missing.
-    pub(super) fn explain(&self, error: Error) -> Error {
+    pub(super) fn explain_error(&self, error: Error) -> Error {
         self.explain_missing(error, "collections")
     }
 
@@ -148,15 +148,18 @@ impl Server {
         }
         // Every virtual host has the exchange `amq.direct`, so this tests whether the host exists.
         let builtin = self.client.get(&["exchanges", &self.vhost, "amq.direct"]);
-        Exit::Data.because(if builtin.is_ok() {
+        Exit::Data.with_message(if builtin.is_ok() {
             format!("this server has no {feature}; upgrade it")
         } else {
-            format!("there is no virtual host '{}'", safe(&self.vhost))
+            format!(
+                "there is no virtual host '{}'",
+                escape_for_terminal(&self.vhost)
+            )
         })
     }
 
     fn read(&self, collection: &str, operation: &str, body: &str) -> Result<String, Error> {
-        read_all(self.stream(collection, operation, body)?)
+        read_all(self.stream_query(collection, operation, body)?)
     }
 }
 
@@ -173,7 +176,7 @@ pub(super) fn read_all(mut body: impl Read) -> Result<String, Error> {
                 .next_back()
                 .and_then(failure_reason)
                 .unwrap_or_else(|| error.to_string());
-            Err(Exit::Unavailable.because(format!("the result is incomplete: {reason}")))
+            Err(Exit::Unavailable.with_message(format!("the result is incomplete: {reason}")))
         }
     }
 }
@@ -181,18 +184,20 @@ pub(super) fn read_all(mut body: impl Read) -> Result<String, Error> {
 /// Returns the reason in a line of the form `error: REASON`. The server ends a response with such a
 /// line if the query fails after the HTTP status was sent.
 pub(super) fn failure_reason(line: &str) -> Option<String> {
-    Some(safe(line.strip_prefix("error: ")?.trim_end()))
+    Some(escape_for_terminal(
+        line.strip_prefix("error: ")?.trim_end(),
+    ))
 }
 
-pub(super) fn unexpected() -> Error {
-    Exit::Unavailable.because("the response is not the result of a query")
+pub(super) fn unexpected_response() -> Error {
+    Exit::Unavailable.with_message("the response is not the result of a query")
 }
 
-pub(super) fn json_object(text: &str) -> Result<Json, String> {
+pub(super) fn parse_json_object(text: &str) -> Result<Json, String> {
     json(text, '{', r#"object, such as '{"temp": 1}'"#)
 }
 
-pub(super) fn json_array(text: &str) -> Result<Json, String> {
+pub(super) fn parse_json_array(text: &str) -> Result<Json, String> {
     json(text, '[', r#"array, such as '[{"$limit": 1}]'"#)
 }
 

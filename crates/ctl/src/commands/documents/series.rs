@@ -11,12 +11,14 @@ use serde_json::Value;
 
 use super::cells::{self, Cells};
 use super::chart::{self, Bucket, Chart};
-use super::clock::{self, Clock};
-use super::request::{Json, Server, read_all, unexpected};
-use super::show::{safe_json, table};
-use crate::client::path;
+use super::clock::{self, DisplayZone};
+use super::request::{CollectionClient, Json, read_all, unexpected_response};
+use super::show::{print_table, terminal_safe_json};
+use crate::client::encode_path;
 use crate::error::Error;
-use crate::output::{field, items, joined, line, safe, text, warning};
+use crate::output::{
+    array_items, escape_for_terminal, field, join, print_line, print_warning, value_text,
+};
 
 /// The width of a chart if neither `COLUMNS` nor a terminal gives one.
 const WIDTH_DEFAULT: usize = 80;
@@ -35,8 +37,8 @@ struct Selection {
     #[arg(long, value_name = "FILTER")]
     topic: Option<String>,
     /// Time zone name or offset [default: UTC]
-    #[arg(long, value_name = "ZONE", allow_hyphen_values = true, value_parser = Clock::parse)]
-    timezone: Option<Clock>,
+    #[arg(long, value_name = "ZONE", allow_hyphen_values = true, value_parser = DisplayZone::parse)]
+    timezone: Option<DisplayZone>,
     /// Print one line of JSON per result
     #[arg(long)]
     json: bool,
@@ -84,7 +86,7 @@ struct Response {
 }
 
 impl Series {
-    pub(super) fn run(&self, server: &Server) -> Result<(), Error> {
+    pub(super) fn run(&self, server: &CollectionClient) -> Result<(), Error> {
         let selection = &self.selection;
         let Some(name) = selection.field() else {
             return selection.list_fields(server);
@@ -115,19 +117,19 @@ impl Series {
                 Some(width) if !buckets.is_empty() => {
                     let chart = Chart {
                         field: name,
-                        by: self.by.as_deref(),
+                        group_by: self.by.as_deref(),
                         step: &response.step,
-                        clock: &clock,
+                        zone: &clock,
                         buckets: &buckets,
                         width,
                     };
-                    line(&chart.lines().join("\n"));
+                    print_line(&chart.render().join("\n"));
                 }
                 _ => self.print_table(&buckets, &clock),
             }
         }
         if response.is_truncated {
-            warning(
+            print_warning(
                 "menzil: note: retention has deleted readings that this step needs; use a longer \
                  --step or a later --from",
             );
@@ -138,9 +140,9 @@ impl Series {
         Ok(())
     }
 
-    /// Parses one result as a bucket. An empty list of fields makes `Cells::of` read all fields.
+    /// Parses one result as a bucket. An empty list of fields makes `Cells::from_document` read all fields.
     fn bucket(&self, result: &Json) -> Result<Bucket, Error> {
-        let cells = Cells::of(result.get(), &[])?;
+        let cells = Cells::from_document(result.get(), &[])?;
         let group = self
             .by
             .as_ref()
@@ -148,7 +150,10 @@ impl Series {
             .filter(|group| group.get() != "null");
         Ok(Bucket {
             time: number(&cells, "time")?,
-            group: group.map_or_else(|| "-".to_owned(), |group| cells::text(group).into_owned()),
+            group: group.map_or_else(
+                || "-".to_owned(),
+                |group| cells::cell_text(group).into_owned(),
+            ),
             count: number(&cells, "count")?,
             min: number(&cells, "min")?,
             max: number(&cells, "max")?,
@@ -157,31 +162,31 @@ impl Series {
         })
     }
 
-    fn print_table(&self, buckets: &[Bucket], clock: &Clock) {
+    fn print_table(&self, buckets: &[Bucket], clock: &DisplayZone) {
         let mut titles = vec!["time".to_owned()];
         titles.extend(self.by.clone());
         titles.extend(["count", "min", "max", "avg", "last"].map(str::to_owned));
         let row = |bucket: &Bucket| {
-            let mut row = vec![clock.iso(bucket.time)];
+            let mut row = vec![clock.format_iso(bucket.time)];
             if self.by.is_some() {
                 row.push(bucket.group.clone());
             }
             row.extend([
                 bucket.count.to_string(),
-                chart::exact(bucket.min),
-                chart::exact(bucket.max),
-                chart::rounded(bucket.avg),
-                chart::exact(bucket.last),
+                chart::format_exact(bucket.min),
+                chart::format_exact(bucket.max),
+                chart::format_rounded(bucket.avg),
+                chart::format_exact(bucket.last),
             ]);
             row
         };
         let rows: Vec<_> = buckets.iter().map(row).collect();
-        table(&titles, &rows, "bucket");
+        print_table(&titles, &rows, "bucket");
     }
 }
 
 impl Latest {
-    pub(super) fn run(&self, server: &Server) -> Result<(), Error> {
+    pub(super) fn run(&self, server: &CollectionClient) -> Result<(), Error> {
         let selection = &self.selection;
         let Some(name) = selection.field() else {
             return selection.list_fields(server);
@@ -194,18 +199,19 @@ impl Latest {
             let clock = selection.clock();
             let now = Timestamp::now().as_millisecond();
             let row = |result: &Json| {
-                let cells = Cells::of(result.get(), &[])?;
+                let cells = Cells::from_document(result.get(), &[])?;
                 let time = number(&cells, "time")?;
                 Ok(vec![
-                    cells::text(cells.get("topic").ok_or_else(unexpected)?).into_owned(),
-                    chart::exact(number(&cells, "value")?),
-                    clock.iso(time),
-                    clock::age(now.saturating_sub(time)),
+                    cells::cell_text(cells.get("topic").ok_or_else(unexpected_response)?)
+                        .into_owned(),
+                    chart::format_exact(number(&cells, "value")?),
+                    clock.format_iso(time),
+                    clock::format_age(now.saturating_sub(time)),
                 ])
             };
             let rows = results.iter().map(row).collect::<Result<Vec<_>, Error>>()?;
             let titles = ["topic", "value", "time", "age"].map(str::to_owned);
-            table(&titles, &rows, "topic");
+            print_table(&titles, &rows, "topic");
         }
         if results.is_empty() {
             selection.note_unknown_field(server, name);
@@ -219,7 +225,7 @@ impl Selection {
         self.field.as_deref().or(self.field_option.as_deref())
     }
 
-    fn clock(&self) -> Clock {
+    fn clock(&self) -> DisplayZone {
         self.timezone.clone().unwrap_or_default()
     }
 
@@ -227,7 +233,7 @@ impl Selection {
     /// buckets themselves. Parameters without a value are omitted.
     fn get(
         &self,
-        server: &Server,
+        server: &CollectionClient,
         route: &str,
         parameters: &[(&str, Option<&str>)],
     ) -> Result<Response, Error> {
@@ -235,9 +241,9 @@ impl Selection {
         let given = parameters
             .iter()
             .chain(&topic)
-            .filter_map(|(name, value)| Some(format!("{name}={}", path(&[(*value)?]))));
-        let collection = path(&["series", &server.vhost, &self.collection]);
-        let target = format!("{collection}{route}?{}", joined(given, "&"));
+            .filter_map(|(name, value)| Some(format!("{name}={}", encode_path(&[(*value)?]))));
+        let collection = encode_path(&["series", &server.vhost, &self.collection]);
+        let target = format!("{collection}{route}?{}", join(given, "&"));
         let (headers, body) = server
             .client
             .get_with_headers(&target)
@@ -250,42 +256,56 @@ impl Selection {
         })
     }
 
-    fn fields(&self, server: &Server) -> Result<Value, Error> {
-        serde_json::from_str(&self.get(server, "/fields", &[])?.body).map_err(|_| unexpected())
+    fn fields(&self, server: &CollectionClient) -> Result<Value, Error> {
+        serde_json::from_str(&self.get(server, "/fields", &[])?.body)
+            .map_err(|_| unexpected_response())
     }
 
-    fn list_fields(&self, server: &Server) -> Result<(), Error> {
+    fn list_fields(&self, server: &CollectionClient) -> Result<(), Error> {
         let response = self.fields(server)?;
         if self.json {
-            line(&safe_json(&response.to_string()));
+            print_line(&terminal_safe_json(&response.to_string()));
             return Ok(());
         }
-        let row = |entry: &Value| vec![text(field(entry, "name")), text(field(entry, "topics"))];
-        let rows: Vec<_> = items(field(&response, "fields")).iter().map(row).collect();
-        table(&["field", "topics"].map(str::to_owned), &rows, "field");
-        let levels = joined(items(field(&response, "levels")).iter().map(text), ", ");
+        let row = |entry: &Value| {
+            vec![
+                value_text(field(entry, "name")),
+                value_text(field(entry, "topics")),
+            ]
+        };
+        let rows: Vec<_> = array_items(field(&response, "fields"))
+            .iter()
+            .map(row)
+            .collect();
+        print_table(&["field", "topics"].map(str::to_owned), &rows, "field");
+        let levels = join(
+            array_items(field(&response, "levels"))
+                .iter()
+                .map(value_text),
+            ", ",
+        );
         if !levels.is_empty() {
-            line(&format!("Topic levels: {}", safe(&levels)));
+            print_line(&format!("Topic levels: {}", escape_for_terminal(&levels)));
         }
-        let time = |name| Some(self.clock().iso(field(&response, name).as_i64()?));
+        let time = |name| Some(self.clock().format_iso(field(&response, name).as_i64()?));
         if let (Some(first), Some(last)) = (time("first_time"), time("last_time")) {
-            line(&format!("Readings from {first} to {last}"));
+            print_line(&format!("Readings from {first} to {last}"));
         }
         Ok(())
     }
 
     /// Warns of an unknown field or topic, which would look like a period without readings.
-    fn note_unknown_field(&self, server: &Server, name: &str) {
+    fn note_unknown_field(&self, server: &CollectionClient, name: &str) {
         let Ok(response) = self.fields(server) else {
             return;
         };
-        let fields = items(field(&response, "fields"));
+        let fields = array_items(field(&response, "fields"));
         if fields.is_empty() && self.topic.is_some() {
-            warning("menzil: note: no series matches --topic");
+            print_warning("menzil: note: no series matches --topic");
         } else if !fields.iter().any(|entry| field(entry, "name") == name) {
-            warning(&format!(
+            print_warning(&format!(
                 "menzil: note: no series has the field '{}'; omit it to list the fields",
-                safe(name)
+                escape_for_terminal(name)
             ));
         }
     }
@@ -293,7 +313,7 @@ impl Selection {
 
 impl Response {
     fn results(&self) -> Result<Vec<Json>, Error> {
-        serde_json::from_str(&self.body).map_err(|_| unexpected())
+        serde_json::from_str(&self.body).map_err(|_| unexpected_response())
     }
 }
 
@@ -301,12 +321,12 @@ fn number<T: std::str::FromStr>(cells: &Cells<'_>, name: &str) -> Result<T, Erro
     cells
         .get(name)
         .and_then(|value| value.get().parse().ok())
-        .ok_or_else(unexpected)
+        .ok_or_else(unexpected_response)
 }
 
 fn print_json(results: &[Json]) {
     for result in results {
-        line(&safe_json(result.get()));
+        print_line(&terminal_safe_json(result.get()));
     }
 }
 

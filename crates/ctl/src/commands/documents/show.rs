@@ -9,7 +9,10 @@ use serde_json::{Value, json};
 use super::cells::{self, Cells, Columns};
 use super::request::Json;
 use crate::error::Error;
-use crate::output::{field, indented_table, items, joined, line, print, safe, text};
+use crate::output::{
+    array_items, escape_for_terminal, field, format_indented_table, join, print, print_line,
+    value_text,
+};
 
 /// The maximum length of a table cell. A longer cell is truncated, since it would widen every row.
 const CELL_CHARACTERS_MAX: usize = 60;
@@ -26,16 +29,16 @@ pub(super) struct Output {
 }
 
 impl Output {
-    pub(super) fn documents(&self, documents: &[Json]) -> Result<(), Error> {
+    pub(super) fn print_documents(&self, documents: &[Json]) -> Result<(), Error> {
         if self.json {
             for document in documents {
-                line(&safe_json(document.get()));
+                print_line(&terminal_safe_json(document.get()));
             }
             return Ok(());
         }
         let flattened = documents
             .iter()
-            .map(|document| Cells::of(document.get(), &self.fields))
+            .map(|document| Cells::from_document(document.get(), &self.fields))
             .collect::<Result<Vec<_>, _>>()?;
         let mut paths = self.fields.clone();
         if paths.is_empty() {
@@ -44,10 +47,10 @@ impl Output {
             paths = columns.into_paths();
         }
         let row = |cells: &Cells<'_>| {
-            let cell = |path: &String| cells.get(path).map(cells::text).unwrap_or_default();
+            let cell = |path: &String| cells.get(path).map(cells::cell_text).unwrap_or_default();
             paths.iter().map(|path| shortened(&cell(path))).collect()
         };
-        table(
+        print_table(
             &paths,
             &flattened.iter().map(row).collect::<Vec<_>>(),
             "document",
@@ -57,63 +60,71 @@ impl Output {
 }
 
 /// Prints the list of collections, followed by the error of each collection that has one.
-pub(super) fn collections(collections: &Value, is_json: bool) {
+pub(super) fn print_collections(collections: &Value, is_json: bool) {
     const TITLES: [&str; 7] = [
         "name", "count", "bytes", "backlog", "refused", "dropped", "indexes",
     ];
     if is_json {
-        for collection in items(collections) {
-            line(&safe_json(&collection.to_string()));
+        for collection in array_items(collections) {
+            print_line(&terminal_safe_json(&collection.to_string()));
         }
         return;
     }
     let row = |collection: &Value| {
         let cell = |title| match field(collection, title) {
             unknown if unknown.is_null() => "?".to_owned(),
-            paths if paths.is_array() => joined(items(paths).iter().map(text), ", "),
-            other => text(other),
+            paths if paths.is_array() => join(array_items(paths).iter().map(value_text), ", "),
+            other => value_text(other),
         };
         TITLES.map(cell).to_vec()
     };
-    let rows: Vec<_> = items(collections).iter().map(row).collect();
-    table(&TITLES.map(str::to_owned), &rows, "collection");
-    for collection in items(collections) {
+    let rows: Vec<_> = array_items(collections).iter().map(row).collect();
+    print_table(&TITLES.map(str::to_owned), &rows, "collection");
+    for collection in array_items(collections) {
         if let Some(error) = field(collection, "error").as_str() {
-            line(&safe(&format!(
+            print_line(&escape_for_terminal(&format!(
                 "{}: {error}",
-                text(field(collection, "name"))
+                value_text(field(collection, "name"))
             )));
         }
     }
 }
 
-pub(super) fn count(count: u64, is_json: bool) {
+pub(super) fn print_count(count: u64, is_json: bool) {
     let value = if is_json {
         json!({ "count": count })
     } else {
         count.into()
     };
-    line(&value.to_string());
+    print_line(&value.to_string());
 }
 
 /// Prints the result of an SQL query.
-pub(super) fn rows(result: &Value, is_json: bool) {
+pub(super) fn print_rows(result: &Value, is_json: bool) {
     if is_json {
-        return line(&safe_json(&result.to_string()));
+        return print_line(&terminal_safe_json(&result.to_string()));
     }
-    let texts = |values: &Value| items(values).iter().map(text).collect::<Vec<_>>();
-    let rows: Vec<_> = items(field(result, "rows")).iter().map(texts).collect();
-    table(&texts(field(result, "columns")), &rows, "row");
+    let texts = |values: &Value| {
+        array_items(values)
+            .iter()
+            .map(value_text)
+            .collect::<Vec<_>>()
+    };
+    let rows: Vec<_> = array_items(field(result, "rows"))
+        .iter()
+        .map(texts)
+        .collect();
+    print_table(&texts(field(result, "columns")), &rows, "row");
 }
 
 /// Returns equivalent JSON that is safe to print on a terminal. JSON already escapes the control
 /// characters below U+0020, and this function escapes the other unsafe characters.
-pub(crate) fn safe_json(json: &str) -> String {
+pub(crate) fn terminal_safe_json(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for character in json.chars() {
         let mut buffer = [0; 4];
         let original = &*character.encode_utf8(&mut buffer);
-        if character < '\u{7f}' || safe(original) == original {
+        if character < '\u{7f}' || escape_for_terminal(original) == original {
             escaped.push(character);
         } else {
             let _ = write!(escaped, "\\u{:04x}", u32::from(character));
@@ -124,7 +135,7 @@ pub(crate) fn safe_json(json: &str) -> String {
 
 /// Prints a table, with columns of numbers aligned right. The last line counts the rows with
 /// `noun`, as in `3 documents`.
-pub(super) fn table(titles: &[String], rows: &[Vec<String>], noun: &str) {
+pub(super) fn print_table(titles: &[String], rows: &[Vec<String>], noun: &str) {
     if !rows.is_empty() {
         let has_text = |column: &usize| {
             rows.iter()
@@ -134,11 +145,11 @@ pub(super) fn table(titles: &[String], rows: &[Vec<String>], noun: &str) {
         let left: Vec<_> = (0..titles.len()).filter(has_text).collect();
         let lines = std::iter::once(titles)
             .chain(rows.iter().map(Vec::as_slice))
-            .map(|row| row.iter().map(|cell| safe(cell)).collect());
-        print(&indented_table(&lines.collect::<Vec<_>>(), &left));
+            .map(|row| row.iter().map(|cell| escape_for_terminal(cell)).collect());
+        print(&format_indented_table(&lines.collect::<Vec<_>>(), &left));
     }
     let plural = if rows.len() == 1 { "" } else { "s" };
-    line(&format!("{} {noun}{plural}", rows.len()));
+    print_line(&format!("{} {noun}{plural}", rows.len()));
 }
 
 fn shortened(cell: &str) -> String {

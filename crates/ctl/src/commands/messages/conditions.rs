@@ -4,8 +4,8 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser as NonEmpty;
 use serde_json::{Value, json};
 
-use crate::client::path;
-use crate::output::{items, text};
+use crate::client::encode_path;
+use crate::output::{array_items, value_text};
 
 // An empty value is refused, because an unset shell variable must not select every message.
 #[derive(Debug, Args)]
@@ -33,7 +33,7 @@ pub(crate) struct Conditions {
 
 impl Conditions {
     /// Returns the conditions as the `filter` object of a request's body.
-    pub(crate) fn json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         json!({
             "key": self.key,
             "header": self.header,
@@ -46,17 +46,17 @@ impl Conditions {
 
     /// Returns the conditions as query parameters, each of which starts with `&`. The result is
     /// empty if there are no conditions.
-    pub(crate) fn query(&self) -> String {
-        let given = self.json();
+    pub(crate) fn to_query_string(&self) -> String {
+        let given = self.to_json();
         let mut parameters = Vec::new();
         for (name, value) in given.as_object().into_iter().flatten() {
             let values = if value.is_array() || value.is_null() {
-                items(value)
+                array_items(value)
             } else {
                 std::slice::from_ref(value)
             };
             for value in values {
-                parameters.push(format!("&{name}={}", path(&[&text(value)])));
+                parameters.push(format!("&{name}={}", encode_path(&[&value_text(value)])));
             }
         }
         parameters.concat()

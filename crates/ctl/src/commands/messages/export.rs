@@ -13,10 +13,10 @@ use serde_json::Value;
 
 use super::conditions::Conditions;
 use super::{messages, number, progress_bar, unacknowledged_note};
-use crate::client::{Client, path};
-use crate::commands::documents::show::safe_json;
+use crate::client::{Client, encode_path};
+use crate::commands::documents::show::terminal_safe_json;
 use crate::error::{Error, Exit};
-use crate::output::warning;
+use crate::output::print_warning;
 use crate::output_file::{DEFAULT_MODE, is_descriptor, write_file};
 use crate::prompt::confirm;
 
@@ -49,8 +49,8 @@ impl Arguments {
         }
 
         let count = self.count.unwrap_or(u64::MAX);
-        let conditions = self.conditions.query();
-        let route = path(&["queues", vhost, &self.queue, "export"]);
+        let conditions = self.conditions.to_query_string();
+        let route = encode_path(&["queues", vhost, &self.queue, "export"]);
         let limit = self.count.map(|count| format!("&count={count}"));
         let url = format!(
             "{route}?report_missing=true{}{conditions}",
@@ -94,16 +94,16 @@ impl Arguments {
                 let text = format!(
                     "the export is incomplete after {count}: {error}; check the output file and the server's log"
                 );
-                return Err(Exit::Unavailable.because(text));
+                return Err(Exit::Unavailable.with_message(text));
             }
         };
 
-        warning(&format!("{count} exported"));
+        print_warning(&format!("{count} exported"));
         if let Some(note) = header("menzil-unacknowledged").and_then(unacknowledged_note) {
-            warning(&note);
+            print_warning(&note);
         }
         if missing > 0 {
-            return Err(Exit::Data.because(format!(
+            return Err(Exit::Data.with_message(format!(
                 "Not included: {} that expired or left the queue during the export",
                 messages(missing)
             )));
@@ -122,12 +122,12 @@ fn report_unexamined(report: &Value) -> Result<(), Error> {
     );
     let destroyed = number(report, "destroyed");
     if destroyed > 0 {
-        return Err(Exit::Data.because(format!(
+        return Err(Exit::Data.with_message(format!(
             "{note}; a purge, a deletion, a TTL or a limit removed up to {destroyed} of them"
         )));
     }
     if missing > 0 {
-        warning(&note);
+        print_warning(&note);
     }
     Ok(())
 }
@@ -148,7 +148,11 @@ fn write_lines(
             report = serde_json::from_str(&line)?;
             continue;
         }
-        let line = if is_terminal { safe_json(&line) } else { line };
+        let line = if is_terminal {
+            terminal_safe_json(&line)
+        } else {
+            line
+        };
         writeln!(output, "{line}")?;
         bar.inc(1);
     }

@@ -16,7 +16,7 @@ use super::{messages, progress_bar, warn_of_discards};
 use crate::client::Client;
 use crate::error::{Error, Exit};
 use crate::importer::{ImportBatch, Importer};
-use crate::output::{escaped, line, warning};
+use crate::output::{escape_controls, print_line, print_warning};
 
 const LINE_BYTES_MAX: u64 = 1 << 30;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -64,7 +64,7 @@ impl Arguments {
         if self.allow_discard {
             importer.allow_discard();
         }
-        importer.check()?;
+        importer.check_target()?;
 
         let mut import = Import {
             importer,
@@ -79,7 +79,7 @@ impl Arguments {
         import.print_failures();
         import.bar.finish_and_clear();
 
-        let queue = escaped(&self.queue);
+        let queue = escape_controls(&self.queue);
         if import.incomplete > 0 {
             warn_of_discards(&format!("queue '{queue}'"), import.incomplete);
         }
@@ -90,11 +90,11 @@ impl Arguments {
         if import.failed > 0 {
             summary = format!("{summary}, {} failed", import.failed);
         }
-        result.map_err(|error| error.exit.because(format!("{summary}; {error}")))?;
+        result.map_err(|error| error.exit.with_message(format!("{summary}; {error}")))?;
         if import.failed > 0 {
-            return Err(Exit::Data.because(summary));
+            return Err(Exit::Data.with_message(summary));
         }
-        line(&summary);
+        print_line(&summary);
         Ok(())
     }
 }
@@ -111,11 +111,11 @@ impl Import {
                 Err(error) => {
                     self.send_batch()?;
                     let reason = format!("line {number} and later were not read: {error}");
-                    return Err(Exit::Data.because(reason));
+                    return Err(Exit::Data.with_message(reason));
                 }
             }
             // Send the current batch first if this line cannot join it.
-            if !self.batch.accepts(number) {
+            if !self.batch.can_add(number) {
                 self.send_batch()?;
             }
             self.batch.push(number, &text);
@@ -126,7 +126,7 @@ impl Import {
     fn send_batch(&mut self) -> Result<(), Error> {
         let outcome = self.importer.send(std::mem::take(&mut self.batch));
         self.imported += outcome.stored;
-        self.incomplete += outcome.incomplete;
+        self.incomplete += outcome.stored_with_possible_loss;
         self.bar.set_position(self.imported);
         for (number, reason) in outcome.failures {
             self.fail(number, reason);
@@ -167,7 +167,7 @@ impl Import {
             format!("lines {first}-{last}")
         };
         self.bar
-            .suspend(|| warning(&format!("menzil: {lines}: {reason}")));
+            .suspend(|| print_warning(&format!("menzil: {lines}: {reason}")));
     }
 }
 
@@ -175,8 +175,9 @@ fn open(path: &Path) -> Result<Box<dyn BufRead>, Error> {
     if path == Path::new("-") {
         return Ok(Box::new(io::stdin().lock()));
     }
-    let file = File::open(path)
-        .map_err(|error| Exit::Data.because(format!("cannot read {}: {error}", path.display())))?;
+    let file = File::open(path).map_err(|error| {
+        Exit::Data.with_message(format!("cannot read {}: {error}", path.display()))
+    })?;
     Ok(Box::new(BufReader::new(file)))
 }
 

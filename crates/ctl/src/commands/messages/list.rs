@@ -5,10 +5,13 @@ use serde_json::Value;
 
 use super::conditions::Conditions;
 use super::{messages, number};
-use crate::client::{Client, path};
-use crate::commands::documents::show::safe_json;
+use crate::client::{Client, encode_path};
+use crate::commands::documents::show::terminal_safe_json;
 use crate::error::Error;
-use crate::output::{field, indented_table, items, line, print, safe, text, warning};
+use crate::output::{
+    array_items, escape_for_terminal, field, format_indented_table, print, print_line,
+    print_warning, value_text,
+};
 
 /// The characters of a payload that the table shows.
 const PAYLOAD_CHARACTERS: usize = 40;
@@ -57,10 +60,10 @@ impl Arguments {
         {
             let target = format!("{route}&count={}&after={after}", self.count - found);
             let page = client.send(client.request("GET", &target), &[])?;
-            for message in items(field(&page, "messages")) {
+            for message in array_items(field(&page, "messages")) {
                 found += 1;
                 if self.json {
-                    line(&safe_json(&message.to_string()));
+                    print_line(&terminal_safe_json(&message.to_string()));
                 } else {
                     rows.push(self.row(message));
                 }
@@ -72,14 +75,14 @@ impl Arguments {
         if !self.json {
             if found > 0 {
                 // The indexes name the text columns, which are aligned left.
-                print(&indented_table(&rows, &[1, 2, 4]));
+                print(&format_indented_table(&rows, &[1, 2, 4]));
             }
             let more = next.map(|id| format!("; for more: --after {id}"));
-            line(&format!("{}{}", messages(found), more.unwrap_or_default()));
+            print_line(&format!("{}{}", messages(found), more.unwrap_or_default()));
         }
         if withheld > 0 {
             let count = messages(withheld);
-            warning(&format!(
+            print_warning(&format!(
                 "Not shown: {count} on topics that you may not read"
             ));
         }
@@ -89,15 +92,17 @@ impl Arguments {
     fn route(&self, vhost: &str) -> String {
         let queue = self.queue.as_deref().unwrap_or_default();
         let route = match (&self.delayed, &self.session) {
-            (Some(exchange), _) => path(&["delays", vhost, exchange, "messages"]),
-            (_, Some(client_id)) => path(&["mqtt", "sessions", vhost, client_id, "messages"]),
-            (None, None) => path(&["queues", vhost, queue, "scan"]),
+            (Some(exchange), _) => encode_path(&["delays", vhost, exchange, "messages"]),
+            (_, Some(client_id)) => {
+                encode_path(&["mqtt", "sessions", vhost, client_id, "messages"])
+            }
+            (None, None) => encode_path(&["queues", vhost, queue, "scan"]),
         };
-        let state = path(self.state.as_deref().as_slice());
+        let state = encode_path(self.state.as_deref().as_slice());
         // JSON output needs whole payloads, so it sets no limit. The table's limit is generous,
         // because a cut inside a UTF-8 character would make a text payload look binary.
         let truncate = if self.json { "" } else { "65536" };
-        let conditions = self.conditions.query();
+        let conditions = self.conditions.to_query_string();
         format!("{route}?state={state}&truncate={truncate}{conditions}")
     }
 
@@ -119,10 +124,10 @@ impl Arguments {
     fn row(&self, message: &Value) -> Vec<String> {
         let [(_, first), (_, second)] = self.columns();
         ["id", first, second, "payload_bytes"]
-            .map(|name| text(field(message, name)))
+            .map(|name| value_text(field(message, name)))
             .into_iter()
             .chain([payload_start(message)])
-            .map(|cell| safe(&cell))
+            .map(|cell| escape_for_terminal(&cell))
             .collect()
     }
 }

@@ -18,7 +18,7 @@ use super::conditions::Conditions;
 use super::{messages, number, progress_bar, unacknowledged_note, warn_of_discards};
 use crate::client::Client;
 use crate::error::{Error, Exit};
-use crate::output::{escaped, field, items, line, text, warning};
+use crate::output::{array_items, escape_controls, field, print_line, print_warning, value_text};
 use crate::prompt::confirm;
 
 /// The exit code after a second interrupt, which does not wait for the request.
@@ -99,7 +99,7 @@ struct Totals {
 
 impl<'a> Job<'a> {
     pub(super) fn new(client: &'a Client, vhost: &'a str, selection: &'a Selection) -> Self {
-        let mut fields = Map::from_iter([("filter".into(), selection.conditions.json())]);
+        let mut fields = Map::from_iter([("filter".into(), selection.conditions.to_json())]);
         if !selection.id.is_empty() {
             fields.insert("ids".into(), json!(selection.id));
         }
@@ -137,7 +137,7 @@ impl<'a> Job<'a> {
                 return selected.report("deleted");
             }
             match &selected.counted {
-                Some(Value::Null) => return Err(Exit::Unavailable.because(
+                Some(Value::Null) => return Err(Exit::Unavailable.with_message(
                     "a server before release 0.4.0 cannot limit a deletion to the messages that \
                      --count has counted; name them with --id, or add --yes",
                 )),
@@ -166,10 +166,10 @@ impl<'a> Job<'a> {
         if destination.allow_discard {
             self.fields.insert("allow_discard".into(), true.into());
         }
-        let done = format!("{done} to queue '{}'", escaped(&destination.to));
+        let done = format!("{done} to queue '{}'", escape_controls(&destination.to));
         let start = self.start()?;
         if self.selection.dry_run && start.get("missing").is_none() {
-            warning("menzil: before release 0.4.0, a dry run does not check the destination");
+            print_warning("menzil: before release 0.4.0, a dry run does not check the destination");
         }
         self.run_and_report(&start, &done)
     }
@@ -194,7 +194,7 @@ impl<'a> Job<'a> {
         }
         let totals = self.send_requests(start, true);
         match &totals.stopped {
-            Some(reason) => Err(Exit::Data.because(reason)),
+            Some(reason) => Err(Exit::Data.with_message(reason)),
             None => Ok(totals),
         }
     }
@@ -202,7 +202,7 @@ impl<'a> Job<'a> {
     /// The number of selected messages, unless IDs or conditions select them.
     fn unfiltered_count(&self, start: &Value) -> Option<u64> {
         let is_unfiltered =
-            self.selection.id.is_empty() && self.selection.conditions.query().is_empty();
+            self.selection.id.is_empty() && self.selection.conditions.to_query_string().is_empty();
         is_unfiltered.then(|| number(start, "remaining").min(self.count_max()))
     }
 
@@ -256,8 +256,13 @@ impl<'a> Job<'a> {
                 Ok(response) => {
                     answered_at = Instant::now();
                     bar.inc(number(&response, "scanned"));
-                    for detail in items(field(&response, "skipped_details")) {
-                        bar.suspend(|| warning(&format!("menzil: {}", escaped(&text(detail)))));
+                    for detail in array_items(field(&response, "skipped_details")) {
+                        bar.suspend(|| {
+                            print_warning(&format!(
+                                "menzil: {}",
+                                escape_controls(&value_text(detail))
+                            ))
+                        });
                     }
                     totals.add(&response);
                     after = field(&response, "next").clone();
@@ -269,7 +274,7 @@ impl<'a> Job<'a> {
                 {
                     if !totals.is_lower_bound {
                         totals.is_lower_bound = true;
-                        bar.suspend(|| warning(&format!("menzil: {error}; retrying")));
+                        bar.suspend(|| print_warning(&format!("menzil: {error}; retrying")));
                     }
                     std::thread::sleep(RETRY_DELAY);
                 }
@@ -288,7 +293,7 @@ impl<'a> Job<'a> {
 
         // A message that left the queue is not a failure if it might not have matched the filter,
         // or if `--count` was reached without it. Messages that were named by ID always count.
-        let is_filtered = !self.selection.conditions.query().is_empty();
+        let is_filtered = !self.selection.conditions.to_query_string().is_empty();
         if (is_filtered || totals.affected >= self.count_max())
             && ids == 0
             && !totals.has_skipped_details
@@ -331,21 +336,21 @@ impl Totals {
         let at_least = if self.is_lower_bound { "at least " } else { "" };
         let summary = format!("{at_least}{} {done}", messages(self.affected));
         if let Some(reason) = &self.stopped {
-            return Err(Exit::Data.because(format!("stopped after {summary}: {reason}")));
+            return Err(Exit::Data.with_message(format!("stopped after {summary}: {reason}")));
         }
-        line(&summary);
+        print_line(&summary);
         if let Some(note) = unacknowledged_note(self.unacknowledged) {
-            line(&note);
+            print_line(&note);
         }
         if self.skipped == 0 && self.ignored > 0 {
-            warning(&format!(
+            print_warning(&format!(
                 "Ignored: {} that consumers took, or that expired or left the queue meanwhile",
                 messages(self.ignored)
             ));
         }
         if self.skipped > 0 {
             let count = messages(self.skipped);
-            return Err(Exit::Data.because(format!(
+            return Err(Exit::Data.with_message(format!(
                 "Not included: {count} no longer ready, expired, unreadable or too large. A restart or a \
                  change of leader also skips transient messages. List the queue to see what \
                  remains, and run the command again if needed"
@@ -353,7 +358,7 @@ impl Totals {
         }
         if self.unaccounted > 0 {
             let count = messages(self.unaccounted);
-            return Err(Exit::Data.because(format!(
+            return Err(Exit::Data.with_message(format!(
                 "The outcome is unknown for {count}. The unanswered request may have handled them, \
                  or they were consumed, expired, purged or transient. Check the queues"
             )));
@@ -363,8 +368,8 @@ impl Totals {
 
     fn add(&mut self, response: &Value) {
         self.affected += number(response, "affected");
-        for entry in items(field(response, "left_out")) {
-            let target = escaped(&text(field(entry, "target")));
+        for entry in array_items(field(response, "left_out")) {
+            let target = escape_controls(&value_text(field(entry, "target")));
             *self.possible_discards.entry(target).or_default() += number(entry, "missed");
         }
         self.skipped += number(response, "skipped");
@@ -374,7 +379,7 @@ impl Totals {
             self.skipped = self.skipped.saturating_sub(number(response, "missing"));
         }
         self.unacknowledged = number(response, "unacknowledged");
-        self.has_skipped_details |= !items(field(response, "skipped_details")).is_empty();
+        self.has_skipped_details |= !array_items(field(response, "skipped_details")).is_empty();
         let counted = field(response, "counted");
         self.counted =
             (!counted.is_null() || !field(response, "next").is_null()).then(|| counted.clone());
@@ -393,5 +398,5 @@ fn stop_reason(response: &Value) -> Option<String> {
         Some("destination_discards") => ", or pass --allow-discard",
         Some(_) | None => "",
     };
-    Some(format!("{}{hint}", escaped(&text(reason))))
+    Some(format!("{}{hint}", escape_controls(&value_text(reason))))
 }

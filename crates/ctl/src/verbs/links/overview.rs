@@ -2,23 +2,23 @@
 
 use serde_json::{Value, json};
 
-use crate::client::path;
+use crate::client::encode_path;
 use crate::error::{Error, Exit};
-use crate::output::{field, items, text};
+use crate::output::{array_items, field, value_text};
 use crate::verbs::Context;
-use crate::verbs::streams::table;
+use crate::verbs::streams::print_table;
 
 pub(super) fn list(context: &Context) -> Result<(), Error> {
-    context.output.banner("Listing links");
+    context.output.print_banner("Listing links");
     let route: Vec<_> = ["links"]
         .into_iter()
         .chain(context.vhost.as_deref())
         .collect();
-    let mut links = items(&context.client.get(&route)?).to_vec();
+    let mut links = array_items(&context.client.get(&route)?).to_vec();
     if !context.output.is_json() {
         links.iter_mut().for_each(mark_unknown_lag);
     }
-    table(context, "vhost id kind name state rate lag error", &links)
+    print_table(context, "vhost id kind name state rate lag error", &links)
 }
 
 /// Prints the non-empty fields of a link, one on each line, followed by a table of its history.
@@ -26,17 +26,17 @@ pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
     let id = find(context, name)?;
     let mut link = context.client.get(&["links", context.vhost(), &id])?;
     if context.output.is_json() {
-        context.output.result(&link, &[]);
+        context.output.print_result(&link, &[]);
         return Ok(());
     }
     mark_unknown_lag(&mut link);
     let text_fields = |names: &'static str| {
         names
             .split(' ')
-            .map(|name| (name, text(field(&link, name))))
+            .map(|name| (name, value_text(field(&link, name))))
     };
     let ends = ["source", "destination"].map(|side| (side, end(field(&link, side))));
-    let rates = items(field(&link, "samples"))
+    let rates = array_items(field(&link, "samples"))
         .iter()
         .map(|sample| format!("{:.0}", field(sample, "rate").as_f64().unwrap_or(0.0)));
     let fields = text_fields("id kind name upstream state since error")
@@ -51,19 +51,19 @@ pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
         .map(|(name, value)| format!("{name}: {value}"))
         .collect();
     lines.push(String::new());
-    context.output.result(&link, &lines);
-    table(
+    context.output.print_result(&link, &lines);
+    print_table(
         context,
         "at name state count error",
-        items(field(&link, "history")),
+        array_items(field(&link, "history")),
     )
 }
 
 pub(super) fn edit(context: &Context, name: &str, keys: &Value) -> Result<(), Error> {
     let id = find(context, name)?;
-    context.output.banner(&format!("Changing {id}"));
+    context.output.print_banner(&format!("Changing {id}"));
     let client = &context.client;
-    let request = client.request("PATCH", &path(&["links", context.vhost(), &id]));
+    let request = client.request("PATCH", &encode_path(&["links", context.vhost(), &id]));
     let body = json!({ "value": keys }).to_string();
     client.send(request, body.as_bytes()).map(drop)
 }
@@ -72,10 +72,10 @@ pub(super) fn edit(context: &Context, name: &str, keys: &Value) -> Result<(), Er
 fn find(context: &Context, name: &str) -> Result<String, Error> {
     let links = context.client.get(&["links", context.vhost()])?;
     let ids = |key: &str| -> Vec<String> {
-        items(&links)
+        array_items(&links)
             .iter()
             .filter(|link| field(link, key) == name)
-            .map(|link| text(field(link, "id")))
+            .map(|link| value_text(field(link, "id")))
             .collect()
     };
     let mut matching = ids("id");
@@ -84,11 +84,11 @@ fn find(context: &Context, name: &str) -> Result<String, Error> {
     }
     match matching.as_slice() {
         [id] => Ok(id.clone()),
-        [] => Err(Exit::Unavailable.because(format!(
+        [] => Err(Exit::Unavailable.with_message(format!(
             "there is no link {name:?} in vhost {:?}: see `menzil ctl list_links`",
             context.vhost()
         ))),
-        several => Err(Exit::Usage.because(format!(
+        several => Err(Exit::Usage.with_message(format!(
             "several links have the name {name:?}: give one of the ids {several:?}"
         ))),
     }
@@ -103,7 +103,7 @@ fn mark_unknown_lag(link: &mut Value) {
 /// Describes one end of a link, as in `amqp://west, queue orders`.
 fn end(end: &Value) -> String {
     let mut parts = Vec::new();
-    let uri = text(field(end, "uri"));
+    let uri = value_text(field(end, "uri"));
     if !uri.is_empty() {
         parts.push(uri);
     }
@@ -112,8 +112,8 @@ fn end(end: &Value) -> String {
             parts.push(format!("{name} {value}"));
         }
     }
-    for filter in items(field(end, "topics")) {
-        parts.push(format!("topic {}", text(filter)));
+    for filter in array_items(field(end, "topics")) {
+        parts.push(format!("topic {}", value_text(filter)));
     }
     parts.join(", ")
 }

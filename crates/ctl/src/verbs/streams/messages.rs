@@ -6,11 +6,11 @@ use clap::Args;
 use serde_json::Value;
 
 use super::offsets::Position;
-use super::table;
-use crate::client::path;
+use super::print_table;
+use crate::client::encode_path;
 use crate::commands::messages::conditions::Conditions;
 use crate::error::{Error, Exit};
-use crate::output::{field, items, warning};
+use crate::output::{array_items, field, print_warning};
 use crate::verbs::Context;
 
 /// The most messages that one request asks for.
@@ -34,8 +34,8 @@ fn request_page(
         Position::Offset(offset) => format!("offset={offset}"),
         Position::Time(time) => format!("time={time}"),
     };
-    let route = path(&["queues", context.vhost(), stream, "stream", "messages"]);
-    let target = format!("{route}?count={count}&{start}{}", filter.query());
+    let route = encode_path(&["queues", context.vhost(), stream, "stream", "messages"]);
+    let target = format!("{route}?count={count}&{start}{}", filter.to_query_string());
     let client = &context.client;
     client.send(client.request("GET", &target), &[])
 }
@@ -68,9 +68,9 @@ impl Search {
             let count = wanted.min(PAGE_MESSAGES_MAX);
             let page = request_page(context, &self.stream, &self.filter, &start, count)?;
             if seen.is_replaced_in(&page) {
-                return Err(Exit::Data.because("the stream was recreated; search it again"));
+                return Err(Exit::Data.with_message("the stream was recreated; search it again"));
             }
-            found.extend_from_slice(items(field(&page, "messages")));
+            found.extend_from_slice(array_items(field(&page, "messages")));
             let next = number(&page, "next_offset");
             let end = *first_end.get_or_insert_with(|| number(&page, "end_offset"));
             if next >= end || number(&page, "scanned") == 0 {
@@ -82,13 +82,13 @@ impl Search {
             start = Position::Offset(next);
         };
         if context.output.is_json() {
-            context.output.result(&found.into(), &[]);
+            context.output.print_result(&found.into(), &[]);
         } else {
-            table(context, COLUMNS, &found)?;
+            print_table(context, COLUMNS, &found)?;
         }
         if let Some(next) = unsearched {
             let hint = format!("There may be more matches; continue with --from {next}");
-            context.output.important_remark(&hint);
+            context.output.print_notice(&hint);
         }
         Ok(())
     }
@@ -109,9 +109,9 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
     let named = context.named("stream", stream);
     context
         .output
-        .banner(&format!("Following {named} from offset {next}"));
+        .print_banner(&format!("Following {named} from offset {next}"));
     let columns: Vec<_> = COLUMNS.split(' ').collect();
-    context.output.record_header(&columns);
+    context.output.print_record_header(&columns);
     loop {
         let page = request_page(
             context,
@@ -121,13 +121,17 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
             PAGE_MESSAGES_MAX,
         )?;
         if seen.is_replaced_in(&page) {
-            warning("Warning: the stream was recreated; following it from its start");
+            print_warning("Warning: the stream was recreated; following it from its start");
             next = 0;
             continue;
         }
-        for message in items(field(&page, "messages")) {
+        for message in array_items(field(&page, "messages")) {
             let cells = columns.iter().map(|name| field(message, name).clone());
-            if context.output.record(message, cells.collect()).is_err() {
+            if context
+                .output
+                .print_record(message, cells.collect())
+                .is_err()
+            {
                 return Ok(());
             }
         }
@@ -136,7 +140,7 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
         let reached = number(&page, "next_offset");
         let missed = reached.saturating_sub(next + scanned);
         if missed > 0 {
-            warning(&format!(
+            print_warning(&format!(
                 "Warning: {missed} messages were removed before they were read"
             ));
         }

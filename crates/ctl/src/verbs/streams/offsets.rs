@@ -4,10 +4,10 @@ use clap::Args;
 use menzil_parse::time;
 use serde_json::{Value, json};
 
-use super::table;
-use crate::client::path;
+use super::print_table;
+use crate::client::encode_path;
 use crate::error::Error;
-use crate::output::{field, items, text, warning};
+use crate::output::{array_items, field, print_warning, value_text};
 use crate::prompt::confirm;
 use crate::verbs::Context;
 
@@ -87,7 +87,7 @@ impl Reset {
             Some(Position::Time(time)) => json!({"time": time}),
         };
         let reset = |body: &Value, is_dry_run: bool| {
-            let target = format!("{}/reset?dry_run={is_dry_run}", path(&offset));
+            let target = format!("{}/reset?dry_run={is_dry_run}", encode_path(&offset));
             client.send(client.request("POST", &target), body.to_string().as_bytes())
         };
         if !self.yes {
@@ -107,7 +107,7 @@ impl Reset {
         if self.yes {
             warn(&result);
         }
-        context.output.result(&result, &[summary(&result)]);
+        context.output.print_result(&result, &[summary(&result)]);
         Ok(())
     }
 }
@@ -119,8 +119,8 @@ fn summary(reset: &Value) -> String {
 }
 
 fn warn(reset: &Value) {
-    for message in items(field(reset, "warnings")) {
-        warning(&format!("Warning: {}", text(message)));
+    for message in array_items(field(reset, "warnings")) {
+        print_warning(&format!("Warning: {}", value_text(message)));
     }
 }
 
@@ -131,9 +131,9 @@ pub(super) fn list(context: &Context, stream: Option<&str>) -> Result<(), Error>
         // Check that the stream exists, so that a misspelled name does not give an empty list.
         client.get(&["queues", vhost, stream, "stream"])?;
     }
-    let route = path(&["stream", "offsets", vhost]);
-    let target = format!("{route}?stream={}", path(stream.as_slice()));
+    let route = encode_path(&["stream", "offsets", vhost]);
+    let target = format!("{route}?stream={}", encode_path(stream.as_slice()));
     let offsets = client.send(client.request("GET", &target), &[])?;
     let columns = "stream name connected resume_offset lag lag_seconds missed";
-    table(context, columns, items(&offsets))
+    print_table(context, columns, array_items(&offsets))
 }

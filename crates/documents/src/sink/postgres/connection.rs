@@ -77,7 +77,7 @@ impl Connection {
     }
 
     /// Waits until the server has answered all earlier requests. Returns whether it did so in time.
-    pub(super) fn becomes_idle(&self, limit: Duration) -> bool {
+    pub(super) fn wait_until_idle(&self, limit: Duration) -> bool {
         let answer = self.driver.run(limit, self.client.check_connection());
         matches!(answer, Some(Ok(())))
     }

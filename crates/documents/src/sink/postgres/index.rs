@@ -22,7 +22,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_hours(1);
 const TOPIC_PATHS: [&str; 2] = ["_topic", "_routing_key"];
 
 /// Lifts the server's time limits, except behind a pooler, where that would affect other clients.
-pub(super) async fn prepare(client: &Session) -> Result<(), Error> {
+pub(super) async fn disable_timeouts(client: &Session) -> Result<(), Error> {
     if client.is_direct {
         let settings = format!(
             "SET statement_timeout = {}; SET lock_timeout = 0;
@@ -43,7 +43,7 @@ pub(super) async fn create(
     key: &SimpleExpr,
 ) -> Result<bool, Error> {
     // This fails if the collection does not exist.
-    read::state(client, name).await?;
+    read::collection_state(client, name).await?;
     let schema = &client.schema;
     if TOPIC_PATHS.contains(&path) {
         create_topic_index(client, name).await?;
@@ -54,7 +54,7 @@ pub(super) async fn create(
 
     let table = client.table(name);
     let index = names::path_index(name, path);
-    let key = names::key(key, PostgresQueryBuilder);
+    let key = names::index_expression_sql(key, PostgresQueryBuilder);
     // With `id`, the documents of one key are in arrival order, as they are in SQLite.
     build(client, &index, &format!("{table} (({key}), id)")).await?;
     let insert = format!("INSERT INTO {schema}._indexes VALUES ($1, $2)");
@@ -70,7 +70,7 @@ pub(super) async fn remove(
     path: &str,
 ) -> Result<(), Error> {
     // This fails if the collection does not exist.
-    read::state(client, name).await?;
+    read::collection_state(client, name).await?;
     let schema = &client.schema;
     let delete = format!("DELETE FROM {schema}._indexes WHERE collection = $1 AND path = $2");
     // PostgreSQL refuses a NUL in a parameter, and no listed path has one.
@@ -85,7 +85,7 @@ pub(super) async fn remove(
         drop_index(client, &names::column_index(name, "topic")).await?;
     }
     if !was_listed {
-        return Err(errors::no_index(name, path));
+        return Err(errors::index_not_found(name, path));
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use crate::Error;
 use crate::sink::{Fence, Identity, errors, names};
 
 /// One process or leadership that uses a schema.
-pub(super) struct Owner {
+pub(super) struct SchemaOwner {
     /// The broker's identity, or `None` if another program uses this library.
     identity: Option<Identity>,
     /// The check that this node still leads, or `None` on a single node.
@@ -29,7 +29,7 @@ pub(super) struct Owner {
 
 /// What a transaction may do with a schema that is not this broker's yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Intent {
+pub(super) enum ClaimMode {
     /// Uses the schema only if it exists and belongs to this broker.
     Use,
     /// Also creates the schema if it is missing.
@@ -38,7 +38,7 @@ pub(super) enum Intent {
     TakeOver,
 }
 
-impl Owner {
+impl SchemaOwner {
     pub(super) fn new(identity: Option<Identity>, fence: Option<Fence>) -> Self {
         Self {
             identity,
@@ -48,10 +48,10 @@ impl Owner {
     }
 
     /// Fails if the schema is another broker's. A program without an identity may use any.
-    pub(super) async fn check(&self, db: &Session) -> Result<(), Error> {
-        match schema::claim(db).await? {
+    pub(super) async fn check_ownership(&self, db: &Session) -> Result<(), Error> {
+        match schema::read_claim(db).await? {
             Some(claim) if self.identity.is_some() && !self.owns(&claim) => {
-                Err(errors::foreign_schema(&db.schema))
+                Err(errors::schema_not_owned(&db.schema))
             }
             Some(_) | None => Ok(()),
         }
@@ -65,7 +65,7 @@ impl Owner {
     /// Terminates any session of this cluster that holds the schema's lock, because a suspended
     /// former leader would never release it. Sessions are recognized by their `application_name`,
     /// which this call also sets.
-    pub(super) async fn evict(&self, db: &Session) -> Result<(), Error> {
+    pub(super) async fn terminate_lock_holders(&self, db: &Session) -> Result<(), Error> {
         let Some(fence) = &self.fence else {
             return Ok(());
         };
@@ -87,7 +87,7 @@ impl Owner {
     /// Holds the schema's lock between transactions, so that a running broker cannot be displaced.
     /// This is skipped behind a connection pooler, which would keep the lock after the broker has
     /// gone.
-    pub(super) async fn keep_lock(db: &Session) -> Result<(), Error> {
+    pub(super) async fn hold_session_lock(db: &Session) -> Result<(), Error> {
         if !db.is_direct {
             return Ok(());
         }
@@ -101,18 +101,22 @@ impl Owner {
             .map_err(|error| lock_error(db, error))
     }
 
-    /// Begins a transaction that may write once [`Owner::claim`] has succeeded.
-    pub(super) async fn begin(&self, db: &Session, intent: Intent) -> Result<ClaimStatus, Error> {
+    /// Begins a transaction that may write once [`SchemaOwner::claim`] has succeeded.
+    pub(super) async fn begin(
+        &self,
+        db: &Session,
+        intent: ClaimMode,
+    ) -> Result<ClaimStatus, Error> {
         db.begin_write()
             .await
             .map_err(|error| lock_error(db, error))?;
-        let Some(found) = schema::claim(db).await? else {
-            return Ok(ClaimStatus::Absent);
+        let Some(found) = schema::read_claim(db).await? else {
+            return Ok(ClaimStatus::TablesMissing);
         };
         let epoch = self.epoch.load(Ordering::Relaxed);
-        if intent != Intent::TakeOver {
+        if intent != ClaimMode::TakeOver {
             if !self.owns(&found) {
-                return Err(errors::foreign_schema(&db.schema));
+                return Err(errors::schema_not_owned(&db.schema));
             }
             if found.epoch == Some(epoch) {
                 return Ok(ClaimStatus::Claimed);
@@ -120,29 +124,29 @@ impl Owner {
             // A later epoch on a single node comes from a clone of its disk, which has the same
             // identity. Treat that clone as another broker.
             if self.fence.is_none() && epoch > 0 && found.epoch > Some(epoch) {
-                return Err(errors::foreign_schema(&db.schema));
+                return Err(errors::schema_not_owned(&db.schema));
             }
         }
         Ok(ClaimStatus::Unclaimed(found))
     }
 
-    /// Records this writer in the transaction. Call [`Owner::check_leadership`] first.
+    /// Records this writer in the transaction. Call [`SchemaOwner::check_leadership`] first.
     pub(super) async fn claim(
         &self,
         db: &Session,
         status: ClaimStatus,
-        intent: Intent,
+        intent: ClaimMode,
     ) -> Result<(), Error> {
         let before = match status {
             ClaimStatus::Unclaimed(found) => found,
-            ClaimStatus::Absent if intent == Intent::Create => {
+            ClaimStatus::TablesMissing if intent == ClaimMode::Create => {
                 schema::create(db).await?;
                 Claim {
                     owner: None,
                     epoch: Some(0),
                 }
             }
-            ClaimStatus::Absent | ClaimStatus::Claimed => return Ok(()),
+            ClaimStatus::TablesMissing | ClaimStatus::Claimed => return Ok(()),
         };
         // The epoch is at least the current time, so that one that was rolled back is not given to
         // another writer.
@@ -155,7 +159,7 @@ impl Owner {
             owner: self.ids().next().cloned(),
             epoch: Some(epoch),
         };
-        schema::record(db, &before, &claim).await?;
+        schema::write_claim(db, &before, &claim).await?;
         self.epoch.store(epoch, Ordering::Relaxed);
         Ok(())
     }
@@ -182,7 +186,7 @@ impl Owner {
 /// What a new transaction has found in the schema.
 pub(super) enum ClaimStatus {
     /// The broker's tables do not exist.
-    Absent,
+    TablesMissing,
     /// The schema has the claim of an earlier writer.
     Unclaimed(Claim),
     /// The schema already has this writer's claim.

@@ -17,7 +17,10 @@ use crate::Error;
 use crate::sink::pool::READ_TIMEOUT;
 use crate::sink::{CollectionInfo, Cursor, EachRow, State, errors};
 
-pub(super) async fn state(client: &Session, name: &CollectionName) -> Result<State, Error> {
+pub(super) async fn collection_state(
+    client: &Session,
+    name: &CollectionName,
+) -> Result<State, Error> {
     let select = format!(
         "SELECT sequence, last_id, count, bytes FROM {}._collections WHERE name = $1",
         client.schema
@@ -26,7 +29,7 @@ pub(super) async fn state(client: &Session, name: &CollectionName) -> Result<Sta
         .query_typed_opt(&select, &[(&name.as_str(), Type::TEXT)])
         .await
         .map_err(|error| collection_error(name, error))?
-        .ok_or_else(|| errors::no_collection(name))?;
+        .ok_or_else(|| errors::collection_not_found(name))?;
     let sequence = unsigned(&row, 0)?;
     let last_id = unsigned(&row, 1)?;
     Ok(State {
@@ -109,7 +112,7 @@ pub(super) async fn select(
 /// The error of a statement on `_collections`, which is missing before the first collection.
 pub(super) fn collection_error(name: &CollectionName, error: tokio_postgres::Error) -> Error {
     if is_missing(&error) {
-        return errors::no_collection(name);
+        return errors::collection_not_found(name);
     }
     error.into()
 }
@@ -149,7 +152,7 @@ pub(super) fn query_error(error: tokio_postgres::Error) -> Error {
     // The classes "data exception" and "program limit exceeded".
     let is_query_fault = |code: &SqlState| matches!(code.code().get(..2), Some("22" | "54"));
     match error.code() {
-        Some(_) if is_missing(&error) => errors::no_table(),
+        Some(_) if is_missing(&error) => errors::table_not_found(),
         Some(code) if *code == SqlState::QUERY_CANCELED => errors::timeout(),
         Some(code) if is_query_fault(code) => Error::Invalid(format!(
             "PostgreSQL cannot run the query: {}",

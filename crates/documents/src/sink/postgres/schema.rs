@@ -18,7 +18,7 @@ pub(super) struct Claim {
 }
 
 /// Reads the schema's claim. Returns `None` if the broker's tables do not exist.
-pub(super) async fn claim(db: &Session) -> Result<Option<Claim>, Error> {
+pub(super) async fn read_claim(db: &Session) -> Result<Option<Claim>, Error> {
     if !has_table(db, "_schema").await? {
         return Ok(None);
     }
@@ -42,7 +42,7 @@ pub(super) async fn claim(db: &Session) -> Result<Option<Claim>, Error> {
 }
 
 /// Records a claim in place of `before`, and adds its columns if they are missing.
-pub(super) async fn record(db: &Session, before: &Claim, claim: &Claim) -> Result<(), Error> {
+pub(super) async fn write_claim(db: &Session, before: &Claim, claim: &Claim) -> Result<(), Error> {
     let schema = &db.schema;
     if before.epoch.is_none() {
         db.batch_execute(&format!(
@@ -107,7 +107,7 @@ pub(super) async fn create(db: &Session) -> Result<(), Error> {
 ///
 /// Each step deletes one collection, because one transaction could not lock many tables. The last
 /// step deletes the broker's tables, and the schema unless it contains something else.
-pub(super) async fn remove_some(db: &Session) -> Result<bool, Error> {
+pub(super) async fn drop_step(db: &Session) -> Result<bool, Error> {
     let schema = &db.schema;
     if !has_table(db, "_schema").await? {
         return Ok(true);

@@ -72,7 +72,7 @@ fn authorities(file: &str) -> Result<Authorities, Error> {
         let certificates: Vec<_> = CertificateDer::pem_file_iter(file)
             .and_then(Iterator::collect)
             .map_err(|error| unreadable(&error))?;
-        Authorities::listed(certificates)
+        Authorities::from_certificates(certificates)
     };
     if authorities.is_empty() {
         return Err(unreadable(&"it contains no certificate"));

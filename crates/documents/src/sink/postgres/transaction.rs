@@ -8,11 +8,13 @@ use menzil_model::CollectionName;
 use tokio_postgres::types::{ToSql, Type};
 
 use super::connection::Connection;
-use super::owner::Intent;
+use super::owner::ClaimMode;
 use super::{CANCEL_TIMEOUT, Postgres, Role, WRITE_TIMEOUT, read, schema, write};
 use crate::Error;
 use crate::document::Row;
-use crate::sink::transaction::{Column, Database, EachRecord, Freeing, Record, Transaction, Work};
+use crate::sink::transaction::{
+    Column, Database, DeletionBody, Record, RecordCallback, Transaction, TransactionBody,
+};
 use crate::sink::trim::DOCUMENTS_MAX;
 use crate::sink::{Cursor, Dialect, Retention, SERIES_SCHEMA_VERSION};
 
@@ -23,8 +25,8 @@ struct OpenTransaction<'a> {
 }
 
 impl Database for Postgres {
-    fn run_read(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error> {
-        let mut lease = self.readers.lease(deadline)?;
+    fn run_read(&self, deadline: Instant, work: &mut TransactionBody<'_>) -> Result<(), Error> {
+        let mut lease = self.readers.acquire(deadline)?;
         let timeout = deadline.saturating_duration_since(Instant::now()) + CANCEL_TIMEOUT;
         let connect = || self.connect(Role::Reader);
         Self::with_connection(&mut lease.connection, connect, |connection| {
@@ -37,8 +39,8 @@ impl Database for Postgres {
         })
     }
 
-    fn run_write(&self, work: &mut Work<'_>) -> Result<(), Error> {
-        self.transaction(Intent::Use, |connection| {
+    fn run_write(&self, work: &mut TransactionBody<'_>) -> Result<(), Error> {
+        self.transaction(ClaimMode::Use, |connection| {
             work(&mut OpenTransaction {
                 connection,
                 timeout: 2 * WRITE_TIMEOUT,
@@ -46,7 +48,7 @@ impl Database for Postgres {
         })
     }
 
-    fn run_deletion(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
+    fn run_deletion(&self, work: &mut DeletionBody<'_>) -> Result<(), Error> {
         // Unlike with SQLite, a deletion is not retried with fewer rows.
         self.run_write(&mut |db| work(db, DOCUMENTS_MAX))
     }
@@ -76,7 +78,7 @@ impl Transaction for OpenTransaction<'_> {
         &mut self,
         sql: &str,
         keys: Option<&[&str]>,
-        each: &mut EachRecord<'_>,
+        each: &mut RecordCallback<'_>,
     ) -> Result<(), Error> {
         // With keys, the caller's statement ends with `WHERE column`.
         let comparison = if keys.is_some() { " = ANY ($1)" } else { "" };
@@ -117,7 +119,7 @@ impl Transaction for OpenTransaction<'_> {
         })
     }
 
-    fn mark_series(&mut self) -> Result<(), Error> {
+    fn upgrade_schema_for_series(&mut self) -> Result<(), Error> {
         let table = self.table("_schema");
         let mark = format!("UPDATE {table} SET version = {SERIES_SCHEMA_VERSION}");
         self.execute(&mark).map(drop)
@@ -125,7 +127,7 @@ impl Transaction for OpenTransaction<'_> {
 
     fn cursor(&mut self, name: &CollectionName) -> Result<Cursor, Error> {
         self.connection.run(self.timeout, async |db| {
-            Ok(read::state(db, name).await?.cursor)
+            Ok(read::collection_state(db, name).await?.cursor)
         })
     }
 

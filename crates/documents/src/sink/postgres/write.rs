@@ -13,7 +13,7 @@ use super::{read, schema};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::names::SERIES_STATE;
-use crate::sink::trim::{DOCUMENTS_MAX, Trim};
+use crate::sink::trim::{DOCUMENTS_MAX, TrimBatch};
 use crate::sink::{Cursor, Retention, errors, names};
 
 /// The signature, flags and extension length of binary `COPY`.
@@ -31,7 +31,7 @@ pub(super) async fn open_collection(
 ) -> Result<Cursor, Error> {
     let schema = &client.schema;
     let table = client.table(name);
-    let last_id = match read::state(client, name).await {
+    let last_id = match read::collection_state(client, name).await {
         Err(Error::NotFound(_)) => 0,
         // The table was dropped outside Menzil. The collection starts again, empty.
         Ok(state) if !schema::has_table(client, name.as_str()).await? => state.cursor.last_id,
@@ -54,7 +54,7 @@ pub(super) async fn open_collection(
             last_id,
         }),
         Err(error) if error.code() == Some(&SqlState::DUPLICATE_TABLE) => Err(
-            errors::foreign_table(name, &format!("PostgreSQL schema {schema}")),
+            errors::table_not_owned(name, &format!("PostgreSQL schema {schema}")),
         ),
         Err(error) => Err(error.into()),
     }
@@ -85,7 +85,7 @@ pub(super) async fn append(
         .map_err(|error| read::collection_error(name, error))?;
     if updated == 0 {
         // This reports a missing collection. Otherwise the cursor did not match.
-        read::state(client, name).await?;
+        read::collection_state(client, name).await?;
         return Err(errors::cursor_moved(name));
     }
     if !rows.is_empty() {
@@ -102,8 +102,8 @@ pub(super) async fn trim(
     retention: Retention,
     id_max: i64,
 ) -> Result<u64, Error> {
-    let state = read::state(client, name).await?;
-    let Some(mut trim) = Trim::new(retention, &state, DOCUMENTS_MAX, id_max) else {
+    let state = read::collection_state(client, name).await?;
+    let Some(mut trim) = TrimBatch::new(retention, &state, DOCUMENTS_MAX, id_max) else {
         return Ok(0);
     };
 

@@ -31,7 +31,7 @@ const ENTRY_BYTES: usize = ID_BYTES + 4;
 const CHUNK_BYTES: usize = 64 * ENTRY_BYTES;
 
 /// Checks the rows of one collection within one transaction.
-pub(super) struct Checker<'a> {
+pub(super) struct RowVerifier<'a> {
     db: &'a Connection,
     name: &'a CollectionName,
     /// The entries of the row of `_checksums` that was read last. They usually cover the next row
@@ -39,7 +39,7 @@ pub(super) struct Checker<'a> {
     chunk: Vec<u8>,
 }
 
-impl<'a> Checker<'a> {
+impl<'a> RowVerifier<'a> {
     pub(super) fn new(db: &'a Connection, name: &'a CollectionName) -> Self {
         Self {
             db,
@@ -111,7 +111,7 @@ pub(super) fn prune(db: &Connection, name: &CollectionName) -> Result<(), Error>
 }
 
 /// Calls `each` with the ids that have a checksum, until the table cannot be read any further.
-pub(super) fn each_id(
+pub(super) fn for_each_id(
     db: &Connection,
     name: &CollectionName,
     each: &mut dyn FnMut(u64),

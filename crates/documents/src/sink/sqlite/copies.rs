@@ -20,7 +20,7 @@ use super::{Sqlite, export, read, write};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::names::SERIES_STATE;
-use crate::sink::transaction::{Database, Freeing, Work};
+use crate::sink::transaction::{Database, DeletionBody, TransactionBody};
 use crate::sink::{Cursor, Removable, Sink, Store, errors, names};
 
 /// A page ends with the row that reaches this size.
@@ -167,7 +167,8 @@ impl Copies {
         self.sqlite()?.change(name, |db| {
             db.execute_batch(SCHEMA)?;
             let source = self.existing(db, name)?;
-            let (rows, is_last) = export::rows(db, name, after, source.cursor.last_id, PAGE_BYTES)?;
+            let (rows, is_last) =
+                export::read_row_range(db, name, after, source.cursor.last_id, PAGE_BYTES)?;
             Ok(Page {
                 source,
                 after,
@@ -200,7 +201,7 @@ impl Copies {
             self.existing(db, name)
         });
 
-        if stored.as_ref().is_err_and(errors::is_full) {
+        if stored.as_ref().is_err_and(errors::is_disk_full) {
             // The disk is full. Apply the source's deletions now, so that there may be space when
             // the page is sent again.
             let step = |db: &Transaction<'_>, rows_max| {
@@ -272,7 +273,7 @@ impl Copies {
     }
 
     fn sqlite(&self) -> Result<&Sqlite, Error> {
-        self.sink.as_sqlite().ok_or_else(errors::no_table)
+        self.sink.as_sqlite().ok_or_else(errors::table_not_found)
     }
 
     fn transaction<T>(
@@ -316,11 +317,11 @@ impl Copies {
 
     fn existing(&self, db: &Connection, name: &CollectionName) -> Result<CopyState, Error> {
         self.state(db, name)?
-            .ok_or_else(|| errors::no_collection(name))
+            .ok_or_else(|| errors::collection_not_found(name))
     }
 
     fn state(&self, db: &Connection, name: &CollectionName) -> Result<Option<CopyState>, Error> {
-        let Some(cursor) = write::state(db, name)?.map(|state| state.cursor) else {
+        let Some(cursor) = write::collection_state(db, name)?.map(|state| state.cursor) else {
             return Ok(None);
         };
         let table = names::table(name);
@@ -374,23 +375,23 @@ impl CopyDatabase<'_> {
 }
 
 impl Database for CopyDatabase<'_> {
-    fn run_read(&self, _: Instant, work: &mut Work<'_>) -> Result<(), Error> {
+    fn run_read(&self, _: Instant, work: &mut TransactionBody<'_>) -> Result<(), Error> {
         self.copies
             .sqlite()?
             .change(self.name, |db| work(&mut self.check(db)?))
     }
 
-    fn run_write(&self, work: &mut Work<'_>) -> Result<(), Error> {
+    fn run_write(&self, work: &mut TransactionBody<'_>) -> Result<(), Error> {
         self.copies.sqlite()?.inventory.reserve.ensure_allocated()?;
         // `run_read` also uses the connection that writes, and ignores the deadline.
         self.run_read(Instant::now(), work)
     }
 
-    fn run_deletion(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
+    fn run_deletion(&self, work: &mut DeletionBody<'_>) -> Result<(), Error> {
         let sqlite = self.copies.sqlite()?;
         let work = RefCell::new(work);
         if !sqlite.exists()? {
-            return Err(errors::no_table());
+            return Err(errors::table_not_found());
         }
         sqlite.write_even_if_full(|db, rows_max| work.borrow_mut()(&mut self.check(db)?, rows_max))
     }
@@ -455,7 +456,7 @@ fn delete(
         .query_map([], |row| row.get(0))?
         .collect::<Result<Vec<u64>, _>>()?;
     if !sizes.is_empty() {
-        write::subtract(db, name, sizes.len() as u64, sizes.iter().sum())?;
+        write::subtract_deleted_rows(db, name, sizes.len() as u64, sizes.iter().sum())?;
     }
     Ok(sizes.len())
 }

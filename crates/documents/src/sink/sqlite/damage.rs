@@ -46,7 +46,7 @@ impl Store {
 
     /// Writes the inventory if it is missing or damaged.
     pub fn store_inventory(&self) -> Result<(), Error> {
-        self.inventory.store()
+        self.inventory.ensure_written()
     }
 
     /// Whether the inventory lists any file.
@@ -99,11 +99,11 @@ impl CollectionFile {
     }
 
     /// Reads the whole file while it is in use. [`CollectionFile::damage`] then has the result.
-    pub fn check(&self) -> Result<(), Error> {
+    pub fn check_integrity(&self) -> Result<(), Error> {
         let sqlite = self.sqlite()?;
         let _files = sqlite.files.read();
         sqlite.check_writable()?;
-        sqlite.recording_damage(|| {
+        sqlite.run_and_record_damage(|| {
             let Some(mut db) = file::open_reader(&sqlite.path)? else {
                 return Ok(());
             };
@@ -129,12 +129,12 @@ impl CollectionFile {
     }
 
     /// Records the current state of a closed file in the inventory.
-    pub fn list(&self) -> Result<(), Error> {
+    pub fn record_in_inventory(&self) -> Result<(), Error> {
         let sqlite = self.sqlite()?;
-        let db = file::open_closed(&sqlite.path)?;
+        let db = file::open_offline(&sqlite.path)?;
         let entry = Entry {
-            commits: db.map_or(Ok(0), |db| file::commits(&db))?,
-            is_suspect: false,
+            commits: db.map_or(Ok(0), |db| file::read_commit_count(&db))?,
+            needs_integrity_check: false,
             is_fetching: sqlite.is_fetching(),
         };
         sqlite.inventory.reset(&sqlite.name, entry)
@@ -143,7 +143,7 @@ impl CollectionFile {
     /// Deletes a closed file if it has no collections.
     pub fn remove_if_empty(&self) -> Result<(), Error> {
         let sqlite = self.sqlite()?;
-        let collections = match file::open_closed(&sqlite.path)? {
+        let collections = match file::open_offline(&sqlite.path)? {
             Some(db) => read::collections(&db)?,
             None => Vec::new(),
         };
@@ -154,10 +154,10 @@ impl CollectionFile {
     }
 
     /// Sets the file of a cluster member aside, so that it gets a new copy.
-    pub fn fetch_again(&self) -> Result<(), Error> {
+    pub fn quarantine_for_refetch(&self) -> Result<(), Error> {
         let sqlite = self.sqlite()?;
         sqlite.while_closed(&|| true, || {
-            let quarantined = file::quarantined(&sqlite.path, 0);
+            let quarantined = file::quarantine_path(&sqlite.path, 0);
             // If a fetch was already under way, keep the file that was quarantined first. It has
             // more documents than its unfinished replacement.
             if !(sqlite.is_fetching() && file::exists(&quarantined)?) {
@@ -177,9 +177,9 @@ impl CollectionFile {
     pub fn repair(&self) -> Result<Vec<String>, Error> {
         let sqlite = self.sqlite()?;
         let path = &sqlite.path;
-        let quarantined = file::quarantined(&sqlite.path, 0);
+        let quarantined = file::quarantine_path(&sqlite.path, 0);
         let count_documents = || {
-            let Some(mut db) = file::open_closed(path)? else {
+            let Some(mut db) = file::open_offline(path)? else {
                 return Ok(0);
             };
             let includes_structure = true;
@@ -201,26 +201,26 @@ impl CollectionFile {
             Err(error) => return Err(error),
         };
         sqlite.inventory.reset(&sqlite.name, Entry::default())?;
-        self.list()?;
-        sqlite.inventory.store()?;
+        self.record_in_inventory()?;
+        sqlite.inventory.ensure_written()?;
         Ok(report)
     }
 
     fn sqlite(&self) -> Result<&Sqlite, Error> {
-        self.0.as_sqlite().ok_or_else(errors::no_table)
+        self.0.as_sqlite().ok_or_else(errors::table_not_found)
     }
 }
 
 impl Sqlite {
     /// Runs `work`. If its error reports damage, records that in the inventory and adds the file's
     /// name to the error.
-    pub(super) fn recording_damage<T>(
+    pub(super) fn run_and_record_damage<T>(
         &self,
         work: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
         work().map_err(|error| match errors::as_damage(&error) {
             Some(reason) => {
-                self.inventory.note_damage(&self.name, reason);
+                self.inventory.record_damage(&self.name, reason);
                 errors::damaged_file(&self.describe(reason))
             }
             None => error,
@@ -228,10 +228,10 @@ impl Sqlite {
     }
 
     /// Fails if the file is missing. The caller keeps it from being removed meanwhile.
-    pub(super) fn check_present(&self) -> Result<(), Error> {
-        self.recording_damage(|| {
+    pub(super) fn check_file_exists(&self) -> Result<(), Error> {
+        self.run_and_record_damage(|| {
             if self.inventory.entry(&self.name).commits > 0 && !file::exists(&self.path)? {
-                return Err(errors::damage(MISSING));
+                return Err(errors::damage_detected(MISSING));
             }
             Ok(())
         })
@@ -240,7 +240,7 @@ impl Sqlite {
     /// Fails if the file is missing or known to be damaged.
     pub(super) fn check_writable(&self) -> Result<(), Error> {
         self.check_undamaged()?;
-        self.check_present()
+        self.check_file_exists()
     }
 
     pub(super) fn check_undamaged(&self) -> Result<(), Error> {
@@ -253,9 +253,9 @@ impl Sqlite {
     /// Fails if a read could miss documents.
     pub(super) fn check_complete(&self) -> Result<(), Error> {
         if self.is_fetching() {
-            return Err(errors::fetching());
+            return Err(errors::fetch_in_progress());
         }
-        self.check_present()
+        self.check_file_exists()
     }
 
     pub(super) fn is_fetching(&self) -> bool {
@@ -268,20 +268,20 @@ impl Sqlite {
         if self.is_fetching() {
             self.inventory
                 .update(&self.name, |entry| entry.is_fetching = false)?;
-            file::remove(&file::quarantined(&self.path, 0))?;
+            file::remove(&file::quarantine_path(&self.path, 0))?;
         }
         Ok(())
     }
 
-    /// Ends a running [`CollectionFile::check`], which would delay a deletion or a checkpoint.
-    pub(super) fn interrupt_check(&self) {
+    /// Ends a running [`CollectionFile::check_integrity`], which would delay a deletion or a checkpoint.
+    pub(super) fn interrupt_integrity_check(&self) {
         self.interruptions.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Fails if a file has fewer commits than it had.
-    pub(super) fn check_commits(&self, commits: u64) -> Result<(), Error> {
+    pub(super) fn check_commit_count(&self, commits: u64) -> Result<(), Error> {
         if commits < self.inventory.entry(&self.name).commits {
-            return Err(errors::damage(
+            return Err(errors::damage_detected(
                 "lacks its latest writes: its -wal file was deleted or damaged, or it is an older \
                  copy",
             ));
@@ -292,15 +292,15 @@ impl Sqlite {
     fn inspect(&self, is_thorough: bool) -> Result<(), Error> {
         let entry = self.inventory.entry(&self.name);
         if entry.commits > 0 && !file::exists(&self.path)? {
-            return Err(errors::damage(MISSING));
+            return Err(errors::damage_detected(MISSING));
         }
-        let Some(mut db) = file::open_closed(&self.path)? else {
+        let Some(mut db) = file::open_offline(&self.path)? else {
             // A file without tables has no commits, which is damage if the inventory expects some.
-            return self.check_commits(0);
+            return self.check_commit_count(0);
         };
-        self.check_commits(file::commits(&db)?)?;
+        self.check_commit_count(file::read_commit_count(&db)?)?;
         read::collections(&db)?;
-        if is_thorough || entry.is_suspect {
+        if is_thorough || entry.needs_integrity_check {
             let includes_structure = true;
             check(&mut db, includes_structure)?;
         }
@@ -337,7 +337,7 @@ fn offline_damage(error: &Error) -> Option<String> {
 fn check(db: &mut Connection, includes_structure: bool) -> Result<(), Error> {
     for collection in read::collections(db)? {
         let mut after = 0;
-        while let Some((_, rows)) = export::page(db, &collection.name, after)?
+        while let Some((_, rows)) = export::read_page(db, &collection.name, after)?
             && let Some(last) = rows.last()
         {
             after = last.id;
@@ -347,7 +347,7 @@ fn check(db: &mut Connection, includes_structure: bool) -> Result<(), Error> {
         let verdict: String = db.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
         if verdict != "ok" {
             let problem = verdict.lines().last().unwrap_or_default();
-            return Err(errors::damage(&format!("is damaged: {problem}")));
+            return Err(errors::damage_detected(&format!("is damaged: {problem}")));
         }
     }
     Ok(())

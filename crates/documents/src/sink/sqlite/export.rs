@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use menzil_model::CollectionName;
 use rusqlite::{Connection, OptionalExtension};
 
-use super::checksums::Checker;
+use super::checksums::RowVerifier;
 use super::{message, read};
 use crate::Error;
 use crate::document::Row;
@@ -50,14 +50,14 @@ impl Store {
             return Ok(None);
         };
         let deadline = Instant::now() + READ_TIMEOUT;
-        let page = sqlite.read(deadline, |connection| page(connection, name, after))?;
+        let page = sqlite.read(deadline, |connection| read_page(connection, name, after))?;
         Ok(page.flatten())
     }
 }
 
 /// Reads a collection's cursor and the next batch of rows after the id `after`, in one transaction.
 /// Returns `None` if the collection does not exist.
-pub(super) fn page(
+pub(super) fn read_page(
     connection: &mut Connection,
     name: &CollectionName,
     after: u64,
@@ -68,13 +68,13 @@ pub(super) fn page(
     let Some((sequence, last_id)) = cursor.optional()? else {
         return Ok(None);
     };
-    let (rows, _) = rows(&db, name, after, i64::MAX.cast_unsigned(), PAGE_BYTES)?;
+    let (rows, _) = read_row_range(&db, name, after, i64::MAX.cast_unsigned(), PAGE_BYTES)?;
     Ok(Some((Cursor { sequence, last_id }, rows)))
 }
 
 /// Reads the rows whose ids are above `after` and at most `last`, up to the one that reaches
 /// `page_bytes`. Also returns whether the end of the range was reached. Fails at a damaged row.
-pub(super) fn rows(
+pub(super) fn read_row_range(
     db: &Connection,
     name: &CollectionName,
     after: u64,
@@ -87,7 +87,7 @@ pub(super) fn rows(
         Err(error) if is_unreadable(&error) => message(&error),
         Err(error) => return Err(error.into()),
     };
-    Err(errors::damage(&format!(
+    Err(errors::damage_detected(&format!(
         "is damaged in collection {name}: {reason}"
     )))
 }
@@ -116,7 +116,7 @@ fn read_rows(
         names::table(name)
     ))?;
     let mut found = select.query([after, last])?;
-    let mut checker = Checker::new(db, name);
+    let mut checker = RowVerifier::new(db, name);
     let mut rows = Vec::new();
     let mut bytes = 0;
     let mut previous = after;

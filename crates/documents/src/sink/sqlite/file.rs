@@ -86,7 +86,7 @@ pub(super) struct Usage {
 impl Writer {
     pub(super) fn open(path: &Path) -> Result<Self, Error> {
         if !exists(path)? {
-            create(path).map_err(|error| failed("create", path, &error))?;
+            create(path).map_err(|error| io_error("create", path, &error))?;
         }
         let (connection, version) = open(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
         if version == 0 {
@@ -99,7 +99,7 @@ impl Writer {
         let wal = with_suffix(path, "-wal");
         if let Ok(file) = File::open(&wal) {
             file.sync_data()
-                .map_err(|error| failed("sync", &wal, &error))?;
+                .map_err(|error| io_error("sync", &wal, &error))?;
         }
 
         if !has_commits(&connection)? {
@@ -109,11 +109,11 @@ impl Writer {
                 checksums::SCHEMA
             ))?;
         }
-        let commits = commits(&connection)?;
+        let commits = read_commit_count(&connection)?;
         let file = File::options()
             .write(true)
             .open(path)
-            .map_err(|error| failed("open", path, &error))?;
+            .map_err(|error| io_error("open", path, &error))?;
         Ok(Self {
             connection,
             file,
@@ -142,7 +142,7 @@ impl Writer {
             let grown = read_pragma(&db, "page_count")?;
             if grown > pages {
                 allocate(&self.file, grown * read_pragma(&db, "page_size")?)
-                    .map_err(|error| failed("extend", &self.path, &error))?;
+                    .map_err(|error| io_error("extend", &self.path, &error))?;
             }
         }
 
@@ -165,7 +165,7 @@ impl Writer {
     }
 
     /// Moves the log's pages to the database and truncates both, unless a read lasts too long.
-    pub(super) fn empty_wal(&self) -> Result<(), Error> {
+    pub(super) fn truncate_wal(&self) -> Result<(), Error> {
         Ok(self
             .connection
             .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
@@ -192,7 +192,7 @@ impl Writer {
         if disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) / 2 > used) {
             self.connection
                 .execute_batch("PRAGMA auto_vacuum = INCREMENTAL; VACUUM")?;
-            self.empty_wal()?;
+            self.truncate_wal()?;
         }
         Ok(())
     }
@@ -202,14 +202,16 @@ impl Writer {
         let inode = |metadata: io::Result<fs::Metadata>| match metadata {
             Ok(metadata) => Ok(Some(metadata.ino())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed("read", &self.path, &error)),
+            Err(error) => Err(io_error("read", &self.path, &error)),
         };
         if inode(fs::metadata(&self.path))? != inode(self.file.metadata())? {
-            Err(errors::damage(
+            Err(errors::damage_detected(
                 "was deleted or replaced while it was in use",
             ))
         } else if !exists(&self.wal)? {
-            Err(errors::damage("has lost its -wal file while it was in use"))
+            Err(errors::damage_detected(
+                "has lost its -wal file while it was in use",
+            ))
         } else {
             Ok(())
         }
@@ -223,7 +225,7 @@ impl Writer {
         self.wal_bytes_kept = self.wal_bytes_kept.min(bytes);
         if bytes > self.wal_bytes_kept + WAL_BYTES_MAX {
             // The transaction has committed, so a failure here is not its failure.
-            let _ = self.empty_wal();
+            let _ = self.truncate_wal();
             self.wal_bytes_kept = size();
         }
     }
@@ -240,7 +242,7 @@ pub(super) fn open_reader(path: &Path) -> Result<Option<Connection>, Error> {
 
 /// Opens a file that nothing else has open, and changes neither it nor its log. Returns `None` if
 /// the file or its tables do not exist.
-pub(super) fn open_closed(path: &Path) -> Result<Option<Connection>, Error> {
+pub(super) fn open_offline(path: &Path) -> Result<Option<Connection>, Error> {
     let Some(db) = open_unlocked(path)? else {
         return Ok(None);
     };
@@ -250,7 +252,7 @@ pub(super) fn open_closed(path: &Path) -> Result<Option<Connection>, Error> {
     Ok((version > 0).then_some(db))
 }
 
-/// Like [`open_closed`], for a file that may be truncated.
+/// Like [`open_offline`], for a file that may be truncated.
 pub(super) fn open_damaged(path: &Path) -> Result<Option<Connection>, Error> {
     let db = open_unlocked(path)?;
     if let Some(db) = &db {
@@ -261,7 +263,7 @@ pub(super) fn open_damaged(path: &Path) -> Result<Option<Connection>, Error> {
 }
 
 fn open_unlocked(path: &Path) -> Result<Option<Connection>, Error> {
-    let read_error = |error| failed("read", path, &error);
+    let read_error = |error| io_error("read", path, &error);
     // SQLite would delete the log of an empty file.
     if !exists(path)? || fs::metadata(path).map_err(read_error)?.len() == 0 {
         return Ok(None);
@@ -289,7 +291,7 @@ fn open_unlocked(path: &Path) -> Result<Option<Connection>, Error> {
 }
 
 /// The number that [`Writer::commits`] has reached in a file.
-pub(super) fn commits(db: &Connection) -> Result<u64, Error> {
+pub(super) fn read_commit_count(db: &Connection) -> Result<u64, Error> {
     if !has_commits(db)? {
         // This is the count with which the table will be created.
         return Ok(1);
@@ -298,7 +300,7 @@ pub(super) fn commits(db: &Connection) -> Result<u64, Error> {
 }
 
 /// The name of a damaged file that is set aside.
-pub(super) fn quarantined(path: &Path, number: u32) -> PathBuf {
+pub(super) fn quarantine_path(path: &Path, number: u32) -> PathBuf {
     with_suffix(path, &format!(".damaged-{number}"))
 }
 
@@ -310,7 +312,7 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
         if let Err(error) = fs::rename(&from, &to).and_then(|()| sync_parent(&to))
             && error.kind() != ErrorKind::NotFound
         {
-            return Err(failed("rename", &from, &error));
+            return Err(io_error("rename", &from, &error));
         }
     }
     // Delete the `-shm` file that remains under the old name.
@@ -346,7 +348,7 @@ pub(super) fn open_empty() -> Result<Connection, Error> {
 
 pub(super) fn exists(path: &Path) -> Result<bool, Error> {
     path.try_exists()
-        .map_err(|error| failed("read", path, &error))
+        .map_err(|error| io_error("read", path, &error))
 }
 
 /// Deletes a database with its log. The database goes first, because SQLite discards a log that it
@@ -357,7 +359,7 @@ pub(super) fn remove(path: &Path) -> Result<(), Error> {
         if let Err(error) = fs::remove_file(&file).and_then(|()| sync_parent(&file))
             && error.kind() != ErrorKind::NotFound
         {
-            return Err(failed("delete", &file, &error));
+            return Err(io_error("delete", &file, &error));
         }
     }
     Ok(())
@@ -380,7 +382,7 @@ fn open(path: &Path, flags: OpenFlags) -> Result<(Connection, i32), Error> {
 
 fn open_error(path: &Path, error: rusqlite::Error) -> Error {
     if error.sqlite_error_code() == Some(rusqlite::ErrorCode::CannotOpen) {
-        return failed("open", path, &io::Error::other(error));
+        return io_error("open", path, &io::Error::other(error));
     }
     error.into()
 }
@@ -423,12 +425,12 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-pub(super) fn failed(action: &str, path: &Path, error: &io::Error) -> Error {
+pub(super) fn io_error(action: &str, path: &Path, error: &io::Error) -> Error {
     if matches!(
         error.kind(),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded
     ) {
-        return errors::full();
+        return errors::disk_full();
     }
     Error::Unavailable(format!("cannot {action} {}: {error}", path.display()))
 }

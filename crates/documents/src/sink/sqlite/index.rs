@@ -4,7 +4,7 @@ use menzil_model::CollectionName;
 use rusqlite::Connection;
 use sea_query::{SimpleExpr, SqliteQueryBuilder};
 
-use super::write::existing;
+use super::write::require_collection;
 use crate::Error;
 use crate::sink::{errors, names};
 
@@ -16,13 +16,13 @@ pub(super) fn create(
     key: &SimpleExpr,
 ) -> Result<bool, Error> {
     // This fails if the collection does not exist.
-    existing(db, name)?;
+    require_collection(db, name)?;
     let insert = "INSERT OR IGNORE INTO _indexes VALUES (?1, ?2)";
     let is_new = db.execute(insert, [name.as_str(), path])? > 0;
     if is_new {
         let table = names::table(name);
         let index = names::path_index(name, path);
-        let key = names::key(key, SqliteQueryBuilder);
+        let key = names::index_expression_sql(key, SqliteQueryBuilder);
         db.execute(&format!("CREATE INDEX {index} ON {table} ({key})"), [])?;
     }
     if matches!(path, "_topic" | "_routing_key") {
@@ -32,10 +32,10 @@ pub(super) fn create(
 }
 
 pub(super) fn remove(db: &Connection, name: &CollectionName, path: &str) -> Result<(), Error> {
-    existing(db, name)?;
+    require_collection(db, name)?;
     let delete = "DELETE FROM _indexes WHERE collection = ?1 AND path = ?2";
     if db.execute(delete, [name.as_str(), path])? == 0 {
-        return Err(errors::no_index(name, path));
+        return Err(errors::index_not_found(name, path));
     }
     db.execute_batch(&format!(
         "DROP INDEX IF EXISTS {}",

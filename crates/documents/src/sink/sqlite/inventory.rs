@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use super::file::{failed, sync_parent};
-use super::reserve::Reserve;
+use super::file::{io_error, sync_parent};
+use super::reserve::DiskReserve;
 use crate::Error;
 
 const SLOT_BYTES: usize = 128;
@@ -34,7 +34,7 @@ pub(in crate::sink) struct Inventory {
     path: Option<PathBuf>,
     state: Mutex<State>,
     /// The disk space that all files share for deletions on a full disk.
-    pub(super) reserve: Reserve,
+    pub(super) reserve: DiskReserve,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(super) struct Entry {
     /// The number of commits that the file must have, or 0 if it need not exist.
     pub(super) commits: u64,
     /// Damage was found, so the next start reads all of the file.
-    pub(super) is_suspect: bool,
+    pub(super) needs_integrity_check: bool,
     /// The file replaces one that was lost, and lacks documents that other nodes have.
     pub(super) is_fetching: bool,
 }
@@ -65,7 +65,7 @@ impl Inventory {
         let path = data_dir.join("collections-inventory");
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            bytes => bytes.map_err(|error| failed("read", &path, &error))?,
+            bytes => bytes.map_err(|error| io_error("read", &path, &error))?,
         };
         let mut state = State {
             slots: bytes.len().div_ceil(SLOT_BYTES),
@@ -85,7 +85,7 @@ impl Inventory {
         Ok(Self {
             path: Some(path),
             state: Mutex::new(state),
-            reserve: Reserve::new(data_dir.join("collections-reserve")),
+            reserve: DiskReserve::new(data_dir.join("collections-reserve")),
         })
     }
 
@@ -136,7 +136,7 @@ impl Inventory {
     }
 
     /// Writes the list if it is missing or damaged.
-    pub(in crate::sink) fn store(&self) -> Result<(), Error> {
+    pub(in crate::sink) fn ensure_written(&self) -> Result<(), Error> {
         let written = self.write(&mut self.state.lock(), None);
         self.sync(written)
     }
@@ -146,14 +146,14 @@ impl Inventory {
     }
 
     /// Records that a file is damaged. Only the first reason is kept.
-    pub(super) fn note_damage(&self, name: &str, reason: &str) {
+    pub(super) fn record_damage(&self, name: &str, reason: &str) {
         self.state
             .lock()
             .damage
             .entry(name.to_owned())
             .or_insert_with(|| reason.to_owned());
         // If the mark cannot be stored, the damage is found again after the next start.
-        let _ = self.update(name, |entry| entry.is_suspect = true);
+        let _ = self.update(name, |entry| entry.needs_integrity_check = true);
     }
 
     /// Replaces the entry of a file that was deleted or replaced, and forgets its damage.
@@ -197,7 +197,7 @@ impl Inventory {
             .and_then(|file| file.map_or(Ok(()), |file| file.sync_data()))
             .map_err(|error| {
                 self.state.lock().is_stored = false;
-                failed(
+                io_error(
                     "write",
                     self.path.as_deref().unwrap_or_else(|| Path::new("")),
                     &error,
@@ -222,7 +222,7 @@ impl State {
 
 fn encode(name: &str, entry: Entry) -> Vec<u8> {
     let mut flags = 0;
-    if entry.is_suspect {
+    if entry.needs_integrity_check {
         flags |= FLAG_SUSPECT;
     }
     if entry.is_fetching {
@@ -249,7 +249,7 @@ fn decode(slot: &[u8]) -> Option<(&str, Entry)> {
     let (flags, name) = rest.split_first()?;
     let entry = Entry {
         commits: u64::from_le_bytes(*commits),
-        is_suspect: flags & FLAG_SUSPECT != 0,
+        needs_integrity_check: flags & FLAG_SUSPECT != 0,
         is_fetching: flags & FLAG_FETCHING != 0,
     };
     let name = str::from_utf8(name).ok()?.trim_end_matches('\0');

@@ -71,10 +71,10 @@ fn parameter(value: Value) -> Result<Parameter, Error> {
 fn query_error(error: rusqlite::Error) -> Error {
     let text = message(&error);
     if text.starts_with("no such table") {
-        errors::no_table()
+        errors::table_not_found()
     } else if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) {
         errors::timeout()
-    } else if is_query_fault(&error) {
+    } else if is_statement_error(&error) {
         Error::Invalid(format!("SQLite cannot run the query: {text}"))
     } else {
         error.into()
@@ -82,7 +82,7 @@ fn query_error(error: rusqlite::Error) -> Error {
 }
 
 /// Whether the statement is at fault, and not the file or the disk.
-pub(super) fn is_query_fault(error: &rusqlite::Error) -> bool {
+pub(super) fn is_statement_error(error: &rusqlite::Error) -> bool {
     use ErrorCode::{OutOfMemory, TooBig, TypeMismatch, Unknown};
     let code = error.sqlite_error_code();
     matches!(

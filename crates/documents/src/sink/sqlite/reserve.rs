@@ -10,19 +10,19 @@ use std::path::PathBuf;
 
 use parking_lot::Mutex;
 
-use super::file::failed;
+use super::file::io_error;
 use crate::Error;
 
 pub(super) const RESERVE_BYTES: u64 = 2 << 20;
 
 #[derive(Default)]
-pub(super) struct Reserve {
+pub(super) struct DiskReserve {
     /// The reserve's file, or `None` for a store without a reserve.
     path: Option<PathBuf>,
     is_allocated: Mutex<bool>,
 }
 
-impl Reserve {
+impl DiskReserve {
     pub(super) fn new(path: PathBuf) -> Self {
         Self {
             path: Some(path),
@@ -41,7 +41,7 @@ impl Reserve {
                 .open(path);
             if let Err(error) = file.and_then(|file| allocate(&file, RESERVE_BYTES)) {
                 let _ = fs::remove_file(path);
-                return Err(failed("create", path, &error));
+                return Err(io_error("create", path, &error));
             }
         }
         *is_allocated = true;

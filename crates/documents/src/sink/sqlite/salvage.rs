@@ -34,7 +34,7 @@ pub(super) fn run(source: &Path, target: &Path) -> Result<Vec<String>, Error> {
             report.extend(writer.transaction(|new| copy_series(&damaged, new, &name))?);
         }
     }
-    writer.empty_wal()?;
+    writer.truncate_wal()?;
     drop(writer);
     if report.is_empty() {
         report.push("no collection could be read".to_owned());
@@ -42,10 +42,10 @@ pub(super) fn run(source: &Path, target: &Path) -> Result<Vec<String>, Error> {
 
     // Number 0 is for a file that a cluster member is fetching again.
     let mut number = 1;
-    while file::exists(&file::quarantined(target, number))? {
+    while file::exists(&file::quarantine_path(target, number))? {
         number += 1;
     }
-    let quarantined = file::quarantined(target, number);
+    let quarantined = file::quarantine_path(target, number);
     file::rename(target, &quarantined)?;
     file::rename(&temporary, target)?;
     let damaged = if source == target {
@@ -72,7 +72,7 @@ fn copy_collection(
     writer: &mut Writer,
     name: &CollectionName,
 ) -> Result<String, Error> {
-    let state = write::state(damaged, name).ok().flatten();
+    let state = write::collection_state(damaged, name).ok().flatten();
     let start = writer.transaction(|new| write::open_collection(new, name))?;
     let ids = ids(damaged, name);
     let mut kept = 0;
@@ -83,10 +83,11 @@ fn copy_collection(
             let mut bytes = 0;
             for id in batch {
                 // Read each row separately, so that damage loses only that row.
-                let (found, _) = match export::rows(damaged, name, id - 1, *id, usize::MAX) {
-                    Err(error) if errors::as_damage(&error).is_some() => continue,
-                    result => result?,
-                };
+                let (found, _) =
+                    match export::read_row_range(damaged, name, id - 1, *id, usize::MAX) {
+                        Err(error) if errors::as_damage(&error).is_some() => continue,
+                        result => result?,
+                    };
                 kept += found.len();
                 bytes += found.iter().map(|row| row.doc.len()).sum::<usize>();
                 rows.extend(found);
@@ -219,7 +220,7 @@ fn ids(damaged: &Connection, name: &CollectionName) -> Vec<u64> {
         let _ = scan("NOT INDEXED ORDER BY id DESC");
         let _ = scan(&format!("INDEXED BY {index} ORDER BY received_at"))
             .or_else(|_| scan(&format!("INDEXED BY {index} ORDER BY received_at DESC")));
-        let _ = checksums::each_id(damaged, name, &mut |id| ids.push(id));
+        let _ = checksums::for_each_id(damaged, name, &mut |id| ids.push(id));
     }
     ids.retain(|id| (1..=i64::MAX.cast_unsigned()).contains(id));
     ids.sort_unstable();

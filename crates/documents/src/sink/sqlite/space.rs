@@ -36,7 +36,9 @@ impl Sqlite {
         let mut rows_max = DOCUMENTS_MAX;
         loop {
             match self.write(|transaction| change(transaction, rows_max)) {
-                Err(error) if errors::is_full(&error) && rows_max > 1 => self.give_reserve_to_wal(),
+                Err(error) if errors::is_disk_full(&error) && rows_max > 1 => {
+                    self.give_reserve_to_wal()
+                }
                 outcome => return outcome,
             }
             rows_max /= 4;
@@ -55,7 +57,7 @@ impl Sqlite {
         };
         // Each step returns whether it was the last. `rows_max` is reduced only on a full disk.
         let step = |db: &Transaction<'_>, rows_max: u64| {
-            if write::state(db, name)?.is_none() || !condition(db)? {
+            if write::collection_state(db, name)?.is_none() || !condition(db)? {
                 return Ok(true);
             }
             if rows_max < DOCUMENTS_MAX
@@ -74,7 +76,7 @@ impl Sqlite {
     /// Releases some unused space, and returns whether more can be released at once.
     pub(super) fn shrink(&self, is_disk_low: bool) -> Result<bool, Error> {
         let usage = match self.writer.try_lock_for(WRITER_TIMEOUT).as_deref() {
-            Some(Some(writer)) => self.recording_damage(|| writer.usage())?,
+            Some(Some(writer)) => self.run_and_record_damage(|| writer.usage())?,
             // The file is not open, or its writer is busy.
             Some(None) | None => return Ok(false),
         };
@@ -101,8 +103,8 @@ impl Sqlite {
                 Ok(true)
             })
         } else if let Some(writer) = &mut *self.writer.lock() {
-            self.recording_damage(|| {
-                writer.empty_wal()?;
+            self.run_and_record_damage(|| {
+                writer.truncate_wal()?;
                 if is_sparse {
                     writer.rebuild(&usage)
                 } else {
@@ -119,7 +121,7 @@ impl Sqlite {
 
     /// Lets the next transaction use all of the write-ahead log, and gives the reserve to that log.
     fn give_reserve_to_wal(&self) {
-        self.interrupt_check();
+        self.interrupt_integrity_check();
         self.is_shrinking.store(true, Ordering::Relaxed);
         let writer = self.writer.lock();
         self.inventory.reserve.release();

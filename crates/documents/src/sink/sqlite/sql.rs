@@ -20,7 +20,7 @@ use self::access::Access;
 use self::temporary::TemporaryFiles;
 use super::{file, message, read};
 use crate::Error;
-use crate::control::{Control, Memory};
+use crate::control::{MemoryReservation, QueryControl};
 use crate::sink::SqlResult;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,7 +92,7 @@ pub(super) fn run(
     costly::register(&db, originals)?;
 
     let interruption = supervise(&mut db, deadline, readable_bytes)?;
-    access.enforce(&mut db)?;
+    access.install_authorizer(&mut db)?;
     let calls_max = CALL_BYTES_MAX / i64::from(value_bytes_max);
     execute(&db, query, &access, may_read, calls_max).map_err(|error| {
         // SQLite's errors for a denial or an interruption are generic, so prefer the recorded
@@ -130,7 +130,7 @@ fn supervise(
         db.execute_batch("PRAGMA temp_store = MEMORY")?;
     }
 
-    let control = Control::current();
+    let control = QueryControl::current();
     let mut files_due = Instant::now();
     let mut check = move || {
         let now = Instant::now();
@@ -152,7 +152,7 @@ fn supervise(
                 )));
             }
         }
-        control.check()
+        control.check_not_stopped()
     };
 
     let reason = Arc::new(OnceLock::new());
@@ -180,7 +180,7 @@ fn hide_absence(
     if may_read(&table.parse().ok()?) {
         return None;
     }
-    Some(access::denied(&table.to_ascii_lowercase()))
+    Some(access::access_denied(&table.to_ascii_lowercase()))
 }
 
 fn execute(
@@ -208,7 +208,7 @@ fn execute(
 
     let columns: Vec<_> = statement.column_names().map(str::to_owned).collect();
     let mut rows = Vec::new();
-    let mut memory = Memory::new();
+    let mut memory = MemoryReservation::new();
     let mut cursor = statement.query([]).map_err(user_error)?;
     while let Some(row) = cursor.next().map_err(user_error)? {
         if rows.len() == ROWS_MAX {
@@ -223,7 +223,11 @@ fn execute(
 }
 
 /// Converts a value and adds its size to `memory`.
-fn cell(db: &Connection, value: ValueRef<'_>, memory: &mut Memory) -> Result<Value, Error> {
+fn cell(
+    db: &Connection,
+    value: ValueRef<'_>,
+    memory: &mut MemoryReservation,
+) -> Result<Value, Error> {
     reserve(
         memory,
         size_of::<Value>() + value.as_bytes().map_or(0, <[u8]>::len),
@@ -253,7 +257,7 @@ fn from_jsonb(db: &Connection, blob: &[u8]) -> rusqlite::Result<Option<String>> 
         .query_one([blob], |row| row.get(0))
 }
 
-fn reserve(memory: &mut Memory, bytes: usize) -> Result<(), Error> {
+fn reserve(memory: &mut MemoryReservation, bytes: usize) -> Result<(), Error> {
     if memory.bytes() + bytes as u64 > RESULT_BYTES_MAX {
         return Err(Error::Invalid(format!(
             "the result needs more than {} MiB: select fewer columns or add a LIMIT clause",
@@ -269,7 +273,7 @@ fn statement_error(error: rusqlite::Error) -> Error {
         rusqlite::Error::Empty | rusqlite::Error::MultipleStatement
     ) {
         access::not_a_select()
-    } else if read::is_query_fault(&error) {
+    } else if read::is_statement_error(&error) {
         let text = message(&error);
         let advice = ADVICE
             .iter()

@@ -9,23 +9,25 @@ use rusqlite::{Connection, ErrorCode};
 use super::{Sqlite, write};
 use crate::Error;
 use crate::document::Row;
-use crate::sink::transaction::{Column, Database, EachRecord, Freeing, Record, Transaction, Work};
+use crate::sink::transaction::{
+    Column, Database, DeletionBody, Record, RecordCallback, Transaction, TransactionBody,
+};
 use crate::sink::{Cursor, Dialect, Retention, SERIES_SCHEMA_VERSION, errors};
 
 pub(super) struct OpenTransaction<'a>(pub(super) &'a Connection);
 
 impl Database for Sqlite {
-    fn run_read(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error> {
+    fn run_read(&self, deadline: Instant, work: &mut TransactionBody<'_>) -> Result<(), Error> {
         self.check_undamaged()?;
         let outcome = self.read(deadline, |db| {
             work(&mut OpenTransaction(&*db.transaction()?))
         })?;
-        outcome.ok_or_else(errors::no_table)
+        outcome.ok_or_else(errors::table_not_found)
     }
 
-    fn run_write(&self, work: &mut Work<'_>) -> Result<(), Error> {
+    fn run_write(&self, work: &mut TransactionBody<'_>) -> Result<(), Error> {
         if !self.exists()? {
-            return Err(errors::no_table());
+            return Err(errors::table_not_found());
         }
         self.write(|db| {
             // Nothing may be added unless space is set aside for deletions on a full disk.
@@ -34,9 +36,9 @@ impl Database for Sqlite {
         })
     }
 
-    fn run_deletion(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
+    fn run_deletion(&self, work: &mut DeletionBody<'_>) -> Result<(), Error> {
         if !self.exists()? {
-            return Err(errors::no_table());
+            return Err(errors::table_not_found());
         }
         // The retry loop takes an `Fn`, but `work` is an `FnMut`.
         let work = RefCell::new(work);
@@ -67,7 +69,7 @@ impl Transaction for OpenTransaction<'_> {
         &mut self,
         sql: &str,
         keys: Option<&[&str]>,
-        each: &mut EachRecord<'_>,
+        each: &mut RecordCallback<'_>,
     ) -> Result<(), Error> {
         // With keys, the caller's statement ends with `WHERE column`.
         let comparison = if keys.is_some() { " = ?1" } else { "" };
@@ -113,13 +115,13 @@ impl Transaction for OpenTransaction<'_> {
         Ok(())
     }
 
-    fn mark_series(&mut self) -> Result<(), Error> {
+    fn upgrade_schema_for_series(&mut self) -> Result<(), Error> {
         let mark = format!("PRAGMA user_version = {SERIES_SCHEMA_VERSION}");
         Ok(self.0.execute_batch(&mark)?)
     }
 
     fn cursor(&mut self, name: &CollectionName) -> Result<Cursor, Error> {
-        Ok(write::existing(self.0, name)?.cursor)
+        Ok(write::require_collection(self.0, name)?.cursor)
     }
 
     fn append(
@@ -155,7 +157,7 @@ impl Record for rusqlite::Row<'_> {
     fn text(&self, column: usize) -> Result<&str, Error> {
         self.get_ref(column)?
             .as_str()
-            .map_err(|error| errors::damage(&format!("is damaged: {error}")))
+            .map_err(|error| errors::damage_detected(&format!("is damaged: {error}")))
     }
 }
 

@@ -7,12 +7,12 @@ use super::checksums;
 use crate::Error;
 use crate::document::Row;
 use crate::sink::names::SERIES_STATE;
-use crate::sink::trim::Trim;
+use crate::sink::trim::TrimBatch;
 use crate::sink::{Cursor, Retention, State, errors, names};
 
 /// Returns a collection's cursor (how far it has been written), and creates its table if necessary.
 pub(super) fn open_collection(db: &Connection, name: &CollectionName) -> Result<Cursor, Error> {
-    if let Some(state) = state(db, name)? {
+    if let Some(state) = collection_state(db, name)? {
         return Ok(state.cursor);
     }
     check_unused(db, name)?;
@@ -38,7 +38,7 @@ pub(super) fn append(
     from: Cursor,
     to: Cursor,
 ) -> Result<(), Error> {
-    if existing(db, name)?.cursor != from {
+    if require_collection(db, name)?.cursor != from {
         return Err(errors::cursor_moved(name));
     }
 
@@ -82,8 +82,8 @@ pub(super) fn trim(
     documents_max: u64,
     id_max: i64,
 ) -> Result<u64, Error> {
-    let state = existing(db, name)?;
-    let Some(mut trim) = Trim::new(retention, &state, documents_max, id_max) else {
+    let state = require_collection(db, name)?;
+    let Some(mut trim) = TrimBatch::new(retention, &state, documents_max, id_max) else {
         return Ok(0);
     };
 
@@ -108,12 +108,12 @@ pub(super) fn trim(
     for id in &trim.ids {
         delete.execute([id])?;
     }
-    subtract(db, name, trim.count(), trim.bytes)?;
+    subtract_deleted_rows(db, name, trim.count(), trim.bytes)?;
     Ok(trim.count())
 }
 
 /// Subtracts deleted rows from the collection's totals, and removes obsolete checksums.
-pub(super) fn subtract(
+pub(super) fn subtract_deleted_rows(
     db: &Connection,
     name: &CollectionName,
     count: u64,
@@ -150,7 +150,10 @@ pub(super) fn has_table(db: &Connection, table: &str) -> Result<bool, Error> {
     Ok(select.exists([table])?)
 }
 
-pub(super) fn state(db: &Connection, name: &CollectionName) -> Result<Option<State>, Error> {
+pub(super) fn collection_state(
+    db: &Connection,
+    name: &CollectionName,
+) -> Result<Option<State>, Error> {
     let select = "SELECT sequence, last_id, count, bytes FROM _collections WHERE name = ?1";
     let state = db
         .prepare_cached(select)?
@@ -167,8 +170,8 @@ pub(super) fn state(db: &Connection, name: &CollectionName) -> Result<Option<Sta
 }
 
 /// Returns the state of a collection, and fails if it does not exist.
-pub(super) fn existing(db: &Connection, name: &CollectionName) -> Result<State, Error> {
-    state(db, name)?.ok_or_else(|| errors::no_collection(name))
+pub(super) fn require_collection(db: &Connection, name: &CollectionName) -> Result<State, Error> {
+    collection_state(db, name)?.ok_or_else(|| errors::collection_not_found(name))
 }
 
 /// Fails if a table or index already has this name, ignoring case.
@@ -178,7 +181,7 @@ fn check_unused(db: &Connection, name: &CollectionName) -> Result<(), Error> {
     match other.optional()? {
         None => Ok(()),
         Some(other) if other == name.as_str() => {
-            Err(errors::foreign_table(name, db.path().unwrap_or_default()))
+            Err(errors::table_not_owned(name, db.path().unwrap_or_default()))
         }
         Some(other) => Err(Error::Invalid(format!(
             "SQLite cannot store both {other} and {name}, because it ignores case in table \

@@ -495,7 +495,7 @@ fn a_result_is_cut_only_if_more_documents_match(store: &Store) {
         (r#"{"filter": {"n": {"$gt": 2}}}"#, Some(false)),
         (r#"{"limit": 3}"#, None),
     ] {
-        let rest = Query::beyond_limit(body, 3)
+        let rest = Query::first_beyond_limit(body, 3)
             .unwrap()
             .map(|it| collect(&it, Documents::Stored(&*sink, &name("c"))));
         assert_eq!(rest.map(|it| !it.unwrap().is_empty()), is_cut, "{body}");

@@ -7,7 +7,7 @@ use menzil_model::wire::Reader;
 
 /// Encodes consumer arguments as a filter set. Returns `None` if there are no filters. Each key of
 /// the set is also the descriptor of its value.
-pub(super) fn of_arguments(arguments: &Table) -> Option<Vec<u8>> {
+pub(super) fn encode_filter_set(arguments: &Table) -> Option<Vec<u8>> {
     let mut converted = Vec::new();
     let mut out = Vec::new();
     // Convert the values to AMQP 1.0 by writing the table as a map and reading it back.

@@ -9,7 +9,7 @@ use menzil_client::raw::Transport;
 use menzil_core::forwarding::CAPABILITY;
 use menzil_model::Escaped;
 
-use crate::end::Fault;
+use crate::end::LinkError;
 use crate::uri::Uri;
 
 const FRAME_BYTES_MIN: u32 = 512;
@@ -19,7 +19,7 @@ const HEARTBEAT: [u8; 8] = [0, 0, 0, 8, 2, 0, 0, 0];
 const HEARTBEAT_SECONDS: u16 = 15;
 const ERROR_BYTES_MAX: usize = 512;
 
-impl From<Malformed> for Fault {
+impl From<Malformed> for LinkError {
     fn from(_: Malformed) -> Self {
         "the broker sent a malformed AMQP 1.0 frame".into()
     }
@@ -33,16 +33,16 @@ pub(super) struct Performative {
 }
 
 impl Performative {
-    pub(super) fn of(code: u16, fields: &[Value<'_>]) -> Self {
+    pub(super) fn new(code: u16, fields: &[Value<'_>]) -> Self {
         Self {
             code,
             fields: Vec::new(),
             count: 0,
         }
-        .values(fields)
+        .with_fields(fields)
     }
 
-    pub(super) fn values(mut self, fields: &[Value<'_>]) -> Self {
+    pub(super) fn with_fields(mut self, fields: &[Value<'_>]) -> Self {
         for field in fields {
             write_value(&mut self.fields, *field);
         }
@@ -51,25 +51,25 @@ impl Performative {
     }
 
     /// Adds a field that is a described list.
-    pub(super) fn list(mut self, code: u16, fields: &[Value<'_>]) -> Self {
+    pub(super) fn with_described_list(mut self, code: u16, fields: &[Value<'_>]) -> Self {
         write_list(&mut self.fields, code, fields);
         self.count += 1;
         self
     }
 
     /// Adds the field `properties`, with one entry.
-    pub(super) fn property(mut self, key: &str, value: Value<'_>) -> Self {
+    pub(super) fn with_property(mut self, key: &str, value: Value<'_>) -> Self {
         write_map(&mut self.fields, [(Value::symbol(key), value)]);
         self.count += 1;
         self
     }
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        self.write_with(&[], out);
+        self.write_with_payload(&[], out);
     }
 
     /// Appends the frame, on channel 0.
-    pub(super) fn write_with(&self, payload: &[u8], out: &mut Vec<u8>) {
+    pub(super) fn write_with_payload(&self, payload: &[u8], out: &mut Vec<u8>) {
         let mut body = Vec::new();
         write_descriptor(&mut body, self.code);
         let list = Compound::list(&mut body);
@@ -104,7 +104,7 @@ impl Frame {
     }
 
     /// Returns the peer's reason if the frame is a `detach`, an `end` or a `close`.
-    pub(super) fn ending(&self) -> Option<Fault> {
+    pub(super) fn close_reason(&self) -> Option<LinkError> {
         let (what, error_index) = match self.code {
             code::DETACH => ("link", 2),
             code::END => ("session", 0),
@@ -112,7 +112,7 @@ impl Frame {
             _ => return None,
         };
         let error = self.error_at(error_index).unwrap_or_default();
-        Some(Fault::of_reply(
+        Some(LinkError::of_reply(
             None,
             format!("the broker closed the {what}{error}"),
         ))
@@ -133,13 +133,13 @@ impl Frame {
     }
 }
 
-pub(super) fn number(value: Value<'_>) -> Option<u32> {
+pub(super) fn as_u32(value: Value<'_>) -> Option<u32> {
     value.integer()?.try_into().ok()
 }
 
 /// Removes the next frame from the input, skipping heartbeats. Returns `None` if no complete frame
 /// has arrived.
-pub(super) fn split(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
+pub(super) fn take_frame(transport: &mut Transport) -> Result<Option<Frame>, LinkError> {
     let input = transport.input();
     while let Some(&[a, b, c, d, offset]) = input.first_chunk() {
         let size = u32::from_be_bytes([a, b, c, d]);
@@ -162,11 +162,11 @@ pub(super) fn split(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
     Ok(None)
 }
 
-/// Like [`split`], but returns an error for a frame that ends the link, the session or the
+/// Like [`take_frame`], but returns an error for a frame that ends the link, the session or the
 /// connection.
-pub(super) fn next(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
-    let frame = split(transport)?;
-    match frame.as_ref().and_then(Frame::ending) {
+pub(super) fn take_frame_checked(transport: &mut Transport) -> Result<Option<Frame>, LinkError> {
+    let frame = take_frame(transport)?;
+    match frame.as_ref().and_then(Frame::close_reason) {
         Some(fault) => Err(fault),
         None => Ok(frame),
     }
@@ -174,9 +174,12 @@ pub(super) fn next(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
 
 /// Waits for a frame with this code, and discards others. Fails if the peer ends the link, the
 /// session or the connection first.
-pub(super) async fn expect(transport: &mut Transport, code: u16) -> Result<Frame, Fault> {
+pub(super) async fn wait_for_frame(
+    transport: &mut Transport,
+    code: u16,
+) -> Result<Frame, LinkError> {
     loop {
-        match next(transport)? {
+        match take_frame_checked(transport)? {
             Some(frame) if frame.code == code => return Ok(frame),
             Some(_) => {}
             None => transport.transfer().await?,
@@ -185,9 +188,9 @@ pub(super) async fn expect(transport: &mut Transport, code: u16) -> Result<Frame
 }
 
 /// Discards all frames up to and including the next one with this code.
-pub(super) async fn skip_to(transport: &mut Transport, code: u16) -> Result<(), Fault> {
+pub(super) async fn skip_to(transport: &mut Transport, code: u16) -> Result<(), LinkError> {
     loop {
-        match split(transport)? {
+        match take_frame(transport)? {
             Some(frame) if frame.code == code => return Ok(()),
             Some(_) => {}
             None => transport.transfer().await?,
@@ -195,7 +198,7 @@ pub(super) async fn skip_to(transport: &mut Transport, code: u16) -> Result<(), 
     }
 }
 
-async fn exchange_headers(transport: &mut Transport, header: [u8; 8]) -> Result<(), Fault> {
+async fn exchange_headers(transport: &mut Transport, header: [u8; 8]) -> Result<(), LinkError> {
     transport.output().extend(header);
     while transport.input().len() < header.len() {
         transport.transfer().await?;
@@ -211,11 +214,11 @@ async fn exchange_headers(transport: &mut Transport, header: [u8; 8]) -> Result<
 }
 
 /// What the broker has announced.
-pub(super) struct Opened {
+pub(super) struct PeerCapabilities {
     /// The size of the largest frame to send.
     pub(super) frame_bytes_max: usize,
     /// Whether the broker supports Menzil's message identifiers, by which it recognizes duplicates.
-    pub(super) has_ids: bool,
+    pub(super) supports_message_ids: bool,
     /// Whether the broker has a management node for declaring queues, as RabbitMQ and Menzil do.
     pub(super) has_management: bool,
 }
@@ -225,9 +228,9 @@ async fn log_in(
     uri: &Uri,
     user: &str,
     password: &str,
-) -> Result<(), Fault> {
+) -> Result<(), LinkError> {
     exchange_headers(transport, *b"AMQP\x03\x01\x00\x00").await?;
-    expect(transport, code::SASL_MECHANISMS).await?;
+    wait_for_frame(transport, code::SASL_MECHANISMS).await?;
     let response = if uri.mechanism == "PLAIN" {
         format!("\0{user}\0{password}")
     } else {
@@ -237,13 +240,13 @@ async fn log_in(
         Value::symbol(uri.mechanism),
         Value::Binary(response.as_bytes()),
     ];
-    Performative::of(code::SASL_INIT, &init).write(transport.output());
-    let outcome = expect(transport, code::SASL_OUTCOME).await?;
+    Performative::new(code::SASL_INIT, &init).write(transport.output());
+    let outcome = wait_for_frame(transport, code::SASL_OUTCOME).await?;
     let (fields, _) = outcome.fields()?;
     // The SASL outcome code 0 means success.
-    if fields.fields().map(number) != [Some(0)] {
+    if fields.fields().map(as_u32) != [Some(0)] {
         let text = format!("the broker refused the login with SASL {}", uri.mechanism);
-        return Err(Fault::of_reply(Some(crate::end::ACCESS_REFUSED), text));
+        return Err(LinkError::of_reply(Some(crate::end::ACCESS_REFUSED), text));
     }
     Ok(())
 }
@@ -253,7 +256,7 @@ pub(super) async fn handshake(
     transport: &mut Transport,
     uri: &Uri,
     title: &str,
-) -> Result<Opened, Fault> {
+) -> Result<PeerCapabilities, LinkError> {
     let [host, user, password] = transport.login().map(str::to_owned);
     log_in(transport, uri, &user, &password).await?;
 
@@ -272,11 +275,11 @@ pub(super) async fn handshake(
         Value::U32(FRAME_BYTES_MAX),
         Value::U16(0),
     ];
-    Performative::of(code::OPEN, &open)
-        .values(&[Value::U32(own_idle_ms)])
+    Performative::new(code::OPEN, &open)
+        .with_fields(&[Value::U32(own_idle_ms)])
         .write(transport.output());
 
-    let reply = expect(transport, code::OPEN).await?;
+    let reply = wait_for_frame(transport, code::OPEN).await?;
     let (fields, _) = reply.fields()?;
     let [
         _,
@@ -290,7 +293,7 @@ pub(super) async fn handshake(
         _,
         properties,
     ] = fields.fields();
-    let [frame_bytes, idle_ms] = [frame_bytes, idle_ms].map(number);
+    let [frame_bytes, idle_ms] = [frame_bytes, idle_ms].map(as_u32);
 
     let idle_seconds = idle_ms
         .filter(|ms| *ms > 0)
@@ -310,9 +313,9 @@ pub(super) async fn handshake(
     let has_ids = capabilities.has_symbol(CAPABILITY);
     let is_rabbitmq =
         matches!(properties, Value::Map(map) if map.get(b"product") == Value::string("RabbitMQ"));
-    Ok(Opened {
+    Ok(PeerCapabilities {
         frame_bytes_max: frame_bytes as usize,
-        has_ids,
+        supports_message_ids: has_ids,
         has_management: has_ids || is_rabbitmq,
     })
 }

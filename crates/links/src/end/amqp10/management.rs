@@ -10,7 +10,7 @@ use menzil_client::raw::Transport;
 
 use super::WINDOW;
 use super::frames::{self, Frame, Performative};
-use crate::end::Fault;
+use crate::end::LinkError;
 
 /// The handles of the two links.
 const SENDER: Value<'_> = Value::U32(0);
@@ -49,7 +49,7 @@ pub(super) async fn declare(
     transport: &mut Transport,
     next_incoming: u32,
     address: &[u8],
-) -> Result<(), Fault> {
+) -> Result<(), LinkError> {
     let mut session = Session {
         transport,
         requests: 0,
@@ -62,7 +62,7 @@ pub(super) async fn declare(
     {
         session.request("PUT", address).await?;
     }
-    Performative::of(code::END, &[]).write(session.transport.output());
+    Performative::new(code::END, &[]).write(session.transport.output());
     if !session.has_peer_ended {
         frames::skip_to(session.transport, code::END).await?;
     }
@@ -80,25 +80,25 @@ impl Session<'_> {
             let is_receiver = Value::Bool(handle == RECEIVER);
             // After the target come unsettled, incomplete-unsettled and initial-delivery-count. The
             // three nulls skip max-message-size and the capabilities.
-            Performative::of(code::ATTACH, &[name, handle, is_receiver, settled, first])
-                .list(code::SOURCE, &node)
-                .list(code::TARGET, &node)
-                .values(&[Value::Null, Value::Bool(false), Value::U32(0)])
-                .values(&[Value::Null; 3])
-                .property("paired", Value::Bool(true))
+            Performative::new(code::ATTACH, &[name, handle, is_receiver, settled, first])
+                .with_described_list(code::SOURCE, &node)
+                .with_described_list(code::TARGET, &node)
+                .with_fields(&[Value::Null, Value::Bool(false), Value::U32(0)])
+                .with_fields(&[Value::Null; 3])
+                .with_property("paired", Value::Bool(true))
                 .write(self.transport.output());
         }
         // The session's transfer IDs and windows precede handle, delivery-count and link-credit.
-        Performative::of(
+        Performative::new(
             code::FLOW,
             &[next_incoming, WINDOW, 0, WINDOW].map(Value::U32),
         )
-        .values(&[RECEIVER, Value::Null, Value::U32(2)])
+        .with_fields(&[RECEIVER, Value::Null, Value::U32(2)])
         .write(self.transport.output());
     }
 
     /// Makes a request, and waits for the whole response.
-    async fn request(&mut self, method: &str, address: &[u8]) -> Result<Response, Fault> {
+    async fn request(&mut self, method: &str, address: &[u8]) -> Result<Response, LinkError> {
         let id = [self.requests];
         let mut message = Vec::new();
         let to = Value::String(address);
@@ -125,7 +125,7 @@ impl Session<'_> {
         let number = Value::U32(self.requests.into());
         let format = Value::U32(0);
         // The fields are handle, delivery-id, delivery-tag, message-format and settled.
-        Performative::of(
+        Performative::new(
             code::TRANSFER,
             &[
                 SENDER,
@@ -135,7 +135,7 @@ impl Session<'_> {
                 Value::Bool(true),
             ],
         )
-        .write_with(&message, self.transport.output());
+        .write_with_payload(&message, self.transport.output());
         self.requests += 1;
 
         // A response may span several frames. Its status is in the first.
@@ -153,14 +153,14 @@ impl Session<'_> {
 
     /// Waits for a frame with the code `wanted`. Returns `None` if the broker ends a link or the
     /// session first.
-    async fn wait_for(&mut self, wanted: u16) -> Result<Option<Frame>, Fault> {
+    async fn wait_for(&mut self, wanted: u16) -> Result<Option<Frame>, LinkError> {
         loop {
-            let Some(frame) = frames::split(self.transport)? else {
+            let Some(frame) = frames::take_frame(self.transport)? else {
                 self.transport.transfer().await?;
                 continue;
             };
             self.has_peer_ended = frame.code == code::END;
-            match frame.ending() {
+            match frame.close_reason() {
                 Some(fault) if frame.code == code::CLOSE => return Err(fault),
                 Some(_) => return Ok(None),
                 None if frame.code == wanted => return Ok(Some(frame)),

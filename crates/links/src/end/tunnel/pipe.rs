@@ -11,14 +11,14 @@ use menzil_peers::PeerStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 
-use crate::end::Fault;
+use crate::end::LinkError;
 
 const LENGTH_BYTES: usize = 4;
 const READ_BYTES: usize = 64 << 10;
 /// The size at which a buffer counts as full. It can exceed that by one batch of messages.
 const BUFFER_BYTES: usize = 1 << 20;
 
-pub(super) struct Pipe {
+pub(super) struct FramedStream {
     /// The ID of the other node.
     peer: u64,
     /// This node's view of the cluster, which shows when the other node becomes unreachable.
@@ -32,7 +32,7 @@ pub(super) struct Pipe {
     written: usize,
 }
 
-impl Pipe {
+impl FramedStream {
     pub(super) fn new(cluster: &Cluster, peer: u64, stream: PeerStream) -> Self {
         let (reader, writer) = tokio::io::split(stream);
         Self {
@@ -47,10 +47,10 @@ impl Pipe {
     }
 
     /// Queues the frame that `encode` writes.
-    pub(super) fn push(
+    pub(super) fn queue_frame(
         &mut self,
-        encode: impl FnOnce(&mut Vec<u8>) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<(), LinkError>,
+    ) -> Result<(), LinkError> {
         let start = self.output.len();
         self.output.extend([0; LENGTH_BYTES]);
         let length = encode(&mut self.output).and_then(|()| {
@@ -66,12 +66,12 @@ impl Pipe {
     }
 
     /// Whether so much output is queued that the caller should add no more.
-    pub(super) fn is_full(&self) -> bool {
+    pub(super) fn is_output_full(&self) -> bool {
         self.output.len() >= BUFFER_BYTES
     }
 
     /// Whether so much input is buffered that the caller should stop reading.
-    pub(super) fn has_backlog(&self) -> bool {
+    pub(super) fn is_input_full(&self) -> bool {
         self.input.len() >= BUFFER_BYTES
     }
 
@@ -80,7 +80,10 @@ impl Pipe {
     }
 
     /// Decodes the next frame, if it has arrived.
-    pub(super) fn take<T>(&mut self, decode: fn(&[u8]) -> Option<T>) -> Result<Option<T>, Fault> {
+    pub(super) fn take_frame<T>(
+        &mut self,
+        decode: fn(&[u8]) -> Option<T>,
+    ) -> Result<Option<T>, LinkError> {
         let Some(frame) = self.frame() else {
             return Ok(None);
         };
@@ -102,7 +105,7 @@ impl Pipe {
 
     /// Writes pending output and, if `should_read` is set, reads input. Completes when all output
     /// is written or when something was read. It is cancel safe.
-    pub(super) async fn transfer(&mut self, should_read: bool) -> Result<(), Fault> {
+    pub(super) async fn drive_io(&mut self, should_read: bool) -> Result<(), LinkError> {
         let peer = self.peer;
         let writes = !self.output.is_empty();
         let write = async {
@@ -125,7 +128,13 @@ impl Pipe {
                 _ => Ok(()),
             }
         };
-        let lost = async { drop(self.view.wait_for(|view| !view.alive.contains(&peer)).await) };
+        let lost = async {
+            drop(
+                self.view
+                    .wait_for(|view| !view.live_nodes.contains(&peer))
+                    .await,
+            )
+        };
         let result: io::Result<()> = tokio::select! {
             result = write, if writes => result,
             result = read, if should_read => result,

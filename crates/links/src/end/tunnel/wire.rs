@@ -7,7 +7,7 @@
 //! answer := Done count is_stream | Failed code text | Blocked text | Delivery tag flags [id] message
 //!         | Confirm sequence is_accepted | Returned message | Consuming | Length count
 //! ```
-//! `Open`, `Reopen`, `Call` and `Close` are answered with `Done` or `Failed`. A method is encoded as
+//! `Open`, `ReopenChannel`, `Call` and `Close` are answered with `Done` or `Failed`. A method is encoded as
 //! in AMQP 0-9-1.
 
 use bytes::Bytes;
@@ -17,17 +17,17 @@ use menzil_core::{Publish, Request};
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Name, text_of};
 
-use crate::cause::Cause;
-use crate::end::{Event, Fault, amqp091};
+use crate::cause::ErrorCause;
+use crate::end::{Event, LinkError, amqp091};
 
 /// A request from the link to the leader.
-pub(super) enum Order {
+pub(super) enum TunnelRequest {
     Open {
         vhost: Name,
         creator: Option<Name>,
     },
     /// Replaces the end's channel after a refused request.
-    Reopen,
+    ReopenChannel,
     /// A request whose result the link waits for.
     Call(Request),
     /// A request whose result the link does not wait for.
@@ -37,21 +37,21 @@ pub(super) enum Order {
 }
 
 /// A reply or a notification from the leader to the link.
-pub(super) enum Answer {
+pub(super) enum TunnelResponse {
     /// An order has succeeded. After a queue's declaration, the fields are the queue's message
     /// count and whether it is a stream.
     Done {
         count: u32,
         is_stream: bool,
     },
-    Failed(Fault),
+    Failed(LinkError),
     /// The leader blocks publishers for this reason, or has stopped blocking them if it is `None`.
     Blocked(Option<String>),
     Event(Event),
 }
 
-impl Order {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Result<(), Fault> {
+impl TunnelRequest {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Result<(), LinkError> {
         match self {
             Self::Open { vhost, creator } => {
                 out.put_u8(OPEN);
@@ -59,7 +59,7 @@ impl Order {
                     out.put_short_string(name.as_bytes());
                 }
             }
-            Self::Reopen => out.put_u8(REOPEN),
+            Self::ReopenChannel => out.put_u8(REOPEN),
             Self::Send(Request::Identify(identify)) => {
                 out.put_u8(IDENTIFY);
                 out.put(&identify.encode());
@@ -70,7 +70,7 @@ impl Order {
                 } else {
                     SEND
                 });
-                amqp091::method(request)?.write(out);
+                amqp091::request_to_method(request)?.write(out);
             }
             Self::Publish(message) => {
                 out.put_u8(PUBLISH);
@@ -85,7 +85,8 @@ impl Order {
         let (tag, rest) = frame.split_first()?;
         let reader = &mut Reader::new(rest);
         // The conversion takes a source of randomness for server-generated names.
-        let request = || menzil_amqp::request(raw::decode(rest).ok()?, &mut || fastrand::u128(..));
+        let request =
+            || menzil_amqp::to_shard_request(raw::decode(rest).ok()?, &mut || fastrand::u128(..));
         Some(match *tag {
             OPEN => Self::Open {
                 vhost: name(reader)?,
@@ -95,7 +96,7 @@ impl Order {
                     Some(name(reader)?)
                 },
             },
-            REOPEN => Self::Reopen,
+            REOPEN => Self::ReopenChannel,
             CALL => Self::Call(request()?),
             SEND => Self::Send(request()?),
             IDENTIFY => Self::Send(Request::Identify(Identify::decode(rest)?)),
@@ -106,7 +107,7 @@ impl Order {
     }
 }
 
-impl Answer {
+impl TunnelResponse {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Done { count, is_stream } => {
@@ -115,7 +116,7 @@ impl Answer {
             }
             Self::Failed(fault) => {
                 out.put_u8(FAILED);
-                out.put_u16(fault.code.unwrap_or(0));
+                out.put_u16(fault.reply_code.unwrap_or(0));
                 out.put(fault.text.as_bytes());
             }
             Self::Blocked(reason) => {
@@ -137,8 +138,12 @@ impl Answer {
             FAILED => {
                 let code = Some(reader.u16().ok()?).filter(|code| *code != 0);
                 let text = text_of(reader.rest());
-                let cause = Cause::of_tunnel_text(&text);
-                Self::Failed(Fault { text, code, cause })
+                let cause = ErrorCause::from_tunnel_text(&text);
+                Self::Failed(LinkError {
+                    text,
+                    reply_code: code,
+                    cause,
+                })
             }
             BLOCKED => Self::Blocked((!rest.is_empty()).then(|| text_of(rest))),
             tag => Self::Event(event(tag, reader)?),
@@ -181,8 +186,8 @@ fn put_event(event: &Event, out: &mut Vec<u8>) {
             out.put_u8(RETURNED);
             put_message(message, out);
         }
-        Event::Consuming => out.put_u8(CONSUMING),
-        Event::Length(count) => {
+        Event::ConsumerStarted => out.put_u8(CONSUMING),
+        Event::QueueLength(count) => {
             out.put_u8(LENGTH);
             out.put_u32(*count);
         }
@@ -212,8 +217,8 @@ fn event(tag: u8, reader: &mut Reader<'_>) -> Option<Event> {
             sequence: reader.u64().ok()?,
         },
         RETURNED => Event::Returned(message(reader)?),
-        CONSUMING => Event::Consuming,
-        LENGTH => Event::Length(reader.u32().ok()?),
+        CONSUMING => Event::ConsumerStarted,
+        LENGTH => Event::QueueLength(reader.u32().ok()?),
         _ => return None,
     })
 }

@@ -46,7 +46,7 @@ const LISTENERS: [(&str, Addresses); 7] = [
 ];
 
 /// The content of the `enabled_plugins` file, and its effect on the listeners.
-pub(super) struct Enabled {
+pub(super) struct EnabledPlugins {
     pub(super) path: PathBuf,
     /// The plugins that the file lists. If the file's directory does not exist, these are the
     /// implicitly enabled plugins instead.
@@ -65,7 +65,7 @@ pub(super) enum State {
     Off,
 }
 
-impl Enabled {
+impl EnabledPlugins {
     pub(super) fn read(path: Option<&Path>) -> Result<Self, Failure> {
         let variable = std::env::var_os(VARIABLE).filter(|path| !path.is_empty());
         let path = path
@@ -156,7 +156,7 @@ impl Enabled {
 /// Loading the settings can fail, for example while an image is built before its secrets exist. The
 /// result is then empty if the file exists, and otherwise has the default listeners.
 fn listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str> {
-    let sources = crate::server::sources(&ServerArguments::default());
+    let sources = crate::server::setting_sources(&ServerArguments::default());
     let settings = sources.ok().and_then(|mut sources| {
         sources.environment.retain(|(name, _)| name != VARIABLE);
         let file = (VARIABLE.to_owned(), path.display().to_string());

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use menzil_mqtt::mosquitto_db::Database;
 
-use super::super::report::{Check, Finding, Object, counted};
+use super::super::report::{Check, Finding, Object, format_count};
 use super::Report;
 use super::owners::is_default_bridge;
 
 /// The items that an import left out, with their counts. The key has the ID of a reason in
 /// `REASONS`, the kind of item, its client ID or topic, and the topic filter of a subscription.
-pub(super) type LeftOut = BTreeMap<[String; 4], u64>;
+pub(super) type SkippedItems = BTreeMap<[String; 4], u64>;
 
 const RUNNING: Check = Check {
     id: "running",
@@ -122,19 +122,19 @@ const REASONS: [(Check, bool); 13] = [
 ];
 
 /// Returns the findings that follow from the file alone, without asking a server.
-pub(super) fn of_file(database: &Database<'_>, path: &Path) -> Vec<Finding> {
+pub(super) fn check_file(database: &Database<'_>, path: &Path) -> Vec<Finding> {
     let file = || Object::named("file", &path.display().to_string());
     let mut findings = Vec::new();
-    if !database.is_final {
+    if !database.is_clean_shutdown {
         findings.extend(RUNNING.finding([file()]));
     }
     // Formats before version 6 do not store the users of sessions.
     if database.format < 6 && !database.sessions.is_empty() {
         findings.extend(NO_USERS.finding([file()]));
     }
-    if database.unattached > 0 {
-        let detail = format!("{} of them", database.unattached);
-        findings.extend(UNATTACHED.finding([file().with(detail)]));
+    if database.orphan_count > 0 {
+        let detail = format!("{} of them", database.orphan_count);
+        findings.extend(UNATTACHED.finding([file().with_detail(detail)]));
     }
 
     let bridges = database
@@ -154,17 +154,17 @@ pub(super) fn is_blocker(reason: &str) -> bool {
 
 /// Adds a finding to the report for each reason in `left_out`, whose counts are numbers of
 /// messages.
-pub(super) fn add_left_out(report: &mut Report, left_out: &LeftOut) {
+pub(super) fn add_skipped(report: &mut Report, left_out: &SkippedItems) {
     for (check, is_blocker) in REASONS {
         let items = left_out
             .iter()
             .filter(|([reason, ..], _)| reason == check.id);
         let objects = items.map(|([_, kind, name, filter], count)| match kind.as_str() {
             "retained" => Object::named("retained message", name),
-            "subscription" => Object::named("subscription of", name).with(filter),
-            "message" => Object::named("queued messages of", name).with(count.to_string()),
+            "subscription" => Object::named("subscription of", name).with_detail(filter),
+            "message" => Object::named("queued messages of", name).with_detail(count.to_string()),
             _ if *count == 0 => Object::named("session", name),
-            _ => Object::named("session", name).with(counted(count, "queued message")),
+            _ => Object::named("session", name).with_detail(format_count(count, "queued message")),
         });
         let list = if is_blocker {
             &mut report.blockers

@@ -59,7 +59,7 @@ impl<'a> Owners<'a> {
     }
 
     /// Returns the owner of a session, or the ID of the reason to leave the session out.
-    pub(super) fn of_session(&self, session: &Session<'_>) -> Result<Owner, &'static str> {
+    pub(super) fn session_owner(&self, session: &Session<'_>) -> Result<Owner, &'static str> {
         let client = session.client;
         let id = str::from_utf8(client.id).map_err(|_| "invalid")?;
         let given = || self.arguments.session_user.iter();
@@ -71,13 +71,13 @@ impl<'a> Owners<'a> {
         // The user comes from the first of: the session itself, `--session-user ID=USER`, the
         // client's stored messages, and `--session-user USER`.
         let owner = match (named, self.publishers.get(client.id), general) {
-            _ if !client.user.is_empty() => self.of_publisher(&client),
-            (None, Some(publisher), _) => self.of_publisher(publisher),
-            (Some(user), ..) | (None, None, Some(user)) => self.of_publisher(&Client {
+            _ if !client.user.is_empty() => self.publisher_owner(&client),
+            (None, Some(publisher), _) => self.publisher_owner(publisher),
+            (Some(user), ..) | (None, None, Some(user)) => self.publisher_owner(&Client {
                 user: user.replace("%c", id).as_bytes(),
                 ..client
             }),
-            (None, None, None) => self.of_publisher(&client),
+            (None, None, None) => self.publisher_owner(&client),
         };
         let owner = owner.ok_or("invalid")?;
         let is_named = self.is_named_bridge(id);
@@ -94,7 +94,7 @@ impl<'a> Owners<'a> {
     }
 
     /// Describes a client. Returns `None` unless its identifier and user are UTF-8.
-    pub(super) fn of_publisher(&self, client: &Client<'_>) -> Option<Owner> {
+    pub(super) fn publisher_owner(&self, client: &Client<'_>) -> Option<Owner> {
         let id = str::from_utf8(client.id).ok()?;
         Some(Owner {
             client_id: id.to_owned(),

@@ -16,8 +16,8 @@ use menzil_mqtt::mosquitto_db::Database;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::super::source::{number, text};
-use super::findings::{LeftOut, is_blocker};
+use super::super::source::{number_field, text_field};
+use super::findings::{SkippedItems, is_blocker};
 
 /// The maximum size of `Record::partial`, which keeps the record within the size limit of a
 /// request. Further sessions count as wholly missing.
@@ -104,8 +104,9 @@ impl<'a> Progress<'a> {
     pub(super) fn begin(&mut self) -> Result<(), Error> {
         let listed = self.target.get(&["mqtt", "sessions", self.vhost])?;
         for session in listed.as_array().into_iter().flatten() {
-            let counts = ["queued", "in_flight"].map(|field| number(session, field).unwrap_or(0));
-            let client_id = text(session, "client_id").to_owned();
+            let counts =
+                ["queued", "in_flight"].map(|field| number_field(session, field).unwrap_or(0));
+            let client_id = text_field(session, "client_id").to_owned();
             self.held.insert(client_id, counts.iter().sum());
         }
         if self.was_interrupted {
@@ -125,7 +126,7 @@ impl<'a> Progress<'a> {
     /// Saves which items are still missing, given the items that the upload `reported` as left out.
     /// Returns those items with the number of messages that each lacks. Messages that an earlier
     /// run imported are not counted.
-    pub(super) fn finish(&mut self, reported: &LeftOut) -> Result<LeftOut, Error> {
+    pub(super) fn finish(&mut self, reported: &SkippedItems) -> Result<SkippedItems, Error> {
         let sessions: BTreeMap<Cow<'_, str>, (usize, u64)> = self
             .database
             .sessions
@@ -151,7 +152,7 @@ impl<'a> Progress<'a> {
             .map(|[_, _, name, _]| name)
             .collect();
 
-        let mut left_out = LeftOut::new();
+        let mut left_out = SkippedItems::new();
         let mut missing = Positions::default();
         let mut partial = BTreeMap::new();
         for ([reason, kind, name, filter], count) in reported {

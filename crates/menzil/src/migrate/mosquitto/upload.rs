@@ -1,13 +1,13 @@
 //! Sends the content of mosquitto's persistence file to Menzil, in requests of a bounded size.
 
 use base64ct::{Base64, Encoding as _};
-use menzil_core::mqtt_import::Stage;
+use menzil_core::mqtt_import::DeliveryStage;
 use menzil_ctl::{Client as Api, Error};
 use menzil_mqtt::mosquitto_db::{Database, Entry, Message, Session};
 use serde_json::{Value, json};
 
-use super::super::source::{items, number, text};
-use super::findings::LeftOut;
+use super::super::source::{items, number_field, text_field};
+use super::findings::SkippedItems;
 use super::owners::Owners;
 use super::{Arguments, Counts};
 
@@ -30,7 +30,7 @@ pub(super) struct Upload<'a> {
     /// The estimated size of the next request.
     bytes: usize,
     counts: Counts,
-    left_out: LeftOut,
+    left_out: SkippedItems,
 }
 
 impl<'a> Upload<'a> {
@@ -49,7 +49,7 @@ impl<'a> Upload<'a> {
             sessions: Vec::new(),
             bytes: 0,
             counts: Counts::default(),
-            left_out: LeftOut::new(),
+            left_out: SkippedItems::new(),
         }
     }
 
@@ -59,7 +59,7 @@ impl<'a> Upload<'a> {
     pub(super) fn run(
         mut self,
         is_wanted: impl Fn(usize) -> bool,
-    ) -> Result<(Counts, LeftOut), Error> {
+    ) -> Result<(Counts, SkippedItems), Error> {
         let database = self.database;
         for (position, index) in (database.sessions.len()..).zip(database.retained.values()) {
             if let Some(message) = database.messages.get(*index)
@@ -83,7 +83,7 @@ impl<'a> Upload<'a> {
         // Format 3 does not have the publisher's user.
         let is_known = self.database.format > 3 && !message.publisher.id.is_empty();
         let publisher = if is_known {
-            self.owners.of_publisher(&message.publisher)
+            self.owners.publisher_owner(&message.publisher)
         } else {
             None
         };
@@ -99,7 +99,7 @@ impl<'a> Upload<'a> {
     /// server's response as `continues`.
     fn add_session(&mut self, session: &Session<'_>) -> Result<(), Error> {
         let id = session.client.id;
-        let client = match self.owners.of_session(session) {
+        let client = match self.owners.session_owner(session) {
             Ok(client) => client,
             Err(reason) => {
                 self.leave_out(reason, "session", id, b"");
@@ -129,7 +129,7 @@ impl<'a> Upload<'a> {
                 "expiry_seconds": session.expiry,
                 "expires_at": session.expires_at.map(milliseconds),
                 "subscriptions": subscriptions,
-                "received": session.received,
+                "received": session.awaiting_pubrel,
                 "messages": messages,
                 "more": more,
                 "continues": continues,
@@ -156,8 +156,8 @@ impl<'a> Upload<'a> {
             let rest = json!({
                 "qos": entry.qos,
                 "retain": entry.retain,
-                "packet_id": if entry.stage == Stage::Queued { 0 } else { entry.packet_id },
-                "released": entry.stage == Stage::Released,
+                "packet_id": if entry.stage == DeliveryStage::Queued { 0 } else { entry.packet_id },
+                "released": entry.stage == DeliveryStage::Released,
             });
             match self.message(message, rest) {
                 Ok(item) => messages.push(item),
@@ -214,17 +214,17 @@ impl<'a> Upload<'a> {
         });
         self.bytes = 0;
         let outcome = self.target.post(&["mqtt", "import", self.vhost], &body)?;
-        let count = |field| number(&outcome, field).unwrap_or(0);
+        let count = |field| number_field(&outcome, field).unwrap_or(0);
         self.counts.retained += count("retained");
         self.counts.sessions += count("sessions");
         self.counts.subscriptions += count("subscriptions");
         self.counts.messages += count("messages");
         for item in items(&outcome, "left_out") {
-            let key =
-                ["reason", "kind", "name", "filter"].map(|field| text(item, field).to_owned());
-            *self.left_out.entry(key).or_default() += number(item, "count").unwrap_or(1);
+            let key = ["reason", "kind", "name", "filter"]
+                .map(|field| text_field(item, field).to_owned());
+            *self.left_out.entry(key).or_default() += number_field(item, "count").unwrap_or(1);
         }
-        Ok(number(&outcome, "unfinished"))
+        Ok(number_field(&outcome, "unfinished"))
     }
 }
 

@@ -6,14 +6,14 @@
 use serde_json::Value;
 
 use super::{Outcome, SourceQueue, TRANSIENT_KEY};
-use crate::migrate::address::{Address, UrlParts, split};
+use crate::migrate::address::{Address, UrlParts, split_url};
 use crate::migrate::limits::{DeliveryLimit, free_capacity};
-use crate::migrate::source::{flag, key, number, text};
+use crate::migrate::source::{bool_field, number_field, object_key, text_field};
 
 /// Refuses to take over a shovel that may be connected to another broker.
 pub(super) fn check_address(stored: &Value, address: &Address) -> Result<(), Outcome> {
-    let UrlParts { scheme, host, .. } = split(text(stored, "src-uri"));
-    let new = split(&address.base);
+    let UrlParts { scheme, host, .. } = split_url(text_field(stored, "src-uri"));
+    let new = split_url(&address.base);
     if scheme == new.scheme && host == new.host {
         return Ok(());
     }
@@ -24,8 +24,8 @@ pub(super) fn check_address(stored: &Value, address: &Address) -> Result<(), Out
 }
 
 /// Refuses to take over a shovel of 0.3.0 or earlier, which publishes to the default exchange.
-pub(super) fn check_imports(stored: &Value, shovel: &str) -> Result<(), Outcome> {
-    if flag(stored, "dest-import") {
+pub(super) fn check_not_legacy_shovel(stored: &Value, shovel: &str) -> Result<(), Outcome> {
+    if bool_field(stored, "dest-import") {
         return Ok(());
     }
     Err(Outcome::Failed(format!(
@@ -45,12 +45,17 @@ pub(super) fn check_quorum_queue(
     imported: &Value,
     allows_discard: bool,
 ) -> Result<Option<DeliveryLimit>, Outcome> {
-    let limit = DeliveryLimit::of(source.broker, source.definition, source.listed, imported);
+    let limit = DeliveryLimit::from_queue(
+        source.broker,
+        source.definition,
+        source.list_entry,
+        imported,
+    );
     if has_shovel {
         return Ok(limit);
     }
     if let Some(room) = free_capacity(imported)
-        && number(source.listed, "messages") > Some(room)
+        && number_field(source.list_entry, "messages") > Some(room)
     {
         return Err(Outcome::NotStarted(format!(
             "the target has room for only {room} of its messages; start its consumers on the \
@@ -75,10 +80,10 @@ pub(super) fn allows_transient(
     target: &Value,
     stored: Option<&Value>,
 ) -> Result<bool, Outcome> {
-    let is_source_durable = flag(source.definition, "durable");
-    let is_target_durable = flag(target, "durable");
+    let is_source_durable = bool_field(source.definition, "durable");
+    let is_target_durable = bool_field(target, "durable");
     match stored {
-        Some(stored) if flag(stored, TRANSIENT_KEY) => {
+        Some(stored) if bool_field(stored, TRANSIENT_KEY) => {
             if is_source_durable && !is_target_durable {
                 return Err(Outcome::Failed(format!(
                     "it is durable by now, but the shovel of an earlier run can move its \
@@ -91,7 +96,7 @@ pub(super) fn allows_transient(
             Ok(true)
         }
         // A shovel without `dest-import` is from release 0.3.0, which did not check durability.
-        Some(stored) if !flag(stored, "dest-import") => Ok(!is_source_durable),
+        Some(stored) if !bool_field(stored, "dest-import") => Ok(!is_source_durable),
         Some(_) | None => Ok(!is_source_durable && !is_target_durable),
     }
 }
@@ -99,7 +104,7 @@ pub(super) fn allows_transient(
 /// Returns a shell command that deletes the queue if it is empty. It uses `delete_queues` with a
 /// pattern, because `delete_queue --if-empty` ignores unacknowledged messages.
 fn command_to_delete_if_empty(source: SourceQueue<'_>) -> String {
-    let (vhost, queue) = key(source.listed);
+    let (vhost, queue) = object_key(source.list_entry);
     let vhost = vhost.replace('\'', r"'\''");
     let pattern = regex_lite::escape(queue).replace('\'', r"\x27");
     format!("menzil ctl delete_queues --vhost='{vhost}' '^{pattern}$' --if-empty --yes")

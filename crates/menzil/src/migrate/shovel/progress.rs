@@ -11,7 +11,7 @@ use menzil_ctl::Client;
 use serde_json::Value;
 
 use super::{Outcome, STALL_TIMEOUT, StallCause};
-use crate::migrate::source::{describe, number, text};
+use crate::migrate::source::{describe, number_field, text_field};
 use crate::print;
 
 /// A queue is busy if messages still arrive this long after its backlog was moved.
@@ -64,8 +64,8 @@ impl Progress {
 
     /// Counts the messages that were moved since the last status. Returns an outcome if the queue
     /// is drained or busy.
-    pub(super) fn count(&mut self, status: &Value, bar: &ProgressBar) -> Option<Outcome> {
-        let moved = number(status, "forwarded").unwrap_or(self.forwarded);
+    pub(super) fn count_moved(&mut self, status: &Value, bar: &ProgressBar) -> Option<Outcome> {
+        let moved = number_field(status, "forwarded").unwrap_or(self.forwarded);
         let before = std::mem::replace(&mut self.forwarded, moved);
         let increase = moved.checked_sub(before).unwrap_or(moved);
         self.has_restarted |= moved < before;
@@ -73,7 +73,8 @@ impl Progress {
         bar.inc(increase);
         bar.set_length(bar.position().max(bar.length().unwrap_or(0)));
 
-        let is_empty = number(status, "lag") == Some(0) && text(status, "state") == "running";
+        let is_empty =
+            number_field(status, "lag") == Some(0) && text_field(status, "state") == "running";
         let was_empty = self.was_empty;
         self.was_empty = is_empty;
         // The lag is sampled, so require two consecutive polls that find the queue empty.
@@ -81,7 +82,7 @@ impl Progress {
             return Some(Outcome::Drained);
         }
 
-        if let Some(lag) = number(status, "lag") {
+        if let Some(lag) = number_field(status, "lag") {
             self.backlog = self.backlog.min(moved + lag);
         }
         if moved != before {
@@ -119,8 +120,8 @@ impl Progress {
         // until its heartbeats time out.
         if reason.is_none()
             && self.moved > 0
-            && text(status, "state") == "running"
-            && number(status, "pending") == Some(0)
+            && text_field(status, "state") == "running"
+            && number_field(status, "pending") == Some(0)
             && self.moved_at.elapsed() < self.consumer_wait
         {
             self.silent_at = Instant::now();

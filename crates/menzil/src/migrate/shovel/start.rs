@@ -9,14 +9,14 @@ use std::time::Duration;
 use menzil_ctl::Client;
 use serde_json::{Value, json};
 
-use super::checks::{allows_transient, check_address, check_imports, check_quorum_queue};
+use super::checks::{allows_transient, check_address, check_not_legacy_shovel, check_quorum_queue};
 use super::progress::Progress;
 use super::{
     CONSUMER_WAIT_KEY, Outcome, QueueMove, SourceQueue, TRANSIENT_KEY, is_connected, shovel_name,
 };
-use crate::migrate::address::{Address, escaped};
+use crate::migrate::address::{Address, percent_encode};
 use crate::migrate::limits::{DISCONNECTS_MAX, prefetch_count};
-use crate::migrate::source::{describe, flag, key, number, text};
+use crate::migrate::source::{bool_field, describe, number_field, object_key, text_field};
 use crate::print;
 
 /// The key of a shovel's definition that stores [`QueueMove::leadership`]. The server ignores it.
@@ -35,13 +35,13 @@ impl<'a> QueueMove<'a> {
         allows_discard: bool,
         is_unused: bool,
     ) -> Result<Self, Outcome> {
-        let (vhost, queue) = key(source.listed);
-        let kind = text(source.listed, "type");
+        let (vhost, queue) = object_key(source.list_entry);
+        let kind = text_field(source.list_entry, "type");
         let shovel = shovel_name(queue);
         let stored = earlier_definition(target, vhost, &shovel)?;
         if stored
             .as_ref()
-            .is_some_and(|stored| !flag(stored, "dest-import"))
+            .is_some_and(|stored| !bool_field(stored, "dest-import"))
         {
             print(&format!(
                 "An earlier release began to move {}. The upgrade may have lost the moved \
@@ -56,16 +56,16 @@ impl<'a> QueueMove<'a> {
         let has_limit_now = is_quorum
             && check_quorum_queue(source, stored.is_some(), &imported, allows_discard)?.is_some();
         let leadership = match &stored {
-            Some(stored) => text(stored, LEADERSHIP_KEY).to_owned(),
+            Some(stored) => text_field(stored, LEADERSHIP_KEY).to_owned(),
             None => target
-                .leadership(vhost, queue)
+                .leadership_token(vhost, queue)
                 .map_err(|error| failure_of(&error))?,
         };
 
         // The definition keeps the limit that was listed first, because a change restarts the shovel.
         let had_limit_at_start = match &stored {
-            Some(stored) if flag(stored, "dest-import") => {
-                number(stored, DISCONNECTS_KEY).is_some()
+            Some(stored) if bool_field(stored, "dest-import") => {
+                number_field(stored, DISCONNECTS_KEY).is_some()
             }
             Some(_) | None => has_limit_now,
         };
@@ -74,11 +74,11 @@ impl<'a> QueueMove<'a> {
 
         // A different prefetch count would restart the shovel, and reset its count of disconnects.
         let prefetch = match &stored {
-            Some(stored) => number(stored, "src-prefetch-count"),
-            None => Some(prefetch_count(source.listed, had_limit)),
+            Some(stored) => number_field(stored, "src-prefetch-count"),
+            None => Some(prefetch_count(source.list_entry, had_limit)),
         };
         let wait_seconds = match &stored {
-            Some(stored) => number(stored, CONSUMER_WAIT_KEY),
+            Some(stored) => number_field(stored, CONSUMER_WAIT_KEY),
             None if is_unused => Some(address.consumer_wait_seconds()),
             None => None,
         };
@@ -90,7 +90,7 @@ impl<'a> QueueMove<'a> {
             "src-predeclared": true,
             "src-prefetch-count": prefetch,
             CONSUMER_WAIT_KEY: wait_seconds,
-            "dest-uri": format!("amqp:///{}", escaped(vhost)),
+            "dest-uri": format!("amqp:///{}", percent_encode(vhost)),
             "dest-queue": queue,
             "dest-predeclared": true,
             "dest-import": true,
@@ -109,11 +109,13 @@ impl<'a> QueueMove<'a> {
             queue,
             shovel,
             is_quorum,
-            had_limit,
+            had_delivery_limit: had_limit,
             is_transient,
             leadership,
-            expected: match number(source.listed, "consumers") {
-                Some(0) | None if had_limit => number(source.listed, "messages").unwrap_or(0),
+            expected_messages: match number_field(source.list_entry, "consumers") {
+                Some(0) | None if had_limit => {
+                    number_field(source.list_entry, "messages").unwrap_or(0)
+                }
                 Some(_) | None => 0,
             },
             progress: Progress::new(forwarded, consumer_wait),
@@ -130,9 +132,9 @@ fn install(
     stored: Option<&Value>,
     value: &Value,
 ) -> Result<u64, Outcome> {
-    let (vhost, queue) = key(source.listed);
+    let (vhost, queue) = object_key(source.list_entry);
     let shovel = shovel_name(queue);
-    let is_quorum = text(source.listed, "type") == "quorum";
+    let is_quorum = text_field(source.list_entry, "type") == "quorum";
 
     // Read the status of an earlier shovel, so that its messages are not counted again. For a
     // quorum queue, an unknown status is an error, because the shovel may be connected.
@@ -146,7 +148,7 @@ fn install(
         // Storing the definition could restart the connected shovel, so only check it.
         Some(stored) if is_quorum && is_connected(&earlier) => {
             check_address(stored, address)?;
-            check_imports(stored, &shovel)?;
+            check_not_legacy_shovel(stored, &shovel)?;
         }
         Some(_) | None => {
             target
@@ -157,7 +159,7 @@ fn install(
                 .map_err(|error| failure_of(&error))?;
         }
     }
-    Ok(number(&earlier, "forwarded").unwrap_or(0))
+    Ok(number_field(&earlier, "forwarded").unwrap_or(0))
 }
 
 /// The definition of the shovel that an earlier run has left.

@@ -25,7 +25,7 @@ fn regular_entries_take_a_few_bytes_whatever_their_number() {
     let packed = Packed::pack((1..=100_000).map(|n| entry(n, n + 70, 100))).unwrap();
     assert!(packed.as_bytes().len() < 40, "{packed:?}");
     let mut runs = Vec::new();
-    packed.needs(&mut |first, count| runs.push((first, count)));
+    packed.for_each_reference(&mut |first, count| runs.push((first, count)));
     assert_eq!(runs, [(71, 100_000)]);
 }
 
@@ -151,7 +151,7 @@ proptest! {
         let expires_first = entries.iter().filter_map(|entry| entry.expires_at).min();
         prop_assert_eq!(summary.expires_first, expires_first);
         let mut needed = Vec::new();
-        packed.needs(&mut |first, count| needed.push((first, count)));
+        packed.for_each_reference(&mut |first, count| needed.push((first, count)));
         let records: u64 = needed.iter().map(|(_, count)| count).sum();
         let chunks: u64 = entries.iter().map(|entry| u64::from(entry.extent.chunks.count)).sum();
         prop_assert_eq!(records, entries.len() as u64 + chunks);
@@ -174,7 +174,7 @@ proptest! {
         bytes[at] ^= by;
         if let Ok((packed, _)) = Packed::read(&bytes) {
             packed.entries().for_each(drop);
-            packed.needs(&mut |_, _| {});
+            packed.for_each_reference(&mut |_, _| {});
         }
     }
 }
@@ -187,5 +187,5 @@ fn sequences_whose_count_overflows_are_refused() {
         bytes.put_varint(times << 1);
         bytes.put_varint(step);
     }
-    assert_eq!(check_sequences(Column::new(&bytes), 1), None);
+    assert_eq!(check_sequences(ColumnReader::new(&bytes), 1), None);
 }

@@ -2,7 +2,7 @@
 
 use menzil_model::wire::Reader;
 
-use super::id::{Kind, Place, PropertyId};
+use super::id::{Place, PropertyId, ValueType};
 use super::{Properties, field};
 use crate::codec::header::read_integer;
 use crate::codec::text::{TextPolicy, check_text};
@@ -58,16 +58,16 @@ fn check_value(
     policy: TextPolicy,
 ) -> Result<Option<Rule>, Rule> {
     let is_valid = match id.kind() {
-        Kind::Flag => rest.u8().map_err(|_| Rule::Truncated)? <= 1,
-        Kind::Short => is_in_range(id, u32::from(rest.u16().map_err(|_| Rule::Truncated)?)),
-        Kind::Long => is_in_range(id, rest.u32().map_err(|_| Rule::Truncated)?),
-        Kind::Variable => is_in_range(id, read_integer(rest)?),
-        Kind::Text => is_valid_text(id, read_text(rest, policy)?),
-        Kind::Binary => {
+        ValueType::Flag => rest.u8().map_err(|_| Rule::Truncated)? <= 1,
+        ValueType::Short => is_in_range(id, u32::from(rest.u16().map_err(|_| Rule::Truncated)?)),
+        ValueType::Long => is_in_range(id, rest.u32().map_err(|_| Rule::Truncated)?),
+        ValueType::Variable => is_in_range(id, read_integer(rest)?),
+        ValueType::Text => is_valid_text(id, read_text(rest, policy)?),
+        ValueType::Binary => {
             field(rest).ok_or(Rule::Truncated)?;
             true
         }
-        Kind::Pair => {
+        ValueType::Pair => {
             read_text(rest, policy)?;
             read_text(rest, policy)?;
             true
@@ -77,7 +77,7 @@ fn check_value(
 }
 
 fn is_in_range(id: PropertyId, value: u32) -> bool {
-    value != 0 || !id.is_never_zero()
+    value != 0 || !id.must_be_nonzero()
 }
 
 /// Whether a string value is valid: a response topic must be a topic name (MQTT-3.3.2-14).

@@ -39,7 +39,7 @@ const EVERYWHERE: u16 = 0x3FF;
 
 /// The data type of a property value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ValueType {
     /// A byte that is 0 or 1; all one-byte properties are Boolean.
     Flag,
     /// A two-byte integer.
@@ -95,9 +95,9 @@ macro_rules! properties {
             }
 
             #[inline]
-            pub(super) fn kind(self) -> Kind {
+            pub(super) fn kind(self) -> ValueType {
                 match self {
-                    $(Self::$name => Kind::$kind,)*
+                    $(Self::$name => ValueType::$kind,)*
                 }
             }
 
@@ -191,7 +191,7 @@ impl PropertyId {
 
     /// Whether 0 is an invalid value for the property.
     #[inline]
-    pub(super) fn is_never_zero(self) -> bool {
+    pub(super) fn must_be_nonzero(self) -> bool {
         matches!(
             self,
             Self::ReceiveMaximum

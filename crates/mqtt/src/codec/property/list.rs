@@ -2,7 +2,7 @@
 
 use menzil_model::wire::Writer;
 
-use super::id::{Kind, Place, PropertyId};
+use super::id::{Place, PropertyId, ValueType};
 use super::{Properties, check};
 use crate::codec::encode::put_field;
 use crate::codec::text::TextPolicy;
@@ -70,15 +70,15 @@ impl Property<'_> {
         }
     }
 
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> ValueType {
         match self {
-            Self::Flag(..) => Kind::Flag,
-            Self::Short(..) => Kind::Short,
-            Self::Long(..) => Kind::Long,
-            Self::Variable(..) => Kind::Variable,
-            Self::Text(..) => Kind::Text,
-            Self::Binary(..) => Kind::Binary,
-            Self::User { .. } => Kind::Pair,
+            Self::Flag(..) => ValueType::Flag,
+            Self::Short(..) => ValueType::Short,
+            Self::Long(..) => ValueType::Long,
+            Self::Variable(..) => ValueType::Variable,
+            Self::Text(..) => ValueType::Text,
+            Self::Binary(..) => ValueType::Binary,
+            Self::User { .. } => ValueType::Pair,
         }
     }
 }

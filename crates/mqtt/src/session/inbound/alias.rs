@@ -21,7 +21,7 @@ impl TopicAliases {
     /// # Errors
     /// The alias exceeds the server's maximum (MQTT-3.3.2-9), or has not been set.
     #[inline]
-    pub(super) fn topic_of<'a>(
+    pub(super) fn resolve<'a>(
         &'a mut self,
         publish: &Publish<'a>,
         max: u16,

@@ -6,7 +6,7 @@ use crate::session::action::OwnedPublish;
 
 /// A PUBLISH whose payload is being received in chunks.
 #[derive(Debug)]
-pub(super) struct Assembly {
+pub(super) struct PartialPublish {
     publish: OwnedPublish,
     /// The packet up to its payload, as it was received.
     head: Vec<u8>,
@@ -18,7 +18,7 @@ pub(super) struct Assembly {
     received: usize,
 }
 
-impl Assembly {
+impl PartialPublish {
     /// Starts a message with a payload of `payload_bytes` bytes.
     pub(super) fn new(
         publish: OwnedPublish,
@@ -104,7 +104,7 @@ impl Assembly {
     }
 }
 
-/// Splits a complete payload into the same chunks as [`Assembly`] would produce.
+/// Splits a complete payload into the same chunks as [`PartialPublish`] would produce.
 pub(super) fn split_into_chunks(payload: &[u8], chunk_bytes: usize) -> Vec<Bytes> {
     let parts = payload.chunks(chunk_bytes.max(1));
     parts.map(Bytes::copy_from_slice).collect()

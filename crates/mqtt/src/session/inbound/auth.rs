@@ -30,7 +30,7 @@ impl Authentication {
     }
 
     /// Returns the next step for the driver to check, with the client's `data`, and counts it.
-    pub(super) fn step(&mut self, data: &[u8]) -> AuthStep {
+    pub(super) fn next_step(&mut self, data: &[u8]) -> AuthStep {
         self.is_challenged = false;
         let round = self.round;
         self.round += 1;
@@ -62,7 +62,7 @@ impl Authentication {
 
 impl Inbound {
     /// Handles an AUTH packet.
-    pub(super) fn auth(&mut self, auth: &Auth<'_>, out: &mut dyn Sink) -> Result<(), Fault> {
+    pub(super) fn handle_auth(&mut self, auth: &Auth<'_>, out: &mut dyn Sink) -> Result<(), Fault> {
         let Some(authentication) = &mut self.authentication else {
             let text = "AUTH: CONNECT had no authentication method [MQTT-4.12.0-6]";
             return Err(Fault::protocol(text));
@@ -92,7 +92,7 @@ impl Inbound {
     }
 
     /// Sends an AUTH packet with a challenge.
-    pub(super) fn challenge(&mut self, data: &[u8], out: &mut dyn Sink) {
+    pub(super) fn send_challenge(&mut self, data: &[u8], out: &mut dyn Sink) {
         if let Some(authentication) = &mut self.authentication {
             authentication.is_challenged = true;
             let mut properties = PropertyList::default();
@@ -102,7 +102,7 @@ impl Inbound {
     }
 
     /// Handles the driver's decision on a re-authentication.
-    pub(super) fn reauthenticated(&mut self, admission: Admission, out: &mut dyn Sink) {
+    pub(super) fn finish_reauthentication(&mut self, admission: Admission, out: &mut dyn Sink) {
         self.phase = Phase::Running;
         match admission {
             Admission::Granted { user, data } if user == self.user => {
@@ -112,7 +112,7 @@ impl Inbound {
                     self.send_auth(ReasonCode::Success, &properties, out);
                 }
             }
-            Admission::Challenge { data } => self.challenge(&data, out),
+            Admission::Challenge { data } => self.send_challenge(&data, out),
             Admission::Granted { .. } | Admission::Refused { .. } => {
                 // A failed re-authentication must close the connection (MQTT-4.12.1-2).
                 let text = "AUTH: re-authentication failed, or named another user";

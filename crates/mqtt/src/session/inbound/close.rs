@@ -77,7 +77,7 @@ impl Inbound {
 
     /// Encodes a DISCONNECT that sends the client to another server (§4.11); `None` before 5.0.
     #[doc(hidden)]
-    pub fn redirection(&self, server: &str, text: &str) -> Option<Vec<u8>> {
+    pub fn encode_redirect(&self, server: &str, text: &str) -> Option<Vec<u8>> {
         if !self.version.is_5() {
             return None;
         }

@@ -74,7 +74,7 @@ impl CompactInbound {
     /// Returns the inbound half, or `None` if it has been compacted. A compacted connection is only
     /// waiting for input.
     #[inline]
-    pub fn busy(&self) -> Option<&Inbound> {
+    pub fn as_expanded(&self) -> Option<&Inbound> {
         match &self.0 {
             Form::Full(inbound) => Some(inbound),
             Form::Idle(_) => None,
@@ -112,32 +112,33 @@ impl CompactInbound {
 
     /// See [`Inbound::wants_bytes`].
     pub fn wants_bytes(&self) -> bool {
-        self.busy().is_none_or(Inbound::wants_bytes)
+        self.as_expanded().is_none_or(Inbound::wants_bytes)
     }
 
     /// See [`Inbound::is_blocked`].
     pub fn is_blocked(&self) -> bool {
-        self.busy().is_some_and(Inbound::is_blocked)
+        self.as_expanded().is_some_and(Inbound::is_blocked)
     }
 
     /// See [`Inbound::is_scanning_for_disconnect`].
     pub fn is_scanning_for_disconnect(&self) -> bool {
-        self.busy().is_some_and(Inbound::is_scanning_for_disconnect)
+        self.as_expanded()
+            .is_some_and(Inbound::is_scanning_for_disconnect)
     }
 
     /// See [`Inbound::throttled_until_ms`].
     pub fn throttled_until_ms(&self) -> Option<u64> {
-        self.busy()?.throttled_until_ms()
+        self.as_expanded()?.throttled_until_ms()
     }
 
     /// See [`Inbound::wants_to_resume`].
     pub fn wants_to_resume(&self) -> bool {
-        self.busy().is_some_and(Inbound::wants_to_resume)
+        self.as_expanded().is_some_and(Inbound::wants_to_resume)
     }
 
     /// See [`Inbound::assembling_bytes`].
     pub fn assembling_bytes(&self) -> u64 {
-        self.busy().map_or(0, Inbound::assembling_bytes)
+        self.as_expanded().map_or(0, Inbound::assembling_bytes)
     }
 }
 
@@ -161,13 +162,13 @@ impl Idle {
         }
 
         let keep_alive_seconds = u16::try_from(inbound.keep_alive_seconds()).ok()?;
-        let unanswered = inbound.published.saturating_sub(inbound.answered);
+        let unanswered = inbound.publish_count.saturating_sub(inbound.answered);
         Some(Self {
             config: Arc::clone(&inbound.config),
             connection: inbound.connection,
             client_id: std::mem::take(&mut inbound.client_id),
             user: inbound.user.clone(),
-            published: inbound.published,
+            published: inbound.publish_count,
             last_received_ms: inbound.last_received_ms,
             unanswered: u32::try_from(unanswered).unwrap_or(u32::MAX),
             peer_packet_bytes_max: inbound.peer_packet_bytes_max,
@@ -199,7 +200,7 @@ impl Idle {
             aliases: TopicAliases::default(),
             assembly: None,
             scratch: Vec::new(),
-            published: self.published,
+            publish_count: self.published,
             answered: self.published - u64::from(self.unanswered),
             keep_alive_timeout_ms: keep_alive_timeout_ms(self.keep_alive_seconds),
             now_ms: self.last_received_ms,

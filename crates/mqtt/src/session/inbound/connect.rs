@@ -27,12 +27,12 @@ use crate::session::keep_alive_timeout_ms;
 #[derive(Debug)]
 pub(super) struct PendingConnect {
     /// The request that opens the session in the core once the client is accepted.
-    pub(super) open: SessionOpen,
+    pub(super) open_request: SessionOpen,
     /// CONNACK's properties so far.
     properties: PropertyList,
     pub(super) topic_alias_max: u16,
     /// Whether negative acknowledgements include a reason string.
-    pub(super) explains: bool,
+    pub(super) sends_reason_strings: bool,
     pub(super) keep_alive_s: u16,
     /// The user name, repeated in each authentication step.
     user: Option<Bytes>,
@@ -41,7 +41,7 @@ pub(super) struct PendingConnect {
 
 impl Inbound {
     /// Handles the first packet. Returns its length, or 0 if it is incomplete.
-    pub(super) fn first_packet(
+    pub(super) fn handle_first_packet(
         &mut self,
         input: &[u8],
         entropy: &mut dyn FnMut() -> u128,
@@ -117,7 +117,7 @@ impl Inbound {
         let step = self
             .authentication
             .as_deref_mut()
-            .map(|authentication| authentication.step(data));
+            .map(|authentication| authentication.next_step(data));
         let pending_connect = self.pending_connect.as_deref();
         let is_renewal = pending_connect.is_none();
         self.phase = match pending_connect {
@@ -156,7 +156,7 @@ impl Inbound {
     fn check_will(&self, will: &Will<'_>) -> Result<(), Fault> {
         super::publish::check_properties(&will.properties)?;
         // This only checks that the topic is still valid with the mount point before it.
-        mount::topic(&self.config, will.topic.as_bytes())?;
+        mount::prefix_topic(&self.config, will.topic.as_bytes())?;
         if will.qos > self.config.qos_max {
             let text = "CONNECT: Will QoS exceeds the maximum QoS [MQTT-3.2.2-12]";
             return Err(Fault::new(ReasonCode::QosNotSupported, text));
@@ -181,7 +181,7 @@ impl Inbound {
         let topic_alias_max = short_property(connect, PropertyId::TopicAliasMaximum).unwrap_or(0);
         PendingConnect {
             // `accept_client` fills in the user and the permissions after authentication.
-            open: SessionOpen {
+            open_request: SessionOpen {
                 repeats_refused: connect.repeats_refused(),
                 client_id: self.client_id.clone(),
                 user: Name::empty(),
@@ -197,7 +197,7 @@ impl Inbound {
             },
             properties: self.conn_ack_properties(connect, expiry, keep_alive_s),
             topic_alias_max: topic_alias_max.min(config.topic_alias_out_max),
-            explains: wants_reason_strings && config.reason_strings,
+            sends_reason_strings: wants_reason_strings && config.reason_strings,
             keep_alive_s,
             user: connect.user_name.map(Bytes::copy_from_slice),
             password: connect.password.map(Secret::new),
@@ -334,12 +334,12 @@ impl Inbound {
             }
             (Phase::Authenticating, Admission::Challenge { data }) => {
                 self.phase = Phase::Challenged;
-                self.challenge(&data, out);
+                self.send_challenge(&data, out);
             }
             (Phase::Authenticating, Admission::Refused { reason }) => {
                 self.refuse(reason, "", out);
             }
-            (Phase::Reauthenticating, admission) => self.reauthenticated(admission, out),
+            (Phase::Reauthenticating, admission) => self.finish_reauthentication(admission, out),
             (Phase::Connect | Phase::Challenged | Phase::Running | Phase::Ended, _) => {}
         }
     }
@@ -353,7 +353,7 @@ impl Inbound {
 
     /// Returns the will topic of a client that is being authenticated.
     pub fn will_topic(&self) -> Option<&[u8]> {
-        let will = self.pending_connect.as_ref()?.open.will.as_ref()?;
+        let will = self.pending_connect.as_ref()?.open_request.will.as_ref()?;
         Some(menzil_core::TopicNotes::read(will.message.notes())?.topic)
     }
 
@@ -361,7 +361,7 @@ impl Inbound {
     pub fn wants_to_resume(&self) -> bool {
         self.pending_connect
             .as_ref()
-            .is_some_and(|pending_connect| !pending_connect.open.clean_start)
+            .is_some_and(|pending_connect| !pending_connect.open_request.clean_start)
     }
 
     /// Applies changed topic permissions, which are read from [`Sink::rights`].
@@ -388,10 +388,10 @@ impl Inbound {
             return;
         };
         let PendingConnect {
-            mut open,
+            open_request: mut open,
             mut properties,
             topic_alias_max,
-            explains,
+            sends_reason_strings: explains,
             keep_alive_s,
             ..
         } = *pending_connect;

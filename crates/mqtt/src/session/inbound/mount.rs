@@ -12,7 +12,7 @@ use crate::session::fault::Fault;
 
 /// Returns the topic name below the mount point.
 #[cold]
-pub(super) fn topic(config: &MqttConfig, topic: &[u8]) -> Result<Vec<u8>, Fault> {
+pub(super) fn prefix_topic(config: &MqttConfig, topic: &[u8]) -> Result<Vec<u8>, Fault> {
     let mounted = [&config.mount_point, topic].concat();
     if TopicName::parse(&mounted, TextPolicy::Any, config.topic_levels_max).is_err() {
         let text = "the topic is too long, or has too many levels, for the listener's mount point";
@@ -23,7 +23,7 @@ pub(super) fn topic(config: &MqttConfig, topic: &[u8]) -> Result<Vec<u8>, Fault>
 
 /// Returns the filter below the mount point, which follows `$share/GROUP/`. `None` if the result is
 /// not a valid filter.
-pub(super) fn filter(config: &MqttConfig, filter: &TopicFilter<'_>) -> Option<Bytes> {
+pub(super) fn prefix_filter(config: &MqttConfig, filter: &TopicFilter<'_>) -> Option<Bytes> {
     let whole = filter.as_bytes();
     let levels = filter.levels();
     if config.mount_point.is_empty() {

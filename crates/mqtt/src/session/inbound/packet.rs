@@ -16,10 +16,14 @@ use crate::session::fault::Fault;
 impl Inbound {
     /// Handles the first packet of the input. Returns its length, or 0 if it is incomplete.
     #[inline]
-    pub(super) fn packet(&mut self, input: &[u8], out: &mut dyn Sink) -> Result<usize, Fault> {
+    pub(super) fn handle_packet(
+        &mut self,
+        input: &[u8],
+        out: &mut dyn Sink,
+    ) -> Result<usize, Fault> {
         match decode(input, self.version, &self.rules)? {
             Decoded::Packet(Packet::Publish(publish), length) if self.phase == Phase::Running => {
-                self.publish(&publish, out)?;
+                self.handle_publish(&publish, out)?;
                 Ok(length)
             }
             Decoded::Packet(packet, length) => {
@@ -31,7 +35,7 @@ impl Inbound {
                 self.needed = needed;
                 // A large PUBLISH is assembled in chunks instead of being buffered whole.
                 if needed > self.config.chunk_bytes && self.phase == Phase::Running {
-                    return self.publish_start(input);
+                    return self.handle_publish_start(input);
                 }
                 Ok(0)
             }
@@ -60,7 +64,7 @@ impl Inbound {
             Packet::Unsubscribe(unsubscribe) => self.unsubscribe(unsubscribe, out),
             Packet::PingReq => out.action(Action::Send(Outgoing::PingResp)),
             Packet::Disconnect(disconnect) => self.handle_disconnect(disconnect, out)?,
-            Packet::Auth(auth) => self.auth(auth, out)?,
+            Packet::Auth(auth) => self.handle_auth(auth, out)?,
             // The codec rejects server packets from a client, and a PUBLISH here came before
             // CONNACK.
             Packet::ConnAck(_)
@@ -78,7 +82,7 @@ impl Inbound {
             .number(PropertyId::SubscriptionIdentifier);
         let mut filters = Vec::with_capacity(subscribe.subscriptions.count());
         for subscription in subscribe.subscriptions.iter() {
-            let mounted = mount::filter(&self.config, &subscription.filter);
+            let mounted = mount::prefix_filter(&self.config, &subscription.filter);
             let refused = match &mounted {
                 Some(mounted) => {
                     self.subscription_refusal_code(&subscription, mounted, id.is_some(), out)
@@ -139,7 +143,7 @@ impl Inbound {
         let mut filters: Vec<_> = unsubscribe
             .filters
             .iter()
-            .map(|filter| mount::filter(&self.config, &filter))
+            .map(|filter| mount::prefix_filter(&self.config, &filter))
             .map(Option::unwrap_or_default)
             .collect();
         let rights = out.rights();

@@ -35,7 +35,7 @@ impl Inbound {
 
     /// Whether the first packet of the input must wait for a permission lookup.
     #[cold]
-    pub(super) fn must_wait(&mut self, input: &[u8], out: &mut dyn Sink) -> bool {
+    pub(super) fn must_wait_for_permission(&mut self, input: &[u8], out: &mut dyn Sink) -> bool {
         if self.precheck == Precheck::Enabled
             && self.phase == Phase::Running
             && !self.has_permissions_ready(input, out)
@@ -54,13 +54,13 @@ impl Inbound {
         }
         match decode(input, self.version, &self.rules) {
             Ok(Decoded::Packet(Packet::Publish(publish), _)) => {
-                let Ok(topic) = self.aliases.topic_of(&publish, self.config.topic_alias_max) else {
+                let Ok(topic) = self.aliases.resolve(&publish, self.config.topic_alias_max) else {
                     return true;
                 };
                 if self.config.mount_point.is_empty() {
                     return out.can_answer(Right::Write, topic);
                 }
-                match mount::topic(&self.config, topic) {
+                match mount::prefix_topic(&self.config, topic) {
                     Ok(mounted) => out.can_answer(Right::Write, &mounted),
                     Err(_) => true,
                 }
@@ -69,7 +69,7 @@ impl Inbound {
                 // Check every filter without short-circuiting, so that one lookup covers them all.
                 let mut is_ready = true;
                 for subscription in subscribe.subscriptions.iter() {
-                    if let Some(filter) = mount::filter(&self.config, &subscription.filter)
+                    if let Some(filter) = mount::prefix_filter(&self.config, &subscription.filter)
                         && !out.can_answer(Right::Read, &filter)
                     {
                         is_ready = false;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use menzil_core::{Body, TopicPublish};
 
-use super::assembly::{Assembly, split_into_chunks};
+use super::assembly::{PartialPublish, split_into_chunks};
 use super::{Inbound, mount};
 use crate::codec::{
     Decoded, PacketId, Place, Properties, PropertyId, Publish, Qos, ReasonCode, TextPolicy,
@@ -22,7 +22,7 @@ const PROPERTIES_BYTES_MAX: usize = 1 << 20;
 impl Inbound {
     /// Handles a complete PUBLISH.
     #[inline]
-    pub(super) fn publish(
+    pub(super) fn handle_publish(
         &mut self,
         publish: &Publish<'_>,
         out: &mut dyn Sink,
@@ -34,14 +34,12 @@ impl Inbound {
         // Collect the properties that are forwarded to subscribers in a reused buffer.
         self.scratch.clear();
         publish.properties.write_forwarded(&mut self.scratch);
-        let topic = self
-            .aliases
-            .topic_of(publish, self.config.topic_alias_max)?;
+        let topic = self.aliases.resolve(publish, self.config.topic_alias_max)?;
         let mounted;
         let topic = if self.config.mount_point.is_empty() {
             topic
         } else {
-            mounted = mount::topic(&self.config, topic)?;
+            mounted = mount::prefix_topic(&self.config, topic)?;
             mounted.as_slice()
         };
         let parts;
@@ -105,14 +103,14 @@ impl Inbound {
         if qos == Qos::AtMostOnce {
             return Ok(());
         }
-        self.published += 1;
+        self.publish_count += 1;
         let max = u64::from(self.config.receive_max);
-        if self.published.saturating_sub(self.answered) <= max || !self.version.is_5() {
+        if self.publish_count.saturating_sub(self.answered) <= max || !self.version.is_5() {
             return Ok(());
         }
         // The cached number of completed publishes may be stale, so refresh it before failing.
         self.answered = out.answered();
-        if self.published.saturating_sub(self.answered) <= max {
+        if self.publish_count.saturating_sub(self.answered) <= max {
             return Ok(());
         }
         let text = "PUBLISH: messages in flight exceed the Receive Maximum [MQTT-3.3.4-7]";
@@ -121,7 +119,7 @@ impl Inbound {
 
     /// Starts assembling an incomplete PUBLISH with a large payload in chunks. Returns the length
     /// of its header, or 0 if the header is incomplete or the payload fits in one chunk.
-    pub(super) fn publish_start(&mut self, input: &[u8]) -> Result<usize, Fault> {
+    pub(super) fn handle_publish_start(&mut self, input: &[u8]) -> Result<usize, Fault> {
         let (start, head_bytes) = match decode_publish_start(input, self.version, &self.rules)? {
             Decoded::Packet(start, head_bytes) => (start, head_bytes),
             Decoded::Incomplete(needed) => {
@@ -140,26 +138,29 @@ impl Inbound {
         self.traffic.count_publish(start.payload_bytes);
         self.scratch.clear();
         publish.properties.write_forwarded(&mut self.scratch);
-        let topic = self
-            .aliases
-            .topic_of(publish, self.config.topic_alias_max)?;
+        let topic = self.aliases.resolve(publish, self.config.topic_alias_max)?;
         let message = OwnedPublish {
             packet_id: publish.packet_id.map_or(0, PacketId::number),
             qos: publish.qos.number(),
             retain: publish.retain,
-            topic: mount::topic(&self.config, topic)?.into(),
+            topic: mount::prefix_topic(&self.config, topic)?.into(),
             properties: Bytes::copy_from_slice(&self.scratch),
             expiry: expiry_of(publish),
             payload: Vec::new(),
         };
         let head = input.get(..head_bytes).unwrap_or_default();
-        let assembly = Assembly::new(message, head, start.payload_bytes, self.config.chunk_bytes);
+        let assembly =
+            PartialPublish::new(message, head, start.payload_bytes, self.config.chunk_bytes);
         self.assembly = Some(Box::new(assembly));
         Ok(head_bytes)
     }
 
     /// Appends input to the payload being assembled. Returns the bytes consumed.
-    pub(super) fn payload(&mut self, input: &[u8], out: &mut dyn Sink) -> Result<usize, Fault> {
+    pub(super) fn append_payload(
+        &mut self,
+        input: &[u8],
+        out: &mut dyn Sink,
+    ) -> Result<usize, Fault> {
         let Some(assembly) = &mut self.assembly else {
             return Ok(0);
         };

@@ -83,7 +83,7 @@ impl Inbound {
     /// Handles the first packet of the input during an alarm or while scanning for DISCONNECT.
     /// Returns the number of bytes consumed, which is 0 if the packet is blocked or incomplete.
     #[cold]
-    pub(super) fn packet_during_alarm(
+    pub(super) fn handle_packet_during_alarm(
         &mut self,
         input: &[u8],
         out: &mut dyn Sink,
@@ -100,7 +100,7 @@ impl Inbound {
             {
                 header.packet_bytes()
             }
-            _ => return self.packet(input, out),
+            _ => return self.handle_packet(input, out),
         };
         let skipped = bytes_to_skip.min(input.len());
         self.alarm = AlarmState::ScanningForDisconnect(bytes_to_skip - skipped);

@@ -28,20 +28,20 @@ impl Inbound {
             keep_alive_s: u16::try_from(self.keep_alive_seconds()).ok()?,
             implied_options: self.implied_options,
             has_expiry: self.has_expiry,
-            explains: outbound.sends_reason_strings(),
+            sends_reason_strings: outbound.sends_reason_strings(),
             authentication_method: self
                 .authentication
                 .as_ref()
                 .map(|authentication| authentication.method.clone()),
             peer_packet_bytes_max: self.peer_packet_bytes_max,
             topic_alias_out_max: outbound.topic_alias_max(),
-            listener: ListenerParameters::of(&self.config),
+            listener: ListenerParameters::from_config(&self.config),
         };
         // The two halves receive these values only when the login is granted.
         if let Some(pending) = &self.pending_connect {
             parameters.keep_alive_s = pending.keep_alive_s;
-            parameters.has_expiry = pending.open.expiry > 0;
-            parameters.explains = pending.explains;
+            parameters.has_expiry = pending.open_request.expiry > 0;
+            parameters.sends_reason_strings = pending.sends_reason_strings;
             parameters.topic_alias_out_max = pending.topic_alias_max;
         }
         Some(parameters)
@@ -75,7 +75,7 @@ impl Inbound {
         let state = SuspendedState {
             withheld: outbound.suspend()?,
             aliases: self.aliases.mappings(),
-            open_publishes: self.published.saturating_sub(outbound.answered()),
+            open_publishes: self.publish_count.saturating_sub(outbound.answered()),
             rate_debts: throttle
                 .map(|throttle| throttle.debts(now_ms))
                 .unwrap_or_default(),
@@ -92,7 +92,7 @@ impl Inbound {
         Some((state, input))
     }
 
-    /// Rebuilds the inbound half of a connected client. `config` is from [`Parameters::config_on`].
+    /// Rebuilds the inbound half of a connected client. `config` is from [`Parameters::resumed_config`].
     #[doc(hidden)]
     pub fn restore(
         config: Arc<MqttConfig>,
@@ -114,7 +114,7 @@ impl Inbound {
             authentication: method.map(|method| Box::new(Authentication::new(method))),
             // The new outbound half counts completed publishes from 0, so count only the open ones
             // here.
-            published: state.open_publishes.min(u16::MAX.into()),
+            publish_count: state.open_publishes.min(u16::MAX.into()),
             keep_alive_timeout_ms: keep_alive_timeout_ms(parameters.keep_alive_s),
             connect_deadline_ms: None,
             is_registered: true,

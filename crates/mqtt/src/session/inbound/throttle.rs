@@ -19,7 +19,7 @@ pub(super) struct Throttle {
 
 impl Throttle {
     /// Creates a connection's rate limits. Returns `None` if the configuration sets none.
-    pub(super) fn of(config: &MqttConfig) -> Option<Box<Self>> {
+    pub(super) fn from_config(config: &MqttConfig) -> Option<Box<Self>> {
         if config.publishes_per_second == 0 && config.bytes_per_second == 0 {
             return None;
         }
@@ -55,7 +55,7 @@ impl Throttle {
     }
 
     /// Charges processed input to the rate limits.
-    pub(super) fn count(&mut self, now_ms: u64, is_publish: bool, bytes: usize) {
+    pub(super) fn charge(&mut self, now_ms: u64, is_publish: bool, bytes: usize) {
         self.publishes.take(now_ms, is_publish.into());
         self.bytes.take(now_ms, bytes as u64);
     }
@@ -64,7 +64,7 @@ impl Throttle {
 impl Inbound {
     /// Removes the rate limits, so that a closing connection can finish its input.
     #[doc(hidden)]
-    pub fn lift_rate_limits(&mut self) {
+    pub fn remove_rate_limits(&mut self) {
         self.throttle = None;
     }
 

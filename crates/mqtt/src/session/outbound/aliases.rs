@@ -27,7 +27,7 @@ impl Aliases {
     }
 
     /// Finds or assigns an alias. Returns `None` if the topic is too short to benefit or too long.
-    pub(super) fn of(&mut self, topic: &[u8]) -> Option<Alias> {
+    pub(super) fn get_or_assign(&mut self, topic: &[u8]) -> Option<Alias> {
         if topic.len() <= ALIAS_BYTES || topic.len() > TOPIC_BYTES_MAX {
             return None;
         }
@@ -49,7 +49,7 @@ impl Aliases {
 
     /// Removes the newest mapping, for `topic`, because its packet was not sent. Losing the alias's
     /// previous mapping is harmless.
-    pub(super) fn forget(&mut self, topic: &[u8]) {
+    pub(super) fn remove_newest(&mut self, topic: &[u8]) {
         if let Some((known, _)) = self.used.last_mut()
             && **known == *topic
         {
@@ -71,21 +71,21 @@ mod tests {
     #[test]
     fn least_recently_used_alias_is_evicted() {
         let mut aliases = Aliases::new(2);
-        assert_eq!(aliases.of(b"t/one"), Some(Alias::New(1)));
-        assert_eq!(aliases.of(b"t/two"), Some(Alias::New(2)));
-        assert_eq!(aliases.of(b"t/one"), Some(Alias::Known(1)));
-        assert_eq!(aliases.of(b"t/three"), Some(Alias::New(2)));
-        assert_eq!(aliases.of(b"t/two"), Some(Alias::New(1)));
-        assert_eq!(aliases.of(b"t/three"), Some(Alias::Known(2)));
-        assert_eq!(aliases.of(b"abc"), None);
+        assert_eq!(aliases.get_or_assign(b"t/one"), Some(Alias::New(1)));
+        assert_eq!(aliases.get_or_assign(b"t/two"), Some(Alias::New(2)));
+        assert_eq!(aliases.get_or_assign(b"t/one"), Some(Alias::Known(1)));
+        assert_eq!(aliases.get_or_assign(b"t/three"), Some(Alias::New(2)));
+        assert_eq!(aliases.get_or_assign(b"t/two"), Some(Alias::New(1)));
+        assert_eq!(aliases.get_or_assign(b"t/three"), Some(Alias::Known(2)));
+        assert_eq!(aliases.get_or_assign(b"abc"), None);
     }
 
     #[test]
     fn unsent_alias_is_assigned_again() {
         let mut aliases = Aliases::new(1);
-        assert_eq!(aliases.of(b"t/one"), Some(Alias::New(1)));
-        aliases.forget(b"t/one");
-        assert_eq!(aliases.of(b"t/one"), Some(Alias::New(1)));
-        assert_eq!(aliases.of(b"t/one"), Some(Alias::Known(1)));
+        assert_eq!(aliases.get_or_assign(b"t/one"), Some(Alias::New(1)));
+        aliases.remove_newest(b"t/one");
+        assert_eq!(aliases.get_or_assign(b"t/one"), Some(Alias::New(1)));
+        assert_eq!(aliases.get_or_assign(b"t/one"), Some(Alias::Known(1)));
     }
 }

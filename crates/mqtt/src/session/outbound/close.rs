@@ -50,7 +50,7 @@ impl Outbound {
     }
 
     /// Ends the output after the core has ended the connection.
-    pub(super) fn ended(&mut self, reason: EndReason) {
+    pub(super) fn on_session_ended(&mut self, reason: EndReason) {
         // The disk had no room for the session, so the client is refused with a CONNACK.
         if reason == EndReason::NoRoom && !matches!(self.phase, Phase::Closed) {
             self.write_final(&response::conn_ack_disk_full(

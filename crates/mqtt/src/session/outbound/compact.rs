@@ -75,16 +75,16 @@ impl CompactOutbound {
 
     /// Returns the outbound half unless it is idle.
     #[inline]
-    pub fn busy(&self) -> Option<&Outbound> {
+    pub fn as_expanded(&self) -> Option<&Outbound> {
         match &self.0 {
             Form::Full(outbound, _) => Some(outbound),
             Form::Idle(_) => None,
         }
     }
 
-    /// Like [`CompactOutbound::busy`], but returns a mutable reference.
+    /// Like [`CompactOutbound::as_expanded`], but returns a mutable reference.
     #[inline]
-    pub fn busy_mut(&mut self) -> Option<&mut Outbound> {
+    pub fn as_expanded_mut(&mut self) -> Option<&mut Outbound> {
         match &mut self.0 {
             Form::Full(outbound, _) => Some(outbound),
             Form::Idle(_) => None,
@@ -94,24 +94,24 @@ impl CompactOutbound {
     /// Compacts the outbound half if it has no output, unless it writes so often that it would soon
     /// be rebuilt. Returns whether it is now compacted. Collect its counters and flow-control
     /// credit first, because it is not compacted while it has any.
-    pub fn compact_if_sparse(&mut self) -> bool {
+    pub fn compact_if_low_traffic(&mut self) -> bool {
         if let Form::Full(outbound, writes) = &mut self.0
             && *writes <= SPARSE_WRITES_MAX
             && let Some(idle) = Idle::take_from(outbound, *writes)
         {
             self.0 = Form::Idle(idle);
         }
-        self.busy().is_none()
+        self.as_expanded().is_none()
     }
 
     /// Frees the unused memory of a connection that has stopped writing. Call this periodically.
-    pub fn compact_if_paused(&mut self, now_ms: u64) {
+    pub fn compact_if_idle(&mut self, now_ms: u64) {
         if let Form::Full(outbound, writes) = &mut self.0
             && now_ms >= outbound.last_sent_ms + PAUSE_MS
         {
             *writes = 0;
             outbound.shrink_buffers();
-            self.compact_if_sparse();
+            self.compact_if_low_traffic();
         }
     }
 
@@ -121,7 +121,7 @@ impl CompactOutbound {
         self.expand().handle(effect);
     }
 
-    /// See [`Outbound::committed`].
+    /// See [`Outbound::release_committed`].
     pub fn committed(&mut self, index: u64) {
         match &mut self.0 {
             Form::Full(outbound, _) => outbound.committed(index),
@@ -132,13 +132,13 @@ impl CompactOutbound {
     /// See [`Outbound::discard_waiting`].
     #[doc(hidden)]
     pub fn discard_waiting(&mut self) {
-        if let Some(outbound) = self.busy_mut() {
+        if let Some(outbound) = self.as_expanded_mut() {
             outbound.discard_waiting();
         }
     }
 
     /// See [`Outbound::has_sent`].
-    pub fn has_sent(&mut self, now_ms: u64) {
+    pub fn record_write(&mut self, now_ms: u64) {
         let (last_sent_ms, writes) = match &mut self.0 {
             Form::Full(outbound, writes) => (&mut outbound.last_sent_ms, writes),
             Form::Idle(idle) => (&mut idle.last_sent_ms, &mut idle.writes),
@@ -154,31 +154,31 @@ impl CompactOutbound {
 
     /// See [`Outbound::flush`].
     pub fn flush(&mut self) {
-        if let Some(outbound) = self.busy_mut() {
+        if let Some(outbound) = self.as_expanded_mut() {
             outbound.flush();
         }
     }
 
     /// See [`Outbound::hand_over`].
     pub fn hand_over(&mut self, sending: &mut SendBuffer) {
-        if let Some(outbound) = self.busy_mut() {
+        if let Some(outbound) = self.as_expanded_mut() {
             outbound.hand_over(sending);
         }
     }
 
     /// See [`Outbound::waits_for`].
     pub fn waits_for(&self) -> Option<u64> {
-        self.busy()?.waits_for()
+        self.as_expanded()?.waits_for()
     }
 
     /// See [`Outbound::take_credit`].
     pub fn take_credit(&mut self) -> u64 {
-        self.busy_mut().map_or(0, Outbound::take_credit)
+        self.as_expanded_mut().map_or(0, Outbound::take_credit)
     }
 
     /// See [`Outbound::pending_bytes`].
     pub fn pending_bytes(&self) -> usize {
-        self.busy().map_or(0, Outbound::pending_bytes)
+        self.as_expanded().map_or(0, Outbound::pending_bytes)
     }
 }
 

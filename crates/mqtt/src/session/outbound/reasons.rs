@@ -32,24 +32,24 @@ impl Reasons {
     pub(super) fn count_response(&mut self, response: &Response) {
         let unknown = ReasonCode::PacketIdNotFound.number();
         match response {
-            Response::Published {
+            Response::PublishAck {
                 reason: ReasonCode::Success,
                 ..
             }
-            | Response::Release { is_known: true, .. }
-            | Response::Completed { is_known: true, .. }
-            | Response::Opened { .. }
+            | Response::PubRel { is_known: true, .. }
+            | Response::PubComp { is_known: true, .. }
+            | Response::ConnAck { .. }
             | Response::Packet(_) => {}
-            Response::Published { qos: 2, reason, .. } => {
+            Response::PublishAck { qos: 2, reason, .. } => {
                 self.count(PacketType::PubRec, &[reason.number()]);
             }
-            Response::Published { reason, .. } => {
+            Response::PublishAck { reason, .. } => {
                 self.count(PacketType::PubAck, &[reason.number()]);
             }
-            Response::Release { .. } => self.count(PacketType::PubRel, &[unknown]),
-            Response::Completed { .. } => self.count(PacketType::PubComp, &[unknown]),
-            Response::Subscribed { codes, .. } => self.count(PacketType::SubAck, codes),
-            Response::Unsubscribed { codes, .. } => self.count(PacketType::UnsubAck, codes),
+            Response::PubRel { .. } => self.count(PacketType::PubRel, &[unknown]),
+            Response::PubComp { .. } => self.count(PacketType::PubComp, &[unknown]),
+            Response::SubAck { codes, .. } => self.count(PacketType::SubAck, codes),
+            Response::UnsubAck { codes, .. } => self.count(PacketType::UnsubAck, codes),
         }
     }
 

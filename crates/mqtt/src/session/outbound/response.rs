@@ -12,21 +12,21 @@ use crate::session::action::Accepted;
 #[derive(Debug)]
 pub(super) enum Response {
     /// CONNACK
-    Opened { session_present: bool },
+    ConnAck { session_present: bool },
     /// PUBACK or PUBREC
-    Published {
+    PublishAck {
         packet_id: u16,
         qos: u8,
         reason: ReasonCode,
     },
     /// PUBREL. `is_known` says whether the packet identifier was found, here and in PUBCOMP.
-    Release { packet_id: u16, is_known: bool },
+    PubRel { packet_id: u16, is_known: bool },
     /// PUBCOMP
-    Completed { packet_id: u16, is_known: bool },
+    PubComp { packet_id: u16, is_known: bool },
     /// SUBACK
-    Subscribed { packet_id: u16, codes: Vec<u8> },
+    SubAck { packet_id: u16, codes: Vec<u8> },
     /// UNSUBACK
-    Unsubscribed { packet_id: u16, codes: Vec<u8> },
+    UnsubAck { packet_id: u16, codes: Vec<u8> },
     /// A packet that is already encoded.
     Packet(Vec<u8>),
 }
@@ -34,14 +34,14 @@ pub(super) enum Response {
 impl Response {
     /// Whether this response completes a publish, freeing a slot of the Receive Maximum.
     #[inline]
-    pub(super) fn ends_publish(&self) -> bool {
+    pub(super) fn completes_publish(&self) -> bool {
         match self {
-            Self::Published { qos, reason, .. } => *qos < 2 || reason.is_error(),
-            Self::Completed { .. } => true,
-            Self::Opened { .. }
-            | Self::Release { .. }
-            | Self::Subscribed { .. }
-            | Self::Unsubscribed { .. }
+            Self::PublishAck { qos, reason, .. } => *qos < 2 || reason.is_error(),
+            Self::PubComp { .. } => true,
+            Self::ConnAck { .. }
+            | Self::PubRel { .. }
+            | Self::SubAck { .. }
+            | Self::UnsubAck { .. }
             | Self::Packet(_) => false,
         }
     }
@@ -56,7 +56,7 @@ impl Response {
         out: &mut Vec<u8>,
     ) -> bool {
         let (kind, packet_id, reason) = match self {
-            Self::Published {
+            Self::PublishAck {
                 packet_id,
                 qos,
                 reason,
@@ -67,15 +67,15 @@ impl Response {
                 };
                 (kind, *packet_id, *reason)
             }
-            Self::Release {
+            Self::PubRel {
                 packet_id,
                 is_known,
             } => (PacketType::PubRel, *packet_id, packet_id_reason(*is_known)),
-            Self::Completed {
+            Self::PubComp {
                 packet_id,
                 is_known,
             } => (PacketType::PubComp, *packet_id, packet_id_reason(*is_known)),
-            Self::Subscribed { packet_id, codes } => {
+            Self::SubAck { packet_id, codes } => {
                 return encode_subscription_ack(
                     PacketType::SubAck,
                     *packet_id,
@@ -85,7 +85,7 @@ impl Response {
                     out,
                 );
             }
-            Self::Unsubscribed { packet_id, codes } => {
+            Self::UnsubAck { packet_id, codes } => {
                 return encode_subscription_ack(
                     PacketType::UnsubAck,
                     *packet_id,
@@ -99,8 +99,8 @@ impl Response {
                 out.put(packet);
                 return true;
             }
-            // CONNACK needs the connection's settings, so `conn_ack` encodes it instead.
-            Self::Opened { .. } => return false,
+            // CONNACK needs the connection's settings, so `encode_conn_ack` encodes it instead.
+            Self::ConnAck { .. } => return false,
         };
         // Packet identifier 0 cannot be acknowledged, so there is nothing to send.
         let Some(packet_id) = PacketId::new(packet_id) else {
@@ -212,7 +212,11 @@ fn encode_subscription_ack(
 const FAILURE: u8 = 0x80;
 
 /// Appends a successful CONNACK. Returns false if it exceeds the client's size limit.
-pub(super) fn conn_ack(session_present: bool, accepted: &Accepted, out: &mut Vec<u8>) -> bool {
+pub(super) fn encode_conn_ack(
+    session_present: bool,
+    accepted: &Accepted,
+    out: &mut Vec<u8>,
+) -> bool {
     let packet = Packet::ConnAck(ConnAck {
         // MQTT 3.1 reserves the Session Present flag.
         is_session_present: session_present && accepted.version != Version::V3_1,

@@ -32,7 +32,7 @@ impl Outbound {
             packet_bytes_max: parameters.peer_packet_bytes_max,
             topic_alias_max: parameters.topic_alias_out_max,
             refused_before_5: config.refused_before_5,
-            explains: parameters.explains,
+            explains: parameters.sends_reason_strings,
             optional_codes: config.optional_codes,
             mount_point: config.mount_point.clone(),
         })));

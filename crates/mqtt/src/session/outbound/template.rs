@@ -10,7 +10,7 @@
 //! topic and the publisher's properties. A *mount point* is a topic prefix that is hidden from the
 //! client.
 
-use menzil_core::{Copy, CopyContent};
+use menzil_core::{CopyContent, TopicDelivery};
 use menzil_model::wire::{Writer, is_same};
 
 use super::aliases::{Alias, Aliases};
@@ -42,7 +42,7 @@ impl Template {
     #[inline]
     pub(super) fn prepare(
         &mut self,
-        copy: &Copy<'_>,
+        copy: &TopicDelivery<'_>,
         mount_point_bytes: usize,
         version: Version,
         aliases: Option<&mut Aliases>,
@@ -56,7 +56,7 @@ impl Template {
     /// Whether the cached header fits the delivery. After a match, further deliveries with the same
     /// envelope number need no comparison of the topic and properties.
     #[inline]
-    fn matches(&mut self, copy: &Copy<'_>) -> bool {
+    fn matches(&mut self, copy: &TopicDelivery<'_>) -> bool {
         if self.head.is_empty()
             || self.sets_alias
             || self.has_packet_id != (copy.qos > 0)
@@ -80,7 +80,12 @@ impl Template {
         true
     }
 
-    fn rebuild(&mut self, copy: &Copy<'_>, version: Version, aliases: Option<&mut Aliases>) {
+    fn rebuild(
+        &mut self,
+        copy: &TopicDelivery<'_>,
+        version: Version,
+        aliases: Option<&mut Aliases>,
+    ) {
         let notes = copy.notes();
         self.topic.clear();
         self.topic.extend_from_slice(notes.topic);
@@ -94,7 +99,10 @@ impl Template {
             CopyContent::Passing { envelope, .. } => envelope,
             CopyContent::Stored(_) => 0,
         };
-        self.encode_head(version, aliases.and_then(|aliases| aliases.of(notes.topic)));
+        self.encode_head(
+            version,
+            aliases.and_then(|aliases| aliases.get_or_assign(notes.topic)),
+        );
     }
 
     fn encode_head(&mut self, version: Version, alias: Option<Alias>) {
@@ -153,7 +161,12 @@ impl Template {
 
     /// Appends the packet up to its payload.
     #[inline]
-    pub(super) fn write(&mut self, copy: &Copy<'_>, payload_bytes: usize, out: &mut Vec<u8>) {
+    pub(super) fn write(
+        &mut self,
+        copy: &TopicDelivery<'_>,
+        payload_bytes: usize,
+        out: &mut Vec<u8>,
+    ) {
         if self.has_packet_id
             && let Some(target) = self
                 .head
@@ -169,11 +182,11 @@ impl Template {
     }
 
     /// Undoes a new topic alias if the prepared packet will not be sent.
-    pub(super) fn drop_unsent(&mut self, aliases: Option<&mut Aliases>) {
+    pub(super) fn undo_new_alias(&mut self, aliases: Option<&mut Aliases>) {
         if self.sets_alias
             && let Some(aliases) = aliases
         {
-            aliases.forget(&self.topic);
+            aliases.remove_newest(&self.topic);
         }
     }
 }

@@ -107,10 +107,10 @@ impl Leader {
 
     /// Starts the next leader with a handoff that leaves out every connection.
     pub(super) fn move_without_connections(&mut self) {
-        let export = self.shard.export(&[], &mut self.log);
+        let export = self.shard.export_handoff(&[], &mut self.log);
         self.end_batch();
         let read = export
-            .unread()
+            .pending_disk_reads()
             .iter()
             .map(|request| self.log.read(request))
             .collect();
@@ -164,7 +164,7 @@ impl Leader {
     fn restore(&mut self, id: u64, state: &[u8]) -> (Parameters, SuspendedState) {
         let parameters = Parameters::decode(&self.parameters[&id]).unwrap();
         let state = SuspendedState::decode(state).unwrap();
-        let config = parameters.config_on(&self.config).unwrap();
+        let config = parameters.resumed_config(&self.config).unwrap();
         let outbound = Outbound::restore(&config, &parameters, &state, NOW);
         let inbound = Inbound::restore(
             config,
@@ -280,7 +280,7 @@ impl Leader {
         }
         self.log.batch_start = self.log.facts.len();
         self.uncommitted.push(self.log.batch_start);
-        for (connection, after, progress) in self.shard.take_progress() {
+        for (connection, after, progress) in self.shard.take_progress_reports() {
             let link = self.links.get_mut(&connection.0).unwrap();
             link.progress.push((after, progress));
         }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 /// Login counters, and the recent wrong passwords of each address and user.
 #[derive(Default)]
-pub struct Logins {
+pub struct LoginTracker {
     counts: Mutex<BTreeMap<Protocol, LoginCounts>>,
     /// The login counts of each source. It is `None` unless `track_sources` has enabled it.
     sources: Mutex<Option<BTreeMap<Source, LoginCounts>>>,
@@ -44,7 +44,7 @@ struct Guesses {
     passwords: Vec<u64>,
 }
 
-impl Logins {
+impl LoginTracker {
     /// The successful and failed logins of each protocol that was used, under RabbitMQ's name for
     /// it.
     pub fn counts(&self) -> Vec<(&'static str, u64, u64)> {
@@ -55,7 +55,7 @@ impl Logins {
             .collect()
     }
 
-    pub fn count(&self, protocol: Protocol, has_succeeded: bool) {
+    pub fn record_attempt(&self, protocol: Protocol, has_succeeded: bool) {
         let mut counts = self.counts.lock();
         increment(counts.entry(protocol).or_default(), has_succeeded);
     }
@@ -77,7 +77,7 @@ impl Logins {
 
     /// Counts a login for its source, if sources are tracked. New sources are ignored once there
     /// are `SOURCES_MAX` of them.
-    pub(crate) fn count_source(
+    pub(crate) fn record_source(
         &self,
         from: IpAddr,
         user: &Name,
@@ -95,7 +95,7 @@ impl Logins {
     /// Logs a refused login, at most 100 in ten seconds. The next line counts those left out.
     pub fn log_refusal(&self, uptime_ms: u64, fields: &[log::Field<'_>]) {
         // The limiter averages its rate over ten seconds, which permits a burst of lines.
-        if !self.log_limiter.take_over(10, uptime_ms) {
+        if !self.log_limiter.try_acquire_with_period(10, uptime_ms) {
             self.not_logged.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -109,7 +109,7 @@ impl Logins {
 
     /// Records a password guess. Returns false if the password is new and `guesses_max` different
     /// ones were already tried in the current window.
-    pub(crate) fn count_guess(
+    pub(crate) fn record_guess(
         &self,
         guesser: u64,
         password: u64,
@@ -136,7 +136,7 @@ impl Logins {
     }
 
     /// Stops counting a password as a guess, after it was found to be correct.
-    pub(crate) fn forget_guess(&self, guesser: u64, password: u64) {
+    pub(crate) fn remove_guess(&self, guesser: u64, password: u64) {
         let mut table = self.guesses.lock();
         if let Some(guesses) = table.get_mut(&guesser) {
             guesses.passwords.retain(|other| *other != password);

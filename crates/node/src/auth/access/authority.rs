@@ -1,6 +1,6 @@
 //! A permission check, and the trait that answers it.
 //!
-//! Invariant: [`Authority::answer`] never waits, because it may be called with a shard locked.
+//! Invariant: [`Authority::try_check`] never waits, because it may be called with a shard locked.
 
 use std::pin::Pin;
 
@@ -36,12 +36,12 @@ pub enum AuthorityKind {
     /// The scopes of a token or of LDAP groups, as of the login.
     Scopes = 2,
     /// The HTTP backend.
-    WebService = 3,
+    Http = 3,
 }
 
 impl AuthorityKind {
     pub(crate) fn from_number(number: u8) -> Option<Self> {
-        let kinds = [Self::Account, Self::Scopes, Self::WebService];
+        let kinds = [Self::Account, Self::Scopes, Self::Http];
         kinds.into_iter().find(|kind| *kind as u8 == number)
     }
 }
@@ -49,9 +49,9 @@ impl AuthorityKind {
 /// The source of one user's permissions. Connections cache its answers.
 pub trait Authority: Send + Sync {
     /// Returns the answer if it is available without waiting. The caller may hold a shard's lock.
-    fn answer(&self, check: PermissionCheck<'_>) -> Option<bool>;
+    fn try_check(&self, check: PermissionCheck<'_>) -> Option<bool>;
 
-    /// Fetches an answer that [`Authority::answer`] does not have, in bounded time.
+    /// Fetches an answer that [`Authority::try_check`] does not have, in bounded time.
     fn look_up<'a>(&'a self, _check: PermissionCheck<'a>) -> Lookup<'a> {
         Box::pin(std::future::ready(Some(false)))
     }
@@ -73,8 +73,8 @@ pub trait Authority: Send + Sync {
         None
     }
 
-    /// Whether [`Authority::answer`] always returns an answer.
-    fn answers_locally(&self) -> bool {
+    /// Whether [`Authority::try_check`] always returns an answer.
+    fn is_local(&self) -> bool {
         false
     }
 

@@ -28,14 +28,14 @@ impl BacklogAuthority {
     pub(super) fn new(users: &Users, identity: &Identity) -> Self {
         Self {
             inner: Arc::clone(&identity.authority),
-            topics: Arc::clone(&users.topics),
-            user: (!identity.is_owner).then(|| identity.name.clone()),
+            topics: Arc::clone(&users.topic_access),
+            user: (!identity.is_data_dir_owner).then(|| identity.name.clone()),
         }
     }
 
     /// Returns the user's rights under the MQTT topic rules, or `None` if no rules apply.
     pub(super) fn topic_rights(&self) -> Option<TopicRights> {
-        self.topics.rights_of(self.user.as_ref()?.as_bytes())
+        self.topics.user_rights(self.user.as_ref()?.as_bytes())
     }
 
     /// Converts the filter to the binding key against which topic permissions are checked. Returns
@@ -51,7 +51,7 @@ impl BacklogAuthority {
         {
             return None;
         }
-        Some(self.topics.key_of(plain_filter(filter)))
+        Some(self.topics.permission_key(plain_filter(filter)))
     }
 
     /// The check of the queue, followed by those of a binding with this key.
@@ -72,7 +72,7 @@ impl BacklogAuthority {
     }
 
     async fn ask_inner(&self, check: PermissionCheck<'_>) -> Option<bool> {
-        match self.inner.answer(check) {
+        match self.inner.try_check(check) {
             Some(answer) => Some(answer),
             None => self.inner.look_up(check).await,
         }
@@ -80,15 +80,15 @@ impl BacklogAuthority {
 }
 
 impl Authority for BacklogAuthority {
-    fn answer(&self, check: PermissionCheck<'_>) -> Option<bool> {
+    fn try_check(&self, check: PermissionCheck<'_>) -> Option<bool> {
         let Some(filter) = guarded_filter(check.subject) else {
-            return self.inner.answer(check);
+            return self.inner.try_check(check);
         };
         let Some(key) = self.permitted_key(check.subject, &filter) else {
             return Some(false);
         };
         for required in self.checks(check, &key) {
-            if !self.inner.answer(required)? {
+            if !self.inner.try_check(required)? {
                 return Some(false);
             }
         }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use super::backlog::BacklogAuthority;
 use super::recheck::Recheck;
-use super::review::{Key, Progress, Review};
+use super::review::{CheckKey, Review, ReviewEvent};
 use super::{Authority, Identity, PermissionCheck, Right, Subject};
 use crate::auth::users::Users;
 
@@ -44,7 +44,7 @@ pub struct PermissionCache {
     /// When `trim` last cleared the cache, or else when the cache was created.
     since_ms: u64,
     /// Checks that need a lookup in the backend.
-    unknown: VecDeque<Key>,
+    unknown: VecDeque<CheckKey>,
     /// The task that looks up the first check in `unknown`.
     lookup: Option<JoinSet<Option<bool>>>,
     /// A reusable buffer for encoding a subject.
@@ -59,7 +59,7 @@ pub struct PermissionCache {
 
 impl PermissionCache {
     /// Creates the cache, or returns `None` if the user has full access to the virtual host.
-    pub fn of(
+    pub fn for_user(
         users: &Users,
         identity: &Identity,
         vhost: &Name,
@@ -93,7 +93,7 @@ impl PermissionCache {
     }
 
     /// Checks a permission. `None` means that [`PermissionCache::look_up`] must fetch the answer first.
-    pub fn may(&mut self, subject: Subject<'_>) -> Option<bool> {
+    pub fn check(&mut self, subject: Subject<'_>) -> Option<bool> {
         write_subject(subject, &mut self.scratch);
         if let Some(answer) = self.answers.get(self.scratch.as_slice()) {
             return Some(*answer);
@@ -106,7 +106,7 @@ impl PermissionCache {
             return Some(*answer);
         }
         let key = self.scratch.as_slice().into();
-        let answer = self.authority.answer(self.check_for(subject));
+        let answer = self.authority.try_check(self.check_for(subject));
         match answer {
             Some(answer) => self.remember(key, answer),
             None => self.unknown.push_back(key),
@@ -116,7 +116,7 @@ impl PermissionCache {
 
     /// Whether the user is known to be allowed to publish to the exchange with any routing key.
     #[inline]
-    pub fn is_open(&mut self, exchange: &[u8]) -> bool {
+    pub fn allows_any_routing_key(&mut self, exchange: &[u8]) -> bool {
         self.last_open
             .as_ref()
             .is_some_and(|last| last.as_bytes() == exchange)
@@ -134,14 +134,14 @@ impl PermissionCache {
             return false;
         }
 
-        let Some(may_write) = self.may(Subject::exchange(exchange, Right::Write)) else {
+        let Some(may_write) = self.check(Subject::exchange(exchange, Right::Write)) else {
             return false;
         };
         let is_open = may_write
             && self
                 .authority
                 .allows_every_topic(self.vhost.as_bytes(), exchange);
-        let name = Name::cut(exchange);
+        let name = Name::truncated_from(exchange);
         if is_open {
             self.last_open = Some(name.clone());
         }
@@ -150,18 +150,18 @@ impl PermissionCache {
     }
 
     /// Whether any check still needs a lookup.
-    pub fn has_unknown(&self) -> bool {
+    pub fn needs_lookup(&self) -> bool {
         !self.unknown.is_empty()
     }
 
     /// Fetches the missing answers from the backend. If that stays unavailable, the caller must
     /// end its request or connection with a temporary error.
     pub async fn look_up(&mut self) -> Result<(), LoginRefused> {
-        poll_fn(|cx| self.poll_unknown(cx)).await
+        poll_fn(|cx| self.poll_missing_answers(cx)).await
     }
 
     /// As [`Self::look_up`], for a caller that handles other events meanwhile.
-    pub fn poll_unknown(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LoginRefused>> {
+    pub fn poll_missing_answers(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LoginRefused>> {
         while let Some(key) = self.unknown.front().cloned() {
             if !self.answers.contains_key(&key) {
                 let Some(answer) = ready!(self.poll_answer(cx, &key)) else {
@@ -178,7 +178,7 @@ impl PermissionCache {
     }
 
     /// Starts or polls the lookup of one check. The result is `None` if the lookup failed.
-    fn poll_answer(&mut self, cx: &mut Context<'_>, key: &Key) -> Poll<Option<bool>> {
+    fn poll_answer(&mut self, cx: &mut Context<'_>, key: &CheckKey) -> Poll<Option<bool>> {
         let lookup = self.lookup.get_or_insert_with(JoinSet::new);
         if lookup.is_empty() {
             lookup.spawn(look_up_with_retries(
@@ -208,26 +208,27 @@ impl PermissionCache {
             return false;
         }
         let review = self.review.get_or_insert_with(|| Box::new(Review::new()));
-        review.unknown = self.unknown.drain(start..).collect();
+        review.pending_checks = self.unknown.drain(start..).collect();
         review.is_overdue
     }
 
     /// Makes [`Self::look_up`] fetch the review's answers, as it does those of a request.
-    pub fn require_review(&mut self) {
+    pub fn require_review_lookups(&mut self) {
         if let Some(review) = &mut self.review {
-            self.unknown.extend(std::mem::take(&mut review.unknown));
+            self.unknown
+                .extend(std::mem::take(&mut review.pending_checks));
         }
     }
 
     /// Keeps the deadline of an unfinished review, so that a reload does not extend it.
-    pub fn continue_review_of(&mut self, replaced: &Self) {
+    pub fn inherit_review_deadline(&mut self, replaced: &Self) {
         // Input that waits for the backend continues only at the end of a lookup, so the new cache
         // repeats the lookup that was in progress.
         self.unknown.extend(replaced.unknown.front().cloned());
         self.review = replaced
             .review
             .as_ref()
-            .map(|review| Box::new(review.restarted()));
+            .map(|review| Box::new(review.without_answers()));
     }
 
     /// Records the denied filters of a complete review. Returns whether the session may discard
@@ -285,7 +286,7 @@ impl PermissionCache {
 
     fn poll_lookups(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while let Some(review) = &mut self.review {
-            let look_up = |key: Key| {
+            let look_up = |key: CheckKey| {
                 let authority = Arc::clone(&self.authority);
                 let vhost = self.vhost.clone();
                 let client_id = self.client_id.clone();
@@ -299,13 +300,13 @@ impl PermissionCache {
                 }
             };
             match ready!(review.poll(cx, look_up)) {
-                Progress::Answer(key, true) => self.remember(key, true),
-                Progress::Answer(key, false) => {
+                ReviewEvent::Answer(key, true) => self.remember(key, true),
+                ReviewEvent::Answer(key, false) => {
                     // A denial must take effect at once, without waiting for the remaining answers.
                     self.remember(key, false);
                     break;
                 }
-                Progress::Changed => break,
+                ReviewEvent::Changed => break,
             }
         }
         Poll::Ready(())
@@ -352,7 +353,7 @@ async fn look_up_with_retries(
     authority: Arc<dyn Authority>,
     vhost: Name,
     client_id: Option<Bytes>,
-    key: Key,
+    key: CheckKey,
 ) -> Option<bool> {
     let Some(subject) = read_subject(&key) else {
         return Some(false);

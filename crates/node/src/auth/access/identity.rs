@@ -7,7 +7,7 @@ use menzil_base::clock::Clock;
 use menzil_model::Name;
 
 use super::backlog::{BacklogAuthority, guarded_filter};
-use super::internal::Everything;
+use super::internal::FullAccess;
 use super::{Authority, PermissionCheck};
 use crate::auth::users::PasswordFingerprint;
 use crate::auth::users::Tags;
@@ -23,7 +23,7 @@ pub struct Identity {
     pub authority: Arc<dyn Authority>,
     /// The fingerprint of an internal user's stored password at login. It is compared with the
     /// current one to detect a change of password.
-    pub stamp: Option<PasswordFingerprint>,
+    pub password_fingerprint: Option<PasswordFingerprint>,
     /// Whether the client gave no credentials. `name` is then the name for anonymous clients.
     pub is_anonymous: bool,
     /// The user name that an anonymous client gave, if that name selects its topic rules.
@@ -31,12 +31,12 @@ pub struct Identity {
     /// Whether this is an MQTT client whose certificate names no existing user.
     pub is_certificate_only: bool,
     /// The MQTT listener of the login, if that has access rules of its own; otherwise empty.
-    pub scope: Name,
+    pub listener_scope: Name,
     /// Whether the limits of the user with this name apply.
     pub has_user_limits: bool,
     /// Whether the client connected through the Unix socket in the data directory, and therefore
     /// counts as the owner of that directory.
-    pub is_owner: bool,
+    pub is_data_dir_owner: bool,
 }
 
 impl Identity {
@@ -47,22 +47,22 @@ impl Identity {
             tags,
             expires_at_ms: None,
             authority,
-            stamp: None,
+            password_fingerprint: None,
             is_anonymous: false,
             unverified_name: None,
             is_certificate_only: false,
-            scope: Name::empty(),
+            listener_scope: Name::empty(),
             has_user_limits: true,
-            is_owner: false,
+            is_data_dir_owner: false,
         }
     }
 
     /// The owner of the data directory, who has all permissions.
-    pub fn owner() -> Self {
+    pub fn data_dir_owner() -> Self {
         let tags = Tags::from_iter(["administrator", "impersonator"]);
         Self {
-            is_owner: true,
-            ..Self::new(Name::from("menzil-ctl"), tags, Arc::new(Everything))
+            is_data_dir_owner: true,
+            ..Self::new(Name::from("menzil-ctl"), tags, Arc::new(FullAccess))
         }
     }
 
@@ -74,13 +74,13 @@ impl Identity {
             tags,
             expires_at_ms,
             authority,
-            stamp,
+            password_fingerprint: stamp,
             is_anonymous,
             unverified_name,
             is_certificate_only,
-            scope,
+            listener_scope: scope,
             has_user_limits,
-            is_owner,
+            is_data_dir_owner: is_owner,
         } = self;
         authority
             .account()
@@ -88,19 +88,19 @@ impl Identity {
             && *name == other.name
             && *tags == other.tags
             && *expires_at_ms == other.expires_at_ms
-            && *stamp == other.stamp
+            && *stamp == other.password_fingerprint
             && *is_anonymous == other.is_anonymous
             && *unverified_name == other.unverified_name
             && *is_certificate_only == other.is_certificate_only
-            && *scope == other.scope
+            && *scope == other.listener_scope
             && *has_user_limits == other.has_user_limits
-            && *is_owner == other.is_owner
+            && *is_owner == other.is_data_dir_owner
     }
 
     /// Checks a permission, waiting for a backend if needed. `None` if the backend is unreachable.
-    pub async fn may(&self, users: &Users, check: PermissionCheck<'_>) -> Option<bool> {
+    pub async fn is_permitted(&self, users: &Users, check: PermissionCheck<'_>) -> Option<bool> {
         let authority = BacklogAuthority::new(users, self);
-        match authority.answer(check) {
+        match authority.try_check(check) {
             Some(answer) => Some(answer),
             None => authority.look_up(check).await,
         }
@@ -108,23 +108,24 @@ impl Identity {
 
     /// Checks a permission without waiting. Denies it if a backend or the topic rules would have to
     /// be asked.
-    pub fn may_now(&self, check: PermissionCheck<'_>) -> bool {
+    pub fn try_check_permission(&self, check: PermissionCheck<'_>) -> bool {
         // Access to the queue of a shared subscription also depends on the topic rules.
-        guarded_filter(check.subject).is_none() && self.authority.answer(check) == Some(true)
+        guarded_filter(check.subject).is_none() && self.authority.try_check(check) == Some(true)
     }
 
     /// Returns this identity with its current tags. `None` if it has expired, or if its user was
     /// deleted or has a new password.
-    pub fn renewed(&self, users: &Users, clock: &Clock) -> Option<Self> {
-        let is_same = self.stamp.is_none() || self.stamp == users.stamp(self.name.as_bytes());
+    pub fn with_current_tags(&self, users: &Users, clock: &Clock) -> Option<Self> {
+        let is_same = self.password_fingerprint.is_none()
+            || self.password_fingerprint == users.password_fingerprint(self.name.as_bytes());
         (is_same && !self.has_expired(clock)).then(|| Self {
-            tags: self.tags_now(),
+            tags: self.current_tags(),
             ..self.clone()
         })
     }
 
     /// The current tags. Those of an internal user can change after the login.
-    pub fn tags_now(&self) -> Tags {
+    pub fn current_tags(&self) -> Tags {
         self.authority.tags().unwrap_or_else(|| self.tags.clone())
     }
 

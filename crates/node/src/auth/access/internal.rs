@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 use super::Identity;
 use super::{Authority, AuthorityKind, PermissionCheck, Right, Subject};
 use crate::auth::users::Tags;
-use crate::auth::users::{Directory, Users};
+use crate::auth::users::{UserDirectory, Users};
 use crate::metadata::catalog::{Expression, Permission};
 
 /// An authority that allows everything.
-pub(super) struct Everything;
+pub(super) struct FullAccess;
 
-impl Authority for Everything {
-    fn answer(&self, _: PermissionCheck<'_>) -> Option<bool> {
+impl Authority for FullAccess {
+    fn try_check(&self, _: PermissionCheck<'_>) -> Option<bool> {
         Some(true)
     }
 
@@ -28,7 +28,7 @@ impl Authority for Everything {
 }
 
 /// An authority that answers from the current catalog.
-pub(super) struct Internal {
+pub(super) struct CatalogAuthority {
     users: Arc<Users>,
     user: Name,
     /// Whether the client has the permissions of an anonymous client, which needs no account.
@@ -37,8 +37,12 @@ pub(super) struct Internal {
     filled: Mutex<Option<Expression>>,
 }
 
-impl Internal {
-    pub(super) fn of(users: &Arc<Users>, user: &Name, is_anonymous: bool) -> Arc<dyn Authority> {
+impl CatalogAuthority {
+    pub(super) fn for_user(
+        users: &Arc<Users>,
+        user: &Name,
+        is_anonymous: bool,
+    ) -> Arc<dyn Authority> {
         Arc::new(Self {
             users: Arc::clone(users),
             user: user.clone(),
@@ -47,7 +51,7 @@ impl Internal {
         })
     }
 
-    fn permission<'a>(&self, directory: Directory<'a>, vhost: &[u8]) -> Option<&'a Permission> {
+    fn permission<'a>(&self, directory: UserDirectory<'a>, vhost: &[u8]) -> Option<&'a Permission> {
         if self.is_anonymous {
             directory.anonymous_permission(self.user.as_bytes(), vhost)
         } else {
@@ -55,7 +59,7 @@ impl Internal {
         }
     }
 
-    fn allows(&self, directory: Directory<'_>, check: PermissionCheck<'_>) -> bool {
+    fn allows(&self, directory: UserDirectory<'_>, check: PermissionCheck<'_>) -> bool {
         let Some(permission) = self.permission(directory, check.vhost) else {
             return false;
         };
@@ -91,7 +95,8 @@ impl Internal {
             return expression.is_match(key);
         }
         let client_id = check.client_id.filter(|id| id.len() <= Name::BYTES_MAX);
-        let filled = expression.filled([Some(self.user.as_bytes()), Some(check.vhost), client_id]);
+        let filled =
+            expression.expand_variables([Some(self.user.as_bytes()), Some(check.vhost), client_id]);
         let mut last = self.filled.lock();
         // An equal expression is kept, because it is already compiled.
         last.take_if(|last| *last != filled);
@@ -99,9 +104,12 @@ impl Internal {
     }
 }
 
-impl Authority for Internal {
-    fn answer(&self, check: PermissionCheck<'_>) -> Option<bool> {
-        Some(self.users.look(|directory| self.allows(directory, check)))
+impl Authority for CatalogAuthority {
+    fn try_check(&self, check: PermissionCheck<'_>) -> Option<bool> {
+        Some(
+            self.users
+                .with_directory(|directory| self.allows(directory, check)),
+        )
     }
 
     fn tags(&self) -> Option<Tags> {
@@ -118,67 +126,73 @@ impl Authority for Internal {
         Some(AuthorityKind::Account)
     }
 
-    fn answers_locally(&self) -> bool {
+    fn is_local(&self) -> bool {
         true
     }
 
     fn allows_everything(&self, vhost: &[u8]) -> bool {
-        self.users.look(|directory| {
+        self.users.with_directory(|directory| {
             // The key of a topic permission is the user, the virtual host and the exchange.
             let mut topics = directory
                 .catalog
                 .topic_permissions
-                .under(self.user.as_bytes());
+                .iter_prefix(self.user.as_bytes());
             self.permission(directory, vhost)
-                .is_some_and(Permission::is_everything)
+                .is_some_and(Permission::is_full_access)
                 && topics.all(|([_, topic_vhost, _], _)| topic_vhost.as_bytes() != vhost)
         })
     }
 
     fn allows_some_name(&self, vhost: &[u8], right: Right) -> bool {
-        self.users.look(|directory| {
+        self.users.with_directory(|directory| {
             self.permission(directory, vhost)
-                .is_some_and(|permission| !permission.of(right).is_nothing())
+                .is_some_and(|permission| !permission.pattern_for(right).matches_nothing())
         })
     }
 
     fn allows_every_topic(&self, vhost: &[u8], exchange: &[u8]) -> bool {
         let key = [self.user.as_bytes(), vhost, exchange];
         self.users
-            .look(|directory| directory.catalog.topic_permissions.get(key).is_none())
+            .with_directory(|directory| directory.catalog.topic_permissions.get(key).is_none())
     }
 }
 
 /// The inverse of [`Authority::encode`] for [`AuthorityKind::Account`].
 pub(crate) fn restore_account(users: &Arc<Users>, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
     let (is_anonymous, user) = encoded.split_first()?;
-    Some(Internal::of(users, &Name::new(user)?, *is_anonymous != 0))
+    Some(CatalogAuthority::for_user(
+        users,
+        &Name::new(user)?,
+        *is_anonymous != 0,
+    ))
 }
 
 /// The identity of an internal user who is already authenticated.
-pub fn known(
+pub fn authenticated_identity(
     users: &Arc<Users>,
     user: &[u8],
     from: IpAddr,
     protocol: Protocol,
 ) -> Result<Identity, LoginRefused> {
-    let stamp = users.stamp(user).ok_or(LoginRefused::Credentials)?;
+    let stamp = users
+        .password_fingerprint(user)
+        .ok_or(LoginRefused::Credentials)?;
     users.check_source_address(user, from)?;
     if !protocol.is_mqtt() && users.is_mqtt_only(user) {
         return Err(LoginRefused::MqttOnly);
     }
-    let name = Name::cut(user);
+    let name = Name::truncated_from(user);
     let is_anonymous = false;
-    let authority = Internal::of(users, &name, is_anonymous);
+    let authority = CatalogAuthority::for_user(users, &name, is_anonymous);
     Ok(Identity {
-        stamp: Some(stamp),
+        password_fingerprint: Some(stamp),
         ..Identity::new(name, users.tags(user), authority)
     })
 }
 
 /// Returns the identity of an MQTT client without a user name, which is listed as `user`. The
 /// client has that user's permissions and limits only if `has_user` is true.
-pub fn anonymous(users: &Arc<Users>, user: Name, has_user: bool) -> Identity {
+pub fn anonymous_identity(users: &Arc<Users>, user: Name, has_user: bool) -> Identity {
     // No user has the empty name.
     let account = if has_user {
         user.clone()
@@ -186,7 +200,7 @@ pub fn anonymous(users: &Arc<Users>, user: Name, has_user: bool) -> Identity {
         Name::empty()
     };
     let is_anonymous = true;
-    let authority = Internal::of(users, &account, is_anonymous);
+    let authority = CatalogAuthority::for_user(users, &account, is_anonymous);
     Identity {
         is_anonymous: true,
         has_user_limits: has_user,
@@ -196,9 +210,9 @@ pub fn anonymous(users: &Arc<Users>, user: Name, has_user: bool) -> Identity {
 
 /// An MQTT client that only its certificate identifies. Like an anonymous client, it is limited
 /// by permissions only if a user of that name is created.
-pub(crate) fn certificate_only(users: &Arc<Users>, name: &Name) -> Identity {
+pub(crate) fn certificate_identity(users: &Arc<Users>, name: &Name) -> Identity {
     let is_anonymous = true;
-    let authority = Internal::of(users, name, is_anonymous);
+    let authority = CatalogAuthority::for_user(users, name, is_anonymous);
     Identity {
         is_certificate_only: true,
         ..Identity::new(name.clone(), Tags::default(), authority)
@@ -206,8 +220,8 @@ pub(crate) fn certificate_only(users: &Arc<Users>, name: &Name) -> Identity {
 }
 
 /// The identity of an internal user who is not logged in, for permission checks.
-pub fn absent(users: &Arc<Users>, user: &Name) -> Identity {
+pub fn offline_identity(users: &Arc<Users>, user: &Name) -> Identity {
     let is_anonymous = false;
-    let authority = Internal::of(users, user, is_anonymous);
+    let authority = CatalogAuthority::for_user(users, user, is_anonymous);
     Identity::new(user.clone(), Tags::default(), authority)
 }

@@ -16,7 +16,7 @@ use menzil_model::{Escaped, Name};
 use tokio::runtime::Handle;
 
 use super::backlog::BacklogAuthority;
-use super::{Authority as _, Identity, PermissionCheck, Right, Subject, absent};
+use super::{Authority as _, Identity, PermissionCheck, Right, Subject, offline_identity};
 use crate::auth::users::{Tag, Users};
 
 /// A user with the current tags and permissions.
@@ -41,21 +41,23 @@ pub enum Denial {
 impl Owner {
     /// Returns the owner of a stored definition. A definition without a creator belongs to the
     /// administrators, and has all permissions.
-    pub fn stored(users: &Arc<Users>, creator: Option<&str>) -> Self {
-        let user = creator.map(|user| Name::cut(user.as_bytes()));
-        let identity = user.map_or_else(Identity::owner, |user| absent(users, &user));
+    pub fn from_creator(users: &Arc<Users>, creator: Option<&str>) -> Self {
+        let user = creator.map(|user| Name::truncated_from(user.as_bytes()));
+        let identity = user.map_or_else(Identity::data_dir_owner, |user| {
+            offline_identity(users, &user)
+        });
         Self {
             role: "its creator",
-            ..Self::present(users, &identity)
+            ..Self::from_identity(users, &identity)
         }
     }
 
     /// Returns the owner for a user who is logged in. Its checks may block the thread while a
     /// backend is asked, so async tasks must not make them.
-    pub fn present(users: &Arc<Users>, identity: &Identity) -> Self {
+    pub fn from_identity(users: &Arc<Users>, identity: &Identity) -> Self {
         Self {
             identity: Identity {
-                tags: identity.tags_now(),
+                tags: identity.current_tags(),
                 ..identity.clone()
             },
             users: Arc::clone(users),
@@ -71,13 +73,13 @@ impl Owner {
     pub fn creator(&self) -> Result<Option<String>, Denial> {
         let identity = &self.identity;
         // Both conditions hold only for a user whose password and permissions Menzil stores.
-        if identity.stamp.is_some() && identity.authority.tags().is_some() {
+        if identity.password_fingerprint.is_some() && identity.authority.tags().is_some() {
             return Ok(Some(menzil_model::text_of(identity.name.as_bytes())));
         }
         if self.is_administrator() {
             return Ok(None);
         }
-        Err(self.refuse(
+        Err(self.denial(
             "comes from an authentication backend, and this definition outlives the login: \
              use an administrator, or a user that is stored in Menzil",
         ))
@@ -88,23 +90,23 @@ impl Owner {
     }
 
     /// Whether every permission check in a virtual host passes.
-    pub(crate) fn may_do_everything(&self, vhost: &[u8]) -> bool {
+    pub(crate) fn has_full_access(&self, vhost: &[u8]) -> bool {
         self.identity.authority.allows_everything(vhost)
     }
 
     /// Whether the user may read every queue of a virtual host, including future ones.
-    pub(crate) fn reads_everything(&self, vhost: &[u8]) -> bool {
-        self.may_do_everything(vhost)
-            || self.users.look(|directory| {
+    pub(crate) fn can_read_all_queues(&self, vhost: &[u8]) -> bool {
+        self.has_full_access(vhost)
+            || self.users.with_directory(|directory| {
                 let permission = directory.permission(self.identity.name.as_bytes(), vhost);
-                permission.is_some_and(|permission| permission.read.is_everything())
+                permission.is_some_and(|permission| permission.read.matches_everything())
             })
     }
 
     /// Checks that the user may read every name that a pattern matches, including those of future
     /// objects.
-    pub fn check_reads_all(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
-        if self.may_do_everything(vhost) {
+    pub fn check_read_pattern(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
+        if self.has_full_access(vhost) {
             return Ok(());
         }
         // The comparison needs the stored permission, so refuse users whose permissions cannot be
@@ -112,19 +114,23 @@ impl Owner {
         self.creator()?;
         let read = self
             .users
-            .look(|directory| {
+            .with_directory(|directory| {
                 let permission = directory.permission(self.identity.name.as_bytes(), vhost);
                 permission.map(|permission| permission.read.clone())
             })
             .ok_or_else(|| self.missing_permission(vhost, Subject::VirtualHost))?;
-        if read.is_everything() {
+        if read.matches_everything() {
             return Ok(());
         }
 
-        let permitted = if read.is_nothing() { "^$" } else { read.text() };
-        let reason = match Inclusion::of(pattern, permitted.as_bytes()) {
+        let permitted = if read.matches_nothing() {
+            "^$"
+        } else {
+            read.text()
+        };
+        let reason = match Inclusion::check(pattern, permitted.as_bytes()) {
             Inclusion::Complete => return Ok(()),
-            Inclusion::Lacks(name) => format!(
+            Inclusion::Counterexample(name) => format!(
                 "also matches names such as '{}': narrow it (with ^ and \\.), or extend the \
                  permission with `menzil ctl set_permissions`",
                 Escaped(&name)
@@ -133,7 +139,7 @@ impl Owner {
                                    pattern, remove the look-around, or ask an administrator"
                 .to_owned(),
         };
-        Err(self.refuse(format_args!(
+        Err(self.denial(format_args!(
             "has the read permission '{permitted}' in vhost '{}', and the pattern {reason}",
             Escaped(vhost)
         )))
@@ -142,11 +148,11 @@ impl Owner {
     /// Checks that the user may bind with `#` to every exchange whose name a pattern matches.
     pub fn check_reads_all_topics(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
         // Only the exchanges for which the user has topic permissions restrict binding keys.
-        let restricted: Vec<Name> = self.users.look(|directory| {
+        let restricted: Vec<Name> = self.users.with_directory(|directory| {
             directory
                 .catalog
                 .topic_permissions
-                .under(self.identity.name.as_bytes())
+                .iter_prefix(self.identity.name.as_bytes())
                 .filter(|([_, other, _], _)| other.as_bytes() == vhost)
                 .map(|([.., exchange], _)| exchange.clone())
                 .collect()
@@ -156,17 +162,17 @@ impl Owner {
             .iter()
             .map(Name::as_bytes)
             .filter(|exchange| pattern.is_match(exchange))
-            .try_for_each(|exchange| self.check_binds(vhost, exchange, b"#"))
+            .try_for_each(|exchange| self.check_can_bind(vhost, exchange, b"#"))
     }
 
     /// Checks that the user may create definitions in a virtual host.
-    pub fn check_defines(&self, vhost: &[u8]) -> Result<(), Denial> {
-        self.check_enters(vhost)?;
+    pub fn check_can_create_definitions(&self, vhost: &[u8]) -> Result<(), Denial> {
+        self.check_vhost_access(vhost)?;
         self.check_tag(Tag::Policymaker)
     }
 
     /// Checks access to a virtual host. An administrator always passes, as in the HTTP API.
-    pub fn check_enters(&self, vhost: &[u8]) -> Result<(), Denial> {
+    pub fn check_vhost_access(&self, vhost: &[u8]) -> Result<(), Denial> {
         if self.is_administrator() {
             return Ok(());
         }
@@ -178,13 +184,13 @@ impl Owner {
             return Ok(());
         }
         let tag = format!("{tag:?}").to_lowercase();
-        Err(self.refuse(format_args!(
+        Err(self.denial(format_args!(
             "lacks the tag {tag}: add it with `menzil ctl set_user_tags`"
         )))
     }
 
     /// Checks that the user may bind to an exchange with this binding key.
-    pub fn check_binds(&self, vhost: &[u8], exchange: &[u8], key: &[u8]) -> Result<(), Denial> {
+    pub fn check_can_bind(&self, vhost: &[u8], exchange: &[u8], key: &[u8]) -> Result<(), Denial> {
         self.check(vhost, Subject::exchange(exchange, Right::Read))?;
         let topic = Subject::Topic {
             exchange,
@@ -200,7 +206,7 @@ impl Owner {
             subject,
             ..PermissionCheck::virtual_host(vhost)
         };
-        let mut answer = self.authority.answer(check);
+        let mut answer = self.authority.try_check(check);
         if answer.is_none()
             && let Ok(runtime) = Handle::try_current()
         {
@@ -214,7 +220,7 @@ impl Owner {
     }
 
     /// Builds a denial that names the user, followed by `reason`.
-    pub fn refuse(&self, reason: impl fmt::Display) -> Denial {
+    pub fn denial(&self, reason: impl fmt::Display) -> Denial {
         Denial::Refused(format!("{} '{}' {reason}", self.role, self.identity.name))
     }
 
@@ -249,13 +255,13 @@ impl Owner {
         let vhost = Escaped(vhost);
         let is_known = self
             .users
-            .look(|directory| directory.account(self.identity.name.as_bytes()).is_some());
+            .with_directory(|directory| directory.account(self.identity.name.as_bytes()).is_some());
         if is_known {
-            self.refuse(format_args!(
+            self.denial(format_args!(
                 "has no {missing} vhost '{vhost}': grant it with `menzil ctl {command}`{hint}"
             ))
         } else {
-            self.refuse(format_args!(
+            self.denial(format_args!(
                 "has no {missing} vhost '{vhost}', and was deleted or is not stored in Menzil"
             ))
         }

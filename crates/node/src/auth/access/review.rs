@@ -25,30 +25,30 @@ const RETRY_JITTER_MS: u128 = 4000;
 static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(24);
 
 /// An encoded permission check.
-pub(super) type Key = Box<[u8]>;
+pub(super) type CheckKey = Box<[u8]>;
 
 /// A review that lacks answers. Dropping it cancels its lookup.
 pub(super) struct Review {
     /// The checks that have no answer yet.
-    pub(super) unknown: BTreeSet<Key>,
+    pub(super) pending_checks: BTreeSet<CheckKey>,
     /// The answers so far, because the connection's cache may be trimmed before the last arrives.
-    pub(super) answers: HashMap<Key, bool>,
+    pub(super) answers: HashMap<CheckKey, bool>,
     /// Whether the review has found that `due` has passed.
     pub(super) is_overdue: bool,
     /// When the grace period ends.
     due: Instant,
     /// The check whose lookup was started last.
-    current: Key,
+    current: CheckKey,
     /// At most one task, which looks up `current`.
     lookup: JoinSet<Option<bool>>,
     has_last_failed: bool,
-    /// Whether answers have arrived for which no `Progress::Changed` was reported yet.
+    /// Whether answers have arrived for which no `ReviewEvent::Changed` was reported yet.
     has_new_answers: bool,
 }
 
-pub(super) enum Progress {
+pub(super) enum ReviewEvent {
     /// The backend answered a check. The value is true if access is allowed.
-    Answer(Key, bool),
+    Answer(CheckKey, bool),
     /// The connection must apply its permissions again.
     Changed,
 }
@@ -56,11 +56,11 @@ pub(super) enum Progress {
 impl Review {
     pub(super) fn new() -> Self {
         Self {
-            unknown: BTreeSet::new(),
+            pending_checks: BTreeSet::new(),
             answers: HashMap::new(),
             is_overdue: false,
             due: Instant::now() + GRACE_PERIOD,
-            current: Key::default(),
+            current: CheckKey::default(),
             lookup: JoinSet::new(),
             has_last_failed: false,
             has_new_answers: false,
@@ -68,7 +68,7 @@ impl Review {
     }
 
     /// A review without answers that is due at the same time.
-    pub(super) fn restarted(&self) -> Self {
+    pub(super) fn without_answers(&self) -> Self {
         Self {
             due: self.due,
             is_overdue: self.is_overdue,
@@ -80,8 +80,8 @@ impl Review {
     pub(super) fn poll<F>(
         &mut self,
         cx: &mut Context<'_>,
-        look_up: impl Fn(Key) -> F,
-    ) -> Poll<Progress>
+        look_up: impl Fn(CheckKey) -> F,
+    ) -> Poll<ReviewEvent>
     where
         F: Future<Output = Option<bool>> + Send + 'static,
     {
@@ -91,19 +91,19 @@ impl Review {
                 self.has_last_failed = answer.is_none();
                 if let Some(answer) = answer {
                     self.has_new_answers = true;
-                    self.unknown.remove(&self.current);
+                    self.pending_checks.remove(&self.current);
                     self.answers.insert(self.current.clone(), answer);
-                    return Poll::Ready(Progress::Answer(self.current.clone(), answer));
+                    return Poll::Ready(ReviewEvent::Answer(self.current.clone(), answer));
                 }
             }
             if !self.is_overdue && self.due <= Instant::now() {
                 self.is_overdue = true;
-                return Poll::Ready(Progress::Changed);
+                return Poll::Ready(ReviewEvent::Changed);
             }
             // Apply the answers when all have arrived, or when a failure delays the rest.
-            if (self.has_last_failed || self.unknown.is_empty()) && self.has_new_answers {
+            if (self.has_last_failed || self.pending_checks.is_empty()) && self.has_new_answers {
                 self.has_new_answers = false;
-                return Poll::Ready(Progress::Changed);
+                return Poll::Ready(ReviewEvent::Changed);
             }
             let Some(next) = self.next_check() else {
                 return Poll::Pending;
@@ -115,16 +115,16 @@ impl Review {
 
     /// Chooses the next check to look up. The order is random, so that neither frequent reloads nor
     /// a check that keeps failing can keep another from being made.
-    fn next_check(&self) -> Option<&Key> {
-        let count = u128::try_from(self.unknown.len()).ok()?;
+    fn next_check(&self) -> Option<&CheckKey> {
+        let count = u128::try_from(self.pending_checks.len()).ok()?;
         let start = usize::try_from(entropy().checked_rem(count)?).ok()?;
         // Start at a random position, wrap around, and prefer a check other than the last one.
-        self.unknown
+        self.pending_checks
             .iter()
             .skip(start)
-            .chain(&self.unknown)
+            .chain(&self.pending_checks)
             .find(|key| **key != self.current)
-            .or_else(|| self.unknown.first())
+            .or_else(|| self.pending_checks.first())
     }
 
     fn start(&mut self, lookup: impl Future<Output = Option<bool>> + Send + 'static) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use hyper::Uri;
 use menzil_base::clock::Clock;
 use menzil_base::config::Settings;
-use menzil_base::http_client::{self, Failure, HttpClient, RequestLimiter};
+use menzil_base::http_client::{self, HttpClient, RequestError, RequestLimiter};
 use menzil_base::login::LoginRefused::{self, Credentials};
 use menzil_base::tls::ClientOptions;
 use menzil_core::resume::read_name;
@@ -16,14 +16,14 @@ use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use super::{Backend, Claim, Proof, Verdict};
+use super::{Backend, Credential, LoginRequest, Verdict};
 use crate::auth::access::{
     Authority, AuthorityKind, Identity, Lookup, PermissionCheck, Right, Subject,
 };
 use crate::auth::users::Tags;
 
 /// The client of the authentication web service.
-pub(super) struct WebService {
+pub(super) struct HttpBackend {
     http: HttpClient,
     limiter: RequestLimiter,
     is_get: bool,
@@ -36,7 +36,7 @@ pub(super) struct WebService {
 
 /// A user whom the web service has accepted.
 struct AcceptedUser {
-    service: Arc<WebService>,
+    service: Arc<HttpBackend>,
     name: Name,
     tags: String,
     from: IpAddr,
@@ -44,11 +44,11 @@ struct AcceptedUser {
 
 type Form<'a> = Vec<(&'static str, &'a [u8])>;
 
-impl WebService {
+impl HttpBackend {
     pub(super) fn new(settings: &Settings) -> Result<Arc<Self>, String> {
         let config = &settings.auth_http;
         let url = |key: &str, text: Option<&str>| {
-            text.map(|text| http_client::url(&format!("auth_http.{key}"), text))
+            text.map(|text| http_client::parse_url(&format!("auth_http.{key}"), text))
                 .transpose()
         };
 
@@ -82,7 +82,7 @@ impl WebService {
                 Some("get") => true,
                 Some(_) => return Err("auth_http.http_method must be \"post\" or \"get\"".into()),
             },
-            user: http_client::url(
+            user: http_client::parse_url(
                 "auth_http.user_path",
                 config.user_path.as_deref().unwrap_or_default(),
             )?,
@@ -106,7 +106,7 @@ impl WebService {
     }
 
     /// Sends an encoded form. Returns the tags for `allow`, and `None` for `deny`.
-    async fn submit(&self, url: &Uri, form: String) -> Result<Option<Tags>, Failure> {
+    async fn submit(&self, url: &Uri, form: String) -> Result<Option<Tags>, RequestError> {
         let body = if self.is_get {
             let separator = if url.query().is_some() { '&' } else { '?' };
             self.http
@@ -125,24 +125,24 @@ impl WebService {
     }
 }
 
-impl Backend for Arc<WebService> {
-    fn identify<'a>(&'a self, _: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
+impl Backend for Arc<HttpBackend> {
+    fn identify<'a>(&'a self, _: &'a Clock, claim: LoginRequest<'a>) -> Verdict<'a> {
         Box::pin(async move {
             if claim.user.is_empty() {
                 return Err(Credentials);
             }
             let name = Name::new(claim.user).ok_or(Credentials)?;
             let mut form = vec![("username", claim.user)];
-            match claim.proof {
+            match claim.credential {
                 // Many form parsers treat an empty field as absent, and an absent password means
                 // "already authenticated".
-                Proof::Password(password) if password.reveal().is_empty() => {
+                Credential::Password(password) if password.reveal().is_empty() => {
                     return Err(Credentials);
                 }
-                Proof::Password(password) => form.push(("password", password.reveal())),
-                Proof::AlreadyGiven => {}
+                Credential::Password(password) => form.push(("password", password.reveal())),
+                Credential::Preauthenticated => {}
             }
-            if let Some(session) = claim.session {
+            if let Some(session) = claim.mqtt {
                 form.extend([("vhost", session.vhost), ("client_id", session.client_id)]);
             }
             let tags = self.ask(&self.user, form).await?;
@@ -150,14 +150,14 @@ impl Backend for Arc<WebService> {
                 service: Self::clone(self),
                 name: name.clone(),
                 tags: tags.names().join(" "),
-                from: claim.from.to_canonical(),
+                from: claim.peer.to_canonical(),
             };
             Ok(Identity::new(name, tags, Arc::new(user)))
         })
     }
 
     fn restore(&self, kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
-        if kind != AuthorityKind::WebService {
+        if kind != AuthorityKind::Http {
             return None;
         }
         let reader = &mut Reader::new(encoded);
@@ -175,10 +175,10 @@ impl Authority for AcceptedUser {
         out.put_short_string(self.name.as_bytes());
         out.put_long_string(self.tags.as_bytes());
         out.put(self.from.to_string().as_bytes());
-        Some(AuthorityKind::WebService)
+        Some(AuthorityKind::Http)
     }
 
-    fn answer(&self, check: PermissionCheck<'_>) -> Option<bool> {
+    fn try_check(&self, check: PermissionCheck<'_>) -> Option<bool> {
         // Without `topic_path`, every topic is allowed. All other checks need a request.
         match check.subject {
             Subject::Topic { .. } if self.service.topic.is_none() => Some(true),

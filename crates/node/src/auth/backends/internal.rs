@@ -5,22 +5,22 @@ use std::sync::Arc;
 use menzil_base::clock::Clock;
 use menzil_base::login::{Attempt, LoginRefused};
 
-use super::rehash::Rehashes;
-use super::{Backend, Claim, Proof, Verdict};
-use crate::auth::access::{Identity, known};
+use super::rehash::RehashQueue;
+use super::{Backend, Credential, LoginRequest, Verdict};
+use crate::auth::access::{Identity, authenticated_identity};
 use crate::auth::users::Users;
 
 #[derive(Clone)]
-pub(super) struct Internal {
+pub(super) struct InternalBackend {
     pub(super) users: Arc<Users>,
-    pub(super) rehashes: Arc<Rehashes>,
+    pub(super) rehash_queue: Arc<RehashQueue>,
 }
 
-impl Internal {
-    async fn verify(&self, claim: Claim<'_>) -> Result<Identity, LoginRefused> {
-        let Claim {
+impl InternalBackend {
+    async fn verify(&self, claim: LoginRequest<'_>) -> Result<Identity, LoginRefused> {
+        let LoginRequest {
             user,
-            from,
+            peer: from,
             protocol,
             ..
         } = claim;
@@ -28,11 +28,11 @@ impl Internal {
         if user.is_empty() {
             return Err(LoginRefused::Credentials);
         }
-        let Proof::Password(password) = claim.proof else {
-            return known(&self.users, user, from, protocol);
+        let Credential::Password(password) = claim.credential else {
+            return authenticated_identity(&self.users, user, from, protocol);
         };
         // Take the fingerprint first, because the password may change during the check.
-        let stamp = self.users.stamp(user);
+        let stamp = self.users.password_fingerprint(user);
         let attempt = Attempt {
             user,
             password: password.clone(),
@@ -40,17 +40,18 @@ impl Internal {
             protocol,
         };
         self.users.verify(attempt).await?;
-        let identity = known(&self.users, user, from, protocol)?;
-        if identity.stamp != stamp {
+        let identity = authenticated_identity(&self.users, user, from, protocol)?;
+        if identity.password_fingerprint != stamp {
             return Err(LoginRefused::Credentials);
         }
-        self.rehashes.offer(&self.users, &identity, password);
+        self.rehash_queue
+            .push_if_outdated(&self.users, &identity, password);
         Ok(identity)
     }
 }
 
-impl Backend for Internal {
-    fn identify<'a>(&'a self, _: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
+impl Backend for InternalBackend {
+    fn identify<'a>(&'a self, _: &'a Clock, claim: LoginRequest<'a>) -> Verdict<'a> {
         Box::pin(self.verify(claim))
     }
 }

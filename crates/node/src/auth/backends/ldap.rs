@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use menzil_base::clock::Clock;
 use menzil_base::config::Settings;
-use menzil_base::http_client::{Failure, RequestLimiter};
+use menzil_base::http_client::{RequestError, RequestLimiter};
 use menzil_base::log;
 use menzil_base::login::LoginRefused::Credentials;
 use menzil_base::tls::ClientOptions;
@@ -19,7 +19,7 @@ use menzil_model::Name;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 
-use super::{Backend, Claim, Proof, Verdict, scopes};
+use super::{Backend, Credential, LoginRequest, Verdict, scopes};
 use crate::auth::access::{Authority, AuthorityKind};
 use connection::Connection;
 use queries::Queries;
@@ -28,7 +28,7 @@ use queries::Queries;
 const FAILURE_PENALTY_PERIOD: Duration = Duration::from_mins(1);
 
 /// The LDAP servers and the settings for querying them.
-pub(super) struct Directory {
+pub(super) struct LdapBackend {
     servers: Vec<Server>,
     use_starttls: bool,
     queries: Queries,
@@ -41,7 +41,7 @@ struct Server {
     failed_at: Mutex<Option<Instant>>,
 }
 
-impl Directory {
+impl LdapBackend {
     pub(super) fn new(settings: &Settings) -> Result<Self, String> {
         let config = &settings.ldap;
 
@@ -74,8 +74,8 @@ impl Directory {
     async fn query_servers(
         &self,
         user: &str,
-        proof: Proof<'_>,
-    ) -> Result<Option<Vec<&str>>, Failure> {
+        proof: Credential<'_>,
+    ) -> Result<Option<Vec<&str>>, RequestError> {
         let mut servers: Vec<&Server> = self.servers.iter().collect();
         // Servers without a recent failure come first, because `None` sorts before `Some`.
         servers.sort_by_cached_key(|server| server.recent_failure());
@@ -107,11 +107,13 @@ impl Directory {
         &self,
         server: &Server,
         user: &str,
-        proof: Proof<'_>,
-    ) -> Result<Option<Vec<&str>>, Failure> {
+        proof: Credential<'_>,
+    ) -> Result<Option<Vec<&str>>, RequestError> {
         let tls = Arc::clone(&self.tls);
         let mut connection = Connection::open(&server.url, self.use_starttls, tls).await?;
-        self.queries.scopes(&mut connection, user, proof).await
+        self.queries
+            .resolve_scopes(&mut connection, user, proof)
+            .await
     }
 }
 
@@ -130,12 +132,12 @@ impl Server {
     }
 }
 
-impl Backend for Directory {
+impl Backend for LdapBackend {
     fn restore(&self, kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
         scopes::restore(kind, encoded)
     }
 
-    fn identify<'a>(&'a self, _: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
+    fn identify<'a>(&'a self, _: &'a Clock, claim: LoginRequest<'a>) -> Verdict<'a> {
         Box::pin(async move {
             let user = str::from_utf8(claim.user).map_err(|_| Credentials)?;
             if user.is_empty() {
@@ -144,7 +146,7 @@ impl Backend for Directory {
             let name = Name::new(claim.user).ok_or(Credentials)?;
             let found = self
                 .limiter
-                .run(self.query_servers(user, claim.proof))
+                .run(self.query_servers(user, claim.credential))
                 .await?
                 .ok_or(Credentials)?;
             // `{username}` is the only variable that this backend supplies to scopes.

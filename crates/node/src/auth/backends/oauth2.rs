@@ -24,22 +24,22 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 pub use authorization_server::{AuthorizationServer, Grant, TokenError, Tokens};
-use claims::Expectations;
+use claims::ClaimRules;
 use key::{ALGORITHMS, Key};
 use key_set::KeySet;
 
-use super::{Backend, Claim, Proof, Verdict, scopes};
+use super::{Backend, Credential, LoginRequest, Verdict, scopes};
 use crate::auth::access::{Authority, AuthorityKind};
 
 /// The backend that verifies access tokens.
-pub(super) struct OAuth2 {
+pub(super) struct OAuth2Backend {
     servers: Vec<ResourceServer>,
 }
 
 /// An audience, with the keys and rules for its tokens.
 struct ResourceServer {
     /// The rules for checking and interpreting a token's claims.
-    expectations: Expectations,
+    expectations: ClaimRules,
     algorithms: Vec<String>,
     default_key: Option<String>,
     configured_keys: Arc<[Key]>,
@@ -65,11 +65,11 @@ struct Header {
     crit: Option<IgnoredAny>,
 }
 
-impl OAuth2 {
+impl OAuth2Backend {
     pub(super) fn new(settings: &Settings) -> Result<Self, String> {
         let servers = settings
             .oauth2
-            .each()
+            .resource_server_settings()
             .map(|config| ResourceServer::new(settings, &config));
         Ok(Self {
             servers: servers.collect::<Result<_, _>>()?,
@@ -87,7 +87,7 @@ impl OAuth2 {
         let mut found: Vec<_> = self
             .servers
             .iter()
-            .filter(|server| server.expectations.is_audience_of(&claims))
+            .filter(|server| server.expectations.matches_audience(&claims))
             .collect();
         if found.is_empty() {
             found.extend(
@@ -127,7 +127,7 @@ impl ResourceServer {
             .iter()
             .map(|(id, path)| Key::load(id, path));
         Ok(Self {
-            expectations: Expectations::new(config)?,
+            expectations: ClaimRules::new(config)?,
             algorithms: config.algorithms.clone(),
             default_key: config.default_key.clone(),
             configured_keys: keys.collect::<Result<_, _>>()?,
@@ -185,7 +185,8 @@ impl ResourceServer {
         }
 
         let has_signed = |key: &Key| {
-            is_selected(key) && key.verifies(alg, token.input.as_bytes(), &token.signature)
+            is_selected(key)
+                && key.is_valid_signature(alg, token.input.as_bytes(), &token.signature)
         };
         if !keys.iter().any(has_signed) {
             return Err(Unproved("the token's signature is invalid"));
@@ -194,10 +195,10 @@ impl ResourceServer {
     }
 }
 
-impl Backend for OAuth2 {
-    fn identify<'a>(&'a self, clock: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
+impl Backend for OAuth2Backend {
+    fn identify<'a>(&'a self, clock: &'a Clock, claim: LoginRequest<'a>) -> Verdict<'a> {
         Box::pin(async move {
-            let Proof::Password(password) = claim.proof else {
+            let Credential::Password(password) = claim.credential else {
                 return Err(Credentials);
             };
             // A password that is no token gets the generic refusal `Credentials`. An invalid token
@@ -214,7 +215,7 @@ impl Backend for OAuth2 {
             // The token uses system time, whereas an identity expires by the node's clock.
             identity.expires_at_ms = identity
                 .expires_at_ms
-                .map(|at_ms| clock.at_system_ms(at_ms));
+                .map(|at_ms| clock.system_to_clock_ms(at_ms));
             Ok(identity)
         })
     }

@@ -97,11 +97,11 @@ impl Authority for Grants {
         Some(AuthorityKind::Scopes)
     }
 
-    fn answers_locally(&self) -> bool {
+    fn is_local(&self) -> bool {
         true
     }
 
-    fn answer(&self, check: PermissionCheck<'_>) -> Option<bool> {
+    fn try_check(&self, check: PermissionCheck<'_>) -> Option<bool> {
         let PermissionCheck { vhost, subject, .. } = check;
         Some(match subject {
             Subject::VirtualHost => self.in_vhost(vhost).next().is_some(),

@@ -22,7 +22,7 @@ pub(super) fn read(
     let bytes =
         std::fs::read(path).map_err(|error| format!("{place}: cannot read the file: {error}"))?;
     let text = Text::decode(&bytes)
-        .strict()
+        .into_valid_text()
         .map_err(|error| format!("{place}:{}: {error}", error.line))?;
     Ok(Some(text.trim_end_matches('\n').to_owned()))
 }

@@ -15,12 +15,12 @@ pub fn check(owner: &Owner, vhost: &[u8], kind: TraceKind, name: &[u8]) -> Resul
     match kind {
         TraceKind::Exchange => owner.check(vhost, Subject::exchange(name, Right::Read)),
         TraceKind::Queue => owner.check(vhost, Subject::Queue(name, Right::Read)),
-        TraceKind::Topic => owner.check_reads_topic(vhost, name),
+        TraceKind::Topic => owner.check_read_topic(vhost, name),
     }
 }
 
 /// The identifier of the exchange or queue with this name, if there is one.
-pub fn object(shard: &ShardDriver, kind: TraceKind, name: &[u8]) -> Option<u64> {
+pub fn find_object_id(shard: &ShardDriver, kind: TraceKind, name: &[u8]) -> Option<u64> {
     shard.inspect(|shard| match kind {
         TraceKind::Exchange => Some(shard.topology().exchange(name)?.id.0),
         TraceKind::Queue => Some(shard.topology().queue(name)?.0),
@@ -30,7 +30,7 @@ pub fn object(shard: &ShardDriver, kind: TraceKind, name: &[u8]) -> Option<u64> 
 
 /// Ends those of a virtual host's traces that must not run any longer. Returns the name of each,
 /// and the reason.
-pub(crate) fn end_invalid(
+pub(crate) fn stop_invalid(
     node: &Node,
     shard: &ShardDriver,
     traces: &mut [MessageTrace],
@@ -51,14 +51,14 @@ pub(crate) fn end_invalid(
 pub(super) fn stop_recording(node: &Node, shard: &ShardDriver) {
     // A story is the recorded history of one traced message.
     if shard.has_stories() {
-        let mut traces = stored(node, shard);
-        if !end_invalid(node, shard, &mut traces).is_empty() {
+        let mut traces = stored_traces(node, shard);
+        if !stop_invalid(node, shard, &mut traces).is_empty() {
             shard.set_traces(&traces);
         }
     }
 }
 
-pub(crate) fn stored(node: &Node, shard: &ShardDriver) -> Vec<MessageTrace> {
+pub(crate) fn stored_traces(node: &Node, shard: &ShardDriver) -> Vec<MessageTrace> {
     let catalog = node.catalog.read();
     catalog.vhost(shard.name.as_bytes()).message_traces.clone()
 }
@@ -70,12 +70,12 @@ fn reason_to_end(
     now: u64,
 ) -> Option<String> {
     let name = trace.name.as_bytes();
-    let owner = Owner::stored(&node.users, trace.creator.as_deref());
+    let owner = Owner::from_creator(&node.users, trace.creator.as_deref());
     if let Err(denial) = check(&owner, shard.name.as_bytes(), trace.kind, name) {
         return Some(denial.to_string());
     }
     // An object that was declared again has the same name, but another identifier.
-    let has_object = object(shard, trace.kind, name)
+    let has_object = find_object_id(shard, trace.kind, name)
         .is_some_and(|current| trace.object.is_none_or(|traced| traced == current));
     if !has_object && trace.kind != TraceKind::Topic {
         return Some("its queue or exchange was deleted".to_owned());

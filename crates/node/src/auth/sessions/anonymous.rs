@@ -18,15 +18,15 @@ use crate::feature_level;
 /// The identity of anonymous clients that are listed under that name.
 pub fn identity(node: &Node, name: Name) -> Identity {
     let has_user = node.settings.is_mqtt_anonymous_user(name.as_bytes());
-    access::anonymous(&node.users, name, has_user)
+    access::anonymous_identity(&node.users, name, has_user)
 }
 
 /// Adds the unverified user name that an anonymous client gave. `None` if a session record has no
 /// room for both names.
-pub fn unverified(node: &Node, mut identity: Identity, given: &[u8]) -> Option<Identity> {
-    identity.unverified_name = Some(Name::cut(given));
+pub fn with_unverified_name(node: &Node, mut identity: Identity, given: &[u8]) -> Option<Identity> {
+    identity.unverified_name = Some(Name::truncated_from(given));
     // Encode and decode the owner to find out whether the name would be truncated.
-    let stored = SessionOwner::decode(&owner_of(node, &identity).encode());
+    let stored = SessionOwner::decode(&session_owner(node, &identity).encode());
     (stored.unverified_name()?.as_bytes() == given).then_some(identity)
 }
 
@@ -37,7 +37,7 @@ pub fn is_anonymous_name(node: &Node, name: &Name) -> bool {
 }
 
 /// The owner of the sessions that this client opens.
-pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
+pub fn session_owner(node: &Node, identity: &Identity) -> SessionOwner {
     let name = identity.name.clone();
     if let Some(given) = identity.unverified_name.clone() {
         SessionOwner::Unverified {
@@ -48,7 +48,9 @@ pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
         SessionOwner::Anonymous(name)
     } else if identity.is_certificate_only {
         SessionOwner::Certificate(name)
-    } else if is_anonymous_name(node, &name) || marks_file_user(node, &name, &identity.scope) {
+    } else if is_anonymous_name(node, &name)
+        || needs_file_user_marker(node, &name, &identity.listener_scope)
+    {
         SessionOwner::User(name)
     } else {
         SessionOwner::Unmarked(name)
@@ -56,14 +58,17 @@ pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
 }
 
 /// Whether the session belongs to this client. Two listeners may have different users of one name.
-pub fn is_owner(node: &Node, identity: &Identity, client: &SessionClient) -> bool {
+pub fn owns_session(node: &Node, identity: &Identity, client: &SessionClient) -> bool {
     let owner = &client.owner;
-    let scopes = [client.listener.as_bytes(), identity.scope.as_bytes()];
-    if !owner.admits(&owner_of(node, identity)) {
+    let scopes = [
+        client.listener.as_bytes(),
+        identity.listener_scope.as_bytes(),
+    ];
+    if !owner.admits(&session_owner(node, identity)) {
         return false;
     }
     let user = owner.name().as_bytes();
-    owner.is_anonymous() || !node.users.table().has_namesake(user, scopes)
+    owner.is_anonymous() || !node.users.table().has_name_conflict(user, scopes)
 }
 
 /// The session with that client identifier, if it is offline and belongs to this client.
@@ -74,26 +79,28 @@ pub fn offline_session(
     client_id: &[u8],
 ) -> Option<QueueId> {
     let client = shard.session_client(shard.session_id(client_id)?)?;
-    (client.connection.is_none() && is_owner(node, identity, &client)).then_some(client.session)
+    (client.connection.is_none() && owns_session(node, identity, &client)).then_some(client.session)
 }
 
 /// Whether this user's sessions are marked as belonging to a user from a file. After the user is
 /// removed from the file, only the mark distinguishes it from a user of an external backend. The
 /// mark needs feature level 3, because earlier releases cannot continue a marked connection.
-pub(super) fn marks_file_user(node: &Node, name: &Name, scope: &Name) -> bool {
+pub(super) fn needs_file_user_marker(node: &Node, name: &Name, scope: &Name) -> bool {
     /// The marks of the user and the listener, and the length of the listener's name.
     const MARK_BYTES: usize = 3;
-    node.users.table().defines(name.as_bytes())
+    node.users.table().contains(name.as_bytes())
         && name.as_bytes().len() + scope.as_bytes().len() + MARK_BYTES <= Name::BYTES_MAX
         && node.has_feature_level(feature_level::RELEASE_0_4)
 }
 
 /// Encodes the owner of this client's sessions. Returns `None` if a session record has no room for
 /// the name and the scope.
-pub fn stored_owner(node: &Node, identity: &Identity) -> Option<Name> {
-    let stored = owner_of(node, identity).encode_on(identity.scope.as_bytes())?;
-    let is_internal =
-        identity.stamp.is_some() || identity.authority.account().is_some() || identity.is_owner;
+pub fn encode_owner(node: &Node, identity: &Identity) -> Option<Name> {
+    let stored =
+        session_owner(node, identity).encode_with_listener(identity.listener_scope.as_bytes())?;
+    let is_internal = identity.password_fingerprint.is_some()
+        || identity.authority.account().is_some()
+        || identity.is_data_dir_owner;
     // Only users of external backends are marked, and only once every node can read the mark.
     if is_internal || !node.has_feature_level(feature_level::RELEASE_0_4) {
         return Some(stored);
@@ -104,15 +111,15 @@ pub fn stored_owner(node: &Node, identity: &Identity) -> Option<Name> {
 /// Upgrades the owners of stored anonymous sessions. Version 0.1.0 stored the sessions of anonymous
 /// clients under a plain user name. If no user has that name, they are marked as anonymous before
 /// one can be created. Otherwise a session goes to whichever of the two resumes it first.
-pub(crate) fn mark_stored_sessions(node: &Node) {
+pub(crate) fn upgrade_session_owners(node: &Node) {
     let is_unmarked = |stored: &Name| {
         is_anonymous_name(node, stored)
             && node
                 .users
-                .look(|directory| directory.account(stored.as_bytes()).is_none())
+                .with_directory(|directory| directory.account(stored.as_bytes()).is_none())
     };
     for shard in node.shards.all() {
-        shard.change_sessions(node, is_unmarked, |client, batch, touched| {
+        shard.update_sessions(node, is_unmarked, |client, batch, touched| {
             let owner = SessionOwner::Anonymous(client.owner.name().clone());
             batch.set_session_owner(client.session, &owner, touched);
         });

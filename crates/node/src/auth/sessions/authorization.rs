@@ -27,7 +27,7 @@ pub struct AccessContext<'a> {
     /// `None` if there are no topic rules.
     pub rules: Option<&'a TopicRules>,
     /// The listener's name if it has rules of its own; otherwise empty.
-    pub scope: &'a [u8],
+    pub listener_scope: &'a [u8],
     /// The exchange that permissions are checked against.
     pub exchange: Name,
     /// `None` until the client has opened a virtual host.
@@ -38,7 +38,7 @@ pub struct AccessContext<'a> {
 pub struct Authorization {
     pub identity: Arc<Identity>,
     /// `None` if there are no topic rules.
-    pub topics: Option<Arc<TopicRights>>,
+    pub topic_rights: Option<Arc<TopicRights>>,
     /// The user's permissions. It is `None` if the user has full access.
     pub permissions: Option<Box<Permissions>>,
 }
@@ -50,15 +50,15 @@ impl Authorization {
         Self {
             identity: Arc::new(Identity {
                 name: Name::empty(),
-                ..Identity::owner()
+                ..Identity::data_dir_owner()
             }),
-            topics: None,
+            topic_rights: None,
             permissions: None,
         }
     }
 
     /// Applies the current topic rules and permissions to a client.
-    pub fn of(
+    pub fn for_client(
         identity: Arc<Identity>,
         client_id: &Bytes,
         context: AccessContext<'_>,
@@ -71,14 +71,15 @@ impl Authorization {
 
         let AccessContext {
             rules,
-            scope,
+            listener_scope: scope,
             exchange,
             vhost,
         } = context;
-        let topics = rules.and_then(|rules| rules.rights_of(scope, client_id, user, is_anonymous));
+        let topics =
+            rules.and_then(|rules| rules.client_rights(scope, client_id, user, is_anonymous));
         let now_ms = node.clock.now_ms();
         let cache = vhost.and_then(|vhost| {
-            PermissionCache::of(
+            PermissionCache::for_user(
                 &node.users,
                 &identity,
                 vhost,
@@ -91,13 +92,13 @@ impl Authorization {
             cache.map(|cache| Box::new(Permissions::new(cache, exchange, translation, client_id)));
         Self {
             identity,
-            topics: topics.map(Arc::new),
+            topic_rights: topics.map(Arc::new),
             permissions,
         }
     }
 
     /// Returns the reason why the client's login is no longer valid, or `None` if it is valid.
-    pub fn revocation(
+    pub fn revocation_reason(
         &self,
         node: &Node,
         connection: &ConnectionHandle,
@@ -106,7 +107,7 @@ impl Authorization {
         let identity = &self.identity;
         let user = identity.name.as_bytes();
         // `stamp` is the fingerprint of the password at login, which must still be current.
-        if let Some(stamp) = identity.stamp
+        if let Some(stamp) = identity.password_fingerprint
             && let Err(refused) = node.users.still_holds(user, stamp, from)
         {
             return Some(refused.advice().to_owned());
@@ -115,7 +116,7 @@ impl Authorization {
             return Some(reason.to_string());
         }
         let check = PermissionCheck::virtual_host(connection.shard()?.name.as_bytes());
-        let is_denied = identity.authority.answer(check) == Some(false);
+        let is_denied = identity.authority.try_check(check) == Some(false);
         is_denied.then(|| "the user's permissions were cleared".to_owned())
     }
 
@@ -128,14 +129,14 @@ impl Authorization {
     }
 
     /// Whether the client may write to a topic or read a filter. Returns `None` until the backend
-    /// has been asked. See [`Permissions::may`] and [`forbids_filter`].
+    /// has been asked. See [`Permissions::check_topic`] and [`forbids_filter`].
     pub fn is_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
-        if forbids_filter(self.topics.as_deref(), right, text) {
+        if forbids_filter(self.topic_rights.as_deref(), right, text) {
             return Some(false);
         }
-        self.permissions
-            .as_mut()
-            .map_or(Some(true), |permissions| permissions.may(right, text))
+        self.permissions.as_mut().map_or(Some(true), |permissions| {
+            permissions.check_topic(right, text)
+        })
     }
 
     /// Applies the known permissions to a session's subscriptions and will. Its forbidden messages
@@ -149,7 +150,7 @@ impl Authorization {
         batch: &mut Batch<'_>,
         touched: &mut FlushList,
     ) {
-        let is_remote = self.permissions.is_some() && !self.identity.authority.answers_locally();
+        let is_remote = self.permissions.is_some() && !self.identity.authority.is_local();
         let mut denied = Vec::new();
         let mut is_complete = true;
         let mut check_permission = |right: Right, text: &[u8]| {
@@ -184,12 +185,12 @@ impl Authorization {
         }
     }
 
-    /// Replaces the authorization of a connection. See [`PermissionCache::continue_review_of`].
+    /// Replaces the authorization of a connection. See [`PermissionCache::inherit_review_deadline`].
     pub fn replace(&mut self, mut new: Self) {
         if let Some(cache) = new.permission_cache()
             && let Some(replaced) = self.permission_cache()
         {
-            cache.continue_review_of(replaced);
+            cache.inherit_review_deadline(replaced);
         }
         *self = new;
     }
@@ -208,12 +209,11 @@ impl Authorization {
     /// Whether the client may publish to the topic.
     pub fn may_publish(&mut self, topic: &[u8]) -> bool {
         !is_reserved(topic)
+            && self.permissions.as_mut().is_none_or(|permissions| {
+                permissions.check_topic(Right::Write, topic) == Some(true)
+            })
             && self
-                .permissions
-                .as_mut()
-                .is_none_or(|permissions| permissions.may(Right::Write, topic) == Some(true))
-            && self
-                .topics
+                .topic_rights
                 .as_ref()
                 .is_none_or(|topics| topics.may_write(topic))
     }
@@ -221,13 +221,13 @@ impl Authorization {
     /// The permission that the client lacks for a denied filter or topic.
     pub fn missing_permission(&mut self, right: Right, text: &[u8]) -> String {
         if let Some(permissions) = &mut self.permissions
-            && permissions.may(right, text) != Some(true)
+            && permissions.check_topic(right, text) != Some(true)
         {
             return permissions.missing_permission(right);
         }
         // Only the dynamic security file produces ordered rules.
         let is_dynamic = self
-            .topics
+            .topic_rights
             .as_ref()
             .is_some_and(|topics| topics.ordered.is_some());
         if is_dynamic {
@@ -243,13 +243,13 @@ impl Authorization {
             return "only the server publishes to $SYS".to_owned();
         }
         match self
-            .topics
+            .topic_rights
             .as_ref()
             .and_then(|topics| topics.denying(topic))
         {
             Some(filter) => format!(
                 "a rule in mqtt_topics or mqtt_acl_file denies {}",
-                Name::cut(filter)
+                Name::truncated_from(filter)
             ),
             None => format!(
                 "the client needs {}",
@@ -268,7 +268,7 @@ impl Authorization {
             cache.expedite_recheck();
         }
         let refusal = self
-            .topics
+            .topic_rights
             .as_ref()
             .and_then(|topics| topics.refusal(filter));
         refusal.map_or(Permission::Granted, |code| {

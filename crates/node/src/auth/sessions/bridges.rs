@@ -24,7 +24,7 @@ struct Bridge {
 
 impl<'a> Bridges<'a> {
     /// Reads the bridges from the settings, which were checked at the start.
-    pub fn of(node: &Node, shard: &'a ShardDriver) -> Self {
+    pub fn from_settings(node: &Node, shard: &'a ShardDriver) -> Self {
         let settings = &node.settings;
         let default_vhost = std::iter::once(&settings.mqtt_virtual_host)
             .chain(&settings.virtual_hosts)
@@ -61,7 +61,7 @@ impl<'a> Bridges<'a> {
 
     /// Returns the client identifier under which a bridge opens its session. That is the identifier
     /// of its stored session if it has one, and otherwise the configured `client_id`.
-    pub fn session_of(&self, client_id: &str) -> String {
+    pub fn session_client_id(&self, client_id: &str) -> String {
         let stored = self.stored();
         match self.find(&stored, client_id) {
             Some(session) => text_of(&session.client_id),
@@ -70,7 +70,7 @@ impl<'a> Bridges<'a> {
     }
 
     /// Returns the stored bridge sessions that no configured bridge uses.
-    pub fn unused(&self) -> Vec<SessionSummary> {
+    pub fn unused_sessions(&self) -> Vec<SessionSummary> {
         let stored = self.stored();
         let used: Vec<_> = self
             .bridges
@@ -92,7 +92,7 @@ impl<'a> Bridges<'a> {
     }
 
     /// Whether the bridge that would continue a session with this identifier already has one.
-    pub(super) fn is_occupied(&self, client_id: &str) -> bool {
+    pub(super) fn has_session(&self, client_id: &str) -> bool {
         self.bridge_for(client_id.as_bytes())
             .is_some_and(|bridge| self.find(&self.stored(), &bridge.client_id).is_some())
     }

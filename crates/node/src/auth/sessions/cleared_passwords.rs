@@ -45,11 +45,11 @@ pub(super) fn before_change(node: &Node, changed: &Catalog) {
             .batch(node)
             .set_logins_outdated(|name| users.contains(name), is_cleared);
         hold_queues(node, &shard, |name| users.contains(name));
-        shard.change_sessions(node, is_selected, |client, batch, touched| {
+        shard.update_sessions(node, is_selected, |client, batch, touched| {
             batch.hold_queue_by_id(client.session, touched);
         });
         // This fails only if the node no longer leads the virtual host.
-        let _ = node.log.sync_blocking(&shard.marks);
+        let _ = node.log.sync_blocking(&shard.commit_progress);
     }
 }
 
@@ -70,9 +70,10 @@ fn changed_users<'a>(node: &Node, changed: &'a Catalog, is_cleared: bool) -> BTr
 
 /// Whether the user's password was cleared after this login.
 fn is_login_outdated(node: &Node, identity: &Identity) -> bool {
-    identity.stamp.is_some()
+    identity.password_fingerprint.is_some()
         && has_password(node, &identity.name) == Some(false)
-        && identity.stamp != node.users.stamp(identity.name.as_bytes())
+        && identity.password_fingerprint
+            != node.users.password_fingerprint(identity.name.as_bytes())
 }
 
 /// Marks a login as outdated if its password was cleared. Call it for a connection from the
@@ -107,7 +108,7 @@ pub fn after_disconnect(node: &Node, connection: &ConnectionHandle, client_id: O
 /// Whether the user has a password. Returns `None` unless the API can change this user.
 fn has_password(node: &Node, user: &Name) -> Option<bool> {
     node.users
-        .look(|directory| match directory.account(user.as_bytes())? {
+        .with_directory(|directory| match directory.account(user.as_bytes())? {
             Account::Guest => Some(true),
             Account::Catalog(user) => Some(user.password != StoredPassword::None),
             Account::Settings(_) | Account::PasswordFile(_) => None,

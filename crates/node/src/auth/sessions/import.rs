@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use menzil_base::config::Listener;
 use menzil_core::matches;
-use menzil_core::mqtt_import::{Completion, Refusal, Step};
+use menzil_core::mqtt_import::{FinalSessionState, Refusal, Step};
 use menzil_model::QueueId;
 use menzil_model::fact::Subscription;
 use serde::Serialize;
@@ -111,8 +111,8 @@ pub fn import(
         node,
         shard,
         caller,
-        listeners: owner::listeners_of(node, &shard.name),
-        bridges: Bridges::of(node, shard),
+        listeners: owner::listeners_for_vhost(node, &shard.name),
+        bridges: Bridges::from_settings(node, shard),
         outcome: Outcome::default(),
     };
 
@@ -128,7 +128,7 @@ pub fn import(
             import.outcome.sessions += count;
         }
     }
-    node.log.sync_blocking(&shard.marks)?;
+    node.log.sync_blocking(&shard.commit_progress)?;
     Ok(import.outcome)
 }
 
@@ -143,7 +143,7 @@ impl Import<'_> {
             message.publisher.as_ref().is_none_or(may_publish),
             Reason::Publisher,
         )?;
-        self.step(Step::Retain(content.publish())).map(drop)
+        self.step(Step::Retain(content.to_publish())).map(drop)
     }
 
     /// Imports a session, or the part of it that this request contains.
@@ -152,10 +152,10 @@ impl Import<'_> {
         let name = &session.client.client_id;
         session.check(&node.settings)?;
         let mut access = if session.client.bridge || self.bridges.contains(name) {
-            require(!self.bridges.is_occupied(name), Reason::Exists)?;
-            SessionAccess::of_bridge()
+            require(!self.bridges.has_session(name), Reason::Exists)?;
+            SessionAccess::for_bridge()
         } else {
-            SessionAccess::of(node, &self.shard.name, &self.listeners, session)?
+            SessionAccess::for_client(node, &self.shard.name, &self.listeners, session)?
         };
 
         let id = match session.continues {
@@ -187,12 +187,12 @@ impl Import<'_> {
             self.outcome.subscriptions +=
                 self.count(result, "subscription", name, Some(&requested.filter))?;
         }
-        let completion = Completion {
+        let completion = FinalSessionState {
             user: access.owner,
             exchange: access.exchange,
             expiry: session.expiry(),
             remaining_ms: session.expires_at.map(remaining_ms),
-            received: session.received.clone(),
+            awaiting_pubrel: session.received.clone(),
         };
         self.step(Step::Finish(id, completion))?;
         self.review(id);
@@ -230,7 +230,7 @@ impl Import<'_> {
         let is_readable = access.may_receive(topic)
             && (access.may_subscribe(topic) || filters.any(|filter| matches(filter, topic)));
         require(is_readable, Reason::Denied)?;
-        self.step(Step::Enqueue(id, content.publish(), message.stage()))
+        self.step(Step::Enqueue(id, content.to_publish(), message.stage()))
             .map(drop)
     }
 
@@ -269,7 +269,7 @@ impl Import<'_> {
         let node = self.node;
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            if *node.stopping.borrow() || node.refuses_in_process() {
+            if *node.stopping.borrow() || node.refuses_in_process_clients() {
                 return Err(unavailable("the node is stopping or in maintenance mode"));
             } else if let Some(reason) = node.blocked_reason() {
                 return Err(unavailable(&format!("publishing is blocked: {reason}")));

@@ -36,7 +36,7 @@ impl Permissions {
 
     /// Whether the client may write to a topic or read a filter, which `text` holds. Returns `None`
     /// if the backend must be asked first.
-    pub fn may(&mut self, right: Right, mut text: &[u8]) -> Option<bool> {
+    pub fn check_topic(&mut self, right: Right, mut text: &[u8]) -> Option<bool> {
         // A subscription also needs permissions on a queue. A publish needs no further check if the
         // exchange is open, which means that every routing key is allowed.
         if right == Right::Read {
@@ -44,17 +44,17 @@ impl Permissions {
             if !self.may_have_queue()? {
                 return Some(false);
             }
-        } else if self.cache.is_open(self.exchange.as_bytes()) {
+        } else if self.cache.allows_any_routing_key(self.exchange.as_bytes()) {
             return Some(true);
         }
         self.key.clear();
         self.translation.write_key(text, &mut self.key);
         let exchange = self.exchange.as_bytes();
         let key = self.key.as_slice();
-        if !self.cache.may(Subject::exchange(exchange, right))? {
+        if !self.cache.check(Subject::exchange(exchange, right))? {
             return Some(false);
         }
-        self.cache.may(Subject::Topic {
+        self.cache.check(Subject::Topic {
             exchange,
             key,
             right,
@@ -68,7 +68,7 @@ impl Permissions {
                 .to_owned();
         }
         let exchange = Subject::exchange(self.exchange.as_bytes(), right);
-        if self.cache.may(exchange) == Some(true) {
+        if self.cache.check(exchange) == Some(true) {
             format!("the topic permission {}", right.name())
         } else {
             format!("{} on the exchange that mqtt_exchange names", right.name())
@@ -104,7 +104,7 @@ impl Permissions {
 
     fn may_consume_now(&mut self) -> Option<bool> {
         for queue in &self.queues {
-            if self.cache.may(Subject::Queue(queue, Right::Read))? {
+            if self.cache.check(Subject::Queue(queue, Right::Read))? {
                 return Some(true);
             }
         }
@@ -115,7 +115,7 @@ impl Permissions {
     /// here, so permission on either name is enough.
     fn may_have_queue(&mut self) -> Option<bool> {
         for queue in &self.queues {
-            let mut may = |right| self.cache.may(Subject::Queue(queue, right));
+            let mut may = |right| self.cache.check(Subject::Queue(queue, right));
             if may(Right::Configure)? && may(Right::Write)? && may(Right::Read)? {
                 return Some(true);
             }

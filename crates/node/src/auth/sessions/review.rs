@@ -34,7 +34,7 @@ pub(crate) fn before_change(node: &Node, changed: &Catalog) {
         };
         for (queue, user) in shard.inspect(|shard| shard.queue_users(|name| users.contains(name))) {
             if !user.is_reader && !may_read(node, &shard, &queue, &user.name) {
-                shard.forget_user(node, &queue, &user.name);
+                shard.remove_queue_user(node, &queue, &user.name);
             }
         }
     }
@@ -79,7 +79,7 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         let is_selected = |stored: &Name| {
             users.contains(SessionOwner::decode(stored).name()) && !is_of_backend(node, stored)
         };
-        let has_sessions = shard.change_sessions(node, is_selected, |client, batch, touched| {
+        let has_sessions = shard.update_sessions(node, is_selected, |client, batch, touched| {
             // A connected client whose permissions may be external reviews its own session.
             if client.connection.is_none() || has_internal_rights(node, client) {
                 if let Some(connection) = client.connection
@@ -95,7 +95,7 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         let has_unreadable = hold_unreadable_queues(node, &shard, &used);
         if has_unreadable || has_sessions {
             // If this fails, the next leader reviews all sessions.
-            let _ = node.log.sync_blocking(&shard.marks);
+            let _ = node.log.sync_blocking(&shard.commit_progress);
         }
     }
 }
@@ -109,9 +109,9 @@ fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, used: &[(Name, Queue
         }
         // A queue that another user has taken over needs no hold.
         if shard.inspect(|shard| shard.is_user_replaced(queue, &user.name)) {
-            shard.forget_user(node, queue, &user.name);
+            shard.remove_queue_user(node, queue, &user.name);
         } else {
-            shard.hold_queue_for(node, queue, &user.name);
+            shard.hold_queue_if_used_by(node, queue, &user.name);
         }
         has_any = true;
     }
@@ -120,7 +120,7 @@ fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, used: &[(Name, Queue
 
 fn may_read(node: &Node, shard: &ShardDriver, queue: &Name, user: &Name) -> bool {
     !node.users.is_mqtt_only(user.as_bytes())
-        && access::absent(&node.users, user).may_now(PermissionCheck {
+        && access::offline_identity(&node.users, user).try_check_permission(PermissionCheck {
             subject: Subject::Queue(queue.as_bytes(), Right::Read),
             ..PermissionCheck::virtual_host(shard.name.as_bytes())
         })
@@ -144,9 +144,9 @@ fn review_queue_users(node: &Node, shard: &ShardDriver) {
 /// determine the permissions.
 fn is_internal_user(node: &Node, user: &QueueUser) -> bool {
     let name = user.name.as_bytes();
-    node.users.look(|directory| {
+    node.users.with_directory(|directory| {
         let account = directory.account(name);
-        let is_disabled_guest = account.is_none() && directory.table.decides(name);
+        let is_disabled_guest = account.is_none() && directory.table.overrides_catalog(name);
         let is_removed = user.is_configured && account.is_none_or(Account::is_mqtt_only);
         let is_known = account.is_some_and(|account| !account.is_mqtt_only())
             || directory.catalog.deleted_users.get([name]).is_some();
@@ -185,10 +185,10 @@ pub fn hold_sessions_of_removed(node: &Node, previous: &UserTable) {
     let is_removed = |stored: &Name| {
         let owner = SessionOwner::decode(stored);
         let name = owner.name().as_bytes();
-        previous.defines(name) && !current.defines(name) && !is_of_backend(node, stored)
+        previous.contains(name) && !current.contains(name) && !is_of_backend(node, stored)
     };
     for shard in node.shards.all() {
-        shard.change_sessions(node, is_removed, |client, batch, touched| {
+        shard.update_sessions(node, is_removed, |client, batch, touched| {
             if !has_internal_rights(node, client) {
                 batch.hold_queue_by_id(client.session, touched);
             }
@@ -202,7 +202,7 @@ pub fn hold_sessions_of_removed(node: &Node, previous: &UserTable) {
 pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
     end_sessions_of_deleted(node, shard, &node.catalog.read());
     let rules = node.topic_rules.lock().clone();
-    shard.change_sessions(
+    shard.update_sessions(
         node,
         |_| true,
         |client, batch, touched| {
@@ -233,7 +233,7 @@ pub(crate) fn end_sessions_of_deleted(node: &Node, shard: &ShardDriver, catalog:
 }
 
 fn review_offline(node: &Node, shard: &ShardDriver, rules: Option<&TopicRules>) {
-    shard.change_sessions(
+    shard.update_sessions(
         node,
         |_| true,
         |client, batch, touched| {
@@ -271,8 +271,9 @@ pub(super) fn review_session(
         batch.hold_queue_by_id(client.session, touched);
     } else if let SessionOwner::Unmarked(name) = &client.owner
         && !anonymous::is_anonymous_name(node, name)
-        && anonymous::marks_file_user(node, name, &client.listener)
-        && let Some(marked) = SessionOwner::User(name.clone()).encode_on(client.listener.as_bytes())
+        && anonymous::needs_file_user_marker(node, name, &client.listener)
+        && let Some(marked) =
+            SessionOwner::User(name.clone()).encode_with_listener(client.listener.as_bytes())
     {
         // Mark the owner as a user from a file, so that its removal can be recognized.
         batch.set_session_user(client.session, marked, touched);
@@ -289,9 +290,10 @@ fn is_internal_user_locked_out(
     let name = client.owner.name().as_bytes();
     if node
         .users
-        .look(|directory| directory.account(name).is_none())
+        .with_directory(|directory| directory.account(name).is_none())
     {
-        return matches!(client.owner, SessionOwner::User(_)) || node.users.table().decides(name);
+        return matches!(client.owner, SessionOwner::User(_))
+            || node.users.table().overrides_catalog(name);
     }
     if has_any_internal_rights(node) {
         !may_resume(node, vhost, client, shard)
@@ -355,15 +357,15 @@ fn identity_of(node: &Node, client: &SessionClient) -> Identity {
     } else if matches!(client.owner, SessionOwner::Certificate(_))
         && node.settings.has_certificate_any_user()
     {
-        access::certificate_only(&node.users, name)
+        access::certificate_identity(&node.users, name)
     } else {
-        access::absent(&node.users, name)
+        access::offline_identity(&node.users, name)
     }
 }
 
 /// Returns the permissions of a session's client, or `None` if it may do everything.
 fn permissions_of(node: &Node, vhost: &Name, client: &SessionClient) -> Option<Permissions> {
-    let cache = PermissionCache::of(
+    let cache = PermissionCache::for_user(
         &node.users,
         &identity_of(node, client),
         vhost,
@@ -380,7 +382,8 @@ fn permissions_of(node: &Node, vhost: &Name, client: &SessionClient) -> Option<P
 
 fn may_resume(node: &Node, vhost: &Name, client: &SessionClient, shard: &Shard) -> bool {
     !is_refused_by_files(node, client)
-        && identity_of(node, client).may_now(PermissionCheck::virtual_host(vhost.as_bytes()))
+        && identity_of(node, client)
+            .try_check_permission(PermissionCheck::virtual_host(vhost.as_bytes()))
         && permissions_of(node, vhost, client)
             .is_none_or(|mut permissions| !permissions.forbids_resuming(shard, &client.client_id))
 }
@@ -403,9 +406,9 @@ fn apply_permissions(
             if forbids_filter(rights, right, text) {
                 return Some(false);
             }
-            permissions
-                .as_mut()
-                .map_or(Some(true), |permissions| permissions.may(right, text))
+            permissions.as_mut().map_or(Some(true), |permissions| {
+                permissions.check_topic(right, text)
+            })
         },
         touched,
     );
@@ -421,7 +424,7 @@ fn rights_of_session(
     let scope = client.listener.as_bytes();
     let owner = &client.owner;
     let rights_of = |user: &Name, is_anonymous| {
-        rules?.rights_of(scope, &client.client_id, user.as_bytes(), is_anonymous)
+        rules?.client_rights(scope, &client.client_id, user.as_bytes(), is_anonymous)
     };
     if let Some(given) = owner.unverified_name() {
         return rights_of(given, false);

@@ -25,7 +25,7 @@ impl TopicAccess {
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             rules: Arc::default(),
-            exchange: Name::cut(settings.mqtt_exchange.as_bytes()),
+            exchange: Name::truncated_from(settings.mqtt_exchange.as_bytes()),
             translation: settings.topic_translation(),
         }
     }
@@ -35,14 +35,14 @@ impl TopicAccess {
     }
 
     /// What the common topic rules allow a user; `None` if there are none.
-    pub fn rights_of(&self, user: &[u8]) -> Option<TopicRights> {
+    pub fn user_rights(&self, user: &[u8]) -> Option<TopicRights> {
         let rules = self.rules.lock().clone()?;
         // The empty scope selects the common rules, and the user is not anonymous.
-        rules.rights_of(&[], NO_CLIENT_ID, user, false)
+        rules.client_rights(&[], NO_CLIENT_ID, user, false)
     }
 
     /// The key with which topic permissions are checked for a topic name or a topic filter.
-    pub(crate) fn key_of(&self, topic: &[u8]) -> Vec<u8> {
+    pub(crate) fn permission_key(&self, topic: &[u8]) -> Vec<u8> {
         let mut key = Vec::new();
         self.translation.write_key(topic, &mut key);
         key

@@ -9,7 +9,7 @@
 //! Invariant: a line that does not mean what it appears to mean is refused or logged.
 
 use menzil_base::config::{ANONYMOUS, Access, Settings};
-use menzil_base::lines::{Place, invisible_character, read_lines};
+use menzil_base::lines::{LineLocation, find_invisible_character, read_lines};
 use menzil_base::topic_pattern::Substitution;
 use menzil_core::overlaps;
 use menzil_model::Escaped;
@@ -21,7 +21,7 @@ pub(super) fn read(settings: &Settings, rules: &mut RuleSet) -> Result<(), Strin
     let mut user = None::<String>;
     let mut denying_patterns = Vec::new();
     read_lines("mqtt_acl_file", &settings.mqtt_acl_file, |line, place| {
-        if let Some(character) = invisible_character(line) {
+        if let Some(character) = find_invisible_character(line) {
             return Err(format!(
                 "the line has the invisible character {character}: delete it, or type a plain \
                  space in its place"
@@ -33,7 +33,7 @@ pub(super) fn read(settings: &Settings, rules: &mut RuleSet) -> Result<(), Strin
                 user = Some(name.to_owned());
             }
             Some(("pattern", rest)) => {
-                if let Some(rule) = rule(rest, Pattern::of_acl, place)? {
+                if let Some(rule) = rule(rest, Pattern::from_acl, place)? {
                     if matches!(rule.access, Access::Deny) {
                         denying_patterns.push((rule.pattern.clone(), place));
                     }
@@ -48,7 +48,7 @@ pub(super) fn read(settings: &Settings, rules: &mut RuleSet) -> Result<(), Strin
                     Some(user) => rules.of_user(user),
                     None => &mut rules.of_anonymous,
                 };
-                list.extend(rule(rest, Pattern::plain, place)?);
+                list.extend(rule(rest, Pattern::without_placeholders, place)?);
             }
             _ => return Err(SYNTAX.to_owned()),
         }
@@ -61,7 +61,7 @@ pub(super) fn read(settings: &Settings, rules: &mut RuleSet) -> Result<(), Strin
 }
 
 /// Warns about a `user` line that may not mean what its author intended.
-fn check_user(name: &str, settings: &Settings, place: Place<'_>) {
+fn check_user(name: &str, settings: &Settings, place: LineLocation<'_>) {
     let message = if name == ANONYMOUS || settings.is_mqtt_anonymous_user(name.as_bytes()) {
         "this user's rules also apply to anonymous clients that are listed under this name, \
          unlike in mosquitto: see mqtt_anonymous_user"
@@ -77,7 +77,7 @@ fn check_user(name: &str, settings: &Settings, place: Place<'_>) {
 fn rule(
     text: &str,
     pattern_of: fn(&str) -> Result<Pattern, String>,
-    place: Place<'_>,
+    place: LineLocation<'_>,
 ) -> Result<Option<Rule>, String> {
     let (word, filter) = first_word(text).unwrap_or(("readwrite", text));
     if has_comment(filter) || filter.starts_with("# ") {
@@ -110,7 +110,7 @@ fn rule(
 }
 
 /// Warns if a `pattern deny` overrides a user's own rule, which wins in mosquitto.
-fn check_overlap(denying: &Pattern, rules: &RuleSet, place: Place<'_>) {
+fn check_overlap(denying: &Pattern, rules: &RuleSet, place: LineLocation<'_>) {
     let named = rules
         .by_user
         .iter()
@@ -137,7 +137,8 @@ fn check_overlap(denying: &Pattern, rules: &RuleSet, place: Place<'_>) {
 /// The filter with `+` for each level that depends on the client identifier.
 fn for_any_client(pattern: &Pattern, user: Option<&[u8]>) -> Option<Vec<u8>> {
     // NUL stands in for the client identifier, because no filter contains it.
-    let (Substitution::Exact(filter) | Substitution::Widened(filter)) = pattern.fill(b"\0", user)
+    let (Substitution::Exact(filter) | Substitution::Widened(filter)) =
+        pattern.substitute(b"\0", user)
     else {
         return None;
     };

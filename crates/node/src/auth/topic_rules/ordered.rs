@@ -1,7 +1,9 @@
 //! The rules that a dynamic security file gives one client.
 
 use bytes::Bytes;
-use menzil_base::dynamic_security::{DynamicSecurity, Operation, Rule, SHARED, Topic};
+use menzil_base::dynamic_security::{
+    DynamicSecurity, Operation, Rule, SHARED_SUBSCRIPTION_PREFIX, Topic,
+};
 use menzil_base::topic_pattern::{Pattern, Substitution};
 use menzil_core::ordered_rules::{OrderedRule, OrderedRules, Target};
 
@@ -14,7 +16,7 @@ const CONTROL: Bytes = Bytes::from_static(b"$CONTROL/#");
 ///
 /// `has_other_rules` says whether there is also an ACL file or `mqtt_topics`. Those rules restrict
 /// topics instead of filters, so any filter without a rule here is then allowed.
-pub(super) fn rules_of(
+pub(super) fn rules_for_client(
     file: &DynamicSecurity,
     client_id: &[u8],
     user: Option<&[u8]>,
@@ -37,7 +39,7 @@ pub(super) fn rules_of(
             add(operation, Target::All, false);
         }
     } else if client.is_some() || user.is_none() {
-        for rule in file.rules_of(client) {
+        for rule in file.rules_for_user(client) {
             if let Some(target) = target_of(rule, client_id, user) {
                 add(rule.operation, target, rule.allows);
             }
@@ -54,7 +56,7 @@ pub(super) fn rules_of(
 }
 
 fn target_of(rule: &Rule, client_id: &[u8], user: Option<&[u8]>) -> Option<Target> {
-    let fill = |pattern: &Pattern| match pattern.fill(client_id, user) {
+    let fill = |pattern: &Pattern| match pattern.substitute(client_id, user) {
         Substitution::Exact(filter) => Some(filter),
         // A widened filter matches more than intended, so it may deny but not allow.
         Substitution::Widened(filter) => (!rule.allows).then_some(filter),
@@ -62,9 +64,11 @@ fn target_of(rule: &Rule, client_id: &[u8], user: Option<&[u8]>) -> Option<Targe
     };
     Some(match &rule.topic {
         Topic::Pattern(pattern) => Target::Pattern(fill(pattern)?),
-        Topic::SharedPattern(pattern) => {
-            Target::Pattern([SHARED.as_bytes(), &fill(pattern)?].concat().into())
-        }
+        Topic::SharedPattern(pattern) => Target::Pattern(
+            [SHARED_SUBSCRIPTION_PREFIX.as_bytes(), &fill(pattern)?]
+                .concat()
+                .into(),
+        ),
         Topic::Literal(text) => Target::Literal(Bytes::copy_from_slice(text.as_bytes())),
         Topic::Wildcards => Target::Wildcards,
     })

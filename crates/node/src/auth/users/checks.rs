@@ -18,7 +18,7 @@ use std::sync::Arc;
 use menzil_base::Secret;
 use menzil_base::config::Protocol;
 use menzil_base::login::Attempt;
-use menzil_base::password::Memory;
+use menzil_base::password::HashMemory;
 use menzil_model::Name;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -30,10 +30,10 @@ use super::fair_queue::FairQueue;
 const SWEEP_LENGTH_MIN: usize = 128;
 
 /// The function that verifies a password, given the user, the password and working memory.
-type Verify = dyn Fn(&[u8], &Secret, &mut Memory) -> bool + Send + Sync;
+type Verify = dyn Fn(&[u8], &Secret, &mut HashMemory) -> bool + Send + Sync;
 
 /// The running and waiting password checks.
-pub(super) struct Checks {
+pub(super) struct PasswordCheckQueue {
     verify: Box<Verify>,
     running_max: usize,
     state: Mutex<State>,
@@ -43,7 +43,7 @@ pub(super) struct Checks {
 struct State {
     workers: usize,
     /// The working memory of finished workers, kept for reuse.
-    memories: Vec<Memory>,
+    memories: Vec<HashMemory>,
     running: HashMap<LoginDigest, Waiters>,
     waiting: HashMap<LoginDigest, Check>,
     order: FairQueue<Step>,
@@ -83,7 +83,7 @@ impl Check {
     }
 }
 
-impl Checks {
+impl PasswordCheckQueue {
     pub(super) fn new(running_max: usize, verify: Box<Verify>) -> Self {
         Self {
             verify,
@@ -94,7 +94,7 @@ impl Checks {
 
     /// Queues a check and returns whether the password is correct; `None` if the check could not
     /// run. Dropping the future cancels the wait.
-    pub(super) async fn ask(
+    pub(super) async fn verify(
         self: &Arc<Self>,
         digest: LoginDigest,
         attempt: Attempt<'_>,
@@ -129,7 +129,7 @@ impl Checks {
         state.order.push(&[
             Step::Protocol(attempt.protocol),
             Step::Peer(address_group(attempt.from)),
-            Step::User(Name::cut(attempt.user)),
+            Step::User(Name::truncated_from(attempt.user)),
             Step::Login(digest),
         ]);
         let check = Check {
@@ -159,7 +159,7 @@ impl Checks {
     }
 
     /// Takes the next check. If there is none, returns the worker's memory to the pool.
-    fn next(&self, memory: &mut Memory) -> Option<RunningCheck> {
+    fn next(&self, memory: &mut HashMemory) -> Option<RunningCheck> {
         let mut state = self.state.lock();
         while let Some(Step::Login(digest)) = state.order.pop() {
             if let Some(check) = state.waiting.remove(&digest).filter(Check::is_wanted) {
@@ -223,7 +223,7 @@ mod tests {
 
     /// A fixture whose checks block until `release` is called. The correct password is `right`.
     struct Fixture {
-        checks: Arc<Checks>,
+        checks: Arc<PasswordCheckQueue>,
         gate: mpsc::Sender<()>,
         done: Arc<Mutex<Vec<String>>>,
         memories: Arc<AtomicUsize>,
@@ -237,7 +237,7 @@ mod tests {
             let memories = Arc::new(AtomicUsize::new(0));
             let log = Arc::clone(&done);
             let fresh = Arc::clone(&memories);
-            let verify = move |user: &[u8], password: &Secret, memory: &mut Memory| {
+            let verify = move |user: &[u8], password: &Secret, memory: &mut HashMemory| {
                 let _ = opened.lock().recv();
                 if memory.is_empty() {
                     fresh.fetch_add(1, Ordering::Relaxed);
@@ -247,7 +247,7 @@ mod tests {
                 password.reveal() == b"right"
             };
             Self {
-                checks: Arc::new(Checks::new(running_max, Box::new(verify))),
+                checks: Arc::new(PasswordCheckQueue::new(running_max, Box::new(verify))),
                 gate,
                 done,
                 memories,
@@ -272,7 +272,7 @@ mod tests {
                     from,
                     protocol: Protocol::Mqtt,
                 };
-                checks.ask(digest, attempt).await
+                checks.verify(digest, attempt).await
             })
         }
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use menzil_base::password::Memory;
+use menzil_base::password::HashMemory;
 use menzil_base::password::{Hashing, StoredPassword};
 use menzil_base::{Secret, config};
 
@@ -17,7 +17,7 @@ use crate::metadata::catalog::{self, Catalog, Permission};
 
 /// A view of all users, from the settings and the catalog.
 #[derive(Clone, Copy)]
-pub struct Directory<'a> {
+pub struct UserDirectory<'a> {
     pub(crate) table: &'a UserTable,
     pub catalog: &'a Catalog,
 }
@@ -31,9 +31,9 @@ pub enum Account<'a> {
     Catalog(&'a catalog::User),
 }
 
-impl<'a> Directory<'a> {
+impl<'a> UserDirectory<'a> {
     pub fn account(self, user: &[u8]) -> Option<Account<'a>> {
-        if self.table.decides(user) {
+        if self.table.overrides_catalog(user) {
             return self.table.account(user);
         }
         let stored = self.catalog.users.get([user]).map(Account::Catalog);
@@ -59,44 +59,45 @@ impl<'a> Directory<'a> {
         match self.catalog.permissions.get([user, vhost]) {
             // An entry of `None` records that the permissions were cleared.
             Some(permission) => permission.as_ref(),
-            None if self.is_of_settings(user) => self.implicit_permission(vhost),
+            None if self.has_implicit_permissions(user) => self.implicit_permission(vhost),
             None => None,
         }
     }
 
     /// The permissions of anonymous clients mapped to `user`, even if no such user exists.
     pub(crate) fn anonymous_permission(self, user: &[u8], vhost: &[u8]) -> Option<&'a Permission> {
-        if self.account(user).is_some() || self.catalog.retired.get([user]).is_some() {
+        if self.account(user).is_some() || self.catalog.deleted_default_users.get([user]).is_some()
+        {
             return self.permission(user, vhost);
         }
         self.implicit_permission(vhost)
     }
 
     /// Whether the user has implicit permissions that the catalog does not list.
-    pub fn is_of_settings(self, user: &[u8]) -> bool {
-        self.table.decides(user) || self.is_default_guest(user)
+    pub fn has_implicit_permissions(self, user: &[u8]) -> bool {
+        self.table.overrides_catalog(user) || self.is_default_guest(user)
     }
 
     /// Returns full permissions for a virtual host from the settings, and `None` for one that was
     /// added at run time.
     fn implicit_permission(self, vhost: &[u8]) -> Option<&'a Permission> {
-        static EVERYTHING: LazyLock<Permission> = LazyLock::new(Permission::everything);
+        static EVERYTHING: LazyLock<Permission> = LazyLock::new(Permission::full_access);
         (!self.catalog.vhost(vhost).is_added).then_some(&EVERYTHING)
     }
 
     /// Whether this is the built-in `guest`. The catalog lists it as `retired` once it has been
     /// replaced or deleted.
     fn is_default_guest(self, user: &[u8]) -> bool {
-        user == GUEST.as_bytes() && self.catalog.retired.get([user]).is_none()
+        user == GUEST.as_bytes() && self.catalog.deleted_default_users.get([user]).is_none()
     }
 
     /// Whether the password is correct for this user on the listener named `scope`.
-    pub(super) fn matches(
+    pub(super) fn is_password_correct(
         self,
         user: &[u8],
         scope: &[u8],
         password: &Secret,
-        memory: &mut Memory,
+        memory: &mut HashMemory,
     ) -> bool {
         // `was_slow` says whether the check is known to have computed an Argon2id hash.
         let (is_correct, was_slow) = match self.account(user) {
@@ -140,7 +141,7 @@ impl<'a> Account<'a> {
     /// them.
     pub fn password(self) -> StoredPassword {
         match self {
-            Self::Guest => StoredPassword::of_guest(),
+            Self::Guest => StoredPassword::guest_default(),
             Self::Settings(user) => StoredPassword::Argon2id(user.password_hash.clone()),
             Self::Catalog(user) => user.password.clone(),
             Self::PasswordFile(_) => StoredPassword::None,

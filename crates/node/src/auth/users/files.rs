@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use menzil_base::config::Settings;
 use menzil_base::dynamic_security::DynamicSecurity;
-use menzil_base::lines::{Place, invisible_character, read_lines};
+use menzil_base::lines::{LineLocation, find_invisible_character, read_lines};
 use menzil_base::password::MosquittoHash;
 use menzil_model::Name;
 
@@ -92,7 +92,7 @@ fn already_defined(name: &str) -> String {
 /// Adds a line of mosquitto's password file, which ignores anything after a second colon.
 fn add_line(
     line: &str,
-    place: Place<'_>,
+    place: LineLocation<'_>,
     common: &Settings,
     logins: &mut BTreeMap<Vec<u8>, FileLogin>,
 ) -> Result<(), String> {
@@ -104,20 +104,20 @@ fn add_line(
         );
         return Ok(());
     };
-    if let Some(character) = invisible_character(hash) {
+    if let Some(character) = find_invisible_character(hash) {
         return Err(format!(
             "the hash has the invisible character {character}: delete it"
         ));
     }
 
-    let hash = match MosquittoHash::read(hash) {
+    let hash = match MosquittoHash::parse(hash) {
         Some(hash) if !name.is_empty() => hash,
         _ => return Err(INVALID_LINE.to_owned()),
     };
     if name.len() > Name::BYTES_MAX {
         return Err(NAME_TOO_LONG.to_owned());
     }
-    if let Some(character) = invisible_character(name) {
+    if let Some(character) = find_invisible_character(name) {
         let message = "the user name has an invisible character, which clients must send too";
         place.warn(message, &[("character", &character)]);
     }

@@ -78,7 +78,10 @@ impl UserTable {
             return Err(NAME_TOO_LONG.to_owned());
         }
 
-        let names = settings.users.keys().map(|name| Name::cut(name.as_bytes()));
+        let names = settings
+            .users
+            .keys()
+            .map(|name| Name::truncated_from(name.as_bytes()));
         Ok(Self {
             configured_names: Arc::new(names.collect()),
             has_guest: settings.guest,
@@ -104,14 +107,14 @@ impl UserTable {
     }
 
     /// Whether the settings or their files define this user.
-    pub(crate) fn defines(&self, user: &[u8]) -> bool {
+    pub(crate) fn contains(&self, user: &[u8]) -> bool {
         self.entries.contains_key(user)
     }
 
     /// Whether the settings override the catalog for this user: either they define the user, or the
     /// user is `guest` and they disable it.
-    pub(crate) fn decides(&self, user: &[u8]) -> bool {
-        self.defines(user) || (!self.has_guest && user == GUEST.as_bytes())
+    pub(crate) fn overrides_catalog(&self, user: &[u8]) -> bool {
+        self.contains(user) || (!self.has_guest && user == GUEST.as_bytes())
     }
 
     pub(super) fn account(&self, user: &[u8]) -> Option<Account<'_>> {
@@ -122,18 +125,18 @@ impl UserTable {
     }
 
     /// Whether the files of any listener define this user.
-    pub fn is_of_files(&self, user: &[u8]) -> bool {
+    pub fn is_file_user(&self, user: &[u8]) -> bool {
         matches!(self.entries.get(user), Some(Entry::Imported(_)))
     }
 
     /// Whether only the files of other listeners define this user.
-    pub fn is_foreign(&self, user: &[u8], scope: &[u8]) -> bool {
-        self.is_of_files(user) && self.login(user, scope).is_none()
+    pub fn is_other_listener_user(&self, user: &[u8], scope: &[u8]) -> bool {
+        self.is_file_user(user) && self.login(user, scope).is_none()
     }
 
     /// Whether the name stands for different users in the two scopes. Users count as different if
     /// their password hashes differ.
-    pub fn has_namesake(&self, user: &[u8], scopes: [&[u8]; 2]) -> bool {
+    pub fn has_name_conflict(&self, user: &[u8], scopes: [&[u8]; 2]) -> bool {
         match scopes.map(|scope| self.login(user, scope)) {
             [Some(first), Some(second)] => first.hash() != second.hash(),
             _ => false,
@@ -148,7 +151,7 @@ impl UserTable {
         scope: &[u8],
         client_id: &[u8],
     ) -> Option<&'static str> {
-        if self.is_foreign(user, scope) {
+        if self.is_other_listener_user(user, scope) {
             return Some("the user is only in the files of other listeners");
         }
         let login = self.login(user, scope)?;
@@ -180,7 +183,7 @@ impl UserTable {
 
     /// The user's SCRAM credentials, or fake ones that no password matches. `None` if no user has
     /// any.
-    pub(super) fn scram(&self, user: &[u8]) -> Option<ScramCredentials> {
+    pub(super) fn scram_credentials(&self, user: &[u8]) -> Option<ScramCredentials> {
         let ScramKeys(any) = self.any_scram.as_ref()?;
         // Compute them for every user, so that known and unknown users take the same time.
         let fake = ScramCredentials::for_unknown_user(&any.server_key, user, any.iterations);

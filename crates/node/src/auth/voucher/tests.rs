@@ -22,7 +22,7 @@ struct Member {
 impl Member {
     fn new(settings: &Settings, catalog: Catalog) -> Self {
         let users = Arc::new(Users::new(settings).unwrap());
-        users.catalog.recovered(catalog);
+        users.catalog.install_recovered(catalog);
         Self {
             backends: Backends::new(settings, &users).unwrap(),
             users,
@@ -43,7 +43,9 @@ impl Member {
     }
 
     fn log_in(&self, user: &str) -> Vec<u8> {
-        let identity = access::known(&self.users, user.as_bytes(), HERE, Protocol::Mqtt).unwrap();
+        let identity =
+            access::authenticated_identity(&self.users, user.as_bytes(), HERE, Protocol::Mqtt)
+                .unwrap();
         self.verifier().issue(&identity).unwrap()
     }
 
@@ -63,7 +65,7 @@ fn catalog(serial: u8, read: &str) -> Catalog {
     catalog.users.set(["ada".into()], user);
     let permission = Permission {
         read: Expression::new(read),
-        ..Permission::everything()
+        ..Permission::full_access()
     };
     let key = ["ada".into(), "/".into()];
     catalog.permissions.set(key, Some(permission));
@@ -71,7 +73,7 @@ fn catalog(serial: u8, read: &str) -> Catalog {
 }
 
 fn may_read(identity: &Identity, queue: &str) -> bool {
-    identity.may_now(PermissionCheck {
+    identity.try_check_permission(PermissionCheck {
         subject: Subject::Queue(queue.as_bytes(), Right::Read),
         ..PermissionCheck::virtual_host(b"/")
     })
@@ -84,7 +86,10 @@ fn an_internal_user_gets_its_current_permissions_even_after_a_new_password() {
     for protocol in [Protocol::Amqp, Protocol::Mqtt] {
         let identity = next.redeem(&voucher, protocol).unwrap();
         assert!(may_read(&identity, "b") && !may_read(&identity, "a"));
-        assert_eq!(identity.stamp, next.users.stamp(b"ada"));
+        assert_eq!(
+            identity.password_fingerprint,
+            next.users.password_fingerprint(b"ada")
+        );
     }
 }
 
@@ -154,7 +159,10 @@ fn scopes_and_their_expiry_continue_where_their_backend_is_configured() {
 
     let resumed = next.redeem(&voucher, Protocol::Amqp).unwrap();
     assert!(may_read(&resumed, "q-*") && !may_read(&resumed, "q-other"));
-    assert_eq!((&resumed.tags, resumed.stamp), (&identity.tags, None));
+    assert_eq!(
+        (&resumed.tags, resumed.password_fingerprint),
+        (&identity.tags, None)
+    );
     let left_ms = resumed.expires_at_ms.unwrap() - next.clock.now_ms();
     assert!((3_000_000..4_000_000).contains(&left_ms));
 
@@ -170,10 +178,10 @@ fn clients_without_a_user_stay_what_they_were() {
     let member = Member::of(catalog(1, "^a$"));
     let unverified = Identity {
         unverified_name: Some("ada".into()),
-        scope: "edge".into(),
-        ..access::anonymous(&member.users, "anonymous".into(), false)
+        listener_scope: "edge".into(),
+        ..access::anonymous_identity(&member.users, "anonymous".into(), false)
     };
-    let certified = access::certificate_only(&member.users, &"device".into());
+    let certified = access::certificate_identity(&member.users, &"device".into());
     for identity in [unverified, certified] {
         let voucher = member.verifier().issue(&identity).unwrap();
         let resumed = member.redeem(&voucher, Protocol::Mqtt).unwrap();
@@ -184,7 +192,7 @@ fn clients_without_a_user_stay_what_they_were() {
 #[test]
 fn the_owner_gets_no_voucher_and_a_damaged_one_is_refused() {
     let member = Member::of(catalog(1, ".*"));
-    assert_eq!(member.verifier().issue(&Identity::owner()), None);
+    assert_eq!(member.verifier().issue(&Identity::data_dir_owner()), None);
     let voucher = member.log_in("ada");
     let later_version = [&[VERSION + 1], &voucher[1..]].concat();
     let cut = (0..voucher.len()).map(|length| &voucher[..length]);

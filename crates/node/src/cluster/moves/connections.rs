@@ -12,13 +12,13 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, timeout_at};
 
-use crate::driver::move_request::{Exported, Quiesced, RelaySeed};
+use crate::driver::move_request::{ExportedConnection, InitialRelayState, QuiescedConnection};
 use crate::driver::move_state::MovedClient;
 
 /// Tells the exported connections that their output is committed, and collects their states.
 pub(super) async fn suspend(
-    quiesced: Vec<(ConnectionId, Quiesced)>,
-    mut exported: BTreeMap<ConnectionId, RelaySeed>,
+    quiesced: Vec<(ConnectionId, QuiescedConnection)>,
+    mut exported: BTreeMap<ConnectionId, InitialRelayState>,
     term: u64,
     time_limit: Duration,
 ) -> Vec<MovedClient> {
@@ -28,18 +28,18 @@ pub(super) async fn suspend(
             continue;
         };
         let (suspended, state) = oneshot::channel();
-        let step = Exported {
+        let step = ExportedConnection {
             term,
             channels: seed.channels,
             session: seed.session,
-            suspended,
+            state_sender: suspended,
         };
-        if paused.exported.send(step).is_ok() {
+        if paused.export_sender.send(step).is_ok() {
             pending.push(((connection, paused.client), state));
         }
     }
 
-    collect(pending, time_limit)
+    collect_replies(pending, time_limit)
         .await
         .into_iter()
         .map(|((connection, client), state)| MovedClient {
@@ -51,7 +51,7 @@ pub(super) async fn suspend(
 }
 
 /// Waits for the answers, and returns those that arrive within the time limit.
-pub(super) async fn collect<K, T>(
+pub(super) async fn collect_replies<K, T>(
     pending: Vec<(K, oneshot::Receiver<T>)>,
     time_limit: Duration,
 ) -> Vec<(K, T)> {
@@ -86,7 +86,7 @@ mod tests {
             node: 1,
             number: number.into(),
         };
-        let Some(exported) = request.quiesced(client).await else {
+        let Some(exported) = request.report_quiesced(client).await else {
             return false;
         };
         assert_eq!(exported.term, 7);
@@ -110,12 +110,12 @@ mod tests {
         while pending.iter().skip(1).any(|(_, answer)| answer.is_empty()) {
             tokio::task::yield_now().await;
         }
-        let quiesced = collect(pending, Duration::ZERO).await;
-        silent.expired().await;
+        let quiesced = collect_replies(pending, Duration::ZERO).await;
+        silent.wait_until_expired().await;
         assert!(quiesced.iter().map(|(id, _)| id.0).eq(1..=3));
 
         let exported = [2, 3]
-            .map(|number| (ConnectionId(number), RelaySeed::default()))
+            .map(|number| (ConnectionId(number), InitialRelayState::default()))
             .into();
         let moved = suspend(quiesced, exported, 7, Duration::from_hours(1))
             .await

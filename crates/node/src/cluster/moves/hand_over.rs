@@ -21,7 +21,7 @@ const TUNNELS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Gives this node's groups to others, as far as they can take them in a bounded time.
-pub async fn hand_over(node: &Node) {
+pub async fn transfer_leaderships(node: &Node) {
     if let Some(cluster) = &node.cluster {
         cluster.engine().set_draining(true);
         wait_for_moves(node, cluster, || true).await;
@@ -42,9 +42,9 @@ pub(super) async fn complete_drains(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
     let drains = async {
         loop {
-            node.maintenance.deferred.notified().await;
-            wait_for_moves(&node, cluster, || node.maintenance.is_deferred()).await;
-            if node.maintenance.is_deferred() {
+            node.maintenance.close_deferred.notified().await;
+            wait_for_moves(&node, cluster, || node.maintenance.is_close_deferred()).await;
+            if node.maintenance.is_close_deferred() {
                 node.maintenance.end_deferral();
                 node.wake_connections();
             }
@@ -63,7 +63,7 @@ async fn wait_for_moves(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> 
     while is_wanted() {
         if node.moves.running.load(Ordering::Acquire) > 0 {
             moved_at = Instant::now();
-        } else if !may_lead_next() && !cluster.engine().is_handing_over() {
+        } else if !may_lead_next() && !cluster.engine().has_transferable_leadership() {
             break;
         }
 

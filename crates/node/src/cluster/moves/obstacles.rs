@@ -23,7 +23,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The groups that cannot move, each with the reason.
 type Obstacles = Vec<(u64, String)>;
 
-/// Registers the service that answers [`ask_obstacles`] from other nodes.
+/// Registers the service that answers [`query_obstacles`] from other nodes.
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     cluster.peers.answer(SERVICE, move |_, groups: Vec<u64>| {
@@ -34,7 +34,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 }
 
 /// Asks the leaders of these groups which of them cannot move, and why. Blocks the thread.
-pub(crate) fn ask_obstacles(
+pub(crate) fn query_obstacles(
     node: &Node,
     cluster: &Cluster,
     groups: impl IntoIterator<Item = GroupId>,
@@ -42,7 +42,7 @@ pub(crate) fn ask_obstacles(
     if !node.has_feature_level(feature_level::RELEASE_0_3) {
         return BTreeMap::new();
     }
-    let Some(shared_node) = node.this.upgrade() else {
+    let Some(shared_node) = node.weak_self.upgrade() else {
         return BTreeMap::new();
     };
 
@@ -60,7 +60,7 @@ pub(crate) fn ask_obstacles(
     let local = find(node, &groups);
     let ask = async move {
         let cluster = shared_node.cluster.as_ref()?;
-        let answers = cluster.ask::<Obstacles>(&leaders, SERVICE, &groups, ANSWER_TIMEOUT);
+        let answers = cluster.query_nodes::<Obstacles>(&leaders, SERVICE, &groups, ANSWER_TIMEOUT);
         Some(answers.await)
     };
     let answers = cluster.block_on(ask).flatten().unwrap_or_default();
@@ -80,8 +80,8 @@ fn find(node: &Node, groups: &[u64]) -> Obstacles {
     groups
         .iter()
         .filter_map(|&group| {
-            let shard = node.shards.of_group(GroupId(group))?;
-            let reason = estimate(node, &shard)
+            let shard = node.shards.get_by_group(GroupId(group))?;
+            let reason = estimate_handoff_bytes(node, &shard)
                 .err()
                 .or_else(|| recent_failure(node, GroupId(group)))?;
             Some((group, reason))
@@ -90,7 +90,7 @@ fn find(node: &Node, groups: &[u64]) -> Obstacles {
 }
 
 /// The approximate size of the shard's handoff, or why there can be none. Blocks the thread.
-pub(super) fn estimate(node: &Node, shard: &ShardDriver) -> Result<u64, String> {
+pub(super) fn estimate_handoff_bytes(node: &Node, shard: &ShardDriver) -> Result<u64, String> {
     if !shard.inspect(Shard::is_resumable) {
         // An empty batch is run, because the end of any batch starts the replication of transient
         // objects if the disk has space.
@@ -103,12 +103,12 @@ pub(super) fn estimate(node: &Node, shard: &ShardDriver) -> Result<u64, String> 
     let bytes_max = node.settings.cluster_move_bytes_max.0;
     let bytes = shard.inspect(|shard| shard.handoff_bytes(bytes_max));
     if bytes > bytes_max {
-        return Err(too_large(node));
+        return Err(too_large_reason(node));
     }
     Ok(bytes)
 }
 
-pub(super) fn too_large(node: &Node) -> String {
+pub(super) fn too_large_reason(node: &Node) -> String {
     format!(
         "its transient messages and client state exceed cluster_move_bytes_max ({}) on {}",
         node.settings.cluster_move_bytes_max,
@@ -116,7 +116,7 @@ pub(super) fn too_large(node: &Node) -> String {
     )
 }
 
-pub(super) fn note_failure(node: &Node, group: GroupId, reason: &str) {
+pub(super) fn record_failure(node: &Node, group: GroupId, reason: &str) {
     let mut failures = node.moves.failures.lock();
     failures.retain(|_, (failed_at, _)| failed_at.elapsed() < RETRY_AFTER);
     failures.insert(group, (Instant::now(), reason.to_owned()));

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_cluster::{Leadership, NodeId};
-use menzil_core::Export;
+use menzil_core::HandoffExport;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -55,7 +55,7 @@ struct Move {
 
 /// Starts the move. Call it on the thread that starts shards.
 pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
-    let Some(shard) = node.shards.of_group(plan.leadership.group) else {
+    let Some(shard) = node.shards.get_by_group(plan.leadership.group) else {
         cluster.engine().complete_transfer(&plan.leadership);
         return;
     };
@@ -81,9 +81,9 @@ impl Move {
         }
 
         // Everything that may refuse the move comes first, while no client is affected.
-        let _permit = node.moves.turns.acquire().await;
-        let (bytes, _reserved) = match self.blocking(obstacles::estimate).await {
-            Some(Ok(bytes)) => (bytes, node.moves.sending.reserve(bytes).await),
+        let _permit = node.moves.permits.acquire().await;
+        let (bytes, _reserved) = match self.blocking(obstacles::estimate_handoff_bytes).await {
+            Some(Ok(bytes)) => (bytes, node.moves.send_budget.reserve(bytes).await),
             Some(Err(reason)) => return self.give_up(cluster, &Refusal::Refused(reason)).await,
             None => return,
         };
@@ -99,7 +99,7 @@ impl Move {
         // The move stops counting as running, but its memory stays reserved for the copy.
         drop(self);
         if let Some(local_copy) = local_copy {
-            local_copy.until_unneeded(cluster).await;
+            local_copy.wait_until_obsolete(cluster).await;
         }
     }
 
@@ -144,7 +144,11 @@ impl Move {
         };
         self.blocking(record).await;
         // The closed connections get no confirm once the leadership has ended.
-        let _ = timeout(COMMIT_TIMEOUT, self.node.log.sync(&self.shard.marks)).await;
+        let _ = timeout(
+            COMMIT_TIMEOUT,
+            self.node.log.sync(&self.shard.commit_progress),
+        )
+        .await;
         self.settle(cluster, true);
     }
 
@@ -152,8 +156,8 @@ impl Move {
     /// requests, and closes the connections for which `survives` is false.
     async fn finish_input(&self, survives: fn(&ConnectionHandle) -> bool) {
         self.plan.leadership.pause_admission();
-        let _ = timeout(ADMISSION_TIMEOUT, self.shard.admissions_ended()).await;
-        let requests = timeout(CLOSE_TIMEOUT, self.shard.requests_ended());
+        let _ = timeout(ADMISSION_TIMEOUT, self.shard.wait_for_admissions()).await;
+        let requests = timeout(CLOSE_TIMEOUT, self.shard.wait_for_requests());
         let _ = tokio::join!(requests, self.close_connections(survives));
     }
 
@@ -186,7 +190,7 @@ impl Move {
         let requests = self.blocking(|_, shard| shard.request_move()).await?;
         let requested = requests.len();
         let time_limit = step_timeout(node, requests.len());
-        let quiesced = connections::collect(requests, time_limit).await;
+        let quiesced = connections::collect_replies(requests, time_limit).await;
         let clients: Vec<_> = quiesced
             .iter()
             .map(|(id, paused)| (*id, paused.client))
@@ -253,7 +257,7 @@ impl Move {
             shard: ShardState::Encoded(bytes),
             clients,
         };
-        let local_copy = promotion::keep(node, self.plan.leadership.group, handoff);
+        let local_copy = promotion::store_handoff(node, self.plan.leadership.group, handoff);
         let transfers = match &sent {
             Ok(()) => true,
             Err(refusal) => {
@@ -292,8 +296,8 @@ impl Move {
         send: impl Future<Output = Result<(), Refusal>>,
     ) -> Result<(), Refusal> {
         let bytes = bytes as u64;
-        if bytes > transport::bytes_max(&self.node) {
-            return Err(Refusal::Refused(obstacles::too_large(&self.node)));
+        if bytes > transport::handoff_bytes_max(&self.node) {
+            return Err(Refusal::Refused(obstacles::too_large_reason(&self.node)));
         }
         let time_limit =
             2 * step_timeout(&self.node, 0) + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
@@ -321,7 +325,7 @@ impl Move {
         let group = self.plan.leadership.group;
         let reason = refusal.to_string();
         if stays {
-            obstacles::note_failure(&self.node, group, &reason);
+            obstacles::record_failure(&self.node, group, &reason);
         }
         let message = if stays {
             "a virtual host stays with its leader, because a move would lose messages"
@@ -401,7 +405,7 @@ impl Drop for Move {
             }
             if self.plan.leadership.admits_clients() {
                 // Clients may have waited for a transfer that was cancelled.
-                cluster.notify();
+                cluster.notify_view_changed();
             }
         }
         let running = self.node.moves.running.fetch_sub(1, Ordering::AcqRel);
@@ -413,10 +417,10 @@ const LOSSY_TRANSFER: &str = "transferring a virtual host without its transient 
                               unacknowledged messages will be delivered again";
 
 /// Reads the export's paged messages, and encodes it.
-fn encode(node: &Node, shard: &ShardDriver, export: Export) -> Result<Vec<u8>, String> {
-    let read = match export.unread() {
+fn encode(node: &Node, shard: &ShardDriver, export: HandoffExport) -> Result<Vec<u8>, String> {
+    let read = match export.pending_disk_reads() {
         [] => Vec::new(),
-        unread => fetcher::read_now(node, shard, unread.to_vec()).messages,
+        unread => fetcher::read_direct(node, shard, unread.to_vec()).messages,
     };
     export.encode(read)
 }

@@ -18,7 +18,7 @@ use menzil_model::{ConnectionId, Name};
 
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
-use crate::driver::move_state::{Handoff, Hook, MovedClient, Promotion, ShardState};
+use crate::driver::move_state::{Handoff, MovedClient, Promotion, PromotionHook, ShardState};
 use crate::driver::shard_driver::ShardDriver;
 
 /// How long a handoff waits for the next leader's promotion.
@@ -32,7 +32,7 @@ pub(super) struct StoredHandoff<'a> {
 }
 
 /// Stores a handoff for this node's promotion, unless one of the same or a later term is stored.
-pub(super) fn keep(node: &Node, group: GroupId, handoff: Handoff) -> StoredHandoff<'_> {
+pub(super) fn store_handoff(node: &Node, group: GroupId, handoff: Handoff) -> StoredHandoff<'_> {
     let term = handoff.position.term;
     let mut handoffs = node.moves.handoffs.lock();
     if handoffs
@@ -46,9 +46,9 @@ pub(super) fn keep(node: &Node, group: GroupId, handoff: Handoff) -> StoredHando
 
 impl StoredHandoff<'_> {
     /// Completes when this node has used the handoff, another node leads, or the time is up.
-    pub(super) async fn until_unneeded(self, cluster: &Cluster) {
+    pub(super) async fn wait_until_obsolete(self, cluster: &Cluster) {
         let mut changes = cluster.view.subscribe();
-        let me = cluster.me();
+        let me = cluster.local_id();
         let is_replaced = || {
             let view = cluster.view();
             let claim = view.claims.get(&self.group);
@@ -95,7 +95,8 @@ pub(crate) fn start_shard(
     log: &mut dyn Log,
 ) -> Option<Vec<MovedClient>> {
     let handoff = node.moves.handoffs.lock().remove(&leadership.group);
-    let Some(handoff) = handoff.filter(|handoff| handoff.position == leadership.follows) else {
+    let Some(handoff) = handoff.filter(|handoff| handoff.position == leadership.previous_log_end)
+    else {
         shard.start(now_ms, name, log);
         return None;
     };
@@ -134,7 +135,7 @@ pub(crate) fn start_shard(
 /// Sets the function that creates the connections of a new leader's clients. It runs before the
 /// shard serves anything else and holds up other promotions, so it must put the moved connections
 /// into the shard and leave all else to tasks. Shards that have already started are passed to it too.
-pub fn on_promotion(node: &Arc<Node>, hook: impl Fn(&Arc<Node>, Promotion) + Send + 'static) {
+pub fn set_promotion_hook(node: &Arc<Node>, hook: impl Fn(&Arc<Node>, Promotion) + Send + 'static) {
     let Some(cluster) = &node.cluster else { return };
     let node = Arc::clone(node);
     cluster.runtime.spawn_blocking(move || {
@@ -144,7 +145,7 @@ pub fn on_promotion(node: &Arc<Node>, hook: impl Fn(&Arc<Node>, Promotion) + Sen
         }
         let hook = hook_guard.insert(Box::new(hook));
         for shard in node.shards.all() {
-            take_clients(&node, hook, &shard, Vec::new());
+            run_promotion_hook(&node, hook, &shard, Vec::new());
         }
         drop(hook_guard);
         node.moves.has_hook.store(true, Ordering::Release);
@@ -152,21 +153,21 @@ pub fn on_promotion(node: &Arc<Node>, hook: impl Fn(&Arc<Node>, Promotion) + Sen
 }
 
 /// Passes a new leader's clients to the hook.
-pub(crate) fn take_clients(
+pub(crate) fn run_promotion_hook(
     node: &Arc<Node>,
-    hook: &Hook,
+    hook: &PromotionHook,
     shard: &Arc<ShardDriver>,
     moved: Vec<MovedClient>,
 ) {
     let Some(cluster) = &node.cluster else { return };
-    let Some(leadership) = shard.marks.leadership() else {
+    let Some(leadership) = shard.commit_progress.leadership() else {
         return;
     };
     let promotion = Promotion {
         shard: Arc::clone(shard),
         term: leadership.term,
-        moved,
-        pending: shard.inspect(Shard::pending_clients),
+        moved_clients: moved,
+        pending_clients: shard.inspect(Shard::pending_clients),
     };
     // The hook spawns tasks, so it needs the runtime's context.
     let _context = cluster.runtime.enter();
@@ -174,7 +175,7 @@ pub(crate) fn take_clients(
 }
 
 /// Reports that the previous leader's transient messages, if it had any, are lost.
-pub(crate) fn report_loss(node: &Node, name: &Name, term: u64) {
+pub(crate) fn report_transient_loss(node: &Node, name: &Name, term: u64) {
     log::warn(
         "transient messages may have been lost with the previous leader; only persistent messages \
          in durable queues survive the failure of a node",

@@ -114,7 +114,7 @@ impl std::fmt::Display for Refusal {
 }
 
 /// The most bytes that one handoff may have.
-pub(super) fn bytes_max(node: &Node) -> u64 {
+pub(super) fn handoff_bytes_max(node: &Node) -> u64 {
     node.settings.cluster_move_bytes_max.0 + GROWTH_BYTES_MAX
 }
 
@@ -181,11 +181,11 @@ async fn answer(
         }
     };
     let (group, handoff, _reserved) = cluster.while_alive(from, received).await?;
-    let kept = promotion::keep(node, group, handoff);
+    let kept = promotion::store_handoff(node, group, handoff);
     // The handoff is kept even if the acknowledgement is lost, because the sender may transfer the
     // leadership anyway.
     let _ = timeout(RECEIVE_TIMEOUT, write_frame(&mut stream, &[ACCEPTED])).await;
-    kept.until_unneeded(cluster).await;
+    kept.wait_until_obsolete(cluster).await;
     Some(())
 }
 
@@ -217,19 +217,19 @@ async fn receive(
         return Err(Refusal::Disabled);
     }
     if bytes > node.settings.cluster_move_bytes_max.0 {
-        return Err(Refusal::Refused(obstacles::too_large(node)));
+        return Err(Refusal::Refused(obstacles::too_large_reason(node)));
     }
     if !node.keeps_connections() || !node.moves.has_hook.load(Ordering::Acquire) {
         // An I/O error closes the connection without a refusal, so the sender tries again.
         return Err(io::Error::other("this node is starting").into());
     }
 
-    let reserved = node.moves.receiving.reserve(bytes).await;
+    let reserved = node.moves.receive_budget.reserve(bytes).await;
     write_frame(stream, &[ACCEPTED]).await?;
 
     // The shard's state is decoded while the clients' state arrives.
-    let shard = read_part(node, stream, bytes_max(node)).await?;
-    let left = bytes_max(node).saturating_sub(shard.len() as u64);
+    let shard = read_part(node, stream, handoff_bytes_max(node)).await?;
+    let left = handoff_bytes_max(node).saturating_sub(shard.len() as u64);
     let decoded = spawn_blocking(move || menzil_core::Handoff::decode(&shard));
     let clients = read_part(node, stream, left).await?;
     let (position, clients) =
@@ -253,7 +253,7 @@ async fn read_part(
 ) -> Result<Vec<u8>, Refusal> {
     let length = match usize::try_from(stream.read_u64().await?) {
         Ok(length) if length as u64 <= bytes_max => length,
-        _ => return Err(Refusal::Refused(obstacles::too_large(node))),
+        _ => return Err(Refusal::Refused(obstacles::too_large_reason(node))),
     };
     let mut part = vec![0; length];
     stream.read_exact(&mut part).await?;

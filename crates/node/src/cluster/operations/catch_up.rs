@@ -10,10 +10,10 @@ use std::time::Duration;
 use menzil_cluster::{GroupId, NodeId};
 use tokio::time::{Instant, timeout};
 
-use super::name_groups;
+use super::describe_groups;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
-use crate::storage::commit_log::CommitMarks;
+use crate::storage::commit_log::ShardCommitProgress;
 
 const COMMIT: &str = "commit-groups";
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,8 +34,8 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 
 /// Fails, with the reason, until this node's replicas have caught up for the first time. A rolling
 /// update must not stop the next node before that.
-pub fn check_start(cluster: &Cluster) -> Result<(), &'static str> {
-    if cluster.engine().behind_since_start().is_empty() {
+pub fn check_initial_catch_up(cluster: &Cluster) -> Result<(), &'static str> {
+    if cluster.engine().check_startup_catch_up().is_empty() {
         return Ok(());
     }
     Err("this node's replicas have not caught up since its start")
@@ -50,7 +50,7 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
     let mut targets = BTreeMap::new();
     loop {
         let behind = behind(node, cluster, &targets);
-        let Some(groups) = name_groups(&node.catalog.read(), |group| behind.contains(&group))
+        let Some(groups) = describe_groups(&node.catalog.read(), |group| behind.contains(&group))
         else {
             return Ok(());
         };
@@ -74,7 +74,7 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
                 .push(claim.group.0);
         }
         for (leader, groups) in by_leader {
-            let indexes = if leader == cluster.me() {
+            let indexes = if leader == cluster.local_id() {
                 commit(node, &groups).await
             } else {
                 cluster
@@ -99,13 +99,13 @@ fn behind(node: &Node, cluster: &Cluster, targets: &BTreeMap<u64, u64>) -> Vec<G
         return vec![GroupId::CATALOG];
     }
     let placements = node.catalog.read().placements();
-    let me = cluster.me();
+    let me = cluster.local_id();
     let engine = cluster.engine();
     let behind = placements.into_iter().filter(|(group, placement)| {
         let target = targets.get(&group.0);
         // `locate` succeeds once a fact is applied, so fact 0 tests whether a replica exists.
-        (placement.members.contains(me) || engine.locate(*group, 0).is_some())
-            && target.is_none_or(|fact| engine.locate(*group, *fact).is_none())
+        (placement.members.contains(me) || engine.locate_fact(*group, 0).is_some())
+            && target.is_none_or(|fact| engine.locate_fact(*group, *fact).is_none())
     });
     behind.map(|(group, _)| group).collect()
 }
@@ -117,15 +117,15 @@ async fn commit(node: &Node, groups: &[u64]) -> Indexes {
     let begun: Vec<_> = groups
         .iter()
         .filter_map(|group| cluster?.leadership(GroupId(*group)))
-        .map(|leadership| (leadership.sync(), leadership))
+        .map(|leadership| (leadership.request_entry(), leadership))
         .collect();
 
     let mut committed = Vec::new();
     let wait = async {
         for (index, leadership) in begun {
             let group = leadership.group;
-            let marks = CommitMarks::Leader(leadership);
-            if node.log.committed(&marks, index).await.is_ok() {
+            let marks = ShardCommitProgress::Leader(leadership);
+            if node.log.wait_for_commit(&marks, index).await.is_ok() {
                 committed.push((group.0, index));
             }
         }
@@ -140,7 +140,7 @@ pub fn sync_replicas(node: &Node, cluster: &Cluster) {
     let groups = cluster.engine().groups();
     for group in groups {
         // Locating fact 0 yields the journal shard that stores the group.
-        let position = cluster.engine().locate(group, 0);
+        let position = cluster.engine().locate_fact(group, 0);
         if let Some(position) = position {
             node.log.sync_journal(position.shard);
         }

@@ -7,10 +7,10 @@ use crate::metadata::catalog::Catalog;
 
 /// Returns a higher level if every member is running and supports it. A stopped node prevents that,
 /// because it may come back with any release.
-pub(super) fn next(catalog: &Catalog, cluster: &Cluster) -> Option<u32> {
+pub(super) fn next_supported(catalog: &Catalog, cluster: &Cluster) -> Option<u32> {
     let view = cluster.view();
     let levels = catalog.members.iter().map(|(_, member)| {
-        if !view.alive.contains(&member.peer.id) {
+        if !view.live_nodes.contains(&member.peer.id) {
             return 0;
         }
         cluster
@@ -24,7 +24,7 @@ pub(super) fn next(catalog: &Catalog, cluster: &Cluster) -> Option<u32> {
 
 /// Raises the catalog's feature level if possible, and returns the new level.
 pub(super) fn raise(catalog: &mut Catalog, cluster: &Cluster) -> Option<u32> {
-    let level = next(catalog, cluster)?;
+    let level = next_supported(catalog, cluster)?;
     let mut entry = catalog.cluster_entry();
     entry.feature_level = level;
     // The cluster's entry is the only one in its table, so its key is empty.

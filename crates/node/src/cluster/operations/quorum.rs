@@ -2,20 +2,20 @@
 
 use menzil_cluster::{GroupId, NodeId};
 
-use super::name_groups;
+use super::describe_groups;
 use crate::driver::Node;
 
 /// Fails, with the reason, if a group would lose its quorum without this node.
-pub fn check_stop(node: &Node) -> Result<(), String> {
+pub fn check_can_stop(node: &Node) -> Result<(), String> {
     check(node, "stopping", &[])
 }
 
-/// As [`check_stop`], but counts other drained nodes as stopped, which they are about to be.
-pub fn check_drain(node: &Node) -> Result<(), String> {
+/// As [`check_can_stop`], but counts other drained nodes as stopped, which they are about to be.
+pub fn check_can_drain(node: &Node) -> Result<(), String> {
     let Some(cluster) = &node.cluster else {
         return Ok(());
     };
-    let mut drained = cluster.view().alive.clone();
+    let mut drained = cluster.view().live_nodes.clone();
     let engine = cluster.engine();
     drained.retain(|id| engine.is_draining(*id));
     drop(engine);
@@ -35,7 +35,7 @@ fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
 
     let view = cluster.view();
     let placements = catalog.placements();
-    let me = cluster.me();
+    let me = cluster.local_id();
     let is_critical = |group: GroupId| {
         // Prefer the members that the leader has announced to those that the catalog specifies.
         let claim = view.claims.get(&group);
@@ -44,15 +44,15 @@ fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
             (None, Some(placement)) => &placement.members,
             (None, None) => return false,
         };
-        let is_alive = |id: NodeId| view.alive.contains(&id);
+        let is_alive = |id: NodeId| view.live_nodes.contains(&id);
         let stays = |id: NodeId| {
-            let is_behind = claim.is_some_and(|claim| claim.behind.contains(&id));
+            let is_behind = claim.is_some_and(|claim| claim.lagging_members.contains(&id));
             id != me && is_alive(id) && !is_behind && !absent.contains(&id)
         };
         members.voters.contains(&me) && members.has_quorum(is_alive) && !members.has_quorum(stays)
     };
 
-    let Some(groups) = name_groups(&catalog, is_critical) else {
+    let Some(groups) = describe_groups(&catalog, is_critical) else {
         return Ok(());
     };
     Err(format!(

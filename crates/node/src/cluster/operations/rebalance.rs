@@ -14,26 +14,26 @@ use menzil_base::log;
 use menzil_cluster::{Claim, GroupId, NodeId};
 use menzil_model::Name;
 
-use super::name_groups;
-use crate::cluster::moves::ask_obstacles;
+use super::describe_groups;
+use crate::cluster::moves::query_obstacles;
 use crate::cluster::state::{Cluster, View};
 use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
-use crate::metadata::changes::{ChangeError, change};
+use crate::metadata::changes::{ChangeError, change_catalog};
 
 const TRANSFER: &str = "transfer-leaders";
 
 /// The outcome of one step of a rebalance.
-pub enum Step {
+pub enum StepOutcome {
     /// The rebalance must be repeated. The text names the groups that are moving or have no leader.
     Waiting(String),
-    Balanced(Balance),
+    Balanced(RebalanceReport),
 }
 
 #[derive(Default)]
-pub struct Balance {
+pub struct RebalanceReport {
     /// The number of virtual hosts that each node leads.
-    pub leaders: BTreeMap<String, usize>,
+    pub leader_counts: BTreeMap<String, usize>,
     /// The virtual hosts that would have moved, each with the reason why it has not.
     pub not_moved: BTreeMap<String, String>,
 }
@@ -55,12 +55,12 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 }
 
 /// Takes the next step of a rebalance on behalf of `user`. This blocks the thread.
-pub fn step(node: &Node, cluster: &Cluster, user: &Name) -> Result<Step, ChangeError> {
+pub fn step(node: &Node, cluster: &Cluster, user: &Name) -> Result<StepOutcome, ChangeError> {
     cluster
         .catalog_leader()
         .map_err(|reason| ChangeError::Unavailable(reason.to_string()))?;
     let nodes = in_service(&node.catalog.read(), cluster);
-    let obstacles = ask_obstacles(node, cluster, all_groups(&node.catalog.read()));
+    let obstacles = query_obstacles(node, cluster, all_groups(&node.catalog.read()));
     let view = cluster.view();
     // A leader that cannot move must also keep its replica.
     let pinned_replicas: Vec<_> = obstacles
@@ -75,7 +75,7 @@ pub fn step(node: &Node, cluster: &Cluster, user: &Name) -> Result<Step, ChangeE
         &nodes,
         &pinned_replicas,
     ) {
-        change(node, user, |draft| {
+        change_catalog(node, user, |draft| {
             Ok(move_replicas(&mut draft.catalog, &nodes, &pinned_replicas))
         })?;
     }
@@ -83,11 +83,11 @@ pub fn step(node: &Node, cluster: &Cluster, user: &Name) -> Result<Step, ChangeE
     let catalog = node.catalog.read();
     let view = cluster.view();
     if let Some(groups) = unsettled(&catalog, &view) {
-        return Ok(Step::Waiting(groups));
+        return Ok(StepOutcome::Waiting(groups));
     }
     let mut step = spread_leaders(cluster, &catalog, &all_groups(&catalog), &obstacles);
     // Report the obstacles if a plan without pinned replicas would move more replicas.
-    if let Step::Balanced(balance) = &mut step
+    if let StepOutcome::Balanced(balance) = &mut step
         && !pinned_replicas.is_empty()
         && move_replicas(&mut Catalog::clone(&catalog), &nodes, &[])
     {
@@ -107,7 +107,11 @@ fn all_groups(catalog: &Catalog) -> BTreeSet<GroupId> {
 
 /// Takes the next step for the leaders of these virtual hosts alone. No replica moves. Blocks the
 /// thread.
-pub fn step_of(node: &Node, cluster: &Cluster, vhosts: &[String]) -> Result<Step, ChangeError> {
+pub fn step_for_vhosts(
+    node: &Node,
+    cluster: &Cluster,
+    vhosts: &[String],
+) -> Result<StepOutcome, ChangeError> {
     cluster
         .catalog_leader()
         .map_err(|reason| ChangeError::Unavailable(reason.to_string()))?;
@@ -117,14 +121,14 @@ pub fn step_of(node: &Node, cluster: &Cluster, vhosts: &[String]) -> Result<Step
         .filter_map(|name| catalog.groups.get([name]))
         .map(|group| GroupId(group.id))
         .collect();
-    let obstacles = ask_obstacles(node, cluster, groups.iter().copied());
+    let obstacles = query_obstacles(node, cluster, groups.iter().copied());
     let step = spread_leaders(cluster, &catalog, &groups, &obstacles);
     log_not_moved(&step);
     Ok(step)
 }
 
-fn log_not_moved(step: &Step) {
-    if let Step::Balanced(balance) = step {
+fn log_not_moved(step: &StepOutcome) {
+    if let StepOutcome::Balanced(balance) = step {
         for (name, reason) in &balance.not_moved {
             log::warn(
                 "the rebalance leaves a virtual host with its leader",
@@ -141,12 +145,12 @@ fn spread_leaders(
     catalog: &Catalog,
     groups: &BTreeSet<GroupId>,
     obstacles: &Obstacles,
-) -> Step {
+) -> StepOutcome {
     let nodes = in_service(catalog, cluster);
     let view = cluster.view();
     let lacks_leader = |group| groups.contains(&group) && !view.claims.contains_key(&group);
-    if let Some(groups) = name_groups(catalog, lacks_leader) {
-        return Step::Waiting(groups);
+    if let Some(groups) = describe_groups(catalog, lacks_leader) {
+        return StepOutcome::Waiting(groups);
     }
 
     let claims: Vec<_> = groups
@@ -154,12 +158,12 @@ fn spread_leaders(
         .filter_map(|group| view.claims.get(group))
         .collect();
     let is_pinned = |group: GroupId| obstacles.contains_key(&group);
-    let mut moves = plan::leaders(&claims, &nodes, is_pinned);
+    let mut moves = plan::balance_leaders(&claims, &nodes, is_pinned);
     let movable = claims.iter().filter(|claim| !is_pinned(claim.group));
     moves.extend(movable.filter_map(|claim| replace_alarmed_leader(claim, &view, &nodes)));
-    if let Some(groups) = name_groups(catalog, |group| moves.contains_key(&group)) {
+    if let Some(groups) = describe_groups(catalog, |group| moves.contains_key(&group)) {
         transfer(cluster, &view, &moves);
-        return Step::Waiting(groups);
+        return StepOutcome::Waiting(groups);
     }
 
     let counts = catalog.members.iter().map(|(_, member)| {
@@ -167,9 +171,9 @@ fn spread_leaders(
         (member.peer.name.clone(), led.count())
     });
     // Report the obstacles only if a plan that ignores them would move a leader.
-    let is_uneven = !plan::leaders(&claims, &nodes, |_| false).is_empty();
-    Step::Balanced(Balance {
-        leaders: counts.collect(),
+    let is_uneven = !plan::balance_leaders(&claims, &nodes, |_| false).is_empty();
+    StepOutcome::Balanced(RebalanceReport {
+        leader_counts: counts.collect(),
         not_moved: if is_uneven {
             name_obstacles(catalog, obstacles)
         } else {
@@ -200,7 +204,7 @@ pub fn move_leader(
     if !in_service(&node.catalog.read(), cluster).contains(&to) {
         return Ok(false);
     }
-    if let Some(reason) = ask_obstacles(node, cluster, [group]).remove(&group) {
+    if let Some(reason) = query_obstacles(node, cluster, [group]).remove(&group) {
         return Err(reason);
     }
     transfer(cluster, &cluster.view(), &[(group, to)].into());
@@ -209,7 +213,7 @@ pub fn move_leader(
 
 /// The nodes that are running without an alarm, and neither drained nor leaving.
 fn in_service(catalog: &Catalog, cluster: &Cluster) -> Vec<NodeId> {
-    let mut nodes = catalog.staying_nodes();
+    let mut nodes = catalog.eligible_nodes();
     let engine = cluster.engine();
     nodes.retain(|id| engine.is_alive(*id) && !engine.is_draining(*id) && !engine.has_alarm(*id));
     nodes
@@ -221,9 +225,9 @@ fn replace_alarmed_leader(
     view: &View,
     nodes: &[NodeId],
 ) -> Option<(GroupId, NodeId)> {
-    let is_fit = |id: &&NodeId| nodes.contains(id) && !claim.behind.contains(id);
+    let is_fit = |id: &&NodeId| nodes.contains(id) && !claim.lagging_members.contains(id);
     let to = claim.members.voters.iter().find(is_fit)?;
-    view.alarmed
+    view.nodes_with_alarm
         .contains(&claim.leader)
         .then_some((claim.group, *to))
 }
@@ -239,7 +243,7 @@ fn move_replicas(
         .iter()
         .map(|(key, group)| (key.clone(), group.clone()))
         .unzip();
-    let has_moved = plan::replicas(&mut groups, nodes, pinned_replicas);
+    let has_moved = plan::balance_replicas(&mut groups, nodes, pinned_replicas);
     for (key, group) in keys.into_iter().zip(groups) {
         catalog.groups.set(key, group);
     }
@@ -249,7 +253,7 @@ fn move_replicas(
 /// The virtual hosts that have no leader, or still lack a running voter that they are meant to have.
 fn unsettled(catalog: &Catalog, view: &View) -> Option<String> {
     let placements = catalog.placements();
-    name_groups(catalog, |group| {
+    describe_groups(catalog, |group| {
         if group == GroupId::CATALOG {
             return false;
         }
@@ -257,8 +261,11 @@ fn unsettled(catalog: &Catalog, view: &View) -> Option<String> {
         else {
             return true;
         };
-        !claim.members.is_same(&intended.members)
-            && intended.members.all().all(|id| view.alive.contains(&id))
+        !claim.members.has_same_nodes(&intended.members)
+            && intended
+                .members
+                .all()
+                .all(|id| view.live_nodes.contains(&id))
     })
 }
 
@@ -275,7 +282,7 @@ fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
         }
     }
     for (leader, transfers) in by_leader {
-        if leader == cluster.me() {
+        if leader == cluster.local_id() {
             transfer_here(cluster, &transfers);
         } else {
             let peers = Arc::clone(&cluster.peers);
@@ -287,6 +294,6 @@ fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
 
 fn transfer_here(cluster: &Cluster, transfers: &[(u64, NodeId)]) {
     for (group, to) in transfers {
-        cluster.engine().transfer(GroupId(*group), *to);
+        cluster.engine().transfer_leadership(GroupId(*group), *to);
     }
 }

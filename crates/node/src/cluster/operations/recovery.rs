@@ -12,12 +12,12 @@ use menzil_cluster::{GroupId, LogEnd, Members, NodeId};
 use menzil_model::Name;
 use serde::{Deserialize, Serialize};
 
-use super::{name_groups, removal};
+use super::{describe_groups, removal};
 use crate::cluster::state::{Cluster, View};
 use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::cluster::Member;
-use crate::metadata::changes::{ChangeError, change};
+use crate::metadata::changes::{ChangeError, change_catalog};
 
 const INSPECT: &str = "inspect-replica";
 const FORCE: &str = "force-replica";
@@ -71,7 +71,7 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
     let group = cluster
         .group_of(vhost.as_bytes())
         .ok_or_else(|| format!("there is no vhost {vhost:?}: see `menzil ctl list_vhosts`"))?;
-    let vhost = Name::cut(vhost.as_bytes());
+    let vhost = Name::truncated_from(vhost.as_bytes());
     if view.claims.contains_key(&group) {
         return Err(format!("vhost '{vhost}' has a leader, and needs no recovery").into());
     }
@@ -91,7 +91,7 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
                 "no running node has a replica of vhost '{vhost}': delete it, and create it again"
             )
         })?;
-    if Members::voting(replica.voters.clone()).has_quorum(|id| replicas.contains_key(&id)) {
+    if Members::from_voters(replica.voters.clone()).has_quorum(|id| replicas.contains_key(&id)) {
         return Err(format!(
             "most replicas of vhost '{vhost}' are running, so it needs no recovery: wait for its \
              election, and check the network between the nodes"
@@ -106,7 +106,7 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
             .unwrap_or_default(),
         last_change_ms: node.clock.to_calendar_ms(replica.time_ms),
         lost_nodes: lost.into_iter().map(|member| member.peer.name).collect(),
-        other_groups: name_groups(&catalog, |other| {
+        other_groups: describe_groups(&catalog, |other| {
             other != group && !view.claims.contains_key(&other)
         }),
         source: *source,
@@ -128,10 +128,10 @@ pub async fn execute(
     let user = requested_by.clone();
     let view = cluster.view.subscribe();
     let remove = move || {
-        change(&shared_node, &user, |draft| {
+        change_catalog(&shared_node, &user, |draft| {
             let view = Arc::clone(&view.borrow());
             let lost = lost_members(&draft.catalog, &view)?;
-            Ok(removal::retire(&mut draft.catalog, lost))
+            Ok(removal::mark_removed(&mut draft.catalog, lost))
         })
     };
     let removed = tokio::task::spawn_blocking(remove).await;
@@ -139,7 +139,7 @@ pub async fn execute(
         log::info("removed a node from the cluster", &[("node", &name)]);
     }
 
-    let is_forced = if plan.source == cluster.me() {
+    let is_forced = if plan.source == cluster.local_id() {
         force(node, plan.group, &plan.replica)
     } else {
         let question = (plan.group.0, &plan.replica);
@@ -158,7 +158,7 @@ pub async fn execute(
         &[
             ("virtual_host", &plan.vhost),
             ("node", &plan.node),
-            ("last_change", &log::timestamp(plan.last_change_ms)),
+            ("last_change", &log::format_timestamp(plan.last_change_ms)),
             ("user", requested_by),
         ],
     );
@@ -168,9 +168,9 @@ pub async fn execute(
 /// Returns the members that are not running. Fails unless all of them are marked as leaving.
 fn lost_members(catalog: &Catalog, view: &View) -> Result<Vec<Member>, String> {
     let absent: Vec<Member> = catalog
-        .members_by_rank()
+        .members_in_join_order()
         .into_iter()
-        .filter(|member| !view.alive.contains(&member.peer.id))
+        .filter(|member| !view.live_nodes.contains(&member.peer.id))
         .cloned()
         .collect();
     match absent.iter().find(|member| !member.is_leaving) {
@@ -191,10 +191,13 @@ async fn survey(
     group: GroupId,
 ) -> Result<BTreeMap<NodeId, Replica>, ChangeError> {
     let mut answers = cluster
-        .ask::<Option<Replica>>(&view.alive, INSPECT, &group.0, ANSWER_TIMEOUT)
+        .query_nodes::<Option<Replica>>(&view.live_nodes, INSPECT, &group.0, ANSWER_TIMEOUT)
         .await;
-    answers.insert(cluster.me(), inspect(cluster, group));
-    let mut silent = view.alive.iter().filter(|id| !answers.contains_key(id));
+    answers.insert(cluster.local_id(), inspect(cluster, group));
+    let mut silent = view
+        .live_nodes
+        .iter()
+        .filter(|id| !answers.contains_key(id));
     if let Some(member) = silent.find_map(|id| catalog.member(*id)) {
         return Err(ChangeError::Unavailable(format!(
             "{} does not report its replica: upgrade it if it runs release 0.2, and try again",
@@ -229,7 +232,9 @@ fn force(node: &Node, group: GroupId, replica: &Replica) -> bool {
     node.cluster.as_ref().is_some_and(|cluster| {
         let members = cluster.peers.members();
         let view = cluster.view();
-        members.iter().all(|peer| view.alive.contains(&peer.id))
+        members
+            .iter()
+            .all(|peer| view.live_nodes.contains(&peer.id))
             && cluster.engine().force_single_voter(group, end)
     })
 }

@@ -8,12 +8,12 @@ use menzil_base::log;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_model::Name;
 
-use super::name_groups;
+use super::describe_groups;
 use crate::cluster::state::{Cluster, View};
 use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::cluster::{Member, node_key};
-use crate::metadata::changes::{ChangeError, change};
+use crate::metadata::changes::{ChangeError, change_catalog};
 
 /// A removal that has begun.
 pub struct StartedRemoval {
@@ -38,12 +38,12 @@ pub fn begin(
     name: &str,
     is_forced: bool,
 ) -> Result<StartedRemoval, ChangeError> {
-    let begun = change(node, user, |draft| {
+    let begun = change_catalog(node, user, |draft| {
         let mut member = find(&draft.catalog, name)?.clone();
         let id = member.peer.id;
         let view = cluster.view();
         let before = draft.catalog.placements();
-        if draft.catalog.staying_nodes() == [id] {
+        if draft.catalog.eligible_nodes() == [id] {
             return Err(format!("{name} is the last node of the cluster").into());
         }
 
@@ -53,11 +53,12 @@ pub fn begin(
         draft.place_groups(&view);
 
         let after = draft.catalog.placements();
-        let lost = name_groups(&draft.catalog, |group| {
+        let lost = describe_groups(&draft.catalog, |group| {
             let (Some(before), Some(after)) = (before.get(&group), after.get(&group)) else {
                 return false;
             };
-            before.members.contains(id) && !after.members.has_quorum(|id| view.alive.contains(&id))
+            before.members.contains(id)
+                && !after.members.has_quorum(|id| view.live_nodes.contains(&id))
         });
         // The intended members can all be running, while the actual ones have no majority.
         let lacks_leader = after.keys().any(|group| !view.claims.contains_key(group));
@@ -81,7 +82,7 @@ pub fn begin(
 /// Finds a member by name. If a replaced node and its successor share the name, returns the
 /// replaced one.
 fn find<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Member, String> {
-    let members = catalog.members_by_rank();
+    let members = catalog.members_in_join_order();
     let found = members
         .iter()
         .filter(|member| member.peer.name == name)
@@ -101,7 +102,7 @@ fn find<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Member, String> {
 
 /// Returns the progress of a node's removal, or `None` if the node is neither leaving nor removed.
 pub fn progress(catalog: &Catalog, view: &View, id: NodeId) -> Option<Progress> {
-    if catalog.removed.get(node_key(id)).is_some() {
+    if catalog.removed_members.get(node_key(id)).is_some() {
         return Some(Progress::Removed);
     }
     if !catalog.member(id)?.is_leaving {
@@ -113,7 +114,7 @@ pub fn progress(catalog: &Catalog, view: &View, id: NodeId) -> Option<Progress> 
 /// Names the groups that still have the node, or have no leader. Being a learner of the catalog
 /// does not count, because the node stays one until it is removed.
 fn blocking_groups(catalog: &Catalog, view: &View, id: NodeId) -> Option<String> {
-    name_groups(catalog, |group| {
+    describe_groups(catalog, |group| {
         view.claims.get(&group).is_none_or(|claim| {
             claim.members.voters.contains(&id)
                 || group != GroupId::CATALOG && claim.members.contains(id)
@@ -122,7 +123,7 @@ fn blocking_groups(catalog: &Catalog, view: &View, id: NodeId) -> Option<String>
 }
 
 /// The leaving members that no group needs any more.
-pub(super) fn removable(catalog: &Catalog, view: &View) -> Vec<Member> {
+pub(super) fn removable_members(catalog: &Catalog, view: &View) -> Vec<Member> {
     let members = catalog.members.iter().map(|(_, member)| member);
     members
         .filter(|member| {
@@ -134,16 +135,18 @@ pub(super) fn removable(catalog: &Catalog, view: &View) -> Vec<Member> {
 
 /// Removes the leaving members that no group needs, and returns their names.
 pub(super) fn complete(catalog: &mut Catalog, view: &View) -> Vec<String> {
-    let members = removable(catalog, view);
-    retire(catalog, members)
+    let members = removable_members(catalog, view);
+    mark_removed(catalog, members)
 }
 
 /// Records the members as removed, so that the cluster refuses them. Returns their names.
-pub(super) fn retire(catalog: &mut Catalog, members: Vec<Member>) -> Vec<String> {
+pub(super) fn mark_removed(catalog: &mut Catalog, members: Vec<Member>) -> Vec<String> {
     let mut names = Vec::new();
     for Member { peer, .. } in members {
         catalog.members.remove(node_key(peer.id));
-        catalog.removed.set(node_key(peer.id), peer.name.clone());
+        catalog
+            .removed_members
+            .set(node_key(peer.id), peer.name.clone());
         names.push(peer.name);
     }
     names

@@ -32,7 +32,7 @@ pub(super) async fn watch(node: Arc<Node>) {
 
     // Each group's symptom, and the number of consecutive samples that have shown it.
     let mut seen: BTreeMap<GroupId, (Symptom, u32)> = BTreeMap::new();
-    while let Some(_round) = node.next_round(SAMPLE_EVERY).await {
+    while let Some(_round) = node.wait_for_next_run(SAMPLE_EVERY).await {
         let catalog = node.catalog.read();
         let view = cluster.view();
         let groups = catalog.groups.iter().map(|(_, group)| GroupId(group.id));
@@ -62,28 +62,30 @@ pub(super) async fn watch(node: Arc<Node>) {
 /// Returns what is wrong with a group now. A group that another live node leads counts as healthy.
 fn symptom(cluster: &Cluster, view: &View, group: GroupId) -> Option<Symptom> {
     let claim = view.claims.get(&group);
-    if claim.is_some_and(|claim| claim.leader != cluster.me()) {
+    if claim.is_some_and(|claim| claim.leader != cluster.local_id()) {
         return None;
     }
     let leadership = cluster
         .leadership(group)
-        .filter(|leadership| !leadership.is_over());
+        .filter(|leadership| !leadership.is_log_closed());
     let (Some(claim), Some(leadership)) = (claim, leadership) else {
         return Some(Symptom::NoLeader);
     };
     let committed = leadership.committed();
     let is_waiting = leadership.appended() > committed
-        || !claim.members.has_quorum(|id| !claim.behind.contains(&id));
+        || !claim
+            .members
+            .has_quorum(|id| !claim.lagging_members.contains(&id));
     is_waiting.then_some(Symptom::Waiting(committed))
 }
 
 /// Fails, with the reason for the client, if this node leads the virtual host and cannot commit.
 /// Every reply waits for a commit, so such a client would get no answer.
-pub async fn check_commits(node: &Node, cluster: &Cluster, vhost: &Name) -> Result<(), String> {
+pub async fn check_can_commit(node: &Node, cluster: &Cluster, vhost: &Name) -> Result<(), String> {
     let Some(shard) = node.shards.get(vhost.as_bytes()) else {
         return Ok(());
     };
-    let Some(leadership) = shard.marks.leadership() else {
+    let Some(leadership) = shard.commit_progress.leadership() else {
         return Ok(());
     };
     let is_stalled = cluster.outages.lock().get(&leadership.group) == Some(&Outage::Stalled);
@@ -93,7 +95,7 @@ pub async fn check_commits(node: &Node, cluster: &Cluster, vhost: &Name) -> Resu
     // A voter is degraded, so test whether a commit succeeds in time. If the leadership ends
     // meanwhile, the client learns that when it opens the virtual host.
     if !is_stalled
-        && timeout(COMMIT_TIMEOUT, node.log.sync(&shard.marks))
+        && timeout(COMMIT_TIMEOUT, node.log.sync(&shard.commit_progress))
             .await
             .is_ok()
     {
@@ -114,6 +116,6 @@ fn is_degraded(cluster: &Cluster, leadership: &Leadership) -> bool {
             .members
             .voters
             .iter()
-            .any(|id| claim.behind.contains(id) || !engine.has_room(*id))
+            .any(|id| claim.lagging_members.contains(id) || !engine.has_disk_space(*id))
     })
 }

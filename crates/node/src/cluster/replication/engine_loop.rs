@@ -20,10 +20,10 @@ use menzil_journal::OsDisk;
 use menzil_peers::{Input, Lane};
 use parking_lot::MutexGuard;
 
-use super::leadership::Change;
+use super::leadership::LeadershipEvent;
 use super::{release, snapshots, space, versions};
 use crate::cluster::moves::Plan;
-use crate::cluster::state::{Cluster, Step, View};
+use crate::cluster::state::{Cluster, StepGuard, View};
 use crate::driver::Node;
 use crate::driver::shard_driver::{FlushList, ShardDriver};
 use crate::resources::alarms::Alarm;
@@ -40,7 +40,7 @@ const CATALOG_CHECK_INTERVAL_MS: u64 = 1000;
 /// Channels to the worker threads. They end when this is dropped, so a failed send can be ignored.
 pub(super) struct Workers {
     pub(super) commits: Sender<FlushList>,
-    pub(super) changes: Sender<Change>,
+    pub(super) changes: Sender<LeadershipEvent>,
     pub(super) reloads: Sender<GroupId>,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Arc<Workers>) {
     cluster.engine().resign();
     let events = cluster.engine().take_events();
     let committed = dispatch(node, cluster, events, &workers);
-    release::committed(node, &committed, &workers.commits);
+    release::release_committed(node, &committed, &workers.commits);
     drop(workers);
 }
 
@@ -93,13 +93,13 @@ fn run_step(
     node: &Arc<Node>,
     cluster: &Cluster,
     workers: &Workers,
-    step: Step<'_>,
+    step: StepGuard<'_>,
     mut engine: MutexGuard<'_, Engine<OsDisk>>,
     is_tick_due: bool,
 ) {
     let alarms = &node.alarms;
     let now_ms = node.clock.now_ms();
-    engine.set_alarms(alarms.has_disk_room(), alarms.is_raised(Alarm::Memory));
+    engine.set_alarms(alarms.has_disk_space(), alarms.is_raised(Alarm::Memory));
     let received = step
         .take_inputs()
         .into_iter()
@@ -111,16 +111,16 @@ fn run_step(
     let has_more = received
         .and_then(|()| {
             if step.is_inline {
-                engine.turn_without_waiting(now_ms)
+                engine.process_pending_nonblocking(now_ms)
             } else {
-                engine.turn(now_ms)
+                engine.process_pending(now_ms)
             }
         })
         .unwrap_or_else(|error| stop_node(&error.to_string()));
 
     let events = engine.take_events();
-    let is_current = engine.is_current(GroupId::CATALOG);
-    let lacks_room = engine.lacks_room();
+    let is_current = engine.is_up_to_date(GroupId::CATALOG);
+    let lacks_room = engine.lacks_quorum_disk_space();
     MutexGuard::unlock_fair(engine);
 
     crate::resources::monitor::set_majority_disk_low(node, lacks_room);
@@ -133,11 +133,11 @@ fn run_step(
     }
     // A client may answer its confirm at once, and should find the engine idle.
     drop(step);
-    release::committed(node, &committed, &workers.commits);
+    release::release_committed(node, &committed, &workers.commits);
 }
 
 fn resources(node: &Node) -> Resources {
-    let reading = node.alarms.reading();
+    let reading = node.alarms.usage();
     let segment = node.settings.segment_bytes.0;
     // Keeping log for other members must not throttle publishers, which starts when the free space
     // is below twice the limit plus two segments. Two further segments may be written before a
@@ -147,7 +147,7 @@ fn resources(node: &Node) -> Resources {
         .saturating_mul(2)
         .saturating_add(4 * segment);
     Resources {
-        has_room: node.alarms.has_disk_room(),
+        has_disk_space: node.alarms.has_disk_space(),
         has_memory_alarm: node.alarms.is_raised(Alarm::Memory),
         spare_bytes: match reading.disk_free {
             // The system does not report free space.
@@ -160,11 +160,13 @@ fn resources(node: &Node) -> Resources {
 /// Records that the catalog is current. This goes through the leadership thread, after the changes
 /// that it has yet to apply.
 fn note_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
-    let next_check_ms = &cluster.catalog_asked_ms;
+    let next_check_ms = &cluster.next_catalog_check_ms;
     let now_ms = node.clock.uptime_ms();
     if now_ms >= next_check_ms.load(Ordering::Relaxed) {
         next_check_ms.store(now_ms + CATALOG_CHECK_INTERVAL_MS, Ordering::Relaxed);
-        let _ = workers.changes.send(Change::CatalogIsCurrent(now_ms));
+        let _ = workers
+            .changes
+            .send(LeadershipEvent::CatalogIsCurrent(now_ms));
     }
 }
 
@@ -210,27 +212,29 @@ fn dispatch(
             }
             Event::Committed(leadership) => {
                 has_waiters = true;
-                committed.extend(node.shards.of_group(leadership.group));
+                committed.extend(node.shards.get_by_group(leadership.group));
             }
-            Event::Promoted { leadership, shard } => change(Change::Promoted(leadership, shard)),
+            Event::Promoted { leadership, shard } => {
+                change(LeadershipEvent::Promoted(leadership, shard))
+            }
             Event::TransferPlanned {
                 leadership,
                 to,
                 is_optional,
-            } => change(Change::TransferPlanned(Plan {
+            } => change(LeadershipEvent::TransferPlanned(Plan {
                 leadership,
                 to,
                 is_optional,
             })),
             Event::Demoted(leadership) => {
                 has_waiters = true;
-                change(Change::Demoted(leadership));
+                change(LeadershipEvent::Demoted(leadership));
             }
-            Event::Catalog {
+            Event::CatalogCommitted {
                 facts,
                 is_whole,
                 through,
-            } => change(Change::Catalog {
+            } => change(LeadershipEvent::CatalogCommitted {
                 facts,
                 is_whole,
                 through,
@@ -244,8 +248,10 @@ fn dispatch(
                 node: id,
                 what,
             } => warn(node, group, id, &what),
-            Event::SnapshotWanted { group, to } => snapshots::start(node, cluster, group, to),
-            Event::FollowerFull { group, node: id } => space::relieve(node, cluster, group, id),
+            Event::SnapshotRequested { group, to } => snapshots::start(node, cluster, group, to),
+            Event::FollowerDiskFull { group, node: id } => {
+                space::spawn_check(node, cluster, group, id)
+            }
             Event::ViewChanged => update_view(cluster),
         }
     }
@@ -280,7 +286,7 @@ fn read_log(node: &Arc<Node>, cluster: &Cluster, read: LogRead) {
 }
 
 fn warn(node: &Node, group: GroupId, follower: NodeId, warning: &Warning) {
-    let (group_name, node_name) = space::names(node, group, follower);
+    let (group_name, node_name) = space::group_and_node_names(node, group, follower);
     match warning {
         Warning::Diverged => log::error(
             "the cluster's history was rolled back: a node has committed entries that this leader \
@@ -301,24 +307,24 @@ pub(super) fn update_view(cluster: &Cluster) {
     let known = nodes
         .clone()
         .filter_map(|id| Some((id, cluster.peers.version_of(id)?)));
-    let outdated = versions::outdated(&known.collect::<Vec<_>>());
+    let outdated = versions::outdated_nodes(&known.collect::<Vec<_>>());
 
     // The engine stays locked, so that an older view never replaces a newer one.
     let mut engine = cluster.engine();
-    engine.set_outdated(outdated);
+    engine.set_outdated_nodes(outdated);
     let view = View {
-        alarmed: nodes.clone().filter(|id| engine.has_alarm(*id)).collect(),
-        alive: nodes.filter(|id| engine.is_alive(*id)).collect(),
+        nodes_with_alarm: nodes.clone().filter(|id| engine.has_alarm(*id)).collect(),
+        live_nodes: nodes.filter(|id| engine.is_alive(*id)).collect(),
         claims: engine.claims(),
     };
     let before = cluster.view.send_replace(Arc::new(view));
     drop(engine);
 
     let view = cluster.view();
-    for peer in members.iter().filter(|peer| peer.id != cluster.me()) {
+    for peer in members.iter().filter(|peer| peer.id != cluster.local_id()) {
         match (
-            before.alive.contains(&peer.id),
-            view.alive.contains(&peer.id),
+            before.live_nodes.contains(&peer.id),
+            view.live_nodes.contains(&peer.id),
         ) {
             (false, true) => log::info("cluster node is reachable", &[("node", &peer.name)]),
             (true, false) => log::warn("cluster node is unreachable", &[("node", &peer.name)]),

@@ -16,7 +16,7 @@ use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::cluster::{JoinToken, Member, node_key};
-use crate::metadata::changes::{ChangeError, change};
+use crate::metadata::changes::{ChangeError, change_catalog};
 
 const TOKEN_LIFE_MS: u64 = 24 * 3_600_000;
 const TOKENS_MAX: usize = 1000;
@@ -28,7 +28,7 @@ const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 pub fn new_token(node: &Node, cluster: &Cluster, requester: &Name) -> Result<Token, ChangeError> {
     let token = cluster.peers.credentials().token();
     let now_ms = node.clock.now_ms();
-    change(node, requester, |draft| {
+    change_catalog(node, requester, |draft| {
         let tokens = &mut draft.catalog.tokens;
         let expired = tokens
             .iter()
@@ -43,7 +43,7 @@ pub fn new_token(node: &Node, cluster: &Cluster, requester: &Name) -> Result<Tok
             expires_at_ms: now_ms + TOKEN_LIFE_MS,
             used_by: None,
         };
-        tokens.set([Name::cut(token.digest().as_bytes())], entry);
+        tokens.set([Name::truncated_from(token.digest().as_bytes())], entry);
         Ok(())
     })?;
     Ok(token)
@@ -72,14 +72,14 @@ async fn handle_join(node: Arc<Node>, request: JoinRequest) -> Result<Vec<Peer>,
     wait_for_predecessors(cluster, &request.peer).await;
     let view = cluster.view.subscribe();
     let admitted = tokio::task::spawn_blocking(move || {
-        change(&node, &Name::from("menzil"), |draft| {
+        change_catalog(&node, &Name::from("menzil"), |draft| {
             let JoinRequest { peer, proof } = request;
             if let Proof::Token { digest } = proof {
                 use_token(&mut draft.catalog, &digest, peer.id)?;
             }
-            let alive = view.borrow().alive.clone();
+            let alive = view.borrow().live_nodes.clone();
             admit(&mut draft.catalog, peer, &alive)?;
-            let members = draft.catalog.members_by_rank().into_iter();
+            let members = draft.catalog.members_in_join_order().into_iter();
             Ok(members.map(|member| member.peer.clone()).collect())
         })
     });
@@ -95,7 +95,11 @@ async fn wait_for_predecessors(cluster: &Cluster, peer: &Peer) {
     let mut before = cluster.peers.members();
     before.retain(|other| other.address == peer.address && other.id != peer.id);
     let mut view = cluster.view.subscribe();
-    let gone = view.wait_for(|view| before.iter().all(|other| !view.alive.contains(&other.id)));
+    let gone = view.wait_for(|view| {
+        before
+            .iter()
+            .all(|other| !view.live_nodes.contains(&other.id))
+    });
     drop(tokio::time::timeout(PREDECESSOR_TIMEOUT, gone).await);
 }
 
@@ -110,7 +114,9 @@ fn use_token(catalog: &mut Catalog, digest: &str, requester: NodeId) -> Result<(
         return Err(JoinRefusal::UsedToken);
     }
     token.used_by = Some(requester);
-    catalog.tokens.set([Name::cut(digest.as_bytes())], token);
+    catalog
+        .tokens
+        .set([Name::truncated_from(digest.as_bytes())], token);
     Ok(())
 }
 
@@ -148,7 +154,7 @@ fn predecessors(
     alive: &[NodeId],
 ) -> Result<Vec<Member>, JoinRefusal> {
     let mut replaced = Vec::new();
-    for member in catalog.members_by_rank() {
+    for member in catalog.members_in_join_order() {
         let Peer { id, name, address } = &member.peer;
         if *address != peer.address && *name == peer.name {
             return Err(JoinRefusal::NameTaken(member.peer.clone()));

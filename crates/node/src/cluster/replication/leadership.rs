@@ -23,17 +23,17 @@ use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::changes;
-use crate::storage::commit_log::CommitMarks;
+use crate::storage::commit_log::ShardCommitProgress;
 
 /// An event of the replication engine that the leadership thread handles.
-pub(super) enum Change {
+pub(super) enum LeadershipEvent {
     /// This node now leads a group. The shard is `None` for the catalog.
     Promoted(Arc<Leadership>, Option<Box<Shard>>),
     TransferPlanned(moves::Plan),
     Demoted(Arc<Leadership>),
     /// The catalog is committed up to the fact index `through`. `facts` holds the complete catalog
     /// if `is_whole` is set, and otherwise its changes.
-    Catalog {
+    CatalogCommitted {
         facts: Vec<Fact>,
         is_whole: bool,
         through: u64,
@@ -42,28 +42,28 @@ pub(super) enum Change {
     CatalogIsCurrent(u64),
 }
 
-pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>) {
+pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<LeadershipEvent>) {
     // The shards that wait to be started until the catalog is current and lists their virtual
     // hosts.
     let mut waiting: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
     for change in changes {
         match change {
-            Change::Promoted(leadership, Some(shard)) => {
+            LeadershipEvent::Promoted(leadership, Some(shard)) => {
                 waiting.insert(leadership.group, (leadership, shard));
             }
-            Change::Promoted(leadership, None) => {
+            LeadershipEvent::Promoted(leadership, None) => {
                 log::info("leading the catalog", &[("term", &leadership.term)]);
                 cluster
                     .leaderships
                     .lock()
                     .insert(leadership.group, leadership);
             }
-            Change::TransferPlanned(plan) => moves::begin(node, cluster, plan),
-            Change::Demoted(leadership) => {
+            LeadershipEvent::TransferPlanned(plan) => moves::begin(node, cluster, plan),
+            LeadershipEvent::Demoted(leadership) => {
                 waiting.remove(&leadership.group);
                 demote(node, cluster, leadership.group);
             }
-            Change::Catalog {
+            LeadershipEvent::CatalogCommitted {
                 facts,
                 is_whole,
                 through,
@@ -72,12 +72,16 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>
                     .unwrap_or_else(|reason| stop_node(&reason));
                 cluster.catalog_applied.send_replace(through);
             }
-            Change::CatalogIsCurrent(at_ms) => {
+            LeadershipEvent::CatalogIsCurrent(at_ms) => {
                 cluster.catalog_current_ms.store(at_ms, Ordering::Release);
             }
         }
 
-        if !waiting.is_empty() && cluster.check_catalog(node.clock.uptime_ms()).is_ok() {
+        if !waiting.is_empty()
+            && cluster
+                .check_catalog_current(node.clock.uptime_ms())
+                .is_ok()
+        {
             let catalog = node.catalog.read();
             for ([name], group) in catalog.groups.iter() {
                 if let Some((leadership, shard)) = waiting.remove(&GroupId(group.id)) {
@@ -85,7 +89,7 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>
                 }
             }
         }
-        cluster.notify();
+        cluster.notify_view_changed();
     }
     // The promotion hook may hold a reference to the node, which would keep the node alive.
     drop(node.moves.hook.lock().take());
@@ -100,9 +104,9 @@ fn promote(
     leadership: Arc<Leadership>,
     mut shard: Shard,
 ) {
-    let marks = CommitMarks::Leader(Arc::clone(&leadership));
+    let marks = ShardCommitProgress::Leader(Arc::clone(&leadership));
     let now_ms = leadership.time_ms(node.clock.now_ms());
-    let rules = owners::rule_checker(node).in_effect(name);
+    let rules = owners::rule_checker(node).effective_rules(name);
     shard.set_arrival_time(now_ms);
     shard.set_replicated();
     shard.set_resumable(node.keeps_connections());
@@ -118,9 +122,9 @@ fn promote(
         .cloned()
         .unwrap_or_default();
     shard.set_link_sources(sources.names);
-    shard.set_clock_lead(leadership.clock_lead_ms);
+    shard.set_clock_lead(leadership.clock_ahead_ms);
 
-    let mut log = node.log.of(leadership.shard, &marks);
+    let mut log = node.log.shard_log(leadership.shard, &marks);
     rules.apply(now_ms, &mut shard, &mut log);
     // `moved` lists the clients from a planned move, and is `None` after any other change of
     // leader.
@@ -145,7 +149,7 @@ fn promote(
     sessions::review::after_promotion(node, &driver);
     let hook = node.moves.hook.lock();
     if let Some(hook) = &*hook {
-        moves::take_clients(node, hook, &driver, moved.unwrap_or_default());
+        moves::run_promotion_hook(node, hook, &driver, moved.unwrap_or_default());
     }
     node.shards.insert(driver);
     drop(hook);
@@ -156,7 +160,7 @@ fn promote(
         &[("virtual_host", name), ("term", &leadership.term)],
     );
     if has_loss {
-        moves::report_loss(node, name, leadership.term);
+        moves::report_transient_loss(node, name, leadership.term);
     }
     cluster
         .leaderships
@@ -166,7 +170,7 @@ fn promote(
 
 fn demote(node: &Node, cluster: &Cluster, group: GroupId) {
     cluster.leaderships.lock().remove(&group);
-    if let Some(driver) = node.shards.of_group(group) {
+    if let Some(driver) = node.shards.get_by_group(group) {
         log::info(
             "no longer leading a virtual host",
             &[("virtual_host", &driver.name)],
@@ -185,11 +189,7 @@ fn apply_catalog(
         return Ok(());
     }
     let mut changed = Catalog::clone(&node.catalog.read());
-    let facts = if is_whole {
-        changed.difference_to(facts)
-    } else {
-        facts
-    };
+    let facts = if is_whole { changed.diff(facts) } else { facts };
     for fact in &facts {
         changed.apply_as_change(fact)?;
     }
@@ -205,7 +205,7 @@ fn apply_catalog(
     let have_members_changed = is_whole || changed.members.changes().next().is_some();
     if have_members_changed && changed.members.iter().next().is_some() {
         let peers = changed
-            .members_by_rank()
+            .members_in_join_order()
             .into_iter()
             .map(|member| member.peer.clone())
             .collect();
@@ -226,12 +226,12 @@ fn apply_catalog(
 
     // A deleted virtual host must be gone before a new one takes its name.
     for driver in node.shards.all() {
-        if let Some(leadership) = driver.marks.leadership()
-            && leadership.is_over()
+        if let Some(leadership) = driver.commit_progress.leadership()
+            && leadership.is_log_closed()
         {
             demote(node, cluster, leadership.group);
         }
     }
-    changes::take_effect(node, &changed);
+    changes::apply_committed_change(node, &changed);
     Ok(())
 }

@@ -17,14 +17,18 @@ const INLINE_CONNECTIONS_MAX: usize = 4;
 const INLINE_BYTES_MAX: u64 = 16 << 10;
 
 /// Releases what waited for the commits of these shards.
-pub(super) fn committed(node: &Node, shards: &[Arc<ShardDriver>], thread: &Sender<FlushList>) {
+pub(super) fn release_committed(
+    node: &Node,
+    shards: &[Arc<ShardDriver>],
+    thread: &Sender<FlushList>,
+) {
     if shards.is_empty() {
         return;
     }
     let now = Instant::now();
     let mut released = FlushList::new();
     for shard in shards {
-        shard.take_committed(now, &mut released);
+        shard.take_commit_waiters(now, &mut released);
     }
     if released.len() <= INLINE_CONNECTIONS_MAX {
         released.retain(|connection| !write_replies(node, connection));
@@ -41,7 +45,7 @@ pub(super) fn committed(node: &Node, shards: &[Arc<ShardDriver>], thread: &Sende
 fn write_replies(node: &Node, connection: &Arc<ConnectionHandle>) -> bool {
     // A connection that has sent any deliveries is left to the release thread, because a consumer's
     // flush lasts as long as new output keeps coming.
-    let has_deliveries = || connection.has_drained(1);
+    let has_deliveries = || connection.has_credit_to_return(1);
     // The flush of an MQTT connection locks the shard to report an oversized message.
     if connection.protocol.accepts_mqtt()
         || has_deliveries()
@@ -51,7 +55,7 @@ fn write_replies(node: &Node, connection: &Arc<ConnectionHandle>) -> bool {
     }
     connection.clear_awaits_commit();
     // Clearing the flag for pending requests loses nothing, because the next flush sets it again.
-    connection.try_flush(node) && !connection.take_has_requests() && !has_deliveries()
+    connection.try_flush(node) && !connection.take_requests_flag() && !has_deliveries()
 }
 
 /// The release thread.

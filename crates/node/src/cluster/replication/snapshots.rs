@@ -9,7 +9,7 @@ use std::{fmt, io};
 
 use menzil_base::fatal::stop_node;
 use menzil_base::log;
-use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing, SnapshotError};
+use menzil_cluster::{GroupId, NodeId, SnapshotError, SnapshotReceiver, SnapshotSender};
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, spawn_blocking};
@@ -43,7 +43,7 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
         }
         let sent = send(&node, cluster, group, to).await;
         cluster.engine().end_snapshot(group, to, sent.is_ok());
-        let (group_name, node_name) = space::names(&node, group, to);
+        let (group_name, node_name) = space::group_and_node_names(&node, group, to);
         match sent {
             Ok(bytes) => log::info(
                 "snapshot sent",
@@ -68,7 +68,7 @@ async fn send(
     group: GroupId,
     to: NodeId,
 ) -> Result<usize, TransferError> {
-    if !cluster.view().alive.contains(&to) {
+    if !cluster.view().live_nodes.contains(&to) {
         return Err(TransferError::Unreachable);
     }
     let shared_node = Arc::clone(node);
@@ -98,15 +98,15 @@ async fn send(
 }
 
 /// Brings the replica's checkpoint up to date, and opens it as a snapshot.
-fn open(node: &Node, group: GroupId) -> Result<Outgoing, TransferError> {
+fn open(node: &Node, group: GroupId) -> Result<SnapshotSender, TransferError> {
     let cluster = node.cluster.as_ref().ok_or(TransferError::NotLeader)?;
-    let _storage = cluster.storage.lock();
+    let _storage = cluster.storage_lock.lock();
     let source = cluster
         .engine()
         .snapshot_source(group)
         .ok_or(TransferError::NotLeader)?;
     checkpointer::checkpoint_replica(node, cluster, group).map_err(TransferError::Checkpoint)?;
-    Ok(Outgoing::open(
+    Ok(SnapshotSender::open(
         &node.journal,
         source,
         &node.shards.settings,
@@ -129,7 +129,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 /// Frees the disk space of a snapshot that does not complete, however its task ends.
 struct Receiving {
     node: Arc<Node>,
-    incoming: Option<Incoming>,
+    incoming: Option<SnapshotReceiver>,
 }
 
 async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), TransferError> {

@@ -12,7 +12,7 @@ use menzil_journal::Space;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::cluster::operations::name_groups;
+use crate::cluster::operations::describe_groups;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 
@@ -57,7 +57,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 }
 
 /// Spawns a [`check`] for a follower that the engine reports as behind with a full disk.
-pub(super) fn relieve(node: &Arc<Node>, cluster: &Cluster, group: GroupId, follower: NodeId) {
+pub(super) fn spawn_check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, follower: NodeId) {
     let node = Arc::clone(node);
     cluster.runtime.spawn(async move {
         if let Some(cluster) = &node.cluster {
@@ -70,7 +70,7 @@ pub(super) fn relieve(node: &Arc<Node>, cluster: &Cluster, group: GroupId, follo
 /// engine notes how much space it needs.
 pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: NodeId) -> bool {
     let is_catalog = group == GroupId::CATALOG;
-    if is_catalog && cluster.engine().has_room(to) {
+    if is_catalog && cluster.engine().has_disk_space(to) {
         cluster.engine().set_space_needed(group, to, None);
         return true;
     }
@@ -78,13 +78,13 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
     let measured = measure(node, cluster, group, to).await;
     let mut engine = cluster.engine();
     let Some((disk, needed)) = measured else {
-        return engine.has_room(to);
+        return engine.has_disk_space(to);
     };
     // The catalog is small, and a node serves no client without it, so an alarm does not hold it back.
     let fits = if is_catalog {
         needed.saturating_add(disk.segment.saturating_mul(2)) <= disk.free
     } else {
-        engine.has_room(to) && needed <= disk.free
+        engine.has_disk_space(to) && needed <= disk.free
     };
     if fits {
         engine.set_space_needed(group, to, None);
@@ -100,7 +100,7 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
         return false;
     }
     let rebuild_helps = !is_catalog && disk.gains_by_rebuild(needed);
-    let is_rebuilt = rebuild_helps && engine.rebuild(group, to);
+    let is_rebuilt = rebuild_helps && engine.rebuild_follower(group, to);
     // If a rebuild would help but could not start, the old replica still occupies its space.
     let shortage = disk.shortage(needed, if rebuild_helps { 0 } else { disk.held });
     let space_needed = if is_rebuilt {
@@ -111,7 +111,7 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
     let is_new = engine.set_space_needed(group, to, space_needed);
     drop(engine);
 
-    let (group_name, node_name) = names(node, group, to);
+    let (group_name, node_name) = group_and_node_names(node, group, to);
     if is_rebuilt {
         log::warn(
             "a node lacks the disk space to catch up; it drops its replica and gets a new one",
@@ -135,9 +135,13 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
 }
 
 /// The names of a group and a member, for the log.
-pub(super) fn names(node: &Node, group: GroupId, member: NodeId) -> (String, String) {
+pub(super) fn group_and_node_names(
+    node: &Node,
+    group: GroupId,
+    member: NodeId,
+) -> (String, String) {
     let catalog = node.catalog.read();
-    let group_name = name_groups(&catalog, |other| other == group).unwrap_or_default();
+    let group_name = describe_groups(&catalog, |other| other == group).unwrap_or_default();
     let node_name = catalog
         .member(member)
         .map(|member| member.peer.name.clone());
@@ -165,17 +169,17 @@ async fn measure(
 fn replica_bytes(node: &Node, group: GroupId) -> Option<u64> {
     let cluster = node.cluster.as_ref()?;
     // Locating fact 0 yields the journal shard that stores the group.
-    let shard = cluster.engine().locate(group, 0)?.shard;
-    let checkpoint = match node.shards.of_group(group) {
+    let shard = cluster.engine().locate_fact(group, 0)?.shard;
+    let checkpoint = match node.shards.get_by_group(group) {
         Some(driver) => driver.checkpoint_bytes(),
         None => cluster.engine().checkpoint_bytes(group),
     };
     // A checkpoint is stored twice.
-    Some(node.journal.shard_bytes(shard).needed + 2 * checkpoint)
+    Some(node.journal.shard_bytes(shard).live + 2 * checkpoint)
 }
 
 fn local_disk_space(node: &Node, group: GroupId) -> Option<DiskSpace> {
-    let replica = node.cluster.as_ref()?.engine().locate(group, 0);
+    let replica = node.cluster.as_ref()?.engine().locate_fact(group, 0);
     let segment = node.settings.segment_bytes.0;
     // A full journal first prepares a segment for messages and one as its reserve.
     let segments = if node.journal.space() == Space::Full {
@@ -183,12 +187,14 @@ fn local_disk_space(node: &Node, group: GroupId) -> Option<DiskSpace> {
     } else {
         0
     };
-    let limit = node.alarms.reading().disk_free_limit;
+    let limit = node.alarms.usage().disk_free_limit;
     Some(DiskSpace {
         free: node.journal.free_bytes()?,
         // The free space must exceed the limit by a margin of 2%.
         reserved: limit.saturating_add(limit / 50).saturating_add(segments),
-        held: replica.map_or(0, |position| node.journal.shard_bytes(position.shard).held),
+        held: replica.map_or(0, |position| {
+            node.journal.shard_bytes(position.shard).stored
+        }),
         segment,
     })
 }

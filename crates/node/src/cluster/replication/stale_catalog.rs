@@ -24,21 +24,25 @@ pub(super) async fn watch(node: Arc<Node>) {
     let shared_node = Arc::clone(&node);
     // Tell other nodes whether this one could take over their groups.
     cluster.peers.answer(SERVICE, move |_, (): ()| {
-        let is_current = |cluster: &Cluster| cluster.engine().is_current(GroupId::CATALOG);
+        let is_current = |cluster: &Cluster| cluster.engine().is_up_to_date(GroupId::CATALOG);
         let can_take_over = !shared_node.maintenance.is_draining()
             && shared_node.cluster.as_ref().is_some_and(is_current);
         std::future::ready(can_take_over)
     });
 
-    while let Some(_round) = node.next_round(CHECK_EVERY).await {
-        let Err(reason) = cluster.check_catalog(node.clock.uptime_ms()) else {
+    while let Some(_round) = node.wait_for_next_run(CHECK_EVERY).await {
+        let Err(reason) = cluster.check_catalog_current(node.clock.uptime_ms()) else {
             continue;
         };
         // The check also fails just after a pause of this process, or while a large change applies.
-        if cluster.engine().is_current(GroupId::CATALOG) {
+        if cluster.engine().is_up_to_date(GroupId::CATALOG) {
             continue;
         }
-        if node.shards.all().any(|shard| !shard.marks.is_over()) {
+        if node
+            .shards
+            .all()
+            .any(|shard| !shard.commit_progress.has_ended())
+        {
             log::warn(
                 "closing all virtual hosts on this node until it has the current users and \
                  permissions; check its connection to the other nodes",
@@ -59,18 +63,18 @@ async fn hand_over(cluster: &Cluster) {
     let claims: Vec<_> = view
         .claims
         .values()
-        .filter(|claim| claim.leader == cluster.me())
+        .filter(|claim| claim.leader == cluster.local_id())
         .collect();
     if claims.is_empty() {
         return;
     }
     let answers = cluster
-        .ask::<bool>(&view.alive, SERVICE, &(), ANSWER_TIMEOUT)
+        .query_nodes::<bool>(&view.live_nodes, SERVICE, &(), ANSWER_TIMEOUT)
         .await;
     for claim in claims {
         for voter in &claim.members.voters {
             let is_current = answers.get(voter) == Some(&true);
-            if is_current && cluster.engine().transfer(claim.group, *voter) {
+            if is_current && cluster.engine().transfer_leadership(claim.group, *voter) {
                 break;
             }
         }

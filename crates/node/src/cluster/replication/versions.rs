@@ -4,7 +4,7 @@ use menzil_cluster::NodeId;
 use menzil_peers::Version;
 
 /// The nodes whose version is not the newest.
-pub(super) fn outdated(versions: &[(NodeId, Version)]) -> Vec<NodeId> {
+pub(super) fn outdated_nodes(versions: &[(NodeId, Version)]) -> Vec<NodeId> {
     let newest = versions.iter().map(|(_, version)| rank(version)).max();
     versions
         .iter()
@@ -32,7 +32,7 @@ mod tests {
             protocol_min: 1,
             protocol_max: *protocol_max,
         });
-        outdated(&(1..).zip(versions).collect::<Vec<_>>())
+        outdated_nodes(&(1..).zip(versions).collect::<Vec<_>>())
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(crate) struct Listener {
 impl Drain {
     /// Returns, as `HOST:PORT`, a listener of another node that corresponds to the one that a
     /// client has reached at `local`. Different values of `rotation` spread clients over the nodes.
-    pub(crate) fn counterpart(
+    pub(crate) fn redirect_address(
         &self,
         local_listeners: &[Listener],
         local: SocketAddr,
@@ -117,7 +117,7 @@ mod tests {
         let sent_to = |local: &str| {
             [0, 1].map(|rotation| {
                 drain
-                    .counterpart(&local_listeners, local.parse().unwrap(), rotation)
+                    .redirect_address(&local_listeners, local.parse().unwrap(), rotation)
                     .unwrap_or_default()
             })
         };

@@ -45,7 +45,7 @@ struct State {
 }
 
 /// The right to step the engine, until it is dropped.
-pub(crate) struct Step<'a> {
+pub(crate) struct StepGuard<'a> {
     inbox: &'a Inbox,
     /// Whether the step runs outside the replication thread.
     pub(crate) is_inline: bool,
@@ -100,12 +100,12 @@ impl Inbox {
     }
 
     /// Begins a step outside the replication thread, or else wakes that thread.
-    pub(crate) fn try_begin_step(&self, bytes: u64) -> Option<Step<'_>> {
+    pub(crate) fn try_begin_step(&self, bytes: u64) -> Option<StepGuard<'_>> {
         let mut state = self.state.lock();
         let is_idle = !(state.is_stepping || state.is_woken || state.is_closed);
         if is_idle && bytes.saturating_add(state.bytes as u64) <= INLINE_BYTES_MAX {
             state.is_stepping = true;
-            return Some(Step {
+            return Some(StepGuard {
                 inbox: self,
                 is_inline: true,
             });
@@ -117,7 +117,7 @@ impl Inbox {
 
     /// Waits for a wake-up or until `until`, and begins a step of the replication thread. Returns
     /// `None` once the inbox is closed, and then leaves `is_stepping` set so that no thread steps.
-    pub(crate) fn begin_step(&self, until: Instant) -> Option<Step<'_>> {
+    pub(crate) fn begin_step(&self, until: Instant) -> Option<StepGuard<'_>> {
         let mut state = self.state.lock();
         self.arrived
             .wait_while_until(&mut state, |state| !state.is_woken, until);
@@ -130,14 +130,14 @@ impl Inbox {
         if state.is_closed {
             return None;
         }
-        Some(Step {
+        Some(StepGuard {
             inbox: self,
             is_inline: false,
         })
     }
 }
 
-impl Step<'_> {
+impl StepGuard<'_> {
     pub(crate) fn take_inputs(&self) -> Vec<Input> {
         let mut state = self.inbox.state.lock();
         if self.is_inline && state.bytes as u64 > INLINE_BYTES_MAX {
@@ -150,7 +150,7 @@ impl Step<'_> {
     }
 }
 
-impl Drop for Step<'_> {
+impl Drop for StepGuard<'_> {
     fn drop(&mut self) {
         // A task's panic would otherwise be caught, and leave the engine half changed.
         if std::thread::panicking() {
@@ -223,7 +223,7 @@ mod tests {
         const EACH: u64 = 5000;
         let inbox = Inbox::default();
         let seen = Mutex::new(Vec::new());
-        let step = |step: Step<'_>| {
+        let step = |step: StepGuard<'_>| {
             let mut seen = seen.try_lock().expect("one step at a time");
             seen.extend(step.take_inputs());
             let is_complete = seen.len() as u64 == 2 * EACH;

@@ -53,7 +53,7 @@ pub struct Registration {
     relays: Arc<Relays>,
     number: u64,
     vhost: Name,
-    offered: Arc<Notify>,
+    notifier: Arc<Notify>,
     bytes: u64,
     is_waiting: bool,
 }
@@ -92,7 +92,7 @@ impl Relays {
             relays: Arc::clone(self),
             number,
             vhost: vhost.clone(),
-            offered,
+            notifier: offered,
             bytes: 0,
             is_waiting: false,
         }
@@ -100,7 +100,7 @@ impl Relays {
 
     /// Passes an offer to a client's task. Of the offers that it has not taken, the one with the
     /// highest term is kept.
-    pub fn offer(&self, number: u64, offer: Offer) {
+    pub fn deliver_offer(&self, number: u64, offer: Offer) {
         // The offer that is left in `spare` is dropped after the lock is released.
         let mut spare = Some(Box::new(offer));
         let term = |offer: &Option<Box<Offer>>| offer.as_ref().map(|offer| offer.term);
@@ -114,7 +114,7 @@ impl Relays {
 
     /// Closes the user's clients that wait for another leader. A client that has a leader is
     /// closed by that leader.
-    pub fn close_of_user(&self, user: &[u8], reason: &str) {
+    pub fn close_user_clients(&self, user: &[u8], reason: &str) {
         for client in self.clients.lock().values_mut() {
             if client
                 .user
@@ -184,8 +184,8 @@ impl Registration {
     }
 
     /// Returns the signal that is notified when an offer arrives, or an operator closes the client.
-    pub fn offered(&self) -> Arc<Notify> {
-        Arc::clone(&self.offered)
+    pub fn notifier(&self) -> Arc<Notify> {
+        Arc::clone(&self.notifier)
     }
 
     pub fn take_offer(&self) -> Option<Box<Offer>> {
@@ -203,8 +203,8 @@ impl Registration {
         }
     }
 
-    /// Returns the reason, if [`Relays::close_of_user`] has asked to close this client.
-    pub fn closing(&self) -> Option<Box<str>> {
+    /// Returns the reason, if [`Relays::close_user_clients`] has asked to close this client.
+    pub fn close_reason(&self) -> Option<Box<str>> {
         self.relays
             .clients
             .lock()

@@ -145,9 +145,9 @@ impl Trunks {
         loop {
             let view = Arc::clone(&views.borrow_and_update());
             // Dropping a lost node's `JoinSet` aborts the tasks of its trunks.
-            connecting.retain(|node, _| view.alive.contains(node));
+            connecting.retain(|node, _| view.live_nodes.contains(node));
             let others = view
-                .alive
+                .live_nodes
                 .iter()
                 .filter(|node| **node != self.peers.me().id);
             for &node in others {
@@ -177,9 +177,13 @@ impl Trunks {
     async fn accept(self: Arc<Self>, from: NodeId, stream: PeerStream, mut views: Views) {
         let lost = async {
             // The trunk can arrive before the first ping has marked its node as alive.
-            let heard = views.wait_for(|view| view.alive.contains(&from));
+            let heard = views.wait_for(|view| view.live_nodes.contains(&from));
             drop(timeout(FIRST_PING_TIMEOUT, heard).await);
-            drop(views.wait_for(|view| !view.alive.contains(&from)).await);
+            drop(
+                views
+                    .wait_for(|view| !view.live_nodes.contains(&from))
+                    .await,
+            );
         };
         tokio::select! {
             () = Box::pin(self.run_trunk(from, stream)) => {}

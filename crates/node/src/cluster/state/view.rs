@@ -9,9 +9,9 @@ use menzil_model::Name;
 #[derive(Debug, Default)]
 pub struct View {
     /// The members that were heard within the node timeout, and this node.
-    pub alive: Vec<NodeId>,
+    pub live_nodes: Vec<NodeId>,
     /// The live members that have a disk or memory alarm.
-    pub alarmed: Vec<NodeId>,
+    pub nodes_with_alarm: Vec<NodeId>,
     /// The groups that a live member leads.
     pub claims: BTreeMap<GroupId, Claim>,
 }
@@ -27,7 +27,7 @@ pub enum Outage {
 
 /// Why a virtual host or the catalog cannot be used through this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unavailable {
+pub enum UnavailableReason {
     NoVirtualHost,
     NoLeader {
         /// `None` for the catalog.
@@ -40,7 +40,7 @@ pub enum Unavailable {
     CatchingUp,
 }
 
-impl fmt::Display for Unavailable {
+impl fmt::Display for UnavailableReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (vhost, reachable, nodes) = match self {
             Self::NoVirtualHost => return f.write_str("the virtual host does not exist"),

@@ -25,15 +25,19 @@ pub(crate) async fn watch(node: Arc<Node>) {
     let answering_node = Arc::clone(&node);
     let answer = move |_, users: Vec<Vec<u8>>| {
         let counts = answering_node.connection_counts.lock();
-        let usages = users.iter().map(|user| counts.here(&Name::cut(user)));
+        let usages = users
+            .iter()
+            .map(|user| counts.local_usage(&Name::truncated_from(user)));
         std::future::ready(usages.collect::<Vec<_>>())
     };
     cluster.peers.answer(SERVICE, answer);
-    while let Some(_round) = node.next_round(REFRESH_EVERY).await {
+    while let Some(_round) = node.wait_for_next_run(REFRESH_EVERY).await {
         let usages = ask(&node, &connected_users_with_limits(&node)).await;
         let counts = &mut *node.connection_counts.lock();
-        counts.elsewhere.extend(usages);
-        counts.elsewhere.retain(|user, _| counts.users.of(user) > 0);
+        counts.remote_usage.extend(usages);
+        counts
+            .remote_usage
+            .retain(|user, _| counts.users.get(user) > 0);
     }
 }
 
@@ -41,8 +45,8 @@ pub(crate) async fn watch(node: Arc<Node>) {
 pub(super) async fn refresh(node: &Node, user: &Name) -> Usage {
     let usages = ask(node, std::slice::from_ref(user)).await;
     let mut counts = node.connection_counts.lock();
-    counts.elsewhere.extend(usages);
-    counts.elsewhere(user)
+    counts.remote_usage.extend(usages);
+    counts.remote_usage(user)
 }
 
 fn connected_users_with_limits(node: &Node) -> Vec<Name> {
@@ -50,7 +54,7 @@ fn connected_users_with_limits(node: &Node) -> Vec<Name> {
     let counts = node.connection_counts.lock();
     let users = catalog.user_limits.iter().map(|([user], _)| user);
     users
-        .filter(|user| counts.users.of(user) > 0)
+        .filter(|user| counts.users.get(user) > 0)
         .cloned()
         .collect()
 }
@@ -76,7 +80,7 @@ async fn ask(node: &Node, users: &[Name]) -> HashMap<Name, Usage> {
     leaders.sort_unstable();
     leaders.dedup();
     let names: Vec<&[u8]> = users.iter().map(Name::as_bytes).collect();
-    let answers = cluster.ask::<Vec<Usage>>(&leaders, SERVICE, &names, ANSWER_TIMEOUT);
+    let answers = cluster.query_nodes::<Vec<Usage>>(&leaders, SERVICE, &names, ANSWER_TIMEOUT);
     let mut sums = vec![Usage::default(); users.len()];
     for answer in answers.await.into_values() {
         for (sum, usage) in sums.iter_mut().zip(answer) {

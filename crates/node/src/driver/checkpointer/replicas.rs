@@ -15,20 +15,20 @@ use crate::driver::Node;
 pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {
     let groups = cluster.engine().groups();
     for group in groups {
-        let _storage = cluster.storage.lock();
+        let _storage = cluster.storage_lock.lock();
         if let Err(error) = checkpoint_replica(node, cluster, group) {
             log::warn(CHECKPOINT_FAILED, &[("group", &group.0), ("why", &error)]);
         }
     }
     let vacant = cluster.engine().vacant_shards();
     for shard in vacant {
-        let _storage = cluster.storage.lock();
+        let _storage = cluster.storage_lock.lock();
         match shard.release(&node.journal) {
-            Ok(is_removed) => cluster.engine().released(&shard, is_removed),
+            Ok(is_removed) => cluster.engine().record_release(&shard, is_removed),
             Err(error) => log::warn(CHECKPOINT_FAILED, &[("why", &error)]),
         }
     }
-    node.catalog.measure();
+    node.catalog.recompute_size();
 }
 
 /// Estimates the total size of the followers' checkpoints, in bytes.
@@ -56,24 +56,24 @@ pub(super) fn checkpoint_bytes(cluster: &Cluster) -> u64 {
 }
 
 /// Makes a checkpoint if the replica has changed and can have one now. The caller holds
-/// [`Cluster::storage`].
+/// [`Cluster::storage_lock`].
 pub(crate) fn checkpoint_replica(
     node: &Node,
     cluster: &Cluster,
     group: GroupId,
 ) -> Result<(), String> {
-    if !cluster.engine().wants_checkpoint(group) {
+    if !cluster.engine().needs_checkpoint(group) {
         return Ok(());
     }
     let checkpoint = freeze_follower(cluster, group).or_else(|| {
-        let (frozen, cut) = node.shards.of_group(group)?.freeze_leader(node)?;
+        let (frozen, cut) = node.shards.get_by_group(group)?.freeze_leader(node)?;
         Some(Checkpoint::new(cut, frozen))
     });
     if let Some(mut checkpoint) = checkpoint {
         checkpoint
             .install(&node.journal)
             .map_err(|error| error.to_string())?;
-        cluster.engine().checkpointed(&checkpoint);
+        cluster.engine().record_checkpoint(&checkpoint);
     }
     Ok(())
 }

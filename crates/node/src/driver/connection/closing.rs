@@ -31,7 +31,7 @@ impl ConnectionHandle {
         self.wake.notify_one();
     }
 
-    pub fn closes_for_transfer(&self) -> bool {
+    pub fn is_closing_for_transfer(&self) -> bool {
         let notices = self.notices.lock();
         notices
             .as_ref()
@@ -50,8 +50,8 @@ impl ConnectionHandle {
     }
 
     /// Completes when no output waits for a commit. Returns false if some can never be sent.
-    pub async fn output_committed(self: &Arc<Self>, node: &Node) -> bool {
-        let Some(marks) = self.shard().map(|shard| &shard.marks) else {
+    pub async fn wait_for_output_commit(self: &Arc<Self>, node: &Node) -> bool {
+        let Some(marks) = self.shard().map(|shard| &shard.commit_progress) else {
             return true;
         };
         let has_ended = || {
@@ -61,7 +61,7 @@ impl ConnectionHandle {
         };
         loop {
             // This is read before the commit index, so that a last commit is not missed.
-            let is_final = has_ended() || self.broken.load(Ordering::Acquire);
+            let is_final = has_ended() || self.has_write_failed.load(Ordering::Acquire);
             let committed = marks.committed();
             self.release_committed(node);
             let awaited = self.outbound().awaited_index();

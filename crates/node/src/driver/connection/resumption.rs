@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use menzil_base::clock::system_ms;
-use menzil_base::trunk::{Corked, Substream};
+use menzil_base::trunk::{CorkGuard, Substream};
 use menzil_core::resume::{ChannelProgress, ClientId, Progress};
 use parking_lot::Mutex;
 
@@ -68,7 +68,11 @@ impl Resumption {
     }
 
     /// Creates the state of a client whose record the previous leader wrote.
-    pub fn continued(client: ClientId, connected_at_ms: u64, moved_input: Vec<u8>) -> Self {
+    pub fn from_previous_leader(
+        client: ClientId,
+        connected_at_ms: u64,
+        moved_input: Vec<u8>,
+    ) -> Self {
         let reports = Reports {
             stage: Stage::Registered,
             ..Reports::default()
@@ -168,7 +172,7 @@ impl Reports {
 /// Whether `later` makes `earlier` redundant: both cover the same channels, and `earlier` has no
 /// outcomes of its own to report. One commit often covers many small batches.
 fn supersedes(later: &Progress, earlier: &Progress) -> bool {
-    let key = |progress: &ChannelProgress| (progress.channel, progress.opening);
+    let key = |progress: &ChannelProgress| (progress.channel, progress.open_ordinal);
     earlier
         .channels
         .iter()
@@ -211,27 +215,29 @@ impl ConnectionHandle {
     /// Marks the connection as continuing on another leader, so that its end on this node is not
     /// reported.
     pub fn mark_moved(&self) {
-        *self.opened.lock() = None;
-        self.flow.publisher.store(false, Ordering::Relaxed);
+        *self.info.lock() = None;
+        self.flow.is_publisher.store(false, Ordering::Relaxed);
         self.flow.is_blocked.store(false, Ordering::Relaxed);
     }
 
     /// Waits until the removal of a closed connection's record is committed, which may happen even
     /// after a move has closed the log. Returns false if the leadership ends first, and true if the
     /// connection had no record.
-    pub async fn commit_removal(&self, node: &Node) -> bool {
+    pub async fn wait_for_removal_commit(&self, node: &Node) -> bool {
         let stage = self
             .resumption()
             .map(|resumption| resumption.reports.lock().stage);
-        let leadership = self.shard().and_then(|shard| shard.marks.leadership());
+        let leadership = self
+            .shard()
+            .and_then(|shard| shard.commit_progress.leadership());
         let (Some(stage), Some(leadership)) = (stage, leadership) else {
             return true;
         };
         let index = match stage {
             Stage::Unregistered => return true,
             Stage::Left(index) => index,
-            Stage::Registered | Stage::Moving if leadership.is_over() => return false,
-            Stage::Registered | Stage::Moving => leadership.sync(),
+            Stage::Registered | Stage::Moving if leadership.is_log_closed() => return false,
+            Stage::Registered | Stage::Moving => leadership.request_entry(),
         };
         let is_committed = || leadership.committed() >= index;
         node.log
@@ -266,9 +272,9 @@ impl ConnectionHandle {
         shard: &ShardDriver,
         resumption: &Resumption,
         outbound: &mut Outbound,
-    ) -> Option<Corked<'a>> {
+    ) -> Option<CorkGuard<'a>> {
         let substream = self.substream()?;
-        let leadership = shard.marks.leadership()?;
+        let leadership = shard.commit_progress.leadership()?;
         let mut reports = resumption.reports.lock();
         let mut corked = None;
 
@@ -279,12 +285,12 @@ impl ConnectionHandle {
                 corked.get_or_insert_with(|| substream.cork());
                 substream.send_control(&message.encode());
             }
-            outbound.committed(committed);
+            outbound.release_committed(committed);
             outbound.flush();
             outbound.awaited_index().is_some() || !reports.progress.is_empty()
         };
         if release() && !self.awaits_commit.swap(true, Ordering::AcqRel) {
-            shard.waiting.lock().push(Arc::clone(self));
+            shard.commit_waiters.lock().push(Arc::clone(self));
             // A commit may have happened before the connection joined the list.
             release();
         }
@@ -293,7 +299,7 @@ impl ConnectionHandle {
         // see that. This check runs with the outbound locked, before such a close can be written.
         let is_deposed = match reports.stage {
             Stage::Unregistered | Stage::Moving => false,
-            Stage::Registered => leadership.is_over(),
+            Stage::Registered => leadership.is_log_closed(),
             Stage::Left(index) => leadership.has_ended() && leadership.committed() < index,
         };
         if is_deposed {
@@ -309,12 +315,17 @@ impl ConnectionHandle {
             .cluster
             .as_ref()
             .and_then(|cluster| cluster.group_of(shard.name.as_bytes()));
-        if group != shard.marks.leadership().map(|leadership| leadership.group) {
+        if group
+            != shard
+                .commit_progress
+                .leadership()
+                .map(|leadership| leadership.group)
+        {
             return;
         }
         substream.reset();
         self.mark_moved();
-        if !self.broken.swap(true, Ordering::AcqRel) {
+        if !self.has_write_failed.swap(true, Ordering::AcqRel) {
             self.wake.notify_one();
         }
     }
@@ -334,7 +345,7 @@ mod tests {
         };
         let channels = vec![ChannelProgress {
             channel,
-            opening: channel.into(),
+            open_ordinal: channel.into(),
             publishes,
             outcomes: is_nacked.then_some(nack).into_iter().collect(),
             ..ChannelProgress::default()

@@ -90,12 +90,12 @@ fn read_from_any(
 }
 
 /// Retries the read after a delay.
-pub(super) fn postpone(node: &Arc<Node>, fetch: Fetch) {
+pub(super) fn retry_later(node: &Arc<Node>, fetch: Fetch) {
     if let Some(cluster) = &node.cluster {
         let node = Arc::clone(node);
         cluster.runtime.spawn(async move {
             tokio::time::sleep(RETRY_AFTER).await;
-            node.fetches.enqueue(fetch);
+            node.fetch_queue.enqueue(fetch);
         });
     }
 }
@@ -110,8 +110,8 @@ pub(crate) fn read_from_replicas(node: &Node, group: GroupId, fact: u64) -> Reco
     };
     let view = cluster.view();
     let voters = status.members.voters.into_iter();
-    let answers = voters.filter(|id| *id != cluster.me()).map(|other| {
-        if !view.alive.contains(&other) {
+    let answers = voters.filter(|id| *id != cluster.local_id()).map(|other| {
+        if !view.live_nodes.contains(&other) {
             return RecordCopy::Unknown;
         }
         let request = request_record(Arc::clone(&cluster.peers), other, group, fact);
@@ -120,8 +120,9 @@ pub(crate) fn read_from_replicas(node: &Node, group: GroupId, fact: u64) -> Reco
             _ => RecordCopy::Unknown,
         }
     });
-    let copy = RecordCopy::best(answers);
-    if matches!(copy, RecordCopy::Found(_)) && node.alarms.log_limiter.take(node.clock.uptime_ms())
+    let copy = RecordCopy::combine(answers);
+    if matches!(copy, RecordCopy::Found(_))
+        && node.alarms.log_limiter.try_acquire(node.clock.uptime_ms())
     {
         log::error(
             "a record is damaged on this node and was read from another; check the disk, and \
@@ -167,7 +168,7 @@ async fn serve_record(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
     let group = GroupId(u64::from_be_bytes(*request.first_chunk()?));
     let fact = u64::from_be_bytes(*request.last_chunk()?);
     let read = tokio::task::spawn_blocking(move || {
-        let position = node.cluster.as_ref()?.engine().locate(group, fact)?;
+        let position = node.cluster.as_ref()?.engine().locate_fact(group, fact)?;
         let record = RecordIndex(position.index);
         Some(match node.journal.payload(position.shard, record) {
             Ok(record) => [&[FOUND], record.as_slice()].concat(),

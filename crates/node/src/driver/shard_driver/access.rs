@@ -57,23 +57,23 @@ impl ShardDriver {
             let (shard, mut effects, log) = batch.parts(flush_list);
             shard.set_link_sources(sources.names);
             shard.set_link_creators(&sources.creators, log);
-            shard.release_kept_sources(effects.now_ms, log, &mut effects);
+            shard.delete_unused_link_sources(effects.now_ms, log, &mut effects);
         });
     }
 
     /// Puts a queue on hold if `user`, who has lost access, has used it.
-    pub(crate) fn hold_queue_for(&self, node: &Node, queue: &Name, user: &Name) {
+    pub(crate) fn hold_queue_if_used_by(&self, node: &Node, queue: &Name, user: &Name) {
         self.with_batch(node, |batch, flush_list| {
             let (shard, _, log) = batch.parts(flush_list);
-            shard.hold_queue_for(queue, user, log);
+            shard.hold_queue_for_user(queue, user, log);
         });
     }
 
     /// Removes `user` from the users of a queue, without putting the queue on hold.
-    pub(crate) fn forget_user(&self, node: &Node, queue: &Name, user: &Name) {
+    pub(crate) fn remove_queue_user(&self, node: &Node, queue: &Name, user: &Name) {
         self.with_batch(node, |batch, flush_list| {
             let (shard, _, log) = batch.parts(flush_list);
-            shard.forget_user(queue, user, log);
+            shard.remove_queue_user(queue, user, log);
         });
     }
 
@@ -88,13 +88,13 @@ impl ShardDriver {
 
     /// Blocks until the current policies apply to every queue and exchange. Async tasks must not
     /// call it.
-    pub fn finish_policies(&self, node: &Node) {
+    pub fn finish_applying_policies(&self, node: &Node) {
         let mut is_applying = true;
         while is_applying {
             is_applying = self.with_batch(node, |batch, flush_list| {
                 if batch.is_applying_policies() {
                     // Policies are applied in steps, as part of the shard's timed work.
-                    batch.expire(flush_list);
+                    batch.run_timers(flush_list);
                 }
                 batch.is_applying_policies()
             });
@@ -104,18 +104,18 @@ impl ShardDriver {
     /// Empties the shard and returns its former state and counters. A single node records this as
     /// the deletion of the virtual host. Remaining users of the driver see an empty shard that
     /// writes nothing to the journal.
-    pub(in crate::driver) fn vacate(&self, node: &Node) -> (Shard, Totals) {
-        self.vacate_locked(node, &mut self.state.lock())
+    pub(in crate::driver) fn take_state(&self, node: &Node) -> (Shard, Totals) {
+        self.take_state_locked(node, &mut self.state.lock())
     }
 
-    pub(super) fn vacate_locked(&self, node: &Node, state: &mut State) -> (Shard, Totals) {
+    pub(super) fn take_state_locked(&self, node: &Node, state: &mut State) -> (Shard, Totals) {
         let empty = Shard::new(node.shards.settings.clone());
         if self.is_deleted() {
             // A move has already exported the shard.
             return (empty, Totals::default());
         }
-        if self.marks.leadership().is_none() {
-            let mut log = node.log.of(self.id, &self.marks);
+        if self.commit_progress.leadership().is_none() {
+            let mut log = node.log.shard_log(self.id, &self.commit_progress);
             log.append(&Fact::VirtualHostDeleted, 0);
         }
         self.is_deleted.store(true, Ordering::Release);
@@ -130,12 +130,12 @@ impl ShardDriver {
     }
 
     /// Collects the definitions for an export, releasing the lock between steps.
-    pub fn outline(&self) -> Outline {
+    pub fn collect_definitions(&self) -> Outline {
         let mut state = self.state.lock();
         let mut outline = state.shard.begin_outline();
         while state.shard.outline_queues(&mut outline) {
             // Let a waiting thread have the lock before the next step.
-            state.bump();
+            state.yield_and_relock();
         }
         state.unlock_fair();
         outline.copy_exchanges();
@@ -151,17 +151,17 @@ impl Batch<'_> {
     }
 
     /// Puts a connection's session, and the queues that it consumes from, on hold.
-    pub fn hold_queues_of(&mut self, connection: ConnectionId) {
+    pub fn hold_connection_queues(&mut self, connection: ConnectionId) {
         let mut flush_list = FlushList::new();
         let (shard, _, log) = self.parts(&mut flush_list);
-        shard.hold_queues_of(connection, log);
+        shard.hold_connection_queues(connection, log);
     }
 
     /// Puts a hold on a queue; see [`Shard::hold_queue`]. Call it before the channel's consumer of
     /// that queue is cancelled for lack of a permission.
     pub fn hold_queue(&mut self, channel: ChannelKey, name: &[u8], flush_list: &mut FlushList) {
         let (shard, _, log) = self.parts(flush_list);
-        shard.excuse_deliveries(channel);
+        shard.exempt_from_failure_count(channel);
         if let Some(id) = shard.topology().queue(name) {
             shard.hold_queue(id, log);
         }
@@ -180,7 +180,7 @@ impl Batch<'_> {
     }
 
     /// Records that the channel's user reads a queue.
-    pub(crate) fn note_reader(
+    pub(crate) fn record_reader(
         &mut self,
         key: ChannelKey,
         queue: &Name,
@@ -188,7 +188,7 @@ impl Batch<'_> {
     ) {
         let (shard, _, log) = self.parts(flush_list);
         if let Some(id) = shard.topology().queue(queue.as_bytes()) {
-            shard.note_user(key, id, true, log);
+            shard.record_queue_user(key, id, true, log);
         }
     }
 
@@ -241,7 +241,7 @@ impl Batch<'_> {
     /// delivery stops at that message. Otherwise the message is discarded.
     pub(crate) fn defer_discards(&mut self, id: QueueId, defers: bool, flush_list: &mut FlushList) {
         let (shard, mut effects, log) = self.parts(flush_list);
-        shard.defer_discards(effects.now_ms, id, defers, log, &mut effects);
+        shard.set_discards_deferred(effects.now_ms, id, defers, log, &mut effects);
     }
 
     /// Stops or resumes all deliveries to a connection.

@@ -6,11 +6,11 @@ use menzil_model::{CollectionName, QueueId, Sequence};
 
 use super::ShardDriver;
 use crate::driver::Node;
-use crate::metadata::ingest_rules::InEffect;
+use crate::metadata::ingest_rules::EffectiveRules;
 
 impl ShardDriver {
     /// Replaces all ingest rules, and declares the missing backlog queues.
-    pub(crate) fn set_ingest_rules(&self, node: &Node, rules: InEffect) {
+    pub(crate) fn set_ingest_rules(&self, node: &Node, rules: EffectiveRules) {
         self.with_batch(node, |batch, flush_list| {
             let (shard, effects, log) = batch.parts(flush_list);
             rules.apply(effects.now_ms, shard, log);

@@ -29,11 +29,11 @@ pub(super) struct TimedGuard<'a, T> {
     guard: MutexGuard<'a, T>,
 }
 
-/// A guard that, if `yields` is set, lets a waiting thread take the lock when it is dropped. An
+/// A guard that, if `should_yield` is set, lets a waiting thread take the lock when it is dropped. An
 /// ordinary unlock only wakes that thread, so a holder that locks again at once would always win.
 pub(super) struct YieldingGuard<'a, T> {
     guard: TimedGuard<'a, T>,
-    pub(super) yields: bool,
+    pub(super) should_yield: bool,
 }
 
 /// Measures one period of holding the lock, and records it when dropped.
@@ -63,7 +63,7 @@ impl<T> TimedMutex<T> {
     }
 
     /// The longest hold that ended in this minute or the one before.
-    pub(super) fn longest_hold(&self) -> Duration {
+    pub(super) fn longest_lock_time(&self) -> Duration {
         let minute = self.records.minute(Instant::now());
         let longest = self
             .records
@@ -81,7 +81,7 @@ impl<'a, T> TimedGuard<'a, T> {
     pub(super) fn into_yielding(self) -> YieldingGuard<'a, T> {
         YieldingGuard {
             guard: self,
-            yields: false,
+            should_yield: false,
         }
     }
 
@@ -92,7 +92,7 @@ impl<'a, T> TimedGuard<'a, T> {
     }
 
     /// Gives the lock to a waiting thread, and takes it again.
-    pub(super) fn bump(&mut self) {
+    pub(super) fn yield_and_relock(&mut self) {
         self.hold.record();
         MutexGuard::bump(&mut self.guard);
         self.hold.since = Instant::now();
@@ -144,8 +144,8 @@ impl<T> DerefMut for TimedGuard<'_, T> {
 
 impl<T> Drop for YieldingGuard<'_, T> {
     fn drop(&mut self) {
-        if self.yields {
-            self.guard.bump();
+        if self.should_yield {
+            self.guard.yield_and_relock();
         }
     }
 }

@@ -32,13 +32,15 @@ impl Batch<'_> {
     }
 
     /// Restarts the expiry interval of an offline MQTT session.
-    pub fn renew_session(&mut self, id: QueueId, flush_list: &mut FlushList) {
+    pub fn renew_session_expiry(&mut self, id: QueueId, flush_list: &mut FlushList) {
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.renew_session(effects.now_ms, id, log, &mut effects);
     }
 
     /// Restarts the expiry periods of the queues that a refused user has read.
-    pub fn renew_queues_of(&mut self, user: Name) {
-        self.state.shard.renew_queues_of(self.now_ms, user);
+    pub fn renew_queue_expiry_for_user(&mut self, user: Name) {
+        self.state
+            .shard
+            .renew_queue_expiry_for_user(self.now_ms, user);
     }
 }

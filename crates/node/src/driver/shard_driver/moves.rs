@@ -8,25 +8,25 @@ use std::sync::Arc;
 
 use menzil_cluster::ClosedLog;
 use menzil_core::resume::ClientId;
-use menzil_core::{Export, Shard};
+use menzil_core::{HandoffExport, Shard};
 use menzil_model::ConnectionId;
 use tokio::sync::{OwnedRwLockReadGuard, oneshot};
 
 use super::ShardDriver;
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
-use crate::driver::move_request::{MoveRequest, Quiesced, RelaySeed};
+use crate::driver::move_request::{InitialRelayState, MoveRequest, QuiescedConnection};
 use crate::monitoring::meters::Totals;
 
 /// A guard that is held while a new client or a request enters a shard. A move waits briefly for
 /// these guards.
-pub struct Admission {
+pub struct AdmissionGuard {
     _guard: OwnedRwLockReadGuard<()>,
     /// Held while an HTTP request may change the shard. Every transfer waits longer for this.
     request: parking_lot::Mutex<Option<OwnedRwLockReadGuard<()>>>,
 }
 
-impl Admission {
+impl AdmissionGuard {
     /// Notes that the request makes no further change.
     pub fn end_changes(&self) {
         *self.request.lock() = None;
@@ -35,10 +35,10 @@ impl Admission {
 
 /// A shard's last state on the old leader.
 pub(crate) struct ShardExport {
-    pub(crate) export: Export,
+    pub(crate) export: HandoffExport,
     pub(crate) log: ClosedLog,
     /// The exported connections.
-    pub(crate) connections: BTreeMap<ConnectionId, RelaySeed>,
+    pub(crate) connections: BTreeMap<ConnectionId, InitialRelayState>,
     /// The old shard, which owns the pages that the export has yet to read.
     pub(crate) shard: Shard,
 }
@@ -46,33 +46,33 @@ pub(crate) struct ShardExport {
 impl ShardDriver {
     /// Admits a new client. Returns `None` once a move has begun; the caller then waits for the
     /// next leader.
-    pub fn admit(&self) -> Option<Admission> {
+    pub fn admit_client(&self) -> Option<AdmissionGuard> {
         let guard = Arc::clone(&self.admissions).try_read_owned().ok()?;
         let admits = self
-            .marks
+            .commit_progress
             .leadership()
             .is_none_or(|leadership| leadership.admits_clients());
-        admits.then_some(Admission {
+        admits.then_some(AdmissionGuard {
             _guard: guard,
             request: parking_lot::Mutex::default(),
         })
     }
 
-    /// As [`Self::admit`], for an HTTP request.
-    pub fn admit_request(&self) -> Option<Admission> {
+    /// As [`Self::admit_client`], for an HTTP request.
+    pub fn admit_request(&self) -> Option<AdmissionGuard> {
         let request = Arc::clone(&self.requests).try_read_owned().ok()?;
-        let mut admission = self.admit()?;
+        let mut admission = self.admit_client()?;
         *admission.request.get_mut() = Some(request);
         Some(admission)
     }
 
     /// Waits for the changes of admitted HTTP requests.
-    pub(crate) async fn requests_ended(&self) {
+    pub(crate) async fn wait_for_requests(&self) {
         drop(self.requests.write().await);
     }
 
-    /// Completes when no [`Admission`] is held.
-    pub(crate) async fn admissions_ended(&self) {
+    /// Completes when no [`AdmissionGuard`] is held.
+    pub(crate) async fn wait_for_admissions(&self) {
         drop(self.admissions.write().await);
     }
 
@@ -86,7 +86,7 @@ impl ShardDriver {
             .filter(|connection| !survives(connection))
         {
             has_any = true;
-            if !connection.closes_for_transfer() {
+            if !connection.is_closing_for_transfer() {
                 connection.close_for_transfer();
             }
         }
@@ -95,7 +95,9 @@ impl ShardDriver {
 
     /// Asks the AMQP 0-9-1 and MQTT connections to quiesce, and returns a receiver for each answer.
     /// If a connection leaves the shard, its channel is closed without an answer.
-    pub(crate) fn request_move(&self) -> Vec<(ConnectionId, oneshot::Receiver<Quiesced>)> {
+    pub(crate) fn request_move(
+        &self,
+    ) -> Vec<(ConnectionId, oneshot::Receiver<QuiescedConnection>)> {
         let state = self.state.lock();
         let mut answers = Vec::new();
         for connection in state
@@ -118,42 +120,42 @@ impl ShardDriver {
         clients: &[(ConnectionId, ClientId)],
     ) -> Option<(ShardExport, Totals)> {
         let cluster = node.cluster.as_ref()?;
-        let leadership = self.marks.leadership()?;
+        let leadership = self.commit_progress.leadership()?;
         // An empty batch tells the shard that clients are being refused. The `x-expires` periods
         // then start again once clients are admitted.
         drop(self.batch(node));
         let mut state = self.state.lock();
-        if leadership.is_over() {
+        if leadership.is_log_closed() {
             return None;
         }
 
         // A client of this node will need a tunnel to the next leader. Register it in the log, and
         // collect the state with which this node starts to relay it.
-        let mut log = node.log.of(self.id, &self.marks);
+        let mut log = node.log.shard_log(self.id, &self.commit_progress);
         let mut connections = BTreeMap::new();
         for &(id, client) in clients {
             let Some(connection) = state.connections.get(&id) else {
                 continue;
             };
-            if state.shard.move_obstacle(id).is_some() {
+            if state.shard.move_blocker(id).is_some() {
                 continue;
             }
             if connection.tunnel_origin.is_some() {
-                connections.insert(id, RelaySeed::default());
+                connections.insert(id, InitialRelayState::default());
             } else if state.shard.register_client(id, client, &mut log).is_some() {
                 let channels = state.shard.describe_client(id);
                 let session = state.shard.describe_session_client(id);
-                connections.insert(id, RelaySeed { channels, session });
+                connections.insert(id, InitialRelayState { channels, session });
             }
         }
 
         // The shard stays locked until the log is closed, so no fact can follow the export.
         let ids: Vec<ConnectionId> = connections.keys().copied().collect();
-        let export = state.shard.export(&ids, &mut log);
+        let export = state.shard.export_handoff(&ids, &mut log);
         drop(log);
         let closed = cluster.engine().close_log(leadership)?;
         debug_assert!(
-            leadership.is_over(),
+            leadership.is_log_closed(),
             "an exported shard can still append facts"
         );
 
@@ -166,7 +168,7 @@ impl ShardDriver {
         state
             .connections
             .retain(|id, _| !connections.contains_key(id));
-        let (shard, totals) = self.vacate_locked(node, &mut state);
+        let (shard, totals) = self.take_state_locked(node, &mut state);
         let export = ShardExport {
             export,
             log: closed,

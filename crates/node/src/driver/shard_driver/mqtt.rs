@@ -27,7 +27,7 @@ impl ShardDriver {
     /// any.
     pub(crate) fn revoke_sessions(&self, node: &Node, is_selected: impl Fn(&Name) -> bool) -> bool {
         let ended = Cell::new(0_u64);
-        let has_any = self.change_sessions(node, is_selected, |client, batch, flush_list| {
+        let has_any = self.update_sessions(node, is_selected, |client, batch, flush_list| {
             let (shard, mut effects, log) = batch.parts(flush_list);
             shard.revoke_session(effects.now_ms, client.session, log, &mut effects);
             ended.set(ended.get() + 1);
@@ -51,7 +51,7 @@ impl ShardDriver {
 
     /// Calls `change` for each session whose encoded owner satisfies `is_selected`. Returns whether
     /// there were any.
-    pub(crate) fn change_sessions(
+    pub(crate) fn update_sessions(
         &self,
         node: &Node,
         is_selected: impl Fn(&Name) -> bool,
@@ -126,7 +126,7 @@ impl ShardDriver {
                 }
             });
         }
-        node.log.sync_blocking(&self.marks)?;
+        node.log.sync_blocking(&self.commit_progress)?;
         Ok(count)
     }
 
@@ -155,7 +155,7 @@ impl ShardDriver {
                 return Ok(Some((count, false)));
             };
             // Sync after each step, or millions of deletions could queue up for the disk.
-            node.log.sync_blocking(&self.marks)?;
+            node.log.sync_blocking(&self.commit_progress)?;
             count += slice.found.len();
             cursor = slice.behind;
             if cursor.is_none() {
@@ -238,7 +238,7 @@ impl Batch<'_> {
     }
 
     /// Publishes for a Redis client, and records the number of subscribers for the reply.
-    pub fn publish_counted(
+    pub fn publish_and_count_subscribers(
         &mut self,
         connection: &Arc<ConnectionHandle>,
         publish: &TopicPublish<'_>,
@@ -267,7 +267,11 @@ impl Batch<'_> {
         let waits = publish.qos > 0 || publish.retain;
         // `after(0)` is the index whose commit shows that this node still leads. Plain 0 waits for
         // nothing.
-        let after = if waits { self.barrier.after(0) } else { 0 };
+        let after = if waits {
+            self.barrier.reply_index(0)
+        } else {
+            0
+        };
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.publish_topic_with_progress(
             effects.now_ms,
@@ -286,7 +290,7 @@ impl Batch<'_> {
     /// Returns the index whose commit the answer must wait for.
     pub fn count_discarded_publish(&mut self, connection: ConnectionId, code: u8) -> u64 {
         self.state.shard.count_discarded_publish(connection, code);
-        self.barrier.after(0)
+        self.barrier.reply_index(0)
     }
 
     /// Adds an MQTT connection that continues from the previous leader.

@@ -1,6 +1,6 @@
 //! Records the measurements, flow control charges and events of a batch.
 //!
-//! A connection's [`Turn`] accounts for what it has appended to the journal, so that a heavy
+//! A connection's [`CommitQuota`] accounts for what it has appended to the journal, so that a heavy
 //! publisher can be delayed in favour of other clients.
 
 use std::sync::atomic::Ordering;
@@ -17,7 +17,7 @@ use crate::driver::connection_view::ConnectionView;
 use crate::driver::connection_view::with_node_and_user;
 use crate::monitoring::meters::histogram::BYTES;
 use crate::monitoring::meters::{PendingLatency, PublishCounters, ReplyKind, Totals};
-use crate::storage::commit_log::{Appended, Turn};
+use crate::storage::commit_log::{AppendedBatch, CommitQuota};
 
 /// Measurements of a batch of commands from one connection.
 pub(super) struct BatchMetrics<'a> {
@@ -40,7 +40,7 @@ impl ShardDriver {
         let mut batch = self.batch(node);
         let shard = &mut batch.state.shard;
         shard.set_near_watermark(node.alarms.is_near_limit());
-        let before = PublishCounters::of(&shard.counters());
+        let before = PublishCounters::from_counters(&shard.counters());
         batch.metrics = Some(BatchMetrics {
             connection,
             since,
@@ -52,8 +52,8 @@ impl ShardDriver {
     }
 
     /// The longest time for which the shard was locked, in the last one to two minutes.
-    pub fn longest_hold(&self) -> Duration {
-        self.state.longest_hold()
+    pub fn longest_lock_time(&self) -> Duration {
+        self.state.longest_lock_time()
     }
 
     /// Turns the firehose on or off.
@@ -88,13 +88,13 @@ impl Batch<'_> {
     }
 
     /// Publishes an event or a trace. Returns false if that failed, or a queue refused the message.
-    pub(crate) fn announce(&mut self, notice: Notice, flush_list: &mut FlushList) -> bool {
+    pub(crate) fn publish_notice(&mut self, notice: Notice, flush_list: &mut FlushList) -> bool {
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.announce(effects.now_ms, notice, log, &mut effects)
     }
 
     /// Counts a declaration or a binding, or records the size of a publish.
-    pub(super) fn count(&mut self, command: &Command) {
+    pub(super) fn count_command(&mut self, command: &Command) {
         let Command::Request { request, .. } = command else {
             return;
         };
@@ -117,23 +117,23 @@ impl Batch<'_> {
     }
 
     /// Counts what this batch has appended against the turn of an in-process client.
-    pub(crate) fn count_turn(&self, turn: &Turn, connection: ConnectionId) {
-        if self.log.awaited > 0 {
+    pub(crate) fn charge_flow_control(&self, turn: &CommitQuota, connection: ConnectionId) {
+        if self.log.awaited_index > 0 {
             self.count_turn_at(turn, connection, Instant::now());
         }
     }
 
-    fn count_turn_at(&self, turn: &Turn, connection: ConnectionId, at: Instant) {
-        let committed = self.driver.marks.committed();
-        let appended = Appended {
+    fn count_turn_at(&self, turn: &CommitQuota, connection: ConnectionId, at: Instant) {
+        let committed = self.driver.commit_progress.committed();
+        let appended = AppendedBatch {
             connection,
-            at,
-            index: self.log.awaited,
-            bytes: self.log.bytes(),
-            committed,
-            is_awaited: self.outbounds.awaited > committed,
+            appended_at: at,
+            last_index: self.log.awaited_index,
+            bytes: self.log.appended_bytes(),
+            committed_index: committed,
+            is_awaited: self.outbounds.awaited_index > committed,
         };
-        self.node.log.turns.count(turn, appended);
+        self.node.log.quota_policy.record_batch(turn, appended);
     }
 
     /// Charges the batch's memory and journal use to its connection, and starts to measure the
@@ -145,20 +145,21 @@ impl Batch<'_> {
         };
         self.node
             .alarms
-            .charge(&metrics.connection.flow, growth_bytes);
+            .charge_for_throttling(&metrics.connection.flow, growth_bytes);
         // A connection that only consumes is never delayed.
-        if self.log.awaited > 0
-            && (metrics.connection.flow.publisher.load(Ordering::Relaxed)
+        if self.log.awaited_index > 0
+            && (metrics.connection.flow.is_publisher.load(Ordering::Relaxed)
                 || metrics.declares + metrics.binds > 0)
         {
             self.count_turn_at(
-                &metrics.connection.flow.turn,
+                &metrics.connection.flow.commit_quota,
                 metrics.connection.id,
                 metrics.since,
             );
         }
 
-        let outcomes = PublishCounters::of(&self.state.shard.counters()).minus(metrics.before);
+        let outcomes =
+            PublishCounters::from_counters(&self.state.shard.counters()).minus(metrics.before);
         let confirm = if metrics.connection.protocol.is_mqtt() {
             self.state.meters.mqtt += outcomes;
             ReplyKind::MqttConfirm
@@ -180,9 +181,9 @@ impl Batch<'_> {
         };
 
         let since = metrics.since;
-        let index = self.log.awaited;
+        let index = self.log.awaited_index;
         for (answer, count) in [
-            (confirm, outcomes.verdicts()),
+            (confirm, outcomes.confirmed_or_nacked()),
             (ReplyKind::Declare, metrics.declares),
             (ReplyKind::Bind, metrics.binds),
         ] {
@@ -192,15 +193,15 @@ impl Batch<'_> {
                 let mut latencies = self.driver.latencies.lock();
                 latencies.begin(
                     PendingLatency {
-                        answer,
+                        kind: answer,
                         count,
-                        since,
+                        started_at: since,
                         index,
                     },
-                    self.driver.marks.committed(),
+                    self.driver.commit_progress.committed(),
                 );
                 if let Some(took) = latencies.fastest_commit {
-                    self.node.log.turns.observe_commit(took);
+                    self.node.log.quota_policy.observe_commit(took);
                 }
             }
         }
@@ -214,17 +215,23 @@ impl Batch<'_> {
         }
         let warnings = self.state.shard.take_warnings();
         if !warnings.is_empty() {
-            self.node.discards.warn(&self.driver.name, warnings);
+            self.node
+                .discards
+                .queue_warnings(&self.driver.name, warnings);
         }
 
         let (notices, after) = self.state.shard.take_notices();
         for mut notice in notices {
             let handle = notice.connection.and_then(|id| self.find_connection(id));
-            if let Some(connection) = handle.cloned().and_then(ConnectionView::of) {
+            if let Some(connection) = handle.cloned().and_then(ConnectionView::from_handle) {
                 notice = with_node_and_user(notice, &connection)
                     .text("connection", connection.name().as_bytes());
             }
-            let ShardDriver { name, marks, .. } = self.driver;
+            let ShardDriver {
+                name,
+                commit_progress: marks,
+                ..
+            } = self.driver;
             self.node
                 .events
                 .queue_from_shard(name, notice, marks, after);

@@ -94,25 +94,29 @@ impl Batch<'_> {
 
     /// Detects the connections whose records this batch has removed, and stores the index at which
     /// that is committed. Only the batch's own connection and the removed one are checked.
-    pub(super) fn note_removed_records(&self) {
+    pub(super) fn track_removed_records(&self) {
         let current = self.metrics.as_ref().map(|metrics| metrics.connection);
-        let marks = &self.driver.marks;
+        let marks = &self.driver.commit_progress;
         for connection in current
             .into_iter()
             .chain(self.removed_connection.as_deref())
         {
             if let Some(resumption) = connection.resumption()
-                && self.state.shard.client_of(connection.id).is_none()
-                && !marks.is_over()
+                && self
+                    .state
+                    .shard
+                    .resumable_client_id(connection.id)
+                    .is_none()
+                && !marks.has_ended()
             {
-                resumption.set_left(self.log.awaited.max(marks.appended()));
+                resumption.set_left(self.log.awaited_index.max(marks.appended()));
             }
         }
     }
 
     /// Gives each connection the progress that this batch has made.
     pub(super) fn queue_progress(&mut self) {
-        for (id, index, progress) in self.state.shard.take_progress() {
+        for (id, index, progress) in self.state.shard.take_progress_reports() {
             if let Some(connection) = self.find_connection(id) {
                 connection.queue_progress(index, progress);
             }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use menzil_core::Shard;
-use menzil_core::story::{CommitTime, Exported, Peer};
+use menzil_core::story::{CommitTime, ExportedSteps, Peer};
 use parking_lot::Mutex;
 
 use super::{Batch, ShardDriver};
@@ -70,7 +70,7 @@ impl ShardDriver {
 
     fn replace_traces(&self, shard: &mut Shard, traces: &[MessageTrace]) {
         let traces = traces.iter().map(MessageTrace::to_core).collect();
-        shard.set_traces(traces, menzil_base::spans::is_exported());
+        shard.set_traces(traces, menzil_base::spans::is_export_enabled());
         self.stories
             .has_stories
             .store(shard.has_stories(), Ordering::Relaxed);
@@ -103,15 +103,15 @@ impl ShardDriver {
         has_more
     }
 
-    pub(crate) fn take_exported_steps(&self) -> Exported {
+    pub(crate) fn take_exported_steps(&self) -> ExportedSteps {
         self.state.lock().shard.take_exported_steps()
     }
 
     /// Sets the times of the traced confirms that are now committed.
-    pub(super) fn time_traced_commits(&self, now: Instant) {
+    pub(super) fn record_traced_commit_times(&self, now: Instant) {
         // The index is read under the lock, so a concurrent commit cannot miss a new entry.
         let mut commits = self.stories.commits.lock();
-        let committed = self.marks.committed();
+        let committed = self.commit_progress.committed();
         for commit in commits.extract_if(.., |commit| commit.index <= committed) {
             let waited = milliseconds(now.saturating_duration_since(commit.since));
             commit.time.get_or_init(|| commit.since_ms + waited);
@@ -127,7 +127,7 @@ impl Batch<'_> {
         let unfinished = self.state.shard.take_unfinished_steps();
         for client in unfinished.clients {
             let connection = self.find_connection(client.connection);
-            if let Some(view) = connection.cloned().and_then(ConnectionView::of) {
+            if let Some(view) = connection.cloned().and_then(ConnectionView::from_handle) {
                 client.peer.get_or_init(|| Peer {
                     connection: view.name(),
                     protocol: view.protocol(),
@@ -141,7 +141,7 @@ impl Batch<'_> {
             let mut commits = driver.stories.commits.lock();
             if commits.len() < COMMITS_MAX {
                 commits.push(PendingCommit {
-                    index: self.log.awaited.max(self.outbounds.awaited),
+                    index: self.log.awaited_index.max(self.outbounds.awaited_index),
                     since: now,
                     since_ms: driver.system_time_ms(self.node),
                     time,
@@ -149,7 +149,7 @@ impl Batch<'_> {
             }
             drop(commits);
             // The commit may have happened already.
-            driver.time_traced_commits(now);
+            driver.record_traced_commit_times(now);
         }
     }
 }

@@ -17,7 +17,7 @@ impl Batch<'_> {
         target: TransferTarget,
         flush_list: &mut FlushList,
     ) -> Result<TransferOutcome, TransferError> {
-        self.state.yields = true;
+        self.state.should_yield = true;
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.move_message(effects.now_ms, source, target, log, &mut effects)
     }
@@ -29,7 +29,7 @@ impl Batch<'_> {
         target: TransferTarget,
         flush_list: &mut FlushList,
     ) -> Result<TransferOutcome, TransferError> {
-        self.state.yields = true;
+        self.state.should_yield = true;
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.copy_message(effects.now_ms, source, target, log, &mut effects)
     }
@@ -43,7 +43,7 @@ impl Batch<'_> {
         totals: &mut DryRunTotals,
         flush_list: &mut FlushList,
     ) -> Result<Vec<TargetName>, TransferError> {
-        self.state.yields = true;
+        self.state.should_yield = true;
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.check_transfer(effects.now_ms, source, target, totals, log, &mut effects)
     }
@@ -61,7 +61,7 @@ impl Batch<'_> {
         target: ImportTarget,
         flush_list: &mut FlushList,
     ) -> Result<ImportedLine, Refusal> {
-        self.state.yields = true;
+        self.state.should_yield = true;
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.execute_import(effects.now_ms, key, publish, target, log, &mut effects)
     }
@@ -74,7 +74,7 @@ impl Batch<'_> {
         sequences: Vec<Sequence>,
         flush_list: &mut FlushList,
     ) -> usize {
-        self.state.yields = true;
+        self.state.should_yield = true;
         let (shard, mut effects, log) = self.parts(flush_list);
         shard.delete_messages(effects.now_ms, queue, sequences, log, &mut effects)
     }

@@ -31,12 +31,16 @@ impl Viewer {
     /// Takes the copies collected so far, and sets `rights` as the viewer's topic rules. It blocks
     /// until the messages are committed. Returns `None` if the virtual host is deleted or has
     /// another leader.
-    pub fn take(&self, node: &Node, rights: Option<Arc<TopicRights>>) -> Option<ViewedMessages> {
+    pub fn take_messages(
+        &self,
+        node: &Node,
+        rights: Option<Arc<TopicRights>>,
+    ) -> Option<ViewedMessages> {
         let mut state = self.shard.state.lock();
         let taken = state.shard.take_viewed_messages(self.id, rights)?;
         drop(state);
         if !taken.messages.is_empty() {
-            node.log.sync_blocking(&self.shard.marks).ok()?;
+            node.log.sync_blocking(&self.shard.commit_progress).ok()?;
         }
         Some(taken)
     }

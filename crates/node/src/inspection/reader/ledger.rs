@@ -22,7 +22,7 @@ const KEEP_MAX: Duration = Duration::from_secs(10);
 pub(super) struct User {
     pub(super) name: Name,
     /// The owner of the data directory differs from a user with the same name.
-    pub(super) is_owner: bool,
+    pub(super) is_data_dir_owner: bool,
 }
 
 type Evict = Box<dyn FnOnce() + Send>;
@@ -37,7 +37,7 @@ pub(super) struct Ledger {
 }
 
 /// What a reader that has asked for a turn does next.
-pub(super) enum Verdict {
+pub(super) enum ReadDecision {
     Read,
     Wait,
     /// The reader must call this function without the ledger's lock, and then ask again.
@@ -100,7 +100,7 @@ impl Ledger {
 
     pub(super) fn close(&mut self, number: u64) {
         // This ends the reader's turn, and passes its memory on to waiting readers.
-        self.keep(number, 0);
+        self.finish_read(number, 0);
         self.accounts.remove(&number);
     }
 
@@ -116,14 +116,14 @@ impl Ledger {
         }
     }
 
-    pub(super) fn has_turn(&self, number: u64) -> bool {
+    pub(super) fn has_permit(&self, number: u64) -> bool {
         self.accounts
             .get(&number)
             .is_some_and(|account| account.has_turn)
     }
 
     /// Ends a reader's turn or wait, and records how many bytes it keeps.
-    pub(super) fn keep(&mut self, number: u64, bytes: u64) {
+    pub(super) fn finish_read(&mut self, number: u64, bytes: u64) {
         if let Some(account) = self.accounts.get_mut(&number) {
             account.has_turn = false;
             account.bytes = bytes;
@@ -155,12 +155,12 @@ impl Ledger {
 
     /// Marks a response as having the only copy of its messages. Returns false if the limit for
     /// such responses is reached, which never applies to the owner of the data directory.
-    pub(super) fn admit_only_copy(&mut self, number: u64) -> bool {
+    pub(super) fn admit_as_sole_copy(&mut self, number: u64) -> bool {
         let has_room = sum_without_largest(&self.usage().only_copy_bytes) < self.share_bytes;
         let Some(account) = self.accounts.get_mut(&number) else {
             return false;
         };
-        account.has_only_copy = has_room || account.user.is_owner;
+        account.has_only_copy = has_room || account.user.is_data_dir_owner;
         account.has_only_copy
     }
 
@@ -176,22 +176,22 @@ impl Ledger {
         }
     }
 
-    pub(super) fn verdict(&mut self, number: u64, now: Instant) -> Verdict {
+    pub(super) fn decide(&mut self, number: u64, now: Instant) -> ReadDecision {
         let Some(account) = self
             .accounts
             .get(&number)
             .filter(|account| !account.has_turn)
         else {
-            return Verdict::Read;
+            return ReadDecision::Read;
         };
         let Some(overdue) = self.overdue_for(&account.user, now) else {
-            return Verdict::Wait;
+            return ReadDecision::Wait;
         };
         let evict = self
             .accounts
             .get_mut(&overdue)
             .and_then(|account| account.evict.take());
-        evict.map_or(Verdict::Wait, Verdict::Evict)
+        evict.map_or(ReadDecision::Wait, ReadDecision::Evict)
     }
 
     /// The largest response that is too slow and whose memory this user waits for.

@@ -12,7 +12,7 @@ use menzil_model::{Name, text_of};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-pub use trail::{Counts, Trail};
+pub use trail::{AuditTrail, Counts};
 
 /// The protocols of requests that are not from a messaging client.
 pub const HTTP: &str = "http";
@@ -50,7 +50,7 @@ pub struct SystemUser {
 
 impl Actor {
     /// The broker, when it imports the definitions that its settings name.
-    pub fn definitions() -> Self {
+    pub fn definitions_import() -> Self {
         Self {
             user: Name::from("menzil"),
             protocol: Some(DEFINITIONS),
@@ -60,7 +60,7 @@ impl Actor {
     }
 
     /// The record of an action that happens now. `None` for the broker's own changes.
-    pub fn record(&self, action: &str, vhost: Option<&[u8]>, object: &[u8]) -> Option<Record> {
+    pub fn new_record(&self, action: &str, vhost: Option<&[u8]>, object: &[u8]) -> Option<Record> {
         let canonical =
             |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         let mut record = Record {

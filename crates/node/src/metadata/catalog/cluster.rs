@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::Catalog;
 
 /// The most voters in the Raft group of a virtual host.
-pub const VHOST_VOTERS: usize = 3;
+pub const VHOST_VOTERS_MAX: usize = 3;
 /// The most voters in the Raft group of the catalog.
 const CATALOG_VOTERS: usize = 5;
 
@@ -30,7 +30,7 @@ pub struct Member {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Group {
     pub id: u64,
-    /// See [`Placement::founders`]. Empty for a virtual host that a single node had.
+    /// See [`Placement::initial_voters`]. Empty for a virtual host that a single node had.
     pub founders: Vec<NodeId>,
     pub voters: Vec<NodeId>,
 }
@@ -52,7 +52,7 @@ pub struct JoinToken {
 
 /// The key of a node in the sections `members` and `removed`.
 pub fn node_key(node: NodeId) -> [Name; 1] {
-    [Name::cut(node.to_string().as_bytes())]
+    [Name::truncated_from(node.to_string().as_bytes())]
 }
 
 impl Catalog {
@@ -61,15 +61,15 @@ impl Catalog {
     }
 
     /// The members in the order in which they joined.
-    pub fn members_by_rank(&self) -> Vec<&Member> {
+    pub fn members_in_join_order(&self) -> Vec<&Member> {
         let mut members: Vec<&Member> = self.members.iter().map(|(_, member)| member).collect();
         members.sort_by_key(|member| member.rank);
         members
     }
 
     /// The members that may be given replicas.
-    pub fn staying_nodes(&self) -> Vec<NodeId> {
-        self.members_by_rank()
+    pub fn eligible_nodes(&self) -> Vec<NodeId> {
+        self.members_in_join_order()
             .into_iter()
             .filter(|member| !member.is_leaving)
             .map(|member| member.peer.id)
@@ -77,7 +77,10 @@ impl Catalog {
     }
 
     pub fn add_member(&mut self, peer: Peer) {
-        let last = self.members_by_rank().last().map(|member| member.rank);
+        let last = self
+            .members_in_join_order()
+            .last()
+            .map(|member| member.rank);
         let member = Member {
             rank: last.map_or(0, |last| last + 1),
             is_leaving: false,
@@ -87,7 +90,10 @@ impl Catalog {
     }
 
     pub fn removed_nodes(&self) -> Vec<NodeId> {
-        let keys = self.removed.iter().map(|([key], _)| key.to_string());
+        let keys = self
+            .removed_members
+            .iter()
+            .map(|([key], _)| key.to_string());
         keys.filter_map(|key| key.parse().ok()).collect()
     }
 
@@ -111,21 +117,21 @@ impl Catalog {
     /// as a voter or as a learner.
     pub fn placements(&self) -> BTreeMap<GroupId, Placement> {
         let voters: Vec<NodeId> = self
-            .staying_nodes()
+            .eligible_nodes()
             .into_iter()
             .take(CATALOG_VOTERS)
             .collect();
         let nodes = self.members.iter().map(|(_, member)| member.peer.id);
         let learners = nodes.filter(|id| !voters.contains(id)).collect();
         let catalog = Placement {
-            founders: Vec::new(),
+            initial_voters: Vec::new(),
             members: Members { voters, learners },
         };
 
         let vhosts = self.groups.iter().map(|(_, group)| {
             let placement = Placement {
-                founders: group.founders.clone(),
-                members: Members::voting(group.voters.clone()),
+                initial_voters: group.founders.clone(),
+                members: Members::from_voters(group.voters.clone()),
             };
             (GroupId(group.id), placement)
         });

@@ -29,7 +29,7 @@ pub struct Permission {
 }
 
 impl Permission {
-    pub fn everything() -> Self {
+    pub fn full_access() -> Self {
         Self {
             configure: Expression::new(".*"),
             write: Expression::new(".*"),
@@ -41,19 +41,21 @@ impl Permission {
     pub fn check(&self) -> Result<(), String> {
         [Right::Configure, Right::Write, Right::Read]
             .into_iter()
-            .try_for_each(|right| self.of(right).check(right.name()))
+            .try_for_each(|right| self.pattern_for(right).check(right.name()))
     }
 
     /// Whether it grants that right on a queue or exchange with that name.
     pub fn allows(&self, right: Right, name: &[u8]) -> bool {
-        self.of(right).is_match(name)
+        self.pattern_for(right).is_match(name)
     }
 
-    pub(crate) fn is_everything(&self) -> bool {
-        self.configure.is_everything() && self.write.is_everything() && self.read.is_everything()
+    pub(crate) fn is_full_access(&self) -> bool {
+        self.configure.matches_everything()
+            && self.write.matches_everything()
+            && self.read.matches_everything()
     }
 
-    pub(crate) fn of(&self, right: Right) -> &Expression {
+    pub(crate) fn pattern_for(&self, right: Right) -> &Expression {
         match right {
             Right::Configure => &self.configure,
             Right::Write => &self.write,
@@ -104,7 +106,7 @@ impl VirtualHost {
     /// The limits and defaults that the shard needs.
     pub fn options(&self) -> VirtualHostOptions {
         VirtualHostOptions {
-            queues_max: self.limits.of(Limits::QUEUES),
+            queues_max: self.limits.get(Limits::QUEUES),
             prefers_quorum: self.prefers_quorum,
             prefers_stream: self.prefers_stream,
         }
@@ -121,7 +123,7 @@ impl Limits {
     pub const QUEUES: &str = "max-queues";
 
     /// The value of a limit. A negative value means no limit.
-    pub fn of(&self, name: &str) -> Option<u64> {
+    pub fn get(&self, name: &str) -> Option<u64> {
         u64::try_from(*self.0.get(name)?).ok()
     }
 

@@ -44,7 +44,7 @@ impl Expression {
             ));
         }
         // Variables are not valid regular expressions, so each gets a placeholder value.
-        let filled = self.filled([Some(b"x"); 3]);
+        let filled = self.expand_variables([Some(b"x"); 3]);
         Pattern::new(filled.text.as_bytes())
             .map(drop)
             .map_err(|error| format!("{field}: invalid_regexp: {error}"))
@@ -70,12 +70,12 @@ impl Expression {
     }
 
     /// Whether it is one of the usual ways to say "everything".
-    pub(crate) fn is_everything(&self) -> bool {
+    pub(crate) fn matches_everything(&self) -> bool {
         matches!(self.text.as_str(), ".*" | "^.*" | "^")
     }
 
     /// Whether it is one of the usual ways to grant nothing.
-    pub(crate) fn is_nothing(&self) -> bool {
+    pub(crate) fn matches_nothing(&self) -> bool {
         matches!(self.text.as_str(), "" | "^$")
     }
 
@@ -88,7 +88,7 @@ impl Expression {
     /// Substitutes the user, virtual host and client identifier for their variables, as literals. A
     /// missing value matches nothing. Neither does a value with a wildcard, because a client could
     /// otherwise name itself `#` and subscribe to everything.
-    pub(crate) fn filled(&self, values: [Option<&[u8]>; 3]) -> Self {
+    pub(crate) fn expand_variables(&self, values: [Option<&[u8]>; 3]) -> Self {
         let mut text = self.text.clone();
         for (variable, value) in VARIABLES.into_iter().zip(values) {
             let literal = match value {

@@ -63,7 +63,7 @@ impl Catalog {
         component: &'a str,
     ) -> impl Iterator<Item = (&'a Name, &'a str)> {
         self.links
-            .under(vhost.as_bytes())
+            .iter_prefix(vhost.as_bytes())
             .filter(move |([_, kind, _], _)| kind.as_bytes() == component.as_bytes())
             .filter_map(|([.., name], state)| Some((name, state.creator.as_deref()?)))
     }
@@ -74,7 +74,7 @@ impl Catalog {
         self.users
             .changes()
             .map(|([user], _)| user)
-            .chain(self.retired.changes().map(|([user], _)| user))
+            .chain(self.deleted_default_users.changes().map(|([user], _)| user))
             .chain(self.permissions.changes().map(|([user, _], _)| user))
             .chain(topics.map(|([user, ..], _)| user))
             .collect()
@@ -82,10 +82,14 @@ impl Catalog {
 
     /// Whether users and permissions are unchanged between the two catalogs.
     pub fn has_same_rights(&self, other: &Self) -> bool {
-        self.users.is_same(&other.users)
-            && self.retired.is_same(&other.retired)
-            && self.vhosts.is_same(&other.vhosts)
-            && self.permissions.is_same(&other.permissions)
-            && self.topic_permissions.is_same(&other.topic_permissions)
+        self.users.is_same_version(&other.users)
+            && self
+                .deleted_default_users
+                .is_same_version(&other.deleted_default_users)
+            && self.vhosts.is_same_version(&other.vhosts)
+            && self.permissions.is_same_version(&other.permissions)
+            && self
+                .topic_permissions
+                .is_same_version(&other.topic_permissions)
     }
 }

@@ -38,30 +38,33 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
     }
 
     /// The entries whose keys start with the name `first`.
-    pub fn under<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = (&'a [Name; N], &'a T)> {
+    pub fn iter_prefix<'a>(
+        &'a self,
+        first: &'a [u8],
+    ) -> impl Iterator<Item = (&'a [Name; N], &'a T)> {
         // The smallest key that starts with `first` has empty names in its other positions.
         let start: [Name; N] =
-            std::array::from_fn(|index| Name::cut(if index == 0 { first } else { &[] }));
+            std::array::from_fn(|index| Name::truncated_from(if index == 0 { first } else { &[] }));
         self.entries
             .range(start..)
             .take_while(move |(key, _)| key.first().map(Name::as_bytes) == Some(first))
     }
 
     /// Whether neither has changed since one was cloned from the other.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_version(&self, other: &Self) -> bool {
         self.entries.ptr_eq(&other.entries)
     }
 
     /// The keys that start with `first` and were set or removed since `earlier`.
     pub fn changed_since<'a>(&'a self, earlier: &'a Self, first: &'a [u8]) -> Vec<&'a [Name; N]> {
         let mut keys = Vec::new();
-        if self.is_same(earlier) {
+        if self.is_same_version(earlier) {
             return keys;
         }
 
         // Walk both maps in key order. Old keys that sort before the current key were removed.
-        let mut old = earlier.under(first).peekable();
-        for (key, value) in self.under(first) {
+        let mut old = earlier.iter_prefix(first).peekable();
+        for (key, value) in self.iter_prefix(first) {
             // The two maps share an unchanged entry, so its address is the same.
             let is_unchanged = |old_value: &T| std::ptr::eq(old_value, value);
             while let Some((removed, _)) =
@@ -120,15 +123,18 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
     }
 
     /// Removes the entries whose keys start with the name `first`.
-    pub(crate) fn remove_under(&mut self, first: &[u8]) {
-        let keys: Vec<_> = self.under(first).map(|(key, _)| key.clone()).collect();
+    pub(crate) fn remove_prefix(&mut self, first: &[u8]) {
+        let keys: Vec<_> = self
+            .iter_prefix(first)
+            .map(|(key, _)| key.clone())
+            .collect();
         for key in keys {
             self.remove(key);
         }
     }
 
     /// The new entry, if adding it is the only change.
-    pub(crate) fn only_addition(&self) -> Option<(&[Name; N], &T)> {
+    pub(crate) fn single_addition(&self) -> Option<(&[Name; N], &T)> {
         let (key, value) = self.changes().next()?;
         (self.changed.len() == 1 && !self.has_replaced).then_some((key, value?))
     }
@@ -144,24 +150,24 @@ fn key_of<const N: usize>(names: [impl AsRef<[u8]>; N]) -> Option<[Name; N]> {
     let fits = names
         .iter()
         .all(|name| name.as_ref().len() <= Name::BYTES_MAX);
-    fits.then(|| names.map(|name| Name::cut(name.as_ref())))
+    fits.then(|| names.map(|name| Name::truncated_from(name.as_ref())))
 }
 
 /// The journal's view of a section, independent of its entry type.
-pub(crate) trait Stored {
+pub(crate) trait StoredSection {
     /// Sets an entry from its JSON encoding, or removes it if `value` is `None`.
     fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String>;
 
     /// Counts every entry as changed.
-    fn touch_all(&mut self);
+    fn mark_all_changed(&mut self);
 
-    fn forget_changes(&mut self);
+    fn clear_changes(&mut self);
     fn change_count(&self) -> usize;
 
     fn take_changes(&mut self, section: &Name) -> Vec<Fact>;
 }
 
-impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Section<N, T> {
+impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> StoredSection for Section<N, T> {
     fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String> {
         let key = <&[Name; N]>::try_from(key).map_err(|_| "a catalog key has the wrong length")?;
         self.changed.insert(key.clone());
@@ -179,11 +185,11 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
         Ok(())
     }
 
-    fn touch_all(&mut self) {
+    fn mark_all_changed(&mut self) {
         self.changed.extend(self.entries.keys().cloned());
     }
 
-    fn forget_changes(&mut self) {
+    fn clear_changes(&mut self) {
         self.changed.clear();
         self.has_replaced = false;
     }
@@ -203,7 +209,7 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
                 value: value.map(|value| serde_json::to_vec(value).unwrap_or_default().into()),
             })
             .collect();
-        self.forget_changes();
+        self.clear_changes();
         facts
     }
 }

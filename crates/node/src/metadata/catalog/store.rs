@@ -13,31 +13,31 @@ use super::Catalog;
 
 /// The catalog of a node. Nothing is written until something is changed.
 #[derive(Default)]
-pub struct Store {
+pub struct CatalogStore {
     /// The committed catalog, which readers see.
-    pub(crate) in_force: Mutex<Arc<Catalog>>,
+    pub(crate) committed: Mutex<Arc<Catalog>>,
     /// The catalog as of the last appended record, which may not be on disk yet.
     pub(crate) appended: Mutex<Arc<Catalog>>,
     /// The lock that is held during a change.
-    pub(crate) turn: Mutex<()>,
+    pub(crate) change_lock: Mutex<()>,
     /// The size of the last checkpoint and the records since, in bytes.
     pub(crate) bytes: AtomicU64,
     /// What a running import will add to the checkpoints.
     pub import_bytes: AtomicU64,
 }
 
-impl Store {
+impl CatalogStore {
     pub fn read(&self) -> Arc<Catalog> {
-        Arc::clone(&self.in_force.lock())
+        Arc::clone(&self.committed.lock())
     }
 
     /// Installs the recovered catalog at startup.
-    pub(crate) fn recovered(&self, catalog: Catalog) {
+    pub(crate) fn install_recovered(&self, catalog: Catalog) {
         self.encode_and_measure(&catalog);
         // The checkpoint was encoded only to record its size.
         let catalog = Arc::new(catalog);
         *self.appended.lock() = Arc::clone(&catalog);
-        *self.in_force.lock() = catalog;
+        *self.committed.lock() = catalog;
     }
 
     /// In a cluster, installs the catalog that results from these committed facts.
@@ -49,12 +49,12 @@ impl Store {
         }
         self.bytes.fetch_add(record.len() as u64, Ordering::Relaxed);
         let mut catalog = changed.clone();
-        catalog.forget_changes();
-        *self.in_force.lock() = Arc::new(catalog);
+        catalog.clear_changes();
+        *self.committed.lock() = Arc::new(catalog);
     }
 
     /// Recomputes the size of the catalog's checkpoint.
-    pub(crate) fn measure(&self) {
+    pub(crate) fn recompute_size(&self) {
         self.encode_and_measure(&self.read());
     }
 

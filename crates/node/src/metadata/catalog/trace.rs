@@ -41,7 +41,7 @@ impl MessageTrace {
     pub(crate) fn to_core(&self) -> Trace {
         Trace {
             kind: self.kind,
-            name: Name::cut(self.name.as_bytes()),
+            name: Name::truncated_from(self.name.as_bytes()),
             started_at: self.started_at,
             ends_at: self.ends_at,
             traced: 0,

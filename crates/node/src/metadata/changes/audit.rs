@@ -65,7 +65,7 @@ fn report_users(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
     }
 
     // The built-in `guest` has no entry in `users`, so only `retired` shows its deletion.
-    for ([name], _) in changed.retired.changes() {
+    for ([name], _) in changed.deleted_default_users.changes() {
         if before.users.get([name]).is_none() {
             report("user.deleted", &[("name", name)]);
         }

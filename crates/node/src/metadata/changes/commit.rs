@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::grant::Grant;
+use super::grant::ClusterLock;
 use crate::auth::sessions::review;
 use crate::cluster::state::Cluster;
 use crate::feature_level;
@@ -26,14 +26,14 @@ pub struct CatalogLock<'a> {
     node: &'a Node,
     actor: Actor,
     /// In a cluster, the cluster-wide lock, or the reason why this node did not get it.
-    grant: Option<RefCell<Result<Grant, ChangeError>>>,
+    grant: Option<RefCell<Result<ClusterLock, ChangeError>>>,
     _held: MutexGuard<'a, ()>,
 }
 
 impl<'a> CatalogLock<'a> {
     /// Waits until no other change is in progress. Blocks the thread.
-    pub fn take(node: &'a Node, actor: impl Into<Actor>) -> Self {
-        let held = node.catalog.turn.lock();
+    pub fn acquire(node: &'a Node, actor: impl Into<Actor>) -> Self {
+        let held = node.catalog.change_lock.lock();
         let grant = node
             .cluster
             .as_ref()
@@ -62,7 +62,7 @@ impl<'a> CatalogLock<'a> {
         // The future takes the grant, and returns it only if the commit succeeds.
         let mut grant = slot.replace(Err(ChangeError::Stopping))?;
         // The future must own the node, so it gets an `Arc` from the node's weak self-reference.
-        let node = self.node.this.upgrade();
+        let node = self.node.weak_self.upgrade();
         let commit = async move {
             let node = node.ok_or(ChangeError::Stopping)?;
             let cluster = node.cluster.as_ref().ok_or(ChangeError::Stopping)?;
@@ -80,14 +80,14 @@ impl<'a> CatalogLock<'a> {
         CatalogDraft {
             catalog: Catalog::clone(&node.catalog.read()),
             settings: &node.settings,
-            table: node.users.table(),
+            configured_users: node.users.table(),
             vhosts: node.vhost_names().into_iter().collect(),
         }
     }
 
     /// Checks for disk space. A small change may use the reserve, so that on a full disk an
     /// operator can still lock out a publisher or delete a virtual host.
-    pub(crate) fn check_room(&self, bytes: u64) -> Result<(), ChangeError> {
+    pub(crate) fn check_disk_space(&self, bytes: u64) -> Result<(), ChangeError> {
         let journal = &self.node.journal;
         if *self.node.stopping.borrow() {
             return Err(ChangeError::Stopping);
@@ -100,14 +100,14 @@ impl<'a> CatalogLock<'a> {
         let has_room = journal.make_room(bytes)
             || (bytes <= SMALL_BYTES && journal.has_reserve(RESERVE_BYTES_MIN));
         if !has_room {
-            return Err(ChangeError::NoRoom);
+            return Err(ChangeError::DiskFull);
         }
         Ok(())
     }
 
     /// Adds an audit record to a change. On a full disk, the record is left out if the draft has no
     /// other changes.
-    pub fn record(&self, draft: &mut CatalogDraft<'_>, record: Record) {
+    pub fn add_audit_record(&self, draft: &mut CatalogDraft<'_>, record: Record) {
         let node = self.node;
         if node.is_auditing() && (draft.change_count() > 0 || node.journal.make_room(SMALL_BYTES)) {
             draft.catalog.audit.append(record);
@@ -123,7 +123,7 @@ impl<'a> CatalogLock<'a> {
         self.check_granted()?;
         if let Some(cluster) = &node.cluster {
             draft.place_groups(&cluster.view());
-            draft.number_deleted_users(node.clock.now_ms());
+            draft.assign_deletion_number(node.clock.now_ms());
         }
 
         let before = node.catalog.read();
@@ -149,7 +149,7 @@ impl<'a> CatalogLock<'a> {
         let new_vhosts = draft.vhosts.len().saturating_sub(node.vhost_names().len());
         let needed_bytes =
             record.len().saturating_sub(uncounted_audit_bytes) + new_vhosts * NEW_VHOST_BYTES;
-        self.check_room(needed_bytes as u64)?;
+        self.check_disk_space(needed_bytes as u64)?;
 
         match &node.cluster {
             Some(cluster) => self.replicate(cluster, record)?,
@@ -173,7 +173,7 @@ impl<'a> CatalogLock<'a> {
             .journal
             .make_room_for_record(ShardId::CATALOG, record.len() as u64)
         {
-            return Err(ChangeError::NoRoom);
+            return Err(ChangeError::DiskFull);
         }
 
         // End the sessions first, so that a crash cannot leave them to a new user of the same name.
@@ -189,25 +189,25 @@ impl<'a> CatalogLock<'a> {
             .fetch_add(record.len() as u64, Ordering::Relaxed);
         node.log.sync_journal(ShardId::CATALOG);
         review::before_change(node, changed);
-        *store.in_force.lock() = catalog;
-        take_effect(node, changed);
+        *store.committed.lock() = catalog;
+        apply_committed_change(node, changed);
         Ok(())
     }
 }
 
 /// Waits for the cluster-wide lock. Blocks the thread.
-fn take_grant(node: &Node, cluster: &Cluster) -> Result<Grant, ChangeError> {
-    let node = node.this.upgrade();
+fn take_grant(node: &Node, cluster: &Cluster) -> Result<ClusterLock, ChangeError> {
+    let node = node.weak_self.upgrade();
     let take = async move {
         let node = node.ok_or(ChangeError::Stopping)?;
         let cluster = node.cluster.as_ref().ok_or(ChangeError::Stopping)?;
-        Grant::take(&node, cluster).await
+        ClusterLock::acquire(&node, cluster).await
     };
     cluster.block_on(take).unwrap_or(Err(ChangeError::Stopping))
 }
 
 /// Applies a committed change to this node's shards and connections.
-pub(crate) fn take_effect(node: &Node, changed: &Catalog) {
+pub(crate) fn apply_committed_change(node: &Node, changed: &Catalog) {
     end_sessions_of_deleted(node, changed);
     notify_affected(node, changed);
     crate::auth::owners::after_change(node, changed);
@@ -231,7 +231,7 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
         };
         if has_any {
             // If this fails, the next leader ends them.
-            let _ = node.log.sync_blocking(&shard.marks);
+            let _ = node.log.sync_blocking(&shard.commit_progress);
         }
     }
 }

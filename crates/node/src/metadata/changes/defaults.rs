@@ -73,9 +73,9 @@ impl CatalogDraft<'_> {
             if !matches(&user.vhost_pattern) {
                 continue;
             }
-            if self.directory().account(name.as_bytes()).is_none() {
+            if self.user_directory().account(name.as_bytes()).is_none() {
                 // The settings can rule out a user, as they do for a disabled `guest`.
-                if self.check_changeable(name).is_err() {
+                if self.check_user_modifiable(name).is_err() {
                     continue;
                 }
                 let password = user.password.as_deref().map(Secret::new);
@@ -112,18 +112,18 @@ pub fn check_defaults(settings: &Settings) -> Result<(), String> {
     }
     for (name, user) in &settings.default_users {
         let key = format!("default_users.{name}");
-        super::draft::name_of(&key, name)?;
+        super::draft::parse_name(&key, name)?;
         super::check_new_name("default_users", name)?;
         compile(&key, &user.vhost_pattern)?;
         permission_of(user)
             .check()
             .map_err(|error| format!("{key}.{error}"))?;
     }
-    first_policies(settings).map(drop)
+    default_operator_policies(settings).map(drop)
 }
 
 /// The operator policies of `default_policies`, each with its pattern for virtual hosts.
-pub(crate) fn first_policies(
+pub(crate) fn default_operator_policies(
     settings: &Settings,
 ) -> Result<Vec<(Pattern, PolicyDefinition)>, String> {
     settings

@@ -9,7 +9,7 @@ use menzil_model::Name;
 use serde_json::Value;
 
 use super::CatalogLock;
-use crate::auth::users::{Directory, UserTable};
+use crate::auth::users::{UserDirectory, UserTable};
 use crate::driver::Node;
 use crate::metadata::catalog::audit::Actor;
 use crate::metadata::catalog::{CLUSTER_NAME, Catalog};
@@ -19,15 +19,15 @@ use crate::metadata::catalog::{CLUSTER_NAME, Catalog};
 pub enum ChangeError {
     /// The input is invalid; the text names the field and the fix.
     Invalid(String),
-    NoUser(String),
+    UserNotFound(String),
     UserExists(String),
-    NoVirtualHost(String),
+    VirtualHostNotFound(String),
     /// The object to remove does not exist.
-    Absent,
+    NotFound,
     /// That virtual host may not be deleted.
     Protected(String),
     /// The disk is full.
-    NoRoom,
+    DiskFull,
     Stopping,
     /// The cluster cannot make the change now, for that reason.
     Unavailable(String),
@@ -37,17 +37,17 @@ impl fmt::Display for ChangeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Invalid(reason) | Self::Unavailable(reason) => f.write_str(reason),
-            Self::NoUser(name) => write!(f, "there is no user {name:?}"),
+            Self::UserNotFound(name) => write!(f, "there is no user {name:?}"),
             Self::UserExists(name) => write!(f, "the user {name:?} already exists"),
-            Self::NoVirtualHost(name) => {
-                f.write_str(&crate::metadata::changes::unknown_vhost(name))
+            Self::VirtualHostNotFound(name) => {
+                f.write_str(&crate::metadata::changes::unknown_vhost_text(name))
             }
-            Self::Absent => f.write_str("the object does not exist"),
+            Self::NotFound => f.write_str("the object does not exist"),
             Self::Protected(name) => write!(
                 f,
                 "Refusing to delete virtual host '{name}' because it is protected from deletion"
             ),
-            Self::NoRoom => f.write_str("the disk is full: free some space"),
+            Self::DiskFull => f.write_str("the disk is full: free some space"),
             Self::Stopping => f.write_str("the server is shutting down"),
         }
     }
@@ -61,12 +61,12 @@ impl From<String> for ChangeError {
 
 /// Changes the catalog on behalf of the user `actor`. Blocks the thread until the change is on disk
 /// and in effect.
-pub fn change<T>(
+pub fn change_catalog<T>(
     node: &Node,
     actor: impl Into<Actor>,
     work: impl FnOnce(&mut CatalogDraft<'_>) -> Result<T, ChangeError>,
 ) -> Result<T, ChangeError> {
-    let lock = CatalogLock::take(node, actor);
+    let lock = CatalogLock::acquire(node, actor);
     lock.check_granted()?;
     let mut draft = lock.draft();
     let result = work(&mut draft)?;
@@ -79,15 +79,15 @@ pub struct CatalogDraft<'a> {
     pub catalog: Catalog,
     pub settings: &'a Settings,
     /// The users that the settings define.
-    pub table: Arc<UserTable>,
+    pub configured_users: Arc<UserTable>,
     /// The virtual hosts that will exist after the change.
     pub vhosts: BTreeSet<Name>,
 }
 
 impl CatalogDraft<'_> {
-    pub fn directory(&self) -> Directory<'_> {
-        Directory {
-            table: &self.table,
+    pub fn user_directory(&self) -> UserDirectory<'_> {
+        UserDirectory {
+            table: &self.configured_users,
             catalog: &self.catalog,
         }
     }
@@ -106,12 +106,12 @@ impl CatalogDraft<'_> {
         super::parameters::check_depth(&value)?;
         if name == CLUSTER_NAME {
             // The name is sent in a handshake frame, so its length is limited.
-            name_of(CLUSTER_NAME, value.as_str().unwrap_or_default())?;
+            parse_name(CLUSTER_NAME, value.as_str().unwrap_or_default())?;
         }
         Ok(self
             .catalog
             .global_parameters
-            .set([name_of("name", name)?], value))
+            .set([parse_name("name", name)?], value))
     }
 }
 
@@ -125,7 +125,7 @@ pub fn check_new_name(field: &str, name: &str) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn name_of(field: &str, text: &str) -> Result<Name, String> {
+pub(super) fn parse_name(field: &str, text: &str) -> Result<Name, String> {
     Name::new(text.as_bytes())
         .filter(|name| !name.is_empty())
         .ok_or_else(|| format!("{field}: it must be a string of 1 to 255 bytes"))

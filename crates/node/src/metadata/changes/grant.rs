@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::ChangeError;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
-use crate::storage::commit_log::CommitMarks;
+use crate::storage::commit_log::ShardCommitProgress;
 
 const LOCK_SERVICE: &str = "catalog-turn";
 const APPLIED_SERVICE: &str = "catalog-applied";
@@ -37,7 +37,7 @@ const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The lock, held either by the leader itself or through a connection to the leader.
-pub(super) enum Grant {
+pub(super) enum ClusterLock {
     Local {
         leadership: Arc<Leadership>,
         _guard: OwnedMutexGuard<()>,
@@ -71,7 +71,7 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 /// Takes the lock for another node, and commits that node's records until the connection or the
 /// leadership ends. It always returns `None`; the return type only permits `?`.
 async fn hold_lock_for_peer(node: &Node, cluster: &Cluster, mut stream: PeerStream) -> Option<()> {
-    let (mut grant, mut index) = Grant::take_as_leader(node, cluster).await?;
+    let (mut grant, mut index) = ClusterLock::take_as_leader(node, cluster).await?;
     loop {
         write_frame(&mut stream, &index.to_be_bytes()).await.ok()?;
         let record = read_frame(&mut stream, RECORD_BYTES_MAX).await.ok()?;
@@ -79,9 +79,9 @@ async fn hold_lock_for_peer(node: &Node, cluster: &Cluster, mut stream: PeerStre
     }
 }
 
-impl Grant {
+impl ClusterLock {
     /// Completes once this node has the lock and the current catalog.
-    pub(super) async fn take(node: &Node, cluster: &Cluster) -> Result<Self, ChangeError> {
+    pub(super) async fn acquire(node: &Node, cluster: &Cluster) -> Result<Self, ChangeError> {
         let deadline = tokio::time::Instant::now() + ELECTION_TIMEOUT;
         loop {
             let leader = cluster
@@ -106,7 +106,7 @@ impl Grant {
     /// Takes the lock from the leader. Also returns the index up to which the catalog must be
     /// applied. Returns `None` if the leader is unreachable or no longer leads.
     async fn take_from(node: &Node, cluster: &Cluster, leader: NodeId) -> Option<(Self, u64)> {
-        if leader == cluster.me() {
+        if leader == cluster.local_id() {
             return Self::take_as_leader(node, cluster).await;
         }
         let mut stream = cluster.peers.open(leader, LOCK_SERVICE).await.ok()?;
@@ -115,13 +115,13 @@ impl Grant {
     }
 
     async fn take_as_leader(node: &Node, cluster: &Cluster) -> Option<(Self, u64)> {
-        let guard = Arc::clone(&cluster.catalog_turn).lock_owned().await;
+        let guard = Arc::clone(&cluster.catalog_lock).lock_owned().await;
         let leadership = cluster.leadership(GroupId::CATALOG)?;
         // Committing an empty entry proves that this node still leads, and that all earlier changes
         // are committed.
-        let index = leadership.sync();
-        let marks = CommitMarks::Leader(Arc::clone(&leadership));
-        node.log.committed(&marks, index).await.ok()?;
+        let index = leadership.request_entry();
+        let marks = ShardCommitProgress::Leader(Arc::clone(&leadership));
+        node.log.wait_for_commit(&marks, index).await.ok()?;
         let grant = Self::Local {
             leadership,
             _guard: guard,
@@ -146,9 +146,9 @@ impl Grant {
         let mut others = JoinSet::new();
         for other in cluster
             .view()
-            .alive
+            .live_nodes
             .iter()
-            .filter(|id| **id != cluster.me())
+            .filter(|id| **id != cluster.local_id())
         {
             let peers = Arc::clone(&cluster.peers);
             let other = *other;
@@ -165,9 +165,9 @@ impl Grant {
     async fn propose(&mut self, node: &Node, cluster: &Cluster, record: &[u8]) -> Option<u64> {
         match self {
             Self::Local { leadership, .. } => {
-                let index = leadership.propose().append_encoded(record);
-                let marks = CommitMarks::Leader(Arc::clone(leadership));
-                node.log.committed(&marks, index).await.ok()?;
+                let index = leadership.begin_proposal().append_encoded(record);
+                let marks = ShardCommitProgress::Leader(Arc::clone(leadership));
+                node.log.wait_for_commit(&marks, index).await.ok()?;
                 Some(index)
             }
             Self::Remote(leader, stream) => {
@@ -194,7 +194,7 @@ async fn wait_until_applied(cluster: &Cluster, index: u64) -> Result<(), ChangeE
     )
     .await
     .map(drop)
-    .map_err(|_| unavailable(crate::cluster::state::Unavailable::CatchingUp))
+    .map_err(|_| unavailable(crate::cluster::state::UnavailableReason::CatchingUp))
 }
 
 fn unavailable(reason: impl std::fmt::Display) -> ChangeError {

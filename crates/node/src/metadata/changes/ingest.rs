@@ -15,14 +15,14 @@ impl CatalogDraft<'_> {
         mut rule: IngestRule,
         creator: Option<String>,
     ) -> Result<bool, ChangeError> {
-        let vhost = self.vhost(&rule.vhost.take().unwrap_or_default())?;
+        let vhost = self.vhost_name(&rule.vhost.take().unwrap_or_default())?;
         rule.check()?;
         // Exported definitions include the rules of the settings. Importing those changes nothing.
         if ingest_rules::configured(self.settings, &vhost).contains(&rule) {
             return Ok(false);
         }
         self.check_not_configured(&vhost, rule.name())?;
-        if rule.describes_readings() && !ingest_rules::supports_readings(&self.catalog) {
+        if rule.has_sensor_options() && !ingest_rules::supports_sensor_readings(&self.catalog) {
             return Err(ChangeError::from(format!(
                 "ingest rule {:?} has fields that release 0.2.0 cannot read: upgrade and start all \
                  nodes of the cluster first",
@@ -37,16 +37,18 @@ impl CatalogDraft<'_> {
             ],
             creator,
         );
-        let key = [vhost, Name::cut(rule.name().as_bytes())];
+        let key = [vhost, Name::truncated_from(rule.name().as_bytes())];
         Ok(self.catalog.ingest_rules.set(key, rule))
     }
 
     /// Checks the rules of a virtual host together.
     pub fn check_ingest_rules(&self, vhost: &str) -> Result<(), ChangeError> {
-        let vhost = self.vhost(vhost)?;
+        let vhost = self.vhost_name(vhost)?;
         let configured = ingest_rules::configured(self.settings, &vhost);
         let stored = ingest_rules::stored(&self.catalog, &vhost, &configured);
-        Ok(IngestRule::check_together(configured.iter().chain(stored))?)
+        Ok(IngestRule::check_vhost_rules(
+            configured.iter().chain(stored),
+        )?)
     }
 
     /// Checks one rule against the others of its virtual host. It can replace
@@ -55,22 +57,22 @@ impl CatalogDraft<'_> {
         let Some(rule) = self.catalog.ingest_rules.get([vhost, name]) else {
             return Ok(());
         };
-        let vhost = self.vhost(vhost)?;
+        let vhost = self.vhost_name(vhost)?;
         let configured = ingest_rules::configured(self.settings, &vhost);
         let rules =
             configured
                 .iter()
                 .chain(ingest_rules::stored(&self.catalog, &vhost, &configured));
-        Ok(rule.check_beside(rules.filter(|other| other.name() != name))?)
+        Ok(rule.check_against_others(rules.filter(|other| other.name() != name))?)
     }
 
     /// Deletes a rule. Its collection and documents are kept.
     pub fn delete_ingest_rule(&mut self, vhost: &str, name: &str) -> Result<(), ChangeError> {
-        self.check_not_configured(&self.vhost(vhost)?, name)?;
+        self.check_not_configured(&self.vhost_name(vhost)?, name)?;
         self.set_creator([vhost, INGEST_RULE, name], None);
         let was_there = self.catalog.ingest_rules.remove([vhost, name]);
         if !was_there {
-            return Err(ChangeError::Absent);
+            return Err(ChangeError::NotFound);
         }
         Ok(())
     }

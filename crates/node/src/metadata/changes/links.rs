@@ -29,7 +29,7 @@ impl CatalogDraft<'_> {
             is_paused,
             has_run: !is_paused || old.is_some_and(|old| old.has_run),
         };
-        let key = key.map(|part| Name::cut(part.as_bytes()));
+        let key = key.map(|part| Name::truncated_from(part.as_bytes()));
         self.catalog.links.set(key, state);
         Ok(is_new)
     }
@@ -47,7 +47,7 @@ impl CatalogDraft<'_> {
             .parameters
             .get(key)
             .cloned()
-            .ok_or(ChangeError::Absent)?;
+            .ok_or(ChangeError::NotFound)?;
         let creator = match self.catalog.links.get(key) {
             Some(state) if state.has_run || state.creator.is_some() => state.creator.clone(),
             _ => user,
@@ -70,7 +70,7 @@ impl CatalogDraft<'_> {
             is_paused: is_paused.unwrap_or_else(|| old.is_some_and(|old| old.is_paused)),
             has_run: true,
         };
-        let key = key.map(|part| Name::cut(part.as_bytes()));
+        let key = key.map(|part| Name::truncated_from(part.as_bytes()));
         self.catalog.links.set(key, state);
         Ok(())
     }
@@ -90,7 +90,7 @@ impl CatalogDraft<'_> {
         };
         self.catalog
             .links
-            .set(key.map(|part| Name::cut(part.as_ref())), state);
+            .set(key.map(|part| Name::truncated_from(part.as_ref())), state);
     }
 
     /// Removes a parameter with the state of its link. Returns whether the parameter existed.
@@ -127,7 +127,7 @@ mod tests {
         let mut draft = CatalogDraft {
             catalog: Catalog::default(),
             settings: &settings,
-            table: Users::new(&settings).unwrap().table(),
+            configured_users: Users::new(&settings).unwrap().table(),
             vhosts: [Name::from("/")].into(),
         };
         for (component, is_paused) in [(SHOVEL, true), (UPSTREAM, true), (UPSTREAM_SET, false)] {

@@ -12,7 +12,7 @@ use menzil_cluster::NodeId;
 
 use super::CatalogDraft;
 use crate::cluster::state::View;
-use crate::metadata::catalog::cluster::{Group, VHOST_VOTERS};
+use crate::metadata::catalog::cluster::{Group, VHOST_VOTERS_MAX};
 
 /// For each node that may get replicas, the numbers of groups that it leads and votes in.
 struct Load<'a> {
@@ -25,12 +25,12 @@ impl CatalogDraft<'_> {
     /// Replaces the voters that are leaving, adds missing voters, and creates a group for each new
     /// virtual host.
     pub(crate) fn place_groups(&mut self, view: &View) {
-        let nodes = self.catalog.staying_nodes();
+        let nodes = self.catalog.eligible_nodes();
         let mut load = Load::new(view, &nodes);
         let mut misplaced: BTreeMap<_, Group> = BTreeMap::new();
         for ([name], group) in self.catalog.groups.iter() {
             load.count(group);
-            let is_complete = group.voters.len() >= nodes.len().min(VHOST_VOTERS);
+            let is_complete = group.voters.len() >= nodes.len().min(VHOST_VOTERS_MAX);
             if !is_complete || !group.voters.iter().all(|id| nodes.contains(id)) {
                 misplaced.insert(name.clone(), group.clone());
             }
@@ -97,7 +97,7 @@ impl<'a> Load<'a> {
     }
 
     fn add_voters(&mut self, voters: &mut Vec<NodeId>) {
-        while voters.len() < VHOST_VOTERS
+        while voters.len() < VHOST_VOTERS_MAX
             && let Some(node) = assign_least_loaded(&mut self.replicas, self.view, voters)
         {
             voters.push(node);
@@ -113,7 +113,12 @@ fn assign_least_loaded(
     except: &[NodeId],
 ) -> Option<NodeId> {
     let others = counts.iter_mut().filter(|(id, _)| !except.contains(id));
-    let rank = |id| (!view.alive.contains(id), view.alarmed.contains(id));
+    let rank = |id| {
+        (
+            !view.live_nodes.contains(id),
+            view.nodes_with_alarm.contains(id),
+        )
+    };
     let (node, count) = others.min_by_key(|(id, count)| (rank(*id), **count))?;
     *count += 1;
     Some(*node)

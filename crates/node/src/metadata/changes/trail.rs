@@ -48,7 +48,7 @@ pub(super) fn record_changes(
     let omitted = count - records.len() as u64;
     // One summary, without a virtual host or an object, stands for the omitted records.
     if omitted > 0
-        && let Some(mut summary) = actor.record("audit.omitted", None, b"")
+        && let Some(mut summary) = actor.new_record("audit.omitted", None, b"")
     {
         summary.add_detail("changes", omitted);
         records.push(summary);
@@ -107,7 +107,7 @@ fn record_of(actor: &Actor, action: &str, fields: &[Field<'_>]) -> Option<Record
     let object = text("name").or_else(|| text("user"))?;
     let vhost = text("vhost").or_else(|| action.starts_with("vhost.").then(|| object.clone()));
     let vhost = vhost.as_deref().map(str::as_bytes);
-    let mut record = actor.record(action, vhost, object.as_bytes())?;
+    let mut record = actor.new_record(action, vhost, object.as_bytes())?;
     for (name, value) in fields {
         if !["name", "user", "vhost"].contains(name) {
             record.add_detail(name, value.text());

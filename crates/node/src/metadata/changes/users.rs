@@ -7,7 +7,7 @@ use menzil_base::password::StoredPassword;
 use menzil_core::Pattern;
 use menzil_model::Name;
 
-use super::draft::{check_new_name, name_of};
+use super::draft::{check_new_name, parse_name};
 use super::{CatalogDraft, ChangeError};
 use crate::auth::users::GUEST;
 use crate::metadata::catalog::{Limits, Permission, TopicPermission, User};
@@ -24,14 +24,14 @@ impl CatalogDraft<'_> {
         password: StoredPassword,
         tags: Vec<String>,
     ) -> Result<bool, ChangeError> {
-        let user = name_of("name", name)?;
-        let before = self.directory().account(name.as_bytes());
+        let user = parse_name("name", name)?;
+        let before = self.user_directory().account(name.as_bytes());
         if before.is_some_and(|before| before.password() == password && before.tags() == tags) {
             return Ok(false);
         }
 
         let is_new = before.is_none();
-        self.check_changeable(name)?;
+        self.check_user_modifiable(name)?;
         if is_new {
             check_new_name("name", name)?;
             // Clear entries left by a user of the same name who was removed from the settings.
@@ -74,18 +74,18 @@ impl CatalogDraft<'_> {
     /// Deletes a user with their permissions and limits. The user's connections are closed.
     pub fn delete_user(&mut self, name: &str) -> Result<(), ChangeError> {
         let user = self.user(name)?;
-        self.check_changeable(name)?;
+        self.check_user_modifiable(name)?;
         self.forget_user(name);
         // Without this entry, the name would get its implicit permissions back.
         if name == GUEST || self.settings.is_mqtt_anonymous_user(name.as_bytes()) {
-            self.catalog.retired.set([user], ());
+            self.catalog.deleted_default_users.set([user], ());
         }
         Ok(())
     }
 
     /// Gives this change's deletions a number above all earlier ones. The number is at least the
     /// current time, so that it also grows after a forced recovery from an older catalog.
-    pub(super) fn number_deleted_users(&mut self, now_ms: u64) {
+    pub(super) fn assign_deletion_number(&mut self, now_ms: u64) {
         let users: Vec<Name> = self
             .catalog
             .users_being_deleted()
@@ -113,8 +113,8 @@ impl CatalogDraft<'_> {
     }
 
     /// Fails if the settings define the user, who then cannot be changed in the catalog.
-    pub fn check_changeable(&self, name: &str) -> Result<(), String> {
-        if self.table.decides(name.as_bytes()) {
+    pub fn check_user_modifiable(&self, name: &str) -> Result<(), String> {
+        if self.configured_users.overrides_catalog(name.as_bytes()) {
             return Err(format!(
                 "name: the user {name:?} is defined in the settings: change it there, or use \
                  another name"
@@ -126,8 +126,10 @@ impl CatalogDraft<'_> {
     fn forget_user(&mut self, name: &str) {
         self.catalog.users.remove([name]);
         self.catalog.user_limits.remove([name]);
-        self.catalog.permissions.remove_under(name.as_bytes());
-        self.catalog.topic_permissions.remove_under(name.as_bytes());
+        self.catalog.permissions.remove_prefix(name.as_bytes());
+        self.catalog
+            .topic_permissions
+            .remove_prefix(name.as_bytes());
     }
 
     /// Sets a user's permissions in a virtual host. Returns true if the user had none there.
@@ -137,10 +139,10 @@ impl CatalogDraft<'_> {
         vhost: &str,
         permission: Permission,
     ) -> Result<bool, ChangeError> {
-        let key = [self.user(user)?, self.vhost(vhost)?];
+        let key = [self.user(user)?, self.vhost_name(vhost)?];
         permission.check()?;
         let before = self
-            .directory()
+            .user_directory()
             .permission(user.as_bytes(), vhost.as_bytes());
         let is_new = before.is_none();
         if before != Some(&permission) {
@@ -150,15 +152,15 @@ impl CatalogDraft<'_> {
     }
 
     pub fn clear_permission(&mut self, user: &str, vhost: &str) -> Result<(), ChangeError> {
-        let key = [self.user(user)?, self.vhost(vhost)?];
+        let key = [self.user(user)?, self.vhost_name(vhost)?];
         let has_permission = |draft: &Self| {
             draft
-                .directory()
+                .user_directory()
                 .permission(user.as_bytes(), vhost.as_bytes())
                 .is_some()
         };
         if !has_permission(self) {
-            return Err(ChangeError::Absent);
+            return Err(ChangeError::NotFound);
         }
         self.catalog.permissions.remove([user, vhost]);
         // An implicit permission remains, unless an empty entry revokes it.
@@ -178,9 +180,9 @@ impl CatalogDraft<'_> {
         let exchange = if exchange.is_empty() {
             Name::empty()
         } else {
-            name_of("exchange", exchange)?
+            parse_name("exchange", exchange)?
         };
-        let key = [self.user(user)?, self.vhost(vhost)?, exchange];
+        let key = [self.user(user)?, self.vhost_name(vhost)?, exchange];
         permission.write.check("write")?;
         permission.read.check("read")?;
         Ok(self.catalog.topic_permissions.set(key, permission))
@@ -210,9 +212,9 @@ impl CatalogDraft<'_> {
 
     /// Converts the name of a user to a `Name`. Fails if there is no such user.
     fn user(&self, name: &str) -> Result<Name, ChangeError> {
-        match self.directory().account(name.as_bytes()) {
-            Some(_) => Ok(Name::cut(name.as_bytes())),
-            None => Err(ChangeError::NoUser(name.to_owned())),
+        match self.user_directory().account(name.as_bytes()) {
+            Some(_) => Ok(Name::truncated_from(name.as_bytes())),
+            None => Err(ChangeError::UserNotFound(name.to_owned())),
         }
     }
 }

@@ -3,14 +3,14 @@
 //! Invariant: deletion removes the contents first, so a crash never leaves messages without the
 //! permissions that protected them.
 
-use menzil_base::config::pairs;
+use menzil_base::config::name_value_pairs;
 use menzil_core::Shard;
 use menzil_model::Name;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::CatalogLock;
-use super::draft::{check_new_name, name_of};
+use super::draft::{check_new_name, parse_name};
 use super::{CatalogDraft, ChangeError};
 use crate::driver::Node;
 use crate::metadata::catalog::audit::Actor;
@@ -32,7 +32,7 @@ pub struct Description {
 impl CatalogDraft<'_> {
     /// Creates a virtual host unless it exists. Returns true if it was created.
     pub fn add_vhost(&mut self, text: &str) -> Result<bool, ChangeError> {
-        let name = name_of("name", text)?;
+        let name = parse_name("name", text)?;
         if !self.vhosts.insert(name.clone()) {
             return Ok(false);
         }
@@ -56,7 +56,11 @@ impl CatalogDraft<'_> {
         Ok(true)
     }
 
-    pub fn describe_vhost(&mut self, name: &str, update: &Description) -> Result<(), ChangeError> {
+    pub fn update_vhost_metadata(
+        &mut self,
+        name: &str,
+        update: &Description,
+    ) -> Result<(), ChangeError> {
         if let Some(kind) = &update.default_queue_type {
             self.set_default_queue_type(name, kind)?;
         }
@@ -79,7 +83,7 @@ impl CatalogDraft<'_> {
         name: &str,
         change: impl FnOnce(&mut VirtualHost),
     ) -> Result<(), ChangeError> {
-        let key = [self.vhost(name)?];
+        let key = [self.vhost_name(name)?];
         let before = self.catalog.vhost(name.as_bytes());
         let mut vhost = before.clone();
         change(&mut vhost);
@@ -102,9 +106,9 @@ impl CatalogDraft<'_> {
         }
 
         let key = [
-            self.vhost(vhost)?,
-            name_of("component", component)?,
-            name_of("name", name)?,
+            self.vhost_name(vhost)?,
+            parse_name("component", component)?,
+            parse_name("name", name)?,
         ];
         super::parameters::check_depth(value)?;
         if self
@@ -121,7 +125,8 @@ impl CatalogDraft<'_> {
 
     /// Checks that `parameters_max` allows another parameter of the component.
     fn check_parameter_limit(&self, component: &str) -> Result<(), String> {
-        let limit = pairs(&self.settings.parameters_max).find(|(name, _)| *name == component);
+        let limit =
+            name_value_pairs(&self.settings.parameters_max).find(|(name, _)| *name == component);
         let Some(limit) = limit.and_then(|(_, limit)| limit.parse::<usize>().ok()) else {
             return Ok(());
         };
@@ -137,19 +142,19 @@ impl CatalogDraft<'_> {
     }
 
     /// Converts the name of a virtual host to a `Name`. Fails if there is no such virtual host.
-    pub(super) fn vhost(&self, name: &str) -> Result<Name, ChangeError> {
+    pub(super) fn vhost_name(&self, name: &str) -> Result<Name, ChangeError> {
         self.vhosts
             .get(name.as_bytes())
             .cloned()
-            .ok_or_else(|| ChangeError::NoVirtualHost(name.to_owned()))
+            .ok_or_else(|| ChangeError::VirtualHostNotFound(name.to_owned()))
     }
 
     fn forget_vhost(&mut self, name: &Name) {
         self.catalog.vhosts.remove([name]);
         self.catalog.audit.cursors.remove([name]);
-        self.catalog.parameters.remove_under(name.as_bytes());
-        self.catalog.links.remove_under(name.as_bytes());
-        self.catalog.ingest_rules.remove_under(name.as_bytes());
+        self.catalog.parameters.remove_prefix(name.as_bytes());
+        self.catalog.links.remove_prefix(name.as_bytes());
+        self.catalog.ingest_rules.remove_prefix(name.as_bytes());
         self.catalog
             .permissions
             .remove_where(|[_, vhost]| vhost == name);
@@ -164,10 +169,10 @@ impl CatalogDraft<'_> {
 /// The contents are deleted first, so a crash may leave it empty, but never leaves its messages
 /// without the permissions that protected them.
 pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), ChangeError> {
-    let lock = CatalogLock::take(node, actor);
+    let lock = CatalogLock::acquire(node, actor);
     let mut draft = lock.draft();
     lock.check_granted()?;
-    let key = draft.vhost(name).map_err(|_| ChangeError::Absent)?;
+    let key = draft.vhost_name(name).map_err(|_| ChangeError::NotFound)?;
     if draft.catalog.vhost(name.as_bytes()).protected_from_deletion {
         return Err(ChangeError::Protected(name.to_owned()));
     }
@@ -187,7 +192,7 @@ pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), Change
         .into());
     }
     // Check that a change can be written at all before anything is deleted.
-    lock.check_room(0)?;
+    lock.check_disk_space(0)?;
     if node.cluster.is_some() {
         // Each node retires its replica when the group leaves the catalog.
         draft.vhosts.remove(&key);
@@ -200,7 +205,10 @@ pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), Change
         return lock.commit(draft);
     }
 
-    let shard = node.shards.get(key.as_bytes()).ok_or(ChangeError::Absent)?;
+    let shard = node
+        .shards
+        .get(key.as_bytes())
+        .ok_or(ChangeError::NotFound)?;
     // Stored documents must be deleted if the shard has collections, or if PostgreSQL is used,
     // whose schema remains even after its last collection is gone.
     if !shard.inspect(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {

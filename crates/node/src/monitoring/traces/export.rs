@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use menzil_base::spans::{self, Span};
 use menzil_base::{clock, log};
-use menzil_core::story::{Envelope, Exported, Step, StepKind};
+use menzil_core::story::{Envelope, ExportedSteps, Step, StepKind};
 use menzil_model::{Name, Properties, text_of};
 
 use super::text;
@@ -34,7 +34,7 @@ struct PendingStep {
 }
 
 impl Exporter {
-    pub(super) fn add(&mut self, vhost: &Name, exported: Exported) {
+    pub(super) fn add(&mut self, vhost: &Name, exported: ExportedSteps) {
         let free_slots = STEPS_MAX.saturating_sub(self.steps.len());
         self.dropped += exported.dropped + exported.steps.len().saturating_sub(free_slots) as u64;
         for (envelope, step) in exported.steps.into_iter().take(free_slots) {
@@ -55,7 +55,7 @@ impl Exporter {
         let now = clock::system_ms();
         let mut ready = Vec::new();
         for pending in std::mem::take(&mut self.steps) {
-            match text::time(&pending.step) {
+            match text::step_time(&pending.step) {
                 Some(end) => {
                     ready.extend(span(&pending.vhost, &pending.envelope, &pending.step, end));
                 }
@@ -81,7 +81,7 @@ impl Exporter {
 
 /// Builds the span of a step. Returns `None` if the message has no parent span.
 fn span(vhost: &Name, envelope: &Envelope, step: &Step, end: u64) -> Option<Span> {
-    let (trace_id, parent_id) = envelope.parent?;
+    let (trace_id, parent_id) = envelope.trace_parent?;
     let properties = Properties::of_stored(&envelope.properties);
     let place = step.place.as_deref().map(|place| &place.name);
     let destination = text_of(place.unwrap_or(&envelope.exchange).as_bytes());

@@ -5,13 +5,13 @@
 
 use std::fmt::Write as _;
 
-use menzil_base::log::timestamp;
+use menzil_base::log::format_timestamp;
 use menzil_core::Object;
 use menzil_core::story::{Binding, Bindings, Client, Detail, Envelope, PlaceKind, Step, StepKind};
 use menzil_model::{Escaped, Name};
 
 /// When the step took effect; `None` for a confirm that waits for its commit.
-pub fn time(step: &Step) -> Option<u64> {
+pub fn step_time(step: &Step) -> Option<u64> {
     if let Detail::Commit(time) = &step.detail {
         return time.get().copied();
     }
@@ -107,7 +107,7 @@ pub fn describe(envelope: &Envelope, step: &Step) -> String {
     match &step.detail {
         Detail::None | Detail::Consumer(_) => text,
         Detail::Reason(reason) => format!("{text}: {reason}"),
-        Detail::DueAt(at) => format!("{text} until {}", timestamp(*at)),
+        Detail::DueAt(at) => format!("{text} until {}", format_timestamp(*at)),
         Detail::Bindings(bindings) => format!("{text} {}", describe_bindings(bindings)),
         Detail::Commit(time) if time.get().is_some() => format!("{text} after the commit"),
         Detail::Commit(_) => "The confirm waits for the commit".to_owned(),

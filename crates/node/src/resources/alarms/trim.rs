@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use menzil_base::host::resources;
 
 /// Decides when to trim the heap.
-pub(crate) struct Trimmer {
+pub(crate) struct HeapTrimmer {
     /// The earliest time for the next trim.
     due: Instant,
     /// The earliest time for a trim that may prevent an alarm.
@@ -18,7 +18,7 @@ pub(crate) struct Trimmer {
     period_start_ticks: u64,
 }
 
-impl Trimmer {
+impl HeapTrimmer {
     pub(crate) fn new() -> Self {
         let now = Instant::now();
         Self {
@@ -32,7 +32,7 @@ impl Trimmer {
     /// Trims the heap if that is due, and returns the resident memory. Above `near_bytes`, the
     /// watermark is near. Above `alarm_bytes`, an alarm would begin; it is `None` if the alarm is
     /// already raised.
-    pub(crate) fn resident_bytes(&mut self, near_bytes: u64, alarm_bytes: Option<u64>) -> u64 {
+    pub(crate) fn trim_and_measure(&mut self, near_bytes: u64, alarm_bytes: Option<u64>) -> u64 {
         let resident = || resources::resident_bytes().unwrap_or_default();
         let used = resident();
         let began = Instant::now();

@@ -8,8 +8,8 @@ use menzil_core::Shard;
 use crate::driver::Node;
 
 /// Adjusts the cache limits to the current watermark. Blocks the thread.
-pub(crate) fn adjust(node: &Node) {
-    let pool_bytes = node.alarms.reading().memory_limit / 3;
+pub(crate) fn adjust_limits(node: &Node) {
+    let pool_bytes = node.alarms.usage().memory_limit / 3;
     // A watermark of 0 is a way to block publishers, and must not empty the caches.
     if pool_bytes == 0 {
         return;
@@ -28,7 +28,7 @@ pub(crate) fn adjust(node: &Node) {
     let reduction_bytes = full_bytes.saturating_sub(pool_bytes / cache_count.max(1));
     for shard in node.shards.all() {
         let previous = shard
-            .cache_cut_bytes
+            .cache_reduction_bytes
             .swap(reduction_bytes, Ordering::Relaxed);
         if previous != reduction_bytes {
             let mut batch = shard.batch(node);

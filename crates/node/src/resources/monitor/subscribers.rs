@@ -9,9 +9,9 @@ use crate::driver::Node;
 use crate::resources::subscriber_memory::CREDIT_BYTES_MIN;
 
 /// Adjusts the limits to the last memory reading. Blocks the thread.
-pub(crate) fn adjust(node: &Node) {
+pub(crate) fn adjust_limits(node: &Node) {
     let memory = &node.subscriber_memory;
-    let reading = node.alarms.reading();
+    let reading = node.alarms.usage();
     let watermark = reading.memory_limit;
     // A watermark of 0 is a way to block publishers, and leaves the limits unchanged.
     if watermark == 0 {
@@ -52,8 +52,8 @@ enum CreditChange {
 /// Divides an eighth of the watermark among the connections, as their delivery credit.
 fn divide_credit(node: &Node, change: CreditChange) {
     let memory = &node.subscriber_memory;
-    let watermark = node.alarms.reading().memory_limit;
-    let mut applied = memory.credit_cut_bytes.lock();
+    let watermark = node.alarms.usage().memory_limit;
+    let mut applied = memory.credit_reduction_bytes.lock();
     let full_credit = node.settings.delivery_credit_bytes.0;
     let connections = node.connections.lock().len().max(1) as u64;
     let share_bytes = (watermark / 8 / connections).max(CREDIT_BYTES_MIN);
@@ -78,7 +78,7 @@ fn divide_credit(node: &Node, change: CreditChange) {
 
     for shard in node.shards.all() {
         let share = &shard.subscriber_share;
-        let previous = share.credit_cut_bytes.swap(reduction_bytes, Relaxed);
+        let previous = share.credit_reduction_bytes.swap(reduction_bytes, Relaxed);
         if previous != reduction_bytes {
             shard.set_session_credit(node, full_credit - reduction_bytes);
         }

@@ -19,16 +19,21 @@ use crate::driver::connection::ConnectionHandle;
 
 /// The latest survey during the current memory alarm.
 #[derive(Default)]
-pub(super) struct Uncommitted {
+pub(super) struct UncommittedMonitor {
     surveyed_at: Option<Instant>,
     /// Bytes that each connection held at the last survey.
     held: Map<ConnectionId, u64>,
 }
 
-impl Uncommitted {
+impl UncommittedMonitor {
     /// Closes stalled connections, the largest first, until `used_bytes` would fall to
     /// `limit_bytes`. Call it while the alarm is raised.
-    pub(super) fn check(&mut self, node: &Node, used_bytes: u64, limit_bytes: u64) {
+    pub(super) fn close_stalled_connections(
+        &mut self,
+        node: &Node,
+        used_bytes: u64,
+        limit_bytes: u64,
+    ) {
         if self.surveyed_at.is_some_and(|at| at.elapsed() < GRACE) {
             return;
         }
@@ -75,7 +80,7 @@ impl Uncommitted {
 fn held_bytes(connection: &ConnectionHandle) -> u64 {
     let mut transaction_bytes = 0;
     if let Some(shard) = connection.shard()
-        && connection.flow.publisher.load(Ordering::Relaxed)
+        && connection.flow.is_publisher.load(Ordering::Relaxed)
     {
         transaction_bytes = shard.inspect(|shard| shard.transaction_bytes(connection.id));
     }
@@ -84,7 +89,7 @@ fn held_bytes(connection: &ConnectionHandle) -> u64 {
 
 fn close(node: &Node, connection: &ConnectionHandle, bytes: u64) {
     connection.close(CLOSE_TEXT);
-    if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
+    if node.alarms.log_limiter.try_acquire(node.clock.uptime_ms()) {
         log::warn(
             "closing a connection whose open transactions or incomplete messages keep memory \
              over memory_high_watermark; none of them was acknowledged",

@@ -10,17 +10,17 @@ use menzil_base::config::Watermark;
 use menzil_base::host::resources;
 use menzil_base::log;
 
-use super::uncommitted::Uncommitted;
+use super::uncommitted::UncommittedMonitor;
 use super::{AlarmUpdate, update_alarms};
 use crate::driver::Node;
-use crate::resources::alarms::{Alarm, Reading, THROTTLE_BYTES_PER_TICK, Watermarks};
+use crate::resources::alarms::{Alarm, ResourceUsage, THROTTLE_BYTES_PER_TICK, Watermarks};
 
 /// Takes a reading, and raises or clears the alarms.
 fn check(watermarks: &mut Watermarks, node: &Node) {
-    if watermarks.total_due <= Instant::now() {
-        watermarks.total_due = Instant::now() + TOTAL_MEMORY_INTERVAL;
+    if watermarks.memory_total_refresh_at <= Instant::now() {
+        watermarks.memory_total_refresh_at = Instant::now() + TOTAL_MEMORY_INTERVAL;
         watermarks.memory_total = match node.settings.memory_bytes.0 {
-            0 => resources::memory_bytes().unwrap_or_default(),
+            0 => resources::memory_limit_bytes().unwrap_or_default(),
             configured => configured,
         };
     }
@@ -40,10 +40,10 @@ fn check(watermarks: &mut Watermarks, node: &Node) {
     // The heap is trimmed while memory use is above the level at which throttling would end.
     let memory_used = watermarks
         .trimmer
-        .resident_bytes(memory_near - margin_while_raised(memory_near), alarm_bytes);
+        .trim_and_measure(memory_near - margin_while_raised(memory_near), alarm_bytes);
     let free = node.journal.free_bytes();
     let disk_free = free.unwrap_or_default();
-    *alarms.reading.lock() = Reading {
+    *alarms.usage.lock() = ResourceUsage {
         memory_used,
         memory_limit,
         memory_total: watermarks.memory_total,
@@ -127,7 +127,7 @@ pub fn change(node: &Node, memory: Option<Watermark>, disk: Option<Watermark>) {
         ],
     );
     drop(watermarks);
-    adjust(node);
+    adjust_limits(node);
 }
 
 /// The memory watermark as configured. Blocks the thread.
@@ -159,21 +159,21 @@ const TOTAL_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Takes readings, and lets throttled connections continue, until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
-    let mut uncommitted = Uncommitted::default();
-    while let Some(_round) = node.next_round(CHECK_INTERVAL).await {
+    let mut uncommitted = UncommittedMonitor::default();
+    while let Some(_round) = node.wait_for_next_run(CHECK_INTERVAL).await {
         let task_node = Arc::clone(&node);
         let round = tokio::task::spawn_blocking(move || {
-            adjust(&task_node);
+            adjust_limits(&task_node);
             if !task_node.alarms.is_raised(Alarm::Memory) {
-                return Uncommitted::default();
+                return UncommittedMonitor::default();
             }
-            let Reading {
+            let ResourceUsage {
                 memory_used,
                 memory_limit,
                 ..
-            } = task_node.alarms.reading();
+            } = task_node.alarms.usage();
             // Close the connections whose unfinished input keeps the memory alarm raised.
-            uncommitted.check(
+            uncommitted.close_stalled_connections(
                 &task_node,
                 memory_used,
                 memory_limit - margin_while_raised(memory_limit),
@@ -191,8 +191,8 @@ pub(crate) async fn watch(node: Arc<Node>) {
 }
 
 /// Takes a reading and adjusts the limits that depend on it. Blocks the thread.
-pub(crate) fn adjust(node: &Node) {
+pub(crate) fn adjust_limits(node: &Node) {
     check_now(node);
-    super::subscribers::adjust(node);
-    super::body_cache::adjust(node);
+    super::subscribers::adjust_limits(node);
+    super::body_cache::adjust_limits(node);
 }

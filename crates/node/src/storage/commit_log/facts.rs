@@ -6,28 +6,28 @@
 use menzil_journal::ReadError;
 use menzil_model::{FactIndex, ShardId};
 
-use super::{CommitLog, CommitMarks, NotLeader};
+use super::{CommitLog, NotLeader, ShardCommitProgress};
 
 /// Reads a shard's facts, up to the index given at its creation. All methods block.
 #[derive(Clone, Copy)]
 pub struct FactReader<'a> {
     log: &'a CommitLog,
     shard: ShardId,
-    marks: &'a CommitMarks,
+    marks: &'a ShardCommitProgress,
 }
 
 impl CommitLog {
     /// A reader of the facts up to `last`. In a cluster this blocks until they are committed.
-    pub fn facts_through<'a>(
+    pub fn fact_reader<'a>(
         &'a self,
         shard: ShardId,
-        marks: &'a CommitMarks,
+        marks: &'a ShardCommitProgress,
         last: Option<FactIndex>,
     ) -> Result<FactReader<'a>, NotLeader> {
         if let Some(last) = last
             && marks.leadership().is_some()
         {
-            self.committed_blocking(marks, last.0)?;
+            self.wait_for_commit_blocking(marks, last.0)?;
         }
         Ok(FactReader {
             log: self,
@@ -42,7 +42,7 @@ impl FactReader<'_> {
     pub fn read(self, fact: FactIndex) -> Result<Vec<u8>, ReadError> {
         self.log
             .journal
-            .payload(self.shard, self.marks.locate(fact))
+            .payload(self.shard, self.marks.record_index(fact))
     }
 
     /// Calls `visit` once for every fact, with its position in `facts`, which must be ascending.
@@ -51,7 +51,7 @@ impl FactReader<'_> {
         facts: impl IntoIterator<Item = FactIndex>,
         visit: &mut impl FnMut(usize, Result<&[u8], ReadError>),
     ) {
-        let records = facts.into_iter().map(|fact| self.marks.locate(fact));
+        let records = facts.into_iter().map(|fact| self.marks.record_index(fact));
         self.log.journal.visit_payloads(self.shard, records, visit);
     }
 
@@ -59,13 +59,13 @@ impl FactReader<'_> {
     pub(crate) fn prefetch_for_replay(self, fact: FactIndex) {
         self.log
             .journal
-            .prefetch_for_replay(self.shard, self.marks.locate(fact));
+            .prefetch_for_replay(self.shard, self.marks.record_index(fact));
     }
 
     /// Asks the operating system to read ahead after a fact.
     pub(crate) fn prefetch_after(self, fact: FactIndex) {
         self.log
             .journal
-            .prefetch_after(self.shard, self.marks.locate(fact));
+            .prefetch_after(self.shard, self.marks.record_index(fact));
     }
 }

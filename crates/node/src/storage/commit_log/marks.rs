@@ -4,15 +4,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use menzil_cluster::{Barrier, Leadership};
-use menzil_journal::Marks;
+use menzil_journal::ShardIndexes;
 use menzil_model::{FactIndex, RecordIndex};
 
 /// The appended and committed indexes of a shard. They are fact indexes, which on a single node
 /// equal the journal's.
 #[derive(Clone)]
-pub enum CommitMarks {
+pub enum ShardCommitProgress {
     /// Committed means on this node's disk.
-    Journal(Arc<Marks>),
+    Journal(Arc<ShardIndexes>),
     /// Committed means on the disks of a majority.
     Leader(Arc<Leadership>),
 }
@@ -32,7 +32,7 @@ impl fmt::Display for NotLeader {
     }
 }
 
-impl CommitMarks {
+impl ShardCommitProgress {
     pub fn appended(&self) -> u64 {
         match self {
             Self::Journal(marks) => marks.appended(),
@@ -58,15 +58,15 @@ impl CommitMarks {
     }
 
     /// Whether nothing more will be committed.
-    pub fn is_over(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.leadership()
-            .is_some_and(|leadership| leadership.is_over())
+            .is_some_and(|leadership| leadership.is_log_closed())
     }
 
     /// Returns the result of waiting for the commit of `index`, or `None` if it is still pending.
-    pub(crate) fn outcome(&self, index: u64) -> Option<Result<(), NotLeader>> {
+    pub(crate) fn commit_result(&self, index: u64) -> Option<Result<(), NotLeader>> {
         // Read this first, so that a commit just before the end is not reported as a failure.
-        let is_over = self.is_over();
+        let is_over = self.has_ended();
         if self.committed() >= index {
             return Some(Ok(()));
         }
@@ -77,14 +77,14 @@ impl CommitMarks {
     pub(crate) fn sync_index(&self) -> u64 {
         match self {
             Self::Journal(marks) => marks.appended(),
-            Self::Leader(leadership) => leadership.sync(),
+            Self::Leader(leadership) => leadership.request_entry(),
         }
     }
 
     /// Returns the barrier that delays replies until this node has proved that it still leads. A
     /// single node needs none.
     #[inline]
-    pub(crate) fn barrier(&self) -> Barrier {
+    pub(crate) fn leadership_barrier(&self) -> Barrier {
         self.leadership()
             .map_or(Barrier::NONE, |leadership| leadership.barrier())
     }
@@ -92,7 +92,7 @@ impl CommitMarks {
     /// The index of a fact's record in this node's journal. In a cluster the fact must be committed.
     /// On a single node this blocks until the record can be read.
     #[inline]
-    pub(super) fn locate(&self, fact: FactIndex) -> RecordIndex {
+    pub(super) fn record_index(&self, fact: FactIndex) -> RecordIndex {
         match self {
             Self::Journal(marks) => {
                 if fact.0 > marks.committed() {

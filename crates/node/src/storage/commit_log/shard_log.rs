@@ -12,22 +12,22 @@ use menzil_journal::{Journal, OsDisk, ShardBatch, Space};
 use menzil_model::fact::PublishedRef;
 use menzil_model::{Class, Fact, ShardId};
 
-use super::CommitMarks;
+use super::ShardCommitProgress;
 
 /// Appends a shard's facts during one batch. They are handed over to the journal at the end, or
 /// when space runs short. In a cluster they go to the group's next entry instead.
 pub(crate) struct ShardLog<'a> {
     journal: &'a Journal<OsDisk>,
     shard: ShardId,
-    marks: &'a CommitMarks,
+    marks: &'a ShardCommitProgress,
     batch: RefCell<Option<ShardBatch<'a>>>,
     /// The bytes that were handed over before `batch` began.
     handed_bytes: Cell<u64>,
     proposal: Option<Proposal<'a>>,
     /// The last index of this batch that output may wait for, or 0.
-    pub(crate) awaited: u64,
+    pub(crate) awaited_index: u64,
     /// Whether the caller has already reserved disk space for the objects that it declares.
-    pub(crate) is_reserved: bool,
+    pub(crate) is_space_reserved: bool,
 }
 
 /// Where facts go.
@@ -40,7 +40,7 @@ impl<'a> ShardLog<'a> {
     pub(super) fn new(
         journal: &'a Journal<OsDisk>,
         shard: ShardId,
-        marks: &'a CommitMarks,
+        marks: &'a ShardCommitProgress,
     ) -> Self {
         Self {
             journal,
@@ -49,8 +49,8 @@ impl<'a> ShardLog<'a> {
             batch: RefCell::new(None),
             handed_bytes: Cell::new(0),
             proposal: None,
-            awaited: 0,
-            is_reserved: false,
+            awaited_index: 0,
+            is_space_reserved: false,
         }
     }
 
@@ -58,12 +58,15 @@ impl<'a> ShardLog<'a> {
     #[inline]
     pub(crate) fn proposal(&mut self) -> Option<&mut Proposal<'a>> {
         let leadership = self.marks.leadership()?;
-        Some(self.proposal.get_or_insert_with(|| leadership.propose()))
+        Some(
+            self.proposal
+                .get_or_insert_with(|| leadership.begin_proposal()),
+        )
     }
 
     /// Tells the journal that output waits for `index`. Messages that no output waits for are
     /// committed with a delay.
-    pub(crate) fn wait_for(&mut self, index: u64) {
+    pub(crate) fn mark_awaited(&mut self, index: u64) {
         if self.marks.leadership().is_none()
             && let Target::Journal(batch) = self.target()
         {
@@ -72,7 +75,7 @@ impl<'a> ShardLog<'a> {
     }
 
     /// The bytes appended so far.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn appended_bytes(&self) -> u64 {
         self.handed_bytes.get()
             + self.batch.borrow().as_ref().map_or(0, ShardBatch::bytes)
             + self.proposal.as_ref().map_or(0, Proposal::bytes)
@@ -83,13 +86,14 @@ impl<'a> ShardLog<'a> {
         let journal = self.journal;
         let shard = self.shard;
         match self.marks {
-            CommitMarks::Journal(marks) => {
+            ShardCommitProgress::Journal(marks) => {
                 let batch = self.batch.get_mut();
                 Target::Journal(batch.get_or_insert_with(|| journal.shard_batch(shard, marks)))
             }
-            CommitMarks::Leader(leadership) => {
-                Target::Group(self.proposal.get_or_insert_with(|| leadership.propose()))
-            }
+            ShardCommitProgress::Leader(leadership) => Target::Group(
+                self.proposal
+                    .get_or_insert_with(|| leadership.begin_proposal()),
+            ),
         }
     }
 
@@ -114,7 +118,7 @@ const OBJECT_BYTES: u64 = 128;
 impl Log for ShardLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
         let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
-        self.awaited = match self.target() {
+        self.awaited_index = match self.target() {
             // A record with references holds a message. Its commit may be delayed until some output
             // waits for it.
             Target::Journal(batch) if references > 0 => {
@@ -123,16 +127,16 @@ impl Log for ShardLog<'_> {
             Target::Journal(batch) => batch.append(fact.class(), references, encode),
             Target::Group(proposal) => proposal.append(fact, references),
         };
-        self.awaited
+        self.awaited_index
     }
 
     fn append_published(&mut self, published: &PublishedRef<'_>, references: u32) -> u64 {
         let encode = |bytes: &mut Vec<u8>| published.encode(bytes);
-        self.awaited = match self.target() {
+        self.awaited_index = match self.target() {
             Target::Journal(batch) => batch.append_deferred(Class::Message, references, encode),
             Target::Group(proposal) => proposal.append_published(published, references),
         };
-        self.awaited
+        self.awaited_index
     }
 
     fn append_lazy(&mut self, fact: &Fact) -> u64 {
@@ -143,7 +147,7 @@ impl Log for ShardLog<'_> {
     }
 
     fn has_appended(&self) -> bool {
-        self.bytes() > 0
+        self.appended_bytes() > 0
     }
 
     fn release(&mut self, index: u64, count: u32) {
@@ -172,7 +176,7 @@ impl Log for ShardLog<'_> {
     fn has_room(&self, bytes: u64) -> bool {
         let mut bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
         if let Some(leadership) = self.marks.leadership() {
-            if !leadership.has_room() {
+            if !leadership.has_disk_space() {
                 return false;
             }
             bytes +=
@@ -207,7 +211,7 @@ impl Log for ShardLog<'_> {
     }
 
     fn may_grow(&self, bytes: u64) -> bool {
-        if self.is_reserved {
+        if self.is_space_reserved {
             return true;
         }
         if !self.has_room(bytes) {

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 /// The state from which the limits of all clients are derived. The values are estimates, and need
 /// no lock.
-pub(crate) struct Turns {
+pub(crate) struct CommitQuotaPolicy {
     created: Instant,
     /// The last client other than a bulk publisher that waited for a commit.
     quiet_client: AtomicU64,
@@ -31,7 +31,7 @@ pub(crate) struct Turns {
 
 /// One client's bytes that wait for a commit. Only the client's task uses it.
 #[derive(Default)]
-pub struct Turn {
+pub struct CommitQuota {
     /// The index whose commit the client must wait for, or 0.
     awaited: AtomicU64,
     backlog: Mutex<Option<Box<Backlog>>>,
@@ -54,19 +54,19 @@ struct Run {
 
 /// What one batch of a client's commands has appended.
 #[derive(Clone, Copy)]
-pub(crate) struct Appended {
+pub(crate) struct AppendedBatch {
     pub(crate) connection: ConnectionId,
-    pub(crate) at: Instant,
+    pub(crate) appended_at: Instant,
     /// The index of its last fact.
-    pub(crate) index: u64,
+    pub(crate) last_index: u64,
     pub(crate) bytes: u64,
     /// The shard's committed index.
-    pub(crate) committed: u64,
+    pub(crate) committed_index: u64,
     /// Whether output waits for a commit.
     pub(crate) is_awaited: bool,
 }
 
-impl Turns {
+impl CommitQuotaPolicy {
     pub(super) fn new() -> Self {
         Self {
             created: Instant::now(),
@@ -86,8 +86,11 @@ impl Turns {
     }
 
     /// Counts a batch, and decides whether its client must wait before the next.
-    pub(crate) fn count(&self, turn: &Turn, batch: Appended) {
-        let now_ms = batch.at.saturating_duration_since(self.created).as_millis();
+    pub(crate) fn record_batch(&self, turn: &CommitQuota, batch: AppendedBatch) {
+        let now_ms = batch
+            .appended_at
+            .saturating_duration_since(self.created)
+            .as_millis();
         let now_ms = u64::try_from(now_ms).unwrap_or(0);
         let mut backlog = turn.backlog.lock();
         let backlog = backlog.get_or_insert_default();
@@ -126,7 +129,7 @@ impl Turns {
     }
 }
 
-impl Turn {
+impl CommitQuota {
     /// Whether the client must wait before it publishes more.
     #[inline]
     pub fn must_wait(&self) -> bool {
@@ -153,22 +156,22 @@ impl Turn {
 
 impl Backlog {
     /// Forgets the runs that are now committed, and adds the batch.
-    fn add(&mut self, batch: Appended) {
+    fn add(&mut self, batch: AppendedBatch) {
         while let Some(run) = self
             .runs
-            .pop_front_if(|run| run.last_index <= batch.committed)
+            .pop_front_if(|run| run.last_index <= batch.committed_index)
         {
             self.bytes -= run.bytes;
         }
         self.bytes += batch.bytes;
         let new_run = Run {
-            last_index: batch.index,
+            last_index: batch.last_index,
             bytes: batch.bytes,
         };
 
         match self.runs.back_mut() {
             Some(run) if run.bytes < RUN_BYTES_MIN => {
-                run.last_index = batch.index;
+                run.last_index = batch.last_index;
                 run.bytes += batch.bytes;
             }
             Some(_) => self.runs.push_back(new_run),

@@ -34,7 +34,7 @@ pub(super) struct Address {
 
 impl Address {
     /// Unpacks the address from an `Origin`, the form in which queue entries store it.
-    pub(super) fn of(origin: Origin) -> Self {
+    pub(super) fn from_origin(origin: Origin) -> Self {
         Self {
             file: (origin.index >> OFFSET_BITS) & FILE_MASK,
             offset: origin.index & ((1 << OFFSET_BITS) - 1),
@@ -42,7 +42,7 @@ impl Address {
         }
     }
 
-    pub(super) fn origin(self) -> Origin {
+    pub(super) fn to_origin(self) -> Origin {
         Origin {
             index: PAGED | (self.file << OFFSET_BITS) | self.offset,
             part: self.bytes,
@@ -54,7 +54,7 @@ impl Address {
     }
 
     /// The next file number that is not taken. Numbers wrap around.
-    pub(super) fn file_after(number: u64, is_taken: impl Fn(u64) -> bool) -> u64 {
+    pub(super) fn next_free_file_number(number: u64, is_taken: impl Fn(u64) -> bool) -> u64 {
         let mut numbers = (1..=FILE_MASK).map(|step| (number + step) & FILE_MASK);
         numbers.find(|number| !is_taken(*number)).unwrap_or(number)
     }
@@ -105,7 +105,7 @@ impl PagingFile {
         }
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_space(&self) -> bool {
         self.end < FILE_BYTES_MAX
     }
 
@@ -183,7 +183,7 @@ impl PagingFile {
     }
 
     /// The message of a record that is not written yet.
-    pub(super) fn unwritten(&self, address: Address) -> Option<&Arc<Message>> {
+    pub(super) fn pending_message(&self, address: Address) -> Option<&Arc<Message>> {
         let position = self
             .pending
             .binary_search_by_key(&address, |(address, _)| *address);
@@ -210,7 +210,7 @@ impl PagingFile {
     }
 
     /// Removes the first `count` pending records. Returns the memory that this frees.
-    pub(super) fn written(&mut self, count: usize) -> u64 {
+    pub(super) fn mark_written(&mut self, count: usize) -> u64 {
         let written = self.pending.drain(..count);
         let bytes = written
             .map(|(address, _)| pending_cost(address.bytes))

@@ -13,7 +13,7 @@ use super::file::{Address, Handle};
 use super::{Pager, SHARED_BYTES_MIN, State, record};
 
 /// A message, or why it cannot be read.
-pub(super) type Read = Result<Arc<Message>, String>;
+pub(super) type PagerReadResult = Result<Arc<Message>, String>;
 
 /// Reads one record from disk.
 pub(crate) type ReadRecord<'a> = dyn Fn() -> io::Result<Bytes> + 'a;
@@ -41,12 +41,12 @@ impl Pager {
         origins: &[Origin],
         spare: &mut Vec<Arc<Message>>,
         share: impl Fn(u64, &ReadRecord<'_>) -> io::Result<Bytes>,
-    ) -> Vec<Read> {
+    ) -> Vec<PagerReadResult> {
         let mut unread = Vec::new();
         let mut messages = Vec::with_capacity(origins.len());
         let state = self.state.lock();
         for (position, origin) in origins.iter().enumerate() {
-            let address = Address::of(*origin);
+            let address = Address::from_origin(*origin);
             let message = state.in_memory(*origin);
             if message.is_none()
                 && let Some(file) = state.files.get(&address.file)
@@ -66,7 +66,7 @@ impl Pager {
         for group in unread.chunk_by(|item, next| is_adjacent(item.address, next.address)) {
             let mut records = match group {
                 [item] if is_large(item.address) => {
-                    share(item.address.origin().index, &|| self.read_group(group))
+                    share(item.address.to_origin().index, &|| self.read_group(group))
                 }
                 _ => self.read_group(group),
             };
@@ -95,7 +95,7 @@ impl Pager {
 }
 
 /// Decodes the first of some records and removes it from them.
-fn decode(address: Address, records: &mut Bytes, spare: Option<Arc<Message>>) -> Read {
+fn decode(address: Address, records: &mut Bytes, spare: Option<Arc<Message>>) -> PagerReadResult {
     let record = records.split_to(address.bytes as usize);
     record::decode(&record, spare).ok_or_else(|| "a paging file is damaged".to_owned())
 }
@@ -103,8 +103,8 @@ fn decode(address: Address, records: &mut Bytes, spare: Option<Arc<Message>>) ->
 impl State {
     /// A message that is not written yet, or a large one that another queue still holds.
     fn in_memory(&self, origin: Origin) -> Option<Arc<Message>> {
-        let address = Address::of(origin);
-        if let Some(message) = self.files.get(&address.file)?.unwritten(address) {
+        let address = Address::from_origin(origin);
+        if let Some(message) = self.files.get(&address.file)?.pending_message(address) {
             return Some(Arc::clone(message));
         }
         if !is_large(address) {

@@ -20,7 +20,7 @@ const PIECE_OVERHEAD_BYTES: u64 = 8;
 const LENGTHS_BYTES: u64 = 10;
 
 /// The size of a message's record; `None` if it is too large for one.
-pub(super) fn bytes_of(message: &Message) -> Option<u32> {
+pub(super) fn encoded_size(message: &Message) -> Option<u32> {
     let pieces = 1 + message.chunks().len() as u64;
     u32::try_from(message.total_bytes() + LENGTHS_BYTES + pieces * PIECE_OVERHEAD_BYTES).ok()
 }
@@ -97,7 +97,7 @@ fn checksum(bytes: &[u8]) -> u32 {
     !crc_fast::crc32_iscsi(bytes)
 }
 
-/// Converts a length that [`bytes_of`] has already checked to fit.
+/// Converts a length that [`encoded_size`] has already checked to fit.
 fn length_of(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }

@@ -89,7 +89,7 @@ fn checksum_of(offset: u64, page: &[u8]) -> [u8; CHECKSUM_BYTES] {
 }
 
 /// Creates an unnamed file in the directory's file system, which disappears when it is closed.
-pub(crate) fn nameless_file(folder: &Path) -> std::io::Result<File> {
+pub(crate) fn create_unnamed_file(folder: &Path) -> std::io::Result<File> {
     static CREATED: AtomicU64 = AtomicU64::new(0);
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
@@ -125,16 +125,18 @@ impl ScratchFile {
     }
 
     fn file(&self) -> Option<&File> {
-        let file = self.file.get_or_init(|| match nameless_file(&self.folder) {
-            Ok(file) => Some(file),
-            Err(error) => {
-                log::warn(
-                    "cannot create a scratch file; index pages stay in memory",
-                    &[("data_dir", &self.folder.display()), ("why", &error)],
-                );
-                None
-            }
-        });
+        let file = self
+            .file
+            .get_or_init(|| match create_unnamed_file(&self.folder) {
+                Ok(file) => Some(file),
+                Err(error) => {
+                    log::warn(
+                        "cannot create a scratch file; index pages stay in memory",
+                        &[("data_dir", &self.folder.display()), ("why", &error)],
+                    );
+                    None
+                }
+            });
         file.as_ref()
     }
 

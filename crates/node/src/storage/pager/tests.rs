@@ -17,16 +17,16 @@ fn message(number: u8, bytes: usize) -> Arc<Message> {
 }
 
 fn write_all(pager: &Pager) -> std::io::Result<()> {
-    pager.free_space();
+    pager.reclaim_space();
     while pager.pending_bytes.load(Ordering::Acquire) > 0 {
-        let result = pager.write_some(&mut Vec::new(), &mut 0);
-        pager.note_result(&result);
+        let result = pager.write_batch(&mut Vec::new(), &mut 0);
+        pager.record_write_result(&result);
         result?;
     }
     Ok(())
 }
 
-fn read(pager: &Pager, origins: &[Origin]) -> Vec<reader::Read> {
+fn read(pager: &Pager, origins: &[Origin]) -> Vec<reader::PagerReadResult> {
     pager.read(origins, &mut Vec::new(), |_, read| read())
 }
 
@@ -51,7 +51,7 @@ fn messages_are_the_same_before_and_after_they_are_written() {
             .map(|(n, bytes)| message(n, bytes))
     };
     let origins: Vec<Origin> = made().map(|one| shard.store(&one).unwrap()).collect();
-    let expected: Vec<reader::Read> = made().map(Ok).collect();
+    let expected: Vec<reader::PagerReadResult> = made().map(Ok).collect();
     assert_eq!(read(&pager, &origins), expected);
     assert_eq!(pager.usage().read_bytes, 0);
     write_all(&pager).unwrap();

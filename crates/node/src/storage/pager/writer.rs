@@ -15,7 +15,7 @@ use menzil_model::Message;
 
 use super::file::{Address, Handle};
 use super::{Pager, WRITE_AT_BYTES, record};
-use crate::storage::pager::scratch::nameless_file;
+use crate::storage::pager::scratch::create_unnamed_file;
 
 /// The approximate size of one write.
 const WRITE_BYTES: usize = 512 << 10;
@@ -33,13 +33,13 @@ impl Pager {
         let mut buffer = Vec::new();
         let mut last_file = 0;
         while self.wait(&mut buffer) {
-            self.free_space();
+            self.reclaim_space();
             let result = if is_disk_short() {
                 Err(io::ErrorKind::StorageFull.into())
             } else {
-                self.write_some(&mut buffer, &mut last_file)
+                self.write_batch(&mut buffer, &mut last_file)
             };
-            self.note_result(&result);
+            self.record_write_result(&result);
             on_progress();
         }
     }
@@ -73,7 +73,7 @@ impl Pager {
     }
 
     /// Closes unused files and punches holes in the others.
-    pub(super) fn free_space(&self) {
+    pub(super) fn reclaim_space(&self) {
         let mut state = self.state.lock();
         let closed = std::mem::take(&mut state.closed);
         let mut holes = Vec::new();
@@ -95,7 +95,7 @@ impl Pager {
 
     /// Writes some pending messages of one file. Files are served round robin, beginning after
     /// `last_file`.
-    pub(super) fn write_some(&self, buffer: &mut Vec<u8>, last_file: &mut u64) -> io::Result<()> {
+    pub(super) fn write_batch(&self, buffer: &mut Vec<u8>, last_file: &mut u64) -> io::Result<()> {
         let state = self.state.lock();
         let Some((&number, file)) = state
             .files
@@ -114,7 +114,7 @@ impl Pager {
         }
         // The file may have been closed while the lock was released.
         if let Some(file) = self.state.lock().files.get_mut(&number) {
-            let freed = file.written(count);
+            let freed = file.mark_written(count);
             self.pending_bytes.fetch_sub(freed, Ordering::AcqRel);
         }
         Ok(())
@@ -124,7 +124,7 @@ impl Pager {
         if let Some(file) = handle.get() {
             return Ok(file);
         }
-        let file = nameless_file(&self.folder)?;
+        let file = create_unnamed_file(&self.folder)?;
         Ok(handle.get_or_init(|| file))
     }
 
@@ -158,7 +158,7 @@ impl Pager {
     }
 
     /// Records whether writing is stalled, and logs each change.
-    pub(super) fn note_result(&self, result: &io::Result<()>) {
+    pub(super) fn record_write_result(&self, result: &io::Result<()>) {
         let was_stalled = self.is_stalled.swap(result.is_err(), Ordering::AcqRel);
         match result {
             Err(error) if !was_stalled => log::warn(

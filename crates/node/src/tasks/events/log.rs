@@ -36,7 +36,7 @@ pub(in crate::tasks) async fn publish_loop(node: Arc<Node>) {
     let Some(vhost) = &node.shards.settings.rules.log_virtual_host else {
         return;
     };
-    let mut receiver = log::follow();
+    let mut receiver = log::subscribe();
     if let Some(cluster) = &node.cluster {
         let node = Arc::clone(&node);
         let vhost = vhost.clone();
@@ -84,7 +84,9 @@ async fn forward(node: &Node, vhost: &Name, lines: &Lines) -> Option<()> {
         return None;
     }
     let leader = cluster.leader_of(vhost.as_bytes()).ok()?;
-    let mut answers = cluster.ask(&[leader], SERVICE, lines, ANSWER_TIMEOUT).await;
+    let mut answers = cluster
+        .query_nodes(&[leader], SERVICE, lines, ANSWER_TIMEOUT)
+        .await;
     answers.remove(&leader)
 }
 
@@ -98,7 +100,7 @@ fn publish(node: &Node, vhost: &Name, batch: Lines) {
         let routing_key = if level == LogLevel::Warn {
             "warning"
         } else {
-            log::name(level)
+            log::level_name(level)
         };
         Notice {
             kind: NoticeKind::Trace,

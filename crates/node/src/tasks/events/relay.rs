@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
-use crate::driver::shard_driver::Admission;
+use crate::driver::shard_driver::AdmissionGuard;
 
 const SERVICE: &str = "events";
 /// How long events wait for a leader, and for its answer.
@@ -32,7 +32,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 type Announce = fn(&Node, &Name, Vec<Notice>);
 
 #[derive(Default)]
-pub(super) struct Relay {
+pub(super) struct EventForwarder {
     stream: Option<LeaderStream>,
     /// Whether the last events could not be delivered. Later ones then do not wait for a leader,
     /// because that would also hold up the firehose traces that the same task publishes.
@@ -55,7 +55,7 @@ enum Outcome {
     Unknown,
 }
 
-impl Relay {
+impl EventForwarder {
     /// Registers the service that publishes other nodes' events, and returns the sending side.
     pub(super) fn start(node: &Arc<Node>, announce: Announce) -> Self {
         if let Some(cluster) = &node.cluster {
@@ -81,7 +81,7 @@ impl Relay {
         node: &Node,
         vhost: &Name,
         due: Vec<Notice>,
-    ) -> (Vec<Notice>, Option<Admission>) {
+    ) -> (Vec<Notice>, Option<AdmissionGuard>) {
         let is_event = |notice: &Notice| notice.kind == NoticeKind::Event;
         let Some(cluster) = &node.cluster else {
             return (due, None);
@@ -183,8 +183,8 @@ async fn receive(node: &Node, mut stream: PeerStream, announce: Announce) -> Opt
 
 /// Returns a guard that delays a change of leader, if this node leads the virtual host and is not
 /// transferring it.
-fn admit(node: &Node, vhost: &Name) -> Option<Admission> {
-    node.shards.get(vhost.as_bytes())?.admit()
+fn admit(node: &Node, vhost: &Name) -> Option<AdmissionGuard> {
+    node.shards.get(vhost.as_bytes())?.admit_client()
 }
 
 fn encode<'a>(events: impl Iterator<Item = &'a Notice>) -> Table {

@@ -11,7 +11,7 @@ use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::connection_view::{ChannelHandshake, ClientInfo, Handshake};
 
 use super::Connection;
-use crate::connection::{ConnectionState, NotOpened, ServerClose, await_catalog};
+use crate::connection::{ConnectionState, OpenFailure, ServerClose, await_catalog};
 use crate::sasl::Response;
 
 impl Connection {
@@ -25,7 +25,7 @@ impl Connection {
         if !is_renewal && let Err(reason) = await_catalog(node, connection).await {
             return self.refuse_for_now(&reason);
         }
-        let claimed_user = Name::cut(&response.user(node, connection));
+        let claimed_user = Name::truncated_from(&response.user(node, connection));
         // There is no verdict if the connection has ended during the check.
         let Some(verdict) = response.log_in(self, is_renewal).await else {
             return;
@@ -53,22 +53,22 @@ impl Connection {
     pub(super) async fn open(&mut self, virtual_host: &Name) {
         let verdict = match self.state.open_virtual_host(virtual_host).await {
             Ok(()) => {
-                let handshake = handshake(self.inbound.negotiated());
+                let handshake = handshake_info(self.inbound.negotiated());
                 self.state.set_open(self.user.clone(), handshake);
                 Ok(())
             }
-            Err(NotOpened::Refused(error)) => Err(error),
-            Err(NotOpened::Tunnelled) => return,
-            Err(NotOpened::Unavailable(reason)) => return self.refuse_for_now(&reason),
-            Err(NotOpened::LostLeader(_)) => {
+            Err(OpenFailure::Refused(error)) => Err(error),
+            Err(OpenFailure::Tunnelled) => return,
+            Err(OpenFailure::Unavailable(reason)) => return self.refuse_for_now(&reason),
+            Err(OpenFailure::LostLeader(_)) => {
                 return self.refuse_for_now(&lost_leader_text(virtual_host));
             }
-            Err(NotOpened::Maintenance) => {
+            Err(OpenFailure::Maintenance) => {
                 // The client may disconnect without a `close-ok`, which would hide the cause.
                 let reason = "the node is in maintenance mode";
                 log::info(
                     "connection refused",
-                    &self.state.connection.fields(&[("why", &reason)]),
+                    &self.state.connection.log_fields(&[("why", &reason)]),
                 );
                 return self.refuse_for_now(ServerClose::Maintenance.text());
             }
@@ -98,7 +98,9 @@ impl Connection {
         } = &self.state;
         if let Some(shard) = connection.shard() {
             // If the leadership ends instead, the review that follows closes the connection.
-            let _ = node.until_stopped(node.log.sync(&shard.marks)).await;
+            let _ = node
+                .until_stopped(node.log.sync(&shard.commit_progress))
+                .await;
         }
         self.actions.extend(reply);
     }
@@ -119,7 +121,7 @@ fn auth_error(refused: LoginRefused) -> AuthError {
 }
 
 /// Converts the negotiated parameters into the form that connection listings show.
-pub(super) fn handshake(negotiated: Negotiated) -> Handshake {
+pub(super) fn handshake_info(negotiated: Negotiated) -> Handshake {
     Handshake {
         protocol: "AMQP 0-9-1",
         timeout_seconds: negotiated.heartbeat_seconds,

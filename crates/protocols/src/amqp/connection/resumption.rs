@@ -11,17 +11,19 @@ use menzil_amqp::{AmqpRelay, SuspendedSession};
 use menzil_base::config::Protocol;
 use menzil_core::resume::{ClientState, Relay, ResumedClient};
 use menzil_model::wire::Reader;
-use menzil_node::cluster::moves::Exported;
+use menzil_node::cluster::moves::ExportedConnection;
 use menzil_node::driver::outbound::Outbound;
 
-use super::handshake::handshake;
+use super::handshake::handshake_info;
 use super::{Connection, Listener};
-use crate::connection::{Arrival, Negotiation, Origin, Permissions, Restored, Suspended};
+use crate::connection::{
+    Negotiation, Permissions, RestoredConnection, ResumeSource, ResumingClient, SuspendedConnection,
+};
 
 const UNREADABLE: &str = "the new leader cannot read the state of the connection; reconnect";
 
 /// What the shard needs to create the connection after a crash.
-pub(super) struct Rejoining {
+pub(super) struct RejoinState {
     state: ClientState,
     /// Whether the client accepts `basic.cancel` from the broker.
     cancel_notify: bool,
@@ -30,12 +32,12 @@ pub(super) struct Rejoining {
 impl Connection {
     /// Rebuilds the connection of a client of the previous leader, and starts its task. An error is
     /// the reason that the client is given.
-    pub(crate) fn restore(listener: Arc<Listener>, arrival: Arrival) -> Result<(), String> {
+    pub(crate) fn restore(listener: Arc<Listener>, arrival: ResumingClient) -> Result<(), String> {
         let (session, rejoining) = decode(&arrival).ok_or(UNREADABLE)?;
         let now_ms = arrival.node.clock.now_ms();
-        let inbound = session.inbound(Arc::clone(&listener.config), arrival.id, now_ms);
-        let outbound = Outbound::Amqp(Box::new(session.outbound(now_ms)));
-        let listing = handshake(inbound.negotiated());
+        let inbound = session.restore_inbound(Arc::clone(&listener.config), arrival.id, now_ms);
+        let outbound = Outbound::Amqp(Box::new(session.restore_outbound(now_ms)));
+        let listing = handshake_info(inbound.negotiated());
         let (mut state, start) = arrival.into_state(Protocol::Amqp, outbound, listing);
         if let Some(slot) = &mut state.slot {
             for channel in session.open_channels() {
@@ -78,7 +80,10 @@ impl Connection {
 
     /// Stops the session for a move, and encodes its state and its unexecuted input. Returns `None`
     /// if the session cannot be suspended.
-    pub(super) fn suspend_session(&mut self, exported: &Exported) -> Option<Suspended> {
+    pub(super) fn suspend_session(
+        &mut self,
+        exported: &ExportedConnection,
+    ) -> Option<SuspendedConnection> {
         let mut input = self.inbound.encode(&self.actions)?;
         let mut outbound = self.state.connection.outbound();
         let (session, mut undecoded) = SuspendedSession::capture(&self.inbound, outbound.amqp()?)?;
@@ -94,7 +99,7 @@ impl Connection {
         // End the session, but discard its closing command, because the connection stays open on
         // the next leader.
         let _ = self.inbound.disconnected();
-        Some(Suspended {
+        Some(SuspendedConnection {
             state: session.encode(),
             input,
             relay,
@@ -119,7 +124,7 @@ impl Connection {
     }
 }
 
-impl Restored for Connection {
+impl RestoredConnection for Connection {
     fn rejoin(&mut self) -> impl Future<Output = Result<(), String>> + Send {
         std::future::ready(self.rejoin_shard().map_err(str::to_owned))
     }
@@ -127,14 +132,14 @@ impl Restored for Connection {
 
 /// Decodes the session of an arriving client. Returns `None` if the session is malformed, or does
 /// not belong to the verified user and virtual host.
-fn decode(arrival: &Arrival) -> Option<(SuspendedSession, Option<Box<Rejoining>>)> {
+fn decode(arrival: &ResumingClient) -> Option<(SuspendedSession, Option<Box<RejoinState>>)> {
     let (session, rejoining) = match &arrival.origin {
-        Origin::Move(state) => (SuspendedSession::decode(state)?, None),
-        Origin::Crash(state) => {
+        ResumeSource::Move(state) => (SuspendedSession::decode(state)?, None),
+        ResumeSource::Crash(state) => {
             let mut session = SuspendedSession::decode(&arrival.parameters)?;
             let state = ClientState::decode(&mut Reader::new(state))?;
             session.add_channels(&state);
-            let rejoining = Rejoining {
+            let rejoining = RejoinState {
                 state,
                 cancel_notify: session.cancel_notify(),
             };

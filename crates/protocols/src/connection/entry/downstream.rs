@@ -12,10 +12,10 @@ use std::task::{Context, Poll, ready};
 use menzil_base::websocket::{BINARY, WebSocket, WebSocketEvent, WebSocketReply};
 use menzil_node::driver::connection::ConnectionHandle;
 
-use super::queue::Queue;
+use super::queue::WriteQueue;
 use crate::connection::ConnectionState;
 use crate::connection::pipe::close_write;
-use crate::connection::state::with_buffer;
+use crate::connection::state::with_read_buffer;
 
 /// The client's socket is not read while more than this many bytes of replies are unsent.
 const REPLY_BYTES_MAX: usize = 64 << 10;
@@ -30,7 +30,7 @@ const FRAME_HEADER_BYTES_MAX: usize = 4;
 
 pub(super) struct Downstream {
     websocket: Option<Box<WebSocket>>,
-    output: Queue,
+    output: WriteQueue,
     /// Whether the connection's handle may still hold output from before the tunnel.
     has_earlier_output: bool,
     /// The bytes of replies that were queued since `output` was last empty.
@@ -48,7 +48,7 @@ impl Downstream {
     pub(super) fn new(websocket: Option<Box<WebSocket>>) -> Self {
         Self {
             websocket,
-            output: Queue::default(),
+            output: WriteQueue::default(),
             has_earlier_output: true,
             reply_bytes: 0,
             is_broken: false,
@@ -67,12 +67,12 @@ impl Downstream {
 
     /// Whether there is room for more replies. If not, the client must read some before it is read
     /// again.
-    pub(super) fn may_reply(&self) -> bool {
+    pub(super) fn has_reply_capacity(&self) -> bool {
         self.reply_bytes <= REPLY_BYTES_MAX
     }
 
     /// Returns when to check the earlier output again, if there is any.
-    pub(super) fn due_ms(&self, now_ms: u64) -> Option<u64> {
+    pub(super) fn deadline_ms(&self, now_ms: u64) -> Option<u64> {
         self.has_earlier_output
             .then_some(now_ms + EARLIER_OUTPUT_CHECK_INTERVAL_MS)
     }
@@ -84,7 +84,7 @@ impl Downstream {
         state: &mut ConnectionState<R>,
         on_input: impl FnMut(&[u8]),
     ) -> Poll<usize> {
-        with_buffer(|buffer| match ready!(state.poll_read(cx, buffer)) {
+        with_read_buffer(|buffer| match ready!(state.poll_read(cx, buffer)) {
             Ok(bytes) => {
                 let count = bytes.len();
                 self.decode(bytes, on_input);
@@ -99,9 +99,9 @@ impl Downstream {
 
     /// Passes the recorded handshake through the decoder, to bring the decoder up to date. The
     /// replies are discarded, because the client has already received them.
-    pub(super) fn replay(&mut self, recorded: &mut [u8], on_input: impl FnMut(&[u8])) {
+    pub(super) fn replay_handshake(&mut self, recorded: &mut [u8], on_input: impl FnMut(&[u8])) {
         self.decode(recorded, on_input);
-        self.output = Queue::default();
+        self.output = WriteQueue::default();
         self.reply_bytes = 0;
     }
 
@@ -158,7 +158,7 @@ impl Downstream {
             .get_or_insert_with(|| reason.to_owned());
         if !self.is_broken {
             self.is_broken = true;
-            connection.broken.store(true, Ordering::Release);
+            connection.has_write_failed.store(true, Ordering::Release);
             close_write(connection.writer());
         }
     }
@@ -172,7 +172,7 @@ impl Downstream {
         if self.has_earlier_output {
             ready!(poll_flush_earlier_output(cx, state));
             self.has_earlier_output = false;
-            self.is_broken |= state.connection.broken.load(Ordering::Acquire);
+            self.is_broken |= state.connection.has_write_failed.load(Ordering::Acquire);
         }
         let connection = &state.connection;
         let writer = state.connection.writer();
@@ -190,7 +190,7 @@ impl Downstream {
             );
             self.is_broken = ready!(flushed).is_err();
         }
-        self.output = Queue::default();
+        self.output = WriteQueue::default();
         self.reply_bytes = 0;
         Poll::Ready(())
     }
@@ -200,17 +200,17 @@ impl Downstream {
 /// the replies of the handshake, or the last output of this node as the leader.
 fn poll_flush_earlier_output<R>(cx: &mut Context<'_>, state: &ConnectionState<R>) -> Poll<()> {
     let connection = &state.connection;
-    while !connection.broken.load(Ordering::Acquire) {
-        if connection.blocked.load(Ordering::Acquire) {
+    while !connection.has_write_failed.load(Ordering::Acquire) {
+        if connection.is_write_blocked.load(Ordering::Acquire) {
             let _ = ready!(connection.writer().poll_write_ready(cx));
-            connection.blocked.store(false, Ordering::Release);
+            connection.is_write_blocked.store(false, Ordering::Release);
         }
         connection.flush(&state.node);
-        if !connection.has_unsent() {
+        if !connection.has_unsent_output() {
             break;
         }
-        if !connection.blocked.load(Ordering::Acquire) {
-            // Another thread is writing. The timer of `due_ms` causes the next poll.
+        if !connection.is_write_blocked.load(Ordering::Acquire) {
+            // Another thread is writing. The timer of `deadline_ms` causes the next poll.
             return Poll::Pending;
         }
     }

@@ -35,7 +35,7 @@ pub(super) struct MemoryUsage {
 
 impl MemoryUsage {
     /// Records the bytes that the tunnel holds. Fails if the tunnel must be closed.
-    pub(super) fn count(
+    pub(super) fn set_buffered_bytes(
         &mut self,
         node: &Node,
         registration: &mut Registration,
@@ -47,7 +47,7 @@ impl MemoryUsage {
         if self.update(bytes, total, limit, node.alarms.is_raised(Alarm::Memory)) {
             return Ok(());
         }
-        if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
+        if node.alarms.log_limiter.try_acquire(node.clock.uptime_ms()) {
             log::warn(
                 "connection closed: the messages that this node keeps for other leaders exceed \
                  assembling_bytes_per_node",
@@ -79,12 +79,12 @@ impl MemoryUsage {
         !is_waiting && self.read_bytes < THROTTLE_BYTES
     }
 
-    pub(super) fn count_read(&mut self, bytes: usize) {
+    pub(super) fn record_read(&mut self, bytes: usize) {
         self.read_bytes += bytes as u64;
     }
 
     /// When a throttled client may be read again.
-    pub(super) fn due_ms(&self, now_ms: u64) -> Option<u64> {
+    pub(super) fn deadline_ms(&self, now_ms: u64) -> Option<u64> {
         let is_exhausted = self.read_bytes >= THROTTLE_BYTES && now_ms < self.interval_end_ms;
         is_exhausted.then_some(self.interval_end_ms)
     }
@@ -107,9 +107,9 @@ mod tests {
         assert!(memory.update(9 << 20, LIMIT, LIMIT, false));
         assert!(!memory.allows_read(1000, true));
         assert!(memory.allows_read(1000, false));
-        memory.count_read(64 << 10);
+        memory.record_read(64 << 10);
         assert!(!memory.allows_read(1099, false));
-        assert_eq!(memory.due_ms(1099), Some(1100));
+        assert_eq!(memory.deadline_ms(1099), Some(1100));
         assert!(memory.allows_read(1100, false));
 
         assert!(memory.update(9 << 20, LIMIT + 1, LIMIT, false));

@@ -24,26 +24,26 @@ use super::ResumableTunnel;
 use super::downstream::Downstream;
 use super::memory::MemoryUsage;
 use super::upstream::Upstream;
-use crate::connection::route::Forwarding;
-use crate::connection::{ConnectionState, End, Handler};
+use crate::connection::route::EntryTunnel;
+use crate::connection::{ConnectionEnd, ConnectionState, Handler};
 
 /// How long to wait for a refusal from a leader that has accepted the tunnel. The leader may still
 /// refuse the client if a move has begun.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A tunnel that waits for its connection's loop to end.
-pub(crate) struct Start {
+pub(crate) struct PendingTunnel {
     registration: Registration,
     origin: Origin,
 }
 
 enum Origin {
-    Opened(Opened),
+    Opened(AcceptedClient),
     Moved(MovedClient),
 }
 
 /// A new client that a leader has accepted.
-pub(crate) struct Opened {
+pub(crate) struct AcceptedClient {
     leader: u64,
     substream: Substream,
     /// A control message that was read while waiting for a refusal.
@@ -75,17 +75,17 @@ pub(crate) fn register(cluster: &Cluster, vhost: &Name) -> Registration {
 /// on this node, the offer is dropped, which resets its substream.
 pub(crate) fn accept_offer(node: &Node, client: ClientId, offer: Offer) {
     if let Some(cluster) = &node.cluster
-        && cluster.me() == client.node
+        && cluster.local_id() == client.node
     {
-        cluster.relays.offer(client.number, offer);
+        cluster.relays.deliver_offer(client.number, offer);
     }
 }
 
-impl Opened {
+impl AcceptedClient {
     /// Waits for the leader's first answer. Fails only if the leader refuses the client, in which
     /// case it has executed nothing. After any other failure the leader may have executed the
     /// input, which therefore must not go to another leader.
-    pub(crate) async fn confirm(
+    pub(crate) async fn await_first_reply(
         leader: u64,
         substream: Substream,
         recorded: &[u8],
@@ -112,8 +112,8 @@ impl Opened {
         })
     }
 
-    pub(crate) fn into_start(self, registration: Registration) -> Box<Start> {
-        Box::new(Start {
+    pub(crate) fn into_pending_tunnel(self, registration: Registration) -> Box<PendingTunnel> {
+        Box::new(PendingTunnel {
             registration,
             origin: Origin::Opened(self),
         })
@@ -131,20 +131,20 @@ impl<R> ConnectionState<R> {
         let connection = &self.connection;
         let registration = cluster.relays.register(moved.client.number, &shard.name);
         // The leader lists and counts the connection from now on.
-        *connection.opened.lock() = None;
-        connection.flow.publisher.store(false, Ordering::Relaxed);
+        *connection.info.lock() = None;
+        connection.flow.is_publisher.store(false, Ordering::Relaxed);
         connection.flow.is_blocked.store(false, Ordering::Relaxed);
         self.release_limits();
-        self.tunnel = Some(Box::new(Forwarding::Resumable(Box::new(Start {
+        self.tunnel = Some(Box::new(EntryTunnel::Resumable(Box::new(PendingTunnel {
             registration,
             origin: Origin::Moved(moved),
         }))));
         // The reason is a placeholder. The tunnel supplies the real one when it ends.
-        self.end = Some(End::Transport(String::new()));
+        self.end_reason = Some(ConnectionEnd::Transport(String::new()));
     }
 }
 
-impl Start {
+impl PendingTunnel {
     /// Relays until the tunnel ends, and returns why it did.
     pub(crate) async fn run(self: Box<Self>, handler: &mut impl Handler) -> String {
         let connection = &handler.state().connection;
@@ -172,17 +172,21 @@ impl Start {
                 // request, so the default options accept it too.
                 let websocket = handler.take_websocket().map(|_| Box::new(WebSocket::new()));
                 let mut downstream = Downstream::new(websocket);
-                let mut upstream = Upstream::opened(relay, opened.leader, opened.substream);
+                let mut upstream = Upstream::for_new_client(relay, opened.leader, opened.substream);
                 let on_input = |bytes: &[u8]| upstream.on_handshake(now_ms, bytes);
-                downstream.replay(&mut opened.recorded, on_input);
+                downstream.replay_handshake(&mut opened.recorded, on_input);
                 if let Some(message) = opened.first_message {
                     upstream.on_message(now_ms, &message).ok()?;
                 }
                 (downstream, upstream)
             }
             Origin::Moved(moved) => {
-                let mut upstream =
-                    Upstream::moved(moved.relay, cluster.me(), moved.term, moved.ticket);
+                let mut upstream = Upstream::for_moved_client(
+                    moved.relay,
+                    cluster.local_id(),
+                    moved.term,
+                    moved.ticket,
+                );
                 upstream.on_client_input(now_ms, &moved.input);
                 (Downstream::new(handler.take_websocket()), upstream)
             }

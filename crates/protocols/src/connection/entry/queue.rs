@@ -6,13 +6,13 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::task::{Context, Poll, ready};
 
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct WriteQueue {
     bytes: Vec<u8>,
     /// How many bytes at the start of `bytes` have been written.
     sent: usize,
 }
 
-impl Queue {
+impl WriteQueue {
     pub(super) fn len(&self) -> usize {
         self.bytes.len() - self.sent
     }

@@ -4,7 +4,7 @@
 use std::sync::mpsc::{Receiver, channel};
 use std::task::{Context, Waker};
 
-use menzil_base::trunk::{Ending, Substream, Trunk};
+use menzil_base::trunk::{InputEnd, Substream, Trunk};
 use menzil_core::resume::{ChannelProgress, Progress, Relay, RelayOutput};
 use menzil_node::cluster::state::Offer;
 use menzil_node::cluster::tunnel_message::TunnelMessage;
@@ -44,12 +44,12 @@ impl Relay for ByteRelay {
         Ok(self.output.clone())
     }
 
-    fn stop_keeping(&mut self) {
+    fn switch_to_passthrough(&mut self) {
         self.input = Vec::new();
         self.keeps_nothing = true;
     }
 
-    fn silence_ms_max(&self) -> Option<u64> {
+    fn idle_timeout_ms(&self) -> Option<u64> {
         None
     }
 
@@ -95,13 +95,13 @@ impl Fixture {
         let mut fixture = Self {
             trunk,
             accepted,
-            upstream: Upstream::opened(Box::<ByteRelay>::default(), 1, entry_end),
+            upstream: Upstream::for_new_client(Box::<ByteRelay>::default(), 1, entry_end),
             has_left: false,
         };
         if has_ticket {
             send(&leader, &ticket(1));
         }
-        leader.write_past_window(b"+").unwrap();
+        leader.write_ignoring_window(b"+").unwrap();
         fixture.trunk.flush().await;
         let cx = &mut Context::from_waker(Waker::noop());
         assert!(fixture.upstream.poll_output(cx, 0, &mut [0; 8]));
@@ -114,7 +114,7 @@ impl Fixture {
     async fn settle(&mut self) -> Result<(), End> {
         self.trunk.flush().await;
         self.upstream.drain_control(0)?;
-        self.upstream.set_replaced(0, false)?;
+        self.upstream.set_leader_replaced(0, false)?;
         self.upstream
             .poll_send(&mut Context::from_waker(Waker::noop()), self.has_left);
         self.trunk.flush().await;
@@ -159,7 +159,7 @@ fn send(substream: &Substream, message: &TunnelMessage) {
 }
 
 async fn next(substream: &Substream) -> TunnelMessage {
-    TunnelMessage::decode(&substream.control().await.unwrap()).unwrap()
+    TunnelMessage::decode(&substream.recv_control().await.unwrap()).unwrap()
 }
 
 fn ticket(term: u8) -> TunnelMessage {
@@ -186,10 +186,10 @@ async fn a_move_continues_both_streams_whichever_comes_first() {
         let mut new = None;
         if is_offer_early {
             let early = new.insert(fixture.offer(2, None).await.unwrap());
-            early.write_past_window(b"new").unwrap();
+            early.write_ignoring_window(b"new").unwrap();
             assert_eq!(early.buffered_bytes(), 0);
         }
-        old.write_past_window(b"old").unwrap();
+        old.write_ignoring_window(b"old").unwrap();
         send(&old, &TunnelMessage::Moved);
         fixture.input(b"ef").await;
         let new = match new {
@@ -221,7 +221,7 @@ async fn a_move_without_the_old_leaders_last_output_closes_the_client() {
 async fn a_resume_follows_the_old_leaders_output_and_resends_only_the_rest() {
     let (mut fixture, old) = Fixture::open(true).await;
     fixture.input(b"abcd").await;
-    old.write_past_window(b"late").unwrap();
+    old.write_ignoring_window(b"late").unwrap();
     assert!(fixture.offer(1, Some(0)).await.unwrap().is_reset());
     let second = fixture.offer(2, Some(1)).await.unwrap();
     assert!(old.is_reset());
@@ -266,13 +266,13 @@ async fn the_input_of_a_client_that_has_left_reaches_the_next_leader() {
     let (mut fixture, old) = Fixture::open(true).await;
     fixture.has_left = true;
     fixture.input(b"bye").await;
-    assert_eq!(old.ending(), Some(Ending::Closed));
+    assert_eq!(old.input_end(), Some(InputEnd::Closed));
     old.reset();
     fixture.settle().await.unwrap();
     let new = fixture.offer(2, Some(1)).await.unwrap();
     assert_eq!(next(&new).await, resume(1, b"+"));
     assert_eq!(new.take_buffered(), b"ye");
-    assert_eq!(new.ending(), Some(Ending::Closed));
+    assert_eq!(new.input_end(), Some(InputEnd::Closed));
     new.close();
     assert_eq!(fixture.settle().await, Err(End::Closed));
 }
@@ -283,7 +283,10 @@ async fn without_a_ticket_nothing_is_kept_and_the_client_closes_with_its_leader(
     fixture.input(b"ab").await;
     assert_eq!(leader.take_buffered(), b"ab");
     assert_eq!(fixture.upstream.buffered_bytes(), 0);
-    assert_eq!(fixture.upstream.set_replaced(0, true), Err(End::Lost));
+    assert_eq!(
+        fixture.upstream.set_leader_replaced(0, true),
+        Err(End::Lost)
+    );
     leader.reset();
     assert_eq!(fixture.settle().await, Err(End::Lost));
 }
@@ -291,14 +294,14 @@ async fn without_a_ticket_nothing_is_kept_and_the_client_closes_with_its_leader(
 #[tokio::test]
 async fn a_view_that_is_older_than_an_offer_starts_no_wait() {
     let (mut fixture, _old) = Fixture::open(true).await;
-    let later = fixture.upstream.compare(true, Some((2, 2)));
+    let later = fixture.upstream.compare_with_view(true, Some((2, 2)));
     assert_eq!(later, (true, Expectation::LaterLeader(2)));
     let new = fixture.offer(2, Some(0)).await.unwrap();
-    let (is_replaced, _) = fixture.upstream.compare(true, Some((1, 1)));
+    let (is_replaced, _) = fixture.upstream.compare_with_view(true, Some((1, 1)));
     assert!(!is_replaced);
     new.reset();
     fixture.settle().await.unwrap();
     assert_eq!(fixture.upstream.stage(), Stage::Lost { was_paused: false });
-    let same = fixture.upstream.compare(true, Some((2, 2)));
+    let same = fixture.upstream.compare_with_view(true, Some((2, 2)));
     assert_eq!(same, (false, Expectation::SameLeader));
 }

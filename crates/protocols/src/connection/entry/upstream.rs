@@ -17,16 +17,16 @@
 
 use std::task::{Context, Poll, Waker};
 
-use menzil_base::trunk::{Ending, Substream};
+use menzil_base::trunk::{InputEnd, Substream};
 use menzil_core::resume::{Progress, Relay, RelayOutput};
 use menzil_node::cluster::state::Offer;
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 
 use super::End;
-use super::queue::Queue;
+use super::queue::WriteQueue;
 use super::wait::Expectation;
 use crate::connection::ConnectionState;
-use crate::connection::closing::ArrivedInput;
+use crate::connection::closing::RemainingInput;
 
 /// While the tunnel waits for a leader, its unsent input may exceed the relay's buffer by this many
 /// bytes. This leaves room for acknowledgements, which the relay does not keep.
@@ -61,7 +61,7 @@ enum Ticket {
 #[derive(Default)]
 struct Flush {
     /// The input to send before the answer, or `None` until it has been measured.
-    input: Option<ArrivedInput>,
+    input: Option<RemainingInput>,
 }
 
 pub(super) struct Upstream {
@@ -69,7 +69,7 @@ pub(super) struct Upstream {
     /// The relay's output in both directions. After each call of the relay, `queue_input` empties
     /// `to_leader`.
     out: RelayOutput,
-    unsent: Queue,
+    unsent: WriteQueue,
     stage: Stage,
     substream: Option<Substream>,
     leader: u64,
@@ -90,21 +90,26 @@ pub(super) struct Upstream {
 impl Upstream {
     /// Creates the upstream of a client that the leader has just accepted. The term and the ticket
     /// are not known yet.
-    pub(super) fn opened(relay: Box<dyn Relay>, leader: u64, substream: Substream) -> Self {
+    pub(super) fn for_new_client(relay: Box<dyn Relay>, leader: u64, substream: Substream) -> Self {
         Self {
             stage: Stage::Serving,
             substream: Some(substream),
             ticket: Ticket::Awaited,
-            ..Self::moved(relay, leader, 0, Vec::new())
+            ..Self::for_moved_client(relay, leader, 0, Vec::new())
         }
     }
 
     /// Creates the upstream of a client that this node has served as the leader of `term`.
-    pub(super) fn moved(relay: Box<dyn Relay>, leader: u64, term: u64, ticket: Vec<u8>) -> Self {
+    pub(super) fn for_moved_client(
+        relay: Box<dyn Relay>,
+        leader: u64,
+        term: u64,
+        ticket: Vec<u8>,
+    ) -> Self {
         Self {
             relay,
             out: RelayOutput::default(),
-            unsent: Queue::default(),
+            unsent: WriteQueue::default(),
             stage: Stage::Moved,
             substream: None,
             leader,
@@ -154,8 +159,8 @@ impl Upstream {
         }
     }
 
-    pub(super) fn on_client_gone(&mut self) {
-        self.relay.on_client_gone();
+    pub(super) fn on_client_disconnect(&mut self) {
+        self.relay.on_client_disconnected();
     }
 
     /// Whether a new leader has taken over since the last call.
@@ -167,7 +172,11 @@ impl Upstream {
     /// an offer. `is_alive` says whether that leader is reachable, and `claim` is the leader and
     /// the term in the view. Returns whether the leader is replaced, and which event a waiting
     /// client can expect.
-    pub(super) fn compare(&self, is_alive: bool, claim: Option<(u64, u64)>) -> (bool, Expectation) {
+    pub(super) fn compare_with_view(
+        &self,
+        is_alive: bool,
+        claim: Option<(u64, u64)>,
+    ) -> (bool, Expectation) {
         let later_term = match claim {
             // Before the first ticket the term is unknown, so only another node counts as later.
             Some((leader, _)) if self.term == 0 && leader == self.leader => None,
@@ -193,7 +202,11 @@ impl Upstream {
 
     /// Starts or ends the relay's wait. A replaced leader's substream stays in use, because the
     /// view may change back, and `Moved` may still be on its way.
-    pub(super) fn set_replaced(&mut self, now_ms: u64, is_replaced: bool) -> Result<(), End> {
+    pub(super) fn set_leader_replaced(
+        &mut self,
+        now_ms: u64,
+        is_replaced: bool,
+    ) -> Result<(), End> {
         let is_waiting = is_replaced || !self.takes_input();
         let is_moving = matches!(self.stage, Stage::Paused | Stage::Moved);
         if is_waiting && !is_moving {
@@ -283,8 +296,8 @@ impl Upstream {
         };
         let input = flush
             .input
-            .get_or_insert_with(|| ArrivedInput::for_flush(state));
-        let is_sent = input.is_read(state) && self.unsent_bytes() == 0;
+            .get_or_insert_with(|| RemainingInput::for_flush(state));
+        let is_sent = input.is_fully_read(state) && self.unsent_bytes() == 0;
         if is_sent || !self.takes_input() {
             self.flush = None;
             self.send(&TunnelMessage::Flushed);
@@ -327,7 +340,7 @@ impl Upstream {
         // A ticket precedes the reply that opens the connection.
         if matches!(self.ticket, Ticket::Awaited) && self.relay.is_open() {
             self.ticket = Ticket::Denied;
-            self.relay.stop_keeping();
+            self.relay.switch_to_passthrough();
         }
         Ok(())
     }
@@ -382,7 +395,7 @@ impl Upstream {
 
     /// Handles the end of the substream. After a reset, a tunnel with a ticket waits for an offer.
     fn on_ending(&mut self, now_ms: u64) -> Result<(), End> {
-        if self.leave_substream(now_ms) == Some(Ending::Closed) {
+        if self.leave_substream(now_ms) == Some(InputEnd::Closed) {
             return Err(End::Closed);
         }
         self.ticket_for_resume()?;
@@ -392,7 +405,7 @@ impl Upstream {
         }
         let was_paused = self.stage == Stage::Paused;
         self.stage = Stage::Lost { was_paused };
-        self.unsent = Queue::default();
+        self.unsent = WriteQueue::default();
         Ok(())
     }
 
@@ -432,7 +445,7 @@ impl Upstream {
             .relay
             .resume(now_ms, progress, &mut self.out)
             .map_err(End::NotResumed)?;
-        self.unsent = Queue::default();
+        self.unsent = WriteQueue::default();
         self.is_relay_waiting = false;
         self.switch(offer, Stage::Resuming);
         self.queue_input();
@@ -461,9 +474,9 @@ impl Upstream {
 
     /// Drops the substream and returns how it ended. The relay first gets all output that has
     /// arrived, whether or not the client reads.
-    fn leave_substream(&mut self, now_ms: u64) -> Option<Ending> {
+    fn leave_substream(&mut self, now_ms: u64) -> Option<InputEnd> {
         let substream = self.substream.take()?;
-        let ending = substream.ending();
+        let ending = substream.input_end();
         self.on_output(now_ms, &substream.take_buffered());
         ending
     }

@@ -29,29 +29,29 @@ pub(super) enum Expectation {
 }
 
 /// One client's wait for a leader.
-pub(super) struct Wait {
-    since_ms: u64,
+pub(super) struct LeaderWait {
+    started_at_ms: u64,
     checked_ms: u64,
     expectation: Expectation,
     expectation_since_ms: u64,
 }
 
-impl Wait {
+impl LeaderWait {
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
-            since_ms: now_ms,
+            started_at_ms: now_ms,
             checked_ms: now_ms,
             expectation: Expectation::Unknown,
             expectation_since_ms: now_ms,
         }
     }
 
-    pub(super) fn since_ms(&self) -> u64 {
-        self.since_ms
+    pub(super) fn started_at_ms(&self) -> u64 {
+        self.started_at_ms
     }
 
-    /// When [`Wait::is_over`] is to be called next.
-    pub(super) fn due_ms(&self) -> u64 {
+    /// When [`LeaderWait::can_resume`] is to be called next.
+    pub(super) fn deadline_ms(&self) -> u64 {
         self.checked_ms + CHECK_INTERVAL_MS
     }
 
@@ -69,7 +69,7 @@ impl Wait {
             Expectation::SameLeader => (limit_ms, SAME_LEADER_MS),
             Expectation::LaterLeader(_) => (limit_ms, LATER_LEADER_MS),
         };
-        now_ms.saturating_sub(self.since_ms) >= total_ms_max
+        now_ms.saturating_sub(self.started_at_ms) >= total_ms_max
             || now_ms.saturating_sub(self.expectation_since_ms) >= expectation_ms_max
     }
 }
@@ -80,14 +80,14 @@ mod tests {
 
     /// The time at which a wait ends, if its expectation changes at these times.
     fn end_ms(limit_ms: u64, expectations: &[(u64, Expectation)]) -> u64 {
-        let mut wait = Wait::new(0);
+        let mut wait = LeaderWait::new(0);
         let mut now_ms = 0;
         loop {
             let (_, expectation) = expectations.iter().rfind(|(at, _)| *at <= now_ms).unwrap();
             if wait.is_over(now_ms, *expectation, limit_ms) {
                 return now_ms;
             }
-            now_ms = wait.due_ms();
+            now_ms = wait.deadline_ms();
         }
     }
 

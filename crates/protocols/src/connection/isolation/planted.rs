@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 use menzil_node::driver::connection::ConnectionHandle;
 use parking_lot::Mutex;
 
-pub(crate) type Planted = Mutex<Vec<SocketAddr>>;
+pub(crate) type PlantedPanics = Mutex<Vec<SocketAddr>>;
 
 /// Peers whose protocol session panics, with the shard held.
-pub(crate) static IN_SESSION: Planted = Mutex::new(Vec::new());
+pub(crate) static IN_SESSION: PlantedPanics = Mutex::new(Vec::new());
 
 /// Peers whose task panics while it reads the socket, as the decryption of TLS might.
-pub(crate) static IN_READ: Planted = Mutex::new(Vec::new());
+pub(crate) static IN_READ: PlantedPanics = Mutex::new(Vec::new());
 
-pub(crate) fn panic_if_planted(planted: &Planted, connection: &ConnectionHandle) {
+pub(crate) fn panic_if_planted(planted: &PlantedPanics, connection: &ConnectionHandle) {
     let is_planted = planted.lock().contains(&connection.peer);
     assert!(!is_planted, "planted panic");
 }

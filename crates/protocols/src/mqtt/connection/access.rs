@@ -18,16 +18,16 @@ use menzil_node::auth::sessions::permissions::Permissions;
 use menzil_node::auth::users::Account;
 use menzil_node::connections::slot::{ConnectionSlot, is_led_elsewhere};
 
-use super::super::login::Refused;
+use super::super::login::LoginRefusal;
 use super::Connection;
 use crate::connection::{begin_review, end_review};
 
 impl Connection {
     /// Returns the listener's virtual host or, as in RabbitMQ, the one in a user name `VHOST:USER`.
     /// The prefix is then removed from the user name.
-    pub(super) fn virtual_host_of(&self, login: &mut Login) -> Name {
+    pub(super) fn resolve_virtual_host(&self, login: &mut Login) -> Name {
         // A login with a `step` uses enhanced authentication, which has no such prefix.
-        if !self.service.is_confined
+        if !self.service.is_vhost_fixed
             && login.step.is_none()
             && let Some(full_name) = &login.user
             && let Some((vhost, user)) = self.split_user_name(full_name)
@@ -46,7 +46,7 @@ impl Connection {
         let vhost = Name::new(full_name.get(..colon)?)?;
         let user = full_name.slice(colon + 1..);
         let exists = node.shards.get(vhost.as_bytes()).is_some() || is_led_elsewhere(node, &vhost);
-        let may_choose = node.users.look(|users| {
+        let may_choose = node.users.with_directory(|users| {
             users.account(full_name).is_none()
                 && !users.account(&user).is_some_and(Account::is_mqtt_only)
         });
@@ -62,20 +62,20 @@ impl Connection {
         &mut self,
         identity: Identity,
         vhost: &Name,
-    ) -> Result<(), Refused> {
-        let identity = self.service.share_identity(identity, vhost);
+    ) -> Result<(), LoginRefusal> {
+        let identity = self.service.intern_identity(identity, vhost);
         let check = PermissionCheck {
             client_id: Some(self.inbound.client_id()),
             ..PermissionCheck::virtual_host(vhost.as_bytes())
         };
         self.state.slot = Some(
-            ConnectionSlot::take(&self.state.node, &self.state.connection, &identity, check)
+            ConnectionSlot::acquire(&self.state.node, &self.state.connection, &identity, check)
                 .await?,
         );
         if self.has_id_of_bridge() {
-            return Err(Refused {
+            return Err(LoginRefusal {
                 reason: ReasonCode::ClientIdNotValid,
-                advice: "the client identifier is that of a bridge's local session: use another, or \
+                explanation: "the client identifier is that of a bridge's local session: use another, or \
                          remove the bridge and run `menzil ctl delete_mqtt_session`",
             });
         }
@@ -100,12 +100,12 @@ impl Connection {
 
     /// Fetches and applies the permissions for the will and for the session that the client
     /// resumes.
-    async fn check_session(&mut self) -> Result<(), Refused> {
+    async fn check_session(&mut self) -> Result<(), LoginRefusal> {
         if let Some(permissions) = &mut self.access.permissions
-            && let Some(topic) = self.inbound.busy().and_then(Inbound::will_topic)
+            && let Some(topic) = self.inbound.as_expanded().and_then(Inbound::will_topic)
         {
             // `None` means that the backend has not answered yet.
-            while permissions.may(Right::Write, topic).is_none() {
+            while permissions.check_topic(Right::Write, topic).is_none() {
                 permissions.cache.look_up().await?;
             }
         }
@@ -115,9 +115,9 @@ impl Connection {
             && let Some(permissions) = &mut self.access.permissions
             && !permissions.may_consume().await?
         {
-            return Err(Refused {
+            return Err(LoginRefusal {
                 reason: ReasonCode::NotAuthorized,
-                advice: "resuming the session needs read permission on the queue \
+                explanation: "resuming the session needs read permission on the queue \
                          mqtt-subscription-CLIENTIDqos1: grant it, or connect with a clean start",
             });
         }
@@ -157,7 +157,7 @@ impl Connection {
     /// continue on this listener.
     fn owned_session(&self, shard: &Shard) -> Option<SessionClient> {
         let client = shard.session_client(shard.session_id(self.inbound.client_id())?)?;
-        let is_owned = anonymous::is_owner(&self.state.node, &self.access.identity, &client)
+        let is_owned = anonymous::owns_session(&self.state.node, &self.access.identity, &client)
             && (client.listener == self.service.scope || self.may_change_listener(shard, &client));
         is_owned.then_some(client)
     }
@@ -176,11 +176,11 @@ impl Connection {
     /// Returns the owner of the client's session in its stored form. The fallback to an empty name
     /// is never used, because the login refuses names that are too long.
     pub(super) fn stored_owner(&self, identity: &Identity) -> Name {
-        anonymous::stored_owner(&self.state.node, identity).unwrap_or_else(Name::empty)
+        anonymous::encode_owner(&self.state.node, identity).unwrap_or_else(Name::empty)
     }
 
     /// Applies the client's permissions to the session that it resumes, before any delivery.
-    async fn prepare_session(&mut self) -> Result<(), Refused> {
+    async fn prepare_session(&mut self) -> Result<(), LoginRefusal> {
         // Each review of the resumed session may raise new questions for the backend. Repeat it
         // until all of them are answered.
         loop {
@@ -188,7 +188,7 @@ impl Connection {
             match self
                 .access
                 .permission_cache()
-                .filter(|cache| cache.has_unknown())
+                .filter(|cache| cache.needs_lookup())
             {
                 Some(cache) => cache.look_up().await?,
                 None => return Ok(()),
@@ -200,7 +200,7 @@ impl Connection {
     pub(super) fn authorize(&mut self, identity: Arc<Identity>) {
         let node = &self.state.node;
         let connection = &self.state.connection;
-        let needs_backend = !identity.authority.answers_locally();
+        let needs_backend = !identity.authority.is_local();
         let client_id = self.inbound.client_id();
         self.access.replace(
             self.service
@@ -221,10 +221,10 @@ impl Connection {
 
     /// Applies the permission changes that the connection had not seen when it ended. The node's
     /// review of offline sessions may have skipped this session, because it was still connected.
-    pub(super) fn review_after_leaving(&mut self) {
-        let is_due =
-            self.state.connection.take_permission_check() || self.service.reloads() != self.reloads;
-        if is_due && self.state.connection.opened.lock().is_some() {
+    pub(super) fn review_after_disconnect(&mut self) {
+        let is_due = self.state.connection.take_permission_check()
+            || self.service.reload_count() != self.reloads;
+        if is_due && self.state.connection.info.lock().is_some() {
             self.authorize(Arc::clone(&self.access.identity));
             self.review_session(false);
         }
@@ -261,7 +261,7 @@ impl Connection {
                 batch.set_session_user(id, owner, flush_list);
             }
             if !is_resuming || changes_listener {
-                batch.review_rules(id, self.access.topics.clone(), flush_list);
+                batch.review_rules(id, self.access.topic_rights.clone(), flush_list);
             }
 
             let access = &mut self.access;
@@ -289,18 +289,18 @@ impl Connection {
     }
 }
 
-impl From<OpenError> for Refused {
+impl From<OpenError> for LoginRefusal {
     fn from(error: OpenError) -> Self {
         match error {
             OpenError::Down => menzil_base::login::LoginRefused::Unreachable.into(),
             OpenError::NotFound | OpenError::Refused => Self {
                 reason: ReasonCode::NotAuthorized,
-                advice: "the user has no permissions in this virtual host: grant them with \
+                explanation: "the user has no permissions in this virtual host: grant them with \
                          set_permissions or, for a token or an LDAP user, with scopes",
             },
             OpenError::VhostLimit(_) | OpenError::UserLimit(_) | OpenError::NodeLimit(_) => Self {
                 reason: ReasonCode::QuotaExceeded,
-                advice: "the user or the virtual host has reached its max-connections limit",
+                explanation: "the user or the virtual host has reached its max-connections limit",
             },
         }
     }

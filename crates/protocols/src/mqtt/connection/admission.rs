@@ -14,29 +14,29 @@ use menzil_model::{Escaped, Name};
 use menzil_mqtt::codec::{ReasonCode, Version};
 use menzil_mqtt::{Admission, Login};
 use menzil_node::auth::access::{Identity, Right};
-use menzil_node::auth::login::Session;
+use menzil_node::auth::login::MqttLoginContext;
 use menzil_node::auth::sessions::anonymous::offline_session;
 use menzil_node::connections::slot::{failover_reason, is_led_elsewhere, lost_leader_text};
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
 use menzil_node::driver::shard_driver::ShardDriver;
 
-use super::super::login::{self, Progress, Refused};
-use super::super::service::Reloadable;
+use super::super::login::{self, LoginRefusal, LoginStep};
+use super::super::service::ReloadableSettings;
 use super::Connection;
 use crate::connection::{self, ConnectionState, Route, await_catalog};
 
 impl Connection {
     /// Decides on a login. The session then continues with the input that it buffered.
-    pub(super) async fn answer(&mut self, login: &mut Login) {
-        let reloadable = self.service.reloadable();
+    pub(super) async fn handle_login(&mut self, login: &mut Login) {
+        let reloadable = self.service.reloadable_settings();
         if let Some(reason) = reloadable.redirect
             && !login.is_renewal
         {
             self.redirect(reason, &reloadable);
             return;
         }
-        if self.state.node.refuses(&self.state.connection) && !login.is_renewal {
-            self.redirect_or(ReasonCode::ServerUnavailable);
+        if self.state.node.refuses_client(&self.state.connection) && !login.is_renewal {
+            self.redirect_or_disconnect(ReasonCode::ServerUnavailable);
             return;
         }
         // The connection rate is checked before the password, because hashing passwords is the main
@@ -49,15 +49,18 @@ impl Connection {
 
         let admission = match self.log_in(login).await {
             None => return,
-            Some(Ok(Progress::Authenticated(identity, data))) => Admission::Granted {
-                user: self.service.share_owner(self.stored_owner(&identity)),
+            Some(Ok(LoginStep::Authenticated(identity, data))) => Admission::Granted {
+                user: self.service.intern_owner(self.stored_owner(&identity)),
                 data,
             },
-            Some(Ok(Progress::Challenged(challenge, data))) => {
+            Some(Ok(LoginStep::Challenged(challenge, data))) => {
                 self.pending().challenge = Some(challenge);
                 Admission::Challenge { data }
             }
-            Some(Err(Refused { reason, advice })) => {
+            Some(Err(LoginRefusal {
+                reason,
+                explanation: advice,
+            })) => {
                 self.log_refused_login(login, reason, advice);
                 Admission::Refused { reason }
             }
@@ -69,14 +72,14 @@ impl Connection {
         let ConnectionState {
             node, connection, ..
         } = &self.state;
-        let user = for_log(login::claimed_user(
+        let user = escape_for_log(login::claimed_user(
             &self.service,
             login,
             connection.certificate(),
         ));
-        let client_id = for_log(self.inbound.client_id());
+        let client_id = escape_for_log(self.inbound.client_id());
         let mut fields =
-            connection.fields(&[("client_id", &client_id), ("user", &user), ("why", &advice)]);
+            connection.log_fields(&[("client_id", &client_id), ("user", &user), ("why", &advice)]);
         let non_local_reason = self.non_local_reason();
         if code == ReasonCode::NotAuthorized
             && let Some(reason) = &non_local_reason
@@ -119,21 +122,21 @@ impl Connection {
             };
             self.state.set_open(self.access.user().clone(), handshake);
         }
-        self.review(opens_session);
+        self.review_access(opens_session);
         // Continue with the packets that the client sent after its login.
         self.decode(&[]);
     }
 
     /// Authenticates the client and opens its virtual host. Returns `None` if the connection has
     /// ended or was tunnelled, so that no answer is needed from this node.
-    async fn log_in(&mut self, login: &mut Login) -> Option<Result<Progress, Refused>> {
+    async fn log_in(&mut self, login: &mut Login) -> Option<Result<LoginStep, LoginRefusal>> {
         if !login.is_renewal
             && let Err(reason) = await_catalog(&self.state.node, &self.state.connection).await
         {
-            self.close_for_now(&reason);
+            self.close_for_reconnect(&reason);
             return None;
         }
-        let mut vhost = self.virtual_host_of(login);
+        let mut vhost = self.resolve_virtual_host(login);
         // A virtual host from the user name applies only to some identities, so such a client is
         // routed after its authentication.
         if vhost == self.service.vhost && !self.route_here(&vhost).await {
@@ -142,15 +145,15 @@ impl Connection {
 
         let service = Arc::clone(&self.service);
         let from = self.address();
-        let session = Some(Session {
+        let session = Some(MqttLoginContext {
             client_id: &login.client_id,
             vhost: vhost.as_bytes(),
         });
         let challenge = self.pending().challenge.take();
-        let progress = login::check(self, &service, login, challenge, from, session).await?;
+        let progress = login::authenticate(self, &service, login, challenge, from, session).await?;
 
         // Re-authentication keeps the permissions; a different user is disconnected.
-        if let Ok(Progress::Authenticated(identity, _)) = &progress
+        if let Ok(LoginStep::Authenticated(identity, _)) = &progress
             && !login.is_renewal
         {
             if identity.is_anonymous || identity.is_certificate_only {
@@ -166,7 +169,7 @@ impl Connection {
                 if !is_led_elsewhere(&self.state.node, &vhost) {
                     return Some(Err(refused));
                 }
-                self.close_for_now(&lost_leader_text(&vhost));
+                self.close_for_reconnect(&lost_leader_text(&vhost));
                 return None;
             }
         }
@@ -179,7 +182,7 @@ impl Connection {
         let node = &self.state.node;
         let mut batch = shard.batch(node);
         if let Some(id) = offline_session(node, batch.shard(), identity, self.inbound.client_id()) {
-            batch.renew_session(id, &mut self.state.flush_list);
+            batch.renew_session_expiry(id, &mut self.state.flush_list);
         }
         drop(batch);
         node.flush(&mut self.state.flush_list);
@@ -188,15 +191,15 @@ impl Connection {
     /// Returns true if this node serves the client. Otherwise the client is tunnelled or closed.
     async fn route_here(&mut self, vhost: &Name) -> bool {
         match self.state.route(vhost).await {
-            Route::Here => return true,
+            Route::Local => return true,
             Route::Tunnel => {}
-            Route::Refused(reason) => self.close_for_now(&reason),
+            Route::Refused(reason) => self.close_for_reconnect(&reason),
         }
         false
     }
 
     /// Closes the connection for a temporary reason, so that the client connects again.
-    pub(super) fn close_for_now(&mut self, text: &str) {
+    pub(super) fn close_for_reconnect(&mut self, text: &str) {
         let now_ms = self.state.now_ms();
         self.in_batch(|inbound, executor| inbound.close_for_now(now_ms, text, executor));
     }
@@ -204,7 +207,7 @@ impl Connection {
     /// Refuses a login because the limit of the named setting is reached.
     fn refuse_by_limit(&mut self, login: &Login, reason: ReasonCode, setting: &str) {
         let clock = self.state.node.clock;
-        if self.service.may_log_denial(clock.uptime_ms()) {
+        if self.service.should_log_denial(clock.uptime_ms()) {
             let user =
                 login::claimed_user(&self.service, login, self.state.connection.certificate());
             self.warn("client refused by a limit", user, &[("setting", &setting)]);
@@ -216,10 +219,10 @@ impl Connection {
 
     /// After a reload or a change to its user, treats the client as a new login would be treated.
     /// A connection that has just opened is reviewed even without a change.
-    pub(super) fn review(&mut self, has_opened: bool) {
+    pub(super) fn review_access(&mut self, has_opened: bool) {
         let node = &self.state.node;
         let connection = &self.state.connection;
-        let reloads = self.service.reloads();
+        let reloads = self.service.reload_count();
         let is_reloaded = reloads != self.reloads;
         let is_outdated =
             connection.shard().is_some() && (connection.take_permission_check() || is_reloaded);
@@ -230,29 +233,31 @@ impl Connection {
         if let Some(reason) = failover_reason(node, connection) {
             // This node no longer leads, so output that waits for a commit can never be sent.
             connection::discard_uncommitted(node, connection);
-            return self.close_for_now(&reason);
+            return self.close_for_reconnect(&reason);
         }
 
-        let reloadable = self.service.reloadable();
+        let reloadable = self.service.reloadable_settings();
         let identity = Arc::clone(&self.access.identity);
         let user = identity.name.as_bytes();
-        let close_reason =
-            if let Some(reason) = self.access.revocation(node, connection, self.address()) {
-                self.warn("login is no longer valid", user, &[("why", &reason)]);
-                let has_expired = identity.has_expired(&node.clock);
-                self.state.revoke(has_expired);
-                if has_expired {
-                    // This code tells the client to reconnect with a new token.
-                    Some(ReasonCode::MaximumConnectTime)
-                } else {
-                    Some(ReasonCode::NotAuthorized)
-                }
+        let close_reason = if let Some(reason) =
+            self.access
+                .revocation_reason(node, connection, self.address())
+        {
+            self.warn("login is no longer valid", user, &[("why", &reason)]);
+            let has_expired = identity.has_expired(&node.clock);
+            self.state.revoke(has_expired);
+            if has_expired {
+                // This code tells the client to reconnect with a new token.
+                Some(ReasonCode::MaximumConnectTime)
             } else {
-                if reloadable.redirect.is_some() {
-                    connection.close("mqtt_redirect is set");
-                }
-                None
-            };
+                Some(ReasonCode::NotAuthorized)
+            }
+        } else {
+            if reloadable.redirect.is_some() {
+                connection.close("mqtt_redirect is set");
+            }
+            None
+        };
 
         // The permissions are applied even if the connection closes, because its session remains.
         if is_outdated {
@@ -269,22 +274,22 @@ impl Connection {
 
     /// Returns the server to which the client is sent while this node is drained for maintenance.
     /// That is the configured server, or else another node of the cluster.
-    pub(super) fn other_server(&self) -> Option<String> {
+    pub(super) fn alternate_server(&self) -> Option<String> {
         let node = &self.state.node;
         let connection = &self.state.connection;
-        if !node.is_drained(connection) {
+        if !node.drain_closes_connection(connection) {
             return None;
         }
         self.service
-            .reloadable()
+            .reloadable_settings()
             .server_reference
             .clone()
-            .or_else(|| node.other_server(connection))
+            .or_else(|| node.alternate_server(connection))
     }
 
     /// Redirects the client if another server is known, and otherwise disconnects it.
-    pub(super) fn redirect_or(&mut self, otherwise: ReasonCode) {
-        if let Some(server) = self.other_server() {
+    pub(super) fn redirect_or_disconnect(&mut self, otherwise: ReasonCode) {
+        if let Some(server) = self.alternate_server() {
             let now_ms = self.state.now_ms();
             let reason = ReasonCode::UseAnotherServer;
             self.in_batch(|inbound, executor| {
@@ -292,7 +297,7 @@ impl Connection {
             });
             return;
         }
-        let reloadable = self.service.reloadable();
+        let reloadable = self.service.reloadable_settings();
         let reason = match reloadable.server_reference {
             Some(_) => ReasonCode::UseAnotherServer,
             None => otherwise,
@@ -301,7 +306,7 @@ impl Connection {
     }
 
     /// Disconnects the client with this reason code and the configured server reference, if any.
-    pub(super) fn redirect(&mut self, reason: ReasonCode, reloadable: &Reloadable) {
+    pub(super) fn redirect(&mut self, reason: ReasonCode, reloadable: &ReloadableSettings) {
         let now_ms = self.state.now_ms();
         let server = reloadable.server_reference.as_deref();
         self.in_batch(|inbound, executor| inbound.redirect(now_ms, reason, server, executor));
@@ -332,7 +337,7 @@ impl Connection {
     pub(super) fn log_denied_publish(&mut self, count: u64, topic: &[u8]) {
         let node = &self.state.node;
         node.mqtt_denied.fetch_add(count, Ordering::Relaxed);
-        if !self.denials_logged.publish && self.service.may_log_denial(node.clock.uptime_ms()) {
+        if !self.denials_logged.publish && self.service.should_log_denial(node.clock.uptime_ms()) {
             self.denials_logged.publish = true;
             let message = "publish denied; further denials on this connection are not logged";
             let reason = self.access.publish_denial_reason(topic);
@@ -340,7 +345,7 @@ impl Connection {
             self.warn(
                 message,
                 user,
-                &[("topic", &for_log(topic)), ("why", &reason)],
+                &[("topic", &escape_for_log(topic)), ("why", &reason)],
             );
         }
     }
@@ -348,22 +353,22 @@ impl Connection {
     /// Logs a connection's first denial, subject to a rate limit.
     pub(super) fn log_denied_subscription(&mut self, filter: &[u8]) {
         let now_ms = self.state.node.clock.uptime_ms();
-        if !self.denials_logged.subscription && self.service.may_log_denial(now_ms) {
+        if !self.denials_logged.subscription && self.service.should_log_denial(now_ms) {
             self.denials_logged.subscription = true;
             let lacking = self.access.missing_permission(Right::Read, filter);
             let message = format!("subscription denied: the client needs {lacking}");
             let user = self.access.user().as_bytes();
-            self.warn(&message, user, &[("filter", &for_log(filter))]);
+            self.warn(&message, user, &[("filter", &escape_for_log(filter))]);
         }
     }
 
     fn warn(&self, message: &str, user: &[u8], extra_fields: &[log::Field<'_>]) {
-        let client_id = for_log(self.inbound.client_id());
-        let user = for_log(user);
+        let client_id = escape_for_log(self.inbound.client_id());
+        let user = escape_for_log(user);
         let mut fields = self
             .state
             .connection
-            .fields(&[("client_id", &client_id), ("user", &user)]);
+            .log_fields(&[("client_id", &client_id), ("user", &user)]);
         fields.extend_from_slice(extra_fields);
         log::warn(message, &fields);
     }
@@ -371,13 +376,13 @@ impl Connection {
 
 /// The kinds of denial already logged for a connection.
 #[derive(Default)]
-pub(super) struct DenialsLogged {
+pub(super) struct LoggedDenials {
     publish: bool,
     subscription: bool,
 }
 
 /// A client-supplied name, truncated and escaped for the log.
-pub(super) fn for_log(name: &[u8]) -> Escaped<'_> {
+pub(super) fn escape_for_log(name: &[u8]) -> Escaped<'_> {
     Escaped(name.get(..LOGGED_BYTES_MAX).unwrap_or(name))
 }
 

@@ -12,25 +12,30 @@ use menzil_mqtt::{
     CompactInbound, CompactOutbound, Inbound, MqttRelay, Outgoing, Parameters, SuspendedState,
 };
 use menzil_node::auth::sessions::anonymous;
-use menzil_node::cluster::moves::Exported;
+use menzil_node::cluster::moves::ExportedConnection;
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
 use menzil_node::driver::outbound::Outbound;
 
 use super::super::{Service, login};
 use super::Connection;
 use super::admission::protocol_name;
-use crate::connection::{Arrival, Negotiation, Origin, Restored, Suspended};
+use crate::connection::{
+    Negotiation, RestoredConnection, ResumeSource, ResumingClient, SuspendedConnection,
+};
 
 const UNREADABLE: &str = "the new leader cannot read the state of the connection; reconnect";
 
 impl Connection {
     /// Rebuilds the connection of a client of the previous leader, and starts its task. An error is
     /// the reason that the client is given.
-    pub(in crate::mqtt) fn restore(service: Arc<Service>, arrival: Arrival) -> Result<(), String> {
-        let (Origin::Move(state) | Origin::Crash(state)) = &arrival.origin;
+    pub(in crate::mqtt) fn restore(
+        service: Arc<Service>,
+        arrival: ResumingClient,
+    ) -> Result<(), String> {
+        let (ResumeSource::Move(state) | ResumeSource::Crash(state)) = &arrival.origin;
         let suspended = SuspendedState::decode(state).ok_or(UNREADABLE)?;
         let parameters = Parameters::decode(&arrival.parameters).ok_or(UNREADABLE)?;
-        let config = parameters.config_on(&service.config)?;
+        let config = parameters.resumed_config(&service.config)?;
 
         let node = &arrival.node;
         let address = arrival.address;
@@ -42,10 +47,10 @@ impl Connection {
             address,
             arrival.vhost(),
         )
-        .map_err(|refused| refused.advice)?;
-        let stored_owner = anonymous::stored_owner(node, &arrival.identity).ok_or(UNREADABLE)?;
-        let owner = service.share_owner(stored_owner);
-        let identity = service.share_identity(arrival.identity.clone(), arrival.vhost());
+        .map_err(|refused| refused.explanation)?;
+        let stored_owner = anonymous::encode_owner(node, &arrival.identity).ok_or(UNREADABLE)?;
+        let owner = service.intern_owner(stored_owner);
+        let identity = service.intern_identity(arrival.identity.clone(), arrival.vhost());
 
         let now_ms = node.clock.now_ms();
         let mqtt_outbound =
@@ -57,7 +62,7 @@ impl Connection {
             client: ClientInfo::Id(parameters.client_id),
             channels: None,
         };
-        let is_crash = matches!(arrival.origin, Origin::Crash(_));
+        let is_crash = matches!(arrival.origin, ResumeSource::Crash(_));
         let outbound = Outbound::Mqtt(CompactOutbound::new(mqtt_outbound));
         let (state, start) = arrival.into_state(service.protocol, outbound, handshake);
 
@@ -81,7 +86,7 @@ impl Connection {
         connection.set_identity(Arc::clone(&identity));
         handler.authorize(identity);
         if let Some(outbound) = connection.outbound().mqtt() {
-            outbound.send(Outgoing::Rights(handler.access.topics.clone()));
+            outbound.send(Outgoing::Rights(handler.access.topic_rights.clone()));
         }
         start.spawn(handler);
         Ok(())
@@ -113,9 +118,9 @@ impl Connection {
     }
 
     /// Whether the client is connected, and is not re-authenticating or closing.
-    pub(super) fn may_move_now(&self) -> bool {
+    pub(super) fn is_ready_to_move(&self) -> bool {
         // `busy` is `None` for an idle connection, which can always move.
-        self.inbound.busy().is_none_or(Inbound::can_suspend)
+        self.inbound.as_expanded().is_none_or(Inbound::can_suspend)
             && self
                 .pending
                 .as_ref()
@@ -123,7 +128,10 @@ impl Connection {
     }
 
     /// Stops the session for a move, and encodes its state and its unexecuted input.
-    pub(super) fn suspend_session(&mut self, exported: &Exported) -> Option<Suspended> {
+    pub(super) fn suspend_session(
+        &mut self,
+        exported: &ExportedConnection,
+    ) -> Option<SuspendedConnection> {
         let parameters = self.parameters()?;
         let now_ms = self.state.now_ms();
         let mut outbound = self.state.connection.outbound();
@@ -135,7 +143,7 @@ impl Connection {
             let relay = MqttRelay::after_move(config, &parameters, &state, in_flight);
             Box::new(relay) as Box<dyn Relay>
         });
-        Some(Suspended {
+        Some(SuspendedConnection {
             state: state.encode(),
             input,
             relay,
@@ -150,7 +158,7 @@ impl Connection {
         let resumed = ResumedSessionClient {
             user: self.inbound.expand().user().clone(),
             client_id: self.inbound.client_id(),
-            rights: self.access.topics.clone(),
+            rights: self.access.topic_rights.clone(),
             in_flight: &in_flight,
         };
         let state = &mut self.state;
@@ -167,7 +175,7 @@ impl Connection {
     }
 }
 
-impl Restored for Connection {
+impl RestoredConnection for Connection {
     fn rejoin(&mut self) -> impl Future<Output = Result<(), String>> + Send {
         std::future::ready(self.rejoin_shard().map_err(str::to_owned))
     }

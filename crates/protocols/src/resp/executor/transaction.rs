@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 use menzil_core::Right;
-use menzil_resp::{Command, Queued, Reply, Transaction, shown};
+use menzil_resp::{Command, Queued, Reply, Transaction, escape_for_display};
 
-use super::{Executor, Stop, Wait, names};
+use super::{Executor, Stop, WaitReason, names};
 
 impl Executor<'_> {
     pub(super) fn multi(&mut self) {
@@ -31,7 +31,7 @@ impl Executor<'_> {
     /// Checks a command, and adds it to the open transaction.
     pub(super) fn queue(&mut self, name: &[u8], command: Command<'_>) -> Result<(), Stop> {
         let queued = if let Command::Publish(channel, payload) = command {
-            let topic = names::topic(&self.client.service.config, channel)?;
+            let topic = names::channel_topic(&self.client.service.config, channel)?;
             self.check_publish(&topic, payload)?;
             Queued::Publish(
                 Bytes::copy_from_slice(&topic),
@@ -44,7 +44,7 @@ impl Executor<'_> {
         } else {
             return Err(Stop::Error(format!(
                 "ERR Command '{}' not allowed inside a transaction: only PUBLISH, PING and ECHO are",
-                shown(name)
+                escape_for_display(name)
             )));
         };
         let bytes_max = self.request_bytes_max();
@@ -95,7 +95,7 @@ impl Executor<'_> {
             }
         }
         if awaits_backend {
-            return Err(Stop::Wait(Wait::Permissions));
+            return Err(Stop::Wait(WaitReason::Permissions));
         }
         for (topic, payload) in publishes {
             self.check_publish(topic, payload)?;

@@ -24,7 +24,7 @@ pub(super) const FAN_OUT: [Target; 3] = [Target::First, Target::Second, Target::
 pub(super) const REBOUND_EXCHANGE: &str = "amq.direct";
 
 pub(super) fn name_of(target: Target) -> Name {
-    Name::cut(&[b'a' + target as u8])
+    Name::truncated_from(&[b'a' + target as u8])
 }
 
 pub(super) fn request(context: &ClientContext<'_>, request: Request) -> Input {

@@ -10,8 +10,8 @@ use menzil_core::resume::{ClientId, ClientState, Progress, Relay, RelayOutput};
 use menzil_model::wire::Reader;
 
 use super::ledger::Ledger;
-use super::protocol::{Application, Origin};
-use super::served::{Served, give_credit, take_some};
+use super::protocol::{Application, ResumeSource};
+use super::served::{LeaderConnection, give_credit, take_random_prefix};
 use super::{Kind, RelayBug};
 use crate::cluster::driver::Driver;
 use crate::cluster::host::Host;
@@ -31,7 +31,7 @@ pub(super) struct Connection {
     /// Whether the leader has registered the client, so that a later leader can resume it.
     pub(super) has_ticket: bool,
     /// The leader's end of the connection.
-    pub(super) served: Served,
+    pub(super) leader_side: LeaderConnection,
     /// Whether the old leader has sent all its output in a move.
     pub(super) is_moved: bool,
     /// The client does nothing before this step.
@@ -68,10 +68,10 @@ impl Connection {
         })?;
         let is_direct = env.relay_bug.is_none() && env.prng.one_in(4);
         let number = env.ledger.new_id();
-        env.note(format_args!(
+        env.trace_event(format_args!(
             "client {number} connects to {group:?} in term {term}; directly: {is_direct}"
         ));
-        let connection = driver.add_relayed(env);
+        let connection = driver.add_relayed_connection(env);
         let (application, session) = kind.start(group, number, connection, env);
         Some(Self {
             id: ClientId { node, number },
@@ -81,7 +81,7 @@ impl Connection {
             unread: VecDeque::new(),
             relay: (!is_direct).then(|| session.new_relay()),
             has_ticket: false,
-            served: Served::new(node, term, connection, session),
+            leader_side: LeaderConnection::new(node, term, connection, session),
             is_moved: false,
             paused_until: 0,
             output_held_until: 0,
@@ -130,7 +130,7 @@ impl Connection {
         for unread in self.unread.drain(..count.min(self.unread.len())) {
             match unread {
                 Some(bytes) => self.application.read(&bytes, env)?,
-                None => self.application.note_crash(&env.ledger),
+                None => self.application.on_leader_crash(&env.ledger),
             }
         }
         if self.socket.len() < 20_000 {
@@ -148,21 +148,21 @@ impl Connection {
         hosts: &mut BTreeMap<NodeId, Host>,
         env: &mut Env,
     ) -> CheckResult<LeaderState> {
-        let Some(host) = hosts.get_mut(&self.served.node) else {
+        let Some(host) = hosts.get_mut(&self.leader_side.node) else {
             return Ok(LeaderState::Lost);
         };
         let now_ms = host.now_ms(env);
         let is_serving = host.is_serving(env);
         let driver = host.drivers.get_mut(&self.group);
-        let Some(driver) = driver.filter(|driver| driver.leadership.term == self.served.term)
+        let Some(driver) = driver.filter(|driver| driver.leadership.term == self.leader_side.term)
         else {
             return Ok(LeaderState::Lost);
         };
         if is_serving && !self.is_moved {
             let client = self.relay.as_ref().map(|_| self.id);
-            self.served.run(driver, now_ms, client, env)?;
+            self.leader_side.run(driver, now_ms, client, env)?;
         }
-        if is_serving && !driver.leadership.is_over() {
+        if is_serving && !driver.leadership.is_log_closed() {
             Ok(LeaderState::Serving)
         } else {
             Ok(LeaderState::Unavailable)
@@ -171,12 +171,12 @@ impl Connection {
 
     /// Drops a random tail of the output and progress that a lost leader has sent.
     fn lose_some_output(&mut self, env: &mut Env) {
-        let output = &mut self.served.output;
-        let progress = &mut self.served.progress;
+        let output = &mut self.leader_side.output;
+        let progress = &mut self.leader_side.progress;
         let length = env.prng.index(output.len() + 1);
         let count = env.prng.index(progress.len() + 1);
         env.report
-            .note("bytes of output lost", (output.len() - length) as u64);
+            .increment("bytes of output lost", (output.len() - length) as u64);
         output.truncate(length);
         progress.truncate(count);
     }
@@ -187,7 +187,7 @@ impl Connection {
         match &mut self.relay {
             None => out.to_leader = std::mem::take(&mut self.socket),
             Some(relay) if relay.wants_input() => {
-                let bytes = take_some(&mut self.socket, &mut env.prng);
+                let bytes = take_random_prefix(&mut self.socket, &mut env.prng);
                 relay.on_client_input(now_ms, &bytes, &mut out);
             }
             Some(_) => {}
@@ -201,7 +201,7 @@ impl Connection {
         let now_ms = env.step * STEP_MS;
         let mut out = RelayOutput::default();
         let Some(relay) = &mut self.relay else {
-            out.to_client = std::mem::take(&mut self.served.output);
+            out.to_client = std::mem::take(&mut self.leader_side.output);
             return self.send(out);
         };
         for until in [&mut self.output_held_until, &mut self.progress_held_until] {
@@ -210,19 +210,19 @@ impl Connection {
             }
         }
         if env.step >= self.progress_held_until && env.relay_bug != Some(RelayBug::ResentPublish) {
-            for progress in self.served.progress.drain(..) {
+            for progress in self.leader_side.progress.drain(..) {
                 relay.on_progress(&progress);
             }
         }
         if env.step >= self.output_held_until {
-            let bytes = take_some(&mut self.served.output, &mut env.prng);
+            let bytes = take_random_prefix(&mut self.leader_side.output, &mut env.prng);
             relay.on_leader_output(now_ms, &bytes, &mut out);
         }
         if relay.is_open() && !self.has_ticket {
-            self.has_ticket = self.served.record.is_some();
+            self.has_ticket = self.leader_side.registration_index.is_some();
             if !self.has_ticket {
                 // The client cannot be resumed, so its input will never be resent.
-                relay.stop_keeping();
+                relay.switch_to_passthrough();
             }
         }
         relay.set_waiting(now_ms, is_waiting, &mut out);
@@ -231,7 +231,7 @@ impl Connection {
     }
 
     pub(super) fn send(&mut self, mut out: RelayOutput) {
-        self.served.input.append(&mut out.to_leader);
+        self.leader_side.input.append(&mut out.to_leader);
         if !out.to_client.is_empty() {
             self.unread.push_back(Some(out.to_client));
         }
@@ -245,13 +245,13 @@ impl Connection {
         env: &mut Env,
     ) -> CheckResult<bool> {
         let group = self.group;
-        let term = self.served.term;
+        let term = self.leader_side.term;
         let later = hosts.iter_mut().find_map(|(node, host)| {
             if !host.is_serving(env) {
                 return None;
             }
             let driver = host.drivers.get_mut(&group)?;
-            let is_later = driver.leadership.term > term && !driver.leadership.is_over();
+            let is_later = driver.leadership.term > term && !driver.leadership.is_log_closed();
             is_later.then_some((*node, driver))
         });
         let Some((node, driver)) = later else {
@@ -261,7 +261,7 @@ impl Connection {
             return Ok(true);
         }
 
-        if driver.moved.contains_key(&self.id) {
+        if driver.moved_connections.contains_key(&self.id) {
             self.continue_after_move(node, driver, env);
             return Ok(true);
         }
@@ -272,28 +272,31 @@ impl Connection {
         let is_expected = self.application.has_sent_close()
             || env.ledger.has_had_full_disk
             || env.ledger.restart_terms.get(&group) > Some(&term);
-        env.report.note("connections without a record", 1);
+        env.report.increment("connections without a record", 1);
         ensure(is_expected, || format!("node {node} has no record"))?;
         Ok(false)
     }
 
     /// Switches to the new leader once the relay has received everything that the old one sent.
     fn continue_after_move(&mut self, node: NodeId, driver: &mut Driver, env: &mut Env) {
-        if !self.served.output.is_empty() || !self.served.progress.is_empty() {
+        if !self.leader_side.output.is_empty() || !self.leader_side.progress.is_empty() {
             return;
         }
-        let moved = driver.moved.remove(&self.id).expect("a moved client");
-        self.served.switch(
+        let moved = driver
+            .moved_connections
+            .remove(&self.id)
+            .expect("a moved client");
+        self.leader_side.switch_leader(
             node,
             driver.leadership.term,
             moved.connection,
-            Origin::Move(&moved.state),
+            ResumeSource::Move(&moved.state),
         );
-        self.served.input.splice(..0, moved.input);
+        self.leader_side.input.splice(..0, moved.input);
         self.is_moved = false;
         give_credit(driver, moved.connection, env.scenario.shard.credit_bytes);
-        env.note(format_args!("client {} moves to {node}", self.id.number));
-        env.report.note("connections moved", 1);
+        env.trace_event(format_args!("client {} moves to {node}", self.id.number));
+        env.report.increment("connections moved", 1);
     }
 
     /// Resumes the session on a new leader and resends the input that it has not executed. Returns
@@ -306,7 +309,7 @@ impl Connection {
         env: &mut Env,
     ) -> CheckResult<bool> {
         let id = self.id.number;
-        env.note(format_args!("client {id} resumes on {node}: {progress:?}"));
+        env.trace_event(format_args!("client {id} resumes on {node}: {progress:?}"));
         if env.relay_bug == Some(RelayBug::ResentPublish) {
             progress.channels.clear();
         }
@@ -318,7 +321,7 @@ impl Connection {
         let state = match relay.resume(env.step * STEP_MS, &progress, &mut out) {
             Ok(state) => state,
             Err(reason) => {
-                env.report.note("connections closed by a relay", 1);
+                env.report.increment("connections closed by a relay", 1);
                 let is_expected = reason.contains("opened again") || relay.is_closed();
                 return ensure(is_expected, || reason).map(|()| false);
             }
@@ -330,21 +333,21 @@ impl Connection {
                 .map(|channel| (channel.progress.channel, channel.last_tag))
                 .collect();
         }
-        env.report.note("connections resumed", 1);
-        env.report.note(
+        env.report.increment("connections resumed", 1);
+        env.report.increment(
             "crashes during a resumption",
-            self.served.must_rebuild.into(),
+            self.leader_side.must_rebuild.into(),
         );
         env.report
-            .note("bytes sent again", out.to_leader.len() as u64);
-        let connection = driver.add_relayed(env);
-        self.served.switch(
+            .increment("bytes sent again", out.to_leader.len() as u64);
+        let connection = driver.add_relayed_connection(env);
+        self.leader_side.switch_leader(
             node,
             driver.leadership.term,
             connection,
-            Origin::Crash(&state),
+            ResumeSource::Crash(&state),
         );
-        self.served.input.clear();
+        self.leader_side.input.clear();
         self.is_moved = false;
         self.unread.push_back(None);
         self.send(out);
@@ -356,7 +359,7 @@ impl Connection {
         self.application
             .check_done(ledger)
             .map_err(|error| format!("client {id}: {error}"))?;
-        let is_idle = self.socket.is_empty() && self.served.input.is_empty();
+        let is_idle = self.socket.is_empty() && self.leader_side.input.is_empty();
         ensure(is_idle, || format!("client {id} has unread input"))
     }
 }

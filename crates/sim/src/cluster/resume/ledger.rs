@@ -14,12 +14,12 @@ use crate::cluster::{CheckResult, ensure};
 
 #[derive(Default)]
 pub(in crate::cluster) struct Ledger {
-    messages: Vec<Sent>,
+    messages: Vec<SentMessage>,
     /// Whether any disk has been full. The broker may then refuse messages and declarations, and
     /// drop its records of clients.
     pub(in crate::cluster) has_had_full_disk: bool,
     /// Whether publishing has ended, so that the archives can be read.
-    pub(in crate::cluster) is_final: bool,
+    pub(in crate::cluster) has_publishing_ended: bool,
     archives_checked: BTreeSet<GroupId>,
     /// The highest term in which each group had a leader.
     pub(super) terms: BTreeMap<GroupId, u64>,
@@ -29,9 +29,9 @@ pub(in crate::cluster) struct Ledger {
     /// Every AMQP delivery that a client has settled: its channel number, tag and message.
     pub(super) settled: BTreeSet<(u16, u64, MessageNumber)>,
     /// The groups whose queues are certainly bound.
-    pub(super) bound: BTreeSet<GroupId>,
+    pub(super) bound_groups: BTreeSet<GroupId>,
     /// The numbers of the connected clients that a new leader can resume.
-    pub(super) resumable: BTreeSet<u64>,
+    pub(super) resumable_clients: BTreeSet<u64>,
     last_id: u64,
 }
 
@@ -61,14 +61,14 @@ pub(super) enum Queue {
 
 /// What the publisher knows of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum PublishOutcome {
     Unknown,
     Stored,
     /// Refused, rolled back or not committed.
-    Absent,
+    NotStored,
 }
 
-pub(super) struct Sent {
+pub(super) struct SentMessage {
     group: GroupId,
     /// The identifier of the channel.
     publisher: u64,
@@ -77,7 +77,7 @@ pub(super) struct Sent {
     /// The first message of the transaction, or this message if there is no transaction.
     pub(super) transaction: MessageNumber,
     pub(super) is_returned: bool,
-    fate: Fate,
+    fate: PublishOutcome,
     is_archived: bool,
     copies: [QueuedCopy; 4],
 }
@@ -107,16 +107,21 @@ impl Ledger {
         self.last_id
     }
 
-    pub(super) fn send(&mut self, group: GroupId, publisher: u64, route: Route) -> MessageNumber {
+    pub(super) fn record_publish(
+        &mut self,
+        group: GroupId,
+        publisher: u64,
+        route: Route,
+    ) -> MessageNumber {
         let number = self.next_number();
-        self.messages.push(Sent {
+        self.messages.push(SentMessage {
             group,
             publisher,
             route,
             is_persistent: route != Route::Echo,
             transaction: number,
             is_returned: false,
-            fate: Fate::Unknown,
+            fate: PublishOutcome::Unknown,
             is_archived: false,
             copies: Default::default(),
         });
@@ -134,44 +139,49 @@ impl Ledger {
         first: MessageNumber,
     ) -> impl Iterator<Item = MessageNumber> {
         (0..).zip(&self.messages).filter_map(move |(number, sent)| {
-            let is_stored =
-                sent.group == group && sent.route == Route::Topic && sent.fate == Fate::Stored;
+            let is_stored = sent.group == group
+                && sent.route == Route::Topic
+                && sent.fate == PublishOutcome::Stored;
             (is_stored && number >= first).then_some(number)
         })
     }
 
-    pub(super) fn message(&mut self, number: MessageNumber) -> &mut Sent {
+    pub(super) fn message(&mut self, number: MessageNumber) -> &mut SentMessage {
         &mut self.messages[usize::try_from(number).expect("a message's number")]
     }
 
-    pub(super) fn copy(&mut self, number: MessageNumber, queue: Queue) -> &mut QueuedCopy {
+    pub(super) fn queued_copy(&mut self, number: MessageNumber, queue: Queue) -> &mut QueuedCopy {
         &mut self.message(number).copies[queue as usize]
     }
 
     /// Records what the publisher has learned. Fails if a delivered message is reported as absent.
-    pub(super) fn set_fate(&mut self, number: MessageNumber, fate: Fate) -> CheckResult {
+    pub(super) fn set_outcome(
+        &mut self,
+        number: MessageNumber,
+        fate: PublishOutcome,
+    ) -> CheckResult {
         let sent = self.message(number);
         sent.fate = fate;
         let was_delivered = sent.copies.iter().any(|copy| copy.was_delivered);
-        if sent.route == Route::FanOut && fate == Fate::Stored {
+        if sent.route == Route::FanOut && fate == PublishOutcome::Stored {
             let group = sent.group;
-            self.bound.insert(group);
+            self.bound_groups.insert(group);
         }
-        ensure(fate != Fate::Absent || !was_delivered, || {
+        ensure(fate != PublishOutcome::NotStored || !was_delivered, || {
             format!("message {number} was delivered, but is refused or rolled back")
         })
     }
 
     /// Records a delivery, and checks that the message may be delivered or redelivered.
-    pub(super) fn delivered(
+    pub(super) fn record_delivery(
         &mut self,
         number: MessageNumber,
         queue: Queue,
         holder: Holder,
         is_redelivered: bool,
     ) -> CheckResult {
-        let is_absent = self.message(number).fate == Fate::Absent;
-        let copy = self.copy(number, queue);
+        let is_absent = self.message(number).fate == PublishOutcome::NotStored;
+        let copy = self.queued_copy(number, queue);
         let fault = if is_absent {
             "although it is refused or not committed"
         } else if copy.is_removed {
@@ -207,7 +217,7 @@ impl Ledger {
                 format!("message {number} is stored twice")
             })?;
             sent.is_archived = true;
-            ensure(sent.fate != Fate::Absent, || {
+            ensure(sent.fate != PublishOutcome::NotStored, || {
                 format!("message {number} is stored although it is refused or not committed")
             })?;
             let before = newest.insert(sent.publisher, number);
@@ -229,7 +239,8 @@ impl Ledger {
             .map(|sent| sent.transaction)
             .collect();
         for (number, sent) in self.messages.iter().enumerate() {
-            let is_stored = sent.fate == Fate::Stored || committed.contains(&sent.transaction);
+            let is_stored =
+                sent.fate == PublishOutcome::Stored || committed.contains(&sent.transaction);
             let is_consumed = |queue: Queue| sent.copies[queue as usize].is_acknowledged;
             let is_complete = match sent.route {
                 Route::FanOut | Route::Topic => {
@@ -252,8 +263,8 @@ impl Ledger {
 }
 
 /// The number of a stored message.
-pub(super) fn number_of(message: &menzil_model::Message) -> CheckResult<MessageNumber> {
+pub(super) fn message_number(message: &menzil_model::Message) -> CheckResult<MessageNumber> {
     let parts: Vec<Bytes> = message.body_parts().collect();
-    let (number, _) = body::number(&parts)?;
+    let (number, _) = body::verify_body(&parts)?;
     Ok(number)
 }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use menzil_cluster::{ClosedLog, GroupId, LogPosition, NodeId};
 use menzil_core::resume::{ClientId, RelayOutput};
-use menzil_core::{Export, Handoff, Log, Shard};
+use menzil_core::{Handoff, HandoffExport, Log, Shard};
 use menzil_model::{ConnectionId, Name};
 
 use super::connection::Connection;
@@ -25,7 +25,7 @@ pub(in crate::cluster) struct Move {
 }
 
 struct Exported {
-    export: Export,
+    export: HandoffExport,
     log: ClosedLog,
 }
 
@@ -44,7 +44,7 @@ pub(in crate::cluster) struct MovedClient {
 }
 
 impl Move {
-    pub(in crate::cluster) fn to(successor: NodeId) -> Self {
+    pub(in crate::cluster) fn new(successor: NodeId) -> Self {
         Self {
             successor,
             exported: None,
@@ -92,22 +92,23 @@ impl World {
         }
 
         let mut quiesced = Vec::new();
-        for client in connections_of(&mut self.resuming, group, driver) {
-            client.served.take_effects(driver)?;
-            let is_ready = client.served.session.can_suspend() && !client.served.must_rebuild;
+        for client in connections_of(&mut self.resuming_clients, group, driver) {
+            client.leader_side.take_effects(driver)?;
+            let is_ready =
+                client.leader_side.session.can_suspend() && !client.leader_side.must_rebuild;
             if is_ready && (client.has_ticket || client.relay.is_none()) && !self.env.prng.one_in(8)
             {
                 quiesced.push(client);
             }
         }
 
-        let export = driver.batch_with(now_ms, |shard, _, log, _| {
+        let export = driver.run_batch_with(now_ms, |shard, _, log, _| {
             let ids: Vec<_> = quiesced
                 .into_iter()
                 .filter_map(|client| client.prepare_export(shard, log))
                 .collect();
             shard.record_undelivered(log);
-            shard.export(&ids, log)
+            shard.export_handoff(&ids, log)
         });
         driver.is_exported = true;
         match (export, host.engine.close_log(&driver.leadership)) {
@@ -117,7 +118,8 @@ impl World {
             }
             _ => driver.planned_move = None,
         }
-        self.env.note(format_args!("node {node} exports {group:?}"));
+        self.env
+            .trace_event(format_args!("node {node} exports {group:?}"));
         Ok(())
     }
 
@@ -140,12 +142,12 @@ impl World {
 
         let ids = exported.export.connections();
         let mut clients = BTreeMap::new();
-        for client in connections_of(&mut self.resuming, group, driver) {
-            if ids.contains(&client.served.connection) {
+        for client in connections_of(&mut self.resuming_clients, group, driver) {
+            if ids.contains(&client.leader_side.connection) {
                 clients.insert(client.id, client.suspend(driver, &self.env)?);
             }
         }
-        let unread = exported.export.unread();
+        let unread = exported.export.pending_disk_reads();
         let mut repairs = 0;
         let read = self.read_messages(node, group, unread, &mut repairs)?;
         let handoff = Rc::new(StoredHandoff {
@@ -156,7 +158,7 @@ impl World {
             clients,
         });
 
-        let is_sent = self.env.network.connects(node, successor) && !self.env.prng.one_in(8);
+        let is_sent = self.env.network.is_connected(node, successor) && !self.env.prng.one_in(8);
         if is_sent && let Some(host) = self.hosts.get_mut(&successor) {
             host.handoffs.insert(group, Rc::clone(&handoff));
         }
@@ -169,7 +171,7 @@ impl World {
             host.engine.cancel_transfer(&leadership);
         }
         self.env
-            .note(format_args!("node {node} hands {group:?} over: {is_sent}"));
+            .trace_event(format_args!("node {node} hands {group:?} over: {is_sent}"));
         Ok(())
     }
 }
@@ -183,20 +185,20 @@ fn connections_of<'a>(
     clients
         .iter_mut()
         .filter_map(|client| client.connection.as_mut())
-        .filter(move |client| client.group == group && client.served.term == term)
+        .filter(move |client| client.group == group && client.leader_side.term == term)
 }
 
 impl Connection {
     /// Prepares the connection for a move: a client of the leader's own node gets a record. Returns
     /// `None` if the connection cannot move.
     fn prepare_export(&mut self, shard: &mut Shard, log: &mut dyn Log) -> Option<ConnectionId> {
-        let id = self.served.connection;
-        if shard.move_obstacle(id).is_some() {
+        let id = self.leader_side.connection;
+        if shard.move_blocker(id).is_some() {
             return None;
         }
         if self.relay.is_none() {
             shard.register_client(id, self.id, log)?;
-            self.served.session.describe(shard);
+            self.leader_side.session.save_connection_state(shard);
         }
         Some(id)
     }
@@ -204,9 +206,9 @@ impl Connection {
     /// Suspends the session for a move. A client of the leader's own node gets a relay, which keeps
     /// its unexecuted input.
     fn suspend(&mut self, driver: &mut Driver, env: &Env) -> CheckResult<MovedClient> {
-        let served = &mut self.served;
+        let served = &mut self.leader_side;
         let now_ms = env.step * STEP_MS;
-        served.release(driver)?;
+        served.send_committed(driver)?;
         let suspended = served.session.suspend(now_ms);
         let suspended = suspended.ok_or("a quiesced session cannot be suspended")?;
         let mut input = [suspended.input, std::mem::take(&mut served.input)].concat();
@@ -219,11 +221,11 @@ impl Connection {
             relay.on_client_input(now_ms, &std::mem::take(&mut input), &mut out);
             self.relay = Some(relay);
             self.has_ticket = true;
-            self.application.note_late_relay();
+            self.application.on_local_leader_move();
             self.send(out);
         }
         Ok(MovedClient {
-            connection: self.served.connection,
+            connection: self.leader_side.connection,
             state: suspended.state,
             input,
         })
@@ -242,14 +244,15 @@ impl Host {
         let term = driver.leadership.term;
         let latest = env.ledger.terms.entry(group).or_default();
         *latest = term.max(*latest);
-        let is_restarted = self.has_had_leader.insert(group);
+        let is_restarted = self.groups_with_known_leader.insert(group);
         if is_restarted {
             let latest = env.ledger.restart_terms.entry(group).or_default();
             *latest = term.max(*latest);
         }
         driver.shard.set_resumable(true);
         let handoff = self.handoffs.remove(&group);
-        let Some(handoff) = handoff.filter(|handoff| handoff.position == driver.leadership.follows)
+        let Some(handoff) =
+            handoff.filter(|handoff| handoff.position == driver.leadership.previous_log_end)
         else {
             return Ok(());
         };
@@ -257,19 +260,19 @@ impl Host {
         let state = Handoff::decode(&handoff.shard)?;
         let mut ids = BTreeMap::new();
         for (client, mut moved) in handoff.clients.clone() {
-            let id = driver.add_relayed(env);
+            let id = driver.add_relayed_connection(env);
             ids.insert(moved.connection, id);
             moved.connection = id;
-            driver.moved.insert(client, moved);
+            driver.moved_connections.insert(client, moved);
         }
         // Discard the ordinary start command, which `start_after_move` replaces.
-        driver.queued.clear();
-        let started = driver.batch_with(self.now_ms(env), |shard, now, log, _| {
+        driver.queued_commands.clear();
+        let started = driver.run_batch_with(self.now_ms(env), |shard, now, log, _| {
             shard.start_after_move(now, &Name::from("/"), state, &ids, log)
         });
-        env.report.note("handoffs imported", 1);
+        env.report.increment("handoffs imported", 1);
         if let Some(Err(error)) = started {
-            driver.moved.clear();
+            driver.moved_connections.clear();
             ensure(is_restarted || env.ledger.has_had_full_disk, || error)?;
         }
         Ok(())

@@ -14,7 +14,7 @@ use menzil_model::wire::Writer as _;
 use menzil_mqtt::codec::{Decoded, Packet, Peer, Publish, ReasonCode, Rules, Version, decode};
 
 pub(super) use self::session::LeaderSession;
-use super::ledger::{Fate, Ledger, Route};
+use super::ledger::{Ledger, PublishOutcome, Route};
 use super::protocol::Application;
 use crate::body::{self, MessageNumber};
 use crate::cluster::world::Env;
@@ -123,7 +123,9 @@ impl MqttApplication {
     }
 
     fn publish(&mut self, env: &mut Env) {
-        let number = env.ledger.send(self.group, self.number, Route::Topic);
+        let number = env
+            .ledger
+            .record_publish(self.group, self.number, Route::Topic);
         let packet_id = self.next_packet_id();
         let first = env.prng.pick(&[PUBLISH_QOS_1, PUBLISH_QOS_2]);
         let payload = body::body(number, env.prng.pick(&[8, 20, 20, 40, 40, 300]));
@@ -152,8 +154,8 @@ impl MqttApplication {
                     .pop_front_if(|(oldest, _)| *oldest == id)
                     .ok_or_else(|| format!("{packet:?} is out of order"))?;
                 if ack.reason == ReasonCode::Success {
-                    env.ledger.set_fate(number, Fate::Stored)?;
-                    env.report.note("MQTT messages acknowledged", 1);
+                    env.ledger.set_outcome(number, PublishOutcome::Stored)?;
+                    env.report.increment("MQTT messages acknowledged", 1);
                 }
                 if matches!(packet, Packet::PubRec(_)) && !ack.reason.is_error() {
                     self.awaited.insert(id);
@@ -196,11 +198,11 @@ impl MqttApplication {
         ensure(self.held.len() <= RECEIVE_MAX.into(), || {
             "the Receive Maximum is exceeded".into()
         })?;
-        let (number, _) = body::number(&[Bytes::from(publish.payload.to_vec())])?;
+        let (number, _) = body::verify_body(&[Bytes::from(publish.payload.to_vec())])?;
         if publish.topic.as_bytes() == b"will" {
-            env.report.note("wills", 1);
+            env.report.increment("wills", 1);
             return ensure(
-                !env.ledger.resumable.contains(&number) || self.may_lack_records(env),
+                !env.ledger.resumable_clients.contains(&number) || self.may_lack_records(env),
                 || format!("the will of client {number} is published while it is connected"),
             );
         }
@@ -240,7 +242,7 @@ impl Application for MqttApplication {
                 self.held.remove(&id);
             }
         }
-        if env.ledger.bound.contains(&self.group)
+        if env.ledger.bound_groups.contains(&self.group)
             && self.first_expected.is_some()
             && !env.is_recovering
             && self.unanswered.len() + self.awaited.len() < 20
@@ -267,7 +269,7 @@ impl Application for MqttApplication {
         Ok(())
     }
 
-    fn note_crash(&mut self, ledger: &Ledger) {
+    fn on_leader_crash(&mut self, ledger: &Ledger) {
         self.crashes += 1;
         if !self.is_persistent {
             self.first_expected = self.first_expected.map(|_| ledger.next_number());

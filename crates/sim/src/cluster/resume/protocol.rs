@@ -20,9 +20,9 @@ pub(super) trait Application {
     fn read(&mut self, bytes: &[u8], env: &mut Env) -> CheckResult;
     /// Records a leader's crash, once the client has read all the output that preceded it. Only the
     /// oracle may use this information.
-    fn note_crash(&mut self, ledger: &Ledger);
+    fn on_leader_crash(&mut self, ledger: &Ledger);
     /// Records that the client's own node has handed its leadership over.
-    fn note_late_relay(&mut self) {}
+    fn on_local_leader_move(&mut self) {}
     /// Whether the client has asked to close the connection.
     fn has_sent_close(&self) -> bool {
         false
@@ -52,25 +52,25 @@ pub(super) trait Session {
     fn can_suspend(&self) -> bool;
     /// Saves the connection's state in `shard`, so that [`Self::suspend`] can create a relay from
     /// it.
-    fn describe(&mut self, shard: &Shard);
-    fn suspend(&mut self, now_ms: u64) -> Option<Suspended>;
+    fn save_connection_state(&mut self, shard: &Shard);
+    fn suspend(&mut self, now_ms: u64) -> Option<SuspendedConnection>;
     /// Replaces this session with the one that the next leader restores from `origin`.
-    fn restore(&mut self, connection: ConnectionId, origin: Origin<'_>);
+    fn restore(&mut self, connection: ConnectionId, origin: ResumeSource<'_>);
     /// Creates the connection in the shard, if it was restored after a crash.
     fn rebuild(&mut self, driver: &mut Driver, now_ms: u64, client: ClientId) -> CheckResult;
 }
 
-pub(super) struct Suspended {
+pub(super) struct SuspendedConnection {
     pub(super) state: Vec<u8>,
     pub(super) input: Vec<u8>,
-    /// The client's new relay. It is set only after [`Session::describe`].
+    /// The client's new relay. It is set only after [`Session::save_connection_state`].
     pub(super) relay: Option<Box<dyn Relay>>,
 }
 
 /// The encoded state from which a session is restored.
 #[derive(Clone, Copy)]
-pub(super) enum Origin<'a> {
-    /// [`Suspended::state`].
+pub(super) enum ResumeSource<'a> {
+    /// [`SuspendedConnection::state`].
     Move(&'a [u8]),
     /// The result of [`Relay::resume`].
     Crash(&'a [u8]),

@@ -8,13 +8,13 @@ use menzil_core::Command;
 use menzil_core::resume::{ClientId, Progress};
 use menzil_model::ConnectionId;
 
-use super::protocol::{Origin, Session};
+use super::protocol::{ResumeSource, Session};
 use crate::cluster::CheckResult;
 use crate::cluster::driver::{Driver, Input};
 use crate::cluster::world::Env;
 use crate::prng::Prng;
 
-pub(super) struct Served {
+pub(super) struct LeaderConnection {
     pub(super) node: NodeId,
     pub(super) term: u64,
     pub(super) connection: ConnectionId,
@@ -24,12 +24,12 @@ pub(super) struct Served {
     pub(super) progress: VecDeque<Progress>,
     /// The log index at which the client was registered for resumption. All output waits for its
     /// commit.
-    pub(super) record: Option<u64>,
+    pub(super) registration_index: Option<u64>,
     /// Whether the new leader must still create the connection in its shard after a crash.
     pub(super) must_rebuild: bool,
 }
 
-impl Served {
+impl LeaderConnection {
     pub(super) fn new(
         node: NodeId,
         term: u64,
@@ -44,18 +44,18 @@ impl Served {
             input: Vec::new(),
             output: Vec::new(),
             progress: VecDeque::new(),
-            record: None,
+            registration_index: None,
             must_rebuild: false,
         }
     }
 
     /// Continues on another leader. Whatever is on its way from the old one is lost.
-    pub(super) fn switch(
+    pub(super) fn switch_leader(
         &mut self,
         node: NodeId,
         term: u64,
         connection: ConnectionId,
-        origin: Origin<'_>,
+        origin: ResumeSource<'_>,
     ) {
         self.session.restore(connection, origin);
         self.node = node;
@@ -63,8 +63,8 @@ impl Served {
         self.connection = connection;
         self.output.clear();
         self.progress.clear();
-        self.record = None;
-        self.must_rebuild = matches!(origin, Origin::Crash(_));
+        self.registration_index = None;
+        self.must_rebuild = matches!(origin, ResumeSource::Crash(_));
     }
 
     /// Executes some input and sends the committed output. `client` is `None` for a client of the
@@ -77,7 +77,7 @@ impl Served {
         env: &mut Env,
     ) -> CheckResult {
         self.take_effects(driver)?;
-        if driver.planned_move.is_none() && !driver.leadership.is_over() {
+        if driver.planned_move.is_none() && !driver.leadership.is_log_closed() {
             if self.must_rebuild
                 && let Some(client) = client
             {
@@ -86,12 +86,12 @@ impl Served {
                 give_credit(driver, self.connection, u64::MAX);
             } else if !self.input.is_empty() && driver.shard.parked_bytes(self.connection).is_none()
             {
-                let bytes = take_some(&mut self.input, &mut env.prng);
+                let bytes = take_random_prefix(&mut self.input, &mut env.prng);
                 let record = self.session.execute(driver, now_ms, &bytes, client, env)?;
-                self.record = self.record.or(record);
+                self.registration_index = self.registration_index.or(record);
             }
         }
-        self.release(driver)
+        self.send_committed(driver)
     }
 
     pub(super) fn take_effects(&mut self, driver: &mut Driver) -> CheckResult {
@@ -104,10 +104,13 @@ impl Served {
     }
 
     /// Sends the output and the progress that are committed.
-    pub(super) fn release(&mut self, driver: &mut Driver) -> CheckResult {
+    pub(super) fn send_committed(&mut self, driver: &mut Driver) -> CheckResult {
         self.take_effects(driver)?;
         let committed = driver.leadership.committed();
-        if self.record.is_some_and(|record| committed < record) {
+        if self
+            .registration_index
+            .is_some_and(|record| committed < record)
+        {
             return Ok(());
         }
         let (bytes, credit) = self.session.transmit(committed);
@@ -115,7 +118,7 @@ impl Served {
         if credit > 0 {
             give_credit(driver, self.connection, credit);
         }
-        while let Some(reports) = driver.reports.get_mut(&self.connection)
+        while let Some(reports) = driver.progress_reports.get_mut(&self.connection)
             && let Some((_, progress)) = reports.pop_front_if(|(after, _)| *after <= committed)
         {
             self.progress.push_back(progress);
@@ -127,12 +130,12 @@ impl Served {
 /// Tells the shard that `bytes` of output were sent, so that it may deliver more.
 pub(super) fn give_credit(driver: &mut Driver, connection: ConnectionId, bytes: u64) {
     driver
-        .queued
+        .queued_commands
         .push(Input::Command(Command::Drained { connection, bytes }));
 }
 
 /// Removes and returns a random prefix of `stream`. Half of the calls take the whole stream.
-pub(super) fn take_some(stream: &mut Vec<u8>, prng: &mut Prng) -> Vec<u8> {
+pub(super) fn take_random_prefix(stream: &mut Vec<u8>, prng: &mut Prng) -> Vec<u8> {
     if prng.one_in(2) {
         return std::mem::take(stream);
     }

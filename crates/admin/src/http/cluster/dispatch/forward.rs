@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use super::{Content, Dispatcher, caller_of, here};
 use crate::http::cluster::delegate::Delegate;
-use crate::http::objects::queue_snapshot::Watched;
+use crate::http::objects::queue_snapshot::LiveRequest;
 use crate::http::prelude::*;
 use crate::http::request::body::CachedBody;
 
@@ -59,7 +59,7 @@ struct Envelope {
 }
 
 /// A node that has agreed to answer.
-pub(super) struct Remote(client::conn::http1::SendRequest<Content>);
+pub(super) struct RemoteNode(client::conn::http1::SendRequest<Content>);
 
 /// Connects to a node and sends the envelope. Returns `None` if the node is unreachable or does not
 /// lead all of `vhosts`.
@@ -68,16 +68,16 @@ pub(super) async fn open(
     to: NodeId,
     parts: &Parts,
     vhosts: &[Name],
-) -> Option<Remote> {
+) -> Option<RemoteNode> {
     let cluster = dispatcher.cluster().ok()?;
     // While the loan exists, the other node can ask this one about the caller's permissions. The
     // connection's task therefore keeps it until the response has ended.
-    let (caller, loan) = Delegate::lend(&dispatcher.admin, caller_of(parts).ok()?)?;
-    let watched = parts.extensions.get::<Watched>();
+    let (caller, loan) = Delegate::register(&dispatcher.admin, caller_of(parts).ok()?)?;
+    let watched = parts.extensions.get::<LiveRequest>();
     let envelope = Envelope {
         caller,
         vhosts: vhosts.iter().map(|name| name.as_bytes().to_vec()).collect(),
-        watched_for: watched.map(|watched| watched.stream_opened.elapsed()),
+        watched_for: watched.map(|watched| watched.stream_opened_at.elapsed()),
     };
     let envelope = serde_json::to_vec(&envelope).ok()?;
 
@@ -98,10 +98,10 @@ pub(super) async fn open(
         let _loan = loan;
         connection.await.ok()
     }));
-    Some(Remote(sender))
+    Some(RemoteNode(sender))
 }
 
-impl Remote {
+impl RemoteNode {
     /// Sends the request. Returns `None` if the node is lost before it responds.
     pub(super) async fn send(mut self, parts: &Parts, body: Content) -> Option<Response> {
         let mut request = Request::new(body);
@@ -128,7 +128,7 @@ impl Remote {
 
 /// Registers the service that answers forwarded requests. It applies no limit on concurrent
 /// requests, because the forwarding node has applied the caller's limits.
-pub(super) fn serve(dispatcher: &Dispatcher, cluster: &Cluster) {
+pub(super) fn register_service(dispatcher: &Dispatcher, cluster: &Cluster) {
     let dispatcher = dispatcher.clone();
     cluster.peers.serve(SERVICE, move |from, stream| {
         let dispatcher = dispatcher.clone();
@@ -152,21 +152,25 @@ async fn serve_one(
     let node = &dispatcher.admin.node;
     let envelope = read_frame(&mut stream, ENVELOPE_BYTES_MAX).await.ok()?;
     let envelope: Envelope = serde_json::from_slice(&envelope).ok()?;
-    let vhosts: Vec<_> = envelope.vhosts.iter().map(|name| Name::cut(name)).collect();
+    let vhosts: Vec<_> = envelope
+        .vhosts
+        .iter()
+        .map(|name| Name::truncated_from(name))
+        .collect();
     // This subscription counts the request as an open HTTP connection until it is dropped.
     let serving = node.http_connections.subscribe();
-    let admitted = here::shards(node, &vhosts);
+    let admitted = here::admit_to_shards(node, &vhosts);
     write_frame(&mut stream, &[u8::from(admitted.is_some())])
         .await
         .ok()?;
 
     // A transfer of the leadership waits for the request while the admissions are held.
     let (shards, admissions) = admitted?;
-    let caller = envelope.caller.accept(node, cluster, from).ok();
+    let caller = envelope.caller.resolve_caller(node, cluster, from).ok();
     let admissions: Arc<[_]> = admissions.into();
-    let watched = envelope.watched_for.map(|age| Watched {
+    let watched = envelope.watched_for.map(|age| LiveRequest {
         snapshots: Arc::clone(&dispatcher.admin.snapshots),
-        stream_opened: Instant::now().checked_sub(age).unwrap_or_else(Instant::now),
+        stream_opened_at: Instant::now().checked_sub(age).unwrap_or_else(Instant::now),
     });
 
     let dispatcher = dispatcher.clone();
@@ -187,7 +191,8 @@ async fn serve_one(
                     .insert(caller.ok_or_else(ApiError::login_refused)?);
                 dispatcher.check_catalog(&parts).await?;
                 Reply::Ok(
-                    here::answer(&dispatcher, shards, &admissions, parts, Content::new(body)).await,
+                    here::run_request(&dispatcher, shards, &admissions, parts, Content::new(body))
+                        .await,
                 )
             };
             Ok::<_, Infallible>(answered.await.into_response())

@@ -16,17 +16,17 @@ use axum::response::Response;
 use bytes::Bytes;
 use menzil_cluster::NodeId;
 use menzil_model::Name;
-use menzil_node::cluster::state::{Cluster, Unavailable};
+use menzil_node::cluster::state::{Cluster, UnavailableReason};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::rule::Merge;
+use super::rule::MergeStrategy;
 use super::{
-    Content, Dispatcher, MISSING_VHOSTS, RETRY_PAUSE, caller_of, here, merge, wait_timeout,
+    Content, Dispatcher, MISSING_VHOSTS_HEADER, RETRY_PAUSE, caller_of, here, merge, wait_timeout,
 };
 use crate::http::prelude::*;
-use crate::http::response::list::Part;
+use crate::http::response::list::ListPart;
 
 /// The response header that names the nodes that did not answer.
 const MISSING_NODES: &str = "menzil-missing-nodes";
@@ -46,7 +46,11 @@ struct Gathered {
 
 /// Collects the parts of a response and merges them. Requests that cover virtual hosts are retried
 /// until every leader has answered or the timeout passes.
-pub(super) async fn answer(dispatcher: &Dispatcher, merge: Merge, mut parts: Parts) -> Reply {
+pub(super) async fn collect_and_merge(
+    dispatcher: &Dispatcher,
+    merge: MergeStrategy,
+    mut parts: Parts,
+) -> Reply {
     let cluster = dispatcher.cluster()?;
     let deadline = Instant::now() + wait_timeout(&parts);
     let mut gathered = loop {
@@ -73,18 +77,21 @@ pub(super) async fn answer(dispatcher: &Dispatcher, merge: Merge, mut parts: Par
     let me = &cluster.peers.me().name;
     let lists_vhosts = parts.uri.path() == "/api/vhosts" && !gathered.missing_vhosts.is_empty();
     if merge.is_by_vhost() && (lists_vhosts || gathered.missing_nodes.contains(me)) {
-        if let Merge::List(order) = merge {
+        if let MergeStrategy::List(order) = merge {
             let missing = gathered.missing_vhosts.clone();
-            parts.extensions.insert(Part { order, missing });
+            parts.extensions.insert(ListPart {
+                order,
+                missing_vhosts: missing,
+            });
         }
-        if let Some(part) = ask_one(dispatcher, cluster.me(), &[], &parts).await {
+        if let Some(part) = ask_one(dispatcher, cluster.local_id(), &[], &parts).await {
             gathered.parts.insert(0, (me.clone(), part));
         }
     }
 
     // Count the processor time that each part reports as this task's.
     for (_, part) in &mut gathered.parts {
-        here::charge_for(part.headers_mut());
+        here::add_remote_cpu_time(part.headers_mut());
     }
     gathered
         .merged(
@@ -95,7 +102,7 @@ pub(super) async fn answer(dispatcher: &Dispatcher, merge: Merge, mut parts: Par
 }
 
 /// Fails while a virtual host has no leader, but enough live voters to elect one.
-fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), Unavailable> {
+fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), UnavailableReason> {
     let catalog = node.catalog.read();
     let view = cluster.view();
     for name in vhosts {
@@ -103,7 +110,12 @@ fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), 
             .groups
             .get([name])
             .map_or(&[][..], |group| &group.voters);
-        if 2 * voters.iter().filter(|id| view.alive.contains(id)).count() > voters.len() {
+        if 2 * voters
+            .iter()
+            .filter(|id| view.live_nodes.contains(id))
+            .count()
+            > voters.len()
+        {
             cluster.leader_of(name.as_bytes())?;
         }
     }
@@ -114,20 +126,20 @@ fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), 
 async fn ask_all(
     dispatcher: &Dispatcher,
     cluster: &Cluster,
-    merge: Merge,
+    merge: MergeStrategy,
     vhosts: Vec<Name>,
     parts: &Parts,
 ) -> Gathered {
     let mut gathered = Gathered::default();
-    let mut by_node = BTreeMap::from([(cluster.me(), Vec::new())]);
+    let mut by_node = BTreeMap::from([(cluster.local_id(), Vec::new())]);
     if merge.needs_every_node() {
-        by_node.extend(cluster.view().alive.iter().map(|id| (*id, Vec::new())));
+        by_node.extend(cluster.view().live_nodes.iter().map(|id| (*id, Vec::new())));
     }
     for name in vhosts {
         match cluster.leader_of(name.as_bytes()) {
             Ok(leader) => by_node.entry(leader).or_default().push(name),
-            Err(Unavailable::NoVirtualHost) => {}
-            Err(Unavailable::NoLeader { .. } | Unavailable::CatchingUp) => {
+            Err(UnavailableReason::NoVirtualHost) => {}
+            Err(UnavailableReason::NoLeader { .. } | UnavailableReason::CatchingUp) => {
                 gathered.missing_vhosts.push(name);
             }
         }
@@ -145,7 +157,7 @@ async fn ask_all(
 
     let mut answers = requests.join_all().await;
     let members = cluster.peers.members();
-    answers.sort_by_key(|(node, ..)| (*node != cluster.me(), *node));
+    answers.sort_by_key(|(node, ..)| (*node != cluster.local_id(), *node));
     for (node, vhosts, part) in answers {
         let member = members.iter().find(|member| member.id == node);
         let name = member.map_or_else(|| node.to_string(), |member| member.name.clone());
@@ -181,16 +193,16 @@ async fn ask_one(
 
 impl Gathered {
     /// Builds the response from the parts, with headers that name what is missing.
-    async fn merged(mut self, merge: Merge, query: Query) -> Reply {
+    async fn merged(mut self, merge: MergeStrategy, query: Query) -> Reply {
         // Some parts are returned unmerged. For a request about one connection (`Owner`), that is
         // the part of the node that found it. For other requests, it is the first error.
         let is_final = |status: StatusCode| match merge {
-            Merge::Owner => status != StatusCode::NOT_FOUND,
-            Merge::List(_)
-            | Merge::Concatenated(..)
-            | Merge::Totals
-            | Merge::Findings
-            | Merge::Each => !status.is_success(),
+            MergeStrategy::Owner => status != StatusCode::NOT_FOUND,
+            MergeStrategy::List(_)
+            | MergeStrategy::Concatenated(..)
+            | MergeStrategy::Totals
+            | MergeStrategy::Findings
+            | MergeStrategy::Each => !status.is_success(),
         };
         if let Some(index) = self
             .parts
@@ -202,7 +214,9 @@ impl Gathered {
         }
 
         let is_complete = self.missing_nodes.is_empty();
-        if self.parts.is_empty() || !is_complete && matches!(merge, Merge::Owner | Merge::Each) {
+        if self.parts.is_empty()
+            || !is_complete && matches!(merge, MergeStrategy::Owner | MergeStrategy::Each)
+        {
             let nodes = self.missing_nodes.join(", ");
             return Err(ApiError::unavailable(format_args!(
                 "no answer from {nodes}"
@@ -214,10 +228,11 @@ impl Gathered {
             .into_iter()
             .map(|(node, part)| (node, part.into_body()))
             .collect();
-        let mut response = blocking(move || merge::merged(merge, &query, parts)).await?;
+        let mut response =
+            run_blocking(move || merge::merge_responses(merge, &query, parts)).await?;
         let vhosts = names_header(self.missing_vhosts.iter().map(Name::as_bytes).collect());
         let nodes = names_header(self.missing_nodes.iter().map(String::as_bytes).collect());
-        for (header, names) in [(MISSING_VHOSTS, vhosts), (MISSING_NODES, nodes)] {
+        for (header, names) in [(MISSING_VHOSTS_HEADER, vhosts), (MISSING_NODES, nodes)] {
             if let Some(names) = names {
                 response.headers_mut().insert(header, names);
             }

@@ -14,31 +14,31 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse as _, Response};
 use menzil_model::Name;
-use menzil_node::driver::shard_driver::{Admission, ShardDriver};
-use menzil_node::storage::commit_log::CommitMarks;
+use menzil_node::driver::shard_driver::{AdmissionGuard, ShardDriver};
+use menzil_node::storage::commit_log::ShardCommitProgress;
 use tokio::time::timeout;
 
-use super::rule::{Merge, Rule, classify};
+use super::rule::{DispatchRule, MergeStrategy, classify};
 use super::{Content, Dispatcher, TIMEOUT};
-use crate::http::objects::queue_snapshot::Watched;
+use crate::http::objects::queue_snapshot::LiveRequest;
 use crate::http::prelude::*;
-use crate::http::response::list::Part;
-use crate::http::response::reply::{charge, metered};
+use crate::http::response::list::ListPart;
+use crate::http::response::reply::{add_cpu_time, measure_cpu_time};
 use crate::http::routes::Route;
 use crate::http::routes::effect::Effect;
 
 /// Tells the node that asked that the leadership ended during the request. No client sees it.
-pub(super) const DEPOSED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
+pub(super) const LEADERSHIP_LOST_STATUS: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 /// The internal response header with the processor time that a live stream's request took. The
 /// stream repeats costly requests less often.
 const COST_US: &str = "menzil-cost-us";
 
 /// Admits a request to the virtual hosts. Returns `None` unless this node leads them all and none
 /// is moving. Hold the admissions until the response is ready, so that a move waits for it.
-pub(super) fn shards(
+pub(super) fn admit_to_shards(
     node: &Node,
     vhosts: &[Name],
-) -> Option<(Vec<Arc<ShardDriver>>, Vec<Admission>)> {
+) -> Option<(Vec<Arc<ShardDriver>>, Vec<AdmissionGuard>)> {
     let admitted = vhosts.iter().map(|name| {
         let shard = node.shards.get(name.as_bytes())?;
         shard.admit_request().map(|admission| (shard, admission))
@@ -48,24 +48,24 @@ pub(super) fn shards(
 
 /// Runs an admitted request. A transfer of the leadership waits for the handler of a change, but
 /// not for a slow client.
-pub(super) async fn answer(
+pub(super) async fn run_request(
     dispatcher: &Dispatcher,
     shards: Vec<Arc<ShardDriver>>,
-    admissions: &[Admission],
+    admissions: &[AdmissionGuard],
     parts: Parts,
     body: Content,
 ) -> Response {
     let is_change = Route::find(&parts.method, parts.uri.path())
         .is_some_and(|route| matches!(route.effect, Effect::Changes(_) | Effect::Destroys(_)));
     if !is_change {
-        admissions.iter().for_each(Admission::end_changes);
+        admissions.iter().for_each(AdmissionGuard::end_changes);
     }
     let response = run_handler(dispatcher, shards, parts, body).await;
-    admissions.iter().for_each(Admission::end_changes);
+    admissions.iter().for_each(AdmissionGuard::end_changes);
     response
 }
 
-/// Runs the handler and confirms the leadership. Responds with [`DEPOSED`] if it has ended.
+/// Runs the handler and confirms the leadership. Responds with [`LEADERSHIP_LOST_STATUS`] if it has ended.
 async fn run_handler(
     dispatcher: &Dispatcher,
     shards: Vec<Arc<ShardDriver>>,
@@ -73,14 +73,17 @@ async fn run_handler(
     body: Content,
 ) -> Response {
     let (rule, _) = classify(&parts.method, &parts.uri);
-    let marks: Vec<_> = shards.iter().map(|shard| shard.marks.clone()).collect();
-    if let Rule::All(merge) = rule {
+    let marks: Vec<_> = shards
+        .iter()
+        .map(|shard| shard.commit_progress.clone())
+        .collect();
+    if let DispatchRule::All(merge) = rule {
         ask_for_part(&mut parts, merge, shards);
     }
-    let is_watched = parts.extensions.get::<Watched>().is_some();
-    let (mut response, cost) = metered(dispatcher.call(parts, body)).await;
+    let is_watched = parts.extensions.get::<LiveRequest>().is_some();
+    let (mut response, cost) = measure_cpu_time(dispatcher.call(parts, body)).await;
     // Such a handler has waited for its own commit, which proves the leadership.
-    if rule == Rule::Committing && response.status().is_success() {
+    if rule == DispatchRule::Committing && response.status().is_success() {
         return response;
     }
     if is_watched {
@@ -92,14 +95,14 @@ async fn run_handler(
         // handler that changes something waits for its own commit.
         let _ = timeout(TIMEOUT, dispatcher.admin.node.log.sync_all(&marks)).await;
     }
-    if marks.iter().any(CommitMarks::is_over) {
-        return DEPOSED.into_response();
+    if marks.iter().any(ShardCommitProgress::has_ended) {
+        return LEADERSHIP_LOST_STATUS.into_response();
     }
     response
 }
 
 /// Turns a request into one for this node's part of a merged response.
-fn ask_for_part(parts: &mut Parts, merge: Merge, shards: Vec<Arc<ShardDriver>>) {
+fn ask_for_part(parts: &mut Parts, merge: MergeStrategy, shards: Vec<Arc<ShardDriver>>) {
     // The merge needs the body of every part.
     if parts.method == Method::HEAD {
         parts.method = Method::GET;
@@ -107,20 +110,20 @@ fn ask_for_part(parts: &mut Parts, merge: Merge, shards: Vec<Arc<ShardDriver>>) 
     if merge.is_by_vhost()
         && let Some(caller) = parts.extensions.get_mut::<Caller>()
     {
-        caller.scope = Some(shards.into());
+        caller.vhost_scope = Some(shards.into());
     }
-    if let Merge::List(order) = merge {
-        parts.extensions.get_or_insert(Part {
+    if let MergeStrategy::List(order) = merge {
+        parts.extensions.get_or_insert(ListPart {
             order,
-            missing: Vec::new(),
+            missing_vhosts: Vec::new(),
         });
     }
 }
 
 /// Removes the header [`COST_US`], and adds its value to the processor time of the current task.
-pub(super) fn charge_for(headers: &mut HeaderMap) {
+pub(super) fn add_remote_cpu_time(headers: &mut HeaderMap) {
     let cost_us = headers
         .remove(COST_US)
         .and_then(|digits| digits.to_str().ok()?.parse().ok());
-    charge(Duration::from_micros(cost_us.unwrap_or(0)));
+    add_cpu_time(Duration::from_micros(cost_us.unwrap_or(0)));
 }

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 
-use super::rule::Merge;
+use super::rule::MergeStrategy;
 use crate::http::prelude::*;
 
 /// The maximum number of findings of one kind, which is the same as on a single node.
@@ -16,7 +16,11 @@ const OLDEST: &str = "oldest_message";
 
 /// Merges successful responses. `parts` has the name of each node and its body, beginning with this
 /// node.
-pub(super) fn merged(merge: Merge, query: &Query, parts: Vec<(String, Bytes)>) -> Reply {
+pub(super) fn merge_responses(
+    merge: MergeStrategy,
+    query: &Query,
+    parts: Vec<(String, Bytes)>,
+) -> Reply {
     let (nodes, parts): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
     let objects = || {
         parts
@@ -26,13 +30,13 @@ pub(super) fn merged(merge: Merge, query: &Query, parts: Vec<(String, Bytes)>) -
             .map_err(ApiError::internal)
     };
     match merge {
-        Merge::List(order) => query.merge_lists(order, &parts),
-        Merge::Concatenated(field, order) => ok(&concatenated(objects()?, field, order)),
-        Merge::Totals => ok(&objects()?.into_iter().reduce(totals)),
-        Merge::Findings => ok(&findings(&nodes, objects()?)),
+        MergeStrategy::List(order) => query.merge_lists(order, &parts),
+        MergeStrategy::Concatenated(field, order) => ok(&concatenated(objects()?, field, order)),
+        MergeStrategy::Totals => ok(&objects()?.into_iter().reduce(totals)),
+        MergeStrategy::Findings => ok(&findings(&nodes, objects()?)),
         // A node that had the connection would have been returned unmerged, so none has it.
-        Merge::Owner => Err(ApiError::not_found()),
-        Merge::Each => no_content(),
+        MergeStrategy::Owner => Err(ApiError::not_found()),
+        MergeStrategy::Each => no_content(),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::http::routes::Route;
 
 /// The nodes that answer the requests of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rule {
+pub(crate) enum DispatchRule {
     /// This node: the route concerns the catalog or the node itself.
     Local,
     /// The leader of the path's `{vhost}`.
@@ -25,12 +25,12 @@ pub(crate) enum Rule {
     /// The node that the path's `{node}` names.
     Node,
     /// Several nodes, whose responses are merged.
-    All(Merge),
+    All(MergeStrategy),
 }
 
 /// How the responses of several nodes, called parts, are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Merge {
+pub(crate) enum MergeStrategy {
     /// A list with this default order; see [`crate::http::response::list::Part`].
     List(&'static [&'static str]),
     /// The response is this node's object, in which one list has the items of all leaders. The
@@ -46,7 +46,7 @@ pub(crate) enum Merge {
     Each,
 }
 
-impl Merge {
+impl MergeStrategy {
     /// Returns whether each part covers the virtual hosts that its node leads.
     pub(super) fn is_by_vhost(self) -> bool {
         matches!(self, Self::List(_) | Self::Concatenated(..) | Self::Totals)
@@ -60,10 +60,10 @@ impl Merge {
 
 /// Returns a request's rule, and the name of the virtual host or node that the rule refers to. The
 /// name is empty if the rule needs none.
-pub(super) fn classify(method: &Method, uri: &Uri) -> (Rule, String) {
+pub(super) fn classify(method: &Method, uri: &Uri) -> (DispatchRule, String) {
     let path = uri.path();
     let (rule, pattern) = match Route::find(method, path) {
-        Some(route) => (route.rule, route.path),
+        Some(route) => (route.dispatch_rule, route.path),
         None => unmatched::rule(method, path),
     };
     let query = || Query::parse(uri.query().unwrap_or_default().as_bytes());
@@ -77,21 +77,23 @@ pub(super) fn classify(method: &Method, uri: &Uri) -> (Rule, String) {
     };
     // For three routes, the rule also depends on the query or on a path parameter.
     let rule = match (rule, path) {
-        (Rule::Leader | Rule::Committing, _) => return (rule, parameter("{vhost}")),
-        (Rule::Node, _) => return (rule, parameter("{node}")),
-        (Rule::All(Merge::Totals), _) => match query().text("vhost") {
-            Some(vhost) => return (Rule::Leader, vhost.to_owned()),
+        (DispatchRule::Leader | DispatchRule::Committing, _) => {
+            return (rule, parameter("{vhost}"));
+        }
+        (DispatchRule::Node, _) => return (rule, parameter("{node}")),
+        (DispatchRule::All(MergeStrategy::Totals), _) => match query().text("vhost") {
+            Some(vhost) => return (DispatchRule::Leader, vhost.to_owned()),
             None => rule,
         },
-        (Rule::All(_), "/api/consumers") if query().text("connection").is_some() => {
-            Rule::All(Merge::Owner)
+        (DispatchRule::All(_), "/api/consumers") if query().text("connection").is_some() => {
+            DispatchRule::All(MergeStrategy::Owner)
         }
-        (Rule::LeaderOfBody, "/api/control/import") => Rule::Local,
-        (Rule::LeaderOfBody, "/api/control/policies") => {
-            Rule::All(Merge::Concatenated("policies", "vhost"))
+        (DispatchRule::LeaderOfBody, "/api/control/import") => DispatchRule::Local,
+        (DispatchRule::LeaderOfBody, "/api/control/policies") => {
+            DispatchRule::All(MergeStrategy::Concatenated("policies", "vhost"))
         }
-        (Rule::LeaderOfBody, "/api/control/stats") => {
-            Rule::All(Merge::Concatenated("virtual_hosts", "name"))
+        (DispatchRule::LeaderOfBody, "/api/control/stats") => {
+            DispatchRule::All(MergeStrategy::Concatenated("virtual_hosts", "name"))
         }
         _ => rule,
     };
@@ -129,14 +131,14 @@ mod tests {
             .find(|method| MethodFilter::try_from(method.clone()).unwrap() == route.method)
             .unwrap();
             let uri = route.path.replace('{', "%7B").replace('}', "%7D");
-            let name = match route.rule {
-                Rule::Leader | Rule::Committing => "{vhost}",
-                Rule::Node => "{node}",
-                Rule::Local | Rule::LeaderOfBody | Rule::All(_) => "",
+            let name = match route.dispatch_rule {
+                DispatchRule::Leader | DispatchRule::Committing => "{vhost}",
+                DispatchRule::Node => "{node}",
+                DispatchRule::Local | DispatchRule::LeaderOfBody | DispatchRule::All(_) => "",
             };
             assert_eq!(
                 classify(&method, &uri.parse().unwrap()),
-                (route.rule, name.to_owned()),
+                (route.dispatch_rule, name.to_owned()),
                 "{method} {}",
                 route.path
             );
@@ -147,7 +149,10 @@ mod tests {
     fn an_unknown_path_has_no_route_and_is_answered_locally() {
         let uri = Uri::from_static("/api/new/%2F");
         assert!(Route::find(&Method::GET, uri.path()).is_none());
-        assert_eq!(classify(&Method::GET, &uri), (Rule::Local, String::new()));
+        assert_eq!(
+            classify(&Method::GET, &uri),
+            (DispatchRule::Local, String::new())
+        );
     }
 
     #[test]

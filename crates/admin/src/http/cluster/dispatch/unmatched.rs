@@ -6,12 +6,12 @@
 
 use axum::http::Method;
 
-use super::Rule;
+use super::DispatchRule;
 use crate::http::routes::matches;
 
 /// Returns the rule that says which node answers, and the first pattern that matches the path. The
 /// pattern is empty if none does.
-pub(super) fn rule(method: &Method, path: &str) -> (Rule, &'static str) {
+pub(super) fn rule(method: &Method, path: &str) -> (DispatchRule, &'static str) {
     let find = |patterns: &[&'static str]| {
         patterns
             .iter()
@@ -19,17 +19,17 @@ pub(super) fn rule(method: &Method, path: &str) -> (Rule, &'static str) {
             .find(|pattern| matches(pattern, path))
     };
     if let Some(pattern) = find(NODE) {
-        return (Rule::Node, pattern);
+        return (DispatchRule::Node, pattern);
     }
     if let Some(pattern) = find(LEADER) {
-        return (Rule::Leader, pattern);
+        return (DispatchRule::Leader, pattern);
     }
     if is_read(method)
         && let Some(pattern) = find(LEADER_READS)
     {
-        return (Rule::Leader, pattern);
+        return (DispatchRule::Leader, pattern);
     }
-    (Rule::Local, "")
+    (DispatchRule::Local, "")
 }
 
 /// Returns whether the request is served even if this node's users and permissions may be stale.

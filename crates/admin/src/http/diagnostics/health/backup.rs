@@ -12,7 +12,7 @@ use crate::http::prelude::*;
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/backup", tag = "health",
     responses((status = 200, body = schemas::HealthCheck), (status = 503, body = schemas::HealthCheck))))]
 pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
-    let status = BackupStatus::of(&admin.backups.monitor);
+    let status = BackupStatus::from_monitor(&admin.backups.monitor);
     let reason = match status.state {
         BackupState::Current => return passed(),
         BackupState::Off => "there is no continuous backup: backup_url is not set".to_owned(),
@@ -23,7 +23,9 @@ pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
         }
         // An error can contain the URL.
         BackupState::Failing => match status.error {
-            Some(error) if caller.has(Tag::Monitoring) => format!("the backup is failing: {error}"),
+            Some(error) if caller.has_tag(Tag::Monitoring) => {
+                format!("the backup is failing: {error}")
+            }
             _ => "the backup is failing".to_owned(),
         },
     };

@@ -26,7 +26,7 @@ pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) 
     }
     let critical = status
         .groups()
-        .filter(|group| group.depends_on(&status.node));
+        .filter(|group| group.loses_quorum_without(&status.node));
     fail_if_any(&caller, critical.collect(), |groups| {
         let names = group_names(groups);
         let reason = format!("Stopping this node would leave {names} without a quorum");
@@ -52,7 +52,7 @@ pub(crate) async fn check_vhosts(State(node): State<Arc<Node>>, caller: Caller) 
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_leader(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
     let leads = match &node.cluster {
-        Some(cluster) => cluster.leader_of(name.as_bytes()) == Ok(cluster.me()),
+        Some(cluster) => cluster.leader_of(name.as_bytes()) == Ok(cluster.local_id()),
         None => node.shards.get(name.as_bytes()).is_some(),
     };
     if leads {
@@ -71,8 +71,9 @@ pub(crate) async fn check_elected(
 ) -> Reply {
     let status = status_of(node).await?;
     let requested = parameters.get("name");
-    let is_selected =
-        |name: &String| requested.is_none_or(|requested| requested == name && caller.sees(name));
+    let is_selected = |name: &String| {
+        requested.is_none_or(|requested| requested == name && caller.can_see_vhost(name))
+    };
     let down = status
         .vhosts
         .iter()
@@ -90,7 +91,7 @@ pub(crate) async fn check_catalog(State(node): State<Arc<Node>>) -> Reply {
     if node
         .cluster
         .as_ref()
-        .is_none_or(|cluster| catalog.member(cluster.me()).is_some())
+        .is_none_or(|cluster| catalog.member(cluster.local_id()).is_some())
     {
         return passed();
     }
@@ -102,10 +103,10 @@ async fn status_of(node: Arc<Node>) -> Result<ClusterStatus, ApiError> {
     if node.cluster.is_none() {
         return Ok(ClusterStatus::default());
     }
-    blocking(move || {
+    run_blocking(move || {
         let cluster = node.cluster.as_ref();
         // These checks use only this node's view, without reports from the other nodes.
-        let status = cluster.map(|cluster| ClusterStatus::of(&node, cluster, &Reports::new()));
+        let status = cluster.map(|cluster| ClusterStatus::build(&node, cluster, &Reports::new()));
         Ok(status.unwrap_or_default())
     })
     .await
@@ -121,7 +122,12 @@ fn fail_if_any(
     if groups.is_empty() {
         return passed();
     }
-    groups.retain(|group| group.name.as_ref().is_none_or(|name| caller.sees(name)));
+    groups.retain(|group| {
+        group
+            .name
+            .as_ref()
+            .is_none_or(|name| caller.can_see_vhost(name))
+    });
     failed(&body(&groups))
 }
 

@@ -13,31 +13,31 @@ const IDLE_PER_BUSY: u64 = 50;
 
 /// The number and the total cost of the watches of all streams.
 #[derive(Default)]
-pub(crate) struct Pace {
+pub(crate) struct Throttle {
     watches: AtomicU64,
     /// The processor time that it takes to answer every watch once.
     cost_us: AtomicU64,
 }
 
-/// The contribution of one watched request to the [`Pace`]. Dropping it removes the contribution.
-pub(super) struct Share {
-    pace: Arc<Pace>,
+/// The contribution of one watched request to the [`Throttle`]. Dropping it removes the contribution.
+pub(super) struct ThrottleEntry {
+    pace: Arc<Throttle>,
     cost_us: u64,
 }
 
-impl Pace {
-    pub(super) fn share(self: &Arc<Self>) -> Share {
+impl Throttle {
+    pub(super) fn register(self: &Arc<Self>) -> ThrottleEntry {
         self.watches.fetch_add(1, Relaxed);
-        Share {
+        ThrottleEntry {
             pace: Arc::clone(self),
             cost_us: 0,
         }
     }
 }
 
-impl Share {
+impl ThrottleEntry {
     /// Replaces the request's cost with its latest measurement.
-    pub(super) fn record(&mut self, cost: Duration) {
+    pub(super) fn record_cost(&mut self, cost: Duration) {
         let cost_us = u64::from(u32::try_from(cost.as_micros()).unwrap_or(u32::MAX));
         let before = std::mem::replace(&mut self.cost_us, cost_us);
         // With wrapping arithmetic, this also subtracts if the cost has fallen.
@@ -57,9 +57,9 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for ThrottleEntry {
     fn drop(&mut self) {
-        self.record(Duration::ZERO);
+        self.record_cost(Duration::ZERO);
         self.pace.watches.fetch_sub(1, Relaxed);
     }
 }
@@ -68,10 +68,10 @@ impl Drop for Share {
 mod tests {
     use super::*;
 
-    fn shares(pace: &Arc<Pace>, costs_us: &[u64]) -> Vec<Share> {
+    fn shares(pace: &Arc<Throttle>, costs_us: &[u64]) -> Vec<ThrottleEntry> {
         let share = |cost_us: &u64| {
-            let mut share = pace.share();
-            share.record(Duration::from_micros(*cost_us));
+            let mut share = pace.register();
+            share.record_cost(Duration::from_micros(*cost_us));
             share
         };
         costs_us.iter().map(share).collect()

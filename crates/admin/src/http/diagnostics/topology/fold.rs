@@ -9,7 +9,7 @@ use std::hash::BuildHasher as _;
 
 use menzil_model::{FixedHasher, Map, Name, Set, text_of};
 
-use super::graph::{Graph, LinkKind, Role};
+use super::graph::{Graph, LinkKind, VertexKind};
 
 const NODES_MAX: usize = 60;
 /// The number of nodes that are reserved for exchanges if there are many queues.
@@ -31,7 +31,7 @@ pub(super) struct Focus {
 
 /// A node of the map: one vertex of the graph, or a group of queues.
 #[derive(Default)]
-pub(super) struct Unit {
+pub(super) struct VertexGroup {
     /// The index of the unit's first vertex. A group has its further vertices in `others`.
     first: usize,
     others: Vec<usize>,
@@ -39,12 +39,12 @@ pub(super) struct Unit {
     /// A built-in exchange without links or traffic.
     pub(super) is_unused: bool,
     /// The number of its incoming edges.
-    pub(super) inputs: usize,
+    pub(super) incoming_edges: usize,
     /// The number of its edges.
     degree: usize,
 }
 
-impl Unit {
+impl VertexGroup {
     /// Returns the indexes of the unit's vertices.
     pub(super) fn members(&self) -> impl Iterator<Item = usize> + '_ {
         std::iter::once(self.first).chain(self.others.iter().copied())
@@ -52,20 +52,20 @@ impl Unit {
 }
 
 /// The units of a graph, and the choice of those to show.
-pub(super) struct Folded {
-    pub(super) units: Vec<Unit>,
+pub(super) struct GroupedGraph {
+    pub(super) groups: Vec<VertexGroup>,
     /// The indexes of the units to show.
     pub(super) shown: Vec<usize>,
     /// The unit index of each vertex.
-    unit_of: Vec<usize>,
+    group_of: Vec<usize>,
 }
 
 /// The source unit, the destination unit and the kind of an edge.
 type Edge = (usize, usize, LinkKind);
 
-impl Folded {
+impl GroupedGraph {
     /// Groups similar queues, except those in focus, and chooses the units to show.
-    pub(super) fn of(graph: &Graph<'_>, focus: Option<Focus>) -> Self {
+    pub(super) fn new(graph: &Graph<'_>, focus: Option<Focus>) -> Self {
         let classes = classes(graph);
         let in_focus = |vertex: usize| {
             focus.is_some_and(|focus| {
@@ -79,36 +79,36 @@ impl Folded {
         }
 
         let mut folded = Self {
-            units: Vec::new(),
+            groups: Vec::new(),
             shown: Vec::new(),
-            unit_of: Vec::with_capacity(graph.vertices.len()),
+            group_of: Vec::with_capacity(graph.vertices.len()),
         };
         let mut groups = Map::default();
         let mut focused_units = Vec::new();
         for (index, vertex) in graph.vertices.iter().enumerate() {
-            let next_unit = folded.units.len();
+            let next_unit = folded.groups.len();
             let unit = match classes.get(index) {
                 Some(class) if sizes.get(class) >= Some(&GROUP_MIN) && !in_focus(index) => {
                     *groups.entry(*class).or_insert(next_unit)
                 }
                 _ => next_unit,
             };
-            folded.unit_of.push(unit);
+            folded.group_of.push(unit);
             // The unit exists already if an earlier queue has started this group.
-            if let Some(group) = folded.units.get_mut(unit) {
+            if let Some(group) = folded.groups.get_mut(unit) {
                 group.others.push(index);
                 continue;
             }
             if in_focus(index) {
                 focused_units.push(unit);
             }
-            let is_exchange = matches!(vertex.role, Role::Exchange(_));
+            let is_exchange = matches!(vertex.kind, VertexKind::Exchange(_));
             let is_built_in = vertex.name.is_empty() || vertex.name.as_bytes().starts_with(b"amq.");
-            folded.units.push(Unit {
+            folded.groups.push(VertexGroup {
                 first: index,
                 is_exchange,
-                is_unused: is_exchange && is_built_in && vertex.history.is_none(),
-                ..Unit::default()
+                is_unused: is_exchange && is_built_in && vertex.history_key.is_none(),
+                ..VertexGroup::default()
             });
         }
 
@@ -116,7 +116,7 @@ impl Folded {
         // Without a focus, every unit that is in use is a candidate, at distance 0.
         let distances = if focused_units.is_empty() {
             folded
-                .units
+                .groups
                 .iter()
                 .enumerate()
                 .filter(|(_, unit)| !unit.is_unused)
@@ -129,24 +129,25 @@ impl Folded {
         folded
     }
 
-    pub(super) fn unit_of(&self, vertex: usize) -> usize {
-        self.unit_of.get(vertex).copied().unwrap_or(usize::MAX)
+    pub(super) fn group_of(&self, vertex: usize) -> usize {
+        self.group_of.get(vertex).copied().unwrap_or(usize::MAX)
     }
 
     /// Returns the distinct edges between units, and updates the edge counts of the units.
     fn connect(&mut self, graph: &Graph<'_>) -> Set<Edge> {
         let links = graph.links.iter();
         let mut edges = Set::default();
-        for edge in links.map(|link| (self.unit_of(link.from), self.unit_of(link.to), link.kind)) {
+        for edge in links.map(|link| (self.group_of(link.from), self.group_of(link.to), link.kind))
+        {
             edges.insert(edge);
         }
         for (from, to, _) in &edges {
             // An edge adds to the degree of both ends, but is an input only of its destination.
             for (end, inputs) in [(*from, 0), (*to, 1)] {
-                if let Some(unit) = self.units.get_mut(end) {
+                if let Some(unit) = self.groups.get_mut(end) {
                     unit.is_unused = false;
                     unit.degree += 1;
-                    unit.inputs += inputs;
+                    unit.incoming_edges += inputs;
                 }
             }
         }
@@ -160,7 +161,7 @@ impl Folded {
         let mut exchanges = Vec::new();
         let mut queues = Vec::new();
         for (index, distance) in candidates {
-            let Some(unit) = self.units.get(index) else {
+            let Some(unit) = self.groups.get(index) else {
                 continue;
             };
             let Some(first) = graph.vertices.get(unit.first) else {
@@ -170,7 +171,7 @@ impl Folded {
                 unit.members()
                     .filter_map(|vertex| graph.vertices.get(vertex))
             };
-            let has_traffic = members().any(|vertex| vertex.history.is_some());
+            let has_traffic = members().any(|vertex| vertex.history_key.is_some());
             let rate = if has_traffic {
                 graph.rate_in(members()).max(0.0)
             } else {
@@ -219,7 +220,7 @@ fn classes(graph: &Graph<'_>) -> Vec<u64> {
     let patterns: Vec<u64> = queues
         .map(|vertex| {
             write_pattern(vertex.name.as_bytes(), &mut pattern);
-            hasher.hash_one((&pattern, matches!(vertex.role, Role::Stream)))
+            hasher.hash_one((&pattern, matches!(vertex.kind, VertexKind::Stream)))
         })
         .collect();
     let mut neighbours = Vec::with_capacity(graph.links.len());

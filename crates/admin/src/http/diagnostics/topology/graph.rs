@@ -10,11 +10,11 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 use serde::Serialize;
 
-use crate::history::{History, Key, Reading};
+use crate::history::{History, Key, ObjectMetrics};
 use crate::http::diagnostics::unroutable::rate;
 use crate::links::LinkSummary;
 
-pub(super) enum Role {
+pub(super) enum VertexKind {
     /// An exchange and its type.
     Exchange(&'static str),
     Queue,
@@ -25,13 +25,13 @@ pub(super) enum Role {
 
 pub(super) struct Vertex {
     pub(super) name: Name,
-    pub(super) role: Role,
+    pub(super) kind: VertexKind,
     pub(super) messages: u64,
     pub(super) consumers: u64,
     pub(super) rate_unroutable: f64,
     /// The key under which the history stores the vertex's rates, or `None` if it has had no
     /// traffic.
-    pub(super) history: Option<Key>,
+    pub(super) history_key: Option<Key>,
 }
 
 /// `default` is the implicit binding from the default exchange. It is shown for queues without
@@ -65,24 +65,24 @@ pub(super) struct Graph<'a> {
     pub(super) exchanges: Map<Name, usize>,
     pub(super) queues: Map<Name, usize>,
     /// Collections and links, by the `id` of their nodes.
-    pub(super) others: Map<String, usize>,
+    pub(super) collections_and_links: Map<String, usize>,
     /// Whether messages may be entering any queue through the default exchange.
-    pub(super) is_default_busy: bool,
+    pub(super) is_default_exchange_active: bool,
     history: &'a History,
 }
 
 impl<'a> Graph<'a> {
     /// Copies the topology of a virtual host. Call [`Graph::add_default_links`] after adding all
     /// other edges.
-    pub(super) fn of(shard: &ShardDriver, history: &'a History, now_ms: u64) -> Self {
+    pub(super) fn from_shard(shard: &ShardDriver, history: &'a History, now_ms: u64) -> Self {
         let queues: Vec<_> = views::queue_flows(shard).collect();
         let mut graph = Self {
             vertices: Vec::with_capacity(queues.len()),
             links: Vec::with_capacity(queues.len()),
             exchanges: Map::default(),
             queues: Map::default(),
-            others: Map::default(),
-            is_default_busy: false,
+            collections_and_links: Map::default(),
+            is_default_exchange_active: false,
             history,
         };
         graph.add_queues(shard, &queues);
@@ -127,11 +127,15 @@ impl<'a> Graph<'a> {
             self.queues.insert(queue.name.clone(), self.vertices.len());
             self.vertices.push(Vertex {
                 name: queue.name.clone(),
-                role: if is_stream { Role::Stream } else { Role::Queue },
+                kind: if is_stream {
+                    VertexKind::Stream
+                } else {
+                    VertexKind::Queue
+                },
                 messages: queue.messages,
                 consumers: queue.consumers,
                 rate_unroutable: 0.0,
-                history: queue.has_traffic.then_some(Key::Queue(shard.id, queue.id)),
+                history_key: queue.has_traffic.then_some(Key::Queue(shard.id, queue.id)),
             });
         }
     }
@@ -145,11 +149,11 @@ impl<'a> Graph<'a> {
                 .insert(definition.name.clone(), self.vertices.len());
             self.vertices.push(Vertex {
                 name: definition.name.clone(),
-                role: Role::Exchange(definition.kind.name()),
+                kind: VertexKind::Exchange(definition.kind.name()),
                 messages: 0,
                 consumers: 0,
                 rate_unroutable: 0.0,
-                history: (view.publishes.published > 0)
+                history_key: (view.publishes.published > 0)
                     .then_some(Key::Exchange(shard.id, definition.id)),
             });
         }
@@ -189,8 +193,8 @@ impl<'a> Graph<'a> {
         }
         let has_input = has_source.get(default) == Some(&true);
         let vertex = self.vertices.get(default);
-        self.is_default_busy = has_input || self.rate_in(vertex.into_iter()) > 0.0;
-        if has_input || vertex.is_some_and(|vertex| vertex.history.is_some()) {
+        self.is_default_exchange_active = has_input || self.rate_in(vertex.into_iter()) > 0.0;
+        if has_input || vertex.is_some_and(|vertex| vertex.history_key.is_some()) {
             let queues = has_source.iter().take(self.queues.len()).enumerate();
             for (to, _) in queues.filter(|(_, has_source)| !**has_source) {
                 self.connect(Some(default), Some(to), LinkKind::Default, None);
@@ -219,18 +223,18 @@ impl<'a> Graph<'a> {
 
     /// Returns the total rate of incoming messages. The vertices must be of one kind.
     pub(super) fn rate_in<'p>(&self, vertices: impl Iterator<Item = &'p Vertex>) -> f64 {
-        let keys: Vec<_> = vertices.filter_map(|vertex| vertex.history).collect();
-        self.history.rate(&keys, Reading::MESSAGES_IN)
+        let keys: Vec<_> = vertices.filter_map(|vertex| vertex.history_key).collect();
+        self.history.rate(&keys, ObjectMetrics::MESSAGES_IN)
     }
 
     /// Returns the total rate of outgoing messages. The vertices must be of one kind.
     pub(super) fn rate_out<'p>(&self, vertices: impl Iterator<Item = &'p Vertex>) -> f64 {
-        let keys: Vec<_> = vertices.filter_map(|vertex| vertex.history).collect();
+        let keys: Vec<_> = vertices.filter_map(|vertex| vertex.history_key).collect();
         let figure = match keys.first() {
-            Some(Key::Exchange(..)) => Reading::EXCHANGE_OUT,
+            Some(Key::Exchange(..)) => ObjectMetrics::EXCHANGE_OUT,
             // A shovel or bridge has only one counter, for the messages that it has forwarded.
-            Some(Key::Link(_)) => Reading::MESSAGES_IN,
-            _ => Reading::QUEUE_OUT,
+            Some(Key::Link(_)) => ObjectMetrics::MESSAGES_IN,
+            _ => ObjectMetrics::QUEUE_OUT,
         };
         self.history.rate(&keys, figure)
     }

@@ -10,8 +10,8 @@ use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::metadata::ingest_rules;
 
-use super::graph::{Graph, LinkKind, Role, Vertex};
-use crate::explain::Surroundings;
+use super::graph::{Graph, LinkKind, Vertex, VertexKind};
+use crate::explain::ServerContext;
 use crate::history::Key;
 use crate::links::LinkSummary;
 
@@ -26,14 +26,15 @@ impl Graph<'_> {
         for backlog in shard.inspect(Shard::backlogs) {
             let name = backlog.collection.as_str();
             if may_read(name) {
-                let index = self.add_other(format!("collection:{name}"), name, Role::Collection);
+                let index =
+                    self.add_other(format!("collection:{name}"), name, VertexKind::Collection);
                 if let Some(vertex) = self.vertices.get_mut(index) {
                     vertex.messages = backlog.messages;
                 }
             }
         }
 
-        let suspended = rule_checker(node).suspended(&shard.name);
+        let suspended = rule_checker(node).suspended_rules(&shard.name);
         for rule in ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name) {
             if suspended
                 .iter()
@@ -47,14 +48,16 @@ impl Graph<'_> {
                 (None, Some(exchange)) => (exchange, rule.binding_key()),
             };
             let from = self.exchanges.get(exchange.as_bytes()).copied();
-            let to = self.others.get(&format!("collection:{}", rule.collection));
-            let key = Some(Name::cut(key.as_bytes()));
+            let to = self
+                .collections_and_links
+                .get(&format!("collection:{}", rule.collection));
+            let key = Some(Name::truncated_from(key.as_bytes()));
             self.connect(from, to.copied(), LinkKind::Rule, key);
         }
     }
 
     /// Adds the links that the virtual host defines, and those that have an end in it.
-    pub(super) fn add_links(&mut self, vhost: &Name, surroundings: &Surroundings<'_>) {
+    pub(super) fn add_links(&mut self, vhost: &Name, surroundings: &ServerContext<'_>) {
         let mqtt_exchange = self
             .exchanges
             .get(surroundings.settings.mqtt_exchange.as_bytes())
@@ -68,13 +71,13 @@ impl Graph<'_> {
                 continue;
             }
             let status = link.status();
-            let summary = LinkSummary::of(link, &status);
+            let summary = LinkSummary::new(link, &status);
             let id = format!("link:{}", link.key.id());
             let name = summary.name.clone();
-            let index = self.add_other(id, &name, Role::Link(Box::new(summary)));
+            let index = self.add_other(id, &name, VertexKind::Link(Box::new(summary)));
             if let Some(vertex) = self.vertices.get_mut(index) {
                 vertex.messages = status.lag().unwrap_or(0);
-                vertex.history = Some(Key::Link(link.key.number()));
+                vertex.history_key = Some(Key::Link(link.key.stable_hash()));
             }
 
             let from = source.and_then(|end| self.vertex_of(end));
@@ -84,11 +87,11 @@ impl Graph<'_> {
             self.connect(Some(index), to, LinkKind::Link, key);
             // An MQTT bridge has topic filters, which connect it to the MQTT exchange.
             for filter in &ends.source.topics {
-                let key = Name::cut(filter.as_bytes());
+                let key = Name::truncated_from(filter.as_bytes());
                 self.connect(mqtt_exchange, Some(index), LinkKind::Link, Some(key));
             }
             for filter in &ends.destination.topics {
-                let key = Name::cut(filter.as_bytes());
+                let key = Name::truncated_from(filter.as_bytes());
                 self.connect(Some(index), mqtt_exchange, LinkKind::Link, Some(key));
             }
         }
@@ -104,16 +107,16 @@ impl Graph<'_> {
     }
 
     /// Adds the vertex of a collection or link, and returns its index.
-    fn add_other(&mut self, id: String, name: &str, role: Role) -> usize {
+    fn add_other(&mut self, id: String, name: &str, role: VertexKind) -> usize {
         let index = self.vertices.len();
-        self.others.insert(id, index);
+        self.collections_and_links.insert(id, index);
         self.vertices.push(Vertex {
-            name: Name::cut(name.as_bytes()),
-            role,
+            name: Name::truncated_from(name.as_bytes()),
+            kind: role,
             messages: 0,
             consumers: 0,
             rate_unroutable: 0.0,
-            history: None,
+            history_key: None,
         });
         index
     }

@@ -2,7 +2,7 @@
 //!
 //! A capture queue keeps the unroutable messages of an exchange, so it does not count as a route.
 
-use menzil_core::explain::{NearestSearch, Taken};
+use menzil_core::explain::{MatchedBinding, NearestSearch};
 use menzil_core::{Bindings, CAPTURE_PREFIX, Object, UnroutableExchange};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Map, Name, Table};
@@ -34,12 +34,12 @@ pub(super) struct UnroutableRoutingKey {
 }
 
 /// Describes each unroutable key of an exchange, with the binding that comes nearest to it.
-pub(super) fn of(
+pub(super) fn describe(
     shard: &ShardDriver,
     unroutable: &UnroutableExchange,
 ) -> Vec<UnroutableRoutingKey> {
     let mut search = NearestSearch::default();
-    let mut candidates: Map<Name, Vec<Taken>> = Map::default();
+    let mut candidates: Map<Name, Vec<MatchedBinding>> = Map::default();
     let keys = unroutable.keys.iter().map(|entry| {
         // Route the key on trial. If it is still unroutable, keep the result and the type of the
         // last exchange that is not an alternate exchange.
@@ -89,10 +89,10 @@ pub(super) fn of(
 }
 
 /// Returns the bindings of an exchange. The default exchange has an implicit one for each queue.
-fn bindings_of(shard: &ShardDriver, exchange: &Name) -> Vec<Taken> {
+fn bindings_of(shard: &ShardDriver, exchange: &Name) -> Vec<MatchedBinding> {
     if exchange.is_empty() {
         let names = views::queues(shard).map(|queue| queue.definition.name);
-        let implicit = names.map(|name| Taken {
+        let implicit = names.map(|name| MatchedBinding {
             key: name.clone(),
             arguments: Table::empty(),
             empty_matches_any: false,
@@ -101,7 +101,7 @@ fn bindings_of(shard: &ShardDriver, exchange: &Name) -> Vec<Taken> {
         return implicit.collect();
     }
     let selection = Bindings::From(exchange.clone());
-    let bindings = views::bindings(shard, &selection).map(|binding| Taken {
+    let bindings = views::bindings(shard, &selection).map(|binding| MatchedBinding {
         key: binding.key,
         arguments: binding.arguments,
         // Only keys are compared here.

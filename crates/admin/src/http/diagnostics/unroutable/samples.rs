@@ -40,7 +40,7 @@ pub(super) struct UnroutableMessage {
 
 /// Returns the samples that the caller's topic permissions allow, or `None` without read permission
 /// on the exchange.
-pub(super) async fn of(
+pub(super) async fn readable_samples(
     request: &ReadRequest,
     definition: &ExchangeDefinition,
 ) -> Result<Option<Vec<UnroutableMessage>>, ApiError> {
@@ -50,11 +50,11 @@ pub(super) async fn of(
     let identity = &request.caller.identity;
     let vhost = PermissionCheck::virtual_host(shard.name.as_bytes());
     let subject = Subject::exchange(exchange, right);
-    if !request.caller.may_access(shard.name.as_bytes()) {
+    if !request.caller.can_access_vhost(shard.name.as_bytes()) {
         return Ok(None);
     }
     let check = PermissionCheck { subject, ..vhost };
-    if identity.may(&request.node.users, check).await != Some(true) {
+    if identity.is_permitted(&request.node.users, check).await != Some(true) {
         return Ok(None);
     }
 
@@ -68,7 +68,7 @@ pub(super) async fn of(
         };
         let check = PermissionCheck { subject, ..vhost };
         if definition.routes_as() != ExchangeKind::Topic
-            || identity.may(&request.node.users, check).await == Some(true)
+            || identity.is_permitted(&request.node.users, check).await == Some(true)
         {
             samples.push(message(request, &sample));
         }
@@ -90,7 +90,7 @@ fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessag
     let publisher = sample.publisher.as_ref();
     let connection = publisher
         .and_then(|(id, _)| views::connection(&request.node, *id))
-        .filter(|connection| request.sees(connection));
+        .filter(|connection| request.can_see_connection(connection));
     UnroutableMessage {
         at: sample.at,
         routing_key: text(&sample.key),
@@ -124,7 +124,7 @@ fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessag
 /// Returns the `connection_name` that the client sent in its properties.
 fn provided_name(connection: &ConnectionView) -> Option<String> {
     if let ClientInfo::Properties(client) | ClientInfo::Container(_, client) =
-        &connection.opened.handshake.client
+        &connection.info.handshake.client
         && let Some(Field::LongString(name)) = client.find(b"connection_name")
     {
         return Some(text_of(name));

@@ -14,34 +14,34 @@ use tokio::runtime::Handle;
 
 use super::broker_state::BrokerState;
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing_object};
+use crate::http::request::change::{VhostRequest, object_not_found};
 use crate::http::request::read_request::text;
 
 /// A caller's access to the collections of the path's `{vhost}`.
-pub(crate) struct Collections {
-    pub(super) change: Change,
+pub(crate) struct CollectionAccess {
+    pub(super) change: VhostRequest,
     pub(super) ingest: Arc<Ingest>,
 }
 
-impl FromRequestParts<Admin> for Collections {
+impl FromRequestParts<Admin> for CollectionAccess {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
         Ok(Self {
-            change: Change::from_request_parts(parts, admin).await?,
+            change: VhostRequest::from_request_parts(parts, admin).await?,
             ingest: Arc::clone(&admin.ingest),
         })
     }
 }
 
-impl Collections {
+impl CollectionAccess {
     /// Validates a name, and requires the permission that a queue of that name would need.
-    pub(super) async fn permitted(
+    pub(super) async fn require_permission(
         &self,
         name: &str,
         right: Right,
     ) -> Result<CollectionName, ApiError> {
-        if BrokerState::named(name).is_some() {
+        if BrokerState::from_name(name).is_some() {
             return Err(ApiError::bad_request(format_args!(
                 "collection '{name}' shows the broker's state and cannot be changed"
             )));
@@ -63,8 +63,8 @@ impl Collections {
         &self,
         name: &str,
     ) -> Result<CollectionName, ApiError> {
-        let name = self.permitted(name, Right::Configure).await?;
-        let _lag = self.catch_up(std::slice::from_ref(&name)).await;
+        let name = self.require_permission(name, Right::Configure).await?;
+        let _lag = self.wait_for_ingest(std::slice::from_ref(&name)).await;
         Ok(name)
     }
 
@@ -74,15 +74,15 @@ impl Collections {
     }
 
     /// Waits until these collections have everything that was acknowledged so far, or fails with 503.
-    pub(super) async fn catch_up(&self, names: &[CollectionName]) -> Result<(), ApiError> {
+    pub(super) async fn wait_for_ingest(&self, names: &[CollectionName]) -> Result<(), ApiError> {
         self.ingest
             .caught_up(&self.change.shard, |name| names.contains(name))
             .await
-            .map_err(|lag| ApiError::lagging(lag.messages, &lag))
+            .map_err(|lag| ApiError::ingest_lagging(lag.messages, &lag))
     }
 
-    /// Like [`Self::catch_up`], for the wanted collections that the caller may read.
-    pub(super) async fn catch_up_readable(
+    /// Like [`Self::wait_for_ingest`], for the wanted collections that the caller may read.
+    pub(super) async fn wait_for_readable_ingest(
         &self,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Result<(), ApiError> {
@@ -94,7 +94,7 @@ impl Collections {
                 names.push(backlog.collection);
             }
         }
-        self.catch_up(&names).await
+        self.wait_for_ingest(&names).await
     }
 
     pub(super) fn sink(&self) -> Result<Arc<dyn Sink>, Error> {
@@ -103,7 +103,10 @@ impl Collections {
 
     /// Returns the sink, or fails with 404 unless a collection has exactly this name. Permissions
     /// are case-sensitive, while SQLite's table names are not. Blocks the thread.
-    pub(super) fn sink_of(&self, name: &CollectionName) -> Result<Arc<dyn Sink>, ApiError> {
+    pub(super) fn sink_for_collection(
+        &self,
+        name: &CollectionName,
+    ) -> Result<Arc<dyn Sink>, ApiError> {
         let sink = self.sink()?;
         let shard = &self.change.shard;
         let backlogs = self.ingest.backlogs(shard);
@@ -116,11 +119,11 @@ impl Collections {
             return Ok(sink);
         }
         let name = name.as_str().as_bytes();
-        Err(missing_object("collection", name, &text(&shard.name)))
+        Err(object_not_found("collection", name, &text(&shard.name)))
     }
 
     async fn may(&self, name: &CollectionName, right: Right) -> Result<bool, ApiError> {
         let subject = Subject::Queue(name.as_str().as_bytes(), right);
-        self.change.may(subject).await
+        self.change.has_permission(subject).await
     }
 }

@@ -14,12 +14,12 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::inspection::peek;
 use menzil_node::monitoring::views;
 
-use crate::definitions::json_of;
-use crate::http::messaging::payload::body_start;
-use crate::http::mqtt::retained_payloads::TopicReader;
+use crate::definitions::table_to_json;
+use crate::http::messaging::payload::body_prefix;
+use crate::http::mqtt::retained_payloads::TopicReadAccess;
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
-use crate::http::request::read_request::{extend, text};
+use crate::http::request::change::VhostRequest;
+use crate::http::request::read_request::{extend_object, text};
 
 /// The size at which a payload in a document is truncated.
 const PAYLOAD_BYTES_MAX: u64 = 1 << 20;
@@ -34,7 +34,7 @@ pub(super) enum BrokerState {
 }
 
 impl BrokerState {
-    pub(super) fn named(name: &str) -> Option<Self> {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
         match name {
             "_mqtt" => Some(Self::Mqtt),
             "_amqp" => Some(Self::Amqp),
@@ -46,7 +46,7 @@ impl BrokerState {
     /// thread.
     pub(super) fn generate(
         self,
-        change: &Change,
+        change: &VhostRequest,
         filter: &Value,
         emit: &mut dyn FnMut(Value) -> ControlFlow<()>,
     ) {
@@ -54,7 +54,11 @@ impl BrokerState {
             node: &change.node,
             shard: &change.shard,
             caller: &change.caller,
-            reader: TopicReader::new(&change.node, &change.caller, change.shard.name.as_bytes()),
+            reader: TopicReadAccess::new(
+                &change.node,
+                &change.caller,
+                change.shard.name.as_bytes(),
+            ),
             filter,
             emit,
         };
@@ -71,7 +75,7 @@ struct Generator<'a> {
     shard: &'a ShardDriver,
     caller: &'a Caller,
     /// Checks the caller's permissions on topics and queues.
-    reader: TopicReader<'a>,
+    reader: TopicReadAccess<'a>,
     filter: &'a Value,
     emit: &'a mut dyn FnMut(Value) -> ControlFlow<()>,
 }
@@ -118,7 +122,7 @@ impl Generator<'_> {
             });
             // Only committed records can be read. A failure need not be reported here, because the
             // query syncs again before it sends its result.
-            if node.log.sync_blocking(&shard.marks).is_err() {
+            if node.log.sync_blocking(&shard.commit_progress).is_err() {
                 return ControlFlow::Break(());
             }
             for (view, entry) in batch.iter().zip(entries) {
@@ -192,14 +196,16 @@ impl Generator<'_> {
         }
         for view in views::queues(self.shard).filter(|view| view.definition.durable) {
             let queue = &view.definition;
-            let is_own = |id| connection(self.node, id).is_some_and(|view| self.caller.owns(&view));
+            let is_own = |id| {
+                connection(self.node, id).is_some_and(|view| self.caller.owns_connection(&view))
+            };
             let is_readable =
                 view.owner.is_none_or(is_own) && self.may_read_queue(queue.name.as_bytes());
             let name = text(&queue.name);
-            let arguments = json_of(&queue.arguments);
+            let arguments = table_to_json(&queue.arguments);
             let mut document = json!({"_kind": "queue", "name": name, "arguments": arguments});
             if !is_readable {
-                extend(&mut document, json!({"readable": false}));
+                extend_object(&mut document, json!({"readable": false}));
             }
             (self.emit)(document)?;
             if is_readable
@@ -221,7 +227,7 @@ impl Generator<'_> {
                     "_kind": "exchange",
                     "name": name,
                     "type": exchange.kind.name(),
-                    "arguments": json_of(&exchange.arguments),
+                    "arguments": table_to_json(&exchange.arguments),
                 }))?;
             }
         }
@@ -240,7 +246,7 @@ impl Generator<'_> {
                     "exchange": text(&binding.source),
                     field: text(destination),
                     "key": text(&binding.key),
-                    "arguments": json_of(&binding.arguments),
+                    "arguments": table_to_json(&binding.arguments),
                 }))?;
             }
         }
@@ -250,7 +256,7 @@ impl Generator<'_> {
     fn queue_messages(&mut self, queue: QueueId, name: &Name) -> ControlFlow<()> {
         // Local permissions are checked for each message. An external backend is asked only once
         // per queue.
-        let has_local_permissions = self.caller.identity.authority.answers_locally();
+        let has_local_permissions = self.caller.identity.authority.is_local();
         let mut messages = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
         messages.try_for_each(|(entry, message)| {
             if has_local_permissions && !self.may_read_queue(name.as_bytes()) {
@@ -264,7 +270,7 @@ impl Generator<'_> {
                 "exchange": text_of(message.exchange()),
                 "rkey": text_of(message.routing_key()),
                 "props": Base64::encode_string(properties),
-                "body": Base64::encode_string(&body_start(&message, PAYLOAD_BYTES_MAX)),
+                "body": Base64::encode_string(&body_prefix(&message, PAYLOAD_BYTES_MAX)),
             });
             (self.emit)(with_truncation(document, entry.body_bytes()))
         })
@@ -287,20 +293,20 @@ fn is_durable(shard: &Shard, binding: &BindingView) -> bool {
 
 /// Adds an MQTT payload of `bytes` bytes: as text, or else as base64.
 fn with_payload(mut document: Value, message: &Message, bytes: u64) -> Value {
-    let fields = match String::from_utf8(body_start(message, PAYLOAD_BYTES_MAX)) {
+    let fields = match String::from_utf8(body_prefix(message, PAYLOAD_BYTES_MAX)) {
         Ok(text) => json!({ "payload": text }),
         Err(error) => {
             json!({"payload": Base64::encode_string(error.as_bytes()), "encoding": "base64"})
         }
     };
-    extend(&mut document, fields);
+    extend_object(&mut document, fields);
     with_truncation(document, bytes)
 }
 
 /// Adds the original size to a document whose payload of `bytes` bytes was truncated.
 fn with_truncation(mut document: Value, bytes: u64) -> Value {
     if bytes > PAYLOAD_BYTES_MAX {
-        extend(&mut document, json!({ "truncated_from": bytes }));
+        extend_object(&mut document, json!({ "truncated_from": bytes }));
     }
     document
 }

@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
 
-use super::access::Collections;
+use super::access::CollectionAccess;
 use super::broker_state::BrokerState;
-use super::results::{self, Format, Writer};
-use super::turn::{Turn, check_access};
+use super::results::{self, ChunkWriter, Format};
+use super::turn::{QueryPermit, check_access};
 use crate::http::prelude::*;
 
 /// The `limit` of a `find` that has none.
@@ -37,7 +37,7 @@ const TRUNCATED: &str = "menzil-truncated";
 /// response has the header `Menzil-Truncated: true`.
 #[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/find", tag = "documents",
     request_body = schemas::FindQuery, responses((status = 200, body = Vec<schemas::FieldTable>))))]
-pub(crate) async fn find(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+pub(crate) async fn find(reader: CollectionReader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, Some(LIMIT_DEFAULT));
     reader
         .answer(body, parse, Format::Array, Some(LIMIT_DEFAULT))
@@ -47,7 +47,7 @@ pub(crate) async fn find(reader: Reader, Body(body): Body<Box<RawValue>>) -> Rep
 /// Counts the documents that match a MongoDB filter.
 #[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/count", tag = "documents",
     request_body = schemas::CountQuery, responses((status = 200, body = schemas::DocumentCount))))]
-pub(crate) async fn count(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+pub(crate) async fn count(reader: CollectionReader, Body(body): Body<Box<RawValue>>) -> Reply {
     reader
         .answer(body, DocumentQuery::count, Format::Object, None)
         .await
@@ -56,7 +56,7 @@ pub(crate) async fn count(reader: Reader, Body(body): Body<Box<RawValue>>) -> Re
 /// Runs a MongoDB aggregation pipeline.
 #[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/aggregate", tag = "documents",
     request_body = schemas::AggregateQuery, responses((status = 200, body = Vec<schemas::FieldTable>))))]
-pub(crate) async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+pub(crate) async fn aggregate(reader: CollectionReader, Body(body): Body<Box<RawValue>>) -> Reply {
     reader
         .answer(body, DocumentQuery::aggregate, Format::Array, None)
         .await
@@ -68,14 +68,14 @@ pub(crate) async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -
 #[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/export", tag = "documents",
     request_body = schemas::FindQuery,
     responses((status = 200, content_type = "application/x-ndjson", body = String))))]
-pub(crate) async fn export(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+pub(crate) async fn export(reader: CollectionReader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, None);
     reader.answer(body, parse, Format::Lines, None).await
 }
 
 /// A caller that may read the path's collection.
-pub(crate) struct Reader {
-    collections: Arc<Collections>,
+pub(crate) struct CollectionReader {
+    collections: Arc<CollectionAccess>,
     source: Source,
 }
 
@@ -85,17 +85,17 @@ enum Source {
     Broker(BrokerState),
 }
 
-impl FromRequestParts<Admin> for Reader {
+impl FromRequestParts<Admin> for CollectionReader {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
-        let collections = Collections::from_request_parts(parts, admin).await?;
+        let collections = CollectionAccess::from_request_parts(parts, admin).await?;
         let Path((_, name)) = Path::<(String, String)>::from_request_parts(parts, admin).await?;
-        let source = if let Some(state) = BrokerState::named(&name) {
+        let source = if let Some(state) = BrokerState::from_name(&name) {
             collections.change.caller.require_administrator()?;
             Source::Broker(state)
         } else {
-            Source::Stored(collections.permitted(&name, Right::Read).await?)
+            Source::Stored(collections.require_permission(&name, Right::Read).await?)
         };
         Ok(Self {
             collections: Arc::new(collections),
@@ -104,7 +104,7 @@ impl FromRequestParts<Admin> for Reader {
     }
 }
 
-impl Reader {
+impl CollectionReader {
     /// Runs a query and responds with its result. `limit` is the default limit that `parse`
     /// applies.
     async fn answer(
@@ -116,18 +116,18 @@ impl Reader {
     ) -> Reply {
         // Parsing runs on a blocking thread, because a large query takes long. It comes first, so
         // that an invalid query fails without waiting for the sink to catch up.
-        let (query, body) = blocking(move || Ok((parse(body.get())?, body))).await?;
+        let (query, body) = run_blocking(move || Ok((parse(body.get())?, body))).await?;
         if let Source::Stored(name) = &self.source {
             self.collections
-                .catch_up(std::slice::from_ref(name))
+                .wait_for_ingest(std::slice::from_ref(name))
                 .await?;
         }
 
         let change = &self.collections.change;
         // A turn is a permit to run one query. Exports have separate permits and no deadline.
         let turn = match format {
-            Format::Lines => Turn::of_export(&change.caller).await?,
-            Format::Array | Format::Object => Turn::of_query(&change.caller).await?,
+            Format::Lines => QueryPermit::acquire_for_export(&change.caller).await?,
+            Format::Array | Format::Object => QueryPermit::acquire(&change.caller).await?,
         };
         let stopping = change.node.stopping.subscribe();
         let collections = Arc::clone(&self.collections);
@@ -136,9 +136,9 @@ impl Reader {
         let is_truncated = Arc::new(AtomicBool::new(false));
         let truncation_flag = Arc::clone(&is_truncated);
         let mut response = results::respond(format, move |chunks| {
-            turn.start(collections, names, move || {
+            turn.spawn_query(collections, names, move || {
                 let check = || self.check_before_sending();
-                let mut writer = Writer::new(format, chunks, &check, stopping, deadline);
+                let mut writer = ChunkWriter::new(format, chunks, &check, stopping, deadline);
                 let mut unchecked_limit = limit;
                 let mut count = 0_u64;
                 let mut failure = None;
@@ -148,7 +148,7 @@ impl Reader {
                     // A second query therefore looks beyond the limit, once, when the limit is
                     // reached or the first chunk is about to be full.
                     if let Some(limit) = unchecked_limit
-                        && (count == limit || writer.is_filled_by(document))
+                        && (count == limit || writer.would_fill_chunk(document))
                     {
                         unchecked_limit = None;
                         match self.exceeds_limit(&body, limit, deadline) {
@@ -185,7 +185,7 @@ impl Reader {
         deadline: Option<Instant>,
     ) -> Result<bool, ApiError> {
         let mut has_more = false;
-        if let Some(query) = DocumentQuery::beyond_limit(body.get(), limit)? {
+        if let Some(query) = DocumentQuery::first_beyond_limit(body.get(), limit)? {
             self.run(&query, body, deadline, &mut |_: &str| {
                 has_more = true;
                 ControlFlow::Break(())
@@ -212,7 +212,7 @@ impl Reader {
     ) -> Result<(), ApiError> {
         match &self.source {
             Source::Stored(name) => {
-                let sink = self.collections.sink_of(name)?;
+                let sink = self.collections.sink_for_collection(name)?;
                 query.run(Documents::Stored(&*sink, name), deadline, each)?;
             }
             Source::Broker(state) => {
@@ -234,7 +234,10 @@ impl Reader {
         let change = &self.collections.change;
         Handle::current().block_on(check_access(&self.collections, self.names()))?;
         if let Source::Broker(_) = self.source {
-            change.node.log.sync_blocking(&change.shard.marks)?;
+            change
+                .node
+                .log
+                .sync_blocking(&change.shard.commit_progress)?;
         }
         Ok(())
     }

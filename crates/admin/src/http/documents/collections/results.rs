@@ -18,7 +18,7 @@ use menzil_node::inspection::reader::{ChunkCharge, Reader};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
-use super::turn::{QUERY_TIME_MAX, Running};
+use super::turn::{QUERY_TIME_MAX, RunningQuery};
 use crate::http::budget;
 use crate::http::prelude::*;
 
@@ -52,13 +52,13 @@ impl AsRef<[u8]> for Chunk {
 }
 
 /// Where a query sends its chunks.
-pub(super) struct Output {
+pub(super) struct ChunkSender {
     sender: mpsc::Sender<Chunk>,
     /// The request's account in the memory budget, if its route has one.
     reader: Option<Arc<Reader>>,
 }
 
-impl Output {
+impl ChunkSender {
     /// Wraps bytes in a chunk that is charged to the memory budget.
     fn charge(&self, bytes: Vec<u8>) -> Chunk {
         let reader = self.reader.clone();
@@ -70,12 +70,15 @@ impl Output {
     }
 }
 
-/// Starts a query and responds with its result. The query sends every chunk to the [`Output`],
+/// Starts a query and responds with its result. The query sends every chunk to the [`ChunkSender`],
 /// except the last one, which it returns.
-pub(super) async fn respond(format: Format, start: impl FnOnce(Output) -> Running<Chunk>) -> Reply {
+pub(super) async fn respond(
+    format: Format,
+    start: impl FnOnce(ChunkSender) -> RunningQuery<Chunk>,
+) -> Reply {
     let (sender, mut chunks) = mpsc::channel(1);
-    let reader = budget::reader().ok();
-    let query = start(Output { sender, reader });
+    let reader = budget::current_reader().ok();
+    let query = start(ChunkSender { sender, reader });
     let body = match chunks.recv().await {
         // The query ended without sending a chunk, so its last chunk is the whole result.
         None => query.await?.bytes.into(),
@@ -93,9 +96,9 @@ pub(super) async fn respond(format: Format, start: impl FnOnce(Output) -> Runnin
 }
 
 /// Collects documents into chunks, and blocks while the client has not read the previous ones.
-pub(super) struct Writer<'a> {
+pub(super) struct ChunkWriter<'a> {
     format: Format,
-    output: Output,
+    output: ChunkSender,
     /// Checks that the caller may still read the result. It runs before each chunk is sent.
     check: &'a dyn Fn() -> Result<(), ApiError>,
     stopping: watch::Receiver<bool>,
@@ -106,10 +109,10 @@ pub(super) struct Writer<'a> {
     failure: Option<ApiError>,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> ChunkWriter<'a> {
     pub(super) fn new(
         format: Format,
-        output: Output,
+        output: ChunkSender,
         check: &'a dyn Fn() -> Result<(), ApiError>,
         stopping: watch::Receiver<bool>,
         deadline: Option<Instant>,
@@ -131,7 +134,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Adds a document. It breaks if the query must stop; [`Writer::finish`] then says why.
+    /// Adds a document. It breaks if the query must stop; [`ChunkWriter::finish`] then says why.
     pub(super) fn push(&mut self, document: &str) -> ControlFlow<()> {
         let is_export = self.format == Format::Lines;
         if self.has_documents && !is_export {
@@ -152,7 +155,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns whether pushing this document to an array would fill the chunk, and so send it.
-    pub(super) fn is_filled_by(&self, document: &str) -> bool {
+    pub(super) fn would_fill_chunk(&self, document: &str) -> bool {
         let separator = if self.has_documents { "," } else { "" };
         self.chunk.len() + separator.len() + document.len() >= CHUNK_BYTES
     }
@@ -207,7 +210,7 @@ struct Streamed {
 }
 
 enum Stage {
-    Running(Running<Chunk>),
+    Running(RunningQuery<Chunk>),
     Complete,
     /// The error line has been passed to hyper. The body yields once so that hyper writes the line,
     /// which it would discard if the body failed at once.

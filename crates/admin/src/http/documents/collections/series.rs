@@ -14,7 +14,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, header};
 use menzil_base::topic_pattern::Pattern;
 use menzil_core::Right;
-use menzil_documents::series::{self, Latest, Range, Series, Step};
+use menzil_documents::series::{self, LatestReading, Range, Series, Step};
 use menzil_documents::time;
 use menzil_ingest::rules::Rules;
 use menzil_model::CollectionName;
@@ -23,9 +23,9 @@ use menzil_parse::time::Options as TimeOptions;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::access::Collections;
-use super::results::{self, Format, Writer};
-use super::turn::{QUERY_TIME_MAX, Turn, check_access};
+use super::access::CollectionAccess;
+use super::results::{self, ChunkWriter, Format};
+use super::turn::{QUERY_TIME_MAX, QueryPermit, check_access};
 use crate::http::prelude::*;
 use crate::metrics::Labels;
 
@@ -50,13 +50,13 @@ const BUCKETS_DEFAULT: u64 = 500;
         ("timezone" = Option<String>, Query, description = "A name or an offset. Default UTC."),
     ),
     responses((status = 200, body = Vec<schemas::SeriesBucket>))))]
-pub(crate) async fn buckets(request: Request) -> Reply {
+pub(crate) async fn buckets(request: SeriesRequest) -> Reply {
     let range = request.range()?;
     let by = request.group_by()?;
     request.require_field()?;
     request
         .answer(Format::Array, move |selected, writer, headers| {
-            let group_of = |reading: &Latest| match by.as_deref()? {
+            let group_of = |reading: &LatestReading| match by.as_deref()? {
                 "topic" => Some(reading.topic.clone()),
                 name => selected.level(&reading.topic, name),
             };
@@ -90,7 +90,7 @@ pub(crate) async fn buckets(request: Request) -> Reply {
             let mut text = String::new();
             Ok(plan.run(&mut |bucket| {
                 text.clear();
-                bucket.write(
+                bucket.write_json(
                     labels.get(bucket.group).and_then(Option::as_deref),
                     &mut text,
                 );
@@ -108,7 +108,7 @@ pub(crate) async fn buckets(request: Request) -> Reply {
         ("silent" = Option<String>, Query, description = "Only the topics whose latest reading is at least this old, such as `10m`."),
     ),
     responses((status = 200, body = Vec<schemas::SeriesValue>))))]
-pub(crate) async fn latest(request: Request) -> Reply {
+pub(crate) async fn latest(request: SeriesRequest) -> Reply {
     request.require_field()?;
     let silent = request
         .query
@@ -132,7 +132,7 @@ pub(crate) async fn latest(request: Request) -> Reply {
 /// Returns the fields that have series, the names of the topics' levels, and the times of the data.
 #[cfg_attr(test, utoipa::path(get, path = "/api/series/{vhost}/{name}/fields", tag = "documents",
     responses((status = 200, body = schemas::SeriesFields))))]
-pub(crate) async fn fields(request: Request) -> Reply {
+pub(crate) async fn fields(request: SeriesRequest) -> Reply {
     request
         .answer(Format::Object, |selected, writer, _| {
             let mut counts = BTreeMap::<&str, u64>::new();
@@ -142,7 +142,7 @@ pub(crate) async fn fields(request: Request) -> Reply {
             let fields = counts
                 .iter()
                 .map(|(name, topics)| json!({"name": name, "topics": topics}));
-            let (first, last) = selected.state.times().unzip();
+            let (first, last) = selected.state.time_range().unzip();
             let body = json!({
                 "fields": fields.collect::<Vec<_>>(),
                 "levels": selected.rules.level_names(),
@@ -162,20 +162,20 @@ pub(crate) async fn fields(request: Request) -> Reply {
         ("topic" = Option<String>, Query, description = "An MQTT topic filter."),
     ),
     responses((status = 200, content_type = "text/plain", body = String))))]
-pub(crate) async fn metrics(request: Request) -> Reply {
-    let common_labels = Labels::of("vhost", request.collections.change.shard.name.as_bytes())
-        .and("collection", request.name.as_str());
+pub(crate) async fn metrics(request: SeriesRequest) -> Reply {
+    let common_labels = Labels::new("vhost", request.collections.change.shard.name.as_bytes())
+        .with("collection", request.name.as_str());
     let mut response = request
         .answer(Format::Lines, move |selected, writer, _| {
-            let mut write_family = |name: &str, help: &str, value: fn(&Latest) -> String| {
+            let mut write_family = |name: &str, help: &str, value: fn(&LatestReading) -> String| {
                 writer.push(&format!("# HELP {name} {help}\n# TYPE {name} gauge"))?;
                 selected.latest.iter().try_for_each(|reading| {
                     let mut labels = common_labels
                         .clone()
-                        .and("field", &reading.field)
-                        .and("topic", &reading.topic);
-                    for (level, text) in selected.rules.levels(&reading.topic) {
-                        labels = labels.and(level, text);
+                        .with("field", &reading.field)
+                        .with("topic", &reading.topic);
+                    for (level, text) in selected.rules.named_levels(&reading.topic) {
+                        labels = labels.with(level, text);
                     }
                     writer.push(&format!("{name}{{{labels}}} {}", value(reading)))
                 })
@@ -187,7 +187,7 @@ pub(crate) async fn metrics(request: Request) -> Reply {
             .is_continue()
             {
                 let help = "The device time of that reading, in seconds since 1970.";
-                let seconds = |reading: &Latest| {
+                let seconds = |reading: &LatestReading| {
                     format!("{}.{:03}", reading.time / 1000, reading.time % 1000)
                 };
                 let _stopped = write_family("menzil_series_timestamp_seconds", help, seconds);
@@ -201,8 +201,8 @@ pub(crate) async fn metrics(request: Request) -> Reply {
 }
 
 /// A request of a caller who may read the path's collection.
-pub(crate) struct Request {
-    collections: Arc<Collections>,
+pub(crate) struct SeriesRequest {
+    collections: Arc<CollectionAccess>,
     name: CollectionName,
     rules: Rules,
     query: Query,
@@ -213,21 +213,21 @@ struct SelectedSeries<'a> {
     series: Series<'a>,
     state: series::State,
     /// The latest reading of each selected series.
-    latest: Vec<Latest>,
+    latest: Vec<LatestReading>,
     rules: &'a Rules,
     deadline: Instant,
 }
 
-impl FromRequestParts<Admin> for Request {
+impl FromRequestParts<Admin> for SeriesRequest {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
-        let collections = Collections::from_request_parts(parts, admin).await?;
+        let collections = CollectionAccess::from_request_parts(parts, admin).await?;
         let Path((_, name)) = Path::<(String, String)>::from_request_parts(parts, admin).await?;
-        let name = collections.permitted(&name, Right::Read).await?;
+        let name = collections.require_permission(&name, Right::Read).await?;
         let Ok(query) = Query::from_request_parts(parts, admin).await;
         if let Some(filter) = query.text("topic") {
-            Pattern::plain(filter).map_err(|error| {
+            Pattern::without_placeholders(filter).map_err(|error| {
                 ApiError::bad_request(format_args!(
                     "topic: {error}; in a URL, write + as %2B and # as %23"
                 ))
@@ -245,7 +245,7 @@ impl FromRequestParts<Admin> for Request {
     }
 }
 
-impl Request {
+impl SeriesRequest {
     fn require_field(&self) -> Result<(), ApiError> {
         if self.query.text("field").is_none() {
             return Err(ApiError::bad_request(
@@ -271,7 +271,7 @@ impl Request {
     /// Parses the time range and the step. A `+` that is not percent-encoded arrives as a space.
     fn range(&self) -> Result<Range, ApiError> {
         let zone = self.query.text("timezone").unwrap_or("UTC");
-        let zone = time::zone(&zone.replace(' ', "+"))?;
+        let zone = time::parse_zone(&zone.replace(' ', "+"))?;
         let options = TimeOptions {
             now_ms: self.now(),
             zone: zone.clone(),
@@ -292,7 +292,7 @@ impl Request {
                 .text("step")
                 .map(|text| Step::parse("step", text))
                 .transpose()?,
-            buckets: i64::try_from(buckets).unwrap_or(i64::MAX),
+            buckets_max: i64::try_from(buckets).unwrap_or(i64::MAX),
             zone,
         })
     }
@@ -309,7 +309,7 @@ impl Request {
         format: Format,
         write: impl FnOnce(
             &SelectedSeries<'_>,
-            &mut Writer<'_>,
+            &mut ChunkWriter<'_>,
             &OnceLock<HeaderMap>,
         ) -> Result<(), ApiError>
         + Send
@@ -320,11 +320,11 @@ impl Request {
             Instant::now() + Duration::from_secs(change.node.settings.ingest_wait_seconds);
         // Wait until the sink has every message that was acknowledged before this request.
         self.collections
-            .catch_up(std::slice::from_ref(&self.name))
+            .wait_for_ingest(std::slice::from_ref(&self.name))
             .await?;
 
         // A turn is a permit to run one query, and sets its deadline.
-        let turn = Turn::of_query(&change.caller).await?;
+        let turn = QueryPermit::acquire(&change.caller).await?;
         let stopping = change.node.stopping.subscribe();
         let deadline = turn
             .deadline
@@ -335,12 +335,12 @@ impl Request {
         let query_headers = Arc::clone(&headers);
 
         let mut response = results::respond(format, move |chunks| {
-            turn.start(collections, names, move || {
+            turn.spawn_query(collections, names, move || {
                 let names = std::slice::from_ref(&self.name);
                 // The writer repeats this permission check before it sends each chunk.
                 let check = || Handle::current().block_on(check_access(&self.collections, names));
-                let mut writer = Writer::new(format, chunks, &check, stopping, Some(deadline));
-                let sink = self.collections.sink_of(&self.name)?;
+                let mut writer = ChunkWriter::new(format, chunks, &check, stopping, Some(deadline));
+                let sink = self.collections.sink_for_collection(&self.name)?;
                 let series = Series::new(sink.database()?, &self.name);
                 write(
                     &self.find(series, catch_up_deadline, deadline)?,
@@ -367,16 +367,17 @@ impl Request {
     ) -> Result<SelectedSeries<'a>, ApiError> {
         let rules = &self.rules;
         let catalog = self.collections.change.node.catalog.read();
-        if rules.has_series() && !ingest_rules::supports_readings(&catalog) {
+        if rules.has_series() && !ingest_rules::supports_sensor_readings(&catalog) {
             return Err(ApiError::unavailable(
                 "series begin once all nodes of the cluster are upgraded and running",
             ));
         }
-        let state = series.complete_state(rules.has_series(), catch_up_deadline.min(deadline))?;
+        let state =
+            series.wait_until_aggregated(rules.has_series(), catch_up_deadline.min(deadline))?;
         let mut latest = series.latest(self.query.text("field"), deadline)?;
         if let Some(filter) = self.query.text("topic") {
             let filter = restore_plus_wildcards(filter);
-            latest.retain(|reading| rules.selects(&filter, &reading.topic));
+            latest.retain(|reading| rules.filter_matches_series(&filter, &reading.topic));
         }
         Ok(SelectedSeries {
             series,
@@ -392,7 +393,7 @@ impl SelectedSeries<'_> {
     /// Returns the value that a topic has at the level which the ingest rules call `name`.
     fn level(&self, topic: &str, name: &str) -> Option<String> {
         self.rules
-            .levels(topic)
+            .named_levels(topic)
             .into_iter()
             .find_map(|(level, value)| (level == name).then(|| value.to_owned()))
     }

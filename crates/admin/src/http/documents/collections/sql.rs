@@ -8,8 +8,8 @@ use menzil_model::CollectionName;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::access::Collections;
-use super::turn::{Turn, check_access};
+use super::access::CollectionAccess;
+use super::turn::{QueryPermit, check_access};
 use crate::http::prelude::*;
 
 #[derive(Deserialize)]
@@ -34,7 +34,7 @@ struct SqlRows {
 #[cfg_attr(test, utoipa::path(post, path = "/api/sql/{vhost}", tag = "documents", request_body = SqlQuery,
     responses((status = 200, body = SqlRows))))]
 pub(crate) async fn run(
-    collections: Collections,
+    collections: CollectionAccess,
     Body(SqlQuery { query }): Body<SqlQuery>,
 ) -> Reply {
     // Find the collections that the statement may read by searching its text for their names.
@@ -43,13 +43,13 @@ pub(crate) async fn run(
     // Wait until those collections have all acknowledged messages. With `ingest_url`, the sink is
     // PostgreSQL, which refuses SQL queries anyway.
     if collections.change.node.settings.ingest_url.is_empty() {
-        collections.catch_up_readable(&is_named).await?;
+        collections.wait_for_readable_ingest(&is_named).await?;
     }
     let sink = collections.sink()?;
     let collections = Arc::new(collections);
-    let turn = Turn::of_query(&collections.change.caller).await?;
+    let turn = QueryPermit::acquire(&collections.change.caller).await?;
     let names = Arc::new(Mutex::new(Vec::new()));
-    let running = turn.start(Arc::clone(&collections), Arc::clone(&names), move || {
+    let running = turn.spawn_query(Arc::clone(&collections), Arc::clone(&names), move || {
         // The callback can only return a Boolean, so the error of an authorization backend is kept
         // here.
         let backend_error = Cell::new(None);

@@ -9,14 +9,14 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use menzil_core::Right;
-use menzil_documents::control::Control;
+use menzil_documents::control::QueryControl;
 use menzil_model::CollectionName;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::access::Collections;
+use super::access::CollectionAccess;
 use crate::http::budget;
 use crate::http::prelude::*;
 
@@ -33,36 +33,36 @@ pub(super) const QUERY_TIME_MAX: Duration = Duration::from_mins(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The right to run one query.
-pub(super) struct Turn {
+pub(super) struct QueryPermit {
     pub(super) deadline: Option<Instant>,
     _user_permit: OwnedSemaphorePermit,
     _global_permit: SemaphorePermit<'static>,
 }
 
 /// The result of a running query. Dropping it stops the query.
-pub(super) struct Running<T> {
+pub(super) struct RunningQuery<T> {
     /// The handle that interrupts the query on its thread.
-    control: Control,
+    control: QueryControl,
     /// The task that awaits the query's result and repeats the permission checks meanwhile.
     supervisor: JoinHandle<Result<T, ApiError>>,
 }
 
-impl Turn {
+impl QueryPermit {
     /// Runs a query on a blocking thread, which holds the turn until the query ends. `names` lists
     /// the collections whose permissions are checked meanwhile, and the query adds any others that
     /// it reads.
-    pub(super) fn start<T: Send + 'static>(
+    pub(super) fn spawn_query<T: Send + 'static>(
         self,
-        collections: Arc<Collections>,
+        collections: Arc<CollectionAccess>,
         names: Arc<Mutex<Vec<CollectionName>>>,
         query: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-    ) -> Running<T> {
-        let control = Control::new(&collections.change.caller.name());
+    ) -> RunningQuery<T> {
+        let control = QueryControl::new(&collections.change.caller.name());
         report_memory(&collections.change.node, &control);
         let query_control = control.clone();
         let supervisor_control = control.clone();
         let supervisor = tokio::spawn(async move {
-            let result = blocking(move || {
+            let result = run_blocking(move || {
                 let _turn = self;
                 query_control.run(query)
             });
@@ -75,19 +75,19 @@ impl Turn {
                 }
             }
         });
-        Running {
+        RunningQuery {
             control,
             supervisor,
         }
     }
 
-    pub(super) async fn of_query(caller: &Caller) -> Result<Self, ApiError> {
+    pub(super) async fn acquire(caller: &Caller) -> Result<Self, ApiError> {
         let mut turn = Self::wait("queries", &caller.quota.queries, &QUERIES).await?;
         turn.deadline = Some(Instant::now() + QUERY_TIME_MAX);
         Ok(turn)
     }
 
-    pub(super) async fn of_export(caller: &Caller) -> Result<Self, ApiError> {
+    pub(super) async fn acquire_for_export(caller: &Caller) -> Result<Self, ApiError> {
         Self::wait("exports", &caller.quota.exports, &EXPORTS).await
     }
 
@@ -101,7 +101,7 @@ impl Turn {
             let user_permit = Arc::clone(user_permits).acquire_owned().await.ok()?;
             // The results of the queries that ran during the wait may have used up the memory for
             // responses.
-            budget::wait_for_room().await.ok()?;
+            budget::wait_for_capacity().await.ok()?;
             Some(Self {
                 deadline: None,
                 _user_permit: user_permit,
@@ -118,7 +118,7 @@ impl Turn {
     }
 }
 
-impl<T> Future for Running<T> {
+impl<T> Future for RunningQuery<T> {
     type Output = Result<T, ApiError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -127,7 +127,7 @@ impl<T> Future for Running<T> {
     }
 }
 
-impl<T> Drop for Running<T> {
+impl<T> Drop for RunningQuery<T> {
     fn drop(&mut self) {
         self.control.stop();
         self.supervisor.abort();
@@ -136,9 +136,9 @@ impl<T> Drop for Running<T> {
 
 /// Checks the caller's access periodically, and returns only with the error of a failed check.
 async fn supervise(
-    collections: &Collections,
+    collections: &CollectionAccess,
     names: &Mutex<Vec<CollectionName>>,
-    control: &Control,
+    control: &QueryControl,
 ) -> ApiError {
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -152,7 +152,7 @@ async fn supervise(
 
 /// Fails unless the caller may still read the collections `names`.
 pub(super) async fn check_access(
-    collections: &Collections,
+    collections: &CollectionAccess,
     names: &[CollectionName],
 ) -> Result<(), ApiError> {
     let change = &collections.change;
@@ -165,14 +165,16 @@ pub(super) async fn check_access(
     let vhost = menzil_model::text_of(change.shard.name.as_bytes());
     change.caller.check_vhost_access(&change.node, &vhost)?;
     for name in names {
-        collections.permitted(name.as_str(), Right::Read).await?;
+        collections
+            .require_permission(name.as_str(), Right::Read)
+            .await?;
     }
     Ok(())
 }
 
 /// Tells a query how much memory the node uses, and what its limit is.
-fn report_memory(node: &Node, control: &Control) {
-    let reading = node.alarms.reading();
+fn report_memory(node: &Node, control: &QueryControl) {
+    let reading = node.alarms.usage();
     // Both are 0 if the system does not report its memory.
     let is_known = reading.memory_limit > 0 || reading.memory_total > 0;
     let limit = if is_known {
@@ -180,5 +182,5 @@ fn report_memory(node: &Node, control: &Control) {
     } else {
         u64::MAX
     };
-    control.set_memory(reading.memory_used, limit);
+    control.update_memory_limit(reading.memory_used, limit);
 }

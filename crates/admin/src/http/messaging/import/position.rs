@@ -3,24 +3,24 @@
 //!
 //! `menzil migrate` compares the second number of its text to detect a restart or a new leader.
 
-use menzil_node::inspection::moment::Moment;
+use menzil_node::inspection::moment::QueueVersion;
 
 use crate::http::prelude::*;
 
 #[derive(Clone, Copy)]
-pub(super) struct Position {
+pub(super) struct ImportPosition {
     /// Identifies the destination, and the leader that holds its transient messages.
-    pub(super) moment: Moment,
+    pub(super) destination_state: QueueVersion,
     /// An upper bound of the bytes that the import has stored so far.
     pub(super) bytes: u64,
     /// Whether the import has stored a transient message, which a restart would remove.
     pub(super) has_transient: bool,
 }
 
-impl Position {
-    pub(super) fn new(moment: Moment) -> Self {
+impl ImportPosition {
+    pub(super) fn new(moment: QueueVersion) -> Self {
         Self {
-            moment,
+            destination_state: moment,
             bytes: 0,
             has_transient: false,
         }
@@ -35,16 +35,19 @@ impl Position {
             ));
         };
         Ok(Self {
-            moment: Moment::from_numbers([queue, driver, last_fact, time_ms]),
+            destination_state: QueueVersion::from_numbers([queue, driver, last_fact, time_ms]),
             bytes,
             has_transient: transient != 0,
         })
     }
 }
 
-impl Serialize for Position {
+impl Serialize for ImportPosition {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let transient = u8::from(self.has_transient);
-        serializer.collect_str(&format_args!("{}-{}-{transient}", self.moment, self.bytes))
+        serializer.collect_str(&format_args!(
+            "{}-{}-{transient}",
+            self.destination_state, self.bytes
+        ))
     }
 }

@@ -7,7 +7,7 @@ use menzil_core::{ImportedLine, TransferError};
 use menzil_model::Name;
 use menzil_node::client::ImportError;
 
-use super::position::Position;
+use super::position::ImportPosition;
 use crate::http::prelude::*;
 
 /// The most failed lines that a response names.
@@ -24,7 +24,7 @@ pub(super) struct MessagesImported {
     incomplete: Option<u64>,
     /// The value of `import_position` for the request with the following lines of this import.
     #[cfg_attr(test, schema(value_type = String))]
-    pub(super) import_position: Position,
+    pub(super) import_position: ImportPosition,
     /// Lines that were not imported, including those from `stopped_line` on.
     failed: u64,
     /// The first 1,000 lines that failed without stopping the import.
@@ -58,7 +58,7 @@ pub(super) enum ImportStop {
 }
 
 impl MessagesImported {
-    pub(super) fn new(import_position: Position) -> Self {
+    pub(super) fn new(import_position: ImportPosition) -> Self {
         Self {
             affected: 0,
             incomplete: None,
@@ -73,7 +73,7 @@ impl MessagesImported {
 
     /// Counts a stored message of at most `bytes` bytes, and advances the import's position.
     pub(super) fn add_stored(&mut self, bytes: u64, line: ImportedLine) {
-        if line.is_incomplete {
+        if line.may_have_discarded {
             *self.incomplete.get_or_insert(0) += 1;
         }
         self.affected += 1;
@@ -148,7 +148,7 @@ fn stop_of(error: TransferError) -> Option<ImportStop> {
         TransferError::TargetFull
         | TransferError::TargetBusy
         | TransferError::ConsumersBusy
-        | TransferError::OnwardFull => Some(ImportStop::DestinationFull),
+        | TransferError::DeadLetterQueueFull => Some(ImportStop::DestinationFull),
         TransferError::StreamFull => Some(ImportStop::StreamFull),
         TransferError::DiskFull => Some(ImportStop::DiskFull),
         TransferError::NotReady

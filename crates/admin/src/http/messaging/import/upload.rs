@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::http::prelude::*;
 use crate::http::request::body::{BYTES_PER_SECOND_MIN, TIMEOUT};
 use crate::http::request::body_memory::Reservation;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 
 /// A batch ends with the line that reaches either of these limits. Batches are small, because other
 /// clients wait while one is committed.
@@ -23,7 +23,7 @@ const ESCAPE_BYTES_MAX: usize = 6;
 
 /// Reads the body of an import request, which has one message on each line.
 pub(super) struct Upload<'a> {
-    change: &'a Change,
+    change: &'a VhostRequest,
     body: axum::body::Body,
     /// The received bytes that are not in a batch yet.
     unread: Bytes,
@@ -40,7 +40,7 @@ pub(super) struct Batch {
 }
 
 impl<'a> Upload<'a> {
-    pub(super) fn new(change: &'a Change, body: axum::body::Body) -> Self {
+    pub(super) fn new(change: &'a VhostRequest, body: axum::body::Body) -> Self {
         Self {
             change,
             body,
@@ -91,7 +91,7 @@ impl<'a> Upload<'a> {
 
     /// Fails if the line is too long, or if the node blocks publishers.
     fn check_line_allowed(&self, line_bytes: usize) -> Result<(), ApiError> {
-        let Change { node, caller, .. } = self.change;
+        let VhostRequest { node, caller, .. } = self.change;
         let payload_bytes_max = node
             .settings
             .message_bytes_max
@@ -99,7 +99,7 @@ impl<'a> Upload<'a> {
             .saturating_mul(ESCAPE_BYTES_MAX);
         let advice = if line_bytes.saturating_sub(METADATA_BYTES_MAX) > payload_bytes_max {
             "raise the setting message_bytes_max"
-        } else if !caller.identity.is_owner
+        } else if !caller.identity.is_data_dir_owner
             && line_bytes > node.settings.http_body_bytes_max.as_usize()
         {
             "import it on the server with --data-dir, which is exempt from http_body_bytes_max"

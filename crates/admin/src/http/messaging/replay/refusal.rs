@@ -46,7 +46,7 @@ impl RefusedReplay {
             }
             TransferError::TargetBusy
             | TransferError::ConsumersBusy
-            | TransferError::OnwardFull
+            | TransferError::DeadLetterQueueFull
             | TransferError::StreamFull
             | TransferError::Unpredictable
             | TransferError::WouldExpire
@@ -103,7 +103,7 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
             "cannot keep the messages, because a TTL or length limit is 0 and its consumers are busy; \
              let them finish, or raise their prefetch"
         }
-        TransferError::OnwardFull => {
+        TransferError::DeadLetterQueueFull => {
             "would pass the messages on to a full queue; make room there or raise its limit"
         }
         TransferError::Unpredictable if matches!(target, TargetName::Collection(_)) => {

@@ -11,33 +11,33 @@ use menzil_node::auth::owners;
 use menzil_node::driver::connection_view::connection;
 use menzil_node::driver::shard_driver::ShardDriver;
 
-use crate::http::mqtt::retained_payloads::{TopicReader, is_allowed};
+use crate::http::mqtt::retained_payloads::{TopicReadAccess, is_allowed};
 use crate::http::prelude::*;
 
 /// Checks the current permissions of a caller in one virtual host. A check can block the thread
 /// while it asks an authorization backend.
-pub(super) struct StoryReader<'a> {
+pub(super) struct TraceAccess<'a> {
     node: &'a Node,
     caller: &'a Caller,
     shard: &'a ShardDriver,
-    topics: TopicReader<'a>,
+    topics: TopicReadAccess<'a>,
     vhost: &'a [u8],
 }
 
-impl<'a> StoryReader<'a> {
+impl<'a> TraceAccess<'a> {
     pub(super) fn new(node: &'a Node, caller: &'a Caller, shard: &'a ShardDriver) -> Self {
         let vhost = shard.name.as_bytes();
         Self {
             node,
             caller,
             shard,
-            topics: TopicReader::new(node, caller, vhost),
+            topics: TopicReadAccess::new(node, caller, vhost),
             vhost,
         }
     }
 
     /// Returns whether the caller has the permission that `subject` describes.
-    pub(super) fn may(&self, subject: Subject<'_>) -> Result<bool, Denial> {
+    pub(super) fn has_permission(&self, subject: Subject<'_>) -> Result<bool, Denial> {
         is_allowed(self.topics.owner.check(self.vhost, subject))
     }
 
@@ -56,15 +56,19 @@ impl<'a> StoryReader<'a> {
     }
 
     /// Returns whether the caller may read a queue that is exclusive to the connection `owner`, if
-    /// any. A user of the control socket (`is_owner`) may read every queue.
+    /// any. A user of the control socket (`is_data_dir_owner`) may read every queue.
     fn may_use(&self, owner: Option<ConnectionId>) -> bool {
-        let is_own = |id| connection(self.node, id).is_some_and(|view| self.caller.owns(&view));
-        self.caller.identity.is_owner || owner.is_none_or(is_own)
+        let is_own =
+            |id| connection(self.node, id).is_some_and(|view| self.caller.owns_connection(&view));
+        self.caller.identity.is_data_dir_owner || owner.is_none_or(is_own)
     }
 
     /// Removes the steps in queues that the caller may not read, and returns their number. `None`
     /// if the caller could not have received the message at all.
-    pub(super) fn restrict(&self, story: &mut Story) -> Result<Option<usize>, Denial> {
+    pub(super) fn remove_unreadable_steps(
+        &self,
+        story: &mut Story,
+    ) -> Result<Option<usize>, Denial> {
         let may_subscribe = self.may_subscribe(story)?;
         let mut may_consume = false;
         let mut hidden = 0;
@@ -89,16 +93,16 @@ impl<'a> StoryReader<'a> {
         let message = &story.envelope;
         let exchange = message.exchange.as_bytes();
         let key = message.routing_key.as_bytes();
-        let may_bind = || is_allowed(self.topics.owner.check_binds(self.vhost, exchange, key));
+        let may_bind = || is_allowed(self.topics.owner.check_can_bind(self.vhost, exchange, key));
         match &message.topic {
             Some(topic) => Ok(self.topics.may_read(topic)? && (exchange.is_empty() || may_bind()?)),
             // Nothing can be bound to the default exchange. If the message reached no queue, its
             // key is checked as a queue name. Keys in `amq.` are direct replies, or names that no
             // client can declare.
             None if exchange.is_empty() => Ok(story.steps.iter().all(|step| step.place.is_none())
-                && (self.caller.identity.is_owner || !key.starts_with(b"amq."))
+                && (self.caller.identity.is_data_dir_owner || !key.starts_with(b"amq."))
                 && !self.is_exclusive_to_other(key)
-                && self.may(Subject::Queue(key, Right::Read))?),
+                && self.has_permission(Subject::Queue(key, Right::Read))?),
             None => may_bind(),
         }
     }
@@ -106,15 +110,15 @@ impl<'a> StoryReader<'a> {
     fn may_read_place(&self, place: &Place, may_subscribe: bool) -> Result<bool, Denial> {
         let name = place.name.as_bytes();
         match place.kind {
-            PlaceKind::Queue | PlaceKind::Stream | PlaceKind::Collection => {
-                Ok(self.may_use(place.owner) && self.may(Subject::Queue(name, Right::Read))?)
-            }
+            PlaceKind::Queue | PlaceKind::Stream | PlaceKind::Collection => Ok(self
+                .may_use(place.owner)
+                && self.has_permission(Subject::Queue(name, Right::Read))?),
             PlaceKind::Session | PlaceKind::SharedSubscription => place
                 .topic
                 .as_ref()
                 .map_or(Ok(false), |topic| self.topics.may_read(topic)),
             PlaceKind::Delay | PlaceKind::Retention => {
-                Ok(may_subscribe && self.may(Subject::exchange(name, Right::Read))?)
+                Ok(may_subscribe && self.has_permission(Subject::exchange(name, Right::Read))?)
             }
         }
     }
@@ -131,7 +135,7 @@ impl<'a> StoryReader<'a> {
     }
 
     fn may_read_destination(&self, binding: &Binding) -> Result<bool, Denial> {
-        self.may(match &binding.destination {
+        self.has_permission(match &binding.destination {
             Object::Queue(name) => Subject::Queue(name.as_bytes(), Right::Read),
             Object::Exchange(name) => Subject::exchange(name.as_bytes(), Right::Read),
         })

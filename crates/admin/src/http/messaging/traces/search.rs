@@ -6,7 +6,7 @@ use menzil_core::story::Envelope;
 use menzil_model::{Properties, Value as Field};
 use menzil_node::driver::shard_driver::ShardDriver;
 
-use super::reader::StoryReader;
+use super::reader::TraceAccess;
 use super::view::TracedMessage;
 use crate::http::prelude::*;
 
@@ -42,7 +42,7 @@ pub(super) struct Search {
 }
 
 impl Search {
-    pub(super) fn of(query: &Query) -> Result<Self, ApiError> {
+    pub(super) fn from_query(query: &Query) -> Result<Self, ApiError> {
         let limit @ 0..=LIMIT_MAX = query.number("limit")?.unwrap_or(LIMIT_DEFAULT) else {
             return Err(ApiError::bad_request(format_args!(
                 "limit: must be at most {LIMIT_MAX}"
@@ -68,7 +68,7 @@ impl Search {
     pub(super) fn run(
         &self,
         shard: &ShardDriver,
-        reader: &StoryReader<'_>,
+        reader: &TraceAccess<'_>,
     ) -> Result<(Vec<TracedMessage>, Option<u64>), ApiError> {
         let mut found = Vec::new();
         let mut before = self.ids.end;
@@ -79,7 +79,7 @@ impl Search {
                 let Some(mut story) = shard.inspect(|shard| shard.story(message.id)) else {
                     continue;
                 };
-                let Some(hidden) = reader.restrict(&mut story)? else {
+                let Some(hidden) = reader.remove_unreadable_steps(&mut story)? else {
                     continue;
                 };
                 if found.len() as u64 == self.limit {
@@ -87,7 +87,7 @@ impl Search {
                     // this match.
                     return Ok((found, Some(message.id + 1)));
                 }
-                found.push(TracedMessage::of(&story, hidden));
+                found.push(TracedMessage::new(&story, hidden));
             }
         }
         Ok((found, None))
@@ -112,7 +112,7 @@ impl Search {
         has_header
             || [properties.message_id, properties.correlation_id].contains(&Some(text.as_bytes()))
             || message
-                .parent
+                .trace_parent
                 .is_some_and(|(id, _)| Some(id) == self.trace_id)
     }
 }

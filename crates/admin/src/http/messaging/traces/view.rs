@@ -2,13 +2,13 @@
 //!
 //! A story is the record of the steps that one traced message took through the broker.
 
-use menzil_base::log::timestamp;
+use menzil_base::log::format_timestamp;
 use menzil_core::Object;
 use menzil_core::story::{Binding, Detail, Envelope, Step, StepKind, Story};
 use menzil_model::{Properties, Table, text_of};
-use menzil_node::monitoring::traces::text::{describe, kind_name, object_type, time};
+use menzil_node::monitoring::traces::text::{describe, kind_name, object_type, step_time};
 
-use crate::definitions::json_of;
+use crate::definitions::table_to_json;
 use crate::http::prelude::*;
 use crate::http::request::read_request::text;
 
@@ -86,13 +86,13 @@ struct TracedBinding {
 impl TracedMessage {
     /// Converts a story for a response. `hidden` is the number of steps that were removed from it
     /// because the caller may not read them.
-    pub(super) fn of(story: &Story, hidden: usize) -> Self {
+    pub(super) fn new(story: &Story, hidden: usize) -> Self {
         let message = &story.envelope;
         let properties = Properties::of_stored(&message.properties);
         let headers = Table::copy_from(properties.headers.unwrap_or_default());
         let mut steps: Vec<_> = story.steps.iter().collect();
         // A confirm that still waits for its commit has no time yet, and is sorted last.
-        steps.sort_by_key(|step| time(step).unwrap_or(u64::MAX));
+        steps.sort_by_key(|step| step_time(step).unwrap_or(u64::MAX));
         Self {
             id: message.id.to_string(),
             exchange: text(&message.exchange),
@@ -100,8 +100,8 @@ impl TracedMessage {
             topic: message.topic.as_deref().map(text_of),
             message_id: properties.message_id.map(text_of),
             correlation_id: properties.correlation_id.map(text_of),
-            trace_id: message.parent.map(|(id, _)| format!("{id:032x}")),
-            headers: json_of(&headers.unwrap_or_default()),
+            trace_id: message.trace_parent.map(|(id, _)| format!("{id:032x}")),
+            headers: table_to_json(&headers.unwrap_or_default()),
             body_bytes: message.body_bytes,
             waiting: story.is_waiting,
             incomplete: describe_gaps(story, hidden),
@@ -143,9 +143,9 @@ fn describe_gaps(story: &Story, hidden: usize) -> Vec<String> {
 impl TracedStep {
     fn of(message: &Envelope, step: &Step) -> Self {
         let peer = step.client.as_ref().and_then(|client| client.peer.get());
-        let at = time(step);
+        let at = step_time(step);
         let mut traced = Self {
-            at: timestamp(at.unwrap_or(step.at)),
+            at: format_timestamp(at.unwrap_or(step.at)),
             kind: at.map_or("confirming", |_| kind_name(step.kind)),
             text: describe(message, step),
             object_type: step.place.as_ref().map(|place| object_type(place.kind)),
@@ -180,7 +180,8 @@ impl TracedBinding {
         Self {
             source: text(&binding.source),
             routing_key: condition.map(|(key, _)| text(key)),
-            arguments: condition.map_or_else(|| json!({}), |(_, arguments)| json_of(arguments)),
+            arguments: condition
+                .map_or_else(|| json!({}), |(_, arguments)| table_to_json(arguments)),
             destination,
             destination_type,
         }

@@ -60,7 +60,7 @@ impl MqttMessage {
             received_at: copy.received_at,
             user_properties: pairs.take(USER_PROPERTIES_MAX).collect(),
             payload_bytes: copy.payload_bytes,
-            content: RetainedContent::of(start.to_vec(), copy.payload_bytes),
+            content: RetainedContent::from_prefix(start.to_vec(), copy.payload_bytes),
         }
     }
 }

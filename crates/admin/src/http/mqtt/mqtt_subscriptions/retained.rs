@@ -6,7 +6,7 @@ use menzil_base::clock::system_ms;
 use menzil_core::PeekedEntry;
 use menzil_core::viewer::{ViewedMessage, ViewerOptions};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::inspection::peek::{self, Peeked};
+use menzil_node::inspection::peek::{self, PeekedItem};
 
 use crate::http::prelude::*;
 
@@ -84,12 +84,12 @@ fn read(
 ) -> Result<Vec<ViewedMessage>, ApiError> {
     if !entries.is_empty() {
         // Only committed records can be read, and only those may be revealed.
-        node.log.sync_blocking(&shard.marks)?;
+        node.log.sync_blocking(&shard.commit_progress)?;
     }
-    let copy = |peeked: Peeked| {
+    let copy = |peeked: PeekedItem| {
         let payload_bytes = peeked.entry.body_bytes();
         let message = peeked.message?;
-        Some(ViewedMessage::of_retained(
+        Some(ViewedMessage::from_retained(
             &message,
             payload_bytes,
             bytes_max,

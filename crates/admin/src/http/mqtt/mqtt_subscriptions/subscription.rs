@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::retained::RetainedCursor;
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing};
+use crate::http::request::change::{VhostRequest, not_found_with_reason};
 use crate::http::transport::quota::Quota;
 
 /// The open subscriptions, by identifier.
@@ -43,7 +43,11 @@ struct Retained {
 impl Subscription {
     /// Starts to collect messages. Fails with 503 if there are too many subscriptions. Blocks the
     /// thread.
-    pub(super) fn start(change: &Change, id: &str, options: ViewerOptions) -> Result<(), ApiError> {
+    pub(super) fn start(
+        change: &VhostRequest,
+        id: &str,
+        options: ViewerOptions,
+    ) -> Result<(), ApiError> {
         let subscription = Arc::new(Self {
             owner: Arc::clone(&change.caller.quota),
             viewer: Viewer::open(&change.node, Arc::clone(&change.shard), options.clone()),
@@ -62,7 +66,7 @@ impl Subscription {
 
     /// Returns the subscription. Fails with 404 unless it belongs to the caller and to the
     /// request's virtual host.
-    pub(super) fn find(change: &Change, id: &str) -> Result<Arc<Self>, ApiError> {
+    pub(super) fn find(change: &VhostRequest, id: &str) -> Result<Arc<Self>, ApiError> {
         let found = SUBSCRIPTIONS.lock().get(id).cloned();
         found
             .filter(|subscription| Arc::ptr_eq(&subscription.owner, &change.caller.quota))
@@ -79,7 +83,7 @@ impl Subscription {
         *self.polled_at.lock() = Instant::now();
         let live = self
             .viewer
-            .take(node, rights.clone())
+            .take_messages(node, rights.clone())
             .ok_or_else(ended_error)?;
         let options = ViewerOptions {
             rights,
@@ -152,7 +156,7 @@ async fn expire(id: String) {
 }
 
 fn ended_error() -> ApiError {
-    missing(
+    not_found_with_reason(
         "the subscription has ended, because it was idle or the virtual host's leader changed: \
          subscribe again",
     )

@@ -12,7 +12,7 @@ use menzil_node::metadata::changes::{CatalogDraft, ChangeError};
 use super::passwords::{has_placeholder, mask, restore};
 use crate::http::prelude::*;
 use crate::http::request::catalog::change;
-use crate::http::request::change::missing;
+use crate::http::request::change::not_found_with_reason;
 
 /// The keys that change neither which messages a link takes nor where they go.
 const TUNING_KEYS: [&str; 4] = [
@@ -31,7 +31,7 @@ pub(crate) struct LinkEdit {
 }
 
 /// Returns the component and name of the parameter that a link's `id` stands for.
-pub(super) fn parameter_of(id: &str) -> Option<(&str, &str)> {
+pub(super) fn parameter_for_link(id: &str) -> Option<(&str, &str)> {
     id.split_once(':')
         .filter(|(component, _)| is_link(component))
 }
@@ -51,7 +51,7 @@ pub(crate) async fn edit(
     caller.check_vhost_access(&node, &vhost)?;
     // An invalid body is reported only after the access check.
     let Body(LinkEdit { value: mut changes }) = body?;
-    let (component, name) = parameter_of(&id).ok_or_else(|| {
+    let (component, name) = parameter_for_link(&id).ok_or_else(|| {
         ApiError::bad_request(format_args!(
             "{id:?} has no definition of its own: change a federation link's upstream, and a \
              bridge or static shovel in the settings"
@@ -64,7 +64,7 @@ pub(crate) async fn edit(
         .parameters
         .get(key.each_ref())
         .cloned()
-        .ok_or_else(|| missing(&format!("there is no {component} {name:?}")))?;
+        .ok_or_else(|| not_found_with_reason(&format!("there is no {component} {name:?}")))?;
     let creator = catalog.creator(key.each_ref()).map(str::to_owned);
 
     // For a caller who may read the passwords, placeholders in the changes are replaced by the
@@ -107,7 +107,7 @@ pub(super) fn check_unchanged(
     expected: &Value,
 ) -> Result<(), ChangeError> {
     match draft.catalog.parameters.get(key.each_ref()) {
-        None => Err(ChangeError::Absent),
+        None => Err(ChangeError::NotFound),
         Some(current) if current == expected => Ok(()),
         Some(_) => Err(ChangeError::Invalid(
             "the definition has changed meanwhile: repeat the edit".to_owned(),

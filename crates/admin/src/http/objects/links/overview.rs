@@ -6,17 +6,17 @@
 
 use std::cmp::Reverse;
 
-use menzil_base::log::timestamp;
+use menzil_base::log::format_timestamp;
 use menzil_links::{Kind, Link, Status};
 use menzil_model::Name;
 use menzil_node::metadata::catalog::Catalog;
 use menzil_node::metadata::catalog::link::{UPSTREAM, UPSTREAM_SET, is_paused};
 
-use super::edit::parameter_of;
+use super::edit::parameter_for_link;
 use super::passwords::mask;
-use crate::history::{History, Key, Reading, slope};
+use crate::history::{History, Key, ObjectMetrics, slope};
 use crate::http::prelude::*;
-use crate::http::request::change::missing;
+use crate::http::request::change::not_found_with_reason;
 use crate::http::request::read_request::{ReadRequest, text};
 use crate::links::{LinkEnd, LinkState, LinkSummary, LinkType};
 
@@ -102,7 +102,7 @@ impl LinkRow {
         let (link, status) = member;
         Self {
             from_settings: matches!(link.key.kind, Kind::StaticShovel | Kind::Bridge),
-            ..Self::new(LinkSummary::of(link, status), &[member])
+            ..Self::new(LinkSummary::new(link, status), &[member])
         }
     }
 
@@ -118,17 +118,17 @@ impl LinkRow {
             from_settings: false,
             upstreams: Vec::new(),
             paused: summary.state == LinkState::Paused,
-            since: worst.map(|status| timestamp(status.since_ms)),
+            since: worst.map(|status| format_timestamp(status.since_ms)),
             error: worst.and_then(|status| match summary.state {
                 LinkState::Failed => status.last_error.clone().map(|(reason, _)| reason),
-                LinkState::Blocked => status.blocked.clone(),
+                LinkState::Blocked => status.blocked_reason.clone(),
                 LinkState::Starting
                 | LinkState::Paused
                 | LinkState::Running
                 | LinkState::Unused => None,
             }),
             last_error,
-            last_error_at: error_ms.map(timestamp),
+            last_error_at: error_ms.map(format_timestamp),
             forwarded: statuses().map(|status| status.forwarded).sum(),
             dropped: statuses().map(|status| status.dropped).sum(),
             rate: statuses().map(|status| status.rate).sum(),
@@ -144,7 +144,7 @@ fn members(links: &[Arc<Link>], vhost: &Name) -> Vec<Member> {
         .filter(|link| link.key.vhost == *vhost)
         .map(|link| (Arc::clone(link), link.status()))
         .collect();
-    members.sort_by_cached_key(|(link, status)| LinkSummary::of(link, status).state);
+    members.sort_by_cached_key(|(link, status)| LinkSummary::new(link, status).state);
     members
 }
 
@@ -161,7 +161,7 @@ fn rows<'m>(
     let mut rows: Vec<_> = links.collect();
     if may_define(&request.caller, vhost) {
         let catalog = request.node.catalog.read();
-        let parameters = catalog.parameters.under(vhost.as_bytes());
+        let parameters = catalog.parameters.iter_prefix(vhost.as_bytes());
         rows.extend(
             parameters.filter_map(|(key, value)| upstream_row(&catalog, key, value, members)),
         );
@@ -173,7 +173,7 @@ fn rows<'m>(
 }
 
 fn may_define(caller: &Caller, vhost: &Name) -> bool {
-    caller.require_policymaker().is_ok() && caller.may_access(vhost)
+    caller.require_policymaker().is_ok() && caller.can_access_vhost(vhost)
 }
 
 /// Returns the row of an upstream or set with its links, or `None` for any other parameter.
@@ -213,7 +213,7 @@ fn upstream_row<'m>(
         upstream: None,
         state: match row_members.first() {
             _ if paused => LinkState::Paused,
-            Some((link, status)) => LinkSummary::of(link, status).state,
+            Some((link, status)) => LinkSummary::new(link, status).state,
             None => LinkState::Unused,
         },
         lag: row_members.iter().map(|(_, status)| status.lag()).sum(),
@@ -237,7 +237,7 @@ pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Re
     // Apply recent changes of the definitions first, so that a new link is listed.
     admin.links.refresh().await;
     request
-        .answer(move |request, _| {
+        .respond_with(move |request, _| {
             let links = admin.links.list();
             let mut listed = Vec::new();
             for shard in &request.shards {
@@ -245,7 +245,7 @@ pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Re
                 let rows = rows(request, &shard.name, &members);
                 listed.extend(rows.iter().map(|(row, _)| json!(row)));
             }
-            request.query.list(listed)
+            request.query.list_response(listed)
         })
         .await
 }
@@ -268,14 +268,14 @@ pub(crate) async fn show(
 ) -> Reply {
     admin.links.refresh().await;
     request
-        .answer(move |request, _| {
+        .respond_with(move |request, _| {
             let vhost = &request.shard()?.name;
             let members = members(&admin.links.list(), vhost);
             let (row, row_members) = rows(request, vhost, &members)
                 .into_iter()
                 .find(|(row, _)| row.summary.id == id)
                 .ok_or_else(|| {
-                    missing(&format!(
+                    not_found_with_reason(&format!(
                         "there is no link {id:?}; /api/links lists their ids"
                     ))
                 })?;
@@ -291,7 +291,7 @@ fn details(
     members: &[&Member],
 ) -> Result<LinkDetails, ApiError> {
     let catalog = request.node.catalog.read();
-    let key = match parameter_of(&link.summary.id) {
+    let key = match parameter_for_link(&link.summary.id) {
         Some((component, name)) if may_define(&request.caller, vhost) => {
             Some([vhost.as_bytes(), component.as_bytes(), name.as_bytes()])
         }
@@ -328,9 +328,9 @@ fn changes(members: &[&Member]) -> Vec<LinkChange> {
         name: text(&link.key.name),
         state: change.state.into(),
         error: change.error,
-        at: timestamp(change.first_ms),
+        at: format_timestamp(change.first_ms),
         count: change.count,
-        last_at: timestamp(change.last_ms),
+        last_at: format_timestamp(change.last_ms),
     });
     shown.collect()
 }
@@ -354,10 +354,14 @@ fn samples(
 
     let keys: Vec<_> = members
         .iter()
-        .map(|(link, _)| Key::Link(link.key.number()))
+        .map(|(link, _)| Key::Link(link.key.stable_hash()))
         .collect();
-    let [forwarded, lags, known] = [Reading::MESSAGES_IN, Reading::LAG, Reading::LAG_KNOWN]
-        .map(|figure| history.samples(&keys, figure, age, step));
+    let [forwarded, lags, known] = [
+        ObjectMetrics::MESSAGES_IN,
+        ObjectMetrics::LAG,
+        ObjectMetrics::LAG_KNOWN,
+    ]
+    .map(|figure| history.samples(&keys, figure, age, step));
     // The history has the newest sample first. Each rate needs a sample and its predecessor.
     let mut samples = Vec::new();
     for (index, pair) in forwarded.windows(2).enumerate().rev() {

@@ -19,7 +19,7 @@ pub(crate) fn mask(value: &mut Value) {
 
 fn masked(text: &str) -> String {
     // The masking function is made for URIs within other text, so quotes mark where this one ends.
-    let masked = menzil_base::masked(&format!("\"{text}\""));
+    let masked = menzil_base::mask_uri_passwords(&format!("\"{text}\""));
     let unquoted = masked.get(1..masked.len() - 1);
     unquoted.unwrap_or_default().to_owned()
 }

@@ -4,7 +4,7 @@ use menzil_core::QueueView;
 use menzil_node::driver::shard_driver::ShardDriver;
 use serde_json::{Value, json};
 
-use crate::http::request::read_request::{ReadRequest, extend};
+use crate::http::request::read_request::{ReadRequest, extend_object};
 
 #[derive(Clone, Copy)]
 pub(super) struct StorageCounter {
@@ -14,7 +14,7 @@ pub(super) struct StorageCounter {
 
 impl StorageCounter {
     /// Creates a counter, or returns `None` if the request selects none of the storage fields.
-    pub(super) fn of(request: &ReadRequest) -> Option<Self> {
+    pub(super) fn for_request(request: &ReadRequest) -> Option<Self> {
         let columns = request.query.text("columns");
         let is_wanted = columns
             .is_none_or(|columns| columns.contains("_ram") || columns.contains("_persistent"));
@@ -24,7 +24,7 @@ impl StorageCounter {
     }
 
     /// Adds the fields whose values are known.
-    pub(super) fn add(self, object: &mut Value, shard: &ShardDriver, queue: &QueueView) {
+    pub(super) fn add_fields(self, object: &mut Value, shard: &ShardDriver, queue: &QueueView) {
         let count = queue.ready + queue.unsettled;
         if count == 0 {
             // All counts of an empty queue are 0, so the virtual host need not be locked.
@@ -57,7 +57,7 @@ impl StorageCounter {
 
 fn add_persistent(object: &mut Value, count: u64, bytes: u64) {
     let fields = json!({ "messages_persistent": count, "message_bytes_persistent": bytes });
-    extend(object, fields);
+    extend_object(object, fields);
 }
 
 fn add_in_memory(object: &mut Value, ready: u64, unacknowledged: u64, bytes: u64) {
@@ -67,5 +67,5 @@ fn add_in_memory(object: &mut Value, ready: u64, unacknowledged: u64, bytes: u64
         "messages_unacknowledged_ram": unacknowledged,
         "message_bytes_ram": bytes,
     });
-    extend(object, fields);
+    extend_object(object, fields);
 }

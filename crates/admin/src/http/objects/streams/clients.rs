@@ -18,11 +18,11 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 
 use super::subscription_tag;
-use crate::definitions::json_of;
+use crate::definitions::table_to_json;
 use crate::http::clients::connections;
 use crate::http::prelude::*;
 use crate::http::request::fields::Short;
-use crate::http::request::read_request::{ReadRequest, found, text};
+use crate::http::request::read_request::{ReadRequest, or_not_found, text};
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -86,8 +86,8 @@ struct StreamName {
     responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list_connections(request: ReadRequest) -> Reply {
     request
-        .answer(|request, rates| {
-            connections::listed(request, rates, stream_connections(request).into_iter())
+        .respond_with(|request, rates| {
+            connections::list_response(request, rates, stream_connections(request).into_iter())
         })
         .await
 }
@@ -138,7 +138,7 @@ pub(crate) async fn publishers_of_connection(
 ) -> Reply {
     request
         .query
-        .list(publishers(&find(&request, &name)?, None))
+        .list_response(publishers(&find(&request, &name)?, None))
 }
 
 /// Lists the consumers of a connection.
@@ -148,7 +148,9 @@ pub(crate) async fn consumers_of_connection(
     request: ReadRequest,
     Path((_, name)): Path<(String, String)>,
 ) -> Reply {
-    request.query.list(consumers(&find(&request, &name)?))
+    request
+        .query
+        .list_response(consumers(&find(&request, &name)?))
 }
 
 /// Lists the publishers of the stream protocol.
@@ -197,8 +199,8 @@ async fn list_all(
     items_of: impl Fn(&ConnectionView) -> Vec<Value> + Send + 'static,
 ) -> Reply {
     request
-        .answer(move |request, _| {
-            request.query.list(
+        .respond_with(move |request, _| {
+            request.query.list_response(
                 stream_connections(request)
                     .iter()
                     .flat_map(items_of)
@@ -210,13 +212,15 @@ async fn list_all(
 
 /// Returns the visible connections of the stream protocol, ordered by name.
 fn stream_connections(request: &ReadRequest) -> Vec<ConnectionView> {
-    let mut visible: Vec<_> = connections::seen(request).filter(is_stream).collect();
+    let mut visible: Vec<_> = connections::visible_connections(request)
+        .filter(is_stream)
+        .collect();
     visible.sort_by_cached_key(ConnectionView::name);
     visible
 }
 
 fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, ApiError> {
-    found(Some(connections::find(request, name)?).filter(is_stream))
+    or_not_found(Some(connections::find(request, name)?).filter(is_stream))
 }
 
 fn is_stream(connection: &ConnectionView) -> bool {
@@ -274,7 +278,7 @@ fn consumers(connection: &ConnectionView) -> Vec<Value> {
                 (true, true) => "single_active",
                 (true, false) => "waiting",
             },
-            properties: json_of(properties),
+            properties: table_to_json(properties),
         }))
     });
     consumers.collect()
@@ -287,7 +291,7 @@ fn client(connection: &ConnectionView, stream: &Name) -> StreamClient {
             node: host::node_name(),
             peer_host: connection.handle.peer_host(),
             peer_port: connection.handle.peer.port(),
-            user: text(&connection.opened.user),
+            user: text(&connection.info.user),
         },
         queue: StreamName {
             name: text(stream),
@@ -333,7 +337,7 @@ pub(crate) fn as_consumers(
                 connection,
                 channel: ChannelId(NonZeroU16::MAX),
             },
-            tag: Name::cut(subscription_tag(number).as_bytes()),
+            tag: Name::truncated_from(subscription_tag(number).as_bytes()),
             queue: reader.stream,
             no_ack: true,
             exclusive: false,

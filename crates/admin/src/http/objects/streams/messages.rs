@@ -1,21 +1,21 @@
 //! Reads and searches the messages of a stream from an offset or a time on.
 //!
-//! The extractor `Change` holds the caller and the shard, which is the state of the path's virtual
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
 //! host.
 
-use menzil_base::log::timestamp;
+use menzil_base::log::format_timestamp;
 use menzil_core::{Right, StartOffset};
 use menzil_node::driver::shard_driver::FlushList;
 use menzil_node::inspection::peek::stream_messages;
 
-use super::offsets::named_start;
+use super::offsets::parse_offset_keyword;
 use super::{check, no_stream};
 use crate::http::messaging::message_filter::Filter;
-use crate::http::messaging::payload::{Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
-use crate::http::messaging::peek::{COUNT_DEFAULT, format_of};
+use crate::http::messaging::payload::{BodyFormat, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
+use crate::http::messaging::peek::{COUNT_DEFAULT, parse_body_format};
 use crate::http::messaging::scan::{self, SCANNED_BYTES_MAX, SCANNED_MAX};
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::Short;
 use crate::http::response::answer::ok_with_payloads;
 
@@ -62,7 +62,7 @@ struct StreamMessage {
     ("size_max" = Option<u64>, Query, description = "Only bodies of at most this many bytes"),
 ), responses((status = 200, body = StreamPage))))]
 pub(crate) async fn list(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
@@ -71,13 +71,13 @@ pub(crate) async fn list(
     let search = Search {
         start: start_of(&query)?,
         count: count.min(MESSAGES_MAX),
-        filter: Filter::of(&query)?,
-        format: format_of(&query)?,
+        filter: Filter::from_query(&query)?,
+        format: parse_body_format(&query)?,
     };
     let node = Arc::clone(&change.node);
-    let marks = change.shard.marks.clone();
+    let marks = change.shard.commit_progress.clone();
     // Read on a blocking thread, and respond only once the messages are committed.
-    scan::in_turn(&node, &marks, move || {
+    scan::run_with_read_permit(&node, &marks, move || {
         let page = page(&change, &name, &search)?;
         ok_with_payloads(
             &page,
@@ -91,13 +91,13 @@ struct Search {
     start: StartOffset,
     count: u64,
     filter: Filter,
-    format: Format,
+    format: BodyFormat,
 }
 
 fn start_of(query: &Query) -> Result<StartOffset, ApiError> {
     match (query.text("offset"), query.number("time")?) {
         (Some(_), Some(_)) => Err(ApiError::bad_request("give either offset or time")),
-        (Some(offset), None) => named_start(offset)
+        (Some(offset), None) => parse_offset_keyword(offset)
             .or_else(|| offset.parse().ok().map(StartOffset::Offset))
             .ok_or_else(|| {
                 ApiError::bad_request(
@@ -109,7 +109,7 @@ fn start_of(query: &Query) -> Result<StartOffset, ApiError> {
 }
 
 /// Scans the stream for one page of matching messages. Blocks the thread.
-fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, ApiError> {
+fn page(change: &VhostRequest, name: &Short, search: &Search) -> Result<StreamPage, ApiError> {
     let shard = &change.shard;
     let filter = &search.filter;
     let stream_id = read_stream_id(change, name)?;
@@ -134,8 +134,8 @@ fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, Ap
             found_bytes += message.total_bytes();
             messages.push(StreamMessage {
                 offset: entry.offset,
-                time: timestamp(entry.time_ms),
-                message: QueueMessage::of(&message, None, search.format),
+                time: format_timestamp(entry.time_ms),
+                message: QueueMessage::from_message(&message, None, search.format),
             });
         }
         let is_full = messages.len() as u64 >= search.count;
@@ -160,7 +160,7 @@ fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, Ap
 }
 
 /// Returns the ID that distinguishes the stream from others that had or will have its name.
-fn read_stream_id(change: &Change, name: &Short) -> Result<String, ApiError> {
+fn read_stream_id(change: &VhostRequest, name: &Short) -> Result<String, ApiError> {
     let mut to_flush = FlushList::new();
     let identity = change
         .shard

@@ -1,7 +1,7 @@
 //! Lists the stored offsets of streams with their lag, and resets one.
 //!
 //! A stored offset is the last offset that a named consumer has processed. Links, such as shovels,
-//! store offsets too. The extractor `Change` holds the caller and the shard, which is the state of
+//! store offsets too. The extractor `VhostRequest` holds the caller and the shard, which is the state of
 //! the path's virtual host.
 
 use std::borrow::Cow;
@@ -13,11 +13,11 @@ use menzil_model::Name;
 
 use super::{check_offset_rights, commit, no_offset, no_stream};
 use crate::http::prelude::*;
-use crate::http::request::change::Change;
+use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::{ReadRequest, text};
-use crate::http::response::list::Listed;
-use crate::stream_lag::{self, ConsumerLag, Readers};
+use crate::http::response::list::ListItem;
+use crate::stream_lag::{self, ConsumerLag, ReaderNames};
 
 /// The position of a named consumer in a stream.
 #[derive(Serialize)]
@@ -40,8 +40,8 @@ struct StreamOffset {
     missed: u64,
 }
 
-impl Listed for StreamOffset {
-    const SEARCHED: &'static [&'static str] = &["stream"];
+impl ListItem for StreamOffset {
+    const SEARCH_FIELDS: &'static [&'static str] = &["stream"];
 
     fn name(&self) -> Cow<'_, str> {
         Cow::from(&self.name)
@@ -62,7 +62,7 @@ impl Listed for StreamOffset {
     responses((status = 200, body = Listing<StreamOffset>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, _| request.query.list(stored_offsets(request)))
+        .respond_with(|request, _| request.query.list_response(stored_offsets(request)))
         .await
 }
 
@@ -83,7 +83,7 @@ fn stored_offsets(request: &ReadRequest) -> Vec<StreamOffset> {
             if queue.stream.is_none() || wanted.is_some_and(|wanted| wanted != stream) {
                 continue;
             }
-            let lags = stream_lag::of_stream(shard, queue.definition.name.as_bytes());
+            let lags = stream_lag::consumer_lags(shard, queue.definition.name.as_bytes());
             items.extend(lags.into_iter().map(|lag| StreamOffset {
                 vhost: text(&shard.name),
                 stream: stream.to_owned(),
@@ -117,7 +117,7 @@ pub(crate) struct ResumePosition {
 impl ResumePosition {
     fn start(&self) -> Result<StartOffset, ApiError> {
         match (self.to.as_deref(), self.offset, self.time) {
-            (Some(word), None, None) => named_start(word)
+            (Some(word), None, None) => parse_offset_keyword(word)
                 .ok_or_else(|| ApiError::bad_request("to: expected first, last or next")),
             (None, Some(offset), None) => Ok(StartOffset::Offset(offset)),
             (None, None, Some(time)) => Ok(StartOffset::Time(time)),
@@ -127,7 +127,7 @@ impl ResumePosition {
 }
 
 /// Returns the position that a word of `x-stream-offset` stands for.
-pub(super) fn named_start(word: &str) -> Option<StartOffset> {
+pub(super) fn parse_offset_keyword(word: &str) -> Option<StartOffset> {
     match word {
         "first" => Some(StartOffset::First),
         "last" => Some(StartOffset::Last),
@@ -159,7 +159,7 @@ struct OffsetReset {
     params(("dry_run" = Option<bool>, Query, description = "Only report what would happen")),
     request_body = ResumePosition, responses((status = 200, body = OffsetReset))))]
 pub(crate) async fn reset(
-    change: Change,
+    change: VhostRequest,
     Path((_, name, consumer)): Path<(String, Short, Short)>,
     query: Query,
     Body(body): Body<ResumePosition>,
@@ -167,7 +167,7 @@ pub(crate) async fn reset(
     let consumer = consumer.name();
     check_offset_rights(&change, &name, &consumer).await?;
     let start = body.start()?;
-    let is_dry_run = query.condition("dry_run")?;
+    let is_dry_run = query.strict_flag("dry_run")?;
     let reset = commit(&change, |batch, to_flush| {
         let id = batch
             .shard()
@@ -231,7 +231,7 @@ fn plan_reset(
             "offset: the stream ends at offset {end}; use {end} to skip every message"
         )));
     }
-    let readers = Readers::of(&view.readers);
+    let readers = ReaderNames::from_views(&view.readers);
     let before = ConsumerLag::new(consumer.clone(), next, &view.summary, &readers);
     let repeated = before.resume_offset.saturating_sub(resume_offset);
     let is_link = is_link_name(consumer.as_bytes());

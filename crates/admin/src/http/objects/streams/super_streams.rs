@@ -8,7 +8,7 @@ use menzil_node::auth::access::PermissionCache;
 
 use super::commit;
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing};
+use crate::http::request::change::{VhostRequest, not_found_with_reason};
 use crate::http::request::fields::{Rest, Short};
 
 #[derive(Deserialize)]
@@ -29,7 +29,7 @@ pub(crate) struct NewSuperStream {
 /// Creates a super stream: an exchange, and a stream `NAME-KEY` for each binding key.
 #[cfg_attr(test, utoipa::path(put, path = "/api/stream/super-streams/{vhost}/{name}", tag = "streams", request_body = NewSuperStream))]
 pub(crate) async fn create(
-    change: Change,
+    change: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewSuperStream>,
 ) -> Reply {
@@ -86,7 +86,7 @@ pub(crate) async fn create(
         tag = "streams"
     )
 )]
-pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn delete(change: VhostRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     execute(
         &change,
         &StreamAction::DeleteSuper {
@@ -97,10 +97,10 @@ pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)
 }
 
 /// Executes a request of the stream protocol with the caller's permissions.
-async fn execute(change: &Change, action: &StreamAction<'_>) -> Reply {
+async fn execute(change: &VhostRequest, action: &StreamAction<'_>) -> Reply {
     let vhost = &change.shard.name;
     let now_ms = change.node.clock.now_ms();
-    let mut permissions = PermissionCache::of(
+    let mut permissions = PermissionCache::for_user(
         &change.node.users,
         &change.caller.identity,
         vhost,
@@ -114,7 +114,7 @@ async fn execute(change: &Change, action: &StreamAction<'_>) -> Reply {
             let may = &mut |subject: Subject<'_>| {
                 permissions
                     .as_mut()
-                    .map_or(Some(true), |cache| cache.may(subject))
+                    .map_or(Some(true), |cache| cache.check(subject))
             };
             // The connection and the correlation ID are 0, because no client awaits a protocol
             // reply.
@@ -145,6 +145,6 @@ fn api_error(error: StreamError, vhost: &[u8]) -> ApiError {
         | StreamError::NoPublisher
         | StreamError::NoSubscription
         | StreamError::SubscriptionExists
-        | StreamError::NoOffset => missing("there is no super stream of that name"),
+        | StreamError::NoOffset => not_found_with_reason("there is no super stream of that name"),
     }
 }

@@ -15,12 +15,12 @@ use super::{ApiError, Query, Reply, compare, ok};
 
 /// Marks a request for one node's part of a list.
 #[derive(Clone, Debug)]
-pub(crate) struct Part {
+pub(crate) struct ListPart {
     /// The fields of the default order that are needed to merge items of different nodes. The
     /// prefix `-` means descending.
     pub(crate) order: &'static [&'static str],
     /// Virtual hosts for which no leader answered. The list of virtual hosts still has them.
-    pub(crate) missing: Vec<Name>,
+    pub(crate) missing_vhosts: Vec<Name>,
 }
 
 /// One node's part of a list, as it is sent to the node that merges the parts.
@@ -32,10 +32,10 @@ struct Rows {
     rows: Vec<(Vec<Value>, Box<RawValue>)>,
 }
 
-impl Part {
+impl ListPart {
     /// Returns an item's sort keys: the key for the `sort` option, then the keys of the default
     /// order.
-    pub(super) fn keys(&self, query: &Query, key: &dyn Fn(&str) -> Value) -> Vec<Value> {
+    pub(super) fn sort_keys(&self, query: &Query, key: &dyn Fn(&str) -> Value) -> Vec<Value> {
         let order = self
             .order
             .iter()
@@ -63,7 +63,7 @@ pub(super) fn reply(
 }
 
 impl Query {
-    /// Merges the parts into the response that [`Query::list`] would give on a single node.
+    /// Merges the parts into the response that [`Query::list_response`] would give on a single node.
     pub(crate) fn merge_lists(&self, order: &[&str], parts: &[Bytes]) -> Reply {
         let mut merged = Rows::default();
         for part in parts {

@@ -23,7 +23,7 @@ const IGNORED: &[(&[&str], &str)] = &[
 ];
 
 /// Adds a key to the bridge whose section it is in.
-pub(super) fn add(
+pub(super) fn add_entry(
     bridge: &mut Table,
     entry: &Entry,
     out: &mut Translation,
@@ -37,7 +37,7 @@ pub(super) fn add(
     // Like mosquitto, use the minimum in place of a smaller number.
     let at_least = |word: &str, min: i64| match word.parse::<i64>() {
         Ok(number) => Ok(number.max(min)),
-        Err(_) => Err(entry.invalid("a whole number")),
+        Err(_) => Err(entry.invalid_value_error("a whole number")),
     };
 
     let (key, value): (&str, Value) = match key {
@@ -57,12 +57,12 @@ pub(super) fn add(
         "bridge_cafile" | "bridge_capath" | "bridge_certfile" | "bridge_keyfile" => {
             (key, entry.path().into())
         }
-        "start_type" if entry.word() == "lazy" => {
-            out.ignore(entry, STAYS_CONNECTED);
+        "start_type" if entry.first_word() == "lazy" => {
+            out.report_ignored(entry, STAYS_CONNECTED);
             return Ok(());
         }
         "start_type" | "bridge_protocol_version" | "bridge_tls_version" | "bridge_bind_address" => {
-            (key, entry.word().into())
+            (key, entry.first_word().into())
         }
         "cleansession"
         | "local_cleansession"
@@ -74,17 +74,17 @@ pub(super) fn add(
         | "bridge_fatal_sub_errors"
         | "bridge_insecure"
         | "bridge_outgoing_retain"
-        | "bridge_tls_use_os_certs" => (key, entry.boolean()?.into()),
-        "keepalive_interval" => (key, at_least(entry.word(), 5)?.into()),
+        | "bridge_tls_use_os_certs" => (key, entry.parse_boolean()?.into()),
+        "keepalive_interval" => (key, at_least(entry.first_word(), 5)?.into()),
         "bridge_max_packet_size" | "bridge_receive_maximum" | "bridge_session_expiry_interval" => {
-            (key, at_least(entry.word(), 0)?.into())
+            (key, at_least(entry.first_word(), 0)?.into())
         }
         // One number is a constant pause. Two are the shortest and the longest.
         "restart_timeout" => {
             let longest = words().take(2).last().unwrap_or_default();
             (
                 key,
-                vec![at_least(entry.word(), 1)?, at_least(longest, 1)?].into(),
+                vec![at_least(entry.first_word(), 1)?, at_least(longest, 1)?].into(),
             )
         }
         _ => return report(entry, out),
@@ -98,7 +98,7 @@ pub(super) fn add(
 fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let key = entry.key.as_str();
     if let Some((_, reason)) = IGNORED.iter().find(|(keys, _)| keys.contains(&key)) {
-        out.ignore(entry, reason);
+        out.report_ignored(entry, reason);
         return Ok(());
     }
     match key {
@@ -108,11 +108,13 @@ fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
                  bridge_certfile",
             ));
         }
-        "bridge_require_ocsp" if entry.boolean()? => {
-            return Err(entry.refusal("it does not check OCSP responses; remove the key"));
+        "bridge_require_ocsp" if entry.parse_boolean()? => {
+            return Err(entry.unsupported_restriction_error(
+                "it does not check OCSP responses; remove the key",
+            ));
         }
         "bridge_require_ocsp" => {}
-        _ => return Err(super::keys::unknown(entry)),
+        _ => return Err(super::keys::unknown_key_error(entry)),
     }
     Ok(())
 }

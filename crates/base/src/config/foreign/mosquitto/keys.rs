@@ -3,7 +3,7 @@
 use super::super::entry::Entry;
 use super::Translation;
 use crate::config::ConfigError;
-use crate::config::layers::distance;
+use crate::config::layers::edit_distance;
 
 /// What a key applies to.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -105,12 +105,12 @@ pub(super) fn scope(key: &str) -> Option<Scope> {
     Some(*scope)
 }
 
-pub(in super::super) fn is_key(key: &str) -> bool {
+pub(in super::super) fn is_known_key(key: &str) -> bool {
     scope(key).is_some()
 }
 
 /// The error for an unknown key. It suggests a similar key if there is one.
-pub(super) fn unknown(entry: &Entry) -> ConfigError {
+pub(super) fn unknown_key_error(entry: &Entry) -> ConfigError {
     // The text after `=` or `:` may be a password, so the error leaves it out.
     if let Some((key, _)) = entry.key.split_once(['=', ':']) {
         return entry
@@ -121,7 +121,7 @@ pub(super) fn unknown(entry: &Entry) -> ConfigError {
     let nearest = KEYS
         .iter()
         .flat_map(|(_, keys)| keys.iter())
-        .map(|key| (distance(key, &entry.key), key))
+        .map(|key| (edit_distance(key, &entry.key), key))
         .min();
     match nearest.filter(|(distance, _)| *distance <= 2) {
         Some((_, key)) => entry.error(format_args!("unknown key; did you mean {key}?")),
@@ -131,7 +131,7 @@ pub(super) fn unknown(entry: &Entry) -> ConfigError {
 
 /// Handles an entry that was not translated into a setting. An access restriction is an error, and
 /// any other entry gets a notice that it has no effect.
-pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
+pub(super) fn report_untranslated(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let find = |table: &[(&[&str], &'static str)]| {
         let found = table
             .iter()
@@ -139,9 +139,9 @@ pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigE
         found.map(|(_, text)| *text)
     };
     match find(REFUSED) {
-        Some(_) if entry.word() == "false" => {}
-        Some(advice) => return Err(entry.refusal(advice)),
-        None => out.ignore(
+        Some(_) if entry.first_word() == "false" => {}
+        Some(advice) => return Err(entry.unsupported_restriction_error(advice)),
+        None => out.report_ignored(
             entry,
             find(IGNORED).unwrap_or("Menzil does not have this option"),
         ),

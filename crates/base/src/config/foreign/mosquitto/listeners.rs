@@ -8,7 +8,7 @@
 //! the HTTP port and the Redis listener also use the top-level settings.
 //!
 //! To *take* an option is to remove it from the parsed file. Options that nothing takes are
-//! reported. [`Translation::assume`] stores a setting without validating it or recording its
+//! reported. [`Translation::set_derived`] stores a setting without validating it or recording its
 //! source.
 
 use std::collections::BTreeMap;
@@ -69,7 +69,7 @@ fn take_listeners(file: &mut File, out: &mut Translation) -> Result<Vec<Listener
             if !entry.key.starts_with("allow_") && entry.key != "max_connections" {
                 return Err(entry.error("move this key below the `listener` that it applies to"));
             }
-            out.ignore(&entry, "no `listener` precedes it");
+            out.report_ignored(&entry, "no `listener` precedes it");
         }
     }
 
@@ -83,7 +83,7 @@ fn take_listeners(file: &mut File, out: &mut Translation) -> Result<Vec<Listener
         }
         listeners.extend(Listener::take(&mut entries, out)?);
         for entry in entries.into_values() {
-            keys::report(&entry, out)?;
+            keys::report_untranslated(&entry, out)?;
         }
     }
     Ok(listeners)
@@ -111,7 +111,7 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
         }
     }
     for (key, value) in &top_level {
-        out.assume(&format!("mqtt_{key}"), value.clone());
+        out.set_derived(&format!("mqtt_{key}"), value.clone());
     }
 
     let is_alone = listeners.len() == 1;
@@ -172,7 +172,7 @@ fn set_shared_files(listeners: &[Listener], out: &mut Translation) -> Result<(),
         };
         if listeners.iter().any(is_open) {
             let what = "applies to all listeners: its users need their password on each";
-            out.report(entry, what.to_owned());
+            out.add_notice(entry, what.to_owned());
         }
         out.set(&format!("mqtt_{key}"), entry.path(), entry)?;
     }
@@ -184,23 +184,23 @@ impl Listener {
     /// Menzil does not open.
     fn take(entries: &mut Entries, out: &mut Translation) -> Result<Option<Self>, ConfigError> {
         let is_websocket = match entries.take("protocol") {
-            Some(entry) if entry.word() == "http_api" => {
-                out.ignore(&entry, "set MENZIL_HTTP for Menzil's HTTP API");
+            Some(entry) if entry.first_word() == "http_api" => {
+                out.report_ignored(&entry, "set MENZIL_HTTP for Menzil's HTTP API");
                 // Discard the listener's other options, so that they are not reported one by one.
                 *entries = Entries::default();
                 return Ok(None);
             }
-            Some(entry) if !matches!(entry.word(), "mqtt" | "websockets") => {
-                return Err(entry.invalid("mqtt or websockets"));
+            Some(entry) if !matches!(entry.first_word(), "mqtt" | "websockets") => {
+                return Err(entry.invalid_value_error("mqtt or websockets"));
             }
-            entry => entry.is_some_and(|entry| entry.word() == "websockets"),
+            entry => entry.is_some_and(|entry| entry.first_word() == "websockets"),
         };
         // `listener 0 PATH` is mosquitto's syntax for a Unix socket.
         if let Some(entry) = entries.get("listener")
             && entry.value.contains('/')
-            && entry.word() == "0"
+            && entry.first_word() == "0"
         {
-            out.ignore(entry, "Menzil does not serve MQTT on Unix sockets");
+            out.report_ignored(entry, "Menzil does not serve MQTT on Unix sockets");
             *entries = Entries::default();
             return Ok(None);
         }
@@ -234,8 +234,8 @@ impl Listener {
 
         take_limits(entries, &mut options, out)?;
         let connections_max = match entries.take("max_connections") {
-            Some(entry) if entry.limit()? != u64::MAX => {
-                Some(out.nearest("connections_max", entry.limit()?, &entry))
+            Some(entry) if entry.parse_limit()? != u64::MAX => {
+                Some(out.clamp_to_range("connections_max", entry.parse_limit()?, &entry))
             }
             Some(_) | None => None,
         };
@@ -290,7 +290,7 @@ impl Listener {
             .get(&name)
             .is_none_or(|address| address.as_str() == Some("off"));
         if is_free && self.options.is_empty() {
-            out.assume(&name, self.address);
+            out.set_derived(&name, self.address);
         } else {
             let port = self.address.rsplit(':').next().unwrap_or_default();
             let mut key = format!("port_{port}");
@@ -310,7 +310,7 @@ impl Listener {
             self.options.insert("address".into(), self.address.into());
             self.options.insert("transport".into(), transport.into());
             self.options.insert("tls".into(), self.tls.is_some().into());
-            out.set_in("mqtt_listeners", &key, self.options);
+            out.set_in_table("mqtt_listeners", &key, self.options);
             name = format!("mqtt_listeners.{key}");
         }
 
@@ -327,26 +327,26 @@ impl Listener {
 fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
     let (allows_ipv4, allows_ipv6) = match entries.take("socket_domain") {
         None => (true, true),
-        Some(entry) if entry.word() == "ipv4" => (true, false),
-        Some(entry) if entry.word() == "ipv6" => (false, true),
-        Some(entry) => return Err(entry.invalid("ipv4 or ipv6")),
+        Some(entry) if entry.first_word() == "ipv4" => (true, false),
+        Some(entry) if entry.first_word() == "ipv6" => (false, true),
+        Some(entry) => return Err(entry.invalid_value_error("ipv4 or ipv6")),
     };
     let bound = entries.take("bind_address");
     let listener = entries.take("listener").or_else(|| entries.take("port"));
     let Some(entry) = listener.as_ref().or(bound.as_ref()) else {
         return Ok(None);
     };
-    if listener.is_some() && entry.word().contains(':') {
-        return Err(entry.invalid("listener PORT ADDRESS"));
+    if listener.is_some() && entry.first_word().contains(':') {
+        return Err(entry.invalid_value_error("listener PORT ADDRESS"));
     }
 
     let port = match &listener {
-        Some(entry) => entry.port(entry.word())?,
+        Some(entry) => entry.parse_port(entry.first_word())?,
         None => DEFAULT_PORT,
     };
     let host = bound
         .as_ref()
-        .map(Entry::word)
+        .map(Entry::first_word)
         .or_else(|| entry.value.split_whitespace().nth(1))
         .filter(|host| !host.starts_with('#'));
     // The host `*` means all addresses, and `*6` means all IPv6 addresses.
@@ -363,7 +363,7 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
         }),
     };
     if address.is_empty() {
-        return Err(entry.invalid("a port and an address or host name of this machine"));
+        return Err(entry.invalid_value_error("a port and an address or host name of this machine"));
     }
     Ok(Some(address))
 }
@@ -396,7 +396,9 @@ fn take_limits(
         (["max_topic_alias"].as_slice(), "topic_alias_max", 10),
     ] {
         let number = match keys.iter().find_map(|key| entries.take(key)) {
-            Some(entry) => out.nearest(&format!("mqtt_{name}"), entry.number()?, &entry),
+            Some(entry) => {
+                out.clamp_to_range(&format!("mqtt_{name}"), entry.parse_number()?, &entry)
+            }
             None => default,
         };
         options.insert(name.into(), number.into());
@@ -408,7 +410,7 @@ fn take_limits(
             "3" => Ok("3.1"),
             "4" => Ok("3.1.1"),
             "5" => Ok("5.0"),
-            _ => Err(entry.invalid("3, 4 or 5, separated by commas")),
+            _ => Err(entry.invalid_value_error("3, 4 or 5, separated by commas")),
         };
         versions = entry
             .value
@@ -430,7 +432,7 @@ fn take_client_verification(
     let required = entries.take("require_certificate");
     let mut logs_in = false;
     if let Some(required) = &required
-        && required.boolean()?
+        && required.parse_boolean()?
     {
         let ca = entries.take("cafile").or_else(|| entries.take("capath"));
         let (Some(ca), Some(_)) = (ca, entries.get("certfile")) else {
@@ -454,7 +456,7 @@ fn take_client_verification(
     // These keys are still present only if certificates are not required.
     for key in ["use_subject_as_username", "use_identity_as_username"] {
         if let Some(entry) = entries.take(key)
-            && entry.boolean()?
+            && entry.parse_boolean()?
         {
             return Err(entry.error("no client could log in: set require_certificate true too"));
         }
@@ -482,13 +484,13 @@ fn take_tls(
     tls.insert("key".into(), key.path().into());
 
     if let Some(entry) = entries.take("tls_version") {
-        match entry.word() {
+        match entry.first_word() {
             "tlsv1.3" => {
                 tls.insert("versions".into(), vec!["1.3"].into());
             }
             "tlsv1.2" => {}
-            "tlsv1.1" | "tlsv1" => out.ignore(&entry, "Menzil has TLS 1.2 and 1.3"),
-            _ => return Err(entry.invalid("tlsv1.2 or tlsv1.3")),
+            "tlsv1.1" | "tlsv1" => out.report_ignored(&entry, "Menzil has TLS 1.2 and 1.3"),
+            _ => return Err(entry.invalid_value_error("tlsv1.2 or tlsv1.3")),
         }
     }
     if let Some(names) = take_ciphers(entries, out)? {
@@ -509,7 +511,7 @@ fn take_ciphers(
     };
     let mut names: Vec<_> = entry.value.split([':', ',', ' ']).collect();
     if !names.iter().all(|name| is_name(name)) {
-        out.ignore(
+        out.report_ignored(
             &entry,
             "only lists of names apply; all of Menzil's suites are AEAD with ECDHE",
         );
@@ -521,5 +523,5 @@ fn take_ciphers(
             .iter()
             .flat_map(|entry| entry.value.split(':')),
     );
-    out.ciphers(&names, &entry).map(Some)
+    out.supported_ciphers(&names, &entry).map(Some)
 }

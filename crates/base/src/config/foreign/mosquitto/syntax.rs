@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use super::super::entry::{Entries, Entry, files_in, lines, read};
+use super::super::entry::{Entries, Entry, content_lines, files_with_suffix, read};
 use super::Translation;
 use super::keys::{self, Scope};
 use crate::config::ConfigError;
@@ -45,7 +45,7 @@ pub(super) fn read_all(
             file.add(entry, out)?;
             continue;
         }
-        let mut included = files_in(Path::new(&entry.path()), ".conf")
+        let mut included = files_with_suffix(Path::new(&entry.path()), ".conf")
             .map_err(|error| entry.error(format!("cannot list {}: {error}", entry.value)))?;
         included.sort_by_key(|path| path.to_string_lossy().to_lowercase());
         for path in included {
@@ -61,7 +61,7 @@ pub(super) fn read_all(
 fn entries(path: &Path, text: &Text<'_>) -> Result<Vec<Entry>, ConfigError> {
     let mut entries = Vec::new();
     // `false` says that this format has no trailing comments.
-    for (place, line) in lines(path, text, false)? {
+    for (place, line) in content_lines(path, text, false)? {
         let (key, value) = line.split_once([' ', '\t']).unwrap_or((line, ""));
         entries.push(Entry {
             key: key.to_owned(),
@@ -80,7 +80,7 @@ impl File {
         if let Some("password_file" | "acl_file") = entry.key.strip_prefix("plugin_opt_") {
             entry.key.drain(.."plugin_opt_".len());
         }
-        let scope = keys::scope(&entry.key).ok_or_else(|| keys::unknown(&entry))?;
+        let scope = keys::scope(&entry.key).ok_or_else(|| keys::unknown_key_error(&entry))?;
         if entry.value.is_empty() || entry.value.starts_with('=') {
             return Err(entry.error("write the key, a space and the value"));
         }
@@ -96,19 +96,19 @@ impl File {
                 self.is_in_listener = false;
                 self.default_listener.insert(entry);
             }
-            ("per_listener_settings", _) => self.is_per_listener = entry.boolean()?,
+            ("per_listener_settings", _) => self.is_per_listener = entry.parse_boolean()?,
             ("connection", _) => {
-                let name = ("name".to_owned(), entry.word().into());
+                let name = ("name".to_owned(), entry.first_word().into());
                 self.bridges.push([name].into_iter().collect());
             }
             ("include_dir", _) => {
-                out.ignore(&entry, "as in mosquitto, only the main file includes");
+                out.report_ignored(&entry, "as in mosquitto, only the main file includes");
             }
-            ("log_type", _) if matches!(entry.word(), "debug" | "all") => {
+            ("log_type", _) if matches!(entry.first_word(), "debug" | "all") => {
                 out.set("log_level", "debug", &entry)?;
             }
-            ("log_type", _) => out.ignore(&entry, "set MENZIL_LOG_LEVEL to log less"),
-            ("log_dest", _) if entry.word() == "stderr" => {}
+            ("log_type", _) => out.report_ignored(&entry, "set MENZIL_LOG_LEVEL to log less"),
+            ("log_dest", _) if entry.first_word() == "stderr" => {}
             ("plugin" | "global_plugin" | "auth_plugin", _)
                 if entry.value.contains("dynamic_security.") =>
             {
@@ -124,12 +124,14 @@ impl File {
                 if PLUGINS
                     .iter()
                     .any(|name| entry.value.contains(&format!("_{name}."))) => {}
-            ("plugin" | "global_plugin" | "auth_plugin", _) => keys::report(&entry, out)?,
+            ("plugin" | "global_plugin" | "auth_plugin", _) => {
+                keys::report_untranslated(&entry, out)?
+            }
             (_, Scope::Bridge) => {
                 let Some(bridge) = self.bridges.last_mut() else {
                     return Err(entry.error("write `connection NAME` before this key"));
                 };
-                super::bridges::add(bridge, &entry, out)?;
+                super::bridges::add_entry(bridge, &entry, out)?;
             }
             (_, Scope::Security) if !self.is_per_listener => add_once(&mut self.global, entry)?,
             (_, Scope::Global) => self.global.insert(entry),
@@ -153,11 +155,11 @@ impl File {
         out: &mut Translation,
     ) -> Result<(), ConfigError> {
         let Some(plugin) = self.dynamic_security.take() else {
-            out.ignore(&entry, "the dynamic security plugin does not precede it");
+            out.report_ignored(&entry, "the dynamic security plugin does not precede it");
             return Ok(());
         };
         let what = "is only read: instead of using mosquitto_ctrl, edit the file and send SIGHUP";
-        out.report(&entry, what.to_owned());
+        out.add_notice(&entry, what.to_owned());
         DYNAMIC_SECURITY_FILE.clone_into(&mut entry.key);
         if self.is_per_listener && plugin.key != "global_plugin" {
             return add_once(self.listener(), entry);
@@ -169,9 +171,9 @@ impl File {
     fn check_dynamic_security(&self) -> Result<(), ConfigError> {
         match &self.dynamic_security {
             None => Ok(()),
-            Some(plugin) => {
-                Err(plugin.refusal("name the plugin's file with plugin_opt_config_file"))
-            }
+            Some(plugin) => Err(plugin.unsupported_restriction_error(
+                "name the plugin's file with plugin_opt_config_file",
+            )),
         }
     }
 }

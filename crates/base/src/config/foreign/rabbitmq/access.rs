@@ -23,7 +23,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     if let Some(entry) = entries.take("password_hashing_module") {
         match entry.value.strip_prefix("rabbit_password_hashing_") {
             Some(name @ ("sha256" | "sha512")) => out.set("password_hashing", name, &entry)?,
-            _ => out.ignore(&entry, "new passwords are hashed with argon2id"),
+            _ => out.report_ignored(&entry, "new passwords are hashed with argon2id"),
         }
     }
     Ok(())
@@ -36,16 +36,18 @@ fn translate_client_id_field(
     let Some(entry) = entries.take("mqtt.ssl_cert_client_id_from") else {
         return Ok(());
     };
-    let field = match entry.word() {
-        "distinguished_name" => entry.word().to_owned(),
+    let field = match entry.first_word() {
+        "distinguished_name" => entry.first_word().to_owned(),
         "subject_alternative_name" => {
             let kind = entries.take("mqtt.ssl_cert_login_san_type");
             let index = entries
                 .take("mqtt.ssl_cert_login_san_index")
-                .map_or(Ok(0), |index| index.number())?;
-            format!("{}:{index}", kind.as_ref().map_or("dns", Entry::word))
+                .map_or(Ok(0), |index| index.parse_number())?;
+            format!("{}:{index}", kind.as_ref().map_or("dns", Entry::first_word))
         }
-        _ => return Err(entry.invalid("distinguished_name or subject_alternative_name")),
+        _ => {
+            return Err(entry.invalid_value_error("distinguished_name or subject_alternative_name"));
+        }
     };
     out.set("tls_client_id_from", field, &entry)
 }
@@ -67,14 +69,14 @@ fn translate_credential_validator(
         Some("accept_everything") => Ok(()),
         Some("min_password_length") => {
             let entry = take_required("min_length")?;
-            out.set_number("password_bytes_min", entry.number()?, &entry)
+            out.set_number("password_bytes_min", entry.parse_number()?, &entry)
         }
         Some("password_regexp") => {
             let entry = take_required("regexp")?;
             out.set("password_pattern", entry.value.as_str(), &entry)
         }
         _ => {
-            out.ignore(
+            out.report_ignored(
                 &backend,
                 "it is an Erlang module; set MENZIL_PASSWORD_PATTERN",
             );
@@ -91,8 +93,8 @@ fn take_enabled_names(
 ) -> Result<Option<(Vec<String>, Entry)>, ConfigError> {
     let mut names = Vec::new();
     let mut last = None;
-    for (name, entry) in entries.take_under(prefix) {
-        if entry.boolean()? {
+    for (name, entry) in entries.take_with_prefix(prefix) {
+        if entry.parse_boolean()? {
             names.push(name);
         }
         last = Some(entry);
@@ -107,7 +109,7 @@ fn translate_loopback_users(
     let listed = take_enabled_names("loopback_users", entries)?;
     if let Some(entry) = entries.take("loopback_users") {
         if entry.value != "none" {
-            return Err(entry.invalid("none, or loopback_users.NAME = true"));
+            return Err(entry.invalid_value_error("none, or loopback_users.NAME = true"));
         }
         return out.set("loopback_users", Vec::<String>::new(), &entry);
     }
@@ -138,10 +140,10 @@ fn definitions_url(
         return Ok(None);
     };
     // The value may be a full Erlang module name, whose last word identifies the backend.
-    match backend.word().rsplit('_').next() {
+    match backend.first_word().rsplit('_').next() {
         Some("local" | "filesystem") => return Ok(None),
         Some("http" | "https") => {}
-        _ => return Err(backend.invalid("local_filesystem or https")),
+        _ => return Err(backend.invalid_value_error("local_filesystem or https")),
     }
     let url = entries
         .take("definitions.https.url")
@@ -156,19 +158,19 @@ fn definitions_url(
         ("keyfile", "key"),
     ] {
         if let Some(entry) = entries.take(&format!("definitions.tls.{key}")) {
-            out.set_in("definitions_tls", setting, entry.path());
+            out.set_in_table("definitions_tls", setting, entry.path());
         }
     }
     if let Some(entry) = entries.take("definitions.tls.password") {
-        out.set_in("definitions_tls", "key_password", entry.value);
+        out.set_in_table("definitions_tls", "key_password", entry.value);
     }
-    for (name, entry) in entries.take_under("definitions.tls") {
+    for (name, entry) in entries.take_with_prefix("definitions.tls") {
         if name == "crl_check" && !entry.is_false() {
-            return Err(
-                entry.refusal("it checks no revocation lists for downloads; remove the key")
-            );
+            return Err(entry.unsupported_restriction_error(
+                "it checks no revocation lists for downloads; remove the key",
+            ));
         } else if entry.value != "verify_peer" {
-            out.ignore(&entry, "the server is always verified, over TLS 1.2 or 1.3");
+            out.report_ignored(&entry, "the server is always verified, over TLS 1.2 or 1.3");
         }
     }
     Ok(Some(url))
@@ -192,11 +194,11 @@ fn translate_definitions(entries: &mut Entries, out: &mut Translation) -> Result
 
     if replaces_default_user {
         // An empty name means that no default user is created.
-        out.assume("default_user", "");
+        out.set_derived("default_user", "");
         let keys = ["default_user", "default_pass", "default_vhost"];
         for entry in keys.into_iter().filter_map(|key| entries.take(key)) {
             let reason = format!("as in RabbitMQ, {} replaces the default user", file.key);
-            out.ignore(&entry, &reason);
+            out.report_ignored(&entry, &reason);
         }
     }
     Ok(())
@@ -225,12 +227,12 @@ fn translate_default_user(entries: &mut Entries, out: &mut Translation) -> Resul
 
 /// Translates `auth_mechanisms.N` into the list of SASL mechanisms for AMQP.
 fn mechanisms(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    let listed = entries.take_under("auth_mechanisms");
+    let listed = entries.take_with_prefix("auth_mechanisms");
     let mut names = Vec::new();
     for (_, entry) in &listed {
         match entry.value.as_str() {
             name @ ("PLAIN" | "AMQPLAIN" | "ANONYMOUS" | "EXTERNAL") => names.push(name),
-            _ => out.ignore(entry, "Menzil has PLAIN, AMQPLAIN, ANONYMOUS and EXTERNAL"),
+            _ => out.report_ignored(entry, "Menzil has PLAIN, AMQPLAIN, ANONYMOUS and EXTERNAL"),
         }
     }
     match listed.first() {
@@ -252,7 +254,7 @@ fn translate_anonymous_user(
         if let Some(names) = mechanisms.as_array_mut() {
             names.retain(|name| name.as_str() != Some("ANONYMOUS"));
         }
-        out.assume("mqtt_anonymous", "never");
+        out.set_derived("mqtt_anonymous", "never");
     } else if let Some(entry) = shared.as_ref().filter(|entry| entry.value != GUEST) {
         out.set("amqp_anonymous_user", entry.value.as_str(), entry)?;
     }
@@ -267,7 +269,7 @@ fn translate_anonymous_user(
     let Some(entry) = entries.take("mqtt.allow_anonymous") else {
         return Ok(());
     };
-    if !entry.boolean()? || is_off {
+    if !entry.parse_boolean()? || is_off {
         return out.set("mqtt_anonymous", "never", &entry);
     }
     allow_anonymous_mqtt(user, &entry, entries, out)
@@ -306,7 +308,7 @@ fn allow_anonymous_mqtt(
             "applies only to loopback: make sure that the user {user:?} exists, then set \
              MENZIL_MQTT_ANONYMOUS=always"
         );
-        out.report(entry, what);
+        out.add_notice(entry, what);
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use toml::{Table, Value};
 
 use super::super::entry::{Entries, Entry};
-use super::super::translation::address;
+use super::super::translation::format_address;
 use super::Translation;
 use crate::config::ConfigError;
 
@@ -85,15 +85,15 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         ("oauth2", "auth_oauth2"),
     ] {
         if !order.iter().any(|names| names.contains(backend)) {
-            for (_, entry) in entries.take_under(prefix) {
-                out.ignore(&entry, &format!("auth_backends does not list {backend}"));
+            for (_, entry) in entries.take_with_prefix(prefix) {
+                out.report_ignored(&entry, &format!("auth_backends does not list {backend}"));
             }
             continue;
         }
         match backend {
             // RabbitMQ's default is GET, and Menzil's is POST. An explicit key overrides this
             // below.
-            "http" => out.set_in("auth_http", "http_method", "get"),
+            "http" => out.set_in_table("auth_http", "http_method", "get"),
             "ldap" => translate_ldap(entries, out)?,
             _ => translate_oauth2(entries, out)?,
         }
@@ -111,7 +111,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     }
     for key in ["auth_ldap.timeout", "auth_http.request_timeout"] {
         if let Some(entry) = entries.take(key) {
-            let limit = entry.limit()?;
+            let limit = entry.parse_limit()?;
             let seconds = if limit == u64::MAX {
                 limit
             } else {
@@ -132,7 +132,7 @@ fn translate_lists(
         ("auth_backends", "auth_backends"),
         ("http_dispatch.auth_backends", "http_auth_backends"),
     ]
-    .map(|(prefix, setting)| (setting, entries.take_under(prefix)));
+    .map(|(prefix, setting)| (setting, entries.take_with_prefix(prefix)));
     let has_cache = lists
         .iter()
         .flat_map(|(_, listed)| listed)
@@ -212,14 +212,17 @@ fn backend(entry: &Entry, cached: Option<&Entry>) -> Result<&'static str, Config
         "http" => Ok("http"),
         "oauth" | "oauth2" => Ok("oauth2"),
         "cache" => cached.map_or(Ok("internal"), |cached| backend(cached, None)),
-        _ => Err(entry.refusal("its backends are internal, ldap, http and oauth2")),
+        _ => {
+            Err(entry
+                .unsupported_restriction_error("its backends are internal, ldap, http and oauth2"))
+        }
     }
 }
 
 /// Removes the entries `PREFIX.NAME` and returns their values.
 fn values(entries: &mut Entries, prefix: &str) -> Vec<String> {
     entries
-        .take_under(prefix)
+        .take_with_prefix(prefix)
         .into_iter()
         .map(|(_, entry)| entry.value)
         .collect()
@@ -230,31 +233,31 @@ fn translate_ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), Co
     let scheme = if is_tls { "ldaps" } else { "ldap" };
     let port = entries
         .take("auth_ldap.port")
-        .map_or(Ok(389), |entry| entry.port(&entry.value))?;
-    let url = |host: &String| format!("{scheme}://{}", address(host, port));
+        .map_or(Ok(389), |entry| entry.parse_port(&entry.value))?;
+    let url = |host: &String| format!("{scheme}://{}", format_address(host, port));
     let servers = values(entries, "auth_ldap.servers");
-    out.set_in(
+    out.set_in_table(
         "ldap",
         "servers",
         servers.iter().map(url).collect::<Vec<_>>(),
     );
     if let Some(is_on) = entries.take_boolean("auth_ldap.use_starttls")? {
-        out.set_in("ldap", "use_starttls", is_on);
+        out.set_in_table("ldap", "use_starttls", is_on);
     }
 
     // RabbitMQ's defaults: the login name is the DN, and without queries all resources are allowed.
-    out.set_in("ldap", "user_dn_pattern", "${username}");
-    out.set_in("ldap", "dn_lookup_bind", "as_user");
+    out.set_in_table("ldap", "user_dn_pattern", "${username}");
+    out.set_in_table("ldap", "dn_lookup_bind", "as_user");
     let everything = vec!["configure:*/*", "write:*/*", "read:*/*"];
-    out.set_in("ldap", "scopes", everything);
+    out.set_in_table("ldap", "scopes", everything);
 
     let attribute = entries.take("auth_ldap.dn_lookup_attribute");
     if let Some(attribute) = attribute.filter(|entry| entry.value != "none") {
         let base = entries
             .take("auth_ldap.dn_lookup_base")
             .ok_or_else(|| attribute.error("set auth_ldap.dn_lookup_base too"))?;
-        out.set_in("ldap", "dn_lookup_attribute", attribute.value);
-        out.set_in("ldap", "dn_lookup_base", base.value);
+        out.set_in_table("ldap", "dn_lookup_attribute", attribute.value);
+        out.set_in_table("ldap", "dn_lookup_base", base.value);
     }
     Ok(())
 }
@@ -271,10 +274,9 @@ fn translate_oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     }
     let named_provider = |entry: Option<Entry>, default: &Table| match entry {
         None => Ok(default.clone()),
-        Some(entry) => providers
-            .get(&entry.value)
-            .cloned()
-            .ok_or_else(|| entry.invalid("a name that auth_oauth2.oauth_providers has")),
+        Some(entry) => providers.get(&entry.value).cloned().ok_or_else(|| {
+            entry.invalid_value_error("a name that auth_oauth2.oauth_providers has")
+        }),
     };
     let root_provider = provider(entries, "auth_oauth2", out);
     let default_name = entries.take("auth_oauth2.default_oauth_provider");
@@ -309,7 +311,7 @@ fn translate_oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), 
         root.insert("password_login".into(), (is_hidden == Some(false)).into());
     }
     for (key, value) in root {
-        out.set_in("oauth2", &key, value);
+        out.set_in_table("oauth2", &key, value);
     }
     Ok(())
 }
@@ -321,12 +323,12 @@ fn provider(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Table
         table.insert("ca".into(), entry.path().into());
     }
 
-    let mut algorithms = entries.take_under(&format!("{prefix}.algorithms"));
+    let mut algorithms = entries.take_with_prefix(&format!("{prefix}.algorithms"));
     // If ES512 is the only algorithm, it is kept so that startup fails. An empty list would accept
     // every algorithm.
     if algorithms.iter().any(|(_, entry)| entry.value != "ES512") {
         for (_, entry) in algorithms.extract_if(.., |(_, entry)| entry.value == "ES512") {
-            out.ignore(&entry, "Menzil does not have ES512");
+            out.report_ignored(&entry, "Menzil does not have ES512");
         }
     }
     let algorithms: Vec<_> = algorithms
@@ -336,13 +338,13 @@ fn provider(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Table
     table.insert("algorithms".into(), algorithms.into());
 
     let keys = entries
-        .take_under(&format!("{prefix}.signing_keys"))
+        .take_with_prefix(&format!("{prefix}.signing_keys"))
         .into_iter()
         .map(|(id, entry)| (id, entry.path().into()));
     table.insert("signing_keys".into(), keys.collect::<Table>().into());
 
     let path = entries.take(&format!("{prefix}.discovery_endpoint_path"));
-    let parameters = entries.take_under(&format!("{prefix}.discovery_endpoint_params"));
+    let parameters = entries.take_with_prefix(&format!("{prefix}.discovery_endpoint_params"));
     let issuer = table.get("issuer").and_then(Value::as_str);
     if let Some(issuer) = issuer
         && (path.is_some() || !parameters.is_empty())
@@ -445,7 +447,7 @@ fn login(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Result<T
     let mut table = take_texts(entries, prefix, LOGIN_TEXTS);
     for kind in ["authorization", "token"] {
         let parameters: Table = entries
-            .take_under(&format!("{prefix}.oauth_{kind}_endpoint_params"))
+            .take_with_prefix(&format!("{prefix}.oauth_{kind}_endpoint_params"))
             .into_iter()
             .map(|(key, entry)| (key, entry.value.into()))
             .collect();
@@ -457,13 +459,13 @@ fn login(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Result<T
         let has_portal = match entry.value.as_str() {
             "sp_initiated" => false,
             "idp_initiated" => true,
-            _ => return Err(entry.invalid("sp_initiated or idp_initiated")),
+            _ => return Err(entry.invalid_value_error("sp_initiated or idp_initiated")),
         };
         table.insert(HAS_PORTAL.into(), has_portal.into());
     }
     let response_type = entries.take(&format!("{prefix}.oauth_response_type"));
     if let Some(entry) = response_type.filter(|entry| entry.value != "code") {
-        out.ignore(&entry, "the console always uses the response type code");
+        out.report_ignored(&entry, "the console always uses the response type code");
     }
     Ok(table)
 }
@@ -497,7 +499,7 @@ fn finish_login(table: &mut Table, id: &str) {
 /// The names in the keys `PREFIX.NAME.KEY`, each with its `PREFIX.NAME`.
 fn groups(entries: &Entries, prefix: &str) -> BTreeMap<String, String> {
     // The keys are taken from a copy, because the caller still has to translate them.
-    let keys = entries.clone().take_under(prefix);
+    let keys = entries.clone().take_with_prefix(prefix);
     keys.iter()
         .filter_map(|(key, _)| key.split_once('.'))
         .map(|(name, _)| (name.to_owned(), format!("{prefix}.{name}")))
@@ -520,7 +522,7 @@ fn take_texts(entries: &mut Entries, prefix: &str, keys: &[(&str, &str)]) -> Tab
 /// Reads `scope_aliases.ALIAS = SCOPES`, and `scope_aliases.N.alias` with `scope_aliases.N.scope`.
 fn scope_aliases(entries: &mut Entries, prefix: &str) -> Table {
     let listed: BTreeMap<_, _> = entries
-        .take_under(&format!("{prefix}.scope_aliases"))
+        .take_with_prefix(&format!("{prefix}.scope_aliases"))
         .into_iter()
         .collect();
     let mut aliases = Table::new();

@@ -8,7 +8,7 @@ use toml::{Table, Value};
 use super::super::entry::{Entries, Entry};
 use super::Translation;
 use crate::config::ConfigError;
-use crate::config::size::FORMS;
+use crate::config::size::SYNTAX_HINT;
 
 const UNKNOWN: &str = "unknown key: correct or remove it";
 
@@ -19,7 +19,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             name @ ("classic" | "quorum" | "stream") => {
                 out.set("default_queue_type", name, &entry)?;
             }
-            _ => return Err(entry.invalid("classic, quorum or stream")),
+            _ => return Err(entry.invalid_value_error("classic, quorum or stream")),
         }
     }
     translate_users(entries, out)?;
@@ -28,7 +28,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
 }
 
 fn translate_users(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    for (rest, entry) in entries.take_under("default_users") {
+    for (rest, entry) in entries.take_with_prefix("default_users") {
         let (name, key) = rest.rsplit_once('.').unwrap_or_default();
         let value = match key {
             "vhost_pattern" | "password" | "configure" | "write" | "read" => {
@@ -49,7 +49,7 @@ fn translate_users(entries: &mut Entries, out: &mut Translation) -> Result<(), C
 }
 
 fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    for (rest, entry) in entries.take_under("default_limits.vhosts") {
+    for (rest, entry) in entries.take_with_prefix("default_limits.vhosts") {
         let (name, key) = rest.rsplit_once('.').unwrap_or_default();
         let (key, value) = match key {
             "pattern" => ("vhost_pattern", Value::from(entry.value.as_str())),
@@ -62,7 +62,7 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
 }
 
 fn translate_policies(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    for (rest, entry) in entries.take_under("default_policies.operator") {
+    for (rest, entry) in entries.take_with_prefix("default_policies.operator") {
         let (name, key) = rest.rsplit_once('.').unwrap_or_default();
         let number = match key {
             "vhost_pattern" | "queue_pattern" | "apply_to" => {
@@ -74,7 +74,7 @@ fn translate_policies(entries: &mut Entries, out: &mut Translation) -> Result<()
             "max_length_bytes" => bytes(&entry)?,
             "expires" | "message_ttl" => milliseconds(&entry)?,
             _ if name.ends_with(".classic_queues") || key.starts_with("max_in_memory_") => {
-                out.ignore(&entry, "Menzil stores everything in its journal");
+                out.report_ignored(&entry, "Menzil stores everything in its journal");
                 continue;
             }
             _ => return Err(entry.error(UNKNOWN)),
@@ -90,12 +90,13 @@ fn integer(entry: &Entry) -> Result<i64, ConfigError> {
     entry
         .value
         .parse()
-        .map_err(|_| entry.invalid("a whole number"))
+        .map_err(|_| entry.invalid_value_error("a whole number"))
 }
 
 /// Parses `max_length_bytes`, in which RabbitMQ reads `KB`, `MB` and `GB` as binary units.
 fn bytes(entry: &Entry) -> Result<i64, ConfigError> {
-    let bytes = size::parse(&entry.value, Kilobyte::Binary).map_err(|_| entry.invalid(FORMS))?;
+    let bytes = size::parse(&entry.value, Kilobyte::Binary)
+        .map_err(|_| entry.invalid_value_error(SYNTAX_HINT))?;
     Ok(bytes.try_into().unwrap_or(i64::MAX))
 }
 
@@ -107,7 +108,7 @@ fn milliseconds(entry: &Entry) -> Result<i64, ConfigError> {
     duration::parse(&entry.value, options)
         .ok()
         .and_then(|duration| duration.as_millis().try_into().ok())
-        .ok_or_else(|| entry.invalid("a duration such as 500ms, 30s, 5m, 12h or 1d"))
+        .ok_or_else(|| entry.invalid_value_error("a duration such as 500ms, 30s, 5m, 12h or 1d"))
 }
 
 /// Sets a key in nested tables, and creates those that are missing.

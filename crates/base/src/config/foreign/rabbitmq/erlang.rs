@@ -63,7 +63,7 @@ fn is_erlang_list(text: &Text<'_>) -> bool {
 
 /// The lines without comments and spaces.
 fn code_lines<'a>(text: &'a Text<'_>) -> impl Iterator<Item = (u64, String)> + 'a {
-    (1..).zip(text.lossy().lines().map(strip_comment_and_spaces))
+    (1..).zip(text.as_str_lossy().lines().map(strip_comment_and_spaces))
 }
 
 fn strip_comment_and_spaces(line: &str) -> String {
@@ -100,16 +100,17 @@ fn check(path: &Path, out: &mut Translation) -> Result<(), ConfigError> {
         // out of the search below.
         if line.contains("{loopback_users,[]}") {
             let entry = entry("loopback_users", format!("{}:{number}", path.display()));
-            out.ignore(&entry, "write loopback_users = none in rabbitmq.conf");
+            out.report_ignored(&entry, "write loopback_users = none in rabbitmq.conf");
         }
         let line = line.replace("{loopback_users,[]}", "");
         let mut words = line.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         if let Some(word) = words.find(|word| is_restriction(word)) {
-            return Err(entry(word, format!("{}:{number}", path.display())).refusal(ADVICE));
+            return Err(entry(word, format!("{}:{number}", path.display()))
+                .unsupported_restriction_error(ADVICE));
         }
     }
     if has_terms {
-        out.ignore(&entry("the file", path.display().to_string()), ADVICE);
+        out.report_ignored(&entry("the file", path.display().to_string()), ADVICE);
     }
     Ok(())
 }
@@ -136,7 +137,7 @@ pub(super) fn read_arguments(
             };
         }
         let Some(prefix) = &prefix else {
-            out.ignore(
+            out.report_ignored(
                 variable,
                 "Menzil has no Erlang runtime; only -rabbit arguments apply",
             );
@@ -155,7 +156,7 @@ pub(super) fn read_arguments(
         // Simple values become entries, as if they were in `rabbitmq.conf`. Other lists and tuples
         // cannot be translated.
         if matches!(word, "disk_free_limit" | "vm_memory_high_watermark") && !value.contains('{') {
-            entries.insert(super::variables::watermark(word, entry));
+            entries.insert(super::variables::watermark_entry(word, entry));
         } else if word == "loopback_users" && value == "[]" {
             entries.insert(Entry {
                 value: "none".to_owned(),
@@ -164,9 +165,9 @@ pub(super) fn read_arguments(
         } else if !value.starts_with(['[', '{']) {
             entries.insert(entry);
         } else if is_restriction(&entry.key) {
-            return Err(entry.refusal(ADVICE));
+            return Err(entry.unsupported_restriction_error(ADVICE));
         } else {
-            out.ignore(&entry, ADVICE);
+            out.report_ignored(&entry, ADVICE);
         }
     }
     Ok(())

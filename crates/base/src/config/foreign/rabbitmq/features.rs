@@ -30,17 +30,17 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     interceptors(entries, out)?;
 
     for setting in ["cluster_tags", "node_tags"] {
-        for (name, entry) in entries.take_under(setting) {
+        for (name, entry) in entries.take_with_prefix(setting) {
             out.push(setting, &format!("{name}={}", entry.value));
         }
     }
 
-    for (component, entry) in entries.take_under("runtime_parameters.limits") {
+    for (component, entry) in entries.take_with_prefix("runtime_parameters.limits") {
         // A negative number means no limit.
         if !entry.value.starts_with('-') {
             out.push(
                 "parameters_max",
-                &format!("{component}={}", entry.number()?),
+                &format!("{component}={}", entry.parse_number()?),
             );
         }
     }
@@ -52,14 +52,18 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     ] {
         let entry = entries.take(&format!("{plugin}.max_connections"));
         if let Some(entry) = entry.filter(|entry| entry.value != "infinity") {
-            let item = format!("{protocol}={}", entry.number()?);
+            let item = format!("{protocol}={}", entry.parse_number()?);
             out.push("protocol_connections_max", &item);
         }
     }
 
     if let Some(entry) = entries.take("mqtt.disconnect_on_unauthorized") {
-        let response = if entry.boolean()? { "close" } else { "silent" };
-        out.assume("mqtt_acknowledges_denied", true);
+        let response = if entry.parse_boolean()? {
+            "close"
+        } else {
+            "silent"
+        };
+        out.set_derived("mqtt_acknowledges_denied", true);
         out.set("mqtt_denied_before_5", response, &entry)?;
     }
     Ok(())

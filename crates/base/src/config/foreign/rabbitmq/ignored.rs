@@ -8,16 +8,16 @@
 use super::super::entry::Entry;
 use super::{DIRECT, Translation};
 use crate::config::ConfigError;
-use crate::config::layers::distance;
+use crate::config::layers::edit_distance;
 
 /// The advice for an unsupported trust store. In this and other advice, "it" is Menzil.
-pub(super) const TRUST_STORE: &str =
+pub(super) const TRUST_STORE_ADVICE: &str =
     "it reads trusted certificates only from files; put them in trust_store.directory";
 
 /// The prefixes of known restrictions, each with advice. A key whose value is `false` is accepted.
 #[rustfmt::skip]
 const REFUSED: &[(&str, &str)] = &[
-    ("trust_store.", TRUST_STORE),
+    ("trust_store.", TRUST_STORE_ADVICE),
     ("auth_ldap.queries.", "convert the file with --print-config and grant rights by ldap.groups"),
     ("auth_oauth2.scope_pattern_syntax", "scopes are wildcard patterns; remove the key and rewrite them"),
 ];
@@ -155,19 +155,19 @@ fn known_prefixes() -> impl Iterator<Item = &'static str> {
 }
 
 /// Whether RabbitMQ has such a key.
-pub(in super::super) fn is_key(key: &str) -> bool {
+pub(in super::super) fn is_known_key(key: &str) -> bool {
     DIRECT.iter().any(|(name, ..)| *name == key)
         || known_prefixes().any(|prefix| key.starts_with(prefix))
 }
 
 /// Adds a notice for an untranslated entry, or fails if it is misspelt or may be a restriction.
-pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
+pub(super) fn report_untranslated(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let key = entry.key.as_str();
     if let Some((_, advice)) = REFUSED.iter().find(|(prefix, _)| key.starts_with(prefix)) {
         return if entry.is_false() {
             Ok(())
         } else {
-            Err(entry.refusal(advice))
+            Err(entry.unsupported_restriction_error(advice))
         };
     }
 
@@ -187,7 +187,7 @@ pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigE
         IGNORED.iter().find(|(prefixes, _)| matches(prefixes))
     };
     match reason {
-        Some((_, reason)) => out.ignore(entry, reason),
+        Some((_, reason)) => out.report_ignored(entry, reason),
         None if key.ends_with("ssl_options") && entry.value == "none" => {}
         None if is_guarded
             || matches(COMPLETE)
@@ -195,8 +195,10 @@ pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigE
         {
             return Err(entry.error("unknown key that may restrict access: correct or remove it"));
         }
-        None if matches(&PLUGINS) => out.ignore(entry, "the built-in plugin lacks this option"),
-        None => out.ignore(entry, "Menzil does not know this key"),
+        None if matches(&PLUGINS) => {
+            out.report_ignored(entry, "the built-in plugin lacks this option")
+        }
+        None => out.report_ignored(entry, "Menzil does not know this key"),
     }
     Ok(())
 }
@@ -204,7 +206,9 @@ pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigE
 fn check_backend_revocation(entry: &Entry) -> Result<(), ConfigError> {
     let is_check = entry.key.starts_with("auth_") && entry.key.ends_with(".crl_check");
     if is_check && !entry.is_false() {
-        return Err(entry.refusal("it checks no revocation lists for backends; remove the key"));
+        return Err(entry.unsupported_restriction_error(
+            "it checks no revocation lists for backends; remove the key",
+        ));
     }
     Ok(())
 }
@@ -215,7 +219,7 @@ fn intended_key(key: &str) -> Option<String> {
     let is_near = |intended: &str, text: &str| {
         let is_prefix = text.starts_with(intended) || intended.starts_with(text);
         // One typing error is allowed, and another for every 12 characters.
-        !is_prefix && distance(intended, text) <= 1 + intended.len() / 12
+        !is_prefix && edit_distance(intended, text) <= 1 + intended.len() / 12
     };
     let mut full_keys = DIRECT.iter().map(|(name, ..)| name).chain(TRANSLATED);
     if let Some(intended) = full_keys.find(|intended| is_near(intended, key)) {

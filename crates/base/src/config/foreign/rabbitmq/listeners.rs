@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use toml::{Table, Value};
 
 use super::super::entry::{Entries, Entry};
-use super::super::translation::address;
+use super::super::translation::format_address;
 use super::{Kind, Translation, set_direct};
 use crate::config::{ConfigError, Notice};
 
@@ -44,9 +44,9 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         }
     }
     if entries.take_boolean("mqtt.sparkplug")? == Some(true) {
-        out.assume("mqtt_sparkplug", true);
+        out.set_derived("mqtt_sparkplug", true);
     }
-    origins("web_mqtt.allow_origins", "mqtt_ws_origins", entries, out)?;
+    translate_origins("web_mqtt.allow_origins", "mqtt_ws_origins", entries, out)?;
     translate_protocol_listeners(entries, out)?;
     translate_web_listeners(entries, out)?;
     translate_proxy_protocol(entries, out)?;
@@ -99,7 +99,7 @@ fn translate_web_listeners(
             Tls::take(prefix, &entry, entries, out)?.apply(setting, out);
             // With only a TLS listener configured, RabbitMQ does not open the plain one.
             if plugin == "management" && !out.table.contains_key("http") {
-                out.assume("http", "off");
+                out.set_derived("http", "off");
             }
         }
     }
@@ -127,17 +127,17 @@ fn translate_proxy_protocol(
 }
 
 /// Translates `KEY.NAME = ORIGIN`. `KEY = none` allows every origin.
-pub(super) fn origins(
+pub(super) fn translate_origins(
     key: &str,
     setting: &str,
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    for (_, entry) in entries.take_under(key) {
+    for (_, entry) in entries.take_with_prefix(key) {
         out.push(setting, entry.value.trim_matches('"'));
     }
     match entries.take(key).filter(|entry| entry.value != "none") {
-        Some(entry) => Err(entry.invalid(&format!("none, or {key}.1 = ORIGIN"))),
+        Some(entry) => Err(entry.invalid_value_error(&format!("none, or {key}.1 = ORIGIN"))),
         None => Ok(()),
     }
 }
@@ -146,13 +146,16 @@ pub(super) fn origins(
 /// that they are refused later.
 fn report_unused_trust_store_keys(entries: &mut Entries, out: &mut Translation) {
     if let Some(entry) = entries.take(TRUST_STORE) {
-        out.ignore(&entry, "no listener uses ssl_options");
+        out.report_ignored(&entry, "no listener uses ssl_options");
     }
     if let Some(entry) = entries.take("trust_store.refresh_interval") {
-        out.ignore(&entry, "the directory is read every tls_watch_seconds");
+        out.report_ignored(&entry, "the directory is read every tls_watch_seconds");
     }
-    for (_, entry) in entries.take_under("trust_store.providers") {
-        if !matches!(entry.word(), "file" | "rabbit_trust_store_file_provider") {
+    for (_, entry) in entries.take_with_prefix("trust_store.providers") {
+        if !matches!(
+            entry.first_word(),
+            "file" | "rabbit_trust_store_file_provider"
+        ) {
             entries.insert(entry);
         }
     }
@@ -191,12 +194,12 @@ pub(super) fn apply_plugins(enabled: &[String], out: &mut Translation) {
         }
     }
     for name in enabled {
-        open_plugin(name, out);
+        enable_plugin_listeners(name, out);
     }
 }
 
 /// Opens the listeners of a plugin that are off by default.
-pub(super) fn open_plugin(name: &str, out: &mut Translation) {
+pub(super) fn enable_plugin_listeners(name: &str, out: &mut Translation) {
     let stomp = ("stomp", 61613);
     match name {
         "rabbitmq_web_mqtt" => out.plugin_ports.push(("mqtt_ws", 15675)),
@@ -211,7 +214,7 @@ pub(super) fn open_plugin(name: &str, out: &mut Translation) {
 /// Renames the keys `management.listener.*` of older releases.
 fn rename_legacy_keys(entries: &mut Entries) -> Result<(), ConfigError> {
     let is_tls = entries.take_boolean("management.listener.ssl")? == Some(true);
-    for (name, entry) in entries.take_under("management.listener") {
+    for (name, entry) in entries.take_with_prefix("management.listener") {
         let key = match name.strip_prefix("ssl_opts.") {
             Some(option) => format!("management.ssl.{option}"),
             None if is_tls => format!("management.ssl.{name}"),
@@ -230,13 +233,13 @@ fn translate_address_list(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<Option<Entry>, ConfigError> {
-    let listed = entries.take_under(prefix);
+    let listed = entries.take_with_prefix(prefix);
     if let Some(entry) = entries.take(prefix) {
         if entry.value != "none" {
-            return Err(entry.invalid(&format!("none, or {prefix}.default = PORT")));
+            return Err(entry.invalid_value_error(&format!("none, or {prefix}.default = PORT")));
         }
         for (_, entry) in &listed {
-            out.ignore(entry, &format!("{prefix} is none"));
+            out.report_ignored(entry, &format!("{prefix} is none"));
         }
         out.set(setting, "off", &entry)?;
         return Ok(None);
@@ -258,13 +261,13 @@ fn translate_address_list(
 
 fn parse_address(entry: &Entry) -> Result<String, ConfigError> {
     let Some((host, port)) = entry.value.rsplit_once(':') else {
-        return Ok(address("*", entry.port(&entry.value)?));
+        return Ok(format_address("*", entry.parse_port(&entry.value)?));
     };
     let host = host.trim_matches(['[', ']']);
     if host != "localhost" && host.parse::<IpAddr>().is_err() {
-        return Err(entry.invalid("PORT or IP:PORT, such as 127.0.0.1:5672"));
+        return Err(entry.invalid_value_error("PORT or IP:PORT, such as 127.0.0.1:5672"));
     }
-    Ok(address(host, entry.port(port)?))
+    Ok(format_address(host, entry.parse_port(port)?))
 }
 
 /// Translates `PREFIX.ip`, `PREFIX.port` and `PREFIX.listener`. Returns the entry that set the
@@ -286,9 +289,9 @@ fn translate_address(
         (Some(entry), None, None) => (parse_address(&entry)?, entry),
         (_, Some(entry), ip) => {
             let host = ip.as_ref().map_or("*", |ip| &ip.value);
-            (address(host, entry.port(&entry.value)?), entry)
+            (format_address(host, entry.parse_port(&entry.value)?), entry)
         }
-        (_, None, Some(entry)) => (address(&entry.value, default_port), entry),
+        (_, None, Some(entry)) => (format_address(&entry.value, default_port), entry),
         (None, None, None) => return Ok(None),
     };
     out.set(setting, text, &entry)?;
@@ -329,7 +332,7 @@ impl Tls {
         let has_verify_peer = match entries.take(&key("verify")) {
             Some(entry) if entry.value == "verify_peer" => true,
             Some(entry) if entry.value != "verify_none" => {
-                return Err(entry.invalid("verify_peer or verify_none"));
+                return Err(entry.invalid_value_error("verify_peer or verify_none"));
             }
             Some(_) | None => false,
         };
@@ -353,23 +356,23 @@ impl Tls {
                 options.insert("client_certificates".into(), store.path().into());
             }
             if let Some(entry) = entries.take(&key("depth")) {
-                let depth = out.nearest("tls_client_depth", entry.number()?, &entry);
+                let depth = out.clamp_to_range("tls_client_depth", entry.parse_number()?, &entry);
                 options.insert("client_depth".into(), depth.into());
             }
             check_revocation(prefix, entries)?;
         }
 
-        let versions = entries.take_under(&key("versions"));
+        let versions = entries.take_with_prefix(&key("versions"));
         if let Some((_, first)) = versions.first() {
             options.insert("versions".into(), Self::versions(&versions, first, out)?);
         }
-        let ciphers = entries.take_under(&key("ciphers"));
+        let ciphers = entries.take_with_prefix(&key("ciphers"));
         if let Some((_, first)) = ciphers.first() {
             let names: Vec<_> = ciphers
                 .iter()
                 .map(|(_, entry)| entry.value.as_str())
                 .collect();
-            options.insert("ciphers".into(), out.ciphers(&names, first)?);
+            options.insert("ciphers".into(), out.supported_ciphers(&names, first)?);
         }
         Ok(Self {
             options,
@@ -387,12 +390,14 @@ impl Tls {
             match entry.value.as_str() {
                 "tlsv1.2" => versions.push("1.2"),
                 "tlsv1.3" => versions.push("1.3"),
-                "tlsv1.1" | "tlsv1" | "sslv3" => out.ignore(entry, "Menzil has TLS 1.2 and 1.3"),
-                _ => return Err(entry.invalid("tlsv1.2 or tlsv1.3")),
+                "tlsv1.1" | "tlsv1" | "sslv3" => {
+                    out.report_ignored(entry, "Menzil has TLS 1.2 and 1.3")
+                }
+                _ => return Err(entry.invalid_value_error("tlsv1.2 or tlsv1.3")),
             }
         }
         if versions.is_empty() {
-            return Err(first.invalid("tlsv1.2 or tlsv1.3"));
+            return Err(first.invalid_value_error("tlsv1.2 or tlsv1.3"));
         }
         Ok(versions.into())
     }
@@ -408,7 +413,7 @@ impl Tls {
 /// Fails if `crl_check` is enabled, because Menzil does not download revocation lists.
 fn check_revocation(prefix: &str, entries: &Entries) -> Result<(), ConfigError> {
     match entries.get(&format!("{prefix}.crl_check")) {
-        Some(entry) if !entry.is_false() => Err(entry.refusal(
+        Some(entry) if !entry.is_false() => Err(entry.unsupported_restriction_error(
             "it does not download revocation lists; remove the key and name a file of lists in \
              MENZIL_TLS_CLIENT_CRL",
         )),

@@ -57,7 +57,7 @@ fn parse_level(entry: &Entry) -> Result<&'static str, ConfigError> {
         "info" | "notice" => Ok("info"),
         "warning" => Ok("warn"),
         "error" | "critical" | "alert" | "emergency" | "none" => Ok("error"),
-        _ => Err(entry.invalid("debug, info, warning, error, critical or none")),
+        _ => Err(entry.invalid_value_error("debug, info, warning, error, critical or none")),
     }
 }
 
@@ -65,7 +65,7 @@ fn take_if_true(entries: &mut Entries, key: &str) -> Result<Option<Entry>, Confi
     let Some(entry) = entries.take(key) else {
         return Ok(None);
     };
-    Ok(entry.boolean()?.then_some(entry))
+    Ok(entry.parse_boolean()?.then_some(entry))
 }
 
 fn translate_syslog(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
@@ -74,7 +74,7 @@ fn translate_syslog(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     };
     let transport = entries.take("log.syslog.transport");
     if transport.is_some_and(|entry| entry.value != "udp") {
-        out.ignore(
+        out.report_ignored(
             &enabled,
             "Menzil sends syslog only over UDP; set log.syslog.transport = udp",
         );

@@ -19,17 +19,19 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     for (key, header) in HEADERS {
         if let Some(entry) = entries.take(&format!("management.{key}")) {
             if entry.value.contains(char::is_control) {
-                return Err(entry.invalid("text without control characters"));
+                return Err(entry.invalid_value_error("text without control characters"));
             }
             out.push("http_headers", &format!("{header}={}", entry.value));
         }
     }
-    for (_, entry) in entries.take_under("management.cors.allow_origins") {
+    for (_, entry) in entries.take_with_prefix("management.cors.allow_origins") {
         out.push("http_origins", entry.value.trim_matches('"'));
     }
     if let Some(entry) = entries.take("management.cors.allow_origins") {
         if entry.value != "none" {
-            return Err(entry.invalid("none, or management.cors.allow_origins.1 = ORIGIN"));
+            return Err(
+                entry.invalid_value_error("none, or management.cors.allow_origins.1 = ORIGIN")
+            );
         }
         out.set("http_origins", Vec::<String>::new(), &entry)?;
     }

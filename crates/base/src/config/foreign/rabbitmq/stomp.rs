@@ -9,8 +9,8 @@ use crate::config::ConfigError;
 /// any key opens its plugin's listener.
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for plugin in ["stomp", "web_stomp"] {
-        if entries.has_under(plugin) {
-            super::listeners::open_plugin(plugin, out);
+        if entries.has_prefix(plugin) {
+            super::listeners::enable_plugin_listeners(plugin, out);
         }
     }
     if entries.get("web_stomp.tcp.port").is_none()
@@ -18,7 +18,12 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     {
         entries.insert(entry.with_key("web_stomp.tcp.port"));
     }
-    super::listeners::origins("web_stomp.allow_origins", "stomp_ws_origins", entries, out)?;
+    super::listeners::translate_origins(
+        "web_stomp.allow_origins",
+        "stomp_ws_origins",
+        entries,
+        out,
+    )?;
     default_user(entries, out)
 }
 
@@ -31,18 +36,18 @@ fn default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), Conf
         (Some(user), Some(_)) => {
             let what = "applies only to loopback, and stomp.default_pass is not checked; for all \
                         clients, set MENZIL_STOMP_ANONYMOUS=always";
-            out.report(&user, what.to_owned());
+            out.add_notice(&user, what.to_owned());
             out.set("stomp_default_user", user.value.as_str(), &user)
         }
         (Some(user), None) => {
-            out.ignore(
+            out.report_ignored(
                 &user,
                 "stomp.default_pass is not set, so clients need a login",
             );
             out.set("stomp_anonymous", "never", &user)
         }
         (None, Some(password)) if password.value != "guest" => {
-            out.ignore(
+            out.report_ignored(
                 &password,
                 "clients without a login need guest's default password",
             );

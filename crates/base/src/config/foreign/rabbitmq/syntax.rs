@@ -9,7 +9,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::super::entry::{Entries, Entry, files_in, lines, read};
+use super::super::entry::{Entries, Entry, content_lines, files_with_suffix, read};
 use super::Environment;
 use crate::config::ConfigError;
 use crate::text_file::Text;
@@ -60,7 +60,7 @@ impl Parser<'_> {
         // The dot makes a bare file name refer to the working directory. In any other path,
         // `components` removes the dot again.
         let directory = pattern.with_file_name(".");
-        let files = match files_in(directory.components().as_path(), suffix) {
+        let files = match files_with_suffix(directory.components().as_path(), suffix) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             listed => listed.map_err(|error| ConfigError {
                 place: pattern.display().to_string(),
@@ -79,7 +79,7 @@ impl Parser<'_> {
     fn parse(&mut self, path: &Path, text: &Text<'_>, depth: usize) -> Result<(), ConfigError> {
         let directory = path.parent().unwrap_or(path);
         // `true` says that this format allows a comment after a value.
-        for (place, line) in lines(path, text, true)? {
+        for (place, line) in content_lines(path, text, true)? {
             let error = |what: &str| ConfigError {
                 place: place.clone(),
                 what: what.to_owned(),
@@ -124,7 +124,7 @@ impl Parser<'_> {
     /// The value of `$(name)`: the content of a file, a variable, or an earlier key.
     fn substitute(&self, name: &str) -> Result<String, String> {
         if let Some(file) = name.strip_prefix('<') {
-            return super::variables::read_value(file.trim());
+            return super::variables::read_value_file(file.trim());
         }
         let value = self
             .environment

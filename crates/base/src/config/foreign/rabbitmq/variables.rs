@@ -7,8 +7,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::super::entry::{Entries, Entry, lines, read as read_file};
-use super::super::translation::address;
+use super::super::entry::{Entries, Entry, content_lines, read as read_file};
+use super::super::translation::format_address;
 use super::{Environment, Translation, erlang};
 use crate::config::ConfigError;
 use crate::text_file::Text;
@@ -46,7 +46,7 @@ pub(super) fn with_env_file(
     };
     let text = Text::decode(&bytes);
     // `true` says that this format allows a comment after a value.
-    for (place, line) in lines(&path, &text, true)? {
+    for (place, line) in content_lines(&path, &text, true)? {
         let line = line.strip_prefix("export ").unwrap_or(line);
         let Some((name, value)) = line.split_once('=') else {
             continue;
@@ -83,13 +83,13 @@ pub(super) fn read(
     add_default_user(environment, entries)?;
     if let Some(entry) = get("VM_MEMORY_HIGH_WATERMARK") {
         // Discard the file's absolute and relative limits, because the variable replaces both.
-        entries.take_under("vm_memory_high_watermark");
-        entries.insert(watermark("vm_memory_high_watermark", entry));
+        entries.take_with_prefix("vm_memory_high_watermark");
+        entries.insert(watermark_entry("vm_memory_high_watermark", entry));
     }
 
     let tls = ["SSL_CERTFILE", "SSL_CACERTFILE", "MANAGEMENT_SSL_CERTFILE"];
     if let Some(entry) = tls.into_iter().find_map(get) {
-        return Err(entry.refusal(
+        return Err(entry.unsupported_restriction_error(
             "like RabbitMQ's current image, it takes TLS options from rabbitmq.conf \
              (listeners.ssl.default and ssl_options.*)",
         ));
@@ -102,13 +102,13 @@ pub(super) fn read(
     }
     if let Some(entry) = get("ENABLED_PLUGINS") {
         for name in entry.value.split(',') {
-            super::listeners::open_plugin(name.trim(), out);
+            super::listeners::enable_plugin_listeners(name.trim(), out);
         }
     }
 
     for (names, reason) in IGNORED {
         for entry in names.iter().filter_map(|name| get(name)) {
-            out.ignore(&entry, reason);
+            out.report_ignored(&entry, reason);
         }
     }
     Ok(())
@@ -136,7 +136,7 @@ fn add_default_user(
         if let Some(entry) = variable(environment, name) {
             entries.insert(entry.with_key(&key));
         } else if let Some(mut entry) = variable(environment, &format!("{name}_FILE")) {
-            entry.value = read_value(&entry.value).map_err(|what| entry.error(what))?;
+            entry.value = read_value_file(&entry.value).map_err(|what| entry.error(what))?;
             entries.insert(entry.with_key(&key));
         }
     }
@@ -154,7 +154,7 @@ fn add_fallback_settings(
     let port = get("NODE_PORT");
     if host.is_some() || port.is_some() {
         let port = match port {
-            Some(entry) => entry.port(&entry.value)?,
+            Some(entry) => entry.parse_port(&entry.value)?,
             None => 5672,
         };
         let host = match &host {
@@ -162,7 +162,7 @@ fn add_fallback_settings(
             Some(_) | None => "*",
         };
         out.fallback
-            .insert("amqp".into(), address(host, port).into());
+            .insert("amqp".into(), format_address(host, port).into());
     }
 
     if let Some(entry) = get("MNESIA_BASE").or_else(|| get("MNESIA_DIR")) {
@@ -200,16 +200,16 @@ fn add_log_file(file: Option<Entry>, directory: Option<Entry>, entries: &mut Ent
 }
 
 /// The content of a file that holds one value, such as a secret.
-pub(super) fn read_value(file: &str) -> Result<String, String> {
+pub(super) fn read_value_file(file: &str) -> Result<String, String> {
     let bytes = std::fs::read(file).map_err(|error| format!("cannot read {file}: {error}"))?;
     let text = Text::decode(&bytes)
-        .strict()
+        .into_valid_text()
         .map_err(|error| format!("{file}:{}: {error}", error.line))?;
     Ok(text.trim_end_matches('\n').to_owned())
 }
 
 /// Converts `0.49` or `49%` to the entry `KEY.relative`, and a size to `KEY.absolute`.
-pub(super) fn watermark(key: &str, entry: Entry) -> Entry {
+pub(super) fn watermark_entry(key: &str, entry: Entry) -> Entry {
     let digits = entry.value.strip_suffix('%');
     let percent = digits.and_then(|number| number.parse::<f64>().ok());
     let value = percent.map_or(entry.value, |percent| format!("{:?}", percent / 100.0));

@@ -20,7 +20,7 @@ const SECTION: &str = "link-hold";
 const LINKS_MAX: usize = 1024;
 /// The identifier of the hold that all links beyond [`LINKS_MAX`] share. Deleting a link does not
 /// end this hold, because other links may depend on it.
-pub(super) const FURTHER_LINKS: u64 = 0;
+pub(super) const OVERFLOW_HOLDER_ID: u64 = 0;
 
 /// The holds that links have on their source queues.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ pub(super) struct LinkHolds {
 }
 
 impl LinkHolds {
-    pub(super) fn has_any(&self, id: QueueId) -> bool {
+    pub(super) fn is_held(&self, id: QueueId) -> bool {
         self.by_queue.contains_key(&id)
     }
 
@@ -38,7 +38,7 @@ impl LinkHolds {
         self.by_queue.keys().copied()
     }
 
-    pub(super) fn links_of(&self, id: QueueId) -> Vec<u64> {
+    pub(super) fn links_holding(&self, id: QueueId) -> Vec<u64> {
         self.by_queue
             .get(&id)
             .into_iter()
@@ -54,10 +54,12 @@ impl LinkHolds {
     }
 
     /// Returns the identifier under which a link's hold is recorded. This is the link's own
-    /// identifier, or [`FURTHER_LINKS`] if the queue already has too many holds.
-    pub(super) fn holder(&self, id: QueueId, link: u64) -> u64 {
+    /// identifier, or [`OVERFLOW_HOLDER_ID`] if the queue already has too many holds.
+    pub(super) fn holder_id(&self, id: QueueId, link: u64) -> u64 {
         match self.by_queue.get(&id) {
-            Some(links) if links.len() >= LINKS_MAX && !links.contains_key(&link) => FURTHER_LINKS,
+            Some(links) if links.len() >= LINKS_MAX && !links.contains_key(&link) => {
+                OVERFLOW_HOLDER_ID
+            }
             _ => link,
         }
     }
@@ -69,7 +71,7 @@ impl LinkHolds {
             .insert(link, is_journaled);
     }
 
-    pub(super) fn forget_queue(&mut self, id: QueueId) {
+    pub(super) fn remove_queue(&mut self, id: QueueId) {
         self.by_queue.remove(&id);
     }
 
@@ -89,7 +91,7 @@ impl LinkHolds {
         } else if let Some(links) = self.by_queue.get_mut(&id) {
             links.remove(&link);
             if links.is_empty() {
-                self.forget_queue(id);
+                self.remove_queue(id);
             }
         }
     }
@@ -110,7 +112,7 @@ impl LinkHolds {
 /// it.
 pub(super) fn link_hold_fact(id: QueueId, link: u64, is_on_hold: bool) -> Fact {
     let mut key = key_of_queue(id);
-    key.push(Name::cut(link.to_string().as_bytes()));
+    key.push(Name::truncated_from(link.to_string().as_bytes()));
     Fact::Catalogued {
         section: Name::from(SECTION),
         key,

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use menzil_model::{Name, QueueId};
 
-use super::link_holds::{FURTHER_LINKS, link_hold_fact};
+use super::link_holds::{OVERFLOW_HOLDER_ID, link_hold_fact};
 use crate::api::forwarding::is_forwarding_object_name;
 use crate::api::{ChannelKey, Context, Effects, Log};
 use crate::delivery::LinkSource;
@@ -30,9 +30,14 @@ impl Shard {
     /// Deletes the auto-delete queues that were kept for links that are no longer defined. A queue
     /// that still has messages is put on hold instead.
     #[doc(hidden)]
-    pub fn release_kept_sources(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
+    pub fn delete_unused_link_sources(
+        &mut self,
+        now: u64,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
         let mut cx = Context { now, log, effects };
-        for id in std::mem::take(&mut self.lockout.kept_sources) {
+        for id in std::mem::take(&mut self.lockout.preserved_link_sources) {
             self.release_kept_source(&mut cx, id);
         }
         self.process_pending_work(&mut cx);
@@ -44,8 +49,8 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
-        if self.lockout.keeps(queue) {
-            self.lockout.kept_sources.insert(id);
+        if self.lockout.prevents_deletion(queue) {
+            self.lockout.preserved_link_sources.insert(id);
         } else if queue.index.len() > 0 {
             self.hold_queue(id, cx.log);
         } else {
@@ -67,17 +72,17 @@ impl Shard {
             .is_some_and(|source| source.queue == id)
         {
             self.hold_link_source(key, log);
-        } else if self.lockout.link_holds.has_any(id)
+        } else if self.lockout.link_holds.is_held(id)
             && !self.lockout.outdated_logins.contains(&key.connection)
         {
             let mut connected = self.connected_links(id);
             // Links beyond the limit per queue share one hold, which any connected link may depend
             // on.
             if !connected.is_empty() {
-                connected.insert(FURTHER_LINKS);
+                connected.insert(OVERFLOW_HOLDER_ID);
             }
 
-            for link in self.lockout.link_holds.links_of(id) {
+            for link in self.lockout.link_holds.links_holding(id) {
                 if !connected.contains(&link) {
                     self.remove_link_hold(id, link, log);
                 }
@@ -98,11 +103,11 @@ impl Shard {
             self.remove_link_hold(id, source.link, log);
             return;
         }
-        if !self.lockout.link_holds.has_any(id) {
+        if !self.lockout.link_holds.is_held(id) {
             self.warn_of_hold(id);
         }
 
-        let link = self.lockout.link_holds.holder(id, source.link);
+        let link = self.lockout.link_holds.holder_id(id, source.link);
         if self.lockout.link_holds.is_journaled(id, link) == Some(true) {
             return;
         }
@@ -134,7 +139,7 @@ impl Shard {
     /// Returns the source that a link reads on this channel, unless the link has released it.
     fn link_source(&self, key: ChannelKey) -> Option<LinkSource> {
         let channel = self.clients.channels.get(&key)?;
-        channel.link_source.filter(|source| !source.is_released)
+        channel.link_source.filter(|source| !source.is_link_deleted)
     }
 
     fn needs_link_hold(&self, key: ChannelKey, id: QueueId) -> bool {
@@ -163,7 +168,7 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
-        let links = self.lockout.link_holds.links_of(id);
+        let links = self.lockout.link_holds.links_holding(id);
         if !links.contains(&source.link) || self.connected_links(id).contains(&source.link) {
             return;
         }

@@ -62,7 +62,7 @@ pub(crate) struct QueueUsers {
     unjournaled: BTreeMap<QueueId, Arc<[QueueUser]>>,
     /// The list that was created last. Consecutive queues with the same users share it.
     latest: Arc<[QueueUser]>,
-    refusals: refusals::Refusals,
+    refusals: refusals::UserRefusals,
     /// The names of the users that the server's settings define.
     configured: Arc<BTreeSet<Name>>,
 }
@@ -70,7 +70,13 @@ pub(crate) struct QueueUsers {
 impl Shard {
     /// Records that the channel's user declares or reads a queue.
     #[doc(hidden)]
-    pub fn note_user(&mut self, key: ChannelKey, id: QueueId, is_reader: bool, log: &mut dyn Log) {
+    pub fn record_queue_user(
+        &mut self,
+        key: ChannelKey,
+        id: QueueId,
+        is_reader: bool,
+        log: &mut dyn Log,
+    ) {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
@@ -81,13 +87,13 @@ impl Shard {
         let expires = queue.settings.expires.is_some();
         if let Some(connection) = self.clients.connections.get(&key.connection) {
             // The queue is in use again, so its expiry no longer depends on refused requests.
-            self.lockout.users.refusals.forget_queue(id);
+            self.lockout.users.refusals.remove_queue(id);
             // The user has moved on to this queue, so the queues that only this user's refused
             // requests kept alive may now expire.
             if is_reader && expires {
                 self.lockout
                     .users
-                    .replace_overdue_queues(id, &connection.user);
+                    .mark_overdue_queues_replaced(id, &connection.user);
             }
             self.lockout.users.add(id, &connection.user, is_reader);
 
@@ -98,9 +104,9 @@ impl Shard {
             {
                 self.hold_queue(id, log);
             }
-            self.journal_users(id, log);
+            self.journal_queue_users(id, log);
         }
-        self.note_link_creator(id, log);
+        self.record_link_creator(id, log);
     }
 
     /// Sets, for each source queue, a user who created a link from it and may read it. That user
@@ -111,13 +117,13 @@ impl Shard {
         self.lockout.link_creators = Arc::clone(creators);
         for name in creators.keys() {
             if let Some(id) = self.queue_id(name.as_bytes()) {
-                self.note_link_creator(id, log);
+                self.record_link_creator(id, log);
             }
         }
     }
 
     /// Records the creator of a link from this queue, if there is one, as a reader of the queue.
-    pub(super) fn note_link_creator(&mut self, id: QueueId, log: &mut dyn Log) {
+    pub(super) fn record_link_creator(&mut self, id: QueueId, log: &mut dyn Log) {
         if let Some(queue) = self.queues.by_id.get(&id)
             && let Some(creator) = self.lockout.link_creators.get(&queue.definition.name)
             && queue.is_durable()
@@ -125,12 +131,12 @@ impl Shard {
             && !self.lockout.is_on_hold(id)
         {
             self.lockout.users.add(id, creator, true);
-            self.journal_users(id, log);
+            self.journal_queue_users(id, log);
         }
     }
 
     /// Journals the changed users of a queue that can expire or be auto-deleted.
-    pub(crate) fn journal_users(&mut self, id: QueueId, log: &mut dyn Log) {
+    pub(crate) fn journal_queue_users(&mut self, id: QueueId, log: &mut dyn Log) {
         if self.lockout.journals_holds
             && self
                 .queues
@@ -163,22 +169,22 @@ impl Shard {
     /// Puts a queue on hold if this user, who is locked out, has used it. The queue forgets the
     /// user, so that one revocation causes one hold.
     #[doc(hidden)]
-    pub fn hold_queue_for(&mut self, queue: &Name, user: &Name, log: &mut dyn Log) {
+    pub fn hold_queue_for_user(&mut self, queue: &Name, user: &Name, log: &mut dyn Log) {
         if let Some(id) = self.queue_id(queue.as_bytes())
             && self.lockout.users.remove(id, user)
         {
             self.hold_queue(id, log);
-            self.journal_users(id, log);
+            self.journal_queue_users(id, log);
         }
     }
 
     /// Removes a user from the users of a queue, without a hold.
     #[doc(hidden)]
-    pub fn forget_user(&mut self, queue: &Name, user: &Name, log: &mut dyn Log) {
+    pub fn remove_queue_user(&mut self, queue: &Name, user: &Name, log: &mut dyn Log) {
         if let Some(id) = self.queue_id(queue.as_bytes())
             && self.lockout.users.remove(id, user)
         {
-            self.journal_users(id, log);
+            self.journal_queue_users(id, log);
         }
     }
 
@@ -295,8 +301,8 @@ impl QueueUsers {
         }
     }
 
-    pub(super) fn forget_queue(&mut self, id: QueueId) {
-        self.refusals.forget_queue(id);
+    pub(super) fn remove_queue(&mut self, id: QueueId) {
+        self.refusals.remove_queue(id);
         self.journaled.remove(&id);
         self.unjournaled.remove(&id);
     }

@@ -27,7 +27,7 @@ impl Shard {
             Destination::Exchange(id) => self.topology.exchange_by_id(id).is_some(),
         };
         if !destination_exists {
-            let [_, destination] = &replay.ends;
+            let [_, destination] = &replay.source_and_destination;
             return Err(Refusal::NotFound(destination.clone()));
         }
         // Another request created the same binding during the replay.
@@ -47,7 +47,7 @@ impl Shard {
             transient_facts.push(bound);
         }
 
-        let matches = std::mem::take(&mut replay.found);
+        let matches = std::mem::take(&mut replay.scanned_matches);
         let mut queues: Vec<QueueId> = matches.keys().map(|(queue, _)| *queue).collect();
         queues.dedup();
         let mut bytes = 0;
@@ -150,7 +150,7 @@ impl Queues {
                     }
                 }
                 // These messages are in memory, so each is published with its content.
-                MatchedMessages::Volatile(messages) => {
+                MatchedMessages::MemoryOnly(messages) => {
                     for matched in messages {
                         totals.body_bytes += matched.extent.body_bytes;
                         let durable = queue.settings.persists_all_messages();

@@ -15,7 +15,7 @@ use crate::api::{Context, Effect, FetchRequest};
 use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::{QueueItem, ScannedEntry, time_of_sequence};
 use crate::retention::Replay;
-use crate::shard::queues::NewlyRetained;
+use crate::shard::queues::NewlyRetainedMessage;
 use crate::shard::{Queues, Shard, ShardSettings};
 use crate::topology::{RoutingKeys, Targets, Topology};
 
@@ -62,7 +62,7 @@ impl ReplayMatcher<'_> {
         let read_bytes_max = if has_copies {
             READ_BATCH_BYTES_MAX
         } else {
-            self.queues.content.disk_read_batch_bytes()
+            self.queues.content_memory.disk_read_batch_bytes()
         };
 
         let entries =
@@ -81,13 +81,13 @@ impl ReplayMatcher<'_> {
             return;
         }
 
-        let spare = self.queues.pool.take_pooled_messages(wanted.len());
+        let spare = self.queues.message_pool.take_pooled_messages(wanted.len());
         cx.effects.effect(Effect::Fetch {
             queue: replay.store,
             wanted,
             spare,
         });
-        replay.waits_for = Some(entries);
+        replay.pending_reads = Some(entries);
     }
 
     /// Matches a batch of scanned entries. A backward scan stops once it has the requested number
@@ -150,7 +150,7 @@ impl ReplayMatcher<'_> {
         let targets = match &entry.content {
             Some(message) => self.target_queues_of(replay, message),
             None if must_copy => Vec::new(),
-            None => match (&replay.probe, replay.binding.destination) {
+            None => match (&replay.matcher, replay.binding.destination) {
                 // Without a matcher (`probe`), the binding matches every message, so the content is
                 // not needed.
                 (None, Destination::Queue(id)) => vec![id],
@@ -181,8 +181,8 @@ impl ReplayMatcher<'_> {
                 ..item
             };
             let matches_by_queue = match position {
-                InsertPosition::Before | InsertPosition::After => &mut replay.found,
-                InsertPosition::Live => &mut replay.live,
+                InsertPosition::Before | InsertPosition::After => &mut replay.scanned_matches,
+                InsertPosition::Live => &mut replay.live_matches,
             };
             let priority = match &entry.content {
                 Some(message) if queue.order.has_priorities() => {
@@ -213,7 +213,7 @@ impl ReplayMatcher<'_> {
         let properties = Properties::of_stored(message.properties());
         let keys = RoutingKeys::new(message.routing_key(), &properties)
             .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()));
-        if let Some(matcher) = &mut replay.probe
+        if let Some(matcher) = &mut replay.matcher
             && !matcher.matches(&keys, &properties)
         {
             return Vec::new();
@@ -236,7 +236,7 @@ impl ReplayMatcher<'_> {
         if self.queues.newly_retained.is_empty() {
             return;
         }
-        for NewlyRetained {
+        for NewlyRetainedMessage {
             store,
             item,
             message,
@@ -247,7 +247,7 @@ impl ReplayMatcher<'_> {
                 let Some(mut replay) = self.replays.running.remove(&id) else {
                     continue;
                 };
-                if replay.store == store && replay.end <= item.sequence {
+                if replay.store == store && replay.end_sequence <= item.sequence {
                     let content = Some(Arc::clone(&message));
                     self.match_entry(
                         cx,
@@ -268,7 +268,7 @@ impl Queues {
         self.by_id
             .get(&store)
             .and_then(|queue| queue.role.retention_state())
-            .is_some_and(|state| state.retention.is_history)
+            .is_some_and(|state| state.retention.is_recent_history)
     }
 }
 

@@ -8,12 +8,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::fact::{Entry, Why};
+use menzil_model::fact::{Entry, RemovalReason};
 use menzil_model::{Fact, Message, Name, QueueId};
 
-use super::publish::Publishing;
-use super::record::{EntryKey, Followed};
-use super::{Candidate, RECORDING_STEPS, Recorder};
+use super::publish::TracedPublish;
+use super::record::{EntryKey, TracedEntry};
+use super::{RECORDING_COST_STEPS, TraceCandidate, TraceRecorder};
 use crate::api::mqtt::TopicNotes;
 use crate::api::story::{Detail, Place, PlaceKind, StepKind};
 use crate::queue::{QueueRole, time_of_sequence};
@@ -45,21 +45,26 @@ impl Shard {
             return recorder.record_current_admission(&self.queues, message, admission);
         };
 
-        let (story, place) = if let Some(followed) = recorder.record.unfollow(source) {
+        let (story, place) = if let Some(followed) = recorder.record.untrack_entry(source) {
             (followed.story, Some(followed.place))
         } else {
             // The message was not traced in its source queue, but a trace may select it now.
-            let moved = Candidate::of_message(message);
+            let moved = TraceCandidate::from_message(message);
             let reaches = |id| admission.entries.iter().any(|entry| entry.queue == id);
-            if !recorder.select(&self.topology, Some(moved.exchange), moved.topic, reaches) {
+            if !recorder.select_for_tracing(
+                &self.topology,
+                Some(moved.exchange),
+                moved.topic,
+                reaches,
+            ) {
                 return;
             }
-            self.budget.spend(RECORDING_STEPS);
+            self.budget.spend(RECORDING_COST_STEPS);
             let story = recorder.record.begin(moved);
             let (source_queue, _) = source;
             (
                 story,
-                recorder.place(&self.queues, story, source_queue, None),
+                recorder.describe_queue(&self.queues, story, source_queue, None),
             )
         };
         let is_delayed = place
@@ -67,11 +72,15 @@ impl Shard {
             .is_some_and(|place| place.kind == PlaceKind::Delay);
         let (kind, detail) = match why {
             _ if is_delayed => (StepKind::Due, Detail::None),
-            Why::Acknowledged | Why::Purged | Why::Damaged => (StepKind::Moved, Detail::None),
-            Why::Rejected => (StepKind::DeadLettered, Detail::Reason("rejected")),
-            Why::Expired => (StepKind::DeadLettered, Detail::Reason("expired")),
-            Why::Overflow => (StepKind::DeadLettered, Detail::Reason("maxlen")),
-            Why::DeliveryLimit => (StepKind::DeadLettered, Detail::Reason("delivery_limit")),
+            RemovalReason::Acknowledged | RemovalReason::Purged | RemovalReason::Damaged => {
+                (StepKind::Moved, Detail::None)
+            }
+            RemovalReason::Rejected => (StepKind::DeadLettered, Detail::Reason("rejected")),
+            RemovalReason::Expired => (StepKind::DeadLettered, Detail::Reason("expired")),
+            RemovalReason::Overflow => (StepKind::DeadLettered, Detail::Reason("maxlen")),
+            RemovalReason::DeliveryLimit => {
+                (StepKind::DeadLettered, Detail::Reason("delivery_limit"))
+            }
         };
         recorder.record.add_step(story, kind, detail, place, None);
         recorder.record_admission(&self.queues, story, message, admission);
@@ -80,20 +89,20 @@ impl Shard {
             .any(|fact| matches!(fact, Fact::Published(_)))
         {
             // A copy stays behind for the queues that refused it, and is not followed.
-            recorder.record.omit(story, 1);
+            recorder.record.count_omitted_steps(story, 1);
         }
     }
 }
 
 /// Returns the entry that a fact removes, if it removes one.
-fn removed_entry(fact: &Fact) -> Option<(EntryKey, Why)> {
+fn removed_entry(fact: &Fact) -> Option<(EntryKey, RemovalReason)> {
     let Fact::Settled { queue, ranges, why } = fact else {
         return None;
     };
     Some(((*queue, ranges.first()?.first), *why))
 }
 
-impl Recorder {
+impl TraceRecorder {
     fn record_current_admission(
         &mut self,
         queues: &Queues,
@@ -117,10 +126,10 @@ impl Recorder {
     ) {
         let topic = self.copy_topic(story, message.notes());
         for (position, entry) in admission.entries.iter().enumerate() {
-            if position < RECIPIENTS_MAX || self.selection.names_queue(entry.queue) {
+            if position < RECIPIENTS_MAX || self.selection.has_trace_for_queue(entry.queue) {
                 self.record_entry(queues, story, entry, topic.as_ref());
             } else {
-                self.record.omit(story, 1);
+                self.record.count_omitted_steps(story, 1);
             }
         }
 
@@ -140,20 +149,20 @@ impl Recorder {
             .map(|queue| (queue, StepKind::Deduplicated, Detail::None));
         let mut not_enqueued = refused.chain(duplicates);
         for (queue, kind, detail) in not_enqueued.by_ref().take(RECIPIENTS_MAX) {
-            let place = self.place(queues, story, *queue, topic.as_ref());
+            let place = self.describe_queue(queues, story, *queue, topic.as_ref());
             self.record.add_step(story, kind, detail, place, None);
         }
 
-        self.record.omit(story, not_enqueued.count());
-        if !admission.dead_letters.is_empty() {
+        self.record.count_omitted_steps(story, not_enqueued.count());
+        if !admission.dead_lettered_by.is_empty() {
             self.refused.truncate(REFUSED_MAX - 1);
             self.refused.push_front((Arc::downgrade(message), story));
         }
     }
 
     fn record_entry(&mut self, queues: &Queues, story: u64, entry: &Entry, topic: Option<&Bytes>) {
-        let Some(place) = self.place(queues, story, entry.queue, topic) else {
-            return self.record.omit(story, 1);
+        let Some(place) = self.describe_queue(queues, story, entry.queue, topic) else {
+            return self.record.count_omitted_steps(story, 1);
         };
         let (kind, detail) = if place.kind == PlaceKind::Delay {
             // The sequence of a delayed entry encodes its due time on the shard's clock, which is
@@ -165,12 +174,13 @@ impl Recorder {
         };
         self.record
             .add_step(story, kind, detail, Some(Arc::clone(&place)), None);
-        let followed = Followed {
+        let followed = TracedEntry {
             story,
             place,
-            holder: None,
+            recipient: None,
         };
-        self.record.follow((entry.queue, entry.sequence), followed);
+        self.record
+            .track_entry((entry.queue, entry.sequence), followed);
     }
 
     /// Records that the current publish is appended to a stream, or else refused by it.
@@ -197,11 +207,11 @@ impl Recorder {
         };
         let mut topic = None;
         for queue in recipients.take(RECIPIENTS_MAX) {
-            if self.record.lacks_step_in(story, queue) {
+            if self.record.has_no_step_in_queue(story, queue) {
                 if topic.is_none() {
                     topic = self.copy_topic(story, notes);
                 }
-                let place = self.place(queues, story, queue, topic.as_ref());
+                let place = self.describe_queue(queues, story, queue, topic.as_ref());
                 let reason = Detail::Reason("it is full, or offline for a message with QoS 0");
                 self.record
                     .add_step(story, StepKind::Dropped, reason, place, None);
@@ -210,7 +220,7 @@ impl Recorder {
     }
 
     /// Continues the story of a traced message that a queue refused and now dead-letters. The
-    /// caller must enqueue the dead letter, and then call [`Recorder::end_publish`].
+    /// caller must enqueue the dead letter, and then call [`TraceRecorder::end_publish`].
     #[cold]
     pub(crate) fn begin_refused_dead_letter(
         &mut self,
@@ -223,7 +233,7 @@ impl Recorder {
             .iter()
             .find(|(other, _)| other.as_ptr() == Arc::as_ptr(message));
         if let Some(story) = found.map(|(_, story)| *story) {
-            let place = self.place(queues, story, refused_by, None);
+            let place = self.describe_queue(queues, story, refused_by, None);
             self.record.add_step(
                 story,
                 StepKind::DeadLettered,
@@ -231,19 +241,19 @@ impl Recorder {
                 place,
                 None,
             );
-            self.current = Some(Publishing::of(story));
+            self.current = Some(TracedPublish::new(story));
         }
     }
 
     /// Copies the MQTT topic name from a message's notes, and counts it in the size of the story.
     pub(super) fn copy_topic(&mut self, story: u64, notes: &[u8]) -> Option<Bytes> {
         let topic = TopicNotes::read(notes)?.topic;
-        self.record.charge(story, topic.len());
+        self.record.add_bytes(story, topic.len());
         Some(Bytes::copy_from_slice(topic))
     }
 
     /// Describes a queue for a story.
-    pub(super) fn place(
+    pub(super) fn describe_queue(
         &mut self,
         queues: &Queues,
         story: u64,
@@ -255,14 +265,16 @@ impl Recorder {
         let (kind, name) = match &queue.role {
             QueueRole::Classic => (PlaceKind::Queue, queue_name()),
             QueueRole::Stream(_) => (PlaceKind::Stream, queue_name()),
-            QueueRole::Session(session) => (PlaceKind::Session, Name::cut(&session.client_id)),
+            QueueRole::Session(session) => {
+                (PlaceKind::Session, Name::truncated_from(&session.client_id))
+            }
             QueueRole::SharedSubscription(_) => (PlaceKind::SharedSubscription, queue_name()),
             QueueRole::DelayStore => (PlaceKind::Delay, queue_name()),
             QueueRole::RetentionStore(_) => (PlaceKind::Retention, queue_name()),
             QueueRole::CollectionBacklog => (PlaceKind::Collection, queue_name()),
         };
         self.record
-            .charge(story, PLACE_BYTES + name.as_bytes().len());
+            .add_bytes(story, PLACE_BYTES + name.as_bytes().len());
         Some(Arc::new(Place {
             id,
             kind,

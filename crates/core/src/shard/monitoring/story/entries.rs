@@ -7,11 +7,11 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use menzil_model::fact::{Range, Why};
+use menzil_model::fact::{Range, RemovalReason};
 use menzil_model::{ConnectionId, DeliveryTag, Name, QueueId, Sequence};
 
-use super::Recorder;
-use super::record::{EntryKey, Followed, Holder};
+use super::TraceRecorder;
+use super::record::{EntryKey, EntryRecipient, TracedEntry};
 use crate::api::ChannelKey;
 use crate::api::story::{Detail, PlaceKind, StepKind};
 use crate::delivery::{Channel, Consumer, Delivery, Settlement};
@@ -20,7 +20,7 @@ use crate::shard::Clients;
 use crate::shard::queues::Queues;
 
 /// The recipient of a delivery.
-pub(crate) struct Recipient<'a> {
+pub(crate) struct DeliveryRecipient<'a> {
     pub(crate) connection: ConnectionId,
     pub(crate) user: &'a Name,
     pub(crate) channel: Option<ChannelKey>,
@@ -31,20 +31,20 @@ pub(crate) struct Recipient<'a> {
     pub(crate) is_link: bool,
 }
 
-impl<'a> Recipient<'a> {
-    pub(crate) fn consumer(consumer: &Consumer, user: &'a Name) -> Self {
+impl<'a> DeliveryRecipient<'a> {
+    pub(crate) fn for_consumer(consumer: &Consumer, user: &'a Name) -> Self {
         Self {
             connection: consumer.channel.connection,
             user,
             channel: Some(consumer.channel),
             detail: Detail::Consumer(consumer.tag.clone()),
             no_ack: consumer.no_ack,
-            is_link: consumer.ids.is_some(),
+            is_link: consumer.id_generator.is_some(),
         }
     }
 
     /// Describes the recipient of a `basic.get`.
-    pub(crate) fn of_get(channel: ChannelKey, user: &'a Name, no_ack: bool) -> Self {
+    pub(crate) fn for_basic_get(channel: ChannelKey, user: &'a Name, no_ack: bool) -> Self {
         Self {
             connection: channel.connection,
             user,
@@ -56,7 +56,7 @@ impl<'a> Recipient<'a> {
     }
 
     /// A subscription of the stream protocol, which has no acknowledgements.
-    pub(crate) fn subscription(connection: ConnectionId, user: &'a Name) -> Self {
+    pub(crate) fn for_subscription(connection: ConnectionId, user: &'a Name) -> Self {
         Self {
             connection,
             user,
@@ -68,15 +68,15 @@ impl<'a> Recipient<'a> {
     }
 }
 
-impl Recorder {
+impl TraceRecorder {
     /// Whether a story follows one of these entries of a queue.
     #[inline]
-    pub(crate) fn follows_any(&self, queue: QueueId, range: RangeInclusive<u64>) -> bool {
+    pub(crate) fn is_any_entry_traced(&self, queue: QueueId, range: RangeInclusive<u64>) -> bool {
         self.followed_in(queue, range).next().is_some()
     }
 
     #[inline]
-    pub(crate) fn follows(&self, key: EntryKey) -> bool {
+    pub(crate) fn is_entry_traced(&self, key: EntryKey) -> bool {
         self.record.entries.contains_key(&key)
     }
 
@@ -96,7 +96,7 @@ impl Recorder {
     pub(crate) fn record_delivery(
         &mut self,
         key: EntryKey,
-        recipient: &Recipient<'_>,
+        recipient: &DeliveryRecipient<'_>,
         is_redelivered: bool,
     ) {
         let Some(mut followed) = self.record.entries.get(&key).cloned() else {
@@ -105,7 +105,7 @@ impl Recorder {
         self.add_delivery(&mut followed, recipient, is_redelivered);
         // An automatic acknowledgement removes the entry, except from a stream.
         if recipient.no_ack && followed.place.kind != PlaceKind::Stream {
-            self.record.unfollow(key);
+            self.record.untrack_entry(key);
         } else if let Some(entry) = self.record.entries.get_mut(&key) {
             *entry = followed;
         }
@@ -117,7 +117,7 @@ impl Recorder {
         &mut self,
         stream: QueueId,
         offsets: std::ops::Range<u64>,
-        find_recipient: impl Fn() -> Option<Recipient<'a>>,
+        find_recipient: impl Fn() -> Option<DeliveryRecipient<'a>>,
     ) {
         // The sequence of a stream entry is the offset after its message. Stream deliveries are
         // never recorded as redeliveries.
@@ -137,17 +137,17 @@ impl Recorder {
         queues: &Queues,
         session: QueueId,
         notes: &[u8],
-        recipient: &Recipient<'_>,
+        recipient: &DeliveryRecipient<'_>,
     ) {
         let Some(story) = self.current.as_ref().map(|publish| publish.story) else {
             return;
         };
         let topic = self.copy_topic(story, notes);
-        if let Some(place) = self.place(queues, story, session, topic.as_ref()) {
-            let mut followed = Followed {
+        if let Some(place) = self.describe_queue(queues, story, session, topic.as_ref()) {
+            let mut followed = TracedEntry {
                 story,
                 place,
-                holder: None,
+                recipient: None,
             };
             self.add_delivery(&mut followed, recipient, false);
         }
@@ -155,11 +155,11 @@ impl Recorder {
 
     fn add_delivery(
         &mut self,
-        followed: &mut Followed,
-        recipient: &Recipient<'_>,
+        followed: &mut TracedEntry,
+        recipient: &DeliveryRecipient<'_>,
         is_redelivered: bool,
     ) {
-        followed.holder = Some(Holder {
+        followed.recipient = Some(EntryRecipient {
             client: self.client(followed.story, recipient.connection, recipient.user),
             channel: recipient.channel,
             is_link: recipient.is_link,
@@ -176,15 +176,15 @@ impl Recorder {
     }
 
     /// Follows an entry under another key from now on.
-    pub(crate) fn rename_entry(&mut self, from: EntryKey, to: EntryKey) {
-        if let Some(followed) = self.record.unfollow(from) {
-            self.record.follow(to, followed);
+    pub(crate) fn change_entry_key(&mut self, from: EntryKey, to: EntryKey) {
+        if let Some(followed) = self.record.untrack_entry(from) {
+            self.record.track_entry(to, followed);
         }
     }
 
     /// Records the acknowledgements of a channel's deliveries, before they are settled.
     #[inline(never)]
-    pub(crate) fn record_delivery_tags(&mut self, channel: &Channel, tags: &[DeliveryTag]) {
+    pub(crate) fn record_acknowledged_tags(&mut self, channel: &Channel, tags: &[DeliveryTag]) {
         for tag in tags {
             if self.record.entries.is_empty() {
                 return;
@@ -197,7 +197,7 @@ impl Recorder {
     }
 
     pub(crate) fn record_acknowledgement(&mut self, key: EntryKey) {
-        if let Some(followed) = self.record.unfollow(key) {
+        if let Some(followed) = self.record.untrack_entry(key) {
             self.add_acknowledgement(&followed, Detail::None);
         }
     }
@@ -236,7 +236,9 @@ impl Recorder {
                         .get_by_slot(recipient.slot, recipient.consumer)
                 })
                 .map(|consumer| consumer.channel);
-            followed.holder.take_if(|holder| holder.channel != channel);
+            followed
+                .recipient
+                .take_if(|holder| holder.channel != channel);
         }
 
         match verdict {
@@ -244,7 +246,7 @@ impl Recorder {
             Settlement::Reject => self.add_entry_step(&followed, StepKind::Rejected, Detail::None),
             Settlement::Requeue | Settlement::Fail if is_stream => return,
             Settlement::Requeue | Settlement::Fail => {
-                let channel = followed.holder.and_then(|holder| holder.channel);
+                let channel = followed.recipient.and_then(|holder| holder.channel);
                 let is_closed = channel.is_some_and(|key| clients.channels.get(&key).is_none());
                 return self.record_requeue(key, is_closed.then_some("the channel was closed"));
             }
@@ -254,14 +256,14 @@ impl Recorder {
             verdict == Settlement::Reject && queues.has_dead_letter_exchange(delivery.queue_ref());
         // A stream keeps its entry, and a dead letter continues the story, so both stay followed.
         if !is_stream && !is_dead_letter {
-            self.record.unfollow(key);
+            self.record.untrack_entry(key);
         }
     }
 
     pub(crate) fn record_requeue(&mut self, key: EntryKey, reason: Option<&'static str>) {
         if let Some(entry) = self.record.entries.get_mut(&key) {
             let followed = entry.clone();
-            entry.holder = None;
+            entry.recipient = None;
             let detail = reason.map_or(Detail::None, Detail::Reason);
             self.add_entry_step(&followed, StepKind::Requeued, detail);
         }
@@ -276,7 +278,7 @@ impl Recorder {
         reason: &'static str,
     ) {
         for key in self.followed_in(queue, sequences).collect::<Vec<_>>() {
-            if let Some(followed) = self.record.unfollow(key) {
+            if let Some(followed) = self.record.untrack_entry(key) {
                 self.record.add_step(
                     followed.story,
                     StepKind::Dropped,
@@ -296,14 +298,14 @@ impl Recorder {
         queues: &Queues,
         queue: QueueId,
         ranges: &[Range],
-        why: Why,
+        why: RemovalReason,
     ) {
         let keys: Vec<_> = ranges
             .iter()
             .flat_map(|range| self.followed_in(queue, range.first.0..=range.last.0))
             .collect();
         for key in keys {
-            let Some(mut followed) = self.record.unfollow(key) else {
+            let Some(mut followed) = self.record.untrack_entry(key) else {
                 continue;
             };
             let dead_letters = queues
@@ -312,45 +314,49 @@ impl Recorder {
                 .is_some_and(Queue::has_dead_letter_exchange);
             let dropped = |reason| (StepKind::Dropped, Detail::Reason(reason));
             let (kind, detail) = match (followed.place.kind, why) {
-                (_, Why::Damaged) => dropped("its record is unreadable"),
+                (_, RemovalReason::Damaged) => dropped("its record is unreadable"),
                 (PlaceKind::Stream | PlaceKind::Retention, _) => dropped("its retention ended"),
-                (PlaceKind::Delay, Why::Purged) => dropped("it was cancelled"),
+                (PlaceKind::Delay, RemovalReason::Purged) => dropped("it was cancelled"),
                 (PlaceKind::Delay, _) => dropped("no binding matched when it was due"),
-                (PlaceKind::Collection, Why::Acknowledged) => (StepKind::Stored, Detail::None),
-                (_, Why::Acknowledged) if followed.holder.is_some() => {
+                (PlaceKind::Collection, RemovalReason::Acknowledged) => {
+                    (StepKind::Stored, Detail::None)
+                }
+                (_, RemovalReason::Acknowledged) if followed.recipient.is_some() => {
                     self.add_acknowledgement(&followed, Detail::None);
                     continue;
                 }
-                (_, Why::Acknowledged) => (StepKind::Moved, Detail::None),
-                (_, Why::Purged) => (StepKind::Purged, Detail::None),
+                (_, RemovalReason::Acknowledged) => (StepKind::Moved, Detail::None),
+                (_, RemovalReason::Purged) => (StepKind::Purged, Detail::None),
                 // If the dead letter had reached a queue, the entry would no longer be followed.
-                (_, Why::Expired) if dead_letters => (StepKind::Expired, Detail::Reason(NO_ROUTE)),
+                (_, RemovalReason::Expired) if dead_letters => {
+                    (StepKind::Expired, Detail::Reason(NO_ROUTE))
+                }
                 _ if dead_letters => dropped(NO_ROUTE),
-                (_, Why::Expired) => (StepKind::Expired, Detail::None),
-                (_, Why::Rejected) => (StepKind::Rejected, Detail::None),
-                (_, Why::Overflow) => dropped("a length limit"),
-                (_, Why::DeliveryLimit) => dropped("the delivery limit"),
+                (_, RemovalReason::Expired) => (StepKind::Expired, Detail::None),
+                (_, RemovalReason::Rejected) => (StepKind::Rejected, Detail::None),
+                (_, RemovalReason::Overflow) => dropped("a length limit"),
+                (_, RemovalReason::DeliveryLimit) => dropped("the delivery limit"),
             };
             // Of these steps, only a rejection is the act of a client.
             if kind != StepKind::Rejected {
-                followed.holder = None;
+                followed.recipient = None;
             }
             self.add_entry_step(&followed, kind, detail);
         }
     }
 
-    fn add_acknowledgement(&mut self, followed: &Followed, detail: Detail) {
-        let kind = match &followed.holder {
+    fn add_acknowledgement(&mut self, followed: &TracedEntry, detail: Detail) {
+        let kind = match &followed.recipient {
             Some(holder) if holder.is_link => StepKind::Forwarded,
             Some(_) | None => StepKind::Acknowledged,
         };
         self.add_entry_step(followed, kind, detail);
     }
 
-    fn add_entry_step(&mut self, followed: &Followed, kind: StepKind, detail: Detail) {
+    fn add_entry_step(&mut self, followed: &TracedEntry, kind: StepKind, detail: Detail) {
         let place = Some(Arc::clone(&followed.place));
         let client = followed
-            .holder
+            .recipient
             .as_ref()
             .map(|holder| Arc::clone(&holder.client));
         self.record

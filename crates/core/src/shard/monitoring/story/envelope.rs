@@ -16,7 +16,7 @@ const TRACEPARENT: &[u8] = b"traceparent";
 
 /// A borrowed description of a message that is about to be traced.
 #[derive(Clone, Copy)]
-pub(crate) struct Candidate<'a> {
+pub(crate) struct TraceCandidate<'a> {
     pub(crate) exchange: &'a [u8],
     pub(crate) routing_key: &'a [u8],
     pub(crate) topic: Option<&'a [u8]>,
@@ -25,8 +25,8 @@ pub(crate) struct Candidate<'a> {
     pub(crate) body_bytes: u64,
 }
 
-impl<'a> Candidate<'a> {
-    pub(crate) fn of_message(message: &'a Message) -> Self {
+impl<'a> TraceCandidate<'a> {
+    pub(crate) fn from_message(message: &'a Message) -> Self {
         Self {
             exchange: message.exchange(),
             routing_key: message.routing_key(),
@@ -71,13 +71,13 @@ impl<'a> Candidate<'a> {
         kept.write(&mut properties);
         Envelope {
             id,
-            exchange: Name::cut(self.exchange),
-            routing_key: Name::cut(self.routing_key),
+            exchange: Name::truncated_from(self.exchange),
+            routing_key: Name::truncated_from(self.routing_key),
             topic: self.topic.map(Bytes::copy_from_slice),
             properties: properties.into(),
             omitted_headers,
             body_bytes: self.body_bytes,
-            parent,
+            trace_parent: parent,
         }
     }
 }

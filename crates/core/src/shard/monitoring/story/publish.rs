@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Name, Properties, QueueId};
 
-use super::{CachedBindings, Candidate, Recorder};
+use super::{CachedBindings, TraceCandidate, TraceRecorder};
 use crate::api::mqtt::TopicNotes;
 use crate::api::story::{Binding, Detail, StepKind};
 use crate::api::{ChannelKey, PublishRef};
@@ -20,11 +20,11 @@ use crate::statistics::Counters;
 use crate::topology::{RoutingKeys, Topology};
 
 /// The CPU time of starting a story, in steps of [`crate::budget`].
-pub(crate) const RECORDING_STEPS: u64 = 4000;
+pub(crate) const RECORDING_COST_STEPS: u64 = 4000;
 
 /// The state of a traced publish that is in progress.
 #[derive(Debug)]
-pub(super) struct Publishing {
+pub(super) struct TracedPublish {
     pub(super) story: u64,
     /// Whether the confirm waits for a commit.
     pub(super) awaits_commit: bool,
@@ -44,8 +44,8 @@ struct BeforePublish {
     allows_fast_path: bool,
 }
 
-impl Publishing {
-    pub(super) fn of(story: u64) -> Self {
+impl TracedPublish {
+    pub(super) fn new(story: u64) -> Self {
         Self {
             story,
             awaits_commit: false,
@@ -71,15 +71,15 @@ impl Shard {
             route
                 .targets
                 .iter()
-                .chain(&route.groups)
+                .chain(&route.shared_queues)
                 .any(|(queue, _)| *queue == id)
         };
-        if !recorder.select(&self.topology, Some(publish.exchange), topic, reaches) {
+        if !recorder.select_for_tracing(&self.topology, Some(publish.exchange), topic, reaches) {
             return;
         }
 
-        self.budget.spend(RECORDING_STEPS);
-        let message = Candidate {
+        self.budget.spend(RECORDING_COST_STEPS);
+        let message = TraceCandidate {
             exchange: publish.exchange,
             routing_key: publish.routing_key,
             topic,
@@ -89,7 +89,8 @@ impl Shard {
         let connection = self.clients.connections.get(&key.connection);
         let publisher = connection.map(|open| (key.connection, &open.user));
         let story = recorder.begin_publish(message, publisher, Detail::None);
-        let is_routed = !route.is_unroutable() || !route.replies.is_empty() || route.retains;
+        let is_routed =
+            !route.is_unroutable() || !route.reply_addresses.is_empty() || route.retains;
         recorder.record_route(&self.topology, message, route.number, is_routed, reaches);
         let before = BeforePublish {
             counters: self.queues.counters,
@@ -97,9 +98,9 @@ impl Shard {
             is_fast_path: std::mem::take(&mut route.is_fast_path),
             allows_fast_path: std::mem::take(&mut route.summary.allows_fast_path),
         };
-        recorder.current = Some(Publishing {
+        recorder.current = Some(TracedPublish {
             before: Some(before),
-            ..Publishing::of(story)
+            ..TracedPublish::new(story)
         });
     }
 
@@ -135,7 +136,7 @@ impl Shard {
         // The counters that have changed show what happened to the message.
         let before = &before.counters;
         let after = &self.queues.counters;
-        if after.delivered > before.delivered && !route.replies.is_empty() {
+        if after.delivered > before.delivered && !route.reply_addresses.is_empty() {
             recorder.add_plain_step(story, StepKind::Delivered, Detail::Reason("direct reply"));
         }
 
@@ -146,7 +147,7 @@ impl Shard {
             recorder.add_plain_step(story, StepKind::Deduplicated, Detail::None);
         } else {
             let sessions = route.sessions.iter().map(|target| target.session);
-            let recipients = sessions.chain(route.groups.iter().map(|(queue, _)| *queue));
+            let recipients = sessions.chain(route.shared_queues.iter().map(|(queue, _)| *queue));
             recorder.record_missed_subscribers(&self.queues, &route.notes, recipients);
         }
         let channel = self.clients.channels.get(&key);
@@ -194,38 +195,39 @@ impl AdmissionResult {
     /// Whether the confirm waits for a commit, either of this message or of the original that it
     /// duplicates.
     pub(super) fn awaits_commit(&self) -> bool {
-        self.needs_journal_record() || self.duplicates.after > 0
+        self.needs_journal_record() || self.duplicates.commit_index > 0
     }
 }
 
-impl Recorder {
+impl TraceRecorder {
     /// Whether a trace is selecting new messages.
-    pub(crate) fn is_selecting(&self) -> bool {
-        self.selection.is_running()
+    pub(crate) fn has_active_trace(&self) -> bool {
+        self.selection.has_active_trace()
     }
 
     /// Whether the message that is being published is traced.
-    pub(crate) fn is_publishing(&self) -> bool {
+    pub(crate) fn is_tracing_publish(&self) -> bool {
         self.current.is_some()
     }
 
     /// Whether to trace a message with this exchange and topic. `reaches` tells whether the message
     /// is routed to a given queue.
     #[inline]
-    pub(crate) fn select(
+    pub(crate) fn select_for_tracing(
         &mut self,
         topology: &Topology,
         exchange: Option<&[u8]>,
         topic: Option<&[u8]>,
         reaches: impl Fn(QueueId) -> bool,
     ) -> bool {
-        self.selection.select(topology, exchange, topic, reaches)
+        self.selection
+            .select_for_tracing(topology, exchange, topic, reaches)
     }
 
     /// Starts the story to which the next enqueue belongs, and returns its number.
     pub(crate) fn begin_publish(
         &mut self,
-        message: Candidate<'_>,
+        message: TraceCandidate<'_>,
         publisher: Option<(ConnectionId, &Name)>,
         detail: Detail,
     ) -> u64 {
@@ -233,7 +235,7 @@ impl Recorder {
         let client = publisher.map(|(connection, user)| self.client(story, connection, user));
         self.record
             .add_step(story, StepKind::Published, detail, None, client);
-        self.current = Some(Publishing::of(story));
+        self.current = Some(TracedPublish::new(story));
         story
     }
 
@@ -242,7 +244,7 @@ impl Recorder {
     pub(crate) fn record_route(
         &mut self,
         topology: &Topology,
-        message: Candidate<'_>,
+        message: TraceCandidate<'_>,
         route_number: u64,
         is_routed: bool,
         reaches: impl Fn(QueueId) -> bool,
@@ -259,13 +261,18 @@ impl Recorder {
                 let properties = Properties::of_stored(message.properties);
                 let keys = RoutingKeys::new(message.routing_key, &properties)
                     .unwrap_or_else(|_| RoutingKeys::one(message.routing_key));
-                let exchange = Name::cut(message.exchange);
-                Arc::new(topology.bindings_of_story(&exchange, &keys, &properties, reaches))
+                let exchange = Name::truncated_from(message.exchange);
+                Arc::new(topology.bindings_for_traced_message(
+                    &exchange,
+                    &keys,
+                    &properties,
+                    reaches,
+                ))
             }
         };
         if !bindings.listed.is_empty() {
             self.record
-                .charge(story, bindings.listed.capacity() * size_of::<Binding>());
+                .add_bytes(story, bindings.listed.capacity() * size_of::<Binding>());
             let detail = Detail::Bindings(Arc::clone(&bindings));
             self.add_plain_step(story, StepKind::Routed, detail);
         }

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use menzil_model::{QueueId, Sequence};
 use smallvec::SmallVec;
 
-use super::Candidate;
+use super::TraceCandidate;
 use crate::api::ChannelKey;
 use crate::api::story::{
-    Client, Detail, Envelope, Exported, Place, PlaceKind, RECORD_BYTES_MAX, RecordSummary, Step,
-    StepKind, Story, Trace,
+    Client, Detail, Envelope, ExportedSteps, Place, PlaceKind, STORIES_BYTES_MAX, Step, StepKind,
+    Story, Trace, TracingSummary,
 };
 
 /// A longer story keeps its first and its last steps, half of this number each.
@@ -32,14 +32,14 @@ pub(super) type EntryKey = (QueueId, Sequence);
 
 /// The stories that a shard keeps, within a size limit.
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct TraceStore {
     /// The time of the current batch of commands.
     pub(super) now: u64,
     pub(super) bytes_max: usize,
-    pub(super) entries: BTreeMap<EntryKey, Followed>,
-    /// Whether steps of messages with a `traceparent` header are also collected in `exported`.
+    pub(super) entries: BTreeMap<EntryKey, TracedEntry>,
+    /// Whether steps of messages with a `traceparent` header are also collected in `exported_steps`.
     pub(super) exports_steps: bool,
-    pub(super) exported: Exported,
+    pub(super) exported_steps: ExportedSteps,
     stories: VecDeque<KeptStory>,
     /// The number of the oldest story in `stories`.
     first_id: u64,
@@ -58,30 +58,30 @@ struct KeptStory {
 
 /// A queue entry of a traced message.
 #[derive(Clone, Debug)]
-pub(super) struct Followed {
+pub(super) struct TracedEntry {
     pub(super) story: u64,
     pub(super) place: Arc<Place>,
     /// The client that has received the entry and not yet settled it.
-    pub(super) holder: Option<Holder>,
+    pub(super) recipient: Option<EntryRecipient>,
 }
 
 /// The recipient of a delivery.
 #[derive(Clone, Debug)]
-pub(super) struct Holder {
+pub(super) struct EntryRecipient {
     pub(super) client: Arc<Client>,
     pub(super) channel: Option<ChannelKey>,
     /// Whether the recipient is a shovel, a federation link or an MQTT bridge.
     pub(super) is_link: bool,
 }
 
-impl Default for Record {
+impl Default for TraceStore {
     fn default() -> Self {
         Self {
             now: 0,
-            bytes_max: RECORD_BYTES_MAX,
+            bytes_max: STORIES_BYTES_MAX,
             entries: BTreeMap::new(),
             exports_steps: false,
-            exported: Exported::default(),
+            exported_steps: ExportedSteps::default(),
             stories: VecDeque::new(),
             first_id: 0,
             bytes: 0,
@@ -90,9 +90,9 @@ impl Default for Record {
     }
 }
 
-impl Record {
+impl TraceStore {
     /// Adds an empty story, and returns its number.
-    pub(super) fn begin(&mut self, message: Candidate<'_>) -> u64 {
+    pub(super) fn begin(&mut self, message: TraceCandidate<'_>) -> u64 {
         if self.stories.is_empty() {
             // A number from before a restart or a change of leader must not name another message.
             // Numbering therefore starts from the current time in microseconds.
@@ -114,7 +114,7 @@ impl Record {
             entries: SmallVec::new(),
             bytes: 0,
         });
-        self.charge(id, bytes);
+        self.add_bytes(id, bytes);
         id
     }
 
@@ -137,13 +137,13 @@ impl Record {
             client,
             detail,
         };
-        if self.exports_steps && story.envelope.parent.is_some() {
-            if self.exported.steps.len() < EXPORTED_MAX {
-                self.exported
+        if self.exports_steps && story.envelope.trace_parent.is_some() {
+            if self.exported_steps.steps.len() < EXPORTED_MAX {
+                self.exported_steps
                     .steps
                     .push((Arc::clone(&story.envelope), step.clone()));
             } else {
-                self.exported.dropped += 1;
+                self.exported_steps.dropped += 1;
             }
         }
 
@@ -154,18 +154,18 @@ impl Record {
         let capacity = story.steps.capacity();
         story.steps.push(step);
         let added = (story.steps.capacity() - capacity) * size_of::<Step>();
-        self.charge(id, added);
+        self.add_bytes(id, added);
     }
 
     /// Records that `count` steps were left out of a story.
-    pub(super) fn omit(&mut self, id: u64, count: usize) {
+    pub(super) fn count_omitted_steps(&mut self, id: u64, count: usize) {
         if let Some(story) = self.kept_mut(id) {
             story.omitted_steps += count as u64;
         }
     }
 
     /// Adds to the size of a story, and evicts the oldest ones if the record is then too large.
-    pub(super) fn charge(&mut self, id: u64, bytes: usize) {
+    pub(super) fn add_bytes(&mut self, id: u64, bytes: usize) {
         if let Some(story) = self.kept_mut(id) {
             story.bytes += bytes;
             self.bytes += bytes;
@@ -193,18 +193,18 @@ impl Record {
     }
 
     /// Links a queue entry to its story, so that the entry's later steps are added there.
-    pub(super) fn follow(&mut self, key: EntryKey, followed: Followed) {
-        self.unfollow(key);
+    pub(super) fn track_entry(&mut self, key: EntryKey, followed: TracedEntry) {
+        self.untrack_entry(key);
         let id = followed.story;
         if let Some(story) = self.kept_mut(id) {
             story.entries.push(key);
             self.entries.insert(key, followed);
-            self.charge(id, ENTRY_BYTES);
+            self.add_bytes(id, ENTRY_BYTES);
         }
     }
 
     /// Removes and returns the link from a queue entry to its story.
-    pub(super) fn unfollow(&mut self, key: EntryKey) -> Option<Followed> {
+    pub(super) fn untrack_entry(&mut self, key: EntryKey) -> Option<TracedEntry> {
         let followed = self.entries.remove(&key)?;
         if let Some(story) = self.kept_mut(followed.story) {
             story.entries.retain(|other| *other != key);
@@ -215,15 +215,15 @@ impl Record {
     }
 
     /// Whether a story is complete so far and has no step in this queue.
-    pub(super) fn lacks_step_in(&self, id: u64, queue: QueueId) -> bool {
+    pub(super) fn has_no_step_in_queue(&self, id: u64, queue: QueueId) -> bool {
         self.kept(id).is_some_and(|story| {
             let mut places = story.steps.iter().filter_map(|step| step.place.as_deref());
             story.omitted_steps == 0 && !places.any(|place| place.id == queue)
         })
     }
 
-    pub(super) fn summary(&self, traces: Vec<Trace>) -> RecordSummary {
-        RecordSummary {
+    pub(super) fn summary(&self, traces: Vec<Trace>) -> TracingSummary {
+        TracingSummary {
             traces,
             stories: self.stories.len(),
             bytes: self.bytes,

@@ -9,7 +9,7 @@ use crate::topology::Topology;
 
 /// The traces of a shard.
 #[derive(Debug, Default)]
-pub(super) struct Selection {
+pub(super) struct TraceSelector {
     selectors: Vec<Selector>,
     /// The topology's generation when the queues' names were looked up.
     generation: Option<u64>,
@@ -26,9 +26,9 @@ struct Selector {
     tokens: u64,
 }
 
-impl Selection {
+impl TraceSelector {
     /// Replaces the traces. A trace that continues keeps its counters.
-    pub(super) fn replace(&mut self, traces: Vec<Trace>) {
+    pub(super) fn set_traces(&mut self, traces: Vec<Trace>) {
         let previous = std::mem::take(&mut self.selectors);
         for mut trace in traces {
             let known = previous.iter().map(|selector| &selector.trace).find(|old| {
@@ -48,7 +48,7 @@ impl Selection {
     }
 
     /// Sets the time, and refills the token buckets.
-    pub(super) fn advance(&mut self, now: u64) {
+    pub(super) fn advance_time(&mut self, now: u64) {
         let elapsed_ms = now.saturating_sub(self.now).min(1000);
         let earned = elapsed_ms * MESSAGES_PER_SECOND_MAX / 1000;
         for selector in &mut self.selectors {
@@ -58,13 +58,13 @@ impl Selection {
     }
 
     /// Returns when the last trace ends, or 0 if there is none.
-    pub(super) fn last_end(&self) -> u64 {
+    pub(super) fn latest_end_time(&self) -> u64 {
         let ends = self.selectors.iter().map(|selector| selector.trace.ends_at);
         ends.max().unwrap_or_default()
     }
 
-    pub(super) fn is_running(&self) -> bool {
-        self.last_end() > self.now
+    pub(super) fn has_active_trace(&self) -> bool {
+        self.latest_end_time() > self.now
     }
 
     pub(super) fn traces(&self) -> Vec<Trace> {
@@ -75,7 +75,7 @@ impl Selection {
     }
 
     /// Whether a trace names this queue.
-    pub(super) fn names_queue(&self, id: QueueId) -> bool {
+    pub(super) fn has_trace_for_queue(&self, id: QueueId) -> bool {
         self.selectors
             .iter()
             .any(|selector| selector.queue == Some(id))
@@ -83,7 +83,7 @@ impl Selection {
 
     /// Whether to trace a message. `reaches` tells whether the message is routed to a given queue.
     /// Each matching trace counts the message as traced or, above its rate limit, as skipped.
-    pub(super) fn select(
+    pub(super) fn select_for_tracing(
         &mut self,
         topology: &Topology,
         exchange: Option<&[u8]>,

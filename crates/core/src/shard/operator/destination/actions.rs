@@ -18,7 +18,7 @@ const TARGETS_MAX: usize = 8192;
 #[derive(Clone, Copy, Debug)]
 pub struct ActionStep {
     /// Identifies the action across its requests.
-    pub action: u64,
+    pub action_id: u64,
     /// An upper bound for the bytes that the action stored before a restart, a reconnection or a
     /// change of leader.
     pub earlier_bytes: u64,
@@ -26,7 +26,7 @@ pub struct ActionStep {
 
 /// The bytes that recent actions have stored in streams.
 #[derive(Debug, Default)]
-pub(crate) struct Actions {
+pub(crate) struct ActionStreamBytes {
     /// The counts, by action and stream.
     targets: BTreeMap<(u64, QueueId), Progress>,
     /// A logical clock that advances with each change.
@@ -41,11 +41,11 @@ struct Progress {
     changed_at: u64,
 }
 
-impl Actions {
+impl ActionStreamBytes {
     /// Returns the bytes that the action has stored in a stream. If the shard has no count, it uses
     /// the caller's upper bound, limited to the size of the stream.
     pub(super) fn stream_bytes(&self, step: ActionStep, stream: &Queue) -> u64 {
-        let progress = self.targets.get(&(step.action, stream.definition.id));
+        let progress = self.targets.get(&(step.action_id, stream.definition.id));
         match progress {
             Some(progress) => progress.stream_bytes,
             None => step.earlier_bytes.min(stream.index.ready_total_bytes()),
@@ -60,7 +60,7 @@ impl Actions {
     /// Returns the count for an action and a stream, creating it if necessary, and marks it as
     /// changed.
     fn progress(&mut self, step: ActionStep, target: QueueId) -> &mut Progress {
-        let key = (step.action, target);
+        let key = (step.action_id, target);
         if self.targets.len() >= TARGETS_MAX
             && !self.targets.contains_key(&key)
             && let Some((&oldest, _)) = self

@@ -4,15 +4,15 @@
 //! module predicts what each target would do with the message, and this module combines those
 //! predictions with the operator's options.
 //!
-//! Invariant: only this module creates a [`Checked`], and storing a message requires one, so no
+//! Invariant: only this module creates a [`CheckedMessage`], and storing a message requires one, so no
 //! caller can skip the checks.
 
 use std::collections::BTreeSet;
 
 use menzil_model::QueueId;
 
-use super::verdict::{Prediction, Verdict};
-use super::{ActionStep, DryRunTotals, Source, ttl_of};
+use super::verdict::{Prediction, TargetOutcome};
+use super::{ActionStep, DryRunTotals, MessageSource, ttl_of};
 use crate::api::{Context, TransferError};
 use crate::delivery::RoutedPublish;
 use crate::queue::{Overflow, Queue};
@@ -20,17 +20,17 @@ use crate::shard::{ReplayOptions, Shard};
 
 /// The conditions that the targets of a message must meet.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Requirements {
+pub(crate) struct TargetRequirements {
     /// Whether the original is on disk.
     pub(crate) is_durable: bool,
     /// The checks that the operator has relaxed.
     pub(crate) options: ReplayOptions,
     /// What the earlier messages of a dry run would have added to the target.
-    pub(crate) pending: DryRunTotals,
+    pub(crate) dry_run_totals: DryRunTotals,
     /// The operator's action that the message belongs to, if any.
     pub(crate) step: Option<ActionStep>,
     /// Whether the action has already waited for busy consumers without success.
-    pub(crate) has_waited: bool,
+    pub(crate) has_waited_for_consumers: bool,
     /// Whether the message is replayed because it had no route.
     pub(crate) is_captured: bool,
     /// The queue that is being replayed. The message must not be routed to it, but may return to it
@@ -38,24 +38,24 @@ pub(crate) struct Requirements {
     pub(crate) replayed_queue: Option<QueueId>,
 }
 
-impl Requirements {
+impl TargetRequirements {
     /// Whether at least one target must keep the message on disk.
-    pub(crate) fn needs_disk(&self) -> bool {
+    pub(crate) fn requires_durable_target(&self) -> bool {
         self.is_durable && !self.options.allows_transient
     }
 }
 
 /// A message in the form in which it will be stored, with the targets that were accepted.
-pub(crate) struct Checked {
+pub(crate) struct CheckedMessage {
     publish: RoutedPublish,
-    pub(super) requirements: Requirements,
+    pub(super) requirements: TargetRequirements,
     /// The targets, and the queues to which they dead-letter the message at once.
-    pub(super) reached: BTreeSet<QueueId>,
+    pub(super) reached_queues: BTreeSet<QueueId>,
     /// The targets that were left out, or that may drop this message or another one to make room.
-    pub(crate) missed: BTreeSet<QueueId>,
+    pub(crate) lossy_targets: BTreeSet<QueueId>,
 }
 
-impl Checked {
+impl CheckedMessage {
     pub(crate) fn publish(&self) -> &RoutedPublish {
         &self.publish
     }
@@ -91,13 +91,13 @@ impl Shard {
     pub(crate) fn check_targets(
         &mut self,
         cx: &Context<'_>,
-        source: Source<'_>,
+        source: MessageSource<'_>,
         mut publish: RoutedPublish,
-        requirements: Requirements,
-    ) -> Result<Checked, TargetError> {
+        requirements: TargetRequirements,
+    ) -> Result<CheckedMessage, TargetError> {
         publish.message = self.transferred_message(source, publish.message);
         publish.ttl = ttl_of(&publish.message);
-        let predictions = self.predict(cx, source, &publish, requirements);
+        let predictions = self.predict_outcomes(cx, source, &publish, requirements);
         let options = requirements.options;
         // With `allows_full`, the full targets are left out.
         let skipped: BTreeSet<QueueId> = predictions
@@ -133,7 +133,9 @@ impl Shard {
                     refusals.push(TargetError::new(target, error));
                 }
                 // This target does not refuse the message, but cannot be relied on to keep it.
-                Ok(Verdict::Takes(error) | Verdict::MayDrop(error)) if !options.allows_discard => {
+                Ok(
+                    TargetOutcome::AcceptedAsExtraCopy(error) | TargetOutcome::MayBeDropped(error),
+                ) if !options.allows_discard => {
                     // Prefer to report `WouldBeTransient`, because the option that overrides it is
                     // the least harmful.
                     if error_if_not_kept.error != TransferError::WouldBeTransient {
@@ -144,7 +146,7 @@ impl Shard {
                 // not.
                 Ok(_) | Err(_) => is_kept = true,
             }
-            if matches!(outcome, Ok(Verdict::MayDrop(_)) | Err(_)) {
+            if matches!(outcome, Ok(TargetOutcome::MayBeDropped(_)) | Err(_)) {
                 missed.insert(final_target);
             }
         }
@@ -162,12 +164,14 @@ impl Shard {
         publish
             .sessions
             .retain(|target| !skipped.contains(&target.session));
-        publish.groups.retain(|(id, _)| !skipped.contains(id));
-        Ok(Checked {
+        publish
+            .shared_queues
+            .retain(|(id, _)| !skipped.contains(id));
+        Ok(CheckedMessage {
             publish,
             requirements,
-            reached,
-            missed,
+            reached_queues: reached,
+            lossy_targets: missed,
         })
     }
 
@@ -175,13 +179,18 @@ impl Shard {
     ///
     /// `allows_discard` overrides every error except a deleted target, an oversized message, busy
     /// consumers that have not been waited for, and a full queue that rejects publishes.
-    fn is_overridden(&self, id: QueueId, error: TransferError, requirements: Requirements) -> bool {
+    fn is_overridden(
+        &self,
+        id: QueueId,
+        error: TransferError,
+        requirements: TargetRequirements,
+    ) -> bool {
         requirements.options.allows_discard
             && !matches!(
                 error,
                 TransferError::TargetDeleted | TransferError::TooLarge
             )
-            && (requirements.has_waited || !error.is_busy())
+            && (requirements.has_waited_for_consumers || !error.is_busy())
             && !self.rejects_publish(id, error)
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use menzil_model::QueueId;
 
 use super::TargetError;
-use super::verdict::recipients;
+use super::verdict::targets_with_qos;
 use crate::api::{ReplayRefusal, TransferError};
 use crate::delivery::RoutedPublish;
 
@@ -23,25 +23,25 @@ pub struct FullTargets {
     /// The queues, streams and sessions, each with its first error.
     pub queues: BTreeMap<QueueId, TransferError>,
     /// Whether a message was refused because the disk was full.
-    pub has_disk: bool,
+    pub is_disk_full: bool,
 }
 
 impl FullTargets {
     /// The errors that mean that a target is full or busy. A position encodes an error as its index
     /// in this list, so the order must not change.
-    pub const ERRORS: [TransferError; 5] = [
+    pub const CAPACITY_ERRORS: [TransferError; 5] = [
         TransferError::TargetFull,
         TransferError::TargetBusy,
         TransferError::StreamFull,
         TransferError::ConsumersBusy,
-        TransferError::OnwardFull,
+        TransferError::DeadLetterQueueFull,
     ];
 
     /// Remembers a refusal if its cause is a lack of room.
-    pub fn record(&mut self, refusal: &ReplayRefusal) {
-        self.has_disk |= refusal.error == TransferError::DiskFull;
+    pub fn record_refusal(&mut self, refusal: &ReplayRefusal) {
+        self.is_disk_full |= refusal.error == TransferError::DiskFull;
         if let Some(id) = refusal.queue
-            && Self::ERRORS.contains(&refusal.error)
+            && Self::CAPACITY_ERRORS.contains(&refusal.error)
             && self.queues.len() < TARGETS_MAX
         {
             self.queues.entry(id).or_insert(refusal.error);
@@ -51,10 +51,10 @@ impl FullTargets {
     /// Refuses a message that would enter one of the full targets. After the disk was full, every
     /// message is refused.
     pub(crate) fn check(&self, publish: &RoutedPublish) -> Result<(), TargetError> {
-        if self.has_disk {
+        if self.is_disk_full {
             return Err(TransferError::DiskFull.into());
         }
-        match recipients(publish).find_map(|(id, _)| self.queues.get_key_value(&id)) {
+        match targets_with_qos(publish).find_map(|(id, _)| self.queues.get_key_value(&id)) {
             Some((&id, &error)) => Err(TargetError {
                 error,
                 target: Some(id),

@@ -36,7 +36,7 @@ impl EarlierMessages {
 
     /// Counts the messages that a queue has yet to dead-letter. `growth_bytes` is the size of the
     /// headers that dead-lettering adds to each.
-    pub(super) fn waiting_in(queue: &Queue, growth_bytes: u64, now: u64) -> Self {
+    pub(super) fn from_pending_dead_letters(queue: &Queue, growth_bytes: u64, now: u64) -> Self {
         let index = &queue.index;
         let mut waiting = Self::default();
         // If any message is due to expire, assume the worst case, in which all of them are.
@@ -69,7 +69,7 @@ impl EarlierMessages {
 ///
 /// The error is `TooLarge` if the message alone exceeds the limit, `TargetBusy` if consumers may
 /// soon free enough space, and otherwise `TargetFull`.
-pub(super) fn check_room(
+pub(super) fn check_capacity(
     queue: &Queue,
     message: &Message,
     earlier: EarlierMessages,

@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 
 use menzil_model::{Message, QueueId};
 
-use super::room::{EarlierMessages, check_room, fits_in_document};
-use super::{Requirements, Source, ttl_of};
+use super::room::{EarlierMessages, check_capacity, fits_in_document};
+use super::{MessageSource, TargetRequirements, ttl_of};
 use crate::api::{Context, TransferError};
 use crate::delivery::RoutedPublish;
 use crate::headers::LastDeath;
@@ -28,17 +28,17 @@ const METADATA_BYTES_MAX: usize = 3584;
 
 /// What a target does with a message that displaces no other message.
 #[derive(Clone, Copy)]
-pub(crate) enum Verdict {
+pub(crate) enum TargetOutcome {
     /// The target stores the message or delivers it at once.
-    Keeps,
+    Kept,
     /// The target accepts the message, but must not have the only copy. The error says why.
-    Takes(TransferError),
+    AcceptedAsExtraCopy(TransferError),
     /// The target may drop the message. The error says why.
-    MayDrop(TransferError),
+    MayBeDropped(TransferError),
 }
 
 /// A target's verdict, or the reason why the message must not be stored there.
-type Outcome = Result<Verdict, TransferError>;
+type Outcome = Result<TargetOutcome, TransferError>;
 
 /// What becomes of one copy of a message.
 #[derive(Clone, Copy)]
@@ -74,8 +74,8 @@ struct Arrival<'a> {
 struct Predictor<'a, 'c> {
     shard: &'a Shard,
     cx: &'a Context<'c>,
-    source: Source<'a>,
-    requirements: Requirements,
+    source: MessageSource<'a>,
+    requirements: TargetRequirements,
     /// The shard's routing buffer, which holds the last route that was computed.
     route: Targets,
     /// The targets that the message has reached so far.
@@ -84,12 +84,12 @@ struct Predictor<'a, 'c> {
 
 impl Shard {
     /// Predicts the outcome for every copy of a message.
-    pub(super) fn predict(
+    pub(super) fn predict_outcomes(
         &mut self,
         cx: &Context<'_>,
-        source: Source<'_>,
+        source: MessageSource<'_>,
         publish: &RoutedPublish,
-        requirements: Requirements,
+        requirements: TargetRequirements,
     ) -> Vec<Prediction> {
         let route = std::mem::take(&mut self.targets);
         let mut predictor = Predictor {
@@ -98,19 +98,19 @@ impl Shard {
             source,
             requirements,
             route,
-            reached: recipients(publish).map(|(id, _)| id).collect(),
+            reached: targets_with_qos(publish).map(|(id, _)| id).collect(),
         };
         let arrival = Arrival {
             publish,
             path: Path::Direct,
             earlier: EarlierMessages {
-                count: requirements.pending.count,
-                body_bytes: requirements.pending.bytes,
-                total_bytes: requirements.pending.bytes,
+                count: requirements.dry_run_totals.count,
+                body_bytes: requirements.dry_run_totals.bytes,
+                total_bytes: requirements.dry_run_totals.bytes,
             },
         };
         let mut predictions = Vec::new();
-        for (target, qos_max) in recipients(publish) {
+        for (target, qos_max) in targets_with_qos(publish) {
             for (final_target, outcome) in predictor.outcomes(target, qos_max, arrival) {
                 predictions.push(Prediction {
                     target,
@@ -134,17 +134,19 @@ impl Predictor<'_, '_> {
             .outcomes_by_role(id, qos_max, arrival)
             .unwrap_or_else(|error| vec![(id, Err(error))]);
         let is_transient = self.shard.queues.by_id.get(&id).is_some_and(|queue| {
-            // `subscriber_verdict` covers these roles.
+            // `predict_subscriber_outcome` covers these roles.
             !matches!(
                 queue.role,
                 QueueRole::Session(_) | QueueRole::SharedSubscription(_)
             ) && !queue.is_durable()
         });
-        if is_transient && self.requirements.needs_disk() {
+        if is_transient && self.requirements.requires_durable_target() {
             for (target, outcome) in &mut outcomes {
-                if matches!(outcome, Ok(Verdict::Keeps)) {
+                if matches!(outcome, Ok(TargetOutcome::Kept)) {
                     *target = id;
-                    *outcome = Ok(Verdict::Takes(TransferError::WouldBeTransient));
+                    *outcome = Ok(TargetOutcome::AcceptedAsExtraCopy(
+                        TransferError::WouldBeTransient,
+                    ));
                 }
             }
         }
@@ -173,8 +175,8 @@ impl Predictor<'_, '_> {
             QueueRole::Stream(_) => self.stream_verdict(queue, arrival)?,
             QueueRole::Session(_) | QueueRole::SharedSubscription(_) => {
                 // An MQTT client is never assumed to take the message at once, hence `false`.
-                let room = check_room(queue, &arrival.publish.message, arrival.earlier, false);
-                shard.subscriber_verdict(
+                let room = check_capacity(queue, &arrival.publish.message, arrival.earlier, false);
+                shard.predict_subscriber_outcome(
                     queue,
                     qos_max,
                     arrival.publish,
@@ -184,7 +186,7 @@ impl Predictor<'_, '_> {
             }
             QueueRole::CollectionBacklog => self.collection_verdict(queue, arrival)?,
             QueueRole::DelayStore | QueueRole::RetentionStore(_) => {
-                Verdict::Takes(TransferError::Unpredictable)
+                TargetOutcome::AcceptedAsExtraCopy(TransferError::Unpredictable)
             }
         };
         Ok(vec![(id, Ok(verdict))])
@@ -201,7 +203,7 @@ impl Predictor<'_, '_> {
             dead_letters,
             // A moved message or dead letter is not dropped as a duplicate.
             deduplication: _,
-            // `check_room` covers these.
+            // `check_capacity` covers these.
             length_max: _,
             bytes_max: _,
             overflow: _,
@@ -223,7 +225,7 @@ impl Predictor<'_, '_> {
             priority_max: _,
         } = &*queue.settings;
         let dead_letters_at_once =
-            dead_letters.is_some() && expires_at_once(queue, arrival.publish.ttl);
+            dead_letters.is_some() && expires_on_enqueue(queue, arrival.publish.ttl);
         let is_unpredictable = match arrival.path {
             Path::Direct => dead_letters_at_once && !matches!(queue.role, QueueRole::Classic),
             Path::Expired => {
@@ -251,15 +253,15 @@ impl Predictor<'_, '_> {
     ) -> Result<Outcomes, TransferError> {
         let shard = self.shard;
         let publish = arrival.publish;
-        let Requirements {
+        let TargetRequirements {
             options,
-            has_waited,
+            has_waited_for_consumers: has_waited,
             ..
         } = self.requirements;
         let id = queue.definition.id;
-        let expires = expires_at_once(queue, publish.ttl);
+        let expires = expires_on_enqueue(queue, publish.ttl);
         if !expires && !queue.has_length_limit() {
-            return Ok(vec![(id, Ok(Verdict::Keeps))]);
+            return Ok(vec![(id, Ok(TargetOutcome::Kept))]);
         }
 
         // A message that a consumer takes at once neither expires nor counts against a limit. If
@@ -280,16 +282,16 @@ impl Predictor<'_, '_> {
                 return Err(TransferError::WouldExpire);
             }
         }
-        check_room(queue, &publish.message, arrival.earlier, is_delivered)?;
+        check_capacity(queue, &publish.message, arrival.earlier, is_delivered)?;
         if !expires || is_delivered {
-            return Ok(vec![(id, Ok(Verdict::Keeps))]);
+            return Ok(vec![(id, Ok(TargetOutcome::Kept))]);
         }
 
         let outcomes = self.expiry_outcomes(queue, publish);
         let is_kept = outcomes.iter().all(|(_, outcome)| outcome.is_ok())
             && outcomes
                 .iter()
-                .any(|(_, outcome)| matches!(outcome, Ok(Verdict::Keeps)));
+                .any(|(_, outcome)| matches!(outcome, Ok(TargetOutcome::Kept)));
         let returns_to_source = outcomes
             .iter()
             .any(|(final_target, _)| self.source.queue() == Some(*final_target));
@@ -304,7 +306,7 @@ impl Predictor<'_, '_> {
     fn all_consumers_accept(&self, queue: &Queue, message: &Message) -> bool {
         let clients = &self.shard.clients;
         let is_only_target = self.reached.len() == 1;
-        queue.groups.is_none()
+        queue.message_groups.is_none()
             && message.properties().len() + message.notes().len() <= METADATA_BYTES_MAX
             && queue
                 .consumers
@@ -340,20 +342,20 @@ impl Predictor<'_, '_> {
     /// Returns the verdict of a collection that has room. A document lacks the message's
     /// properties, so it must not be the only copy, unless the message was captured as unroutable
     /// and is not a dead letter.
-    fn document_verdict(&self, message: &Message) -> Verdict {
+    fn document_verdict(&self, message: &Message) -> TargetOutcome {
         if !fits_in_document(message) {
-            Verdict::MayDrop(TransferError::Unpredictable)
+            TargetOutcome::MayBeDropped(TransferError::Unpredictable)
         } else if self.requirements.is_captured && LastDeath::of(message).is_none() {
-            Verdict::Keeps
+            TargetOutcome::Kept
         } else {
-            Verdict::Takes(TransferError::Unpredictable)
+            TargetOutcome::AcceptedAsExtraCopy(TransferError::Unpredictable)
         }
     }
 
     /// Checks a message against a stream's size limit. Being at its limit is a stream's normal
     /// state, so only the action's own messages count.
     fn stream_verdict(&self, queue: &Queue, arrival: Arrival<'_>) -> Outcome {
-        let Requirements { step, options, .. } = self.requirements;
+        let TargetRequirements { step, options, .. } = self.requirements;
         let stored = arrival.earlier.total_bytes
             + step.map_or(0, |step| self.shard.actions.stream_bytes(step, queue));
         let bytes_max = queue
@@ -365,7 +367,7 @@ impl Predictor<'_, '_> {
 
         // A stream always keeps its newest message.
         if fits || stored == 0 || options.allows_full {
-            Ok(Verdict::Keeps)
+            Ok(TargetOutcome::Kept)
         } else {
             Err(TransferError::StreamFull)
         }
@@ -386,8 +388,12 @@ impl Predictor<'_, '_> {
         if self.has_dead_letter_route(queue) && self.is_route_random() {
             return vec![(id, Err(TransferError::Unpredictable))];
         }
-        let Some(mut next) = dead_letter.filter(|next| recipients(next).next().is_some()) else {
-            return vec![(id, Ok(Verdict::MayDrop(TransferError::WouldExpire)))];
+        let Some(mut next) = dead_letter.filter(|next| targets_with_qos(next).next().is_some())
+        else {
+            return vec![(
+                id,
+                Ok(TargetOutcome::MayBeDropped(TransferError::WouldExpire)),
+            )];
         };
         next.ttl = ttl_of(&next.message);
         let growth_bytes = next
@@ -397,14 +403,14 @@ impl Predictor<'_, '_> {
         let arrival = Arrival {
             publish: &next,
             path: Path::Expired,
-            earlier: EarlierMessages::waiting_in(queue, growth_bytes, self.cx.now),
+            earlier: EarlierMessages::from_pending_dead_letters(queue, growth_bytes, self.cx.now),
         };
         // The errors are restated for the queue that the operator chose, which is not the one that
         // is full.
-        recipients(&next)
+        targets_with_qos(&next)
             .flat_map(|(id, qos_max)| self.outcomes(id, qos_max, arrival))
             .map(|(id, outcome)| match outcome {
-                Err(TransferError::TargetFull) => (id, Err(TransferError::OnwardFull)),
+                Err(TransferError::TargetFull) => (id, Err(TransferError::DeadLetterQueueFull)),
                 Err(TransferError::TooLarge) => (id, Err(TransferError::WouldExpire)),
                 Ok(_) | Err(_) => (id, outcome),
             })
@@ -431,13 +437,13 @@ impl Predictor<'_, '_> {
 }
 
 /// Every target of a message, with the highest QoS that it accepts.
-pub(super) fn recipients(publish: &RoutedPublish) -> impl Iterator<Item = (QueueId, u8)> {
+pub(super) fn targets_with_qos(publish: &RoutedPublish) -> impl Iterator<Item = (QueueId, u8)> {
     let sessions = publish
         .sessions
         .iter()
         .map(|recipient| (recipient.session, recipient.options.qos()));
     let queues = publish
-        .groups
+        .shared_queues
         .iter()
         .map(|(id, _)| id)
         .chain(&publish.targets);
@@ -446,6 +452,6 @@ pub(super) fn recipients(publish: &RoutedPublish) -> impl Iterator<Item = (Queue
 
 /// Whether a message with this TTL expires on entering the queue, unless it is delivered
 /// immediately.
-pub(crate) fn expires_at_once(queue: &Queue, ttl: Option<u64>) -> bool {
+pub(crate) fn expires_on_enqueue(queue: &Queue, ttl: Option<u64>) -> bool {
     !queue.role.is_stream() && (ttl == Some(0) || queue.settings.message_ttl == Some(0))
 }

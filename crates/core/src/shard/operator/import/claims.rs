@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use menzil_model::{Message, Name, Properties};
 
-use crate::api::import::Import;
+use crate::api::import::ImportedMessage;
 use crate::api::mqtt::TopicNotes;
 use crate::api::{ChannelKey, PublishRef, Refusal};
 use crate::headers::{DeadLetterMetadata, LastDeath};
@@ -27,18 +27,18 @@ const CLAIMS_MAX: usize = 100_000;
 impl Shard {
     /// Checks that the channel's user may store a message with its `user_id`.
     #[doc(hidden)]
-    pub fn permit_user_id(&self, key: ChannelKey, message: &Message) -> Result<(), Refusal> {
+    pub fn authorize_user_id(&self, key: ChannelKey, message: &Message) -> Result<(), Refusal> {
         match Properties::of_stored(message.properties()).user_id {
             Some(user_id) if self.clients.check_user_id_property(key, user_id).is_err() => {
-                Err(Refusal::Impersonation(Name::cut(user_id)))
+                Err(Refusal::Impersonation(Name::truncated_from(user_id)))
             }
             _ => Ok(()),
         }
     }
 
     /// Returns every exchange and routing key that an imported message names as its origin.
-    pub(crate) fn claims_of_import(&self, publish: &PublishRef<'_>) -> Result<Vec<Claim>, Refusal> {
-        let import = Import::from_properties(publish.properties)?;
+    pub(crate) fn claimed_origins(&self, publish: &PublishRef<'_>) -> Result<Vec<Claim>, Refusal> {
+        let import = ImportedMessage::from_properties(publish.properties)?;
         let message = without_body(&import);
         let copy_keys = copy_keys_of(&message);
         let mut claims = Vec::new();
@@ -59,14 +59,14 @@ impl Shard {
             claims.push((
                 exchange
                     .cloned()
-                    .unwrap_or_else(|| Name::cut(sessions.exchange.as_bytes())),
+                    .unwrap_or_else(|| Name::truncated_from(sessions.exchange.as_bytes())),
                 key.into(),
             ));
         }
 
         // A dead letter can be replayed to the origins in its `x-death` history. Entries that are
         // marked as written by a client are not trusted for that, so they need no check.
-        for death in LastDeath::candidates(&message).filter(|death| !death.is_from_client) {
+        for death in LastDeath::all_entries(&message).filter(|death| !death.is_from_client) {
             let mut keys = death.cc_keys;
             keys.push(death.routing_key);
             add_claims(&mut claims, death.exchange, &keys, &copy_keys)?;
@@ -77,7 +77,7 @@ impl Shard {
     /// Whether the message names an origin that is, or may later be declared as, an internal
     /// exchange. No permission allows a publish to such an exchange, so the claim cannot be
     /// verified.
-    pub(super) fn claims_internal_exchange(&self, import: &Import<'_>) -> bool {
+    pub(super) fn claims_internal_exchange(&self, import: &ImportedMessage<'_>) -> bool {
         let message = without_body(import);
         let may_be_internal = |name: &[u8]| {
             self.topology
@@ -85,12 +85,12 @@ impl Shard {
                 .is_none_or(|exchange| exchange.internal)
         };
         may_be_internal(import.exchange)
-            || LastDeath::candidates(&message).any(|death| may_be_internal(death.exchange))
+            || LastDeath::all_entries(&message).any(|death| may_be_internal(death.exchange))
     }
 }
 
 /// Builds the imported message without its body, for reading its headers and notes.
-fn without_body(import: &Import<'_>) -> Message {
+fn without_body(import: &ImportedMessage<'_>) -> Message {
     let properties = Properties::of_stored(import.properties);
     let notes = DeadLetterMetadata::from_notes(import.notes).encode_for_import(&properties);
     Message::copied(import.exchange, import.routing_key, import.properties, &[]).with_notes(&notes)
@@ -120,7 +120,7 @@ fn add_claims(
             "it has over 100,000 pairs of an exchange and a routing key; remove menzil.notes",
         ));
     }
-    let exchange = Name::cut(exchange);
+    let exchange = Name::truncated_from(exchange);
     let keys = keys.iter().copied().map(Bytes::copy_from_slice);
     for key in keys.chain(copy_keys.iter().cloned()) {
         claims.push((exchange.clone(), key));

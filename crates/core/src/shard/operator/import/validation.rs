@@ -3,7 +3,7 @@
 use menzil_amqp1_codec::check_extension;
 use menzil_model::{Message, Properties};
 
-use crate::api::import::{EXCHANGE, Import};
+use crate::api::import::{EXCHANGE, ImportedMessage};
 use crate::api::mqtt::TopicNotes;
 use crate::api::{Body, PublishRef, Refusal};
 use crate::arguments::parse_expiration;
@@ -14,8 +14,8 @@ use crate::topology::{RoutingKeys, strip_bcc};
 
 /// Validates an import and builds the message to store. `is_unverified` marks its origin as one
 /// that no permission check could verify.
-pub(super) fn checked_message(
-    import: &Import<'_>,
+pub(super) fn build_validated_message(
+    import: &ImportedMessage<'_>,
     body: Body<'_>,
     chunk_bytes: usize,
     is_unverified: bool,
@@ -56,7 +56,7 @@ fn is_mqtt_expiry(expiration: &[u8]) -> bool {
 }
 
 /// Checks the exchange name and the properties.
-fn check_envelope(import: &Import<'_>) -> Result<(), Refusal> {
+fn check_envelope(import: &ImportedMessage<'_>) -> Result<(), Refusal> {
     let (_, property_list) = Properties::split(import.properties);
     let problem = if import.exchange == EXCHANGE.as_bytes() {
         "its exchange is reserved"
@@ -80,7 +80,7 @@ fn check_envelope(import: &Import<'_>) -> Result<(), Refusal> {
 /// Validates the message's notes, the internal metadata that the broker stores with it, and returns
 /// them encoded again. Only the fields that are safe to import are kept, so forged notes cannot
 /// name target queues or make the message look like a batch of stream messages.
-fn checked_notes(import: &Import<'_>, is_unverified: bool) -> Result<Vec<u8>, Refusal> {
+fn checked_notes(import: &ImportedMessage<'_>, is_unverified: bool) -> Result<Vec<u8>, Refusal> {
     let mut metadata = DeadLetterMetadata::from_notes(import.notes);
     if is_unverified {
         metadata = metadata.with_unverified_origin();

@@ -9,17 +9,17 @@ use std::collections::BTreeSet;
 use menzil_model::fact::SeenKey;
 use menzil_model::{ConnectionId, Sequence};
 
-use super::Export;
+use super::HandoffExport;
 use super::messages::MessageTable;
 use super::state::{
-    MovedChannel, MovedConnection, MovedConsumer, MovedDelivery, MovedPublish, MovedQueue,
-    MovedReader, MovedRefusal, MovedSession, MovedTransaction, State,
+    HandoffState, MovedChannel, MovedConnection, MovedConsumer, MovedDelivery, MovedPublish,
+    MovedQueue, MovedReader, MovedRefusedPublish, MovedSession, MovedTransaction,
 };
 use crate::api::resume::Progress;
 use crate::api::{ChannelKey, Log};
 use crate::delivery::{Channel, ChannelMode, Delivery, RoutedPublish};
 use crate::headers::DeadLetterReason;
-use crate::queue::{MovedEntry, Placement, Queue};
+use crate::queue::{HandoffEntry, Placement, Queue};
 use crate::shard::Shard;
 use crate::stream::ReaderProtocol;
 
@@ -32,7 +32,7 @@ const OBJECT_BYTES: u64 = 64;
 impl Shard {
     /// Returns why the connection cannot move to another leader now, or `None` if it can.
     #[doc(hidden)]
-    pub fn move_obstacle(&self, connection: ConnectionId) -> Option<&'static str> {
+    pub fn move_blocker(&self, connection: ConnectionId) -> Option<&'static str> {
         let Some(open) = self
             .clients
             .connections
@@ -47,12 +47,12 @@ impl Shard {
             .and_then(|session| self.queues.by_id.get(&session.id))
             .and_then(|queue| queue.role.session());
         if self.streams.clients.contains_key(&connection)
-            || session.is_some_and(|session| session.patterns.is_some())
+            || session.is_some_and(|session| session.redis_patterns.is_some())
         {
             return Some(OTHER_PROTOCOL);
         }
 
-        if self.dead_letter_state.holds_nack_of(connection) {
+        if self.dead_letter_state.has_deferred_nack_for(connection) {
             // A nack for one of the connection's publishes is still waiting for dead-lettering.
             return Some(UNFINISHED);
         }
@@ -82,14 +82,14 @@ impl Shard {
         for queue in self
             .queues
             .by_id
-            .resident()
+            .iter_non_dormant()
             .filter(|queue| is_exported(queue))
         {
-            if let Some(windows) = &queue.windows {
+            if let Some(windows) = &queue.deduplication_windows {
                 bytes += windows.transient.len() * ENTRY_BYTES;
             }
-            bytes += queue.arrivals.bytes();
-            for (loaded, _) in queue.index.entries_to_move() {
+            bytes += queue.arrivals.size_bytes();
+            for (loaded, _) in queue.index.handoff_entries() {
                 bytes += ENTRY_BYTES;
                 if !loaded.item.durable {
                     messages.add_entry(&loaded);
@@ -103,25 +103,30 @@ impl Shard {
     }
 
     /// Writes the shard's last facts, and returns the state that its log lacks. A connection in
-    /// `connections` moves if it is registered and has no [`Shard::move_obstacle`]. The shard must
+    /// `connections` moves if it is registered and has no [`Shard::move_blocker`]. The shard must
     /// execute nothing afterwards.
     #[doc(hidden)]
-    pub fn export(&mut self, connections: &[ConnectionId], log: &mut dyn Log) -> Export {
+    pub fn export_handoff(
+        &mut self,
+        connections: &[ConnectionId],
+        log: &mut dyn Log,
+    ) -> HandoffExport {
         for id in self.queues.over_limit.suspended_queues() {
             self.queues
                 .finish_deferred_requeues(&mut self.monitoring, id);
         }
         self.finish(log);
         self.record_undelivered(log);
-        let can_move =
-            |id: &ConnectionId| self.client_of(*id).is_some() && self.move_obstacle(*id).is_none();
+        let can_move = |id: &ConnectionId| {
+            self.resumable_client_id(*id).is_some() && self.move_blocker(*id).is_none()
+        };
         let mut exporter = Exporter {
             shard: self,
             moved: connections.iter().copied().filter(can_move).collect(),
             messages: MessageTable::default(),
         };
         let state = exporter.describe();
-        Export::new(state, exporter.messages)
+        HandoffExport::new(state, exporter.messages)
     }
 }
 
@@ -137,7 +142,7 @@ fn obstacle_of(channel: &Channel) -> Option<&'static str> {
         // Their duplicate detection depends on identifiers that change with the leader.
         Some("it belongs to a shovel or a federation link")
     } else {
-        channel.blocked.as_ref().map(|_| UNFINISHED)
+        channel.blocked_requests.as_ref().map(|_| UNFINISHED)
     }
 }
 
@@ -156,24 +161,24 @@ struct Exporter<'a> {
 }
 
 impl Exporter<'_> {
-    fn describe(&mut self) -> State {
+    fn describe(&mut self) -> HandoffState {
         let shard = self.shard;
         let table = &self.shard.queues.by_id;
         let mut queues: Vec<_> = table
-            .resident()
+            .iter_non_dormant()
             .filter(|queue| is_exported(queue))
             .map(|queue| self.queue(queue))
             .collect();
         // Dormant sessions are idle and stored in a compact form, so each is expanded for the
         // export.
         let dormant = table.dormant_in_slots(0, usize::MAX);
-        queues.extend(dormant.map(|session| self.queue(&table.rebuild(session))));
+        queues.extend(dormant.map(|session| self.queue(&table.copy_dormant_queue(session))));
         queues.sort_unstable_by_key(|queue| queue.id);
         let refused = shard
             .dead_letter_state
             .refused_publishes()
-            .map(|refused| MovedRefusal {
-                by: refused.queue,
+            .map(|refused| MovedRefusedPublish {
+                refused_by: refused.queue,
                 message: self.messages.add(&refused.message),
                 was_durable: refused.was_durable,
             })
@@ -190,15 +195,15 @@ impl Exporter<'_> {
             "consumers and queues must not refer to a connection that is left out"
         );
 
-        State {
-            next_queue: shard.next_queue,
-            next_consumer: shard.clients.next_consumer,
+        HandoffState {
+            next_queue_id: shard.next_queue,
+            next_consumer_id: shard.clients.next_consumer,
             connections,
             consumers: self.consumers(),
             readers: self.readers(),
             queues,
-            rotations: shard.sessions.shared_rotations(),
-            refused,
+            shared_rotations: shard.sessions.shared_rotations(),
+            refused_publishes: refused,
         }
     }
 
@@ -220,8 +225,8 @@ impl Exporter<'_> {
             .map(|channel| channel.progress);
         Some(MovedConnection {
             id,
-            client: shard.client_of(id)?,
-            openings: described.openings,
+            client: shard.resumable_client_id(id)?,
+            channel_open_count: described.channels_opened,
             progress: Progress {
                 channels: counts.collect(),
             },
@@ -245,10 +250,10 @@ impl Exporter<'_> {
                 .iter()
                 .map(|publish| self.publish(publish))
                 .collect(),
-            settles: open
-                .settles
+            settlements: open
+                .settlements
                 .iter()
-                .map(|settlement| (moved_delivery(&settlement.delivery), settlement.verdict))
+                .map(|settlement| (moved_delivery(&settlement.delivery), settlement.settlement))
                 .collect(),
             bytes: open.bytes,
         });
@@ -261,8 +266,8 @@ impl Exporter<'_> {
             transaction,
             reads_streams: channel.reads_streams,
             last_queue: channel.last_queue.clone(),
-            replies: channel
-                .replies
+            reply_consumer: channel
+                .reply_consumer
                 .as_ref()
                 .map(|consumer| (consumer.consumer_tag.clone(), consumer.name.clone())),
             deliveries: channel.deliveries.iter().map(moved_delivery).collect(),
@@ -283,9 +288,9 @@ impl Exporter<'_> {
                 .iter()
                 .map(|target| (target.session, target.options))
                 .collect(),
-            groups: publish.groups.iter().map(|(id, _)| *id).collect(),
+            groups: publish.shared_queues.iter().map(|(id, _)| *id).collect(),
             retain: publish.retain,
-            replies: publish.replies.clone(),
+            replies: publish.reply_addresses.clone(),
             unroutable: publish.unroutable,
         }
     }
@@ -294,7 +299,7 @@ impl Exporter<'_> {
         let queues = &self.shard.queues.by_id;
         let consumers = &self.shard.clients.consumers;
         let in_order = queues
-            .resident()
+            .iter_non_dormant()
             .flat_map(|queue| queue.consumers.iter_all());
         let moved = in_order.filter_map(|recipient| {
             let consumer = consumers.get_by_slot(recipient.slot, recipient.consumer)?;
@@ -321,11 +326,11 @@ impl Exporter<'_> {
         let mut moved = Vec::new();
         for (stream, readers) in &self.shard.streams.readers {
             for (consumer, reader) in readers {
-                if let ReaderProtocol::Consumer { progress, .. } = &reader.role {
+                if let ReaderProtocol::Consumer { progress, .. } = &reader.protocol {
                     moved.push(MovedReader {
                         stream: *stream,
                         consumer: *consumer,
-                        next: reader.cursor.next,
+                        next_offset: reader.cursor.next_offset,
                         delivered: reader.delivered,
                         progress: progress.clone(),
                     });
@@ -361,22 +366,22 @@ impl Exporter<'_> {
             } else {
                 None
             },
-            recovered: queue.index.recovered_marks(),
+            recovered: queue.index.recovered_watermarks(),
             entries: self.entries(queue),
-            arrivals: arrivals.into_iter().map(Into::into).collect(),
-            journaled_letters,
-            other_letters,
-            keys: transient_deduplication_keys(queue),
-            session: session.map(|session| Box::new(MovedSession::of(session))),
+            arrival_times: arrivals.into_iter().map(Into::into).collect(),
+            journaled_dead_letters: journaled_letters,
+            transient_dead_letters: other_letters,
+            deduplication_keys: transient_deduplication_keys(queue),
+            session: session.map(|session| Box::new(MovedSession::from_session(session))),
         }
     }
 
     /// Exports the entries whose state the journal lacks. Only transient entries include their
     /// message and expiry time.
-    fn entries(&mut self, queue: &Queue) -> Vec<MovedEntry> {
+    fn entries(&mut self, queue: &Queue) -> Vec<HandoffEntry> {
         let mut entries = Vec::new();
-        let groups = queue.groups.as_deref();
-        for (loaded, mut placement) in queue.index.entries_to_move() {
+        let groups = queue.message_groups.as_deref();
+        for (loaded, mut placement) in queue.index.handoff_entries() {
             let item = loaded.item;
             if queue.role.is_delay_or_retention_queue() {
                 if item.durable {
@@ -385,18 +390,18 @@ impl Exporter<'_> {
                 // The successor routes a refused delayed message again, as after a restart.
                 placement = Placement::Ready;
             }
-            entries.push(MovedEntry {
+            entries.push(HandoffEntry {
                 sequence: item.sequence,
                 placement,
                 redelivered: item.redelivered,
-                failed: item.failed,
-                acquired: item.acquired,
+                failed_count: item.failed_count,
+                acquired_count: item.acquired_count,
                 group: groups.and_then(|groups| match placement {
                     Placement::Ready => None,
                     Placement::Unacked => groups.group_of_unacked(item.sequence),
                     Placement::Delayed(_) => groups.group_of_delayed(item.sequence),
                 }),
-                message: (!item.durable).then(|| self.messages.add_entry(&loaded)),
+                message_position: (!item.durable).then(|| self.messages.add_entry(&loaded)),
                 expires_at: if item.durable { None } else { item.expires_at },
             });
         }
@@ -416,7 +421,7 @@ fn moved_delivery(delivery: &Delivery) -> MovedDelivery {
 
 fn transient_deduplication_keys(queue: &Queue) -> Vec<SeenKey> {
     let mut keys = Vec::new();
-    if let Some(windows) = &queue.windows
+    if let Some(windows) = &queue.deduplication_windows
         && let Some(rule) = &queue.settings.deduplication
     {
         windows

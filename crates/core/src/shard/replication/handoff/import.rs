@@ -10,10 +10,10 @@ use std::sync::Arc;
 use menzil_model::{Message, QueueId};
 
 use super::state::{
-    MovedChannel, MovedConnection, MovedConsumer, MovedDelivery, MovedPublish, MovedQueue,
-    MovedReader, MovedTransaction, State,
+    HandoffState, MovedChannel, MovedConnection, MovedConsumer, MovedDelivery, MovedPublish,
+    MovedQueue, MovedReader, MovedTransaction,
 };
-use super::validate::Holders;
+use super::validate::UnackedEntryConsumers;
 use crate::api::resume::{ChannelState, ClientState};
 use crate::api::{ChannelKey, Context};
 use crate::delivery::{
@@ -21,7 +21,7 @@ use crate::delivery::{
     Transaction, UncommittedSettlement,
 };
 use crate::mqtt::SessionTarget;
-use crate::queue::{DeduplicationEntry, MovedEntry, Placement, Queue, single_range};
+use crate::queue::{DeduplicationEntry, HandoffEntry, Placement, Queue, single_range};
 use crate::shard::Shard;
 use crate::stream::{Cursor, Reader, ReaderProtocol, StreamConsumerArguments};
 
@@ -31,14 +31,14 @@ pub(super) struct Importer<'a> {
     /// The messages of the handoff, to which other objects refer by position.
     messages: &'a [Arc<Message>],
     /// The entries that stay unacknowledged, each with the consumer that holds it, if any.
-    holders: &'a Holders,
+    holders: &'a UnackedEntryConsumers,
 }
 
 impl<'a> Importer<'a> {
     pub(super) fn new(
         shard: &'a mut Shard,
         messages: &'a [Arc<Message>],
-        holders: &'a Holders,
+        holders: &'a UnackedEntryConsumers,
     ) -> Self {
         debug_assert!(
             shard.is_resumable(),
@@ -51,11 +51,11 @@ impl<'a> Importer<'a> {
         }
     }
 
-    pub(super) fn import(mut self, cx: &mut Context<'_>, mut state: State) {
+    pub(super) fn import(mut self, cx: &mut Context<'_>, mut state: HandoffState) {
         let shard = &mut *self.shard;
         shard.queues.has_transient_messages |= !self.messages.is_empty();
-        shard.next_queue = shard.next_queue.max(state.next_queue);
-        shard.clients.next_consumer = shard.clients.next_consumer.max(state.next_consumer);
+        shard.next_queue = shard.next_queue.max(state.next_queue_id);
+        shard.clients.next_consumer = shard.clients.next_consumer.max(state.next_consumer_id);
 
         // Consumers refer to their channels, and the deliveries of a channel to its consumers. So
         // the channels are created empty, and are filled in after the consumers.
@@ -92,19 +92,19 @@ impl<'a> Importer<'a> {
             }
         }
 
-        self.shard.import_shared_rotations(state.rotations);
+        self.shard.import_shared_rotations(state.shared_rotations);
         for moved in &state.queues {
             self.shard
                 .count_imported_qos0(moved.id, &moved.entries, self.messages);
         }
 
         // These publishes were refused by a queue, and have yet to be dead-lettered.
-        for moved in state.refused {
+        for moved in state.refused_publishes {
             if let Some(message) = self.messages.get(moved.message) {
                 self.shard.dead_letter_state.schedule_dead_letter_copies(
                     &mut self.shard.queues,
                     &mut self.shard.monitoring,
-                    &[moved.by],
+                    &[moved.refused_by],
                     message,
                     moved.was_durable,
                     None,
@@ -143,11 +143,11 @@ impl<'a> Importer<'a> {
             ..ChannelState::default()
         });
         let state = ClientState {
-            openings: moved.openings,
+            channels_opened: moved.channel_open_count,
             channels: channels.collect(),
         };
         self.shard
-            .adopt_record(cx, connection, moved.client, &state);
+            .attach_client_record(cx, connection, moved.client, &state);
     }
 
     fn import_consumer(&mut self, moved: MovedConsumer) -> Option<()> {
@@ -171,14 +171,14 @@ impl<'a> Importer<'a> {
             unsettled: 0,
             last_served: moved.last_served,
             ack_timeout: moved.ack_timeout,
-            ids: None,
+            id_generator: None,
             arguments: moved.arguments,
         };
         let recipient = ConsumerRef {
             consumer: moved.id,
             slot: clients.consumers.insert(moved.id, consumer),
         };
-        queue.exclusive_consumer |= moved.exclusive;
+        queue.has_exclusive_consumer |= moved.exclusive;
         let is_first = queue.consumers.has_no_consumers();
         queue.consumers.add(recipient, moved.priority);
         if is_first {
@@ -199,11 +199,11 @@ impl<'a> Importer<'a> {
                 .filter
         });
         let reader = Reader {
-            cursor: Cursor::new(moved.next, stream.stream_end_offset()),
+            cursor: Cursor::new(moved.next_offset, stream.stream_end_offset()),
             filter,
             delivered: moved.delivered,
-            is_in_rotation: false,
-            role: ReaderProtocol::Consumer {
+            is_scheduled: false,
+            protocol: ReaderProtocol::Consumer {
                 consumer: consumers
                     .slot_of(&id)
                     .map(|slot| ConsumerRef { consumer: id, slot }),
@@ -242,14 +242,14 @@ impl<'a> Importer<'a> {
         channel.mode = mode;
         channel.consumer_unacked = consumer_unacked;
         channel.last_tag = moved.last_tag;
-        channel.earlier_tags = moved.last_tag;
+        channel.previous_leader_last_tag = moved.last_tag;
         channel.prefetch_next = moved.prefetch_next;
         channel.prefetch_channel = moved.prefetch_channel;
         channel.reads_streams = moved.reads_streams;
         channel.last_queue = moved.last_queue;
-        if let Some((consumer_tag, name)) = moved.replies {
+        if let Some((consumer_tag, name)) = moved.reply_consumer {
             clients.reply_consumers.insert(name.clone(), key);
-            channel.replies = Some(Box::new(DirectReplyConsumer { consumer_tag, name }));
+            channel.reply_consumer = Some(Box::new(DirectReplyConsumer { consumer_tag, name }));
         }
 
         if !moved.get_timeouts.is_empty() {
@@ -288,11 +288,11 @@ impl<'a> Importer<'a> {
 
     fn import_transaction(&mut self, moved: MovedTransaction) -> Transaction {
         let settles = moved
-            .settles
+            .settlements
             .iter()
             .map(|(delivery, verdict)| UncommittedSettlement {
                 delivery: self.import_delivery(delivery),
-                verdict: *verdict,
+                settlement: *verdict,
             })
             .collect();
         let publishes: Vec<_> = moved
@@ -306,7 +306,7 @@ impl<'a> Importer<'a> {
                 .map(RoutedPublish::transaction_weight)
                 .sum(),
             publishes,
-            settles,
+            settlements: settles,
             bytes: moved.bytes,
             ..Transaction::default()
         }
@@ -330,14 +330,14 @@ impl<'a> Importer<'a> {
             delay: moved.delay,
             targets: moved.targets,
             sessions: sessions.collect(),
-            groups: moved
+            shared_queues: moved
                 .groups
                 .into_iter()
                 .map(|id| (id, slot_of(id)))
                 .collect(),
             retain: moved.retain,
-            is_viewed: false,
-            replies: moved.replies,
+            has_viewers: false,
+            reply_addresses: moved.replies,
             unroutable: moved.unroutable,
             is_moved: false,
         })
@@ -356,13 +356,15 @@ impl<'a> Importer<'a> {
                 entry.placement = Placement::Ready;
                 entry.redelivered = true;
             }
-            if entry.message.is_some() {
+            if entry.message_position.is_some() {
                 queue.order.record_sequence(entry.sequence);
             }
             import_group(queue, entry, self.holders);
         }
 
-        let memory_limit = queues.content.queue_memory_limit(!queue.settings.is_lazy);
+        let memory_limit = queues
+            .content_memory
+            .queue_memory_limit(!queue.settings.is_lazy);
         queue
             .index
             .restore_entries(&moved.entries, self.messages, memory_limit);
@@ -372,15 +374,15 @@ impl<'a> Importer<'a> {
             .set_delivered_before_crash(marks.below.clone(), marks.sent_bits, marks.end);
         queue.next_sequence = queue.next_sequence.max(moved.next_sequence);
         queue.unused_since = moved.unused_since.map_or(now, |since| since.min(now));
-        queue.replace_arrivals(&moved.arrivals);
+        queue.replace_arrivals(&moved.arrival_times);
         queue.reset_counters();
         import_dead_letters(queue, moved);
-        for seen in &moved.keys {
+        for seen in &moved.deduplication_keys {
             // These keys belong to transient messages, so they have no journal index and are not
             // durable.
             let entry = DeduplicationEntry {
                 key: seen.key,
-                at: seen.at,
+                arrived_at: seen.at,
                 index: 0,
             };
             queue.record_deduplication_key(entry, false);
@@ -393,10 +395,10 @@ impl<'a> Importer<'a> {
 
 /// Blocks the message group of an unacknowledged or delayed entry. The groups of ready entries are
 /// read again from their messages.
-fn import_group(queue: &mut Queue, entry: &MovedEntry, holders: &Holders) {
+fn import_group(queue: &mut Queue, entry: &HandoffEntry, holders: &UnackedEntryConsumers) {
     let id = queue.definition.id;
     let sequence = entry.sequence;
-    let Some(groups) = &mut queue.groups else {
+    let Some(groups) = &mut queue.message_groups else {
         return;
     };
     groups.remove_entries_in_ranges(&[single_range(sequence)]);
@@ -412,11 +414,11 @@ fn import_group(queue: &mut Queue, entry: &MovedEntry, holders: &Holders) {
 
 fn import_dead_letters(queue: &mut Queue, moved: &MovedQueue) {
     queue.pending_dead_letters = None;
-    for &(sequence, reason) in &moved.journaled_letters {
+    for &(sequence, reason) in &moved.journaled_dead_letters {
         let letters = queue.pending_dead_letters.get_or_insert_default();
         letters.push_already_journaled(sequence, reason);
     }
-    for &(sequence, reason) in &moved.other_letters {
+    for &(sequence, reason) in &moved.transient_dead_letters {
         let letters = queue.pending_dead_letters.get_or_insert_default();
         letters.push(sequence, reason);
     }

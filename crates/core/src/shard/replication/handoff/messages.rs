@@ -18,7 +18,7 @@ use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Map, Message, Name, Sequence};
 use twox_hash::XxHash3_64;
 
-use super::wire::Wire;
+use super::wire::HandoffCodec;
 use crate::api::FetchRequest;
 use crate::api::resume::put_list;
 use crate::queue::LoadedItem;

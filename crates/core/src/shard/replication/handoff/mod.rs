@@ -10,7 +10,7 @@
 //!
 //! | Type | Node | Next step |
 //! |---|---|---|
-//! | [`Export`] | Old leader | The driver reads the messages on disk, and calls [`Export::encode`] |
+//! | [`HandoffExport`] | Old leader | The driver reads the messages on disk, and calls [`HandoffExport::encode`] |
 //! | Bytes | In transit | [`Handoff::decode`] |
 //! | [`Handoff`] | Successor | [`Shard::start_after_move`] checks it against the recovered shard |
 //! | `ValidatedHandoff` | Successor | It is imported, which cannot fail |
@@ -39,28 +39,28 @@ use menzil_model::{ConnectionId, Message, Name, Sequence};
 use crate::api::{Context, FetchRequest, Log};
 use crate::shard::Shard;
 use messages::MessageTable;
-use state::State;
+use state::HandoffState;
 pub(crate) use state::{MovedSession, MovedSessionClient};
-use wire::Wire as _;
+use wire::HandoffCodec as _;
 
 const VERSION: u8 = 1;
 
 /// A handoff on the old leader. Some of its messages may still have to be read from disk.
 #[derive(Debug)]
-pub struct Export {
-    state: State,
+pub struct HandoffExport {
+    state: HandoffState,
     messages: MessageTable,
 }
 
 /// A handoff on the successor.
 #[derive(Debug)]
 pub struct Handoff {
-    state: State,
+    state: HandoffState,
     messages: Vec<Arc<Message>>,
 }
 
-impl Export {
-    fn new(state: State, mut messages: MessageTable) -> Self {
+impl HandoffExport {
+    fn new(state: HandoffState, mut messages: MessageTable) -> Self {
         debug_assert!(
             state.queues.is_sorted_by(|a, b| a.id < b.id),
             "queues must be listed once each, in the order of their ids"
@@ -78,12 +78,12 @@ impl Export {
             .collect()
     }
 
-    /// The messages to read for [`Export::encode`]. They can be read as long as the shard exists.
-    pub fn unread(&self) -> &[FetchRequest] {
+    /// The messages to read for [`HandoffExport::encode`]. They can be read as long as the shard exists.
+    pub fn pending_disk_reads(&self) -> &[FetchRequest] {
         self.messages.disk_reads()
     }
 
-    /// Encodes the handoff. `read` holds the results of the requests from [`Export::unread`]: the
+    /// Encodes the handoff. `read` holds the results of the requests from [`HandoffExport::pending_disk_reads`]: the
     /// sequence of each request, with its message or `None` if the read failed.
     pub fn encode(self, read: Vec<(Sequence, Option<Arc<Message>>)>) -> Result<Vec<u8>, String> {
         let mut out = vec![VERSION];
@@ -95,13 +95,13 @@ impl Export {
 }
 
 impl Handoff {
-    /// The inverse of [`Export::encode`].
+    /// The inverse of [`HandoffExport::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let reader = &mut Reader::new(bytes);
         if reader.u8() != Ok(VERSION) {
             return Err("the handoff has an unknown version".to_owned());
         }
-        let state = State::read(reader);
+        let state = HandoffState::read(reader);
         let messages = messages::read_messages(reader);
         match (state, messages) {
             (Some(state), Some(messages)) if reader.is_empty() => Ok(Self { state, messages }),
@@ -129,11 +129,11 @@ impl Shard {
         let effects = &mut Vec::new();
         let mut cx = Context { now, log, effects };
         self.recover_state(&mut cx, name);
-        handoff.state.rename_connections(ids);
+        handoff.state.remap_connection_ids(ids);
         let result = handoff
             .validate(self)
             .map(|validated| validated.import(self, &mut cx));
-        self.begin_service(&mut cx);
+        self.start_serving(&mut cx);
         result.map_err(|reason| format!("the handoff does not match the log: {reason}"))
     }
 }

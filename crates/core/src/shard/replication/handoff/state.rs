@@ -13,20 +13,20 @@ use menzil_model::fact::{SeenKey, Shift};
 use menzil_model::wire::Reader;
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Name, QueueId, Sequence, Table};
 
-use super::wire::{Wire, wire_struct};
+use super::wire::{HandoffCodec, wire_struct};
 use crate::api::ChannelKey;
 use crate::api::resume::{ClientId, Progress};
 use crate::delivery::{AckTimeout, ConsumerId, Settlement};
 use crate::headers::DeadLetterReason;
 use crate::mqtt::{Options, RetainedDeliveryCursor, SharedMessageAssignment, TopicRights};
-use crate::queue::{MovedEntry, RecoveredMarks};
+use crate::queue::{HandoffEntry, RecoveredWatermarks};
 use crate::stream::ConsumerOffsetTracker;
 
 /// The state of a shard that its journal lacks.
 #[derive(Debug)]
-pub(super) struct State {
-    pub(super) next_queue: u64,
-    pub(super) next_consumer: u64,
+pub(super) struct HandoffState {
+    pub(super) next_queue_id: u64,
+    pub(super) next_consumer_id: u64,
     pub(super) connections: Vec<MovedConnection>,
     /// The consumers of each queue are in dispatch order.
     pub(super) consumers: Vec<MovedConsumer>,
@@ -34,8 +34,8 @@ pub(super) struct State {
     /// Every queue except streams and the backlogs of collections, in the order of their ids.
     pub(super) queues: Vec<MovedQueue>,
     /// The filter of each shared subscription, and its connected members in round-robin order.
-    pub(super) rotations: Vec<(Bytes, Vec<QueueId>)>,
-    pub(super) refused: Vec<MovedRefusal>,
+    pub(super) shared_rotations: Vec<(Bytes, Vec<QueueId>)>,
+    pub(super) refused_publishes: Vec<MovedRefusedPublish>,
 }
 
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(super) struct MovedConnection {
     pub(super) id: ConnectionId,
     pub(super) client: ClientId,
     /// The number of times that the client has opened a channel.
-    pub(super) openings: u64,
+    pub(super) channel_open_count: u64,
     /// The counts of the open channels, which may be ahead of those in the client's record.
     pub(super) progress: Progress,
     pub(super) user: Name,
@@ -66,7 +66,7 @@ pub(super) struct MovedChannel {
     pub(super) reads_streams: bool,
     pub(super) last_queue: Option<Name>,
     /// The consumer tag and the address of the direct reply-to consumer.
-    pub(super) replies: Option<(Name, Name)>,
+    pub(super) reply_consumer: Option<(Name, Name)>,
     pub(super) deliveries: Vec<MovedDelivery>,
     /// The acknowledgement timeouts of `basic.get` deliveries, by queue.
     pub(super) get_timeouts: BTreeMap<QueueId, AckTimeout>,
@@ -84,7 +84,7 @@ pub(super) struct MovedDelivery {
 #[derive(Debug)]
 pub(super) struct MovedTransaction {
     pub(super) publishes: Vec<MovedPublish>,
-    pub(super) settles: Vec<(MovedDelivery, Settlement)>,
+    pub(super) settlements: Vec<(MovedDelivery, Settlement)>,
     pub(super) bytes: u64,
 }
 
@@ -125,7 +125,7 @@ pub(super) struct MovedReader {
     pub(super) stream: QueueId,
     pub(super) consumer: ConsumerId,
     /// The next offset to deliver.
-    pub(super) next: u64,
+    pub(super) next_offset: u64,
     pub(super) delivered: u64,
     pub(super) progress: Option<ConsumerOffsetTracker>,
 }
@@ -142,17 +142,17 @@ pub(super) struct MovedQueue {
     /// queue has consumers or clients cannot use it.
     pub(super) unused_since: Option<u64>,
     /// Identifies the entries that may have been delivered before an earlier crash.
-    pub(super) recovered: RecoveredMarks,
+    pub(super) recovered: RecoveredWatermarks,
     /// The exported entries, in the order of their sequences.
-    pub(super) entries: Vec<MovedEntry>,
+    pub(super) entries: Vec<HandoffEntry>,
     /// The encoded arrival times of all entries.
-    pub(super) arrivals: Vec<Bytes>,
+    pub(super) arrival_times: Vec<Bytes>,
     /// The pending dead letters that the journal records, in order.
-    pub(super) journaled_letters: Vec<(Sequence, DeadLetterReason)>,
-    /// The pending dead letters that are not in the journal. They follow `journaled_letters`.
-    pub(super) other_letters: Vec<(Sequence, DeadLetterReason)>,
+    pub(super) journaled_dead_letters: Vec<(Sequence, DeadLetterReason)>,
+    /// The pending dead letters that are not in the journal. They follow `journaled_dead_letters`.
+    pub(super) transient_dead_letters: Vec<(Sequence, DeadLetterReason)>,
     /// The deduplication keys of transient messages, oldest first.
-    pub(super) keys: Vec<SeenKey>,
+    pub(super) deduplication_keys: Vec<SeenKey>,
     pub(super) session: Option<Box<MovedSession>>,
 }
 
@@ -169,9 +169,9 @@ pub(crate) struct MovedSession {
     /// The entries in flight, each with whether its PUBREL was sent.
     pub(crate) in_flight: BTreeMap<Sequence, bool>,
     /// The offsets that are added to packet identifiers.
-    pub(crate) shifts: Vec<Shift>,
+    pub(crate) packet_id_offsets: Vec<Shift>,
     /// The identifiers that await PUBREL, each with whether its message is in the journal.
-    pub(crate) received: BTreeMap<u16, bool>,
+    pub(crate) awaiting_pubrel: BTreeMap<u16, bool>,
     pub(crate) released: BTreeSet<Sequence>,
     pub(crate) ordered_until: Sequence,
     pub(crate) dropped_offline: u64,
@@ -187,25 +187,25 @@ pub(crate) struct MovedSessionClient {
 
 /// A refused publish that waits to be dead-lettered.
 #[derive(Debug)]
-pub(super) struct MovedRefusal {
+pub(super) struct MovedRefusedPublish {
     /// The queue that refused the message.
-    pub(super) by: QueueId,
+    pub(super) refused_by: QueueId,
     pub(super) message: usize,
     pub(super) was_durable: bool,
 }
 
 wire_struct! {
-    State { next_queue, next_consumer, connections, consumers, readers, queues, rotations, refused }
+    HandoffState { next_queue_id, next_consumer_id, connections, consumers, readers, queues, shared_rotations, refused_publishes }
     MovedConnection {
-        id, client, openings, progress, user, is_impersonator, cancel_notify, dispatch_count,
+        id, client, channel_open_count, progress, user, is_impersonator, cancel_notify, dispatch_count,
         channels,
     }
     MovedChannel {
         last_tag, prefetch_next, prefetch_channel, last_confirm, transaction, reads_streams,
-        last_queue, replies, deliveries, get_timeouts,
+        last_queue, reply_consumer, deliveries, get_timeouts,
     }
     MovedDelivery { tag, queue, sequence, consumer }
-    MovedTransaction { publishes, settles, bytes }
+    MovedTransaction { publishes, settlements, bytes }
     MovedPublish {
         message, persistent, ttl, priority, delay, targets, sessions, groups, retain, replies,
         unroutable,
@@ -214,22 +214,22 @@ wire_struct! {
         id, channel, tag, queue, no_ack, exclusive, priority, prefetch, last_served, ack_timeout,
         arguments,
     }
-    MovedReader { stream, consumer, next, delivered, progress }
+    MovedReader { stream, consumer, next_offset, delivered, progress }
     MovedQueue {
-        id, ends_with_owner, owner, next_sequence, unused_since, recovered, entries, arrivals,
-        journaled_letters, other_letters, keys, session,
+        id, ends_with_owner, owner, next_sequence, unused_since, recovered, entries, arrival_times,
+        journaled_dead_letters, transient_dead_letters, deduplication_keys, session,
     }
     MovedSession {
         client, revoked_below, had_will, assigned, last_group, retained_cursors, retained_ids,
-        in_flight, shifts, received, released, ordered_until, dropped_offline,
+        in_flight, packet_id_offsets, awaiting_pubrel, released, ordered_until, dropped_offline,
     }
     MovedSessionClient { receive_max, repeats_refused, rights }
-    MovedRefusal { by, message, was_durable }
+    MovedRefusedPublish { refused_by, message, was_durable }
 }
 
-impl State {
+impl HandoffState {
     /// Gives the connections their new ids, and removes those without one.
-    pub(super) fn rename_connections(&mut self, ids: &BTreeMap<ConnectionId, ConnectionId>) {
+    pub(super) fn remap_connection_ids(&mut self, ids: &BTreeMap<ConnectionId, ConnectionId>) {
         let rename = |id: &mut ConnectionId| {
             let Some(new_id) = ids.get(id) else {
                 return false;
@@ -275,7 +275,7 @@ impl State {
 impl MovedChannel {
     /// Iterates over the unacknowledged deliveries, including those that a transaction settles.
     pub(super) fn all_deliveries(&self) -> impl Iterator<Item = &MovedDelivery> {
-        let settles = self.transaction.iter().flat_map(|open| &open.settles);
+        let settles = self.transaction.iter().flat_map(|open| &open.settlements);
         self.deliveries
             .iter()
             .chain(settles.map(|(delivery, _)| delivery))
@@ -283,7 +283,7 @@ impl MovedChannel {
 }
 
 impl MovedQueue {
-    pub(super) fn entry(&self, sequence: Sequence) -> Option<&MovedEntry> {
+    pub(super) fn entry(&self, sequence: Sequence) -> Option<&HandoffEntry> {
         let position = self
             .entries
             .binary_search_by_key(&sequence, |entry| entry.sequence);

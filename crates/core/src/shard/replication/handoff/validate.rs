@@ -11,14 +11,14 @@ use menzil_model::{ConnectionId, Map, QueueId, Sequence, Set};
 use super::Handoff;
 use super::export::is_exported;
 use super::import::Importer;
-use super::state::{MovedChannel, MovedQueue, MovedSession, State};
+use super::state::{HandoffState, MovedChannel, MovedQueue, MovedSession};
 use crate::api::{ChannelKey, Context};
 use crate::delivery::ConsumerId;
 use crate::queue::{Placement, Queue};
 use crate::shard::Shard;
 
 /// The entries that remain unacknowledged after the import, each with its consumer if it has one.
-pub(super) type Holders = Map<(QueueId, Sequence), Option<ConsumerId>>;
+pub(super) type UnackedEntryConsumers = Map<(QueueId, Sequence), Option<ConsumerId>>;
 
 /// The result of a check. An error describes the inconsistency.
 type CheckResult = Result<(), &'static str>;
@@ -29,7 +29,7 @@ const COUNTER_MAX: u64 = 1 << 63;
 /// A handoff that is consistent with itself and with the successor's shard.
 pub(super) struct ValidatedHandoff {
     handoff: Handoff,
-    holders: Holders,
+    holders: UnackedEntryConsumers,
 }
 
 impl ValidatedHandoff {
@@ -48,7 +48,7 @@ impl Handoff {
             message_count: self.messages.len(),
             connections: Map::default(),
             channels: Set::default(),
-            holders: Holders::default(),
+            holders: UnackedEntryConsumers::default(),
         };
         validator.check()?;
         Ok(ValidatedHandoff {
@@ -60,12 +60,12 @@ impl Handoff {
 
 struct Validator<'a> {
     shard: &'a Shard,
-    state: &'a State,
+    state: &'a HandoffState,
     message_count: usize,
     /// Each connection, with the session that its record names.
     connections: Map<ConnectionId, Option<QueueId>>,
     channels: Set<ChannelKey>,
-    holders: Holders,
+    holders: UnackedEntryConsumers,
 }
 
 impl Validator<'_> {
@@ -73,7 +73,7 @@ impl Validator<'_> {
         let shard = self.shard;
         let state = self.state;
         ensure(shard.is_resumable(), "the log has no transient objects")?;
-        ensure_counters([state.next_queue, state.next_consumer])?;
+        ensure_counters([state.next_queue_id, state.next_consumer_id])?;
         let is_sorted = state.queues.is_sorted_by(|a, b| a.id < b.id);
         ensure(is_sorted, "queues are out of order")?;
         let are_known = shard
@@ -87,7 +87,12 @@ impl Validator<'_> {
         for moved in &state.queues {
             self.check_queue(moved)?;
         }
-        self.check_messages(state.refused.iter().map(|refusal| refusal.message))
+        self.check_messages(
+            state
+                .refused_publishes
+                .iter()
+                .map(|refusal| refusal.message),
+        )
     }
 
     /// Whether a queue of the successor is in the handoff, or has a reason to be absent from it.
@@ -119,7 +124,7 @@ impl Validator<'_> {
             let owner_of = |id| self.state.queue(id)?.owner;
             let is_attached = session.is_none_or(|id| owner_of(id) == Some(moved.id));
             ensure(is_attached, "a connection lacks its session")?;
-            ensure_counters([moved.dispatch_count, moved.openings])?;
+            ensure_counters([moved.dispatch_count, moved.channel_open_count])?;
             for counts in &moved.progress.channels {
                 let last = counts.outcomes.last().map_or(0, |outcome| outcome.last);
                 ensure_counters([counts.publishes, counts.requests, counts.returned, last])?;
@@ -147,13 +152,13 @@ impl Validator<'_> {
         tags.push(channel.last_tag + 1);
         ensure(tags.is_sorted_by(|a, b| a < b), "a delivery tag is invalid")?;
         for delivery in channel.all_deliveries() {
-            let is_assigned = |id: ConsumerId| id.0 < self.state.next_consumer;
+            let is_assigned = |id: ConsumerId| id.0 < self.state.next_consumer_id;
             ensure(
                 delivery.consumer.is_none_or(is_assigned),
                 "a consumer id is invalid",
             )?;
             let Some(queue) = self.shard.queues.by_id.get(&delivery.queue) else {
-                let was_deleted = delivery.queue.0 < self.state.next_queue;
+                let was_deleted = delivery.queue.0 < self.state.next_queue_id;
                 ensure(was_deleted, "a delivery has no queue")?;
                 continue;
             };
@@ -180,7 +185,7 @@ impl Validator<'_> {
         let mut tags = Set::default();
         let mut stream_consumers = Set::default();
         for moved in &self.state.consumers {
-            let is_new = moved.id.0 < self.state.next_consumer
+            let is_new = moved.id.0 < self.state.next_consumer_id
                 && queue_of.insert(moved.id, moved.queue).is_none()
                 && tags.insert((moved.channel, &moved.tag));
             ensure(is_new, "a consumer is listed twice")?;
@@ -235,7 +240,11 @@ impl Validator<'_> {
             return ensure(has_ended, "a queue is missing");
         };
         self.check_entries(moved, queue)?;
-        for (sequence, _) in moved.journaled_letters.iter().chain(&moved.other_letters) {
+        for (sequence, _) in moved
+            .journaled_dead_letters
+            .iter()
+            .chain(&moved.transient_dead_letters)
+        {
             ensure(
                 queue.role.is_visible_to_clients(),
                 "a dead letter has no queue",
@@ -254,14 +263,14 @@ impl Validator<'_> {
         let entries = &moved.entries;
         let is_sorted = entries.is_sorted_by(|a, b| a.sequence < b.sequence);
         ensure(is_sorted, "entries are out of order")?;
-        self.check_messages(entries.iter().filter_map(|entry| entry.message))?;
+        self.check_messages(entries.iter().filter_map(|entry| entry.message_position))?;
         let found = queue
             .index
             .contains_each(entries.iter().map(|entry| entry.sequence));
         for (entry, is_found) in entries.iter().zip(found) {
             // The handoff carries the messages of transient entries only. The successor must
             // already have every other entry from the log.
-            let is_durable = entry.message.is_none();
+            let is_durable = entry.message_position.is_none();
             ensure(
                 is_found == is_durable,
                 "the durable entries of a queue differ",

@@ -24,27 +24,27 @@ use crate::api::resume::{
 use crate::delivery::{AckTimeout, ConsumerId, Settlement};
 use crate::headers::DeadLetterReason;
 use crate::mqtt::{Options, RetainedDeliveryCursor, SharedMessageAssignment, TopicRights};
-use crate::queue::{MovedEntry, Placement, RecoveredMarks};
+use crate::queue::{HandoffEntry, Placement, RecoveredWatermarks};
 use crate::stream::ConsumerOffsetTracker;
 
 /// A value that a handoff can contain.
-pub(super) trait Wire: Sized {
+pub(super) trait HandoffCodec: Sized {
     fn write(&self, out: &mut Vec<u8>);
 
-    /// Decodes a value that [`Wire::write`] encoded. Returns `None` if the input is malformed.
+    /// Decodes a value that [`HandoffCodec::write`] encoded. Returns `None` if the input is malformed.
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
 }
 
-/// Implements [`Wire`] for structs, from the list of all their fields.
+/// Implements [`HandoffCodec`] for structs, from the list of all their fields.
 macro_rules! wire_struct {
     ($($name:ident { $($field:ident),+ $(,)? })+) => {$(
-        impl Wire for $name {
+        impl HandoffCodec for $name {
             fn write(&self, out: &mut Vec<u8>) {
-                $(Wire::write(&self.$field, out);)+
+                $(HandoffCodec::write(&self.$field, out);)+
             }
 
             fn read(reader: &mut Reader<'_>) -> Option<Self> {
-                Some(Self { $($field: Wire::read(reader)?),+ })
+                Some(Self { $($field: HandoffCodec::read(reader)?),+ })
             }
         }
     )+};
@@ -52,25 +52,25 @@ macro_rules! wire_struct {
 
 pub(super) use wire_struct;
 
-/// Implements [`Wire`] for tuple structs with one field.
+/// Implements [`HandoffCodec`] for tuple structs with one field.
 macro_rules! wire_newtype {
     ($($name:ident),+) => {$(
-        impl Wire for $name {
+        impl HandoffCodec for $name {
             fn write(&self, out: &mut Vec<u8>) {
                 self.0.write(out);
             }
 
             fn read(reader: &mut Reader<'_>) -> Option<Self> {
-                Wire::read(reader).map(Self)
+                HandoffCodec::read(reader).map(Self)
             }
         }
     )+};
 }
 
-/// Implements [`Wire`] for unsigned integers of at most 64 bits.
+/// Implements [`HandoffCodec`] for unsigned integers of at most 64 bits.
 macro_rules! wire_number {
     ($($name:ty),+) => {$(
-        impl Wire for $name {
+        impl HandoffCodec for $name {
             fn write(&self, out: &mut Vec<u8>) {
                 out.put_varint(u64::try_from(*self).unwrap_or(u64::MAX));
             }
@@ -82,10 +82,10 @@ macro_rules! wire_number {
     )+};
 }
 
-/// Implements [`Wire`] for an enum without fields, from the number of each variant.
+/// Implements [`HandoffCodec`] for an enum without fields, from the number of each variant.
 macro_rules! wire_enum {
     ($name:ident { $($variant:ident = $number:literal),+ }) => {
-        impl Wire for $name {
+        impl HandoffCodec for $name {
             fn write(&self, out: &mut Vec<u8>) {
                 out.put_u8(match self { $(Self::$variant => $number),+ });
             }
@@ -115,11 +115,11 @@ wire_enum!(DeadLetterReason { Expired = 0, Rejected = 1, MaxLength = 2, Delivery
 wire_struct! {
     ChannelKey { connection, channel }
     ClientId { node, number }
-    ConsumerOffsetTracker { name, unacked, requeued, resumes_at, has_changed, is_new, is_resumed }
-    MovedEntry { sequence, placement, redelivered, failed, acquired, group, message, expires_at }
+    ConsumerOffsetTracker { name, unacked, lowest_requeued, resume_offset, has_changed, is_new, is_resumed }
+    HandoffEntry { sequence, placement, redelivered, failed_count, acquired_count, group, message_position, expires_at }
     OrderedRule { target, allows }
     OrderedRules { send, receive, subscribe, unsubscribe }
-    RecoveredMarks { below, sent_bits, end }
+    RecoveredWatermarks { below, sent_bits, end }
     RetainedDeliveryCursor { options, resume_after }
     SeenKey { key, at }
     SharedMessageAssignment { group, group_sequence, durable }
@@ -127,7 +127,7 @@ wire_struct! {
     TopicRights { read, write, denied, ordered }
 }
 
-impl Wire for bool {
+impl HandoffCodec for bool {
     fn write(&self, out: &mut Vec<u8>) {
         out.put_u8(u8::from(*self));
     }
@@ -137,7 +137,7 @@ impl Wire for bool {
     }
 }
 
-impl Wire for i64 {
+impl HandoffCodec for i64 {
     fn write(&self, out: &mut Vec<u8>) {
         self.cast_unsigned().write(out);
     }
@@ -147,17 +147,17 @@ impl Wire for i64 {
     }
 }
 
-impl Wire for ChannelId {
+impl HandoffCodec for ChannelId {
     fn write(&self, out: &mut Vec<u8>) {
         self.number().write(out);
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        Self::new(Wire::read(reader)?)
+        Self::new(HandoffCodec::read(reader)?)
     }
 }
 
-impl Wire for MessageKey {
+impl HandoffCodec for MessageKey {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.0.to_be_bytes());
     }
@@ -168,7 +168,7 @@ impl Wire for MessageKey {
     }
 }
 
-impl Wire for Name {
+impl HandoffCodec for Name {
     fn write(&self, out: &mut Vec<u8>) {
         out.put_short_string(self.as_bytes());
     }
@@ -178,7 +178,7 @@ impl Wire for Name {
     }
 }
 
-impl Wire for Bytes {
+impl HandoffCodec for Bytes {
     fn write(&self, out: &mut Vec<u8>) {
         out.put_long_string(self);
     }
@@ -188,7 +188,7 @@ impl Wire for Bytes {
     }
 }
 
-impl Wire for Table {
+impl HandoffCodec for Table {
     fn write(&self, out: &mut Vec<u8>) {
         out.put_long_string(self.as_bytes());
     }
@@ -198,7 +198,7 @@ impl Wire for Table {
     }
 }
 
-impl<T: Wire> Wire for Box<T> {
+impl<T: HandoffCodec> HandoffCodec for Box<T> {
     fn write(&self, out: &mut Vec<u8>) {
         T::write(self, out);
     }
@@ -208,7 +208,7 @@ impl<T: Wire> Wire for Box<T> {
     }
 }
 
-impl<T: Wire> Wire for Option<T> {
+impl<T: HandoffCodec> HandoffCodec for Option<T> {
     fn write(&self, out: &mut Vec<u8>) {
         self.is_some().write(out);
         if let Some(value) = self {
@@ -225,7 +225,7 @@ impl<T: Wire> Wire for Option<T> {
     }
 }
 
-impl<A: Wire, B: Wire> Wire for (A, B) {
+impl<A: HandoffCodec, B: HandoffCodec> HandoffCodec for (A, B) {
     fn write(&self, out: &mut Vec<u8>) {
         self.0.write(out);
         self.1.write(out);
@@ -236,7 +236,7 @@ impl<A: Wire, B: Wire> Wire for (A, B) {
     }
 }
 
-impl<T: Wire> Wire for Range<T> {
+impl<T: HandoffCodec> HandoffCodec for Range<T> {
     fn write(&self, out: &mut Vec<u8>) {
         self.start.write(out);
         self.end.write(out);
@@ -247,7 +247,7 @@ impl<T: Wire> Wire for Range<T> {
     }
 }
 
-impl<T: Wire> Wire for Vec<T> {
+impl<T: HandoffCodec> HandoffCodec for Vec<T> {
     fn write(&self, out: &mut Vec<u8>) {
         put_list(self, T::write, out);
     }
@@ -257,7 +257,7 @@ impl<T: Wire> Wire for Vec<T> {
     }
 }
 
-impl<T: Wire + Ord> Wire for BTreeSet<T> {
+impl<T: HandoffCodec + Ord> HandoffCodec for BTreeSet<T> {
     fn write(&self, out: &mut Vec<u8>) {
         self.len().write(out);
         for item in self {
@@ -270,7 +270,7 @@ impl<T: Wire + Ord> Wire for BTreeSet<T> {
     }
 }
 
-impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
+impl<K: HandoffCodec + Ord, V: HandoffCodec> HandoffCodec for BTreeMap<K, V> {
     fn write(&self, out: &mut Vec<u8>) {
         self.len().write(out);
         for (key, value) in self {
@@ -284,7 +284,7 @@ impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
     }
 }
 
-impl Wire for Progress {
+impl HandoffCodec for Progress {
     fn write(&self, out: &mut Vec<u8>) {
         self.encode(out);
     }
@@ -294,7 +294,7 @@ impl Wire for Progress {
     }
 }
 
-impl Wire for AckTimeout {
+impl HandoffCodec for AckTimeout {
     fn write(&self, out: &mut Vec<u8>) {
         self.timeout_ms().write(out);
         put_list(
@@ -313,7 +313,7 @@ impl Wire for AckTimeout {
     }
 }
 
-impl Wire for Placement {
+impl HandoffCodec for Placement {
     fn write(&self, out: &mut Vec<u8>) {
         match self {
             Self::Ready => out.put_u8(0),
@@ -327,13 +327,13 @@ impl Wire for Placement {
         match reader.u8().ok()? {
             0 => Some(Self::Ready),
             1 => Some(Self::Unacked),
-            2 => Wire::read(reader).map(Self::Delayed),
+            2 => HandoffCodec::read(reader).map(Self::Delayed),
             _ => None,
         }
     }
 }
 
-impl Wire for Target {
+impl HandoffCodec for Target {
     fn write(&self, out: &mut Vec<u8>) {
         match self {
             Self::Pattern(text) => (0_u8, text.clone()).write(out),
@@ -345,8 +345,8 @@ impl Wire for Target {
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         match reader.u8().ok()? {
-            0 => Wire::read(reader).map(Self::Pattern),
-            1 => Wire::read(reader).map(Self::Literal),
+            0 => HandoffCodec::read(reader).map(Self::Pattern),
+            1 => HandoffCodec::read(reader).map(Self::Literal),
             2 => Some(Self::Wildcards),
             3 => Some(Self::All),
             _ => None,

@@ -41,7 +41,7 @@ impl TransientBindings {
     }
 
     /// Removes the bindings from and to an exchange or queue.
-    pub(super) fn remove_end(&mut self, end: Destination) {
+    pub(super) fn remove_by_endpoint(&mut self, end: Destination) {
         let numbers: Vec<_> = self
             .by_end
             .range((end, 0)..=(end, u64::MAX))

@@ -33,35 +33,35 @@ const TRANSIENT: u8 = 12;
 
 /// A change of the resumption table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum ResumeChange {
     /// The table is empty and active.
     Started,
     /// The table is empty, and ignores all changes until the next start.
     Stopped,
     /// Whether the rest of a batch of commands is in a later Raft entry.
-    Split(bool),
+    BatchSplit(bool),
     /// Whether the leader has queued a transient message.
     TransientMessages(bool),
     /// A client has a new, empty record.
-    Opened(ClientId),
+    ClientOpened(ClientId),
     /// A client's record is removed.
-    Closed(ClientId),
+    ClientClosed(ClientId),
     /// Sets the counts of executed input for some of a client's channels. The outcomes of earlier
     /// publishes, such as nacks, are kept.
     Progress(ClientId, Progress),
     /// Sets channel state that only the broker knows, such as the direct reply-to address.
-    Extras(ClientId, ChannelExtras),
+    ChannelExtras(ClientId, ChannelExtras),
     /// The client owns an exclusive queue.
-    Owned(ClientId, QueueId),
+    QueueOwner(ClientId, QueueId),
     /// The client is attached to an MQTT session.
-    Session(ClientId, QueueId),
+    SessionAttached(ClientId, QueueId),
     /// An auto-delete queue has had a consumer.
-    Consumed(QueueId),
+    QueueHadConsumer(QueueId),
     /// A fact about a transient exchange, queue, binding or MQTT session.
-    Transient(Fact),
+    TransientFact(Fact),
 }
 
-impl Change {
+impl ResumeChange {
     /// Returns the fact, and the size of its value.
     pub(super) fn to_fact(&self) -> (Fact, u64) {
         let mut value = Vec::with_capacity(64);
@@ -84,33 +84,33 @@ impl Change {
         match self {
             Self::Started => out.put_u8(STARTED),
             Self::Stopped => out.put_u8(STOPPED),
-            Self::Split(flag) => out.put(&[SPLIT, u8::from(*flag)]),
+            Self::BatchSplit(flag) => out.put(&[SPLIT, u8::from(*flag)]),
             Self::TransientMessages(flag) => out.put(&[TRANSIENT_MESSAGES, u8::from(*flag)]),
-            Self::Opened(client) => put_header(OPENED, client),
-            Self::Closed(client) => put_header(CLOSED, client),
+            Self::ClientOpened(client) => put_header(OPENED, client),
+            Self::ClientClosed(client) => put_header(CLOSED, client),
             Self::Progress(client, progress) => {
                 put_header(PROGRESS, client);
                 progress.encode(out);
             }
-            Self::Extras(client, extras) => {
+            Self::ChannelExtras(client, extras) => {
                 put_header(EXTRAS, client);
                 out.put_u16(extras.channel);
                 put_numbers([extras.opening, extras.announces_ids.into()], out);
                 out.put_short_string(extras.reply_address.as_ref().map_or(b"", Name::as_bytes));
             }
-            Self::Owned(client, queue) => {
+            Self::QueueOwner(client, queue) => {
                 put_header(OWNED, client);
                 out.put_varint(queue.0);
             }
-            Self::Session(client, session) => {
+            Self::SessionAttached(client, session) => {
                 put_header(SESSION, client);
                 out.put_varint(session.0);
             }
-            Self::Consumed(queue) => {
+            Self::QueueHadConsumer(queue) => {
                 out.put_u8(CONSUMED);
                 out.put_varint(queue.0);
             }
-            Self::Transient(fact) => {
+            Self::TransientFact(fact) => {
                 out.put_u8(TRANSIENT);
                 fact.encode(out);
             }
@@ -124,16 +124,16 @@ impl Change {
         Some(match reader.u8().ok()? {
             STARTED => Self::Started,
             STOPPED => Self::Stopped,
-            SPLIT => Self::Split(reader.u8().ok()? != 0),
+            SPLIT => Self::BatchSplit(reader.u8().ok()? != 0),
             TRANSIENT_MESSAGES => Self::TransientMessages(reader.u8().ok()? != 0),
-            OPENED => Self::Opened(read_client(reader)?),
-            CLOSED => Self::Closed(read_client(reader)?),
+            OPENED => Self::ClientOpened(read_client(reader)?),
+            CLOSED => Self::ClientClosed(read_client(reader)?),
             PROGRESS => Self::Progress(read_client(reader)?, Progress::decode(reader)?),
-            EXTRAS => Self::Extras(read_client(reader)?, read_extras(reader)?),
-            OWNED => Self::Owned(read_client(reader)?, read_queue(reader)?),
-            SESSION => Self::Session(read_client(reader)?, read_queue(reader)?),
-            CONSUMED => Self::Consumed(read_queue(reader)?),
-            TRANSIENT => Self::Transient(Fact::decode(reader.rest(), Content::Keep).ok()?),
+            EXTRAS => Self::ChannelExtras(read_client(reader)?, read_extras(reader)?),
+            OWNED => Self::QueueOwner(read_client(reader)?, read_queue(reader)?),
+            SESSION => Self::SessionAttached(read_client(reader)?, read_queue(reader)?),
+            CONSUMED => Self::QueueHadConsumer(read_queue(reader)?),
+            TRANSIENT => Self::TransientFact(Fact::decode(reader.rest(), Content::Keep).ok()?),
             _ => return None,
         })
     }
@@ -144,16 +144,16 @@ impl Change {
         match self {
             Self::Started
             | Self::Stopped
-            | Self::Split(_)
+            | Self::BatchSplit(_)
             | Self::TransientMessages(_)
-            | Self::Closed(_)
-            | Self::Consumed(_) => false,
-            Self::Opened(_)
+            | Self::ClientClosed(_)
+            | Self::QueueHadConsumer(_) => false,
+            Self::ClientOpened(_)
             | Self::Progress(..)
-            | Self::Extras(..)
-            | Self::Owned(..)
-            | Self::Session(..) => true,
-            Self::Transient(fact) => !matches!(
+            | Self::ChannelExtras(..)
+            | Self::QueueOwner(..)
+            | Self::SessionAttached(..) => true,
+            Self::TransientFact(fact) => !matches!(
                 fact,
                 Fact::QueueDeleted { .. }
                     | Fact::ExchangeDeleted { .. }
@@ -177,7 +177,7 @@ pub fn is_resume_fact(fact: &Fact) -> bool {
 /// ends an entry in the middle of the batch, and with `false`, it ends the batch. A new leader
 /// whose log ends between the two facts resumes no client.
 pub fn batch_split_fact(is_split: bool) -> Fact {
-    let (fact, _) = Change::Split(is_split).to_fact();
+    let (fact, _) = ResumeChange::BatchSplit(is_split).to_fact();
     fact
 }
 

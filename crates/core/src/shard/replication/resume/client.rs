@@ -8,9 +8,9 @@
 use menzil_model::fact::Subscription;
 use menzil_model::{ChannelId, ConnectionId, Name, QueueId, Table};
 
-use super::change::Change;
-use super::progress::{Counts, TrackedClient};
-use super::record::{ChannelExtras, CleanSession, Record};
+use super::change::ResumeChange;
+use super::progress::{ChannelCounts, TrackedClient};
+use super::record::{ChannelExtras, CleanSession, ClientRecord};
 use crate::api::resume::{
     ChannelProgress, ChannelState, ClientId, ClientState, ConsumerState, Progress,
 };
@@ -32,7 +32,7 @@ impl Shard {
         log: &mut dyn Log,
     ) -> Option<u64> {
         if let Some(known) = self.tracked(connection) {
-            return (known.id == client).then_some(known.index);
+            return (known.id == client).then_some(known.last_progress_index);
         }
         if !self.resumption.is_wanted {
             return None;
@@ -46,20 +46,20 @@ impl Shard {
 
         let tracked = self.new_tracked_client(connection, open, client);
         self.clients
-            .tracker
+            .progress_tracker
             .as_mut()?
             .clients
             .insert(connection, tracked);
 
         let mut changes = Vec::new();
-        self.record_of(connection)?
-            .describe(client, &mut |change| changes.push(change));
+        self.build_client_record(connection)?
+            .emit_changes(client, &mut |change| changes.push(change));
         let mut index = self.resumption.report_after;
         for change in changes {
             index = index.max(self.resumption.record_change(log, change));
         }
-        let tracker = self.clients.tracker.as_mut()?;
-        tracker.clients.get_mut(&connection)?.index = index;
+        let tracker = self.clients.progress_tracker.as_mut()?;
+        tracker.clients.get_mut(&connection)?.last_progress_index = index;
         Some(index)
     }
 
@@ -73,25 +73,25 @@ impl Shard {
         let mut tracked = TrackedClient::new(client, open.channels.len() as u64);
         if open.session.is_some() {
             // An MQTT connection is counted as channel 0, starting with no publishes.
-            tracked.set_counts(Counts::new(ChannelProgress::default(), 0));
+            tracked.set_counts(ChannelCounts::new(ChannelProgress::default(), 0));
         }
         for (opening, channel) in (1..).zip(&open.channels) {
-            let state = self.open_channel_of(connection, channel.number());
+            let state = self.find_open_channel(connection, channel.number());
             let publishes = state.map_or(0, |state| state.publishes.published);
             let progress = ChannelProgress {
                 channel: channel.number(),
-                opening,
+                open_ordinal: opening,
                 publishes,
                 ..ChannelProgress::default()
             };
-            tracked.set_counts(Counts::new(progress, publishes));
+            tracked.set_counts(ChannelCounts::new(progress, publishes));
         }
         tracked
     }
 
     /// The client that a resumable connection belongs to.
     #[doc(hidden)]
-    pub fn client_of(&self, connection: ConnectionId) -> Option<ClientId> {
+    pub fn resumable_client_id(&self, connection: ConnectionId) -> Option<ClientId> {
         Some(self.tracked(connection)?.id)
     }
 
@@ -106,20 +106,20 @@ impl Shard {
                     ..ChannelState::default()
                 });
             }
-            let open = self.open_channel_of(connection, counts.progress.channel)?;
+            let open = self.find_open_channel(connection, counts.progress.channel)?;
             Some(self.describe_channel(open, counts))
         });
         Some(ClientState {
-            openings: tracked.openings,
+            channels_opened: tracked.channel_open_count,
             channels: channels.collect(),
         })
     }
 
-    fn describe_channel(&self, channel: &Channel, counts: &Counts) -> ChannelState {
+    fn describe_channel(&self, channel: &Channel, counts: &ChannelCounts) -> ChannelState {
         let mut state = ChannelState {
             progress: counts.progress_at(Some(channel.publishes.published)),
             last_tag: channel.last_tag,
-            has_open_work: channel.deliveries.len() > 0,
+            has_pending_work: channel.deliveries.len() > 0,
             prefetch_next: channel.prefetch_next,
             prefetch_channel: channel.prefetch_channel,
             last_queue: channel.last_queue.clone(),
@@ -130,8 +130,8 @@ impl Shard {
             ChannelMode::Confirm { last } => state.last_confirm = Some(*last),
             ChannelMode::Transaction(transaction) => {
                 state.is_transactional = true;
-                state.has_open_work |=
-                    !transaction.publishes.is_empty() || !transaction.settles.is_empty();
+                state.has_pending_work |=
+                    !transaction.publishes.is_empty() || !transaction.settlements.is_empty();
             }
         }
 
@@ -149,9 +149,9 @@ impl Shard {
                 arguments: consumer.arguments.clone(),
             })
         });
-        let reply_consumer = channel.replies.iter().map(|replies| ConsumerState {
+        let reply_consumer = channel.reply_consumer.iter().map(|replies| ConsumerState {
             tag: replies.consumer_tag.clone(),
-            queue: Name::cut(DIRECT_REPLY_TO),
+            queue: Name::truncated_from(DIRECT_REPLY_TO),
             no_ack: true,
             exclusive: false,
             prefetch: 0,
@@ -162,12 +162,12 @@ impl Shard {
     }
 
     /// Builds the record of a resumable connection from the leader's state.
-    pub(super) fn record_of(&self, connection: ConnectionId) -> Option<Record> {
+    pub(super) fn build_client_record(&self, connection: ConnectionId) -> Option<ClientRecord> {
         let open = self.clients.connections.get(&connection)?;
-        let mut record = Record::default();
+        let mut record = ClientRecord::default();
         let mut channels = Vec::new();
         for counts in &self.tracked(connection)?.channels {
-            let channel = self.open_channel_of(connection, counts.progress.channel);
+            let channel = self.find_open_channel(connection, counts.progress.channel);
             channels.push(counts.progress_at(channel.map(|channel| channel.publishes.published)));
             if let Some(channel) = channel {
                 let extras = extras_of(channel, counts);
@@ -177,7 +177,7 @@ impl Shard {
             }
         }
         record.progress = Progress { channels };
-        record.queues.clone_from(&open.owned);
+        record.exclusive_queues.clone_from(&open.exclusive_queues);
         record.session = open.session.map(|session| session.id);
         record.clean_session = record
             .session
@@ -231,7 +231,7 @@ impl Shard {
         if record.and_then(|record| record.extras_of(&counts.progress)) != Some(&extras) {
             let index = self
                 .resumption
-                .record_change(log, Change::Extras(tracked.id, extras));
+                .record_change(log, ResumeChange::ChannelExtras(tracked.id, extras));
             // Replies wait for `topology_index`, so the client gets none before this change is
             // committed.
             self.topology_index = self.topology_index.max(index);
@@ -240,7 +240,7 @@ impl Shard {
 
     /// Removes the record of a connection that is closing.
     pub(crate) fn unregister_client(&mut self, log: &mut dyn Log, connection: ConnectionId) {
-        if let Some(tracker) = &mut self.clients.tracker
+        if let Some(tracker) = &mut self.clients.progress_tracker
             && let Some(client) = tracker.clients.remove(&connection)
         {
             self.resumption.record_closing(log, client.id);
@@ -248,10 +248,14 @@ impl Shard {
     }
 
     fn tracked(&self, connection: ConnectionId) -> Option<&TrackedClient> {
-        self.clients.tracker.as_ref()?.clients.get(&connection)
+        self.clients
+            .progress_tracker
+            .as_ref()?
+            .clients
+            .get(&connection)
     }
 
-    pub(super) fn open_channel_of(
+    pub(super) fn find_open_channel(
         &self,
         connection: ConnectionId,
         number: u16,
@@ -264,11 +268,14 @@ impl Shard {
     }
 }
 
-fn extras_of(channel: &Channel, counts: &Counts) -> ChannelExtras {
+fn extras_of(channel: &Channel, counts: &ChannelCounts) -> ChannelExtras {
     ChannelExtras {
         channel: counts.progress.channel,
-        opening: counts.progress.opening,
+        opening: counts.progress.open_ordinal,
         announces_ids: channel.publish_ids.is_some(),
-        reply_address: channel.replies.as_ref().map(|replies| replies.name.clone()),
+        reply_address: channel
+            .reply_consumer
+            .as_ref()
+            .map(|replies| replies.name.clone()),
     }
 }

@@ -1,7 +1,7 @@
 //! Resumption: the state that lets clients continue on a shard's next leader (ADR 0037).
 //!
-//! The replicated [`Table`] has a record of each resumable client, and the transient objects
-//! without their messages. The leader writes each [`Change`] of the table in the same batch of
+//! The replicated [`ResumeTable`] has a record of each resumable client, and the transient objects
+//! without their messages. The leader writes each [`ResumeChange`] of the table in the same batch of
 //! commands as its cause. A client's *progress* counts its executed input, and its *entry node* is
 //! the node that has its socket.
 //!
@@ -15,7 +15,7 @@
 //!
 //! # States of a client
 //!
-//! - **Registered**: the client is connected, and the [`Tracker`] counts its input. Its record is
+//! - **Registered**: the client is connected, and the [`ProgressTracker`] counts its input. Its record is
 //!   removed when its connection closes.
 //! - **Pending**: a new leader has found the client's record, and keeps its exclusive queues and
 //!   its session. The client either resumes, which registers it again, or is abandoned.
@@ -27,7 +27,7 @@
 //! - A client's progress is in the same Raft entry as the effects of its input, so a new leader has
 //!   both or neither. A leader whose log ends inside a split batch resumes no client.
 //! - The client's entry node keeps its input until the progress is reported, and a report waits for
-//!   the commit of what it reports (see [`Shard::take_progress`]).
+//!   the commit of what it reports (see [`Shard::take_progress_reports`]).
 //! - A client stops being pending when it resumes, so a leader resumes it at most once.
 
 mod bindings;
@@ -47,21 +47,21 @@ use std::sync::Arc;
 use menzil_model::fact::SessionChange;
 use menzil_model::{ExchangeId, Fact, Map, QueueId};
 
-use self::change::Change;
-use self::record::Record;
-use self::table::Table;
+use self::change::ResumeChange;
+use self::record::ClientRecord;
+use self::table::ResumeTable;
 use crate::api::Log;
 use crate::api::resume::ClientId;
 use crate::shard::Shard;
 
 pub use change::{batch_split_fact, is_resume_fact};
-pub(crate) use progress::Tracker;
+pub(crate) use progress::ProgressTracker;
 pub(crate) use table::TableSnapshot;
 
 /// The replicated table, and what only the leader knows about it.
 #[derive(Debug, Default)]
-pub(crate) struct Resumption {
-    table: Table,
+pub(crate) struct ResumeState {
+    table: ResumeTable,
     /// Whether resumption is turned on; see [`Shard::set_resumable`].
     is_wanted: bool,
     /// Whether a new leader may use the previous leader's table; see
@@ -72,7 +72,7 @@ pub(crate) struct Resumption {
     /// Whether transient messages may have been lost with the previous leader.
     may_have_lost_messages: bool,
     /// The records of an earlier leader's clients that have neither resumed nor been abandoned.
-    pending: BTreeMap<ClientId, Arc<Record>>,
+    pending: BTreeMap<ClientId, Arc<ClientRecord>>,
     /// The owners of the MQTT sessions in `pending`.
     pending_sessions: Map<QueueId, ClientId>,
     /// The restored auto-delete queues that had a consumer under an earlier leader. Once no client
@@ -83,10 +83,10 @@ pub(crate) struct Resumption {
     /// The journal index at which the last removal of a client's record takes effect.
     closed_index: u64,
     /// Schedules the next attempt to write a table that did not fit on the disk.
-    retry: snapshot::Retry,
+    retry: snapshot::TableStartRetry,
 }
 
-impl Resumption {
+impl ResumeState {
     /// Whether changes are being recorded in the table.
     #[inline]
     pub(crate) fn is_active(&self) -> bool {
@@ -110,9 +110,9 @@ impl Resumption {
 
     /// Applies a change of an MQTT session to the record of its client, if there is one.
     #[inline]
-    pub(crate) fn change_session(&mut self, id: QueueId, change: &SessionChange) {
+    pub(crate) fn apply_session_change(&mut self, id: QueueId, change: &SessionChange) {
         if self.is_active() {
-            self.table.change_session(id, change);
+            self.table.apply_session_change(id, change);
         }
     }
 
@@ -137,20 +137,20 @@ impl Resumption {
     /// Records that the leader has queued a transient message, unless the table already says so.
     fn record_transient_messages(&mut self, log: &mut dyn Log) {
         if !self.table.has_transient_messages {
-            let index = self.record_change(log, Change::TransientMessages(true));
+            let index = self.record_change(log, ResumeChange::TransientMessages(true));
             self.report_after = self.report_after.max(index);
         }
     }
 
     /// Writes and applies a change if the table is active. Returns the index to wait for, or 0.
-    fn record_change(&mut self, log: &mut dyn Log, change: Change) -> u64 {
+    fn record_change(&mut self, log: &mut dyn Log, change: ResumeChange) -> u64 {
         if !self.is_active() {
             return 0;
         }
         let (fact, bytes) = change.to_fact();
         // Progress mostly replaces earlier counts, so only the space for its journal record is
         // checked.
-        let has_room = if matches!(change, Change::Progress(..)) {
+        let has_room = if matches!(change, ResumeChange::Progress(..)) {
             log.has_room(bytes)
         } else {
             !change.grows_checkpoints() || log.may_grow(bytes)
@@ -164,14 +164,14 @@ impl Resumption {
 
     /// Removes a client's record.
     fn record_closing(&mut self, log: &mut dyn Log, client: ClientId) {
-        let index = self.record_change(log, Change::Closed(client));
+        let index = self.record_change(log, ResumeChange::ClientClosed(client));
         // If the table is stopped, the fact that stopped it has removed the record.
         self.closed_index = index.max(self.report_after);
     }
 
-    fn write_change(&mut self, log: &mut dyn Log, change: Change, fact: &Fact) -> u64 {
+    fn write_change(&mut self, log: &mut dyn Log, change: ResumeChange, fact: &Fact) -> u64 {
         debug_assert!(
-            self.is_active() || matches!(change, Change::Started),
+            self.is_active() || matches!(change, ResumeChange::Started),
             "replicas would ignore a change of an inactive table"
         );
         self.table.apply(change);
@@ -184,8 +184,8 @@ impl Resumption {
         if !self.is_active() {
             return 0;
         }
-        let (fact, _) = Change::Stopped.to_fact();
-        let index = self.write_change(log, Change::Stopped, &fact);
+        let (fact, _) = ResumeChange::Stopped.to_fact();
+        let index = self.write_change(log, ResumeChange::Stopped, &fact);
         self.report_after = index;
         index
     }
@@ -198,7 +198,7 @@ impl Shard {
     pub fn set_resumable(&mut self, is_resumable: bool) {
         self.resumption.is_wanted = is_resumable;
         if is_resumable {
-            self.clients.tracker.get_or_insert_default();
+            self.clients.progress_tracker.get_or_insert_default();
         }
     }
 
@@ -230,10 +230,10 @@ impl Shard {
     /// Applies the value of a fact for which [`is_resume_fact`] holds.
     pub(crate) fn apply_resume_fact(&mut self, value: &[u8]) {
         // A change that cannot be decoded stops the table, which would be wrong without it.
-        let change = Change::decode(value).unwrap_or(Change::Stopped);
-        if let Change::Transient(fact) = &change {
+        let change = ResumeChange::decode(value).unwrap_or(ResumeChange::Stopped);
+        if let ResumeChange::TransientFact(fact) = &change {
             self.reserve_ids_of(fact);
-        } else if let Change::Session(_, session) = &change {
+        } else if let ResumeChange::SessionAttached(_, session) = &change {
             self.next_queue = self.next_queue.max(session.number() + 1);
         }
         self.resumption.table.apply(change);

@@ -8,8 +8,8 @@
 
 use menzil_model::{ChannelId, ConnectionId, Map};
 
-use super::change::Change;
-use super::record::{insert_or_replace, limit_outcomes};
+use super::change::ResumeChange;
+use super::record::{insert_or_replace, trim_outcomes};
 use crate::api::resume::{ChannelProgress, ClientId, Outcome, Progress};
 use crate::api::{ChannelKey, Log};
 use crate::delivery::ChannelMode;
@@ -18,13 +18,13 @@ use crate::shard::{Clients, Shard};
 
 /// The progress of a leader's resumable clients.
 #[derive(Debug, Default)]
-pub(crate) struct Tracker {
+pub(crate) struct ProgressTracker {
     pub(super) clients: Map<ConnectionId, TrackedClient>,
     /// The channels that this batch may have changed, with repetitions.
     used_channels: Vec<(ConnectionId, u16)>,
     /// How many of a channel's next publishes the previous leader may have executed.
-    pub(super) resent: Map<ChannelKey, u64>,
-    /// The result of the next [`Shard::take_progress`].
+    pub(super) resent_publishes: Map<ChannelKey, u64>,
+    /// The result of the next [`Shard::take_progress_reports`].
     reports: Vec<(ConnectionId, u64, Progress)>,
 }
 
@@ -33,16 +33,16 @@ pub(crate) struct Tracker {
 pub(super) struct TrackedClient {
     pub(super) id: ClientId,
     /// The number of times that the client has opened a channel.
-    pub(super) openings: u64,
+    pub(super) channel_open_count: u64,
     /// The counts of its channels, sorted by channel number.
-    pub(super) channels: Vec<Counts>,
+    pub(super) channels: Vec<ChannelCounts>,
     /// The index of the last fact with its progress.
-    pub(super) index: u64,
+    pub(super) last_progress_index: u64,
 }
 
 /// The progress of one channel. An MQTT connection counts as channel 0.
 #[derive(Debug)]
-pub(super) struct Counts {
+pub(super) struct ChannelCounts {
     pub(super) progress: ChannelProgress,
     /// The offset that converts the open channel's own publish counter into `progress.publishes`.
     /// They differ because the counter restarts on each leader. The arithmetic wraps around.
@@ -64,7 +64,7 @@ struct BatchProgress {
     needs_fact: bool,
 }
 
-impl Counts {
+impl ChannelCounts {
     /// Continues from `progress`, for a channel whose own counter is at `published`.
     pub(super) fn new(progress: ChannelProgress, published: u64) -> Self {
         Self {
@@ -110,7 +110,7 @@ impl Counts {
                 code,
             }),
         }
-        limit_outcomes(&mut self.progress);
+        trim_outcomes(&mut self.progress);
     }
 }
 
@@ -118,9 +118,9 @@ impl TrackedClient {
     pub(super) fn new(id: ClientId, openings: u64) -> Self {
         Self {
             id,
-            openings,
+            channel_open_count: openings,
             channels: Vec::new(),
-            index: 0,
+            last_progress_index: 0,
         }
     }
 
@@ -129,43 +129,43 @@ impl TrackedClient {
             .binary_search_by_key(&channel, |counts| counts.progress.channel)
     }
 
-    pub(super) fn counts(&self, channel: u16) -> Option<&Counts> {
+    pub(super) fn counts(&self, channel: u16) -> Option<&ChannelCounts> {
         self.channels.get(self.position_of(channel).ok()?)
     }
 
-    fn counts_mut(&mut self, channel: u16) -> Option<&mut Counts> {
+    fn counts_mut(&mut self, channel: u16) -> Option<&mut ChannelCounts> {
         let position = self.position_of(channel).ok()?;
         self.channels.get_mut(position)
     }
 
-    pub(super) fn set_counts(&mut self, counts: Counts) {
+    pub(super) fn set_counts(&mut self, counts: ChannelCounts) {
         let position = self.position_of(counts.progress.channel);
         insert_or_replace(&mut self.channels, position, counts);
     }
 }
 
-impl Tracker {
+impl ProgressTracker {
     /// Notes that the channel's counts may change in this batch.
     #[inline(never)]
-    pub(crate) fn touch(&mut self, connection: ConnectionId, channel: u16) {
+    pub(crate) fn mark_channel_used(&mut self, connection: ConnectionId, channel: u16) {
         if self.used_channels.last() != Some(&(connection, channel)) {
             self.used_channels.push((connection, channel));
         }
     }
 
-    fn counts_mut(&mut self, connection: ConnectionId, channel: u16) -> Option<&mut Counts> {
-        self.touch(connection, channel);
+    fn counts_mut(&mut self, connection: ConnectionId, channel: u16) -> Option<&mut ChannelCounts> {
+        self.mark_channel_used(connection, channel);
         self.clients.get_mut(&connection)?.counts_mut(channel)
     }
 
     /// Whether the channel's next publish is one that its entry node sends again.
     pub(super) fn take_resent_publish(&mut self, key: ChannelKey) -> bool {
-        match self.resent.get_mut(&key) {
+        match self.resent_publishes.get_mut(&key) {
             None => false,
             Some(0) => {
                 // The entry outlives the last resent publish, so that `take_resent_commit` still
                 // finds it.
-                self.resent.remove(&key);
+                self.resent_publishes.remove(&key);
                 false
             }
             Some(left) => {
@@ -178,8 +178,8 @@ impl Tracker {
 
 impl Clients {
     /// Updates and returns the counts of an open channel of a resumable client.
-    fn current_counts(&mut self, key: ChannelKey) -> Option<&mut Counts> {
-        let tracker = self.tracker.as_mut()?;
+    fn current_counts(&mut self, key: ChannelKey) -> Option<&mut ChannelCounts> {
+        let tracker = self.progress_tracker.as_mut()?;
         let published = self.channels.get(&key)?.publishes.published;
         let counts = tracker.counts_mut(key.connection, key.channel.number())?;
         counts.progress.publishes = counts.base.wrapping_add(published);
@@ -187,21 +187,21 @@ impl Clients {
     }
 
     pub(crate) fn count_channel_opening(&mut self, key: ChannelKey) {
-        let Some(tracker) = &mut self.tracker else {
+        let Some(tracker) = &mut self.progress_tracker else {
             return;
         };
         if let Some(client) = tracker.clients.get_mut(&key.connection) {
-            client.openings += 1;
+            client.channel_open_count += 1;
             let progress = ChannelProgress {
                 channel: key.channel.number(),
-                opening: client.openings,
+                open_ordinal: client.channel_open_count,
                 ..ChannelProgress::default()
             };
-            client.set_counts(Counts {
+            client.set_counts(ChannelCounts {
                 needs_fact: true,
-                ..Counts::new(progress, 0)
+                ..ChannelCounts::new(progress, 0)
             });
-            tracker.touch(key.connection, key.channel.number());
+            tracker.mark_channel_used(key.connection, key.channel.number());
         }
     }
 
@@ -209,13 +209,13 @@ impl Clients {
     pub(crate) fn count_channel_closing(&mut self, key: ChannelKey) {
         // The call copies the channel's publish counter into the counts.
         self.current_counts(key);
-        if let Some(tracker) = &mut self.tracker {
-            tracker.resent.remove(&key);
+        if let Some(tracker) = &mut self.progress_tracker {
+            tracker.resent_publishes.remove(&key);
         }
     }
 
     /// Removes the channel's last publish from its count, because that publish closes the channel.
-    pub(crate) fn uncount_publish(&mut self, key: ChannelKey) {
+    pub(crate) fn undo_publish_count(&mut self, key: ChannelKey) {
         if let Some(counts) = self.current_counts(key) {
             counts.base = counts.base.wrapping_sub(1);
         }
@@ -241,12 +241,12 @@ impl Clients {
 
     /// Whether the previous leader may have executed the channel's next commit.
     pub(crate) fn take_resent_commit(&mut self, key: ChannelKey) -> bool {
-        let Some(tracker) = &mut self.tracker else {
+        let Some(tracker) = &mut self.progress_tracker else {
             return false;
         };
-        let left = tracker.resent.get(&key).copied();
+        let left = tracker.resent_publishes.get(&key).copied();
         if left == Some(0) {
-            tracker.resent.remove(&key);
+            tracker.resent_publishes.remove(&key);
         }
         left.is_some()
     }
@@ -279,15 +279,15 @@ impl Clients {
     }
 
     #[inline]
-    fn session_counts(&mut self, connection: ConnectionId) -> Option<&mut Counts> {
-        self.tracker.as_mut()?.counts_mut(connection, 0)
+    fn session_counts(&mut self, connection: ConnectionId) -> Option<&mut ChannelCounts> {
+        self.progress_tracker.as_mut()?.counts_mut(connection, 0)
     }
 
     /// Takes the progress of `used_channels`, which all belong to one connection.
     fn take_changes(&mut self, used_channels: &[(ConnectionId, u16)]) -> BatchProgress {
         let mut batch = BatchProgress::default();
         for &(connection, number) in used_channels {
-            let tracker = self.tracker.as_mut();
+            let tracker = self.progress_tracker.as_mut();
             let client = tracker.and_then(|tracker| tracker.clients.get_mut(&connection));
             let Some(counts) = client.and_then(|client| client.counts_mut(number)) else {
                 continue;
@@ -342,7 +342,7 @@ impl Shard {
                 .clients
                 .channels
                 .get(&key)
-                .is_none_or(|open| open.blocked.is_some())
+                .is_none_or(|open| open.blocked_requests.is_some())
         {
             return;
         }
@@ -361,7 +361,7 @@ impl Shard {
         // Clear the cached channel, so that the next batch reports its first channel to the
         // tracker.
         self.clients.last_channel = None;
-        let Some(tracker) = &mut self.clients.tracker else {
+        let Some(tracker) = &mut self.clients.progress_tracker else {
             return;
         };
         let mut used_channels = std::mem::take(&mut tracker.used_channels);
@@ -375,26 +375,26 @@ impl Shard {
             if batch.report.channels.is_empty() {
                 continue;
             }
-            let Some(id) = self.client_of(connection) else {
+            let Some(id) = self.resumable_client_id(connection) else {
                 continue;
             };
 
             let index = if batch.needs_fact || has_appended {
                 self.resumption
-                    .record_change(log, Change::Progress(id, batch.change))
+                    .record_change(log, ResumeChange::Progress(id, batch.change))
             } else {
                 0
             };
-            if let Some(tracker) = &mut self.clients.tracker
+            if let Some(tracker) = &mut self.clients.progress_tracker
                 && let Some(client) = tracker.clients.get_mut(&connection)
             {
-                client.index = client.index.max(index);
-                let after = client.index.max(self.resumption.report_after);
+                client.last_progress_index = client.last_progress_index.max(index);
+                let after = client.last_progress_index.max(self.resumption.report_after);
                 tracker.reports.push((connection, after, batch.report));
             }
         }
 
-        if let Some(tracker) = &mut self.clients.tracker {
+        if let Some(tracker) = &mut self.clients.progress_tracker {
             // The list is put back to reuse its allocation.
             used_channels.clear();
             tracker.used_channels = used_channels;
@@ -407,9 +407,9 @@ impl Shard {
     /// without confirms, or resumes no client.
     #[doc(hidden)]
     #[inline]
-    pub fn take_progress(&mut self) -> Vec<(ConnectionId, u64, Progress)> {
+    pub fn take_progress_reports(&mut self) -> Vec<(ConnectionId, u64, Progress)> {
         self.clients
-            .tracker
+            .progress_tracker
             .as_mut()
             .map_or_else(Vec::new, |tracker| std::mem::take(&mut tracker.reports))
     }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use menzil_model::{ConnectionId, QueueId};
 
-use super::Resumption;
-use super::change::Change;
-use super::record::Record;
+use super::ResumeState;
+use super::change::ResumeChange;
+use super::record::ClientRecord;
 use super::table::TableState;
 use crate::api::resume::{ClientId, Progress};
 use crate::api::{Context, Effects, Log};
@@ -23,11 +23,11 @@ const PENDING_OWNER: ConnectionId = ConnectionId(0);
 /// The most auto-delete queues that one call of [`Shard::delete_unclaimed_queues`] examines.
 const UNCLAIMED_PER_CALL: usize = 64;
 
-impl Resumption {
+impl ResumeState {
     /// Records that messages may have been lost if any MQTT client is pending. The QoS 0 publishes
     /// that are resent for such a client are dropped, although the previous leader may never have
     /// received them.
-    pub(crate) fn note_pending_sessions(&mut self) {
+    pub(crate) fn record_possible_session_loss(&mut self) {
         self.may_have_lost_messages |= !self.pending_sessions.is_empty();
     }
 
@@ -42,7 +42,7 @@ impl Resumption {
         self.pending_sessions.get(&session).copied()
     }
 
-    fn add_pending_client(&mut self, client: ClientId, record: Arc<Record>) {
+    fn add_pending_client(&mut self, client: ClientId, record: Arc<ClientRecord>) {
         debug_assert!(self.is_started, "only a leader has pending clients");
         if let Some(session) = record.session {
             self.pending_sessions.insert(session, client);
@@ -51,7 +51,7 @@ impl Resumption {
     }
 
     /// Removes a client from the pending ones, and returns its record.
-    pub(super) fn take_pending_client(&mut self, client: ClientId) -> Option<Arc<Record>> {
+    pub(super) fn take_pending_client(&mut self, client: ClientId) -> Option<Arc<ClientRecord>> {
         let record = self.pending.remove(&client)?;
         if let Some(session) = record.session {
             self.pending_sessions.remove(&session);
@@ -67,17 +67,17 @@ impl Resumption {
     fn start_leading(&mut self, is_new_shard: bool) {
         self.is_started = true;
         self.may_have_lost_messages = match self.table.state {
-            TableState::Active => self.table.has_transient_messages || self.table.is_split,
+            TableState::Active => self.table.has_transient_messages || self.table.is_batch_split,
             TableState::Stopped => true,
             // The first start of a cluster finds no table, and follows no leader.
-            TableState::Absent => self.keeps_table && !is_new_shard,
+            TableState::NotStarted => self.keeps_table && !is_new_shard,
         };
     }
 
     /// Whether clients can resume from the previous leader's table. They cannot if the log ends in
-    /// the middle of a batch of commands (`is_split`), because the records may then be out of date.
+    /// the middle of a batch of commands (`is_batch_split`), because the records may then be out of date.
     fn can_keep_table(&self) -> bool {
-        self.is_active() && !self.table.is_split && self.is_wanted && self.keeps_table
+        self.is_active() && !self.table.is_batch_split && self.is_wanted && self.keeps_table
     }
 }
 
@@ -100,7 +100,7 @@ impl Shard {
             return;
         }
         self.resumption
-            .record_change(cx.log, Change::TransientMessages(false));
+            .record_change(cx.log, ResumeChange::TransientMessages(false));
         for fact in self.resumption.table.topology_facts().collect::<Vec<_>>() {
             // The journal index 0 marks a fact that is applied without being written.
             self.apply(0, fact);
@@ -138,8 +138,8 @@ impl Shard {
     }
 
     /// Locks the exclusive queues of a pending client, and creates its clean session.
-    fn restore_client_objects(&mut self, record: &Record) {
-        for id in &record.queues {
+    fn restore_client_objects(&mut self, record: &ClientRecord) {
+        for id in &record.exclusive_queues {
             if let Some(queue) = self.queues.by_id.get_mut(id) {
                 queue.owner = Some(PENDING_OWNER);
             }
@@ -198,7 +198,7 @@ impl Shard {
             return;
         };
         self.resumption.record_closing(cx.log, client);
-        for queue in &record.queues {
+        for queue in &record.exclusive_queues {
             self.delete_queue(cx, *queue);
         }
         self.delete_unclaimed_queues(cx);
@@ -216,7 +216,7 @@ impl Shard {
             };
             if let Some(queue) = self.queues.by_id.get(&id)
                 && queue.consumers.has_no_consumers()
-                && !self.lockout.keeps(queue)
+                && !self.lockout.prevents_deletion(queue)
             {
                 self.delete_queue(cx, id);
             }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use menzil_model::{ChannelId, ConnectionId, Name, Set};
 
-use super::change::Change;
-use super::progress::{Counts, TrackedClient};
-use super::record::{Record, limit_outcomes};
+use super::change::ResumeChange;
+use super::progress::{ChannelCounts, TrackedClient};
+use super::record::{ClientRecord, trim_outcomes};
 use crate::api::resume::{
     ChannelState, ClientId, ClientState, ConsumerState, Progress, ResumedClient,
 };
@@ -73,7 +73,7 @@ impl Shard {
         for (key, channel) in channels_of(connection, state) {
             self.restore_channel(key, channel);
         }
-        self.adopt_record(cx, connection, client, state);
+        self.attach_client_record(cx, connection, client, state);
         for (key, channel) in channels_of(connection, state) {
             self.resume_channel(cx, key, channel, &record, cancel_notify);
         }
@@ -87,7 +87,7 @@ impl Shard {
     ///
     /// The caller has created the channels. It adds the consumers or attaches the session, and
     /// then calls [`Shard::delete_unclaimed_queues`].
-    pub(crate) fn adopt_record(
+    pub(crate) fn attach_client_record(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
@@ -99,10 +99,10 @@ impl Shard {
         };
         if let Some(open) = self.clients.connections.get_mut(&connection) {
             open.node = client.node;
-            for id in &record.queues {
+            for id in &record.exclusive_queues {
                 if let Some(queue) = self.queues.by_id.get_mut(id) {
                     queue.owner = Some(connection);
-                    open.owned.insert(*id);
+                    open.exclusive_queues.insert(*id);
                 }
             }
         }
@@ -112,24 +112,24 @@ impl Shard {
             .iter()
             .map(|channel| channel.progress.clone())
             .collect();
-        channels.iter_mut().for_each(limit_outcomes);
-        let mut tracked = TrackedClient::new(client, state.openings);
+        channels.iter_mut().for_each(trim_outcomes);
+        let mut tracked = TrackedClient::new(client, state.channels_opened);
         // The counts from `state` come last, so they replace the recorded counts of the same
         // channel.
         for progress in record.progress.channels.iter().chain(&channels) {
-            let open = self.open_channel_of(connection, progress.channel);
+            let open = self.find_open_channel(connection, progress.channel);
             let published = open.map_or(0, |open| open.publishes.published);
-            tracked.set_counts(Counts::new(progress.clone(), published));
+            tracked.set_counts(ChannelCounts::new(progress.clone(), published));
         }
 
         let is_recorded = channels
             .iter()
             .all(|channel| record.progress.channels.contains(channel));
         if !is_recorded {
-            let change = Change::Progress(client, Progress { channels });
-            tracked.index = self.resumption.record_change(cx.log, change);
+            let change = ResumeChange::Progress(client, Progress { channels });
+            tracked.last_progress_index = self.resumption.record_change(cx.log, change);
         }
-        let tracker = self.clients.tracker.get_or_insert_default();
+        let tracker = self.clients.progress_tracker.get_or_insert_default();
         tracker.clients.insert(connection, tracked);
         true
     }
@@ -143,7 +143,7 @@ impl Shard {
         };
         let mut channel = Channel {
             last_tag: state.last_tag,
-            earlier_tags: state.last_tag,
+            previous_leader_last_tag: state.last_tag,
             prefetch_next: state.prefetch_next,
             prefetch_channel: state.prefetch_channel,
             last_queue: state.last_queue.clone(),
@@ -153,7 +153,7 @@ impl Shard {
 
         // With `global_qos` disabled, a global `basic.qos` applies to each consumer. The entry node
         // does not know that, and reports it as the channel's limit.
-        if state.prefetch_channel != 0 && self.settings.rules.disables("global_qos") {
+        if state.prefetch_channel != 0 && self.settings.rules.is_feature_disabled("global_qos") {
             channel.prefetch_next = state.prefetch_channel;
             channel.prefetch_channel = 0;
         }
@@ -175,7 +175,7 @@ impl Shard {
         cx: &mut Context<'_>,
         key: ChannelKey,
         state: &ChannelState,
-        record: &Record,
+        record: &ClientRecord,
         cancel_notify: bool,
     ) {
         let extras = record.extras_of(&state.progress);
@@ -185,14 +185,14 @@ impl Shard {
             let refusal = state_lost_refusal(Object::Exchange(Name::empty()), "confirm.identify");
             return self.refuse_request(cx, key, refusal, NO_METHOD);
         }
-        if let Some(tracker) = &mut self.clients.tracker
-            && state.resent > 0
+        if let Some(tracker) = &mut self.clients.progress_tracker
+            && state.resent_publishes > 0
         {
-            tracker.resent.insert(key, state.resent);
+            tracker.resent_publishes.insert(key, state.resent_publishes);
         }
 
         let address = extras.and_then(|extras| extras.reply_address.as_ref());
-        let is_per_consumer = self.settings.rules.disables("global_qos");
+        let is_per_consumer = self.settings.rules.is_feature_disabled("global_qos");
         for mut consumer in state.consumers.iter().cloned() {
             if is_per_consumer && consumer.prefetch == 0 {
                 consumer.prefetch = state.prefetch_channel;
@@ -259,13 +259,13 @@ impl Shard {
             return Ok(());
         };
         if consumer.queue.as_bytes() == DIRECT_REPLY_TO {
-            if channel.replies.is_some() {
+            if channel.reply_consumer.is_some() {
                 return Err(Refusal::NoReplyConsumer);
             }
             let name = reply_address.ok_or(Refusal::NoReplyConsumer)?;
             self.queues.has_transient_messages = true;
             self.clients.reply_consumers.insert(name.clone(), key);
-            channel.replies = Some(Box::new(DirectReplyConsumer {
+            channel.reply_consumer = Some(Box::new(DirectReplyConsumer {
                 consumer_tag: consumer.tag.clone(),
                 name: name.clone(),
             }));
@@ -315,7 +315,7 @@ fn is_valid(state: &ClientState) -> bool {
         .map(|channel| channel.progress.channel)
         .collect();
     numbers.len() == state.channels.len()
-        && state.openings < COUNT_MAX
+        && state.channels_opened < COUNT_MAX
         && state.channels.iter().all(has_valid_counts)
 }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use menzil_model::fact::{SessionChange, SessionState, Subscription};
 use menzil_model::{Fact, Name, QueueId};
 
-use super::change::Change;
+use super::change::ResumeChange;
 use crate::api::resume::{ChannelProgress, ClientId, Progress};
 
 /// The most outcomes that a channel keeps.
@@ -28,13 +28,13 @@ const SUBSCRIPTION_BYTES: usize = 64;
 
 /// The state from which a new leader resumes a client.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Record {
+pub(super) struct ClientRecord {
     /// The counts, sorted by channel number. A closed channel stays until it is opened again.
     pub(super) progress: Progress,
     /// The channel state that only the broker knows, sorted by channel number.
     extras: Vec<ChannelExtras>,
     /// The exclusive queues.
-    pub(super) queues: BTreeSet<QueueId>,
+    pub(super) exclusive_queues: BTreeSet<QueueId>,
     pub(super) session: Option<QueueId>,
     /// The content of the session, if it ends with its connection.
     pub(super) clean_session: Option<Box<CleanSession>>,
@@ -68,17 +68,17 @@ pub(super) struct CleanSession {
     pub(super) subscriptions: Vec<Subscription>,
 }
 
-impl Record {
+impl ClientRecord {
     /// Replaces the counts of a channel. Unless the channel was opened again, the recorded outcomes
     /// that precede those in `new` are kept.
-    pub(super) fn add_progress(&mut self, mut new: ChannelProgress) {
+    pub(super) fn update_progress(&mut self, mut new: ChannelProgress) {
         let channels = &mut self.progress.channels;
         let position = channels.binary_search_by_key(&new.channel, |progress| progress.channel);
         let old = position
             .ok()
             .and_then(|position| channels.get_mut(position));
         self.outcome_count -= old.as_ref().map_or(0, |old| old.outcomes.len());
-        if let Some(old) = old.filter(|old| old.opening == new.opening) {
+        if let Some(old) = old.filter(|old| old.open_ordinal == new.open_ordinal) {
             let first_new = new
                 .outcomes
                 .first()
@@ -86,14 +86,14 @@ impl Record {
             let mut outcomes = std::mem::take(&mut old.outcomes);
             // `forgotten` is the last publish whose outcome was dropped because of the limit.
             outcomes.retain(|outcome| {
-                new.forgotten < outcome.last
+                new.outcomes_dropped_through < outcome.last
                     && outcome.last <= new.publishes
                     && outcome.first < first_new
             });
             outcomes.append(&mut new.outcomes);
             new.outcomes = outcomes;
         }
-        limit_outcomes(&mut new);
+        trim_outcomes(&mut new);
         self.outcome_count += new.outcomes.len();
         insert_or_replace(channels, position, new);
     }
@@ -111,11 +111,11 @@ impl Record {
             .binary_search_by_key(&channel.channel, |other| other.channel);
         self.extras
             .get(position.ok()?)
-            .filter(|extras| extras.opening == channel.opening)
+            .filter(|extras| extras.opening == channel.open_ordinal)
     }
 
-    /// Applies a change of the record's session, for which [`describes_clean_session`] holds.
-    pub(super) fn change_session(&mut self, change: &SessionChange) {
+    /// Applies a change of the record's session, for which [`affects_clean_session`] holds.
+    pub(super) fn apply_session_change(&mut self, change: &SessionChange) {
         if let SessionChange::Opened {
             client_id, user, ..
         } = change
@@ -136,34 +136,34 @@ impl Record {
     }
 
     /// Passes the changes that create the record to `sink`.
-    pub(super) fn describe(&self, client: ClientId, sink: &mut dyn FnMut(Change)) {
-        sink(Change::Opened(client));
+    pub(super) fn emit_changes(&self, client: ClientId, sink: &mut dyn FnMut(ResumeChange)) {
+        sink(ResumeChange::ClientOpened(client));
         if !self.progress.channels.is_empty() {
-            sink(Change::Progress(client, self.progress.clone()));
+            sink(ResumeChange::Progress(client, self.progress.clone()));
         }
         for extras in &self.extras {
-            sink(Change::Extras(client, extras.clone()));
+            sink(ResumeChange::ChannelExtras(client, extras.clone()));
         }
-        for queue in &self.queues {
-            sink(Change::Owned(client, *queue));
+        for queue in &self.exclusive_queues {
+            sink(ResumeChange::QueueOwner(client, *queue));
         }
         if let Some(session) = self.session {
-            sink(Change::Session(client, session));
+            sink(ResumeChange::SessionAttached(client, session));
             if let Some(clean_session) = &self.clean_session {
                 for fact in clean_session.facts(session) {
-                    sink(Change::Transient(fact));
+                    sink(ResumeChange::TransientFact(fact));
                 }
             }
         }
     }
 
-    /// An upper bound on the size of [`Record::describe`]'s facts.
+    /// An upper bound on the size of [`ClientRecord::emit_changes`]'s facts.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         let mut bytes = RECORD_BYTES
             + CHANNEL_BYTES * self.progress.channels.len()
             + OUTCOME_BYTES * self.outcome_count
             + EXTRAS_BYTES * self.extras.len()
-            + QUEUE_BYTES * self.queues.len();
+            + QUEUE_BYTES * self.exclusive_queues.len();
         let Some(session) = &self.clean_session else {
             return bytes as u64;
         };
@@ -229,15 +229,15 @@ impl CleanSession {
 }
 
 /// Forgets the oldest outcomes of a channel that has too many.
-pub(super) fn limit_outcomes(progress: &mut ChannelProgress) {
+pub(super) fn trim_outcomes(progress: &mut ChannelProgress) {
     let excess = progress.outcomes.len().saturating_sub(OUTCOMES_MAX);
     if let Some(newest) = progress.outcomes.drain(..excess).next_back() {
-        progress.forgotten = newest.last;
+        progress.outcomes_dropped_through = newest.last;
     }
 }
 
 /// Whether the change affects the part of a session that a [`CleanSession`] stores.
-pub(super) fn describes_clean_session(change: &SessionChange) -> bool {
+pub(super) fn affects_clean_session(change: &SessionChange) -> bool {
     matches!(
         change,
         SessionChange::Opened { durable: false, .. }

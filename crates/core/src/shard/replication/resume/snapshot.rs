@@ -7,8 +7,8 @@
 use menzil_model::Fact;
 use menzil_model::fact::{Binding, Destination};
 
-use super::Resumption;
-use super::change::Change;
+use super::ResumeState;
+use super::change::ResumeChange;
 use crate::api::Log;
 use crate::queue::{Queue, QueueRole};
 use crate::shard::Shard;
@@ -21,7 +21,7 @@ const ATTEMPTS_PER_MEASUREMENT: u32 = 256;
 
 /// When to try again to start a table that did not fit on the disk.
 #[derive(Debug, Default)]
-pub(super) struct Retry {
+pub(super) struct TableStartRetry {
     batches_left: u32,
     /// The size that did not fit, or 0 if it must be measured.
     bytes: u64,
@@ -29,7 +29,7 @@ pub(super) struct Retry {
     attempts_left: u32,
 }
 
-impl Retry {
+impl TableStartRetry {
     /// Counts one batch, and returns whether to build the table now. Building the table is
     /// expensive, so this first asks the log to reserve the space that the last attempt needed.
     fn begin_attempt(&mut self, log: &dyn Log) -> bool {
@@ -50,7 +50,7 @@ impl Retry {
     }
 }
 
-impl Resumption {
+impl ResumeState {
     fn can_start_table(&self) -> bool {
         // A new table would lack the clients of the previous leader that have yet to resume,
         // although their queues and sessions exist.
@@ -59,15 +59,15 @@ impl Resumption {
 
     /// Writes all changes of a new table. If they do not fit on the disk, it writes none of them
     /// and schedules another attempt.
-    fn start_table(&mut self, log: &mut dyn Log, changes: Vec<Change>) {
+    fn start_table(&mut self, log: &mut dyn Log, changes: Vec<ResumeChange>) {
         debug_assert!(self.can_start_table());
 
-        let facts: Vec<(Fact, u64)> = changes.iter().map(Change::to_fact).collect();
+        let facts: Vec<(Fact, u64)> = changes.iter().map(ResumeChange::to_fact).collect();
         let bytes: u64 = facts.iter().map(|(_, bytes)| 2 * bytes).sum();
         // `begin_attempt` has already reserved this much space.
         let reserved = self.retry.bytes;
         if bytes > reserved && !log.may_grow(bytes - reserved) {
-            self.retry = Retry {
+            self.retry = TableStartRetry {
                 batches_left: RETRY_BATCHES,
                 bytes,
                 attempts_left: ATTEMPTS_PER_MEASUREMENT,
@@ -75,7 +75,7 @@ impl Resumption {
             return;
         }
 
-        self.retry = Retry::default();
+        self.retry = TableStartRetry::default();
         for (change, (fact, _)) in changes.into_iter().zip(facts) {
             self.report_after = self.write_change(log, change, &fact);
         }
@@ -95,34 +95,38 @@ impl Shard {
         }
     }
 
-    fn changes_of_new_table(&self) -> Vec<Change> {
-        let mut changes = vec![Change::Started];
+    fn changes_of_new_table(&self) -> Vec<ResumeChange> {
+        let mut changes = vec![ResumeChange::Started];
         if self.queues.has_transient_messages {
-            changes.push(Change::TransientMessages(true));
+            changes.push(ResumeChange::TransientMessages(true));
         }
         self.describe_transient_topology(&mut changes);
         self.describe_registered_clients(&mut changes);
         changes
     }
 
-    fn describe_transient_topology(&self, changes: &mut Vec<Change>) {
+    fn describe_transient_topology(&self, changes: &mut Vec<ResumeChange>) {
         let mut exchanges: Vec<_> = self.topology.exchanges().collect();
         exchanges.sort_unstable_by_key(|exchange| exchange.id);
         for &exchange in &exchanges {
             if !exchange.durable {
-                changes.push(Change::Transient(Fact::ExchangeDeclared(exchange.clone())));
+                changes.push(ResumeChange::TransientFact(Fact::ExchangeDeclared(
+                    exchange.clone(),
+                )));
             }
         }
 
         let is_transient =
             |queue: &&Queue| matches!(queue.role, QueueRole::Classic) && !queue.is_durable();
-        for queue in self.queues.by_id.resident().filter(is_transient) {
+        for queue in self.queues.by_id.iter_non_dormant().filter(is_transient) {
             let definition = &queue.definition;
-            changes.push(Change::Transient(Fact::QueueDeclared(definition.clone())));
+            changes.push(ResumeChange::TransientFact(Fact::QueueDeclared(
+                definition.clone(),
+            )));
             if definition.auto_delete && !queue.consumers.has_no_consumers() {
                 // This change records that the queue has had a consumer, so that it can be
                 // auto-deleted.
-                changes.push(Change::Consumed(definition.id));
+                changes.push(ResumeChange::QueueHadConsumer(definition.id));
             }
         }
 
@@ -135,13 +139,13 @@ impl Shard {
             // The order of the bindings is preserved, because it matters to hash exchanges.
             bindings.sort_by_key(|(rank, _)| *rank);
             for (_, binding) in bindings {
-                changes.push(Change::Transient(Fact::Bound(binding.clone())));
+                changes.push(ResumeChange::TransientFact(Fact::Bound(binding.clone())));
             }
         }
     }
 
-    fn describe_registered_clients(&self, changes: &mut Vec<Change>) {
-        let Some(tracker) = &self.clients.tracker else {
+    fn describe_registered_clients(&self, changes: &mut Vec<ResumeChange>) {
+        let Some(tracker) = &self.clients.progress_tracker else {
             return;
         };
         let mut clients: Vec<_> = tracker
@@ -151,8 +155,8 @@ impl Shard {
             .collect();
         clients.sort_unstable();
         for (client, connection) in clients {
-            if let Some(record) = self.record_of(connection) {
-                record.describe(client, &mut |change| changes.push(change));
+            if let Some(record) = self.build_client_record(connection) {
+                record.emit_changes(client, &mut |change| changes.push(change));
             }
         }
     }

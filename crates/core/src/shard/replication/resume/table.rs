@@ -1,6 +1,6 @@
 //! The table of resumable clients and transient objects, which is the same on all replicas. A
 //! client is *resumable* if its connection can continue on the next leader, which uses the client's
-//! [`Record`] for that.
+//! [`ClientRecord`] for that.
 //!
 //! A follower keeps transient objects only here, so that one change can drop them all.
 //! Invariant: an inactive table is empty.
@@ -12,28 +12,28 @@ use menzil_model::fact::{Destination, ExchangeDefinition, QueueDefinition, Sessi
 use menzil_model::{ExchangeId, Fact, Map, QueueId};
 
 use super::bindings::TransientBindings;
-use super::change::Change;
-use super::record::{Record, describes_clean_session};
+use super::change::ResumeChange;
+use super::record::{ClientRecord, affects_clean_session};
 use crate::api::resume::ClientId;
 
 /// An upper bound on the size of an object's fact in a checkpoint, without its arguments.
 const OBJECT_BYTES: usize = 384;
 
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct ResumeTable {
     pub(super) state: TableState,
     /// Whether the log ends in the middle of a batch of commands. The records may then not count
     /// all the input that was executed.
-    pub(super) is_split: bool,
+    pub(super) is_batch_split: bool,
     /// Whether the leader has queued transient messages, which are not replicated.
     pub(super) has_transient_messages: bool,
-    pub(super) records: BTreeMap<ClientId, Arc<Record>>,
+    pub(super) records: BTreeMap<ClientId, Arc<ClientRecord>>,
     /// The clients of the MQTT sessions in `records`.
     session_owners: Map<QueueId, ClientId>,
     pub(super) exchanges: BTreeMap<ExchangeId, ExchangeDefinition>,
     pub(super) queues: BTreeMap<QueueId, TransientQueue>,
     bindings: TransientBindings,
-    /// The sum of [`Record::checkpoint_bytes`] over `records`.
+    /// The sum of [`ClientRecord::checkpoint_bytes`] over `records`.
     record_bytes: u64,
     /// The total size of the arguments in `exchanges` and `queues`.
     arguments_bytes: usize,
@@ -44,7 +44,7 @@ pub(super) struct Table {
 pub(super) enum TableState {
     /// The log has no table.
     #[default]
-    Absent,
+    NotStarted,
     /// Every change is recorded.
     Active,
     /// The table was dropped, and changes are ignored until a new one is started.
@@ -54,8 +54,8 @@ pub(super) enum TableState {
 /// A copy of a table, for a checkpoint.
 #[derive(Debug, Default)]
 pub(crate) struct TableSnapshot {
-    changes: Vec<Change>,
-    records: Vec<(ClientId, Arc<Record>)>,
+    changes: Vec<ResumeChange>,
+    records: Vec<(ClientId, Arc<ClientRecord>)>,
 }
 
 #[derive(Debug)]
@@ -67,7 +67,7 @@ pub(super) struct TransientQueue {
     pub(super) has_had_consumer: bool,
 }
 
-impl Table {
+impl ResumeTable {
     fn empty(state: TableState) -> Self {
         Self {
             state,
@@ -80,50 +80,50 @@ impl Table {
         matches!(self.state, TableState::Active)
     }
 
-    pub(super) fn apply(&mut self, change: Change) {
+    pub(super) fn apply(&mut self, change: ResumeChange) {
         match change {
-            Change::Started => *self = Self::empty(TableState::Active),
-            Change::Stopped => *self = Self::empty(TableState::Stopped),
+            ResumeChange::Started => *self = Self::empty(TableState::Active),
+            ResumeChange::Stopped => *self = Self::empty(TableState::Stopped),
             _ if !self.is_active() => {}
-            Change::Split(is_split) => self.is_split = is_split,
-            Change::TransientMessages(has_any) => self.has_transient_messages = has_any,
-            Change::Opened(client) => {
+            ResumeChange::BatchSplit(is_split) => self.is_batch_split = is_split,
+            ResumeChange::TransientMessages(has_any) => self.has_transient_messages = has_any,
+            ResumeChange::ClientOpened(client) => {
                 self.remove_record(client);
-                let record = Record::default();
+                let record = ClientRecord::default();
                 self.record_bytes += record.checkpoint_bytes();
                 self.records.insert(client, Arc::new(record));
             }
-            Change::Closed(client) => self.remove_record(client),
-            Change::Progress(client, progress) => self.change_record(client, |record| {
+            ResumeChange::ClientClosed(client) => self.remove_record(client),
+            ResumeChange::Progress(client, progress) => self.change_record(client, |record| {
                 for channel in progress.channels {
-                    record.add_progress(channel);
+                    record.update_progress(channel);
                 }
             }),
-            Change::Extras(client, extras) => {
+            ResumeChange::ChannelExtras(client, extras) => {
                 self.change_record(client, |record| record.set_extras(extras));
             }
-            Change::Owned(client, id) => {
+            ResumeChange::QueueOwner(client, id) => {
                 if self.records.contains_key(&client)
                     && let Some(queue) = self.queues.get_mut(&id)
                 {
                     queue.owner = Some(client);
                     self.change_record(client, |record| {
-                        record.queues.insert(id);
+                        record.exclusive_queues.insert(id);
                     });
                 }
             }
-            Change::Session(client, session) => {
+            ResumeChange::SessionAttached(client, session) => {
                 if self.records.contains_key(&client) {
                     self.change_record(client, |record| record.session = Some(session));
                     self.session_owners.insert(session, client);
                 }
             }
-            Change::Consumed(id) => {
+            ResumeChange::QueueHadConsumer(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
                     queue.has_had_consumer = true;
                 }
             }
-            Change::Transient(fact) => self.apply_transient(fact),
+            ResumeChange::TransientFact(fact) => self.apply_transient(fact),
         }
     }
 
@@ -151,14 +151,14 @@ impl Table {
             Fact::QueueDeleted { id } => self.remove_queue(id),
             Fact::Bound(binding) => self.bindings.add(binding),
             Fact::Unbound(binding) => self.bindings.remove(binding),
-            Fact::Session { session, change } => self.change_session(session, &change),
+            Fact::Session { session, change } => self.apply_session_change(session, &change),
             _ => {}
         }
     }
 
     /// Changes a client's record, and updates `record_bytes`. The record is copied first if it is
     /// shared, for example with a snapshot.
-    fn change_record(&mut self, client: ClientId, change: impl FnOnce(&mut Record)) {
+    fn change_record(&mut self, client: ClientId, change: impl FnOnce(&mut ClientRecord)) {
         if let Some(record) = self.records.get_mut(&client) {
             self.record_bytes -= record.checkpoint_bytes();
             change(Arc::make_mut(record));
@@ -171,7 +171,7 @@ impl Table {
             return;
         };
         self.record_bytes -= record.checkpoint_bytes();
-        for id in &record.queues {
+        for id in &record.exclusive_queues {
             if let Some(queue) = self.queues.get_mut(id) {
                 queue.owner = None;
             }
@@ -186,7 +186,7 @@ impl Table {
         if let Some(exchange) = self.exchanges.remove(&id) {
             self.arguments_bytes -= exchange.arguments.as_bytes().len();
         }
-        self.bindings.remove_end(Destination::Exchange(id));
+        self.bindings.remove_by_endpoint(Destination::Exchange(id));
     }
 
     /// Forgets a durable or transient queue, with its bindings.
@@ -195,16 +195,16 @@ impl Table {
             self.arguments_bytes -= queue.definition.arguments.as_bytes().len();
             if let Some(owner) = queue.owner {
                 self.change_record(owner, |record| {
-                    record.queues.remove(&id);
+                    record.exclusive_queues.remove(&id);
                 });
             }
         }
-        self.bindings.remove_end(Destination::Queue(id));
+        self.bindings.remove_by_endpoint(Destination::Queue(id));
     }
 
     /// Applies a change of an MQTT session to the record of its client. Durable facts come here
     /// too, because the will of a clean session is stored durably.
-    pub(super) fn change_session(&mut self, id: QueueId, change: &SessionChange) {
+    pub(super) fn apply_session_change(&mut self, id: QueueId, change: &SessionChange) {
         if *change == SessionChange::Ended {
             if let Some(owner) = self.session_owners.remove(&id) {
                 self.change_record(owner, |record| {
@@ -212,10 +212,10 @@ impl Table {
                     record.clean_session = None;
                 });
             }
-        } else if describes_clean_session(change)
+        } else if affects_clean_session(change)
             && let Some(owner) = self.session_owners.get(&id)
         {
-            self.change_record(*owner, |record| record.change_session(change));
+            self.change_record(*owner, |record| record.apply_session_change(change));
         }
     }
 
@@ -240,16 +240,16 @@ impl Table {
 
         let mut changes = Vec::new();
         match self.state {
-            TableState::Absent => {}
-            TableState::Stopped => changes.push(Change::Stopped),
+            TableState::NotStarted => {}
+            TableState::Stopped => changes.push(ResumeChange::Stopped),
             TableState::Active => {
-                changes.push(Change::Started);
-                changes.push(Change::Split(self.is_split));
-                changes.push(Change::TransientMessages(self.has_transient_messages));
-                changes.extend(self.topology_facts().map(Change::Transient));
+                changes.push(ResumeChange::Started);
+                changes.push(ResumeChange::BatchSplit(self.is_batch_split));
+                changes.push(ResumeChange::TransientMessages(self.has_transient_messages));
+                changes.extend(self.topology_facts().map(ResumeChange::TransientFact));
                 for (id, queue) in &self.queues {
                     if queue.has_had_consumer {
-                        changes.push(Change::Consumed(*id));
+                        changes.push(ResumeChange::QueueHadConsumer(*id));
                     }
                 }
             }
@@ -296,13 +296,13 @@ impl Table {
 
 impl TableSnapshot {
     pub(crate) fn write_to_checkpoint(self, sink: &mut dyn FnMut(&Fact)) {
-        let mut write = |change: Change| {
+        let mut write = |change: ResumeChange| {
             let (fact, _) = change.to_fact();
             sink(&fact);
         };
         self.changes.into_iter().for_each(&mut write);
         for (client, record) in self.records {
-            record.describe(client, &mut write);
+            record.emit_changes(client, &mut write);
         }
     }
 }

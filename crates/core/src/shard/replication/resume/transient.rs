@@ -5,8 +5,8 @@
 use menzil_model::fact::SessionChange;
 use menzil_model::{ConnectionId, Fact, QueueId};
 
-use super::change::Change;
-use super::record::describes_clean_session;
+use super::change::ResumeChange;
+use super::record::affects_clean_session;
 use crate::api::{ChannelKey, Log};
 use crate::routing::Route;
 use crate::shard::Shard;
@@ -28,7 +28,7 @@ impl Shard {
                     | Fact::Unbound(_)
             );
             if is_topology || self.changes_recorded_session(part) {
-                let change = Change::Transient(part.clone());
+                let change = ResumeChange::TransientFact(part.clone());
                 index = index.max(self.resumption.record_change(log, change));
             }
             if is_topology {
@@ -42,7 +42,7 @@ impl Shard {
         let Fact::Session { session, change } = fact else {
             return false;
         };
-        (describes_clean_session(change) || *change == SessionChange::Ended)
+        (affects_clean_session(change) || *change == SessionChange::Ended)
             && self.resumption.table.has_session(*session)
     }
 
@@ -53,9 +53,9 @@ impl Shard {
         connection: ConnectionId,
         queue: QueueId,
     ) {
-        if let Some(client) = self.client_of(connection) {
+        if let Some(client) = self.resumable_client_id(connection) {
             self.resumption
-                .record_change(log, Change::Owned(client, queue));
+                .record_change(log, ResumeChange::QueueOwner(client, queue));
         }
     }
 
@@ -63,7 +63,8 @@ impl Shard {
     pub(crate) fn record_queue_consumer(&mut self, log: &mut dyn Log, id: QueueId) {
         let queue = self.resumption.table.queues.get(&id);
         if queue.is_some_and(|queue| queue.definition.auto_delete && !queue.has_had_consumer) {
-            self.resumption.record_change(log, Change::Consumed(id));
+            self.resumption
+                .record_change(log, ResumeChange::QueueHadConsumer(id));
         }
     }
 
@@ -82,7 +83,7 @@ impl Shard {
             });
         }
         self.clients
-            .tracker
+            .progress_tracker
             .as_mut()
             .is_some_and(|tracker| tracker.take_resent_publish(key))
     }

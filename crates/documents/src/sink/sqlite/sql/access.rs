@@ -70,7 +70,7 @@ impl Access {
     }
 
     /// Installs these permissions as the connection's authorizer.
-    pub(super) fn enforce(&self, db: &mut Connection) -> Result<(), Error> {
+    pub(super) fn install_authorizer(&self, db: &mut Connection) -> Result<(), Error> {
         let access = self.clone();
         let authorize = move |context: AuthContext<'_>| match access.check(&context.action) {
             Ok(()) => Authorization::Allow,
@@ -148,7 +148,7 @@ impl Access {
             Ok(())
         // `dbstat` is a valid collection name, but is SQLite's own virtual table.
         } else if table != "dbstat" && table.parse::<CollectionName>().is_ok() {
-            Err(denied(table))
+            Err(access_denied(table))
         } else {
             Err(Error::Invalid(format!(
                 "{table} is not a collection: SQL can read only collections, and the series of those that \
@@ -158,7 +158,7 @@ impl Access {
     }
 }
 
-pub(super) fn denied(table: &str) -> Error {
+pub(super) fn access_denied(table: &str) -> Error {
     Error::Denied(format!("no read permission on collection {table}"))
 }
 

@@ -11,7 +11,7 @@ const OTHER_QUEUES: &[u8] = b"^(.{0,10}$|[^m]|.[^q]|.{2}[^t]|.{3}[^t]|.{4}[^.]|.
 
 impl Owner {
     /// Checks the topic rules and the permissions for a topic name or a topic filter.
-    pub fn check_reads_topic(&self, vhost: &[u8], topic: &[u8]) -> Result<(), Denial> {
+    pub fn check_read_topic(&self, vhost: &[u8], topic: &[u8]) -> Result<(), Denial> {
         if self
             .topic_rights()
             .is_none_or(|rights| rights.may_read(topic))
@@ -19,7 +19,7 @@ impl Owner {
         {
             return Ok(());
         }
-        Err(self.refuse(format_args!(
+        Err(self.denial(format_args!(
             "may not read the topic filter '{}': narrow it, or extend the user's permissions, \
              topic permissions or topic rules",
             Escaped(topic)
@@ -31,10 +31,12 @@ impl Owner {
     pub fn check_reads_all_backlogs(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
         // No topic rule covers every topic, because `#` leaves out those that begin with `$`.
         let reads_all_topics = self.topic_rights().is_none() && self.may_bind_topic(vhost, b"#")?;
-        if reads_all_topics || matches!(Inclusion::of(pattern, OTHER_QUEUES), Inclusion::Complete) {
+        if reads_all_topics
+            || matches!(Inclusion::check(pattern, OTHER_QUEUES), Inclusion::Complete)
+        {
             return Ok(());
         }
-        Err(self.refuse(
+        Err(self.denial(
             "is restricted to some MQTT topics by permissions, topic permissions or topic rules, and \
              the pattern can match the queue of a shared subscription (mqtt.share/...): begin it \
              with ^ and another prefix, or ask an administrator",
@@ -44,7 +46,7 @@ impl Owner {
     /// Whether topic permissions or topic rules keep the user from reading some MQTT topic.
     pub fn has_topic_restrictions(&self, vhost: &[u8]) -> bool {
         let every_topic = Subject::Topic {
-            exchange: self.users.topics.exchange.as_bytes(),
+            exchange: self.users.topic_access.exchange.as_bytes(),
             key: b"#",
             right: Right::Read,
         };
@@ -52,8 +54,12 @@ impl Owner {
     }
 
     fn may_bind_topic(&self, vhost: &[u8], topic: &[u8]) -> Result<bool, Denial> {
-        let topics = &self.users.topics;
-        match self.check_binds(vhost, topics.exchange.as_bytes(), &topics.key_of(topic)) {
+        let topics = &self.users.topic_access;
+        match self.check_can_bind(
+            vhost,
+            topics.exchange.as_bytes(),
+            &topics.permission_key(topic),
+        ) {
             Err(Denial::Refused(_)) => Ok(false),
             Err(Denial::Unreachable) => Err(Denial::Unreachable),
             Ok(()) => Ok(true),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapResult, ResultEntry, Scope, SearchOptions};
 use menzil_base::Secret;
-use menzil_base::http_client::Failure;
+use menzil_base::http_client::RequestError;
 use rustls::ClientConfig;
 use tokio::task::JoinSet;
 
@@ -33,7 +33,7 @@ impl Connection {
         url: &str,
         use_starttls: bool,
         tls: Arc<ClientConfig>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, RequestError> {
         let options = LdapConnSettings::new()
             .set_starttls(use_starttls)
             .set_config(tls);
@@ -47,7 +47,11 @@ impl Connection {
     }
 
     /// Whether the password is right. An empty one would bind anonymously (RFC 4513 §5.1.2).
-    pub(super) async fn bind(&mut self, name: &str, password: &Secret) -> Result<bool, Failure> {
+    pub(super) async fn bind(
+        &mut self,
+        name: &str,
+        password: &Secret,
+    ) -> Result<bool, RequestError> {
         let password = str::from_utf8(password.reveal()).unwrap_or_default();
         if password.is_empty() {
             return Ok(false);
@@ -66,7 +70,7 @@ impl Connection {
         base: &str,
         scope: Scope,
         filter: &str,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<String>, RequestError> {
         // A limit of two entries is enough to detect an ambiguous match.
         let (mut found, result) = self.search(base, scope, filter, 2).await?;
         match result.rc {
@@ -83,7 +87,7 @@ impl Connection {
         base: &str,
         scope: Scope,
         filter: &str,
-    ) -> Result<Vec<String>, Failure> {
+    ) -> Result<Vec<String>, RequestError> {
         let (found, result) = self.search(base, scope, filter, GROUPS_MAX).await?;
         match result.rc {
             SUCCESS | SIZE_LIMIT_EXCEEDED | REFERRAL | NO_SUCH_OBJECT => Ok(found),
@@ -97,7 +101,7 @@ impl Connection {
         scope: Scope,
         filter: &str,
         entries_max: u16,
-    ) -> Result<(Vec<String>, LdapResult), Failure> {
+    ) -> Result<(Vec<String>, LdapResult), RequestError> {
         let options = SearchOptions::new().sizelimit(entries_max.into());
         let ldap = self.ldap.with_search_options(options);
         let ldap3::SearchResult(entries, result) =

@@ -9,7 +9,7 @@ use ldap3::{dn_escape, ldap_escape};
 pub(super) const USERNAME: &str = "${username}";
 
 /// Whether the pattern has a variable for the user name.
-pub(super) fn names_user(pattern: &str) -> bool {
+pub(super) fn has_user_variable(pattern: &str) -> bool {
     pattern.contains(USERNAME) || pattern.contains("${ad_user}")
 }
 
@@ -21,7 +21,7 @@ pub(super) fn is_dn(pattern: &str) -> bool {
 
 /// Fills a pattern for a DN or another bind name. Outside a DN, the backslash in `DOMAIN\USER` is
 /// not escaped, because it is the separator.
-pub(super) fn name(pattern: &str, user: &str) -> String {
+pub(super) fn bind_name(pattern: &str, user: &str) -> String {
     fill(pattern, |variable| match split_domain(user) {
         Some((domain, rest)) if variable == "username" && !is_dn(pattern) => {
             Some(format!("{}\\{}", dn_escape(domain), dn_escape(rest)).into())
@@ -108,7 +108,7 @@ mod tests {
             ("${ad_user}", "CORP\\", r"CORP\5c"),
             ("${username}@x", "${ad_user}", "${ad_user}@x"),
         ] {
-            assert_eq!(name(pattern, user), expected);
+            assert_eq!(bind_name(pattern, user), expected);
         }
     }
 

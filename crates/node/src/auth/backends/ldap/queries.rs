@@ -2,12 +2,12 @@
 
 use ldap3::Scope;
 use menzil_base::config::LdapSettings;
-use menzil_base::http_client::Failure;
+use menzil_base::http_client::RequestError;
 use menzil_base::{Secret, log};
 
 use super::connection::{Connection, GROUPS_MAX};
 use super::pattern::{self, USERNAME};
-use crate::auth::backends::{Proof, scopes, secret};
+use crate::auth::backends::{Credential, scopes, secret};
 
 /// The maximum depth to which nested group memberships are followed.
 const NESTING_MAX: usize = 8;
@@ -28,7 +28,7 @@ impl Queries {
         let all_name_user = patterns
             .into_iter()
             .flatten()
-            .all(|text| pattern::names_user(text));
+            .all(|text| pattern::has_user_variable(text));
         let can_find_user = has_pattern || config.dn_lookup_base.is_some();
         if !all_name_user || !can_find_user {
             return Err(format!(
@@ -66,15 +66,15 @@ impl Queries {
 
     /// Authenticates the user, and returns the scopes that grant the user's permissions and tags.
     /// Returns `None` if the login is refused.
-    pub(super) async fn scopes(
+    pub(super) async fn resolve_scopes(
         &self,
         server: &mut Connection,
         user: &str,
-        proof: Proof<'_>,
-    ) -> Result<Option<Vec<&str>>, Failure> {
+        proof: Credential<'_>,
+    ) -> Result<Option<Vec<&str>>, RequestError> {
         let dn = match proof {
-            Proof::Password(password) => self.authenticate(server, user, password).await?,
-            Proof::AlreadyGiven => self.find(server, user).await?,
+            Credential::Password(password) => self.authenticate(server, user, password).await?,
+            Credential::Preauthenticated => self.find(server, user).await?,
         };
         let Some(dn) = dn else { return Ok(None) };
         let members = self.with_ancestors(server, user, dn).await?;
@@ -95,7 +95,7 @@ impl Queries {
         server: &mut Connection,
         user: &str,
         password: &Secret,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<String>, RequestError> {
         // Either search for the DN and bind with it, or, below, bind with a name from a pattern.
         if self.settings.dn_lookup_base.is_some() && !self.looks_up_as_user {
             let Some(dn) = self.find(server, user).await? else {
@@ -109,7 +109,7 @@ impl Queries {
         }
 
         let bind_pattern = self.settings.user_bind_pattern.as_deref();
-        let name = pattern::name(bind_pattern.unwrap_or_else(|| self.dn_pattern()), user);
+        let name = pattern::bind_name(bind_pattern.unwrap_or_else(|| self.dn_pattern()), user);
         if !server.bind(&name, password).await? {
             return Ok(None);
         }
@@ -117,17 +117,21 @@ impl Queries {
         Ok(Some(match &self.settings.dn_lookup_base {
             // As in RabbitMQ, the bind is enough to log in.
             Some(base) => self.look_up(server, base, user).await?.unwrap_or(name),
-            None => pattern::name(self.dn_pattern(), user),
+            None => pattern::bind_name(self.dn_pattern(), user),
         }))
     }
 
     /// The DN of a user who has not bound, if the entry exists.
-    async fn find(&self, server: &mut Connection, user: &str) -> Result<Option<String>, Failure> {
+    async fn find(
+        &self,
+        server: &mut Connection,
+        user: &str,
+    ) -> Result<Option<String>, RequestError> {
         self.bind_for_searches(server).await?;
         if let Some(base) = &self.settings.dn_lookup_base {
             return self.look_up(server, base, user).await;
         }
-        let dn = pattern::name(self.dn_pattern(), user);
+        let dn = pattern::bind_name(self.dn_pattern(), user);
         server.find_user(&dn, Scope::Base, "(objectClass=*)").await
     }
 
@@ -137,7 +141,7 @@ impl Queries {
         server: &mut Connection,
         base: &str,
         user: &str,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<String>, RequestError> {
         let attribute = self.settings.dn_lookup_attribute.as_deref();
         let value = self.settings.user_dn_pattern.as_deref().unwrap_or(USERNAME);
         let filter = pattern::user_filter(attribute.unwrap_or("uid"), value, user);
@@ -151,7 +155,7 @@ impl Queries {
         server: &mut Connection,
         user: &str,
         dn: String,
-    ) -> Result<Vec<String>, Failure> {
+    ) -> Result<Vec<String>, RequestError> {
         let mut members = vec![dn.clone()];
         let mut level = vec![dn];
         let Some(base) = &self.settings.group_lookup_base else {
@@ -173,7 +177,7 @@ impl Queries {
 
     /// Binds as the service account `bind_dn`, if there is one. This must be repeated after a
     /// user's bind, which changes the identity of the connection.
-    async fn bind_for_searches(&self, server: &mut Connection) -> Result<(), Failure> {
+    async fn bind_for_searches(&self, server: &mut Connection) -> Result<(), RequestError> {
         let Some(dn) = &self.settings.bind_dn else {
             return Ok(());
         };

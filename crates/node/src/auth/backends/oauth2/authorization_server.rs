@@ -3,7 +3,7 @@
 use base64ct::{Base64, Encoding as _};
 use hyper::{StatusCode, Uri};
 use menzil_base::config::{OAuth2Settings, Settings};
-use menzil_base::http_client::{Failure, HttpClient, RequestLimiter};
+use menzil_base::http_client::{HttpClient, RequestError, RequestLimiter};
 use menzil_base::login::LoginRefused;
 use menzil_base::rate_limit::RateLimiter;
 use menzil_base::{Secret, clock, log};
@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 
-use super::key_set::{discovery_url, safe_url};
+use super::key_set::{discovery_url, parse_secure_url};
 use crate::auth::backends::secret;
 
 /// The endpoints that issue tokens, and how this broker identifies itself to them.
@@ -83,9 +83,9 @@ struct Refusal {
 
 impl AuthorizationServer {
     /// Creates an authorization server for each resource server that has a `client_id`.
-    pub(crate) fn all(settings: &Settings) -> Result<Vec<Self>, String> {
+    pub(crate) fn all_from_settings(settings: &Settings) -> Result<Vec<Self>, String> {
         let mut servers = Vec::new();
-        for config in settings.oauth2.each() {
+        for config in settings.oauth2.resource_server_settings() {
             if let Some(client_id) = config.client_id.clone() {
                 servers.push(Self::new(settings, client_id, config)?);
             }
@@ -108,7 +108,7 @@ impl AuthorizationServer {
             // Both endpoints are configured, so there is no discovery document.
             endpoints = Some(Endpoints::new(&config, &Value::Null)?);
         } else if let Some(url) = &config.login_discovery_url {
-            discovery = Some(safe_url("oauth2.login_discovery_url", url)?);
+            discovery = Some(parse_secure_url("oauth2.login_discovery_url", url)?);
         } else {
             discovery = Some(discovery_url(&config)?.ok_or(
                 "oauth2.client_id needs issuer, or both authorization_endpoint and token_endpoint",
@@ -166,16 +166,17 @@ impl AuthorizationServer {
     }
 
     /// Exchanges a grant for tokens.
-    pub async fn tokens(&self, grant: Grant<'_>) -> Result<Tokens, TokenError> {
+    pub async fn exchange_grant(&self, grant: Grant<'_>) -> Result<Tokens, TokenError> {
         let refusal = match self.limiter.run(self.request_tokens(grant)).await {
             Ok(Ok(tokens)) => return Ok(tokens),
             Ok(Err(refusal)) => refusal,
             Err(_) => return Err(TokenError::Unavailable),
         };
-        // `Name::cut` limits the length of text from the server before it is logged.
-        let error = Name::cut(refusal.error.as_bytes());
-        let description = Name::cut(refusal.error_description.unwrap_or_default().as_bytes());
-        if self.log_limiter.take(clock::system_ms()) {
+        // `Name::truncated_from` limits the length of text from the server before it is logged.
+        let error = Name::truncated_from(refusal.error.as_bytes());
+        let description =
+            Name::truncated_from(refusal.error_description.unwrap_or_default().as_bytes());
+        if self.log_limiter.try_acquire(clock::system_ms()) {
             log::warn(
                 "the authorization server refused a token request",
                 &[("error", &error), ("error_description", &description)],
@@ -186,14 +187,17 @@ impl AuthorizationServer {
 
     /// Sends the token request. The outer error means that the server is unavailable, and the inner
     /// one that it refused the request.
-    async fn request_tokens(&self, grant: Grant<'_>) -> Result<Result<Tokens, Refusal>, Failure> {
+    async fn request_tokens(
+        &self,
+        grant: Grant<'_>,
+    ) -> Result<Result<Tokens, Refusal>, RequestError> {
         let endpoints = self.endpoints().await?;
         let mut refusal = Refusal::default();
         for method in endpoints.methods {
             let (body, header) = self.token_request(grant, *method);
             let response = self
                 .http
-                .post(&endpoints.token, body, header.as_deref())
+                .post_form(&endpoints.token, body, header.as_deref())
                 .await?;
             let status = response.status();
             if status.is_success() {
@@ -205,8 +209,9 @@ impl AuthorizationServer {
                 matches!(&*refusal.error, "server_error" | "temporarily_unavailable");
             if is_temporary || !matches!(status.as_u16(), 400 | 401 | 403) {
                 let description = refusal.error_description.unwrap_or_default();
-                let details =
-                    Name::cut(format!("{} {description}", refusal.error).trim().as_bytes());
+                let details = Name::truncated_from(
+                    format!("{} {description}", refusal.error).trim().as_bytes(),
+                );
                 return Err(format!("the server responded with {status} {details}").into());
             }
             // If the client's authentication failed, try the next way to send the secret.
@@ -254,10 +259,10 @@ impl AuthorizationServer {
         (form(&fields, &self.settings.token_params), header)
     }
 
-    async fn endpoints(&self) -> Result<&Endpoints, Failure> {
+    async fn endpoints(&self) -> Result<&Endpoints, RequestError> {
         let discover = || async {
             let url = self.discovery.as_ref().ok_or("oauth2.issuer is not set")?;
-            let document: Value = serde_json::from_slice(&self.http.document(url).await?)?;
+            let document: Value = serde_json::from_slice(&self.http.download(url).await?)?;
             Endpoints::new(&self.settings, &document)
                 .map_err(|error| format!("in the issuer's discovery document, {error}").into())
         };
@@ -271,7 +276,7 @@ impl Endpoints {
     fn new(config: &OAuth2Settings, document: &Value) -> Result<Self, String> {
         let url = |name: &str, setting: Option<&str>| {
             let text = setting.or_else(|| document.get(name)?.as_str());
-            safe_url(&format!("oauth2.{name}"), text.unwrap_or_default())
+            parse_secure_url(&format!("oauth2.{name}"), text.unwrap_or_default())
         };
 
         // `end_session = true` uses the discovered logout endpoint, if there is one. A configured

@@ -14,7 +14,7 @@ use crate::auth::access::Identity;
 use crate::auth::backends::scopes;
 
 /// The settings for checking and interpreting claims.
-pub(super) struct Expectations {
+pub(super) struct ClaimRules {
     settings: OAuth2Settings,
     audience: String,
     /// The prefix that marks a scope as meant for this broker.
@@ -22,7 +22,7 @@ pub(super) struct Expectations {
     log_limiter: RateLimiter,
 }
 
-impl Expectations {
+impl ClaimRules {
     pub(super) fn new(settings: &OAuth2Settings) -> Result<Self, String> {
         let audience = settings.resource_server_id.clone().ok_or(
             "oauth2.resource_server_id is not set: set it to the audience (aud) of the tokens",
@@ -70,7 +70,7 @@ impl Expectations {
                  and add jwks_uri, or set verify_iss = false",
             );
         }
-        if self.verifies_audience() && !self.is_audience_of(claims) {
+        if self.verifies_audience() && !self.matches_audience(claims) {
             self.log_mismatch(claims, "aud", &self.audience, now_ms);
             return Err("the token's aud does not include oauth2.resource_server_id");
         }
@@ -105,7 +105,7 @@ impl Expectations {
         self.settings.verify_aud != Some(false)
     }
 
-    pub(super) fn is_audience_of(&self, claims: &Value) -> bool {
+    pub(super) fn matches_audience(&self, claims: &Value) -> bool {
         claims
             .get("aud")
             .into_iter()
@@ -114,13 +114,13 @@ impl Expectations {
     }
 
     fn log_mismatch(&self, claims: &Value, claim: &str, expected: &str, now_ms: u64) {
-        if self.log_limiter.take(now_ms) {
+        if self.log_limiter.try_acquire(now_ms) {
             let found: Vec<&str> = claims
                 .get(claim)
                 .into_iter()
                 .flat_map(string_items)
                 .collect();
-            let found = Name::cut(found.join(" ").as_bytes());
+            let found = Name::truncated_from(found.join(" ").as_bytes());
             log::warn(
                 "a token's claim does not match the settings",
                 &[

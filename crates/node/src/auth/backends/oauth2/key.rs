@@ -50,7 +50,8 @@ impl Key {
         let place = format!("oauth2.signing_keys.{id} {}", path.display());
         let bytes = std::fs::read(path)
             .map_err(|error| format!("{place}: cannot read the file: {error}"))?;
-        Self::parse(id, Text::decode(&bytes).lossy()).map_err(|error| format!("{place}: {error}"))
+        Self::parse(id, Text::decode(&bytes).as_str_lossy())
+            .map_err(|error| format!("{place}: {error}"))
     }
 
     /// Parses PEM, a JWK, or UAA's JSON, which has PEM or a shared secret in `value`.
@@ -145,7 +146,7 @@ impl Key {
     }
 
     /// Whether `proof` is this key's signature of `input`.
-    pub(super) fn verifies(&self, algorithm: &str, input: &[u8], proof: &[u8]) -> bool {
+    pub(super) fn is_valid_signature(&self, algorithm: &str, input: &[u8], proof: &[u8]) -> bool {
         if self
             .algorithm
             .as_ref()

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hyper::Uri;
 use menzil_base::config::{OAuth2Settings, Settings};
-use menzil_base::http_client::{self, Failure, HttpClient, RequestLimiter};
+use menzil_base::http_client::{self, HttpClient, RequestError, RequestLimiter};
 use menzil_base::login::LoginRefused;
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
@@ -53,7 +53,7 @@ impl KeySet {
         config: &OAuth2Settings,
     ) -> Result<Option<Self>, String> {
         let source = match &config.jwks_uri {
-            Some(url) => Source::Keys(safe_url("oauth2.jwks_uri", url)?),
+            Some(url) => Source::Keys(parse_secure_url("oauth2.jwks_uri", url)?),
             None if !config.signing_keys.is_empty() => return Ok(None),
             None => Source::Discovery(
                 discovery_url(config)?
@@ -122,13 +122,13 @@ impl KeySet {
         }
     }
 
-    async fn fetch(&self) -> Result<Arc<[Key]>, Failure> {
+    async fn fetch(&self) -> Result<Arc<[Key]>, RequestError> {
         let url = match &self.source {
             Source::Keys(url) => url.clone(),
             Source::Discovery(url) => {
                 let document = self.document(url).await?;
                 let found = document.get("jwks_uri").and_then(Value::as_str);
-                safe_url("the issuer's jwks_uri", found.unwrap_or_default())?
+                parse_secure_url("the issuer's jwks_uri", found.unwrap_or_default())?
             }
         };
 
@@ -145,18 +145,18 @@ impl KeySet {
             .collect())
     }
 
-    async fn document(&self, url: &Uri) -> Result<Value, Failure> {
-        Ok(serde_json::from_slice(&self.http.document(url).await?)?)
+    async fn document(&self, url: &Uri) -> Result<Value, RequestError> {
+        Ok(serde_json::from_slice(&self.http.download(url).await?)?)
     }
 }
 
 pub(super) fn discovery_url(config: &OAuth2Settings) -> Result<Option<Uri>, String> {
     match (&config.discovery_url, &config.issuer) {
-        (Some(url), _) => safe_url("oauth2.discovery_url", url).map(Some),
+        (Some(url), _) => parse_secure_url("oauth2.discovery_url", url).map(Some),
         (None, Some(issuer)) => {
             let issuer = issuer.trim_end_matches('/');
             let url = format!("{issuer}/.well-known/openid-configuration");
-            safe_url("oauth2.issuer", &url).map(Some)
+            parse_secure_url("oauth2.issuer", &url).map(Some)
         }
         (None, None) => Ok(None),
     }
@@ -164,8 +164,8 @@ pub(super) fn discovery_url(config: &OAuth2Settings) -> Result<Option<Uri>, Stri
 
 /// Parses a URL, and requires TLS unless the host is local. Anyone who could alter keys or read
 /// tokens in transit could log in.
-pub(super) fn safe_url(setting: &str, text: &str) -> Result<Uri, String> {
-    let url = http_client::url(setting, text)?;
+pub(super) fn parse_secure_url(setting: &str, text: &str) -> Result<Uri, String> {
+    let url = http_client::parse_url(setting, text)?;
     if http_client::is_https(&url) || http_client::is_local(&url) {
         return Ok(url);
     }

@@ -11,7 +11,7 @@ use super::request::{Client, Message, Session};
 use super::{Failure, Reason, require};
 use crate::auth::access::{self, Identity, PermissionCache, PermissionCheck, Right};
 use crate::auth::sessions::permissions::Permissions;
-use crate::auth::sessions::{anonymous, other_exchange};
+use crate::auth::sessions::{anonymous, exchange_override};
 use crate::driver::Node;
 
 /// The owner of a session, and what it may read.
@@ -55,7 +55,7 @@ impl Admission<'_> {
 }
 
 impl SessionAccess {
-    pub(super) fn of_bridge() -> Self {
+    pub(super) fn for_bridge() -> Self {
         Self {
             owner: SessionOwner::bridge().encode(),
             exchange: None,
@@ -64,7 +64,7 @@ impl SessionAccess {
         }
     }
 
-    pub(super) fn of(
+    pub(super) fn for_client(
         node: &Node,
         vhost: &Name,
         listeners: &[Listener],
@@ -89,23 +89,24 @@ impl SessionAccess {
         let mut steps = node.settings.auth_backends.iter();
         let is_internal = matches!(login, Login::Certificate | Login::Anonymous)
             || steps.all(|step| step.rsplit('+').next() == Some("internal"));
-        let may_enter = identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes()));
+        let may_enter =
+            identity.try_check_permission(PermissionCheck::virtual_host(vhost.as_bytes()));
         require(may_enter || !is_internal, Reason::Denied)?;
         let client_id = client.client_id.as_bytes();
         // The cache is never trimmed, so 0 serves as the current time.
-        let cache = PermissionCache::of(
+        let cache = PermissionCache::for_user(
             &node.users,
             &identity,
             vhost,
             Some(client_id.to_vec().into()),
             0,
         );
-        let exchange = Name::cut(listener.settings.mqtt_exchange.as_bytes());
+        let exchange = Name::truncated_from(listener.settings.mqtt_exchange.as_bytes());
         let translation = node.settings.topic_translation();
         Ok(Self {
-            owner: anonymous::stored_owner(node, &identity)
+            owner: anonymous::encode_owner(node, &identity)
                 .ok_or(Failure::LeftOut(Reason::Owner))?,
-            exchange: other_exchange(&node.settings, listener),
+            exchange: exchange_override(&node.settings, listener),
             rights: rights_on(
                 node,
                 listener,
@@ -125,10 +126,9 @@ impl SessionAccess {
         self.rights
             .as_ref()
             .is_none_or(|rights| rights.refusal(filter).is_none())
-            && self
-                .permissions
-                .as_mut()
-                .is_none_or(|permissions| permissions.may(Right::Read, filter) == Some(true))
+            && self.permissions.as_mut().is_none_or(|permissions| {
+                permissions.check_topic(Right::Read, filter) == Some(true)
+            })
     }
 
     pub(super) fn may_receive(&self, topic: &[u8]) -> bool {
@@ -139,7 +139,7 @@ impl SessionAccess {
 }
 
 /// The MQTT listeners through which clients can reach the virtual host.
-pub(super) fn listeners_of(node: &Node, vhost: &Name) -> Vec<Listener> {
+pub(super) fn listeners_for_vhost(node: &Node, vhost: &Name) -> Vec<Listener> {
     let mut listeners = node.settings.listeners().unwrap_or_default();
     listeners.retain(|listener| {
         let listener_vhost = listener.settings.mqtt_virtual_host.as_bytes();
@@ -199,7 +199,7 @@ fn choose<'a>(
     let mut admitted: Vec<_> = listeners
         .filter_map(|listener| {
             let (login, mut identity) = identify(node, listener, user)?;
-            identity.scope = Name::cut(listener.scope.as_bytes());
+            identity.listener_scope = Name::truncated_from(listener.scope.as_bytes());
             Some(Admission {
                 login,
                 listener,
@@ -222,7 +222,7 @@ fn choose<'a>(
             other.listener.scope.as_bytes(),
         ];
         let other_settings = &other.listener.settings;
-        if users.has_namesake(user, scopes)
+        if users.has_name_conflict(user, scopes)
             || other_settings.mqtt_acl_file != settings.mqtt_acl_file
             || other_settings.mqtt_dynamic_security_file != settings.mqtt_dynamic_security_file
         {
@@ -236,22 +236,31 @@ fn choose<'a>(
 fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Identity)> {
     let settings = &listener.settings;
     let users = &node.users;
-    let anonymous = (settings.mqtt_anonymous != Anonymous::Never)
-        .then(|| anonymous::identity(node, Name::cut(anonymous_name(listener).as_bytes())));
+    let anonymous = (settings.mqtt_anonymous != Anonymous::Never).then(|| {
+        anonymous::identity(
+            node,
+            Name::truncated_from(anonymous_name(listener).as_bytes()),
+        )
+    });
     if user.is_empty() {
         return Some((Login::Anonymous, anonymous?));
     }
 
     let name = Name::new(user)?;
     let takes_any_name = settings.mqtt_certificate_login && settings.mqtt_certificate_any_user;
-    let is_foreign = users.table().is_foreign(user, listener.scope.as_bytes());
+    let is_foreign = users
+        .table()
+        .is_other_listener_user(user, listener.scope.as_bytes());
     // A user exists if it has a password fingerprint. It is foreign if only the files of other
     // listeners define it.
-    if users.stamp(user).is_some() && (takes_any_name || !is_foreign) {
-        return Some((Login::User, access::absent(users, &name)));
+    if users.password_fingerprint(user).is_some() && (takes_any_name || !is_foreign) {
+        return Some((Login::User, access::offline_identity(users, &name)));
     }
     if takes_any_name {
-        return Some((Login::Certificate, access::certificate_only(users, &name)));
+        return Some((
+            Login::Certificate,
+            access::certificate_identity(users, &name),
+        ));
     }
 
     let has_backend = node
@@ -262,10 +271,12 @@ fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Ide
     match anonymous {
         Some(identity) if settings.mqtt_unverified_users => Some((
             Login::Anonymous,
-            anonymous::unverified(node, identity, user)?,
+            anonymous::with_unverified_name(node, identity, user)?,
         )),
         Some(identity) if settings.mqtt_unknown_as_anonymous => Some((Login::Anonymous, identity)),
-        Some(_) | None => has_backend.then(|| (Login::Backend, access::absent(users, &name))),
+        Some(_) | None => {
+            has_backend.then(|| (Login::Backend, access::offline_identity(users, &name)))
+        }
     }
 }
 
@@ -291,5 +302,5 @@ fn rights_on(
     let rules = node.topic_rules.lock().clone()?;
     let scope = listener.scope.as_bytes();
     let client_id = client.client_id.as_bytes();
-    rules.rights_of(scope, client_id, user.as_bytes(), is_anonymous)
+    rules.client_rights(scope, client_id, user.as_bytes(), is_anonymous)
 }

@@ -4,7 +4,7 @@ use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
 use menzil_base::clock::system_ms;
 use menzil_base::config::Settings;
-use menzil_core::mqtt_import::Stage;
+use menzil_core::mqtt_import::DeliveryStage;
 use menzil_core::{Body, Options, TopicPublish};
 use menzil_model::fact;
 use menzil_mqtt::codec::{
@@ -82,7 +82,7 @@ pub(super) struct Message {
 }
 
 /// A valid message.
-pub(super) struct Content<'a> {
+pub(super) struct ValidMessage<'a> {
     message: &'a Message,
     properties: Vec<u8>,
     expiry: Option<u32>,
@@ -132,17 +132,17 @@ impl Subscription {
 }
 
 impl Message {
-    pub(super) fn stage(&self) -> Stage {
+    pub(super) fn stage(&self) -> DeliveryStage {
         match (self.packet_id, self.released) {
-            (0, _) => Stage::Queued,
-            (_, false) => Stage::Sent,
-            (_, true) => Stage::Released,
+            (0, _) => DeliveryStage::Queued,
+            (_, false) => DeliveryStage::Sent,
+            (_, true) => DeliveryStage::Released,
         }
     }
 
     /// Validates the message. A message that was already sent does not expire, because its packet
     /// identifier is in use.
-    pub(super) fn check(&self, settings: &Settings) -> Result<Content<'_>, Failure> {
+    pub(super) fn check(&self, settings: &Settings) -> Result<ValidMessage<'_>, Failure> {
         let text = policy(settings);
         let topic = self.topic.as_bytes();
         let name = TopicName::parse(topic, text, settings.mqtt_topic_levels_max);
@@ -153,7 +153,7 @@ impl Message {
         require(fits, Reason::Limit)?;
         let left_ms = self.expires_at.map(remaining_ms);
         require(
-            left_ms != Some(0) || self.stage() != Stage::Queued,
+            left_ms != Some(0) || self.stage() != DeliveryStage::Queued,
             Reason::Expired,
         )?;
         let mut properties = Vec::new();
@@ -161,7 +161,7 @@ impl Message {
             .map_err(|_| Failure::LeftOut(Reason::Invalid))?
             .write_forwarded(&mut properties);
         let seconds = |ms: u64| u32::try_from(ms.div_ceil(1000)).unwrap_or(u32::MAX);
-        Ok(Content {
+        Ok(ValidMessage {
             message: self,
             properties,
             expiry: left_ms.filter(|ms| *ms > 0).map(seconds),
@@ -169,8 +169,8 @@ impl Message {
     }
 }
 
-impl Content<'_> {
-    pub(super) fn publish(&self) -> TopicPublish<'_> {
+impl ValidMessage<'_> {
+    pub(super) fn to_publish(&self) -> TopicPublish<'_> {
         let message = self.message;
         TopicPublish {
             packet_id: message.packet_id,

@@ -11,7 +11,11 @@ type Counts = BTreeMap<NodeId, usize>;
 
 /// Changes voters until the nodes' numbers of replicas differ by at most one. Returns whether it
 /// changed any. `pinned` lists replicas that must stay, each as its group and its node.
-pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], pinned: &[(u64, NodeId)]) -> bool {
+pub(super) fn balance_replicas(
+    groups: &mut [Group],
+    nodes: &[NodeId],
+    pinned: &[(u64, NodeId)],
+) -> bool {
     let mut counts = count(nodes, groups.iter().flat_map(|group| &group.voters));
     let mut has_moved = false;
     let mut next = 0;
@@ -43,7 +47,7 @@ pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], pinned: &[(u64, N
 
 /// Returns the new leaders that make the nodes' numbers of leaderships as equal as the voters
 /// allow. A pinned group counts towards its leader's load, but does not move.
-pub(super) fn leaders(
+pub(super) fn balance_leaders(
     claims: &[&Claim],
     nodes: &[NodeId],
     is_pinned: impl Fn(GroupId) -> bool,
@@ -149,8 +153,8 @@ mod tests {
             group: GroupId(group),
             leader: voters[0],
             term: 1,
-            members: Members::voting(voters.to_vec()),
-            behind: Vec::new(),
+            members: Members::from_voters(voters.to_vec()),
+            lagging_members: Vec::new(),
         }
     }
 
@@ -159,25 +163,28 @@ mod tests {
         let claims = [claim(1, &[1, 2]), claim(2, &[1, 2]), claim(3, &[2, 3])];
         let claims: Vec<_> = claims.iter().collect();
         let moves = BTreeMap::from([(GroupId(1), 2), (GroupId(3), 3)]);
-        assert_eq!(leaders(&claims, &[1, 2, 3], |_| false), moves);
-        assert_eq!(leaders(&claims, &[1, 2], |_| false), BTreeMap::new());
+        assert_eq!(balance_leaders(&claims, &[1, 2, 3], |_| false), moves);
+        assert_eq!(
+            balance_leaders(&claims, &[1, 2], |_| false),
+            BTreeMap::new()
+        );
     }
 
     #[test]
     fn a_fixed_leader_keeps_its_group_and_its_replica() {
         let claims = [claim(1, &[1, 2]), claim(2, &[1, 2])];
         let claims: Vec<_> = claims.iter().collect();
-        let moves = leaders(&claims, &[1, 2], |group| group == GroupId(1));
+        let moves = balance_leaders(&claims, &[1, 2], |group| group == GroupId(1));
         assert_eq!(moves, BTreeMap::from([(GroupId(2), 2)]));
-        assert_eq!(leaders(&claims, &[1, 2], |_| true), BTreeMap::new());
+        assert_eq!(balance_leaders(&claims, &[1, 2], |_| true), BTreeMap::new());
 
         let mut groups = [1, 2].map(|id| Group {
             id,
             founders: Vec::new(),
             voters: vec![1],
         });
-        assert!(!replicas(&mut groups, &[1, 2], &[(1, 1), (2, 1)]));
-        assert!(replicas(&mut groups, &[1, 2], &[(1, 1)]));
+        assert!(!balance_replicas(&mut groups, &[1, 2], &[(1, 1), (2, 1)]));
+        assert!(balance_replicas(&mut groups, &[1, 2], &[(1, 1)]));
         assert_eq!(groups.map(|group| group.voters), [[1], [2]]);
     }
 
@@ -190,9 +197,9 @@ mod tests {
         };
         let mut groups = (0..10).map(group).collect::<Vec<_>>();
         let nodes = [1, 2, 3, 4, 5];
-        assert!(replicas(&mut groups, &nodes, &[]));
+        assert!(balance_replicas(&mut groups, &nodes, &[]));
         let counts = count(&nodes, groups.iter().flat_map(|group| &group.voters));
         assert!(counts.values().all(|count| *count == 6), "{counts:?}");
-        assert!(!replicas(&mut groups, &nodes, &[]));
+        assert!(!balance_replicas(&mut groups, &nodes, &[]));
     }
 }

@@ -15,7 +15,7 @@ pub(crate) const FULL_SHARES_MAX: usize = 3;
 const SMALL_SHARE_DIVISOR: usize = 50;
 
 /// Returns the positions of the records to evict. `records` are of one category, oldest first.
-pub(crate) fn choose<'a>(
+pub(crate) fn select_evictions<'a>(
     records: impl Iterator<Item = &'a Record>,
     records_max: u64,
 ) -> Vec<usize> {

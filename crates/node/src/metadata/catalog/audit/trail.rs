@@ -45,7 +45,7 @@ impl Counts {
 
 /// The catalog's sections for the audit trail.
 #[derive(Clone, Default)]
-pub struct Trail {
+pub struct AuditTrail {
     /// The records, keyed by category and zero-padded ID.
     pub(in crate::metadata::catalog) records: Section<2, Record>,
     pub(in crate::metadata::catalog) counts: Section<1, Counts>,
@@ -53,7 +53,7 @@ pub struct Trail {
     pub(crate) cursors: Section<1, u64>,
 }
 
-impl Trail {
+impl AuditTrail {
     /// All records with their IDs, by category.
     pub fn records(&self) -> impl Iterator<Item = (u64, &Record)> {
         self.records
@@ -73,7 +73,7 @@ impl Trail {
             .map(|(_, counts)| counts.ids_used())
             .sum();
         let category = record.category();
-        let id = Name::cut(format!("{:016}", ids_used + 1).as_bytes());
+        let id = Name::truncated_from(format!("{:016}", ids_used + 1).as_bytes());
         self.records.set([Name::from(category.name()), id], record);
         self.update(category, |counts| counts.records += 1);
     }
@@ -126,8 +126,9 @@ impl Trail {
     fn evict(&mut self, category: Category, records_max: u64, evictions_max: usize) {
         // Iterate over a cheap copy, because the loop removes records from the original.
         let before = self.records.clone();
-        let entries: Vec<_> = before.under(category.name().as_bytes()).collect();
-        let chosen = eviction::choose(entries.iter().map(|(_, record)| *record), records_max);
+        let entries: Vec<_> = before.iter_prefix(category.name().as_bytes()).collect();
+        let chosen =
+            eviction::select_evictions(entries.iter().map(|(_, record)| *record), records_max);
         let evicted = chosen
             .into_iter()
             .filter_map(|position| entries.get(position));

@@ -6,69 +6,72 @@ const ALONE_READS: u64 = SHARED_READS * ALONE_FACTOR;
 
 /// A client with a shard of its own.
 struct Publisher<'a> {
-    turns: &'a Turns,
-    turn: Turn,
-    last: Appended,
+    turns: &'a CommitQuotaPolicy,
+    turn: CommitQuota,
+    last: AppendedBatch,
 }
 
 impl<'a> Publisher<'a> {
-    fn new(turns: &'a Turns, id: u64) -> Self {
-        let last = Appended {
+    fn new(turns: &'a CommitQuotaPolicy, id: u64) -> Self {
+        let last = AppendedBatch {
             connection: ConnectionId(id),
-            at: turns.created,
-            index: 0,
+            appended_at: turns.created,
+            last_index: 0,
             bytes: 0,
-            committed: 0,
+            committed_index: 0,
             is_awaited: true,
         };
-        let turn = Turn::default();
+        let turn = CommitQuota::default();
         Self { turns, turn, last }
     }
 
     fn publish(&mut self, bytes: u64) {
-        self.last.index += 1;
+        self.last.last_index += 1;
         self.last.bytes = bytes;
-        self.turns.count(&self.turn, self.last);
+        self.turns.record_batch(&self.turn, self.last);
     }
 
     /// Commits everything, then returns how many batches of that size it takes to reach the limit.
     fn fill(&mut self, bytes: u64) -> u64 {
-        self.last.committed = self.last.index;
+        self.last.committed_index = self.last.last_index;
         self.turn.awaited.store(0, Relaxed);
         while !self.turn.must_wait() {
             self.publish(bytes);
-            assert!(self.last.index < 1_000_000, "there is no limit");
+            assert!(self.last.last_index < 1_000_000, "there is no limit");
         }
-        self.last.index - self.last.committed
+        self.last.last_index - self.last.committed_index
     }
 }
 
 #[test]
 fn the_limit_is_low_only_while_a_quiet_client_waits_for_commits() {
-    let turns = Turns::new();
+    let turns = CommitQuotaPolicy::new();
     let mut bulk = Publisher::new(&turns, 1);
     let mut quiet = Publisher::new(&turns, 2);
     assert_eq!(bulk.fill(READ_BYTES), ALONE_READS);
     quiet.publish(100);
     for _ in 0..3 {
         assert_eq!(bulk.fill(READ_BYTES), SHARED_READS);
-        assert_eq!(bulk.turn.awaited.load(Relaxed), bulk.last.committed + 1);
+        assert_eq!(
+            bulk.turn.awaited.load(Relaxed),
+            bulk.last.committed_index + 1
+        );
     }
     assert!(!quiet.turn.must_wait());
-    bulk.last.at += Duration::from_millis(MEMORY_MS);
+    bulk.last.appended_at += Duration::from_millis(MEMORY_MS);
     assert_eq!(bulk.fill(READ_BYTES), ALONE_READS);
 }
 
 #[test]
 fn bulk_publishers_and_publishers_without_confirms_do_not_lower_the_limit() {
-    let turns = Turns::new();
+    let turns = CommitQuotaPolicy::new();
     let [mut first, mut second, mut third] = [1, 2, 3].map(|id| Publisher::new(&turns, id));
     third.last.is_awaited = false;
     for seconds in 0..6 {
         let at = turns.created + Duration::from_secs(seconds);
-        first.last.at = at;
-        second.last.at = at;
-        third.last.at = at;
+        first.last.appended_at = at;
+        second.last.appended_at = at;
+        third.last.appended_at = at;
         third.publish(100);
         let reads = [first.fill(READ_BYTES), second.fill(READ_BYTES)];
         assert!(seconds * 1000 < MEMORY_MS || reads == [ALONE_READS; 2]);
@@ -77,13 +80,13 @@ fn bulk_publishers_and_publishers_without_confirms_do_not_lower_the_limit() {
 
 #[test]
 fn a_message_over_the_limit_never_waits_for_itself() {
-    let turns = Turns::new();
+    let turns = CommitQuotaPolicy::new();
     assert_eq!(Publisher::new(&turns, 1).fill(128 << 20), 2);
 }
 
 #[test]
 fn the_limit_follows_the_fastest_commit() {
-    let turns = Turns::new();
+    let turns = CommitQuotaPolicy::new();
     assert_eq!(turns.shared_bytes_max(), SHARED_BYTES_MIN);
     for (millis, bytes) in [(10, 10_000_000), (2, 2_000_000), (50, 2_000_000)] {
         turns.observe_commit(Duration::from_millis(millis));
@@ -95,7 +98,7 @@ fn the_limit_follows_the_fastest_commit() {
 
 #[test]
 fn small_batches_are_counted_together() {
-    let turns = Turns::new();
+    let turns = CommitQuotaPolicy::new();
     let mut bulk = Publisher::new(&turns, 1);
     assert_eq!(bulk.fill(1024), ALONE_READS * 64);
     let runs = bulk.turn.backlog.lock().as_ref().unwrap().runs.len();
@@ -104,7 +107,7 @@ fn small_batches_are_counted_together() {
 
 #[tokio::test]
 async fn a_wait_ends_with_the_commit_or_without_one() {
-    let turns = Turns::new();
+    let turns = CommitQuotaPolicy::new();
     let mut bulk = Publisher::new(&turns, 1);
     bulk.fill(READ_BYTES);
     let commit = |index| async move { assert_eq!(index, 1) };

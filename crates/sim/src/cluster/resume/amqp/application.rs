@@ -13,7 +13,7 @@ use super::channel::Channel;
 use super::requests::{handshake, method_frame};
 use super::roles::{Role, Style};
 use crate::body::{self, MessageNumber};
-use crate::cluster::resume::ledger::{Fate, Ledger};
+use crate::cluster::resume::ledger::{Ledger, PublishOutcome};
 use crate::cluster::resume::protocol::Application;
 use crate::cluster::world::Env;
 use crate::cluster::{CheckResult, ensure};
@@ -69,7 +69,7 @@ impl AmqpApplication {
             return Ok(());
         }
         for (number, slot) in (1..).zip(&mut self.slots) {
-            let reopens = |last: &Channel| last.has_sent_close && last.pipelines;
+            let reopens = |last: &Channel| last.has_sent_close && last.uses_pipelining;
             // Open the channel, sometimes before its previous close is answered. That is avoided
             // after a full disk, because the broker may then close the channel while the client
             // reopens it.
@@ -141,7 +141,7 @@ impl AmqpApplication {
             .ok_or_else(|| format!("{id} on a closed channel"))?;
         channel.receive(method, content, is_reopened, env)?;
         slot.frames.append(&mut channel.frames);
-        slot.openings.pop_front_if(|channel| channel.is_over);
+        slot.openings.pop_front_if(|channel| channel.is_closed);
         Ok(())
     }
 
@@ -152,7 +152,7 @@ impl AmqpApplication {
                 self.is_blocked = !self.is_blocked;
                 let is_blocked = matches!(method, Method::ConnectionBlocked(_));
                 ensure(is_blocked == self.is_blocked, || "a notice repeats".into())?;
-                env.report.note("blocked notices", is_blocked.into());
+                env.report.increment("blocked notices", is_blocked.into());
             }
             Method::ConnectionCloseOk(_) => {
                 self.is_closed = true;
@@ -166,7 +166,7 @@ impl AmqpApplication {
                         continue;
                     }
                     for number in &channel.published {
-                        env.ledger.set_fate(*number, Fate::Stored)?;
+                        env.ledger.set_outcome(*number, PublishOutcome::Stored)?;
                     }
                 }
             }
@@ -200,11 +200,11 @@ impl Application for AmqpApplication {
         Ok(())
     }
 
-    fn note_crash(&mut self, _: &Ledger) {
-        self.channels().for_each(Channel::note_crash);
+    fn on_leader_crash(&mut self, _: &Ledger) {
+        self.channels().for_each(Channel::on_leader_crash);
     }
 
-    fn note_late_relay(&mut self) {
+    fn on_local_leader_move(&mut self) {
         let transactional = self
             .channels()
             .filter(|channel| channel.role == Role::Transactions);
@@ -251,7 +251,7 @@ fn read_content(rest: &mut &[u8]) -> CheckResult<Content> {
     while (whole.len() as u64) < length {
         whole.extend(next_frame(rest, BODY)?.payload);
     }
-    let (number, _) = body::number(&[Bytes::from(whole)])?;
+    let (number, _) = body::verify_body(&[Bytes::from(whole)])?;
     Ok(Content {
         number,
         reply_to: properties.reply_to.map(<[u8]>::to_vec),

@@ -9,7 +9,7 @@ use crate::body::MessageNumber;
 use crate::cluster::CheckResult;
 use crate::cluster::client::{ClientContext, Role};
 use crate::cluster::driver::Input;
-use crate::cluster::resume::ledger::number_of;
+use crate::cluster::resume::ledger::message_number;
 
 /// The consumer of the archive. It acknowledges nothing until it has received the whole queue from
 /// one leader.
@@ -35,8 +35,8 @@ impl Role for ArchiveReader {
             Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => {
                 self.count = Some(message_count as usize);
             }
-            Output::Deliver { message, .. } => self.received.push(number_of(&message)?),
-            Output::Refused { .. } => context.closes = true,
+            Output::Deliver { message, .. } => self.received.push(message_number(&message)?),
+            Output::Refused { .. } => context.should_close = true,
             _ => {}
         }
         if self.count == Some(self.received.len()) && !self.is_done {
@@ -56,13 +56,13 @@ impl Role for ArchiveReader {
     }
 
     fn act(&mut self, context: &mut ClientContext<'_>) {
-        if context.env.ledger.is_final && !self.has_started {
+        if context.env.ledger.has_publishing_ended && !self.has_started {
             self.has_started = true;
             let opened = Command::ChannelOpened(channel_of(context));
             context.inputs.push(Input::Command(opened));
             let consume = requests::consume(ARCHIVE, b"archive", false, false);
             for method in [requests::declare(ARCHIVE, b"", false), consume] {
-                let request = menzil_amqp::request(method, &mut || 0);
+                let request = menzil_amqp::to_shard_request(method, &mut || 0);
                 send(context, request.expect("a request"));
             }
         }

@@ -13,7 +13,7 @@ use super::application::Content;
 use super::requests::{Request, method_frame};
 use super::roles::{Role, Style};
 use crate::body::MessageNumber;
-use crate::cluster::resume::ledger::{Fate, Holder, Queue, Route};
+use crate::cluster::resume::ledger::{Holder, PublishOutcome, Queue, Route};
 use crate::cluster::world::Env;
 use crate::cluster::{CheckResult, ensure};
 
@@ -24,15 +24,15 @@ pub(super) struct Channel {
     pub(super) role: Role,
     pub(super) style: Style,
     /// Whether the channel sends requests and publishes behind an unanswered request.
-    pub(super) pipelines: bool,
+    pub(super) uses_pipelining: bool,
     /// Whether the channel was opened after the faults ended, and so consumes quickly.
     pub(super) is_final: bool,
     /// Frames that are not written yet.
     pub(super) frames: VecDeque<Vec<u8>>,
     /// The requests that are planned but not sent yet.
-    pub(super) script: VecDeque<Request>,
+    pub(super) planned_requests: VecDeque<Request>,
     /// The requests that await a reply, oldest first.
-    pub(super) unanswered: VecDeque<Request>,
+    pub(super) pending_requests: VecDeque<Request>,
     pub(super) sequence: u64,
     pub(super) unconfirmed: BTreeMap<u64, MessageNumber>,
     /// The messages published without confirms since the last request or commit.
@@ -46,14 +46,14 @@ pub(super) struct Channel {
     pub(super) unsettled: VecDeque<(u64, MessageNumber)>,
 
     /// Transient messages that must come back unless a leader crashes.
-    pub(super) awaited: BTreeSet<MessageNumber>,
+    pub(super) expected_messages: BTreeSet<MessageNumber>,
     /// Direct reply-to addresses that are due a reply.
     pub(super) reply_to: Vec<Vec<u8>>,
     crashes: u64,
     pub(super) has_sent_close: bool,
     is_closed_by_broker: bool,
     /// Whether the closing handshake is complete.
-    pub(super) is_over: bool,
+    pub(super) is_closed: bool,
 }
 
 impl Channel {
@@ -63,12 +63,12 @@ impl Channel {
             group,
             number,
             role,
-            style: Style::any(role, env),
-            pipelines: role != Role::Echo && env.prng.one_in(3),
+            style: Style::random(role, env),
+            uses_pipelining: role != Role::Echo && env.prng.one_in(3),
             is_final: env.is_recovering,
             frames: VecDeque::new(),
-            script: VecDeque::new(),
-            unanswered: VecDeque::new(),
+            planned_requests: VecDeque::new(),
+            pending_requests: VecDeque::new(),
             sequence: 0,
             unconfirmed: BTreeMap::new(),
             published: Vec::new(),
@@ -77,14 +77,14 @@ impl Channel {
             prefetch: 0,
             last_uncounted_tag: 0,
             unsettled: VecDeque::new(),
-            awaited: BTreeSet::new(),
+            expected_messages: BTreeSet::new(),
             reply_to: Vec::new(),
             crashes: 0,
             has_sent_close: false,
             is_closed_by_broker: false,
-            is_over: false,
+            is_closed: false,
         };
-        channel.plan_setup(env);
+        channel.queue_setup_requests(env);
         channel
     }
 
@@ -101,17 +101,17 @@ impl Channel {
         self.has_sent_close |= request.id == ChannelClose::ID;
         if request.has_reply {
             if self.role == Role::Plain {
-                request.stores = std::mem::take(&mut self.published);
+                request.stored_messages = std::mem::take(&mut self.published);
             }
-            self.unanswered.push_back(request);
+            self.pending_requests.push_back(request);
         }
     }
 
     /// Records a leader's crash, once the client has read all the output that preceded it.
-    pub(super) fn note_crash(&mut self) {
+    pub(super) fn on_leader_crash(&mut self) {
         self.crashes += 1;
         self.last_uncounted_tag = self.last_tag;
-        self.awaited.clear();
+        self.expected_messages.clear();
     }
 
     /// Handles a method from the broker. `is_reopened` is set if the client has already sent the
@@ -145,7 +145,7 @@ impl Channel {
             (Method::ChannelClose(close), _) => {
                 self.check_reason(&String::from_utf8_lossy(close.reply_text), env)?;
                 self.is_closed_by_broker = true;
-                self.is_over = !self.has_sent_close;
+                self.is_closed = !self.has_sent_close;
                 if !is_reopened {
                     let close_ok = Method::ChannelCloseOk(ChannelCloseOk {});
                     self.frames.push_back(method_frame(self.number, &close_ok));
@@ -153,7 +153,7 @@ impl Channel {
                 Ok(())
             }
             (Method::ChannelCloseOk(_), _) if self.is_closed_by_broker => {
-                self.is_over = true;
+                self.is_closed = true;
                 Ok(())
             }
             _ => self.on_reply(&method, env),
@@ -165,15 +165,15 @@ impl Channel {
         // A close drops a `basic.get` that waits for its message.
         let is_get_reply = matches!(reply, Method::BasicGetOk(_) | Method::BasicGetEmpty(_));
         if self.has_sent_close && !is_get_reply {
-            while let Some(request) = self.unanswered.front()
+            while let Some(request) = self.pending_requests.front()
                 && request.id == BasicGet::ID
             {
-                self.unanswered.pop_front();
+                self.pending_requests.pop_front();
             }
         }
 
         let request = self
-            .unanswered
+            .pending_requests
             .pop_front()
             .ok_or_else(|| format!("{id} answers no request"))?;
         // A reply has the method number after its request's. `get-empty` follows `get-ok`.
@@ -186,7 +186,7 @@ impl Channel {
         ensure(is_its_reply, || format!("{id} answers {}", request.id))?;
         match reply {
             Method::QueueDeclareOk(fields)
-                if request.needs_consumer && fields.consumer_count == 0 =>
+                if request.declares_consumed_queue && fields.consumer_count == 0 =>
             {
                 return Err("a consumer is lost".into());
             }
@@ -196,20 +196,20 @@ impl Channel {
         // The reply proves that the preceding publishes are stored. After a full disk only a commit
         // proves it, because other publishes may have been dropped.
         let is_certain = request.id == TxCommit::ID || !env.ledger.has_had_full_disk;
-        for number in request.stores {
+        for number in request.stored_messages {
             if request.id == TxRollback::ID {
-                env.ledger.set_fate(number, Fate::Absent)?;
+                env.ledger.set_outcome(number, PublishOutcome::NotStored)?;
             } else if is_certain {
-                env.ledger.set_fate(number, Fate::Stored)?;
+                env.ledger.set_outcome(number, PublishOutcome::Stored)?;
             }
         }
-        for number in request.removes {
-            env.ledger.copy(number, self.role.queue()).is_removed = true;
+        for number in request.removed_messages {
+            env.ledger.queued_copy(number, self.role.queue()).is_removed = true;
         }
         env.report
-            .note("commits", (request.id == TxCommit::ID).into());
-        self.is_over = request.id == ChannelClose::ID;
-        ensure(!self.is_over || self.unconfirmed.is_empty(), || {
+            .increment("commits", (request.id == TxCommit::ID).into());
+        self.is_closed = request.id == ChannelClose::ID;
+        ensure(!self.is_closed || self.unconfirmed.is_empty(), || {
             format!(
                 "a channel is closed before {:?} are confirmed",
                 self.unconfirmed
@@ -235,9 +235,9 @@ impl Channel {
             crashes: self.crashes,
         };
         env.ledger
-            .delivered(number, queue, holder, is_redelivered)?;
-        env.report.note("redeliveries", is_redelivered.into());
-        self.awaited.remove(&number);
+            .record_delivery(number, queue, holder, is_redelivered)?;
+        env.report.increment("redeliveries", is_redelivered.into());
+        self.expected_messages.remove(&number);
         if queue != Queue::Own || content.reply_to.is_some() {
             self.unsettled.push_back((tag, number));
         }
@@ -288,22 +288,22 @@ impl Channel {
             let is_expected = if is_ack {
                 sent.is_returned == (route == Route::Nowhere)
             } else {
-                route == Route::Limited || is_full || self.pipelines
+                route == Route::Limited || is_full || self.uses_pipelining
             };
             ensure(is_expected, || {
                 format!("message {number} to {route:?} gets a wrong confirm; an ack: {is_ack}")
             })?;
             if is_ack {
-                env.ledger.set_fate(number, Fate::Stored)?;
+                env.ledger.set_outcome(number, PublishOutcome::Stored)?;
             } else if !is_full {
-                env.ledger.set_fate(number, Fate::Absent)?;
+                env.ledger.set_outcome(number, PublishOutcome::NotStored)?;
             }
             let counter = if is_ack {
                 "messages confirmed"
             } else {
                 "messages refused"
             };
-            env.report.note(counter, 1);
+            env.report.increment(counter, 1);
         }
         Ok(())
     }
@@ -312,36 +312,36 @@ impl Channel {
     /// client was doing.
     fn check_reason(&self, reason: &str, env: &mut Env) -> CheckResult {
         let is_from_relay = reason.contains("the leader of the virtual host changed");
-        let mut unanswered = self.unanswered.iter();
+        let mut unanswered = self.pending_requests.iter();
         let is_expected = if reason.ends_with("were requeued") {
             matches!(self.role, Role::TransactionalConsumer(_))
         } else if reason.ends_with("rolled back") {
             self.style == Style::OnOldLeader
         } else if reason.ends_with("request was lost") {
-            self.pipelines
+            self.uses_pipelining
                 && (unanswered.len() > 1 || unanswered.all(|request| request.id != BasicGet::ID))
         } else {
             !is_from_relay && env.ledger.has_had_full_disk
         };
         env.report
-            .note("channels closed by a relay", is_from_relay.into());
+            .increment("channels closed by a relay", is_from_relay.into());
         let role = self.role;
         let count = self.unconfirmed.len();
         ensure(is_expected, || {
             format!("a channel of {role:?} is closed: {reason}")
         })?;
-        ensure(count == 0 || self.pipelines || !is_from_relay, || {
+        ensure(count == 0 || self.uses_pipelining || !is_from_relay, || {
             format!("{count} publishes get no confirm: {reason}")
         })
     }
 
     pub(super) fn check_done(&self) -> CheckResult {
         let counts = [
-            self.frames.len() + self.script.len(),
-            self.unanswered.len(),
+            self.frames.len() + self.planned_requests.len(),
+            self.pending_requests.len(),
             self.unconfirmed.len() + self.published.len(),
             self.unsettled.len() + self.acknowledged.len(),
-            self.awaited.len() + self.reply_to.len(),
+            self.expected_messages.len() + self.reply_to.len(),
         ];
         ensure(counts == [0; 5] && self.is_final, || {
             let role = self.role;

@@ -26,11 +26,11 @@ pub(super) struct Request {
     pub(super) payload: Vec<u8>,
     pub(super) has_reply: bool,
     /// Whether the request declares a queue from which the channel consumes.
-    pub(super) needs_consumer: bool,
+    pub(super) declares_consumed_queue: bool,
     /// The messages that the reply proves to be stored.
-    pub(super) stores: Vec<MessageNumber>,
+    pub(super) stored_messages: Vec<MessageNumber>,
     /// The messages that the reply proves to be removed from their queue.
-    pub(super) removes: Vec<MessageNumber>,
+    pub(super) removed_messages: Vec<MessageNumber>,
 }
 
 impl Request {
@@ -48,9 +48,9 @@ impl Request {
             id: method.id(),
             payload,
             has_reply: !nowait,
-            needs_consumer: false,
-            stores: Vec::new(),
-            removes: Vec::new(),
+            declares_consumed_queue: false,
+            stored_messages: Vec::new(),
+            removed_messages: Vec::new(),
         }
     }
 }

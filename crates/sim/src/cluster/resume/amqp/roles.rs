@@ -17,7 +17,7 @@ use super::channel::Channel;
 use super::requests::{self, ARCHIVE, DIRECT, FAN_OUT, Request, method_frame, name_of};
 use crate::body;
 use crate::cluster::CheckResult;
-use crate::cluster::resume::ledger::{Fate, Queue, Route};
+use crate::cluster::resume::ledger::{PublishOutcome, Queue, Route};
 use crate::cluster::world::Env;
 
 /// The channels of each client of a group.
@@ -75,7 +75,7 @@ impl Role {
 }
 
 impl Style {
-    pub(super) fn any(role: Role, env: &mut Env) -> Self {
+    pub(super) fn random(role: Role, env: &mut Env) -> Self {
         let styles = [Self::Usual, Self::Usual, Self::AcknowledgesAll, Self::Polls];
         match role {
             Role::Consumer(_) if !env.is_recovering => env.prng.pick(&styles),
@@ -86,7 +86,7 @@ impl Style {
 
 impl Channel {
     /// Queues the requests that open the channel and prepare it for its role.
-    pub(super) fn plan_setup(&mut self, env: &mut Env) {
+    pub(super) fn queue_setup_requests(&mut self, env: &mut Env) {
         let nowait = env.prng.one_in(2);
         let key = self.id.to_string();
         let prefetch = match self.style {
@@ -128,24 +128,28 @@ impl Channel {
         };
 
         let open = Method::ChannelOpen(ChannelOpen { out_of_band: b"" });
-        self.script.push_back(Request::new(&open));
-        self.script.extend(requests::topology(nowait));
-        self.script.extend(methods.iter().map(Request::new));
+        self.planned_requests.push_back(Request::new(&open));
+        self.planned_requests.extend(requests::topology(nowait));
+        self.planned_requests
+            .extend(methods.iter().map(Request::new));
     }
 
     /// Sends the queued requests, and then a random mix of acknowledgements, publishes and other
     /// requests.
     pub(super) fn act(&mut self, env: &mut Env) -> CheckResult {
         while self.may_send_request()
-            && let Some(request) = self.script.pop_front()
+            && let Some(request) = self.planned_requests.pop_front()
         {
             self.send(request);
         }
-        if self.is_closing() || !self.script.is_empty() || self.frames.len() > OUTSTANDING_MAX {
+        if self.is_closing()
+            || !self.planned_requests.is_empty()
+            || self.frames.len() > OUTSTANDING_MAX
+        {
             return Ok(());
         }
         self.settle(env);
-        if !self.may_send_request() || self.unanswered.len() > 3 {
+        if !self.may_send_request() || self.pending_requests.len() > 3 {
             return Ok(());
         }
         if !env.is_recovering && self.unconfirmed.len() + self.published.len() < OUTSTANDING_MAX {
@@ -160,7 +164,7 @@ impl Channel {
     }
 
     fn may_send_request(&self) -> bool {
-        !self.is_closing() && (self.pipelines || self.unanswered.is_empty())
+        !self.is_closing() && (self.uses_pipelining || self.pending_requests.is_empty())
     }
 
     fn send_random_request(&mut self, env: &mut Env) -> CheckResult {
@@ -171,7 +175,7 @@ impl Channel {
         );
         let method = if is_transactional && has_work && env.prng.one_in(2) {
             return self.end_transaction(env);
-        } else if env.is_recovering && !self.is_final && self.awaited.is_empty()
+        } else if env.is_recovering && !self.is_final && self.expected_messages.is_empty()
             || !env.is_recovering && env.prng.one_in(150)
         {
             Method::ChannelClose(ChannelClose {
@@ -211,11 +215,11 @@ impl Channel {
                 nowait: false,
             });
             let consume = requests::consume(queue, TAG, false, env.prng.one_in(2));
-            self.script
+            self.planned_requests
                 .extend([cancel, consume].iter().map(Request::new));
         } else {
             self.send(Request {
-                needs_consumer: self.style != Style::Polls,
+                declares_consumed_queue: self.style != Style::Polls,
                 ..Request::new(&requests::declare_auto_delete(queue, true))
             });
         }
@@ -228,11 +232,11 @@ impl Channel {
         } else {
             Method::TxRollback(TxRollback {})
         });
-        request.stores = std::mem::take(&mut self.published);
-        request.removes = std::mem::take(&mut self.acknowledged);
+        request.stored_messages = std::mem::take(&mut self.published);
+        request.removed_messages = std::mem::take(&mut self.acknowledged);
         if commits {
-            for number in &request.stores {
-                env.ledger.set_fate(*number, Fate::Unknown)?;
+            for number in &request.stored_messages {
+                env.ledger.set_outcome(*number, PublishOutcome::Unknown)?;
             }
         }
         env.operations += 1;
@@ -248,10 +252,12 @@ impl Channel {
                 .prng
                 .pick(&[Route::FanOut, Route::Limited, Route::Nowhere]),
             Role::Plain | Role::Transactions => Route::FanOut,
-            Role::Echo if self.awaited.len() < 8 || reply_address.is_some() => Route::Echo,
+            Role::Echo if self.expected_messages.len() < 8 || reply_address.is_some() => {
+                Route::Echo
+            }
             _ => return Ok(()),
         };
-        let number = env.ledger.send(self.group, self.id, route);
+        let number = env.ledger.record_publish(self.group, self.id, route);
         let sent = env.ledger.message(number);
         match self.role {
             Role::Plain => sent.is_persistent = !env.prng.one_in(3),
@@ -292,11 +298,11 @@ impl Channel {
             }
         }
         if route == Route::Echo {
-            self.awaited.insert(number);
+            self.expected_messages.insert(number);
         }
         match self.role {
             // The message must not appear in a queue before its commit is sent.
-            Role::Transactions => env.ledger.set_fate(number, Fate::Absent),
+            Role::Transactions => env.ledger.set_outcome(number, PublishOutcome::NotStored),
             _ => Ok(()),
         }
     }
@@ -345,7 +351,7 @@ impl Channel {
                 range = 0..=0;
             }
             for (tag, number) in self.unsettled.drain(range) {
-                let copy = env.ledger.copy(number, self.role.queue());
+                let copy = env.ledger.queued_copy(number, self.role.queue());
                 if requeue {
                     copy.holder = None;
                 } else {

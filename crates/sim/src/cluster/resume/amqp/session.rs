@@ -14,8 +14,8 @@ use menzil_model::{ConnectionId, Name};
 
 use crate::body::MessageNumber;
 use crate::cluster::driver::Driver;
-use crate::cluster::resume::ledger::{Ledger, number_of};
-use crate::cluster::resume::protocol::{Origin, Session, Suspended};
+use crate::cluster::resume::ledger::{Ledger, message_number};
+use crate::cluster::resume::protocol::{ResumeSource, Session, SuspendedConnection};
 use crate::cluster::world::Env;
 use crate::cluster::{CheckResult, ensure};
 
@@ -135,7 +135,7 @@ impl Session for LeaderSession {
                 _ => {}
             }
         }
-        let record = driver.batch_with(now_ms, |shard, now, log, effects| {
+        let record = driver.run_batch_with(now_ms, |shard, now, log, effects| {
             commands
                 .into_iter()
                 .filter_map(|command| execute(shard, now, command, client, log, effects))
@@ -159,7 +159,7 @@ impl Session for LeaderSession {
                     ..
                 } if !message.routing_key().starts_with(DIRECT_REPLY_TO) => {
                     self.unsettled
-                        .insert((channel, delivery_tag.0), number_of(message)?);
+                        .insert((channel, delivery_tag.0), message_number(message)?);
                 }
                 Output::Reply(Reply::ChannelOpened) => {
                     self.unsettled.retain(|(number, _), _| *number != channel);
@@ -184,11 +184,11 @@ impl Session for LeaderSession {
         self.session.inbound.can_suspend()
     }
 
-    fn describe(&mut self, shard: &Shard) {
+    fn save_connection_state(&mut self, shard: &Shard) {
         self.state = shard.describe_client(self.connection);
     }
 
-    fn suspend(&mut self, now_ms: u64) -> Option<Suspended> {
+    fn suspend(&mut self, now_ms: u64) -> Option<SuspendedConnection> {
         let AmqpSession { inbound, outbound } = &self.session;
         let (session, input) = SuspendedSession::capture(inbound, outbound)?;
         let relay = |state| -> Box<dyn Relay> {
@@ -199,17 +199,17 @@ impl Session for LeaderSession {
                 now_ms,
             ))
         };
-        Some(Suspended {
+        Some(SuspendedConnection {
             state: session.encode(),
             input,
             relay: self.state.take().map(relay),
         })
     }
 
-    fn restore(&mut self, connection: ConnectionId, origin: Origin<'_>) {
+    fn restore(&mut self, connection: ConnectionId, origin: ResumeSource<'_>) {
         let session = match origin {
-            Origin::Move(state) => SuspendedSession::decode(state).expect("a session"),
-            Origin::Crash(state) => {
+            ResumeSource::Move(state) => SuspendedSession::decode(state).expect("a session"),
+            ResumeSource::Crash(state) => {
                 let mut session = SuspendedSession::decode(&self.ticket).expect("a ticket");
                 let state = ClientState::decode(&mut Reader::new(state)).expect("a state");
                 session.add_channels(&state);
@@ -221,8 +221,8 @@ impl Session for LeaderSession {
         self.connection = connection;
         self.sends.clear();
         self.session = AmqpSession {
-            inbound: session.inbound(Arc::clone(&self.config), connection, 0),
-            outbound: session.outbound(0),
+            inbound: session.restore_inbound(Arc::clone(&self.config), connection, 0),
+            outbound: session.restore_outbound(0),
         };
     }
 
@@ -233,7 +233,7 @@ impl Session for LeaderSession {
             cancel_notify: true,
             state: &state,
         };
-        let resumed = driver.batch_with(now_ms, |shard, now, log, effects| {
+        let resumed = driver.run_batch_with(now_ms, |shard, now, log, effects| {
             shard.resume_client(now, self.connection, client, restored, log, effects)
         });
         Ok(resumed.unwrap_or(Ok(()))?)

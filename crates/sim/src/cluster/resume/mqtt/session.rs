@@ -17,7 +17,7 @@ use menzil_mqtt::{
 
 use crate::cluster::CheckResult;
 use crate::cluster::driver::Driver;
-use crate::cluster::resume::protocol::{Origin, Session, Suspended};
+use crate::cluster::resume::protocol::{ResumeSource, Session, SuspendedConnection};
 use crate::cluster::world::Env;
 
 pub(in crate::cluster::resume) struct LeaderSession {
@@ -100,7 +100,7 @@ impl Session for LeaderSession {
         let leadership = Arc::clone(&driver.leadership);
         let mut record = None;
         let mut awaited = None;
-        driver.batch_with(now_ms, |shard, now, log, effects| {
+        driver.run_batch_with(now_ms, |shard, now, log, effects| {
             let after = leadership.appended() + 1;
             for action in actions {
                 match action {
@@ -138,7 +138,7 @@ impl Session for LeaderSession {
         // The acknowledgements wait for this index, so the log must reach it even if the publishes
         // stored nothing.
         if let Some(index) = awaited {
-            leadership.propose().reach(index);
+            leadership.begin_proposal().request_commit_through(index);
         }
         Ok(record)
     }
@@ -172,11 +172,11 @@ impl Session for LeaderSession {
         self.inbound.can_suspend()
     }
 
-    fn describe(&mut self, shard: &Shard) {
+    fn save_connection_state(&mut self, shard: &Shard) {
         self.in_flight = shard.describe_session_client(self.inbound.connection());
     }
 
-    fn suspend(&mut self, _: u64) -> Option<Suspended> {
+    fn suspend(&mut self, _: u64) -> Option<SuspendedConnection> {
         let (state, input) = self.inbound.suspend(0, &mut self.outbound)?;
         let config = Arc::clone(&self.config);
         let parameters = self.parameters();
@@ -188,15 +188,15 @@ impl Session for LeaderSession {
                 in_flight,
             ))
         };
-        Some(Suspended {
+        Some(SuspendedConnection {
             state: state.encode(),
             input,
             relay: self.in_flight.take().map(relay),
         })
     }
 
-    fn restore(&mut self, connection: ConnectionId, origin: Origin<'_>) {
-        let (Origin::Move(state) | Origin::Crash(state)) = origin;
+    fn restore(&mut self, connection: ConnectionId, origin: ResumeSource<'_>) {
+        let (ResumeSource::Move(state) | ResumeSource::Crash(state)) = origin;
         let parameters = self.parameters();
         let state = SuspendedState::decode(state).expect("a state");
         self.outbound = Outbound::restore(&self.config, &parameters, &state, 0);
@@ -209,7 +209,7 @@ impl Session for LeaderSession {
             0,
         );
         self.has_record = true;
-        self.in_flight = matches!(origin, Origin::Crash(_)).then_some(state.in_flight);
+        self.in_flight = matches!(origin, ResumeSource::Crash(_)).then_some(state.in_flight);
     }
 
     fn rebuild(&mut self, driver: &mut Driver, now_ms: u64, client: ClientId) -> CheckResult {
@@ -220,7 +220,7 @@ impl Session for LeaderSession {
             rights: None,
             in_flight: &in_flight,
         };
-        let resumed = driver.batch_with(now_ms, |shard, now, log, effects| {
+        let resumed = driver.run_batch_with(now_ms, |shard, now, log, effects| {
             shard.resume_session_client(
                 now,
                 self.inbound.connection(),

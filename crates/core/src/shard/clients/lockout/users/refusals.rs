@@ -21,7 +21,7 @@ const NEW_USERS_MAX: usize = 4096;
 
 /// The times at which users were refused, and the queues whose expiry this has postponed.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Refusals {
+pub(super) struct UserRefusals {
     /// When each user was last refused.
     times: BTreeMap<Name, u64>,
     /// How many users the last cleanup kept.
@@ -32,9 +32,9 @@ pub(super) struct Refusals {
     replaced: BTreeMap<QueueId, u64>,
 }
 
-impl Refusals {
+impl UserRefusals {
     /// Stops tracking a queue that is used again or deleted.
-    pub(super) fn forget_queue(&mut self, id: QueueId) {
+    pub(super) fn remove_queue(&mut self, id: QueueId) {
         self.overdue.remove(&id);
         self.replaced.remove(&id);
     }
@@ -56,7 +56,7 @@ impl QueueUsers {
 
     /// Records that a due queue's expiry period restarted at `since`. The queue becomes overdue if
     /// a refusal was the cause.
-    pub(crate) fn note_renewal(&mut self, id: QueueId, since: u64) {
+    pub(crate) fn record_expiry_renewal(&mut self, id: QueueId, since: u64) {
         if since == self.refused_at(id) && !self.refusals.replaced.contains_key(&id) {
             self.refusals.overdue.insert(id);
         }
@@ -64,7 +64,7 @@ impl QueueUsers {
 
     /// Marks the overdue queues that this user renews as replaced, if the user reads `new_queue`
     /// for the first time.
-    pub(super) fn replace_overdue_queues(&mut self, new_queue: QueueId, user: &Name) {
+    pub(super) fn mark_overdue_queues_replaced(&mut self, new_queue: QueueId, user: &Name) {
         let Some(at) = self.refusals.times.get(user).copied() else {
             return;
         };
@@ -104,7 +104,7 @@ impl Shard {
     /// Records that an authenticated user was refused at `now`, which restarts the expiry period of
     /// the queues that the user has read.
     #[doc(hidden)]
-    pub fn renew_queues_of(&mut self, now: u64, user: Name) {
+    pub fn renew_queue_expiry_for_user(&mut self, now: u64, user: Name) {
         // The refusals are taken out so that they can be changed while the lists of users are
         // borrowed.
         let mut refusals = std::mem::take(&mut self.lockout.users.refusals);
@@ -126,7 +126,7 @@ impl Shard {
 
     /// Makes a replaced queue overdue again, because a reader that is refused on the queue itself
     /// still needs it.
-    pub(crate) fn resume_renewals(&mut self, connection: ConnectionId, queue: &Name) {
+    pub(crate) fn resume_expiry_renewals(&mut self, connection: ConnectionId, queue: &Name) {
         if let Some(id) = self.queue_id(queue.as_bytes())
             && let Some(connection) = self.clients.connections.get(&connection)
             && self.lockout.users.has_reader(id, &connection.user)
@@ -137,9 +137,9 @@ impl Shard {
     }
 
     /// Records that a permission or a limit has refused a request of this connection.
-    pub(crate) fn note_refusal(&mut self, now: u64, connection: ConnectionId) {
+    pub(crate) fn record_refusal(&mut self, now: u64, connection: ConnectionId) {
         if let Some(connection) = self.clients.connections.get(&connection) {
-            self.renew_queues_of(now, connection.user.clone());
+            self.renew_queue_expiry_for_user(now, connection.user.clone());
         }
     }
 }
