@@ -22,7 +22,7 @@ use crate::socket::{self, with_timeout};
 use crate::worker::Worker;
 use crate::{PeerStream, tls};
 
-/// The result of [`form_cluster`].
+/// The result of [`form`].
 pub enum Formed {
     /// The node has joined, and its credentials are stored.
     Joined(Credentials),
@@ -39,7 +39,7 @@ enum Answer {
 
 /// Waits until this node has joined a listed peer's cluster, or may found one. `me` is the node's
 /// name and address. The cluster port is in use until this returns.
-pub async fn form_cluster(
+pub async fn form(
     secret: &str,
     peers: &[String],
     me: (&str, &str),

@@ -39,7 +39,7 @@ mod worker;
 
 pub use admission::{JoinRequest, Proof};
 pub use credentials::{Credentials, Peer};
-pub use form::{Formed, form_cluster};
+pub use form::{Formed, form};
 pub use frame::{FRAME_BYTES_MAX, read_frame, write_frame};
 pub use hello::Version;
 pub use join::join;

@@ -1,7 +1,7 @@
 //! Tests of forming a cluster from a list of peers.
 
 use super::*;
-use crate::{Formed, form_cluster};
+use crate::{Formed, form};
 
 struct Started {
     node: Node,
@@ -11,7 +11,7 @@ struct Started {
 async fn start(peers: &[String], position: usize) -> Started {
     let dir = directory();
     let address = &peers[position];
-    match with_timeout(form_cluster(SECRET, peers, ("node", address), dir.path()))
+    match with_timeout(form(SECRET, peers, ("node", address), dir.path()))
         .await
         .unwrap()
     {
@@ -78,7 +78,7 @@ async fn bad_settings_are_errors() {
         ("short", &peers[..], "at least 16 characters"),
         (SECRET, &peers[1..], "not among the peers"),
     ] {
-        let error = with_timeout(form_cluster(secret, peers, ("node", &address), dir.path()))
+        let error = with_timeout(form(secret, peers, ("node", &address), dir.path()))
             .await
             .err()
             .unwrap();

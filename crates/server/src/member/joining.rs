@@ -101,7 +101,7 @@ async fn join(settings: &Settings, method: &Method) -> Result<Credentials, Strin
         }
         Method::Secret(secret) => {
             let peers = &settings.cluster_peers;
-            menzil_peers::form_cluster(secret, peers, (&name, address), data_dir).await?
+            menzil_peers::form(secret, peers, (&name, address), data_dir).await?
         }
     };
     match formed {
