@@ -14,7 +14,7 @@ use crate::cluster_status::{ClusterStatus, Report};
 #[cfg_attr(test, utoipa::path(get, path = "/api/cluster", tag = "service",
     responses((status = 200, body = ClusterStatus))))]
 pub(crate) async fn show(State(admin): State<Admin>) -> Reply {
-    // The survey has the status reports of the other nodes. This node's report is added below.
+    // These are the status reports of the other nodes. This node's report is added below.
     let mut reports = admin.peer_reports.recent(&admin.node).await;
     run_blocking(move || {
         let node = &admin.node;

@@ -2,6 +2,9 @@
 //!
 //! Such a request runs to its end even if its client has disconnected during the wait. It could
 //! then remove messages that arrived after the client gave up.
+//!
+//! The memory budget limits the size of all responses that contain messages. A [`Reader`] is one
+//! request's share of it.
 
 use std::time::Duration;
 
@@ -34,7 +37,7 @@ struct QueueState {
 
 /// The fields of a body that make a late start harmless.
 #[derive(Default, Deserialize)]
-struct Scope {
+struct SelectionFields {
     after: Option<IgnoredAny>,
     ids: Option<IgnoredAny>,
     count: Option<u64>,
@@ -47,7 +50,7 @@ impl<'a> PendingRemoval<'a> {
     /// Records the state of the request's queue. Returns `None` if no check is needed, because the
     /// request has already selected its messages or removes none.
     pub(super) fn from_request(node: &'a Node, parts: &'a Parts, body: &[u8]) -> Option<Self> {
-        let scope: Scope = serde_json::from_slice(body).unwrap_or_default();
+        let scope: SelectionFields = serde_json::from_slice(body).unwrap_or_default();
         let has_selected = scope.after.is_some() || scope.ids.is_some();
         let only_counts = scope.count == Some(0) || scope.dry_run == Some(true);
         if has_selected || only_counts || scope.ackmode.is_some() {
@@ -63,12 +66,14 @@ impl<'a> PendingRemoval<'a> {
 
     /// Refuses the request if its queue was replaced, or has changed during a long wait.
     pub(super) fn check_queue_unchanged(&self, reader: &Reader) -> Result<(), ApiError> {
-        let Some(now) = QueueState::read(self.node, self.options) else {
+        let Some(current) = QueueState::read(self.node, self.options) else {
             return Ok(());
         };
         let before = self.at_arrival.as_ref();
-        let is_replaced = before.is_some_and(|before| before.id != now.id);
-        if is_replaced || (reader.age() > WAIT_MAX && before != Some(&now)) {
+        let is_replaced = before.is_some_and(|before| before.id != current.id);
+        let has_changed = before != Some(&current);
+        let has_waited_long = reader.age() > WAIT_MAX;
+        if is_replaced || (has_waited_long && has_changed) {
             return Err(refusal(
                 "the queue changed while the request waited at the memory limit for responses with messages",
             ));

@@ -43,7 +43,9 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
     request
-        .respond_with(move |request, rates| list_response(request, rates, of_user(request, &user)))
+        .respond_with(move |request, rates| {
+            list_response(request, rates, user_connections(request, &user))
+        })
         .await
 }
 
@@ -105,7 +107,7 @@ pub(crate) async fn close_of_user(
                     .relays
                     .close_user_clients(user.as_bytes(), &close_reason(&headers));
             }
-            close_all(&request.caller, of_user(request, &user), &headers)
+            close_all(&request.caller, user_connections(request, &user), &headers)
         })
         .await
 }
@@ -163,7 +165,7 @@ pub(crate) fn visible_connections(request: &ReadRequest) -> impl Iterator<Item =
     views::connections(&request.node).filter(|connection| request.can_see_connection(connection))
 }
 
-fn of_user(request: &ReadRequest, user: &str) -> impl Iterator<Item = ConnectionView> {
+fn user_connections(request: &ReadRequest, user: &str) -> impl Iterator<Item = ConnectionView> {
     visible_connections(request)
         .filter(|connection| connection.info.user.as_bytes() == user.as_bytes())
 }
@@ -222,13 +224,13 @@ impl ListItem for Item<'_> {
         let ConnectionView {
             handle,
             shard,
-            info: opened,
+            info,
         } = &self.connection;
         Some(match path {
             "name" => self.name().into(),
             "client_name" => self.connection.client_name().into(),
             "vhost" => text(&shard.name).into(),
-            "user" => text(&opened.user).into(),
+            "user" => text(&info.user).into(),
             "protocol" => self.connection.protocol().into(),
             "state" => self
                 .request
@@ -236,10 +238,10 @@ impl ListItem for Item<'_> {
                 .alarms
                 .connection_state(&handle.flow)
                 .into(),
-            "connected_at" => opened.connected_at_ms.into(),
+            "connected_at" => info.connected_at_ms.into(),
             "peer_host" => handle.peer_host().into(),
             "ssl" => handle.tls().is_some().into(),
-            "timeout" => opened.handshake.timeout_seconds.into(),
+            "timeout" => info.handshake.timeout_seconds.into(),
             "send_pend" => handle.pending_bytes.load(Ordering::Relaxed).into(),
             "channels" => shard.inspect(|shard| shard.channel_count(handle.id)).into(),
             _ => match path.strip_prefix("client_properties.") {
@@ -278,7 +280,7 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
     let ConnectionView {
         handle,
         shard,
-        info: opened,
+        info,
     } = connection;
     let mut object = json!({
         "node": host::node_name(),
@@ -287,15 +289,15 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
         "protocol": connection.protocol(),
         "state": request.node.alarms.connection_state(&handle.flow),
         "vhost": text(&shard.name),
-        "user": text(&opened.user),
-        "host": opened.local_address.ip(),
-        "port": opened.local_address.port(),
-        "connected_at": opened.connected_at_ms,
+        "user": text(&info.user),
+        "host": info.local_address.ip(),
+        "port": info.local_address.port(),
+        "connected_at": info.connected_at_ms,
         "send_pend": handle.pending_bytes.load(Ordering::Relaxed),
         "recv_cnt": handle.reads.load(Ordering::Relaxed),
         "send_cnt": handle.writes.load(Ordering::Relaxed),
     });
-    let handshake = &opened.handshake;
+    let handshake = &info.handshake;
     if let Some(channels) = &handshake.channels {
         let negotiated = json!({
             "auth_mechanism": channels.auth_mechanism,

@@ -51,18 +51,17 @@ struct Selection {
 }
 
 fn list_consumers(request: &ReadRequest) -> Reply {
-    let given = |key| request.query.text(key).map(str::to_owned);
+    let parameter = |key| request.query.text(key).map(str::to_owned);
     let selection = Selection {
-        queue: given("queue"),
-        connection: given("connection"),
+        queue: parameter("queue"),
+        connection: parameter("connection"),
         channel: request.query.number("channel")?,
-        state: given("state"),
+        state: parameter("state"),
     };
-    let connection = selection
-        .connection
-        .map(|name| connections::find(request, &name))
-        .transpose()?
-        .map(|connection| connection.handle.id);
+    let connection = match selection.connection {
+        Some(name) => Some(connections::find(request, &name)?.handle.id),
+        None => None,
+    };
 
     let mut items = Vec::new();
     for shard in &request.shards {
@@ -74,10 +73,11 @@ fn list_consumers(request: &ReadRequest) -> Reply {
         let stream = selection.queue.as_deref().map(str::as_bytes);
         consumers.extend(streams::as_consumers(&request.node, shard, stream));
         consumers.retain(|(ConsumerView { channel: key, .. }, _)| {
-            connection.is_none_or(|id| id == key.connection)
-                && selection
-                    .channel
-                    .is_none_or(|number| number == u64::from(key.channel.number()))
+            let matches_connection = connection.is_none_or(|id| id == key.connection);
+            let matches_channel = selection
+                .channel
+                .is_none_or(|number| number == u64::from(key.channel.number()));
+            matches_connection && matches_channel
         });
         consumers.sort_by(|(a, _), (b, _)| (&a.queue, &a.tag).cmp(&(&b.queue, &b.tag)));
         for (consumer, progress) in consumers {
@@ -180,7 +180,7 @@ impl ListItem for Item<'_> {
             })
         });
         // `single_active` is `None` unless the queue has a single active consumer.
-        let activity = match consumer.single_active {
+        let activity_status = match consumer.single_active {
             None if consumer.is_blocked => "blocked",
             None => "up",
             Some(true) => "single_active",
@@ -193,7 +193,7 @@ impl ListItem for Item<'_> {
             "ack_required": !consumer.no_ack,
             "exclusive": consumer.exclusive,
             "active": consumer.single_active != Some(false),
-            "activity_status": activity,
+            "activity_status": activity_status,
             "prefetch_count": consumer.prefetch,
             "consumer_timeout": consumer.timeout_ms.unwrap_or(0),
             "arguments": table_to_json(&consumer.arguments),

@@ -129,7 +129,7 @@ fn loss_warnings(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
     utoipa::path(post, path = "/api/cluster/rebalance", tag = "service")
 )]
 pub(crate) async fn rebalance_step(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    progress(step(node, caller.identity.name.clone()).await?)
+    step_response(run_rebalance_step(node, caller.identity.name.clone()).await?)
 }
 
 #[derive(Deserialize)]
@@ -147,7 +147,7 @@ pub(crate) async fn rebalance_leaders(
     Body(body): Body<LeaderSelection>,
 ) -> Reply {
     run_blocking(move || {
-        progress(match &node.cluster {
+        step_response(match &node.cluster {
             Some(cluster) => rebalance::step_for_vhosts(&node, cluster, &body.vhosts)?,
             None => StepOutcome::Balanced(RebalanceReport::default()),
         })
@@ -155,20 +155,14 @@ pub(crate) async fn rebalance_leaders(
     .await
 }
 
-fn progress(step: StepOutcome) -> Reply {
+fn step_response(step: StepOutcome) -> Reply {
     ok(&match step {
         StepOutcome::Waiting(groups) => json!({"balanced": false, "waiting_for": groups}),
-        StepOutcome::Balanced(RebalanceReport {
-            leader_counts: leaders,
-            not_moved,
-        }) if not_moved.is_empty() => {
-            json!({"balanced": true, "leaders": leaders})
+        StepOutcome::Balanced(report) if report.not_moved.is_empty() => {
+            json!({"balanced": true, "leaders": report.leader_counts})
         }
-        StepOutcome::Balanced(RebalanceReport {
-            leader_counts: leaders,
-            not_moved,
-        }) => {
-            json!({"balanced": true, "leaders": leaders, "not_moved": not_moved})
+        StepOutcome::Balanced(report) => {
+            json!({"balanced": true, "leaders": report.leader_counts, "not_moved": report.not_moved})
         }
     })
 }
@@ -179,7 +173,7 @@ pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Call
     // This lock allows only one background task. A further request takes just one step.
     static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let user = caller.identity.name.clone();
-    if let StepOutcome::Waiting(_) = step(Arc::clone(&node), user.clone()).await?
+    if let StepOutcome::Waiting(_) = run_rebalance_step(Arc::clone(&node), user.clone()).await?
         && let Ok(running) = RUNNING.try_lock()
     {
         tokio::spawn(async move {
@@ -189,7 +183,9 @@ pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Call
                 if !node.sleep(STEP_PAUSE).await {
                     break;
                 }
-                if let Ok(StepOutcome::Balanced(_)) = step(Arc::clone(&node), user.clone()).await {
+                if let Ok(StepOutcome::Balanced(_)) =
+                    run_rebalance_step(Arc::clone(&node), user.clone()).await
+                {
                     break;
                 }
             }
@@ -248,7 +244,10 @@ pub(crate) async fn transfer_leader(
 }
 
 /// Takes one step of a rebalance on behalf of `user`. A single node is always balanced.
-async fn step(node: Arc<Node>, user: menzil_model::Name) -> Result<StepOutcome, ApiError> {
+async fn run_rebalance_step(
+    node: Arc<Node>,
+    user: menzil_model::Name,
+) -> Result<StepOutcome, ApiError> {
     run_blocking(move || match &node.cluster {
         Some(cluster) => Ok(rebalance::step(&node, cluster, &user)?),
         None => Ok(StepOutcome::Balanced(RebalanceReport::default())),

@@ -1,11 +1,12 @@
 //! Passes an authenticated caller from one node of a cluster to another.
 //!
-//! A delegate is the serialized form of the caller. A loan keeps the caller's identity on the
-//! sending node under a random key, so that the receiver can ask about its permissions.
+//! A delegate is the serialized form of the caller. The sending node keeps the caller's identity
+//! under a random key, so that the receiver can ask about its permissions.
 //!
-//! The permissions of the cluster's own users are in every node's catalog. Those of a backend's
-//! users are known only where the login happened, so other nodes ask that node. A session likewise
-//! stays on the node that opened it, which its token names. Passwords never leave a node.
+//! The permissions of the cluster's own users are in every node's catalog. Those of the users of an
+//! external backend, such as LDAP, are known only where the login happened, so other nodes ask that
+//! node. A session likewise stays on the node that opened it, which its token names. Passwords
+//! never leave a node.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -61,37 +62,40 @@ pub(crate) struct ForwardedIdentities(Mutex<HashMap<String, Identity>>);
 
 /// Keeps an identity in [`ForwardedIdentities`] until it is dropped.
 pub(crate) struct ForwardedIdentityGuard {
-    loans: Arc<ForwardedIdentities>,
+    identities: Arc<ForwardedIdentities>,
     key: String,
 }
 
 impl Drop for ForwardedIdentityGuard {
     fn drop(&mut self) {
-        self.loans.0.lock().remove(&self.key);
+        self.identities.0.lock().remove(&self.key);
     }
 }
 
 impl Delegate {
-    /// Prepares a caller for forwarding. The request must keep the loan until its response has
+    /// Prepares a caller for forwarding. The request must keep the guard until its response has
     /// ended.
     pub(crate) fn register(
         admin: &Admin,
         caller: &Caller,
     ) -> Option<(Self, ForwardedIdentityGuard)> {
         let key = random_token()?;
-        let loans = Arc::clone(&admin.forwarded_identities);
-        loans.0.lock().insert(key.clone(), caller.identity.clone());
+        let identities = Arc::clone(&admin.forwarded_identities);
+        identities
+            .0
+            .lock()
+            .insert(key.clone(), caller.identity.clone());
         Some((
-            Self::of(&admin.node, caller, &key),
-            ForwardedIdentityGuard { loans, key },
+            Self::from_caller(&admin.node, caller, &key),
+            ForwardedIdentityGuard { identities, key },
         ))
     }
 
-    fn of(node: &Node, caller: &Caller, key: &str) -> Self {
+    fn from_caller(node: &Node, caller: &Caller, key: &str) -> Self {
         let identity = &caller.identity;
         // An authority answers permission checks. Only that of an internal user reports tags.
         let is_external = !identity.is_data_dir_owner && identity.authority.tags().is_none();
-        let vhosts = |is_wanted: &dyn Fn(&[u8]) -> bool| -> Vec<Vec<u8>> {
+        let select_vhosts = |is_wanted: &dyn Fn(&[u8]) -> bool| -> Vec<Vec<u8>> {
             if !is_external {
                 return Vec::new();
             }
@@ -102,7 +106,7 @@ impl Delegate {
                 .map(Vec::from)
                 .collect()
         };
-        let accessible = vhosts(&|name| caller.can_access_vhost(name));
+        let accessible = select_vhosts(&|name| caller.can_access_vhost(name));
         Self {
             name: identity.name.as_bytes().to_vec(),
             tags: identity.tags.names().to_vec(),
@@ -112,7 +116,7 @@ impl Delegate {
             has_account: identity.password_fingerprint.is_some(),
             is_owner: identity.is_data_dir_owner,
             backend: is_external.then(|| (key.to_owned(), accessible)),
-            unrestricted: vhosts(&|name| identity.authority.allows_everything(name)),
+            unrestricted: select_vhosts(&|name| identity.authority.allows_everything(name)),
             address: caller.address,
             system_user: caller.system_user.as_deref().cloned(),
         }
@@ -124,7 +128,7 @@ impl Delegate {
         self,
         node: &Node,
         cluster: &Cluster,
-        from: NodeId,
+        login_node: NodeId,
     ) -> Result<Caller, ApiError> {
         if self.is_owner {
             let mut caller = Caller::new(node, Identity::data_dir_owner(), Vec::new());
@@ -138,25 +142,26 @@ impl Delegate {
             .expires_in_ms
             .map(|ms| node.clock.now_ms().saturating_add(ms));
         if self.has_account {
-            // The stamp identifies the account's current credentials, so that a change is noticed.
+            // The fingerprint identifies the account's current credentials, so that a change is
+            // noticed.
             identity.password_fingerprint = Some(
                 node.users
                     .password_fingerprint(&self.name)
                     .ok_or_else(ApiError::login_refused)?,
             );
         }
-        let mut granted = Vec::new();
+        let mut accessible_vhosts = Vec::new();
         if let Some((key, accessible)) = self.backend {
             let peers = Arc::clone(&cluster.peers);
             identity.authority = Arc::new(RemoteAuthority {
                 peers,
-                from,
+                login_node,
                 key,
                 unrestricted: self.unrestricted,
             });
-            granted.extend(accessible.iter().map(|name| Name::truncated_from(name)));
+            accessible_vhosts.extend(accessible.iter().map(|name| Name::truncated_from(name)));
         }
-        let mut caller = Caller::new(node, identity, granted);
+        let mut caller = Caller::new(node, identity, accessible_vhosts);
         caller.address = self.address;
         Ok(caller)
     }
@@ -164,12 +169,12 @@ impl Delegate {
 
 /// A request to the node on which a user logged in.
 #[derive(Deserialize, Serialize)]
-enum Question {
+enum IdentityRequest {
     /// Looks up a session token. The answer is a [`Delegate`], or null.
     Session(String),
     LogOut(String),
-    /// Checks a permission. The fields are a loan key or session token, a virtual host, a client ID
-    /// and the subject.
+    /// Checks a permission. The fields are the key of a forwarded identity or a session token, a
+    /// virtual host, a client ID and the subject.
     May(String, Vec<u8>, Option<Vec<u8>>, EncodedSubject),
 }
 
@@ -185,7 +190,7 @@ pub(crate) async fn remote_session_caller(
     let Some((cluster, issuer)) = other_issuer(node, token) else {
         return Ok(None);
     };
-    let answer = ask_issuer(cluster, issuer, &Question::Session(token.to_owned())).await?;
+    let answer = call_issuer(cluster, issuer, &IdentityRequest::Session(token.to_owned())).await?;
     let delegate: Delegate =
         serde_json::from_value(answer).map_err(|_| ApiError::login_refused())?;
     delegate.resolve_caller(node, cluster, issuer).map(Some)
@@ -194,7 +199,7 @@ pub(crate) async fn remote_session_caller(
 /// Ends a session if another node has it.
 pub(crate) async fn log_out(node: &Node, token: &str) -> Result<(), ApiError> {
     if let Some((cluster, issuer)) = other_issuer(node, token) {
-        ask_issuer(cluster, issuer, &Question::LogOut(token.to_owned())).await?;
+        call_issuer(cluster, issuer, &IdentityRequest::LogOut(token.to_owned())).await?;
     }
     Ok(())
 }
@@ -203,48 +208,53 @@ pub(crate) async fn log_out(node: &Node, token: &str) -> Result<(), ApiError> {
 fn other_issuer<'a>(node: &'a Node, token: &str) -> Option<(&'a Cluster, NodeId)> {
     let cluster = node.cluster.as_ref()?;
     let issuer = issuing_node(token)?;
-    (issuer != cluster.local_id() && node.catalog.read().member(issuer).is_some())
-        .then_some((cluster, issuer))
+    let is_other_member =
+        issuer != cluster.local_id() && node.catalog.read().member(issuer).is_some();
+    is_other_member.then_some((cluster, issuer))
 }
 
-/// Sends a question to the node that issued a token. If that node is down, its sessions count as
+/// Sends a request to the node that issued a token. If that node is down, its sessions count as
 /// ended, so that their clients log in again.
-async fn ask_issuer(
+async fn call_issuer(
     cluster: &Cluster,
     issuer: NodeId,
-    question: &Question,
+    request: &IdentityRequest,
 ) -> Result<Value, ApiError> {
     if !cluster.view().live_nodes.contains(&issuer) {
         return Err(ApiError::login_refused());
     }
     let _permit = SESSION_CALLS.acquire().await;
-    let answer = Box::pin(cluster.peers.call(issuer, SERVICE, question)).await;
+    let answer = Box::pin(cluster.peers.call(issuer, SERVICE, request)).await;
     answer.map_err(|_| ApiError::unavailable("the node that opened this session does not answer"))
 }
 
-/// Registers the service that answers the [`Question`]s of other nodes.
+/// Registers the service that answers the [`IdentityRequest`]s of other nodes.
 pub(crate) fn register_service(admin: &Admin, cluster: &Cluster) {
     let admin = admin.clone();
-    cluster.peers.answer(SERVICE, move |_, question: Question| {
-        let admin = admin.clone();
-        async move { answer(&admin, question).await }
-    });
+    cluster
+        .peers
+        .answer(SERVICE, move |_, request: IdentityRequest| {
+            let admin = admin.clone();
+            async move { handle_request(&admin, request).await }
+        });
 }
 
-/// Answers a question. Returns `None` for a logout, and if the answer cannot be determined.
-async fn answer(admin: &Admin, question: Question) -> Option<Value> {
-    match question {
-        Question::Session(token) => {
+/// Answers another node's request. Returns `None` for a logout, and if the answer cannot be
+/// determined.
+async fn handle_request(admin: &Admin, request: IdentityRequest) -> Option<Value> {
+    match request {
+        IdentityRequest::Session(token) => {
             let caller = Caller::from_session(admin, &token).await.ok()?;
-            Some(json!(Delegate::of(&admin.node, &caller, &token)))
+            Some(json!(Delegate::from_caller(&admin.node, &caller, &token)))
         }
-        Question::LogOut(token) => {
+        IdentityRequest::LogOut(token) => {
             admin.sessions.close(&token);
             None
         }
-        Question::May(key, vhost, client_id, (kind, name, topic, right)) => {
-            let lent = admin.forwarded_identities.0.lock().get(&key).cloned();
-            let identity = lent.or_else(|| admin.sessions.find(&key, admin.node.clock.now_ms()))?;
+        IdentityRequest::May(key, vhost, client_id, (kind, name, routing_key, right)) => {
+            let forwarded = admin.forwarded_identities.0.lock().get(&key).cloned();
+            let identity =
+                forwarded.or_else(|| admin.sessions.find(&key, admin.node.clock.now_ms()))?;
             let right = *RIGHTS.get(right)?;
             let subject = match kind {
                 SUBJECT_VHOST => Subject::VirtualHost,
@@ -252,7 +262,7 @@ async fn answer(admin: &Admin, question: Question) -> Option<Value> {
                 SUBJECT_EXCHANGE => Subject::Exchange(&name, right),
                 SUBJECT_TOPIC => Subject::Topic {
                     exchange: &name,
-                    key: &topic,
+                    key: &routing_key,
                     right,
                 },
                 _ => return None,
@@ -273,7 +283,7 @@ async fn answer(admin: &Admin, question: Question) -> Option<Value> {
 /// Checks the permissions of a backend's user by asking the node on which the user logged in.
 struct RemoteAuthority {
     peers: Arc<menzil_peers::Peers>,
-    from: NodeId,
+    login_node: NodeId,
     key: String,
     unrestricted: Vec<Vec<u8>>,
 }
@@ -292,7 +302,7 @@ impl Authority for RemoteAuthority {
         &'a self,
         check: PermissionCheck<'a>,
     ) -> Pin<Box<dyn Future<Output = Option<bool>> + Send + 'a>> {
-        let (kind, name, topic, right): (u8, &[u8], &[u8], _) = match check.subject {
+        let (kind, name, routing_key, right): (u8, &[u8], &[u8], _) = match check.subject {
             Subject::VirtualHost => (SUBJECT_VHOST, b"", b"", Right::Read),
             Subject::Queue(name, right) => (SUBJECT_QUEUE, name, b"", right),
             Subject::Exchange(name, right) => (SUBJECT_EXCHANGE, name, b"", right),
@@ -304,11 +314,15 @@ impl Authority for RemoteAuthority {
         };
         Box::pin(async move {
             let right = RIGHTS.iter().position(|known| *known == right)?;
-            let subject = (kind, name.to_vec(), topic.to_vec(), right);
+            let subject = (kind, name.to_vec(), routing_key.to_vec(), right);
             let client_id = check.client_id.map(<[u8]>::to_vec);
-            let question =
-                Question::May(self.key.clone(), check.vhost.to_vec(), client_id, subject);
-            let answer: Value = self.peers.call(self.from, SERVICE, &question).await.ok()?;
+            let request =
+                IdentityRequest::May(self.key.clone(), check.vhost.to_vec(), client_id, subject);
+            let answer: Value = self
+                .peers
+                .call(self.login_node, SERVICE, &request)
+                .await
+                .ok()?;
             answer.as_bool()
         })
     }

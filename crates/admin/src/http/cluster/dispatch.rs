@@ -1,9 +1,11 @@
 //! In a cluster, brings each request to the nodes that can answer it.
 //!
 //! The module `forward` sends a request to another node, `here` runs it on the node that leads its
-//! virtual hosts, and `gather` collects the responses of several nodes. The catalog is the store of
-//! users, permissions, virtual hosts and parameters. Every node has a copy of it. A live stream is
-//! a response that repeats some requests and sends their results to the console.
+//! virtual hosts, and `gather` collects the responses of several nodes.
+//!
+//! The catalog is the store of users, permissions, virtual hosts and parameters. Every node has a
+//! copy of it. A live stream is a response of `/api/live`, which runs a set of requests repeatedly
+//! and sends their results to the web console.
 //!
 //! ```text
 //! client ─► dispatch ─► the handler, for the catalog and for this node
@@ -43,7 +45,7 @@ use crate::http::request::body::JSON_BYTES_MAX;
 use crate::http::routes::{Route, matches};
 pub(crate) use rule::{DispatchRule, MergeStrategy};
 
-/// The header that names the virtual hosts that a list or a total lacks.
+/// The header that names the virtual hosts that are missing from a merged response.
 pub(crate) const MISSING_VHOSTS_HEADER: &str = "menzil-missing-vhosts";
 /// How long a request waits for a leader, or for the current catalog.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,22 +89,27 @@ async fn dispatch(State(dispatcher): State<Dispatcher>, request: Request) -> Rep
     match rule {
         DispatchRule::Local => Ok(dispatcher.call(parts, body).await),
         DispatchRule::Leader | DispatchRule::Committing => {
-            to_leader(&dispatcher, &name, parts, body).await
+            send_to_leader(&dispatcher, &name, parts, body).await
         }
         DispatchRule::LeaderOfBody => {
-            let (vhost, body) = vhost_of_body(&dispatcher, &parts, body).await?;
-            to_leader(&dispatcher, &vhost, parts, body).await
+            let (vhost, body) = read_vhost_from_body(&dispatcher, &parts, body).await?;
+            send_to_leader(&dispatcher, &vhost, parts, body).await
         }
-        DispatchRule::Node => to_node(&dispatcher, &name, parts, body).await,
+        DispatchRule::Node => send_to_node(&dispatcher, &name, parts, body).await,
         DispatchRule::All(merge) => gather::collect_and_merge(&dispatcher, merge, parts).await,
     }
 }
 
 /// Sends a request to the node with this name. The local handler answers if the name is unknown or
 /// is that of this node.
-async fn to_node(dispatcher: &Dispatcher, name: &str, mut parts: Parts, body: Content) -> Reply {
+async fn send_to_node(
+    dispatcher: &Dispatcher,
+    name: &str,
+    mut parts: Parts,
+    body: Content,
+) -> Reply {
     let cluster = dispatcher.cluster()?;
-    let Some(other) = cluster
+    let Some(target) = cluster
         .peers
         .members()
         .into_iter()
@@ -116,14 +123,19 @@ async fn to_node(dispatcher: &Dispatcher, name: &str, mut parts: Parts, body: Co
     }
     // The list of virtual hosts is empty, because the node need not lead any.
     dispatcher
-        .ask(other.id, &[], &parts, &mut Some(body))
+        .run_on_node(target.id, &[], &parts, &mut Some(body))
         .await
         .ok_or_else(|| ApiError::unavailable(format_args!("node {name} does not answer")))
 }
 
 /// Sends a request to the leader of a virtual host. A read is repeated if the leader changes
 /// meanwhile, but a change is sent only once.
-async fn to_leader(dispatcher: &Dispatcher, vhost: &str, parts: Parts, body: Content) -> Reply {
+async fn send_to_leader(
+    dispatcher: &Dispatcher,
+    vhost: &str,
+    parts: Parts,
+    body: Content,
+) -> Reply {
     let cluster = dispatcher.cluster()?;
     let deadline = Instant::now() + wait_timeout(&parts);
     if vhost.len() > Name::BYTES_MAX {
@@ -134,20 +146,24 @@ async fn to_leader(dispatcher: &Dispatcher, vhost: &str, parts: Parts, body: Con
     let mut body = Some(body);
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let found = cluster.wait_for(remaining, || cluster.leader_of(vhost.as_bytes()));
-        let leader = match found.await {
+        let leader_wait = cluster.wait_for(remaining, || cluster.leader_of(vhost.as_bytes()));
+        let leader = match leader_wait.await {
             Err(UnavailableReason::NoVirtualHost) => {
                 return Ok(dispatcher.call(parts, body.unwrap_or_default()).await);
             }
             leader => leader?,
         };
-        if let Some(mut response) = dispatcher.ask(leader, &vhosts, &parts, &mut body).await {
+        if let Some(mut response) = dispatcher
+            .run_on_node(leader, &vhosts, &parts, &mut body)
+            .await
+        {
             // Count the leader's processor time towards the live stream that asked, if any.
             here::add_remote_cpu_time(response.headers_mut());
             return Ok(response);
         }
-        // The body is gone once the request was sent. A change may then have been applied.
-        if body.is_none() && !parts.method.is_safe() {
+        // A change that was sent may have been applied, so it must not be repeated.
+        let was_sent = body.is_none();
+        if was_sent && !parts.method.is_safe() {
             return Err(NotLeader.into());
         }
         if Instant::now() >= deadline {
@@ -161,13 +177,13 @@ async fn to_leader(dispatcher: &Dispatcher, vhost: &str, parts: Parts, body: Con
 
 /// Returns the body's `vhost` field, which defaults to `/`, and the body. The handler reports an
 /// invalid body.
-async fn vhost_of_body(
+async fn read_vhost_from_body(
     dispatcher: &Dispatcher,
     parts: &Parts,
     body: Content,
 ) -> Result<(String, Content), ApiError> {
     #[derive(Deserialize)]
-    struct Named {
+    struct VhostField {
         vhost: String,
     }
     let is_administrator = caller_of(parts)?.has_tag(Tag::Administrator);
@@ -183,9 +199,9 @@ async fn vhost_of_body(
     )
     .await?;
     run_blocking(move || {
-        let named = serde_json::from_slice::<Named>(&bytes);
+        let field = serde_json::from_slice::<VhostField>(&bytes);
         Ok((
-            named.map_or_else(|_| "/".to_owned(), |named| named.vhost),
+            field.map_or_else(|_| "/".to_owned(), |field| field.vhost),
             bytes.into(),
         ))
     })
@@ -208,7 +224,7 @@ impl Dispatcher {
     /// Runs the request on `node` for these virtual hosts. Returns `None` if the node is
     /// unreachable or does not lead them all.
     /// The body is taken only if the request is sent.
-    async fn ask(
+    async fn run_on_node(
         &self,
         node: menzil_cluster::NodeId,
         vhosts: &[Name],
@@ -233,11 +249,11 @@ impl Dispatcher {
     }
 
     /// Fails with 503 if this node may have missed the deletion of a user or a permission. The
-    /// check does not apply to the control socket (the owner) or to diagnostic routes.
+    /// check does not apply to the control socket or to diagnostic routes.
     async fn check_catalog(&self, parts: &Parts) -> Result<(), ApiError> {
-        let is_owner = matches!(parts.extensions.get(), Some(Peer::ControlSocket))
+        let uses_control_socket = matches!(parts.extensions.get(), Some(Peer::ControlSocket))
             || caller_of(parts).is_ok_and(|caller| caller.identity.is_data_dir_owner);
-        if is_owner || rule::is_diagnostic(&parts.method, &parts.uri) {
+        if uses_control_socket || rule::is_diagnostic(&parts.method, &parts.uri) {
             return Ok(());
         }
         let cluster = self.cluster()?;

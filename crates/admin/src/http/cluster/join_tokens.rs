@@ -8,7 +8,7 @@ use crate::http::prelude::*;
 /// not know yet.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
-const NO_MEMBER: &str =
+const NOT_IN_CLUSTER: &str =
     "this node is not in a cluster: stop it, run `menzil cluster init`, and start it again";
 
 #[derive(Serialize)]
@@ -32,7 +32,7 @@ pub(crate) async fn create_join_token(State(node): State<Arc<Node>>, caller: Cal
         let cluster = node
             .cluster
             .as_ref()
-            .ok_or_else(|| ApiError::bad_request(NO_MEMBER))?;
+            .ok_or_else(|| ApiError::bad_request(NOT_IN_CLUSTER))?;
         let token =
             menzil_node::cluster::replication::new_token(&node, cluster, &caller.identity.name)?;
         ok(&JoinToken {

@@ -15,7 +15,7 @@ const SERVICE: &str = "status-replica";
 /// Registers the service with which other nodes request the state of this node's replicas.
 pub(crate) fn register_service(admin: &Admin, cluster: &Cluster) {
     nodes::register_query_handler(admin, cluster, SERVICE, |admin, group| {
-        replica(admin.node.cluster.as_ref()?, GroupId(group.as_u64()?))
+        local_replica_state(admin.node.cluster.as_ref()?, GroupId(group.as_u64()?))
     });
 }
 
@@ -23,7 +23,7 @@ pub(crate) fn register_service(admin: &Admin, cluster: &Cluster) {
 #[cfg_attr(test, utoipa::path(get, path = "/api/cluster/replicas/{name}", tag = "service",
     responses((status = 200, body = Vec<schemas::Replica>))))]
 pub(crate) async fn of_vhost(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
-    replicas(&node, &name).await
+    list_replicas(&node, &name).await
 }
 
 /// Lists the replicas of a queue, which are those of its virtual host.
@@ -36,7 +36,7 @@ pub(crate) async fn of_queue(
 ) -> Reply {
     cluster_of(&node)?;
     queues::find(&*caller.visible_shard(&node, &vhost)?, &name)?;
-    replicas(&node, &vhost).await
+    list_replicas(&node, &vhost).await
 }
 
 fn cluster_of(node: &Node) -> Result<&Cluster, ApiError> {
@@ -46,14 +46,14 @@ fn cluster_of(node: &Node) -> Result<&Cluster, ApiError> {
     })
 }
 
-async fn replicas(node: &Arc<Node>, vhost: &str) -> Reply {
+async fn list_replicas(node: &Arc<Node>, vhost: &str) -> Reply {
     let cluster = cluster_of(node)?;
     let (group, status) = or_not_found(vhost_status(node, vhost.as_bytes()))?;
     let mut peers = cluster.peers.members();
     peers.retain(|peer| status.has_replica_on(&peer.name));
     let ids: Vec<_> = peers.iter().map(|peer| peer.id).collect();
     let mut answers = query_nodes(node, &ids, SERVICE, &group.0.into()).await;
-    if let Some(local) = replica(cluster, group) {
+    if let Some(local) = local_replica_state(cluster, group) {
         answers.insert(cluster.local_id(), local);
     }
 
@@ -72,7 +72,7 @@ async fn replicas(node: &Arc<Node>, vhost: &str) -> Reply {
 }
 
 /// Returns the state of this node's replica in a Raft group, or `None` if it has none.
-fn replica(cluster: &Cluster, group: GroupId) -> Option<Value> {
+fn local_replica_state(cluster: &Cluster, group: GroupId) -> Option<Value> {
     let status = cluster.engine().status(group)?;
     let is_leader = status.leader == Some(cluster.local_id());
     Some(json!({

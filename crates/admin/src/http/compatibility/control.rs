@@ -82,22 +82,22 @@ pub(crate) async fn ask(
     let body = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     run_blocking(move || {
         let runtime = tokio::runtime::Handle::current();
-        let mut record = record_of(&node, &caller, &question, &body);
+        let mut record = prepare_audit_record(&node, &caller, &question, &body);
         if let Some(record) = &mut record {
             runtime.block_on(record.begin());
         }
-        let answer = answer(&node, &caller, &question, &query, &body);
+        let result = execute(&node, &caller, &question, &query, &body);
         if let Some(record) = record {
-            runtime.block_on(add_outcome(record, answer.as_ref()));
+            runtime.block_on(finish_audit_record(record, result.as_ref()));
         }
-        ok(&answer.map_err(ApiError::into_bad_request)?)
+        ok(&result.map_err(ApiError::into_bad_request)?)
     })
     .await
 }
 
 /// Parses the arguments of a policy change. Fails if it concerns an operator policy and the
 /// settings disable such changes.
-fn changeable_policy(node: &Node, caller: &Caller, body: &[u8]) -> Result<PolicyOf, ApiError> {
+fn parse_policy_change(node: &Node, caller: &Caller, body: &[u8]) -> Result<PolicyOf, ApiError> {
     let arguments: PolicyOf = parse_arguments(body)?;
     if arguments.operator {
         check_operator_policies_editable(node, caller)?;
@@ -106,7 +106,7 @@ fn changeable_policy(node: &Node, caller: &Caller, body: &[u8]) -> Result<Policy
 }
 
 /// Executes the operation that the path's `{question}` names. Blocks the thread.
-fn answer(
+fn execute(
     node: &Node,
     caller: &Caller,
     operation: &str,
@@ -119,67 +119,11 @@ fn answer(
             stats::queue_counters(node, &arguments.vhost, &arguments.queue)
         }),
         "explain" => explain::explain_without_links(node, caller, &parse_arguments(body)?),
-        "policies" => {
-            let items = caller.visible_shards(node).into_iter().flat_map(|shard| {
-                shard.policies().into_iter().map(move |policy| {
-                    let mut object = policies::json(&shard.name, &policy);
-                    extend_object(&mut object, json!({ "operator": policy.is_operator }));
-                    object
-                })
-            });
-            Ok(json!({ "policies": items.collect::<Vec<_>>() }))
-        }
-        "set-policy" => {
-            let arguments = changeable_policy(node, caller, body)?;
-            let shard = existing_shard(node, &arguments.vhost)?;
-            let set = policies::set(
-                node,
-                &shard,
-                &arguments.name,
-                arguments.operator,
-                &arguments.parts,
-            )?;
-            let set = crate::http::objects::policies::validate_policy(&shard, set)?;
-            Ok(json!({ "set": set }))
-        }
-        "clear-policy" => {
-            let arguments = changeable_policy(node, caller, body)?;
-            if policies::clear(
-                node,
-                &*existing_shard(node, &arguments.vhost)?,
-                &arguments.name,
-                arguments.operator,
-            )? {
-                return Ok(json!({ "cleared": arguments.name }));
-            }
-            let kind = if arguments.operator { "operator " } else { "" };
-            Err(ApiError::bad_request(format_args!(
-                "there is no {kind}policy {:?} in virtual host {:?}",
-                arguments.name, arguments.vhost
-            )))
-        }
-        "effective" => {
-            let arguments: EffectiveOf = parse_arguments(body)?;
-            let object = match (arguments.queue, arguments.exchange) {
-                (Some(name), None) => Object::Queue(Name::truncated_from(name.as_bytes())),
-                (None, Some(name)) => Object::Exchange(Name::truncated_from(name.as_bytes())),
-                _ => return Err(ApiError::bad_request("name a queue or an exchange")),
-            };
-            effective::settings_json(node, &arguments.vhost, &object)
-        }
-        "import" => {
-            let mut parsed = definitions::parse(body, query.text("vhost"))?;
-            parsed.keeps_operator_policies =
-                check_operator_policies_editable(node, caller).is_err();
-            let actor = &caller.actor();
-            // This route reports no progress, so the callback does nothing.
-            Ok(json!(definitions::import(
-                node,
-                actor,
-                parsed,
-                &mut |_, _| ()
-            )?))
-        }
+        "policies" => Ok(list_policies(node, caller)),
+        "set-policy" => set_policy(node, caller, body),
+        "clear-policy" => clear_policy(node, caller, body),
+        "effective" => effective_settings(node, body),
+        "import" => import_definitions(node, caller, query, body),
         "delays" => parse_arguments(body).and_then(|arguments: ListOf| {
             delays::page(
                 node,
@@ -206,9 +150,81 @@ fn answer(
     }
 }
 
+fn list_policies(node: &Node, caller: &Caller) -> Value {
+    let mut items = Vec::new();
+    for shard in caller.visible_shards(node) {
+        for policy in shard.policies() {
+            let mut object = policies::json(&shard.name, &policy);
+            extend_object(&mut object, json!({ "operator": policy.is_operator }));
+            items.push(object);
+        }
+    }
+    json!({ "policies": items })
+}
+
+fn set_policy(node: &Node, caller: &Caller, body: &[u8]) -> Result<Value, ApiError> {
+    let arguments = parse_policy_change(node, caller, body)?;
+    let shard = existing_shard(node, &arguments.vhost)?;
+    let set = policies::set(
+        node,
+        &shard,
+        &arguments.name,
+        arguments.operator,
+        &arguments.parts,
+    )?;
+    let set = crate::http::objects::policies::validate_policy(&shard, set)?;
+    Ok(json!({ "set": set }))
+}
+
+fn clear_policy(node: &Node, caller: &Caller, body: &[u8]) -> Result<Value, ApiError> {
+    let arguments = parse_policy_change(node, caller, body)?;
+    let was_cleared = policies::clear(
+        node,
+        &*existing_shard(node, &arguments.vhost)?,
+        &arguments.name,
+        arguments.operator,
+    )?;
+    if was_cleared {
+        return Ok(json!({ "cleared": arguments.name }));
+    }
+    let kind = if arguments.operator { "operator " } else { "" };
+    Err(ApiError::bad_request(format_args!(
+        "there is no {kind}policy {:?} in virtual host {:?}",
+        arguments.name, arguments.vhost
+    )))
+}
+
+fn effective_settings(node: &Node, body: &[u8]) -> Result<Value, ApiError> {
+    let arguments: EffectiveOf = parse_arguments(body)?;
+    let object = match (arguments.queue, arguments.exchange) {
+        (Some(name), None) => Object::Queue(Name::truncated_from(name.as_bytes())),
+        (None, Some(name)) => Object::Exchange(Name::truncated_from(name.as_bytes())),
+        _ => return Err(ApiError::bad_request("name a queue or an exchange")),
+    };
+    effective::settings_json(node, &arguments.vhost, &object)
+}
+
+fn import_definitions(
+    node: &Node,
+    caller: &Caller,
+    query: &Query,
+    body: &[u8],
+) -> Result<Value, ApiError> {
+    let mut parsed = definitions::parse(body, query.text("vhost"))?;
+    parsed.keeps_operator_policies = check_operator_policies_editable(node, caller).is_err();
+    let actor = &caller.actor();
+    // This route reports no progress, so the callback does nothing.
+    Ok(json!(definitions::import(
+        node,
+        actor,
+        parsed,
+        &mut |_, _| ()
+    )?))
+}
+
 /// Prepares the audit record that the aliased route would have. Returns `None` for an operation
 /// that only reads, and for an import, which writes its own record.
-fn record_of(
+fn prepare_audit_record(
     node: &Arc<Node>,
     caller: &Caller,
     operation: &str,
@@ -257,14 +273,17 @@ fn policy_record(
 }
 
 /// Completes the audit record. An operation that was refused counts as having had no effect.
-async fn add_outcome(mut record: PendingRecord, answer: Result<&Value, &ApiError>) {
-    match answer {
-        Ok(answer) => {
-            let cancelled = answer.get("cancelled").and_then(Value::as_array);
+async fn finish_audit_record(mut record: PendingRecord, result: Result<&Value, &ApiError>) {
+    match result {
+        Ok(result) => {
+            let cancelled = result.get("cancelled").and_then(Value::as_array);
             record.add_detail("cancelled", cancelled.map(Vec::len));
             record.finish().await;
         }
-        Err(error) => record.fail(error.status(), false).await,
+        Err(error) => {
+            let may_have_had_effect = false;
+            record.fail(error.status(), may_have_had_effect).await;
+        }
     }
 }
 

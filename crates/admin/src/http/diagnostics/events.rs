@@ -34,18 +34,18 @@ struct BrokerEvent {
 
 /// Returns copies of the events since an earlier request.
 ///
-/// Only the `event_virtual_host` has events. It keeps 16 MiB of them for 60 seconds, until a restart
-/// or a change of leader. Needs the permissions to declare and read the queue
+/// Only the `event_virtual_host` has events. It keeps 16 MiB of them for 60 seconds, until a
+/// restart or a change of leader. Needs the permissions to declare and read the queue
 /// `ctl.events.0000000000000000`, and to bind it to `amq.rabbitmq.event` with `#`.
 #[cfg_attr(test, utoipa::path(get, path = "/api/events/{vhost}", tag = "node",
     params(("after" = Option<String>, Query, description = "The `next` of the previous response. Without it, no events are returned")),
     responses((status = 200, body = BrokerEvents))))]
-pub(crate) async fn list(change: VhostRequest, query: Query) -> Reply {
-    check_permissions(&change).await?;
+pub(crate) async fn list(request: VhostRequest, query: Query) -> Reply {
+    check_permissions(&request).await?;
     let position = query.number("after")?;
     run_blocking(move || {
-        let now_ms = change.node.clock.now_ms();
-        let page = change.shard.recent_events.lock().read(now_ms, position);
+        let now_ms = request.node.clock.now_ms();
+        let page = request.shard.recent_events.lock().read(now_ms, position);
         let events = page.events.into_iter().map(|event| BrokerEvent {
             routing_key: text_of(event.routing_key.as_bytes()),
             headers: event.headers,
@@ -61,7 +61,7 @@ pub(crate) async fn list(change: VhostRequest, query: Query) -> Reply {
 
 /// Requires the permissions that consuming the events through a queue would need, because the
 /// events describe every virtual host.
-async fn check_permissions(change: &VhostRequest) -> Result<(), ApiError> {
+async fn check_permissions(request: &VhostRequest) -> Result<(), ApiError> {
     let exchange = EXCHANGE.as_bytes();
     let every_key = Subject::Topic {
         exchange,
@@ -69,14 +69,14 @@ async fn check_permissions(change: &VhostRequest) -> Result<(), ApiError> {
         right: Right::Read,
     };
     for subject in [Subject::Exchange(exchange, Right::Read), every_key] {
-        if !change.has_permission(subject).await? {
+        if !request.has_permission(subject).await? {
             return Err(ApiError::not_authorised(format_args!(
                 "this needs read permission on exchange '{EXCHANGE}' and on its topic '#'"
             )));
         }
     }
     for right in [Right::Configure, Right::Write, Right::Read] {
-        if !change
+        if !request
             .has_permission(Subject::Queue(QUEUE.as_bytes(), right))
             .await?
         {

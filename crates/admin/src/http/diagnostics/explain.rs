@@ -16,7 +16,8 @@ use crate::http::request::read_request::ReadRequest;
 /// The maximum number of lines in `keys` for a caller who is not an administrator.
 const KEYS_MAX: usize = 1000;
 
-/// Explains which queues, streams, collections and links a message would reach, without publishing it.
+/// Explains which queues, streams, collections and links a message would reach, without publishing
+/// it.
 ///
 /// Any user who can see the virtual host may ask. More than 1,000 `keys`, or a body over 1 MiB,
 /// needs the `administrator` tag.
@@ -25,16 +26,16 @@ const KEYS_MAX: usize = 1000;
 )))]
 pub(crate) async fn route(
     State(admin): State<Admin>,
-    read: ReadRequest,
+    read_request: ReadRequest,
     request: axum::extract::Request,
 ) -> Reply {
-    let is_administrator = read.caller.has_tag(Tag::Administrator);
+    let is_administrator = read_request.caller.has_tag(Tag::Administrator);
     let bytes_max = if is_administrator {
         CONTENT_BYTES_MAX
     } else {
         JSON_BYTES_MAX
     };
-    let body = read_body(&read.node, request, bytes_max).await?;
+    let body = read_body(&read_request.node, request, bytes_max).await?;
     admin.links.refresh().await;
     let links = admin.links.list();
     // An administrator's question may be very large, so it does not hold one of the few permits
@@ -42,33 +43,34 @@ pub(crate) async fn route(
     if is_administrator {
         return run_blocking(move || {
             ok(&explain_with_links(
-                &read.node,
-                &read.caller,
+                &read_request.node,
+                &read_request.caller,
                 links,
                 &parse(&body)?,
             )?)
         })
         .await;
     }
-    read.respond_with(move |read, _| {
-        let question: Question = parse(&body)?;
-        if question
-            .keys
-            .as_ref()
-            .is_some_and(|keys| keys.lines().count() > KEYS_MAX)
-        {
-            return Err(ApiError::bad_request(format_args!(
-                "keys: more than {KEYS_MAX} lines need the administrator tag; split the list"
-            )));
-        }
-        ok(&explain_with_links(
-            &read.node,
-            &read.caller,
-            links,
-            &question,
-        )?)
-    })
-    .await
+    read_request
+        .respond_with(move |read_request, _| {
+            let question: Question = parse(&body)?;
+            let key_count = question
+                .keys
+                .as_ref()
+                .map_or(0, |keys| keys.lines().count());
+            if key_count > KEYS_MAX {
+                return Err(ApiError::bad_request(format_args!(
+                    "keys: more than {KEYS_MAX} lines need the administrator tag; split the list"
+                )));
+            }
+            ok(&explain_with_links(
+                &read_request.node,
+                &read_request.caller,
+                links,
+                &question,
+            )?)
+        })
+        .await
 }
 
 /// Explains a route without considering links. Only administrators may call this.
@@ -93,13 +95,9 @@ fn explain_with_links(
 ) -> Result<Explained, ApiError> {
     let shard = caller.visible_shard(node, &question.vhost).ok();
     let vhosts = caller.visible_vhosts(node);
-    with_server_context(
-        node,
-        caller,
-        question.vhost.as_bytes(),
-        links,
-        |surroundings| from_server(shard.as_deref(), &vhosts, surroundings, question),
-    )
+    with_server_context(node, caller, question.vhost.as_bytes(), links, |context| {
+        from_server(shard.as_deref(), &vhosts, context, question)
+    })
     .map_err(ApiError::bad_request)
 }
 

@@ -18,11 +18,10 @@ use crate::http::schemas::HealthCheck;
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/alarms", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_alarms(State(admin): State<Admin>) -> Reply {
-    // The survey collects a status report from each of the other nodes.
-    let others = admin.peer_reports.current(&admin.node).await;
-    alarms(
+    let peer_reports = admin.peer_reports.current(&admin.node).await;
+    fail_if_alarms(
         &admin.node,
-        &others,
+        &peer_reports,
         "There are alarms in effect in the cluster",
     )
 }
@@ -31,18 +30,18 @@ pub(crate) async fn check_alarms(State(admin): State<Admin>) -> Reply {
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/local-alarms", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_local_alarms(State(node): State<Arc<Node>>) -> Reply {
-    alarms(
+    fail_if_alarms(
         &node,
         &Reports::new(),
         "There are alarms in effect on the node",
     )
 }
 
-/// Fails with `reason` if this node or one of the nodes in `others` has an active alarm.
-fn alarms(node: &Node, others: &Reports, reason: &str) -> Reply {
+/// Fails with `reason` if this node or one of the nodes in `peer_reports` has an active alarm.
+fn fail_if_alarms(node: &Node, peer_reports: &Reports, reason: &str) -> Reply {
     let local = Arc::new(Report::from_node(node));
     let mut alarms = Vec::new();
-    for report in std::iter::once(&local).chain(others.values()) {
+    for report in std::iter::once(&local).chain(peer_reports.values()) {
         let resources = report.alarms.iter();
         alarms.extend(resources.map(|resource| json!({"node": report.name, "resource": resource})));
     }
@@ -110,15 +109,15 @@ pub(crate) async fn check_certificates(
     let within: u32 = within
         .parse()
         .map_err(|_| ApiError::bad_request("Invalid expiration value."))?;
-    let days = match unit.to_lowercase().as_str() {
+    let days_per_unit = match unit.to_lowercase().as_str() {
         "days" => 1,
         "weeks" => 7,
         "months" => 30,
         "years" => 365,
-        _ => return Err(ApiError::bad_request(NO_UNIT)),
+        _ => return Err(ApiError::bad_request(UNKNOWN_UNIT)),
     };
-    let deadline_seconds =
-        menzil_base::clock::system_ms() / 1000 + u64::from(within) * days * 86_400;
+    let now_seconds = menzil_base::clock::system_ms() / 1000;
+    let deadline_seconds = now_seconds + u64::from(within) * days_per_unit * SECONDS_PER_DAY;
     let expiring = node
         .tls
         .certificates()
@@ -168,14 +167,14 @@ pub(crate) async fn check_answers() -> Reply {
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/is-in-service", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_service(State(node): State<Arc<Node>>) -> Reply {
-    out_of_service(&node).unwrap_or_else(passed)
+    service_failure(&node).unwrap_or_else(passed)
 }
 
 /// Fails if the node has reached its connection limit. Needs no authentication.
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/below-node-connection-limit", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
-    at_connection_limit(&node).unwrap_or_else(passed)
+    connection_limit_failure(&node).unwrap_or_else(passed)
 }
 
 /// Fails if the node is out of service, is at its connection limit, has no quorum, or lacks the
@@ -185,9 +184,9 @@ pub(crate) async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_readiness(State(admin): State<Admin>) -> Reply {
     let node = &admin.node;
-    let failure = out_of_service(node)
-        .or_else(|| cluster_unavailable(node))
-        .or_else(|| at_connection_limit(node));
+    let failure = service_failure(node)
+        .or_else(|| cluster_failure(node))
+        .or_else(|| connection_limit_failure(node));
     if let Some(failure) = failure {
         return failure;
     }
@@ -201,15 +200,15 @@ pub(crate) async fn check_readiness(State(admin): State<Admin>) -> Reply {
 }
 
 /// Returns a failure response if the node is drained or shutting down, and otherwise `None`.
-fn out_of_service(node: &Node) -> Option<Reply> {
-    let is_out = node.maintenance.is_draining() || *node.stopping.borrow();
-    is_out.then(|| {
+fn service_failure(node: &Node) -> Option<Reply> {
+    let is_out_of_service = node.maintenance.is_draining() || *node.stopping.borrow();
+    is_out_of_service.then(|| {
         failed(&json!({"status": "failed", "reason": "the node is drained or shutting down"}))
     })
 }
 
 /// Returns a failure response if the node has no quorum or lacks the current catalog.
-fn cluster_unavailable(node: &Node) -> Option<Reply> {
+fn cluster_failure(node: &Node) -> Option<Reply> {
     let reason = check_availability(node, node.cluster.as_ref()?)
         .err()?
         .to_string();
@@ -217,7 +216,7 @@ fn cluster_unavailable(node: &Node) -> Option<Reply> {
 }
 
 /// Returns a failure response if the node can accept no more connections.
-fn at_connection_limit(node: &Node) -> Option<Reply> {
+fn connection_limit_failure(node: &Node) -> Option<Reply> {
     let count = node.connections.lock().len();
     if count < node.settings.connections_max {
         return None;
@@ -238,5 +237,6 @@ fn failed(body: &Value) -> Reply {
     Ok(response)
 }
 
+const SECONDS_PER_DAY: u64 = 86_400;
 const NO_LISTENER: &str = "No active listener";
-const NO_UNIT: &str = "Time unit not recognised. Supported units: days, weeks, months, years.";
+const UNKNOWN_UNIT: &str = "Time unit not recognised. Supported units: days, weeks, months, years.";

@@ -37,7 +37,7 @@ pub(crate) struct WatchRouter(pub(crate) Router);
 /// The `data` of an event.
 #[cfg(test)]
 #[derive(utoipa::ToSchema)]
-#[expect(dead_code, reason = "describes what `event` writes")]
+#[expect(dead_code, reason = "describes what `format_event` writes")]
 struct LiveEvent {
     /// The position of the `watch` parameter, from 0.
     watch: usize,
@@ -70,15 +70,7 @@ pub(crate) async fn live(
     parts
         .extensions
         .remove::<crate::http::transport::quota::RequestPermit>();
-    let uris = query
-        .values("watch")
-        .map(parse_watch)
-        .collect::<Result<Vec<_>, _>>()?;
-    if !(1..=WATCHES_MAX).contains(&uris.len()) {
-        return Err(ApiError::bad_request(format_args!(
-            "watch: give 1 to {WATCHES_MAX} paths, such as watch=/api/overview"
-        )));
-    }
+    let uris = parse_watches(&query)?;
 
     let permit = Arc::clone(&caller.quota.streams)
         .try_acquire_owned()
@@ -93,11 +85,11 @@ pub(crate) async fn live(
     let (events, mut receiver) = mpsc::channel(1);
     let watches = uris.into_iter().map(|uri| Watch {
         uri,
-        share: admin.live_throttle.register(),
+        throttle: admin.live_throttle.register(),
         checked_at: None,
         sent_hash: None,
     });
-    let stream = Stream {
+    let stream = LiveStream {
         watches: watches.collect(),
         admin,
         router,
@@ -107,11 +99,7 @@ pub(crate) async fn live(
     };
 
     tokio::spawn(async move {
-        let mut stopping = stream.admin.node.stopping.subscribe();
-        tokio::select! {
-            _ = stream.run() => {}
-            _ = stopping.wait_for(|stopping| *stopping) => {}
-        }
+        stream.run_until_shutdown().await;
         drop(permit);
     });
     let mut response = streaming_response("text/event-stream", move |cx| receiver.poll_recv(cx))?;
@@ -120,6 +108,20 @@ pub(crate) async fn live(
         .headers_mut()
         .insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
+}
+
+fn parse_watches(query: &Query) -> Result<Vec<Uri>, ApiError> {
+    let uris = query
+        .values("watch")
+        .map(parse_watch)
+        .collect::<Result<Vec<_>, _>>()?;
+    if !(1..=WATCHES_MAX).contains(&uris.len()) {
+        return Err(ApiError::bad_request(format_args!(
+            "watch: give 1 to {WATCHES_MAX} paths, such as watch=/api/overview"
+        )));
+    }
+
+    Ok(uris)
 }
 
 /// Parses the path of a watch. Fails if its route must not be repeated.
@@ -142,7 +144,7 @@ fn only_reads(uri: &Uri) -> bool {
 }
 
 /// The state of the task that serves one live stream.
-struct Stream {
+struct LiveStream {
     admin: Admin,
     router: Router,
     /// The head of the original request, whose credentials are checked again every second.
@@ -156,72 +158,95 @@ struct Watch {
     uri: Uri,
     /// The watch's share of the processor time for all streams, which sets how often it is
     /// repeated.
-    share: ThrottleEntry,
+    throttle: ThrottleEntry,
     checked_at: Option<Instant>,
-    /// The hash of the last answer that was sent.
+    /// The hash of the last response that was sent.
     sent_hash: Option<u64>,
 }
 
+impl Watch {
+    fn is_due(&self, now: Instant) -> bool {
+        self.checked_at
+            .is_none_or(|checked_at| now >= checked_at + self.throttle.interval())
+    }
+}
+
 #[derive(Hash)]
-struct Answer {
+struct WatchResponse {
     status: StatusCode,
     missing_vhosts: Option<HeaderValue>,
     body: Bytes,
 }
 
-impl Stream {
-    /// Repeats the watches until the client disconnects or its login ends. It always returns
-    /// `None`; the `Option` only allows the use of `?`.
-    async fn run(mut self) -> Option<()> {
-        let watched = LiveRequest {
+impl LiveStream {
+    async fn run_until_shutdown(self) {
+        let mut stopping = self.admin.node.stopping.subscribe();
+        tokio::select! {
+            () = self.run() => {}
+            _ = stopping.wait_for(|stopping| *stopping) => {}
+        }
+    }
+
+    /// Repeats the watches until the client disconnects or its login ends.
+    async fn run(mut self) {
+        let live_request = LiveRequest {
             snapshots: Arc::clone(&self.admin.snapshots),
             stream_opened_at: std::time::Instant::now(),
         };
         let hasher = RandomState::new();
         loop {
             let now = Instant::now();
-            for (number, watch) in self.watches.iter_mut().enumerate() {
-                if watch
-                    .checked_at
-                    .is_some_and(|checked_at| now < checked_at + watch.share.interval())
-                {
+            for (index, watch) in self.watches.iter_mut().enumerate() {
+                if !watch.is_due(now) {
                     continue;
                 }
-                // No answer is built while a slow client has not read the previous one.
-                let permit = self.events.reserve().await.ok()?;
-                let answer = answer(&mut self.router, &self.caller, &watched, &watch.uri);
-                let (answer, cost) = measure_cpu_time(answer).await;
+                // No response is built while a slow client has not read the previous one.
+                let Ok(permit) = self.events.reserve().await else {
+                    return;
+                };
+                let response = run_watch(&mut self.router, &self.caller, &live_request, &watch.uri);
+                let (response, cost) = measure_cpu_time(response).await;
                 // The first request cannot reuse the snapshots of queues that streams share, so its
                 // cost is not typical and is not recorded.
                 if watch.checked_at.is_some() {
-                    watch.share.record_cost(cost + UNMEASURED_COST);
+                    watch.throttle.record_cost(cost + UNMEASURED_COST);
                 }
                 watch.checked_at = Some(now);
 
-                let hash = hasher.hash_one(&answer);
+                let hash = hasher.hash_one(&response);
                 if watch.sent_hash != Some(hash) {
                     watch.sent_hash = Some(hash);
-                    permit.send(event(number, &answer));
+                    permit.send(format_event(index, &response));
                 }
             }
             sleep(INTERVAL_MIN).await;
             // Send an empty comment, because only a failed write shows that a client has gone.
-            self.events.send(b":\n\n".to_vec()).await.ok()?;
-            self.caller = self
+            if self.events.send(b":\n\n".to_vec()).await.is_err() {
+                return;
+            }
+            match self
                 .caller
                 .with_current_rights(&self.parts, &self.admin)
                 .await
-                .ok()?;
+            {
+                Ok(caller) => self.caller = caller,
+                Err(_) => return,
+            }
         }
     }
 }
 
 /// Runs one watch through the router. A response that is too large or is not JSON becomes a 400.
-async fn answer(router: &mut Router, caller: &Caller, watched: &LiveRequest, uri: &Uri) -> Answer {
+async fn run_watch(
+    router: &mut Router,
+    caller: &Caller,
+    live_request: &LiveRequest,
+    uri: &Uri,
+) -> WatchResponse {
     let mut request = Request::new(axum::body::Body::empty());
     uri.clone_into(request.uri_mut());
     request.extensions_mut().insert(caller.clone());
-    request.extensions_mut().insert(watched.clone());
+    request.extensions_mut().insert(live_request.clone());
     let Ok(response) = router.call(request).await;
     let (head, body) = response.into_parts();
     let is_json = head
@@ -229,7 +254,7 @@ async fn answer(router: &mut Router, caller: &Caller, watched: &LiveRequest, uri
         .get(header::CONTENT_TYPE)
         .is_some_and(|kind| kind == "application/json");
     if is_json && let Ok(body) = axum::body::to_bytes(body, BODY_BYTES_MAX).await {
-        return Answer {
+        return WatchResponse {
             status: head.status,
             missing_vhosts: head.headers.get(MISSING_VHOSTS_HEADER).cloned(),
             body,
@@ -238,7 +263,7 @@ async fn answer(router: &mut Router, caller: &Caller, watched: &LiveRequest, uri
     let reason = "watch: the response is not JSON or is larger than 1 MiB; request a smaller page";
     let (head, body) = ApiError::bad_request(reason).into_response().into_parts();
     let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await;
-    Answer {
+    WatchResponse {
         status: head.status,
         missing_vhosts: None,
         body: body.unwrap_or_default(),
@@ -246,16 +271,16 @@ async fn answer(router: &mut Router, caller: &Caller, watched: &LiveRequest, uri
 }
 
 /// Formats a server-sent event. Compact JSON has no line breaks, so it fits in one `data` line.
-fn event(watch: usize, answer: &Answer) -> Vec<u8> {
-    let status = answer.status.as_u16();
-    let missing = answer
+fn format_event(watch: usize, response: &WatchResponse) -> Vec<u8> {
+    let status = response.status.as_u16();
+    let missing = response
         .missing_vhosts
         .as_ref()
         .map_or_else(String::new, |names| {
             format!(r#""missing_vhosts":{},"#, json!(names.to_str().ok()))
         });
     let head = format!(r#"data: {{"watch":{watch},"status":{status},{missing}"body":"#);
-    [head.as_bytes(), &answer.body, b"}\n\n"].concat()
+    [head.as_bytes(), &response.body, b"}\n\n"].concat()
 }
 
 /// The estimated processor time for routing a request and waking threads, which is not measured.

@@ -59,7 +59,7 @@ async fn scoped_metrics(
             &Method::GET,
         )
         .await;
-    scrape(admin, scope(&name, &query)?).await
+    scrape(admin, parse_scope(&name, &query)?).await
 }
 
 /// A request that may read the metrics port.
@@ -91,10 +91,10 @@ pub(crate) async fn metrics_of_scope(
     Path(name): Path<String>,
     query: Query,
 ) -> Reply {
-    scrape(admin, scope(&name, &query)?).await
+    scrape(admin, parse_scope(&name, &query)?).await
 }
 
-fn scope(name: &str, query: &Query) -> Result<Scope, ApiError> {
+fn parse_scope(name: &str, query: &Query) -> Result<Scope, ApiError> {
     let values = |key| query.values(key).map(str::to_owned).collect();
     match name {
         "per-object" => Ok(Scope::PerObject),

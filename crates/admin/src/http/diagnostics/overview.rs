@@ -24,48 +24,48 @@ pub(crate) async fn overview(State(admin): State<Admin>, mut request: ReadReques
     if let Some(vhost) = request.query.text("vhost") {
         request.shards = vec![request.caller.visible_shard(&request.node, vhost)?];
     }
-    // The survey has the recent status reports of the other nodes, which list their listeners.
-    let others = admin.peer_reports.recent(&admin.node).await;
+    // The status reports of the other nodes list their listeners.
+    let peer_reports = admin.peer_reports.recent(&admin.node).await;
     request
         .respond_with(move |request, rates| {
             request
                 .query
-                .object_response(overview_of(request, rates, &others))
+                .object_response(build_overview(request, rates, &peer_reports))
         })
         .await
 }
 
-fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Value {
+fn build_overview(request: &ReadRequest, rates: &Rates<'_>, peer_reports: &Reports) -> Value {
     let node = &request.node;
-    // A reading is the current value of all counters of one virtual host.
-    let mut readings = Vec::new();
+    let mut vhost_metrics = Vec::new();
     let mut queues = 0;
     let mut exchanges = 0;
     let mut channels = 0;
     let mut consumers = 0;
-    let mut oldest = Vec::new();
+    let mut oldest_messages = Vec::new();
     for shard in &request.shards {
-        let lengths = request.queue_totals(shard);
+        let queue_totals = request.queue_totals(shard);
         let objects = shard.inspect(Shard::summary_of_objects);
-        readings.push(ObjectMetrics::from_vhost(shard, lengths));
-        oldest.extend(
-            lengths
+        vhost_metrics.push(ObjectMetrics::from_vhost(shard, queue_totals));
+        oldest_messages.extend(
+            queue_totals
                 .oldest
                 .and_then(|message| message.describe(shard, rates.now_ms(shard))),
         );
-        queues += lengths.queues;
+        queues += queue_totals.queues;
         exchanges += objects.exchanges;
         channels += objects.channels;
         consumers += objects.consumers;
     }
 
     // Churn is the creation and deletion of objects. The node counts some of it itself.
-    let mut churn = rates.sum(&readings, MetricGroup::Churn);
+    let mut churn = rates.sum(&vhost_metrics, MetricGroup::Churn);
     churn.extend(rates.sum(&[ObjectMetrics::from_node(node)], MetricGroup::Churn));
     let settings = &node.settings;
     let catalog = node.catalog.read();
     let cluster_tags = catalog.global_parameters.get([CLUSTER_TAGS]);
     let no_tags = json!({});
+
     let mut object = json!({
         "cluster_name": catalog.cluster_name(),
         "cluster_tags": cluster_tags.filter(|tags| tags.is_object()).unwrap_or(&no_tags),
@@ -77,9 +77,9 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
         "is_op_policy_updating_enabled": !settings.is_feature_disabled("operator_policy_changes"),
         "disable_stats": false,
         "statistics_db_event_queue": 0,
-        "message_stats": rates.sum(&readings, MetricGroup::Messages),
-        "queue_totals": rates.sum(&readings, MetricGroup::Length),
-        "oldest_message": oldest.iter().max_by_key(|message| message.seconds),
+        "message_stats": rates.sum(&vhost_metrics, MetricGroup::Messages),
+        "queue_totals": rates.sum(&vhost_metrics, MetricGroup::Length),
+        "oldest_message": oldest_messages.iter().max_by_key(|message| message.seconds),
         "churn_rates": churn,
         "object_totals": {
             "connections": connections::visible_connections(request).count(),
@@ -91,7 +91,7 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
     });
     extend_object(&mut object, product_fields(node));
     if request.caller.has_tag(Tag::Monitoring) {
-        extend_object(&mut object, listeners(node, others));
+        extend_object(&mut object, listeners(node, peer_reports));
     }
     object
 }
@@ -120,9 +120,9 @@ pub(crate) fn product_fields(node: &Node) -> Value {
 }
 
 /// Returns the listeners of this node, followed by those of the other reachable nodes.
-fn listeners(node: &Node, others: &Reports) -> Value {
+fn listeners(node: &Node, peer_reports: &Reports) -> Value {
     let mut report = Report::from_node(node);
-    for other in others.values() {
+    for other in peer_reports.values() {
         report.listeners.extend_from_slice(&other.listeners);
         report.contexts.extend_from_slice(&other.contexts);
     }
@@ -139,9 +139,9 @@ pub(crate) async fn version() -> Reply {
 /// Checks that a channel can be opened in the virtual host and that the journal is committing.
 #[cfg_attr(test, utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node",
     responses((status = 200, body = schemas::HealthCheck))))]
-pub(crate) async fn aliveness(change: VhostRequest) -> Reply {
+pub(crate) async fn aliveness(request: VhostRequest) -> Reply {
     // No work is needed, because `execute` itself opens a channel and waits for a commit.
-    change.execute(|_| async { Ok(()) }).await?;
+    request.execute(|_| async { Ok(()) }).await?;
     ok(&json!({ "status": "ok" }))
 }
 

@@ -1,11 +1,15 @@
-//! `/api/topology/{vhost}`: a graph of exchanges, queues, collections and links that is small enough to draw.
+//! `/api/topology/{vhost}`: a graph of exchanges, queues, collections and links that is small
+//! enough to draw.
 //!
-//! The modules `graph` and `neighbours` copy each object to a vertex, and each route between two
-//! objects to a `Link`. The module `fold` combines the vertices into units, each of which is one
-//! vertex or a group of similar queues. This module converts the chosen units to the nodes of the
-//! response, and combines the routes between them into edges.
+//! The response is built in three steps:
+//! - The modules `graph` and `neighbours` copy each object to a vertex, and each route between two
+//!   objects to an edge.
+//! - The module `fold` puts similar queues into one group, and every other vertex into a group of
+//!   its own. It then chooses the groups to show.
+//! - This module converts each of those groups to a node of the response, and merges parallel
+//!   edges.
 //!
-//! In the response, a link is a shovel, a federation link or an MQTT bridge.
+//! A link is a shovel, a federation link or an MQTT bridge.
 
 mod fold;
 mod graph;
@@ -17,7 +21,7 @@ use menzil_model::Name;
 use serde::Serialize;
 
 use self::fold::{Focus, GroupedGraph, VertexGroup};
-use self::graph::{Graph, Link, LinkKind, Vertex, VertexKind};
+use self::graph::{Edge, EdgeKind, Graph, Vertex, VertexKind};
 use super::explain::with_server_context;
 use crate::http::prelude::*;
 use crate::http::request::change::not_found_with_reason;
@@ -56,8 +60,8 @@ enum TopologyNodeKind {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopologyNode {
-    /// `exchange:NAME`, `queue:NAME`, `collection:NAME`, `link:HASH`, or `group:` and the name of the
-    /// group's first queue.
+    /// `exchange:NAME`, `queue:NAME`, `collection:NAME`, `link:HASH`, or `group:` and the name of
+    /// the group's first queue.
     id: String,
     kind: TopologyNodeKind,
     /// In a group's name, `#` stands for the parts that differ.
@@ -89,7 +93,7 @@ struct TopologyNode {
 struct TopologyEdge {
     source: String,
     destination: String,
-    kind: LinkKind,
+    kind: EdgeKind,
     /// The number of bindings or other routes that the edge stands for.
     count: usize,
     /// At most 5 distinct binding keys, or the dead-letter routing key.
@@ -113,19 +117,21 @@ pub(crate) async fn show(State(admin): State<Admin>, request: ReadRequest) -> Re
             let shard = request.shard()?;
             let mut graph = Graph::from_shard(shard, &request.history, rates.now_ms(shard));
             let node = &request.node;
-            // The surroundings are the collections and links that the caller may see.
             with_server_context(
                 node,
                 &request.caller,
                 shard.name.as_bytes(),
                 admin.links.list(),
-                |surroundings| {
-                    graph.add_collections(node, shard, surroundings.may_read_collection);
-                    graph.add_links(&shard.name, surroundings);
+                |context| {
+                    graph.add_collections(node, shard, context.may_read_collection);
+                    graph.add_links(&shard.name, context);
                 },
             );
-            graph.add_default_links();
-            let focus = request.query.text("focus").map(|id| focus_of(&graph, id));
+            graph.add_default_edges();
+            let focus = request
+                .query
+                .text("focus")
+                .map(|id| parse_focus(&graph, id));
             ok(&topology_map(
                 &graph,
                 &GroupedGraph::new(&graph, focus.transpose()?),
@@ -135,7 +141,7 @@ pub(crate) async fn show(State(admin): State<Admin>, request: ReadRequest) -> Re
 }
 
 /// Resolves the node ID in the `focus` option.
-fn focus_of(graph: &Graph<'_>, id: &str) -> Result<Focus, ApiError> {
+fn parse_focus(graph: &Graph<'_>, id: &str) -> Result<Focus, ApiError> {
     let (kind, name) = id.split_once(':').unwrap_or_default();
     let (vertex, object_kind) = match kind {
         "exchange" => (graph.exchanges.get(name.as_bytes()), kind),
@@ -159,57 +165,61 @@ fn focus_of(graph: &Graph<'_>, id: &str) -> Result<Focus, ApiError> {
     })
 }
 
-/// Combines the routes between the shown nodes into edges. `nodes` is keyed by unit index.
+/// Combines the routes between the shown nodes into edges. `nodes` is keyed by group index.
 fn edges_between(
     graph: &Graph<'_>,
-    folded: &GroupedGraph,
+    grouped: &GroupedGraph,
     nodes: &BTreeMap<usize, TopologyNode>,
 ) -> Vec<TopologyEdge> {
     let mut edges = BTreeMap::new();
-    for link in &graph.links {
-        let from = folded.group_of(link.from);
-        let to = folded.group_of(link.to);
+    for route in &graph.edges {
+        let from = grouped.group_of(route.from);
+        let to = grouped.group_of(route.to);
         let (Some(source), Some(destination)) = (nodes.get(&from), nodes.get(&to)) else {
             continue;
         };
-        let edge = edges.entry((from, to, link.kind)).or_insert_with(|| {
-            let inputs = folded.groups.get(to).map_or(0, |unit| unit.incoming_edges);
+        let edge = edges.entry((from, to, route.kind)).or_insert_with(|| {
+            let incoming_edges = grouped
+                .groups
+                .get(to)
+                .map_or(0, |group| group.incoming_edges);
             // An edge has the rate of its destination only if nothing else can feed that
             // destination.
-            let has_rate = destination.queues > 0
-                && inputs == 1
-                && (link.kind == LinkKind::Default || !graph.is_default_exchange_active);
+            let has_implicit_source =
+                graph.is_default_exchange_active && route.kind != EdgeKind::Default;
+            let is_only_source = incoming_edges == 1 && !has_implicit_source;
+            let has_rate = destination.queues > 0 && is_only_source;
             TopologyEdge {
                 source: source.id.clone(),
                 destination: destination.id.clone(),
-                kind: link.kind,
+                kind: route.kind,
                 count: 0,
                 keys: Vec::new(),
                 rate: has_rate.then_some(destination.rate_in),
             }
         });
-        edge.add(link);
+        edge.add_route(route);
     }
     edges.into_values().collect()
 }
 
-fn topology_map(graph: &Graph<'_>, folded: &GroupedGraph) -> TopologyMap {
+fn topology_map(graph: &Graph<'_>, grouped: &GroupedGraph) -> TopologyMap {
     let mut nodes = BTreeMap::new();
-    for &index in &folded.shown {
-        if let Some(unit) = folded.groups.get(index)
-            && let Some(node) = node(graph, unit)
+    for &index in &grouped.shown {
+        if let Some(group) = grouped.groups.get(index)
+            && let Some(node) = describe_group(graph, group)
         {
             nodes.insert(index, node);
         }
     }
-    let edges = edges_between(graph, folded, &nodes);
+    let edges = edges_between(graph, grouped, &nodes);
     let mut nodes: Vec<_> = nodes.into_values().collect();
     nodes.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
 
-    let exchanges = folded
+    let exchanges = grouped
         .groups
         .iter()
-        .filter(|unit| unit.is_exchange && !unit.is_unused);
+        .filter(|group| group.is_exchange && !group.is_unused);
     let shown = |kind| nodes.iter().filter(|node| node.kind == kind).count();
     let others = shown(TopologyNodeKind::Collection) + shown(TopologyNodeKind::Link);
     TopologyMap {
@@ -227,25 +237,30 @@ fn topology_map(graph: &Graph<'_>, folded: &GroupedGraph) -> TopologyMap {
 }
 
 impl TopologyEdge {
-    fn add(&mut self, link: &Link) {
+    fn add_route(&mut self, route: &Edge) {
         self.count += 1;
-        if let Some(key) = &link.key
-            && self.keys.len() < KEYS_MAX
-            && !self
-                .keys
-                .iter()
-                .any(|known| known.as_bytes() == key.as_bytes())
-        {
+        let Some(key) = &route.key else {
+            return;
+        };
+        let is_listed = self
+            .keys
+            .iter()
+            .any(|listed| listed.as_bytes() == key.as_bytes());
+        if !is_listed && self.keys.len() < KEYS_MAX {
             self.keys.push(text(key));
         }
     }
 }
 
-/// Describes a unit as a node. A group takes its ID from the member whose name sorts first.
-fn node(graph: &Graph<'_>, unit: &VertexGroup) -> Option<TopologyNode> {
-    let members = || unit.members().filter_map(|index| graph.vertices.get(index));
+/// Describes a group as a node, which takes its ID from the member whose name sorts first.
+fn describe_group(graph: &Graph<'_>, group: &VertexGroup) -> Option<TopologyNode> {
+    let members = || {
+        group
+            .members()
+            .filter_map(|index| graph.vertices.get(index))
+    };
     let first: &Vertex = members().min_by_key(|vertex| &vertex.name)?;
-    let count = unit.members().count();
+    let count = group.members().count();
     let name = text(&first.name);
     let (kind, id, queues) = match &first.kind {
         VertexKind::Exchange(_) => (TopologyNodeKind::Exchange, format!("exchange:{name}"), 0),
@@ -255,7 +270,7 @@ fn node(graph: &Graph<'_>, unit: &VertexGroup) -> Option<TopologyNode> {
             0,
         ),
         VertexKind::Link(_) => {
-            let index = unit.members().next()?;
+            let index = group.members().next()?;
             let (id, _) = graph
                 .collections_and_links
                 .iter()

@@ -121,7 +121,8 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
         .await
 }
 
-/// Removes the keys that the caller's topic permissions exclude, unless it has the `monitoring` tag.
+/// Removes the keys that the caller's topic permissions exclude, unless it has the `monitoring`
+/// tag.
 fn withhold_keys(
     request: &ReadRequest,
     shard: &ShardDriver,
@@ -149,16 +150,21 @@ fn summaries(request: &ReadRequest, shard: &ShardDriver, now_ms: u64) -> Vec<Unr
         .collect();
     // A capture survives a restart, but the counters do not. Add the exchanges that have a capture
     // and no counters yet.
-    let (captures, mut others): (Set<Name>, Set<Name>) = views::exchanges(shard)
+    let (captures, mut exchange_names): (Set<Name>, Set<Name>) = views::exchanges(shard)
         .map(|exchange| exchange.definition.name)
         .partition(|name| name.as_bytes().starts_with(CAPTURE_PREFIX.as_bytes()));
     if !captures.is_empty() {
         for entry in &unroutable {
-            others.remove(&entry.exchange);
+            exchange_names.remove(&entry.exchange);
         }
-        others.retain(|name| captures.contains(&capture_name(name)));
-        let quiet = others.iter().map(|name| summary(shard, name, None));
-        rows.extend(quiet.filter(|row| row.capture.active || row.capture.messages > Some(0)));
+        exchange_names.retain(|name| captures.contains(&capture_name(name)));
+        let without_counters = exchange_names.iter().map(|name| summary(shard, name, None));
+        for row in without_counters {
+            let has_captured_messages = row.capture.messages.is_some_and(|count| count > 0);
+            if row.capture.active || has_captured_messages {
+                rows.push(row);
+            }
+        }
     }
     rows
 }

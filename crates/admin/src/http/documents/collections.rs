@@ -63,11 +63,11 @@ struct Collection {
 pub(crate) async fn list(
     collections: CollectionAccess,
     query: Query,
-    watched: Option<Extension<LiveRequest>>,
+    live_request: Option<Extension<LiveRequest>>,
 ) -> Reply {
     // Wait for the backlogs of all collections, and ignore a timeout. A request from `/api/live`
     // does not wait, because that would delay the other requests of its event stream.
-    if watched.is_none() {
+    if live_request.is_none() {
         let _lag = collections.wait_for_readable_ingest(|_| true).await;
     }
     run_blocking(move || query.list_response(list_readable(&collections)?)).await
@@ -92,7 +92,7 @@ pub(crate) async fn delete(
         collections.sink_for_collection(&name)?;
         collections
             .ingest
-            .drop_collection(&collections.change.shard, &name)?;
+            .drop_collection(&collections.request.shard, &name)?;
         log_change("collection deleted", &collections, &name, &[]);
         no_content()
     })
@@ -112,7 +112,7 @@ pub(crate) async fn take_over(caller: Caller, collections: CollectionAccess) -> 
         log::info(
             "PostgreSQL schema taken over",
             &[
-                ("vhost", &collections.change.shard.name),
+                ("vhost", &collections.request.shard.name),
                 ("by", &caller.name()),
             ],
         );
@@ -136,12 +136,12 @@ pub(crate) async fn create_index(
     collections: CollectionAccess,
     Path((_, name, path)): Path<(String, String, String)>,
 ) -> Reply {
-    let name = collections.with_configurable_table(&name).await?;
+    let name = collections.prepare_index_change(&name).await?;
     run_blocking(move || {
         let is_new = query::create_index(&*collections.sink_for_collection(&name)?, &name, &path)?;
         collections
             .ingest
-            .replicate_indexes(&collections.change.shard, &name)?;
+            .replicate_indexes(&collections.request.shard, &name)?;
         if is_new {
             log_change("index created", &collections, &name, &[("path", &path)]);
         }
@@ -163,14 +163,14 @@ pub(crate) async fn delete_index(
     collections: CollectionAccess,
     Path((_, name, path)): Path<(String, String, String)>,
 ) -> Reply {
-    let name = collections.with_configurable_table(&name).await?;
+    let name = collections.prepare_index_change(&name).await?;
     run_blocking(move || {
         collections
             .sink_for_collection(&name)?
             .drop_index(&name, &path)?;
         collections
             .ingest
-            .replicate_indexes(&collections.change.shard, &name)?;
+            .replicate_indexes(&collections.request.shard, &name)?;
         log_change("index deleted", &collections, &name, &[("path", &path)]);
         no_content()
     })
@@ -184,8 +184,8 @@ fn list_readable(collections: &CollectionAccess) -> Result<Vec<Value>, ApiError>
     let failure = stored.as_ref().err().cloned();
     let mut by_name = BTreeMap::<CollectionName, Collection>::new();
     // Flaws are the counters of messages that could not be stored as their rule intends.
-    let mut flaws = collections.ingest.flaws(&collections.change.shard);
-    for backlog in collections.ingest.backlogs(&collections.change.shard) {
+    let mut flaws = collections.ingest.flaws(&collections.request.shard);
+    for backlog in collections.ingest.backlogs(&collections.request.shard) {
         let flaws = flaws.remove(&backlog.collection).unwrap_or_default();
         // A collection that the sink does not list is empty. If the sink is down, its size is
         // unknown.
@@ -232,17 +232,17 @@ fn log_change(
     message: &str,
     collections: &CollectionAccess,
     name: &CollectionName,
-    more: &[log::Field<'_>],
+    extra_fields: &[log::Field<'_>],
 ) {
-    let change = &collections.change;
+    let request = &collections.request;
     let name = name.to_string();
-    let by = change.caller.name();
+    let user = request.caller.name();
     let fields: [log::Field<'_>; 3] = [
-        ("vhost", &change.shard.name),
+        ("vhost", &request.shard.name),
         ("collection", &name),
-        ("by", &by),
+        ("by", &user),
     ];
-    log::info(message, &[&fields[..], more].concat());
+    log::info(message, &[&fields[..], extra_fields].concat());
 }
 
 impl From<Error> for ApiError {

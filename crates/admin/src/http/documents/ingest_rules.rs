@@ -1,8 +1,7 @@
 //! `/api/ingest-rules`: manages the rules that say which messages are stored in which collections.
 //!
-//! A collection holds messages as JSON documents, in a database that is called the sink. The
-//! function `change` applies a closure to a draft of the catalog, which stores users, permissions,
-//! virtual hosts and parameters, and then commits the draft.
+//! A collection holds messages as JSON documents. The rules are stored in the catalog, together
+//! with the users, permissions and virtual hosts.
 
 use menzil_base::config::IngestRule;
 use menzil_core::{Right, Subject};
@@ -13,7 +12,7 @@ use menzil_node::metadata::ingest_rules;
 
 use crate::http::access::caller::require_allowed;
 use crate::http::prelude::*;
-use crate::http::request::catalog::{authorize_creator, change};
+use crate::http::request::catalog::{authorize_creator, change as change_catalog};
 use crate::http::request::change::VhostRequest;
 
 /// Lists the ingest rules of all virtual hosts.
@@ -24,7 +23,11 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Q
         .visible_shards(&node)
         .into_iter()
         .filter(|shard| caller.can_access_vhost(&shard.name));
-    query.list_response(shards.flat_map(|shard| find(&node, &shard)).collect())
+    query.list_response(
+        shards
+            .flat_map(|shard| rules_as_json(&node, &shard))
+            .collect(),
+    )
 }
 
 /// Lists the ingest rules of a virtual host.
@@ -37,7 +40,7 @@ pub(crate) async fn list_of_vhost(
     query: Query,
 ) -> Reply {
     let shard = caller.accessible_shard(&node, &vhost)?;
-    query.list_response(find(&node, &shard))
+    query.list_response(rules_as_json(&node, &shard))
 }
 
 /// Returns an ingest rule.
@@ -50,7 +53,7 @@ pub(crate) async fn show(
     query: Query,
 ) -> Reply {
     let shard = caller.accessible_shard(&node, &vhost)?;
-    let rule = find(&node, &shard)
+    let rule = rules_as_json(&node, &shard)
         .into_iter()
         .find(|rule| rule.get("name").is_some_and(|rule_name| *rule_name == name));
     query.object_response(rule.ok_or_else(ApiError::not_found)?)
@@ -58,12 +61,12 @@ pub(crate) async fn show(
 
 /// Returns the rules of a virtual host as JSON. Each says whether the settings define it and, if it
 /// is suspended, why.
-fn find(node: &Node, shard: &ShardDriver) -> Vec<Value> {
+fn rules_as_json(node: &Node, shard: &ShardDriver) -> Vec<Value> {
     let configured = ingest_rules::configured(&node.settings, &shard.name);
     let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
     let suspended = rule_checker(node).suspended_rules(&shard.name);
-    let shown = rules.into_iter().map(|rule| {
-        let denial = suspended
+    let objects = rules.into_iter().map(|rule| {
+        let suspension = suspended
             .iter()
             .find(|(name, _)| name.as_bytes() == rule.name().as_bytes());
         let from_settings = configured.contains(&rule);
@@ -71,13 +74,13 @@ fn find(node: &Node, shard: &ShardDriver) -> Vec<Value> {
         let mut fields = json!(IngestRule { vhost, ..rule });
         if let Some(fields) = fields.as_object_mut() {
             fields.insert(FROM_SETTINGS.to_owned(), from_settings.into());
-            if let Some((_, reason)) = denial {
+            if let Some((_, reason)) = suspension {
                 fields.insert(SUSPENDED.to_owned(), reason.to_string().into());
             }
         }
         fields
     });
-    shown.collect()
+    objects.collect()
 }
 
 const FROM_SETTINGS: &str = "from_settings";
@@ -116,7 +119,7 @@ pub(crate) async fn put(
         rule_checker(node).check(owner, &vhost_name, &checked_rule)
     })
     .await?;
-    check_current(&request, &name).await?;
+    check_may_replace(&request, &name).await?;
     // Two collections cannot have names that differ only in case.
     let collection = [rule.collection.as_str()];
     if let Some((_, reason)) = request
@@ -126,7 +129,7 @@ pub(crate) async fn put(
         return Err(invalid(reason));
     }
 
-    let is_new = change(request.node, request.caller, move |draft| {
+    let is_new = change_catalog(request.node, request.caller, move |draft| {
         let is_new = draft.set_ingest_rule(rule, creator)?;
         draft.check_ingest_rule(&vhost, &name)?;
         Ok(is_new)
@@ -143,8 +146,8 @@ pub(crate) async fn delete(
     request: VhostRequest,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
-    check_current(&request, &name).await?;
-    change(request.node, request.caller, move |draft| {
+    check_may_replace(&request, &name).await?;
+    change_catalog(request.node, request.caller, move |draft| {
         draft.delete_ingest_rule(&vhost, &name)
     })
     .await?;
@@ -152,7 +155,7 @@ pub(crate) async fn delete(
 }
 
 /// Checks that the caller may replace or delete the rule of that name, if there is one.
-async fn check_current(request: &VhostRequest, name: &str) -> Result<(), ApiError> {
+async fn check_may_replace(request: &VhostRequest, name: &str) -> Result<(), ApiError> {
     let catalog = request.node.catalog.read();
     match catalog
         .ingest_rules

@@ -1,10 +1,11 @@
 //! Reads messages that wait outside of queues: delayed messages, and those of an MQTT session.
 //!
-//! Both kinds of backlog are stored in internal queues, which are read with a cursor. The extractor
-//! `VhostRequest` holds the caller and the shard, which is the state of the path's virtual host.
+//! Both kinds of backlog are stored in internal queues, which are read with a cursor.
 //!
-//! A caller sees only the messages that it could also receive. Conditions apply after that check,
-//! so a search reveals nothing about the others.
+//! A caller sees only the messages that it could also receive. Search conditions apply after that
+//! check, so a search reveals nothing about the others.
+//!
+//! A shard is the state of one virtual host.
 
 use menzil_base::log::format_timestamp;
 use menzil_core::{EntryState, PeekedEntry, Right, Subject, TopicNotes};
@@ -67,7 +68,7 @@ struct BacklogMessage {
 struct Options {
     /// Maximum number of messages; 10 by default.
     count: Option<u64>,
-    /// Start behind the message with this `id`.
+    /// Start after the message with this `id`.
     after: Option<String>,
     /// `auto` (default) or `base64`.
     encoding: Option<String>,
@@ -82,28 +83,28 @@ struct Options {
 #[cfg_attr(test, utoipa::path(get, path = "/api/delays/{vhost}/{exchange}/messages", tag = "messages", params(Options),
     responses((status = 200, body = BacklogPage))))]
 pub(crate) async fn delayed(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((vhost, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
     let subject = Subject::exchange(name.as_bytes(), Right::Read);
-    if !change.has_permission(subject).await? {
+    if !request.has_permission(subject).await? {
         return Err(ApiError::not_authorised(format_args!(
             "reading delayed messages needs read permission on exchange '{}'",
             Escaped(name.as_bytes())
         )));
     }
-    let store = change.shard.inspect(|shard| {
+    let queue = request.shard.inspect(|shard| {
         let exchange = shard.topology().view_exchange(name.as_bytes())?;
-        let store = QueueId::store_of(exchange.definition.id, StorePurpose::Delay);
+        let queue = QueueId::store_of(exchange.definition.id, StorePurpose::Delay);
         // The internal queue exists only if the exchange delays messages.
-        shard.next_arrival(store).map(|_| store)
+        shard.next_arrival(queue).map(|_| queue)
     });
-    let store =
-        store.ok_or_else(|| object_not_found("delayed exchange", name.as_bytes(), &vhost))?;
-    let owner = Owner::from_identity(&change.node.users, &change.caller.identity);
-    scan::read(open_cursor(&change, store), move |cursor| {
-        respond(&page(cursor, &query, |message| {
+    let queue =
+        queue.ok_or_else(|| object_not_found("delayed exchange", name.as_bytes(), &vhost))?;
+    let owner = Owner::from_identity(&request.node.users, &request.caller.identity);
+    scan::read(open_cursor(&request, queue), move |cursor| {
+        respond(&read_page(cursor, &query, |message| {
             let key = message.routing_key();
             Ok(is_allowed(owner.check_can_bind(
                 vhost.as_bytes(),
@@ -118,30 +119,30 @@ pub(crate) async fn delayed(
 /// Returns the messages that wait for an MQTT client, whether it is connected or not.
 ///
 /// Needs the permissions of a subscriber: read permission on the session's queue
-/// (`mqtt-subscription-CLIENTqos1`) and on each topic. Without the `monitoring` tag, only the caller's
-/// own sessions can be read. It also takes the conditions of a queue's `…/scan`.
+/// (`mqtt-subscription-CLIENTqos1`) and on each topic. Without the `monitoring` tag, only the
+/// caller's own sessions can be read. It also takes the conditions of a queue's `…/scan`.
 #[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}/messages", tag = "mqtt", params(Options),
     responses((status = 200, body = BacklogPage))))]
 pub(crate) async fn of_session(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, client_id)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
     let id = client_id.as_bytes();
-    let found = change
+    let session_and_queue = request
         .shard
         .inspect(|shard| shard.view_session(id).zip(shard.session_queue(id)));
-    let (_, queue) = found
+    let (_, queue) = session_and_queue
         .filter(|(session, _)| {
-            session_access(&change.node, &change.caller, Tag::Monitoring)(session)
+            session_access(&request.node, &request.caller, Tag::Monitoring)(session)
         })
-        .ok_or_else(|| object_not_found("MQTT session", id, &text(&change.shard.name)))?;
+        .ok_or_else(|| object_not_found("MQTT session", id, &text(&request.shard.name)))?;
     // Permissions refer to a session by RabbitMQ's two queue names. Either is sufficient.
     let [qos1, qos0] = [1, 0].map(|qos| format!("mqtt-subscription-{client_id}qos{qos}"));
-    let may_read = change
+    let may_read = request
         .has_permission(Subject::Queue(qos1.as_bytes(), Right::Read))
         .await?
-        || change
+        || request
             .has_permission(Subject::Queue(qos0.as_bytes(), Right::Read))
             .await?;
     if !may_read {
@@ -150,11 +151,14 @@ pub(crate) async fn of_session(
             Escaped(qos1.as_bytes())
         )));
     }
-    scan::read(open_cursor(&change, queue), move |cursor| {
-        let reader =
-            TopicReadAccess::new(&change.node, &change.caller, change.shard.name.as_bytes());
-        respond(&page(cursor, &query, |message| {
-            Ok(reader.may_read(topic_of(message))?)
+    scan::read(open_cursor(&request, queue), move |cursor| {
+        let access = TopicReadAccess::new(
+            &request.node,
+            &request.caller,
+            request.shard.name.as_bytes(),
+        );
+        respond(&read_page(cursor, &query, |message| {
+            Ok(access.may_read(topic_of(message))?)
         })?)
     })
     .await
@@ -165,10 +169,10 @@ fn respond(page: &BacklogPage) -> Reply {
 }
 
 /// Returns a cursor at the first ready message of a queue, which loads whole bodies.
-pub(super) fn open_cursor(change: &VhostRequest, queue: QueueId) -> Cursor {
+pub(super) fn open_cursor(request: &VhostRequest, queue: QueueId) -> Cursor {
     Cursor {
-        node: Arc::clone(&change.node),
-        shard: Arc::clone(&change.shard),
+        node: Arc::clone(&request.node),
+        shard: Arc::clone(&request.shard),
         queue,
         state: EntryState::Ready,
         after: Sequence(0),
@@ -182,7 +186,7 @@ fn topic_of(message: &Message) -> &[u8] {
 
 /// Reads a page. It scans the unacknowledged and the ready entries separately, and merges them up
 /// to where the shorter scan ended.
-fn page(
+fn read_page(
     start: &mut Cursor,
     query: &Query,
     may_read: impl Fn(&Message) -> Result<bool, ApiError>,
@@ -199,7 +203,7 @@ fn page(
     let mut failure = None;
     for state in [EntryState::Unacknowledged, EntryState::Ready] {
         let mut cursor = start.clone();
-        let mut found = 0;
+        let mut match_count = 0;
         let mut bytes = 0;
         cursor.state = state;
         let batch_size = if filter.is_empty() { count } else { usize::MAX };
@@ -207,7 +211,7 @@ fn page(
             match may_read(message) {
                 Ok(true) if filter.matches(message, None, entry.body_bytes()) => {
                     let item = backlog_message(start, entry, state, message, format);
-                    found += 1;
+                    match_count += 1;
                     bytes += item.message.payload.bytes() + message.properties().len();
                     page.messages.push(item);
                 }
@@ -215,8 +219,9 @@ fn page(
                 Ok(false) => page.withheld += 1,
                 Err(error) => failure = Some(error),
             }
-            // Continue until the page is full. Each of the two scans gets half of the size limit.
-            failure.is_none() && found < count && bytes < MESSAGES_BYTES_MAX / 2
+            // Each of the two scans gets half of the size limit.
+            let is_full = match_count >= count || bytes >= MESSAGES_BYTES_MAX / 2;
+            failure.is_none() && !is_full
         });
         page.scanned += progress.scanned;
         let end = progress.next.map(|entry| entry.sequence().0);
@@ -226,16 +231,24 @@ fn page(
         return Err(error);
     }
 
+    finish_page(&mut page, count, last_sequence);
+    Ok(page)
+}
+
+/// Sorts the messages of both scans, and keeps at most `count` of those up to `last_sequence`,
+/// which is `u64::MAX` if both scans reached the end of the queue.
+fn finish_page(page: &mut BacklogPage, count: usize, mut last_sequence: u64) {
     page.messages.sort_by_key(|item| item.sequence);
     // A message that changed its state between the two scans was found twice.
     page.messages.dedup_by_key(|item| item.sequence);
     // If more than `count` messages were found, the page ends with the last one that fits.
-    if let Some([kept, _, ..]) = page.messages.get(count - 1..) {
-        last_sequence = last_sequence.min(kept.sequence);
+    if page.messages.len() > count
+        && let Some(last) = page.messages.get(count - 1)
+    {
+        last_sequence = last_sequence.min(last.sequence);
     }
     page.messages.retain(|item| item.sequence <= last_sequence);
     page.next = (last_sequence < u64::MAX).then(|| last_sequence.to_string());
-    Ok(page)
 }
 
 fn backlog_message(

@@ -1,11 +1,11 @@
 //! `/api/exchanges/{vhost}/{name}/capture`: keeps an exchange's unroutable messages in a queue.
 //!
-//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
-//! host.
-//!
 //! A capture is three ordinary objects with one name: a fanout exchange, a queue bound to it, and a
-//! layered policy that makes the exchange the alternate. The policy is set last and cleared first,
-//! so no message is sent to a capture that is incomplete.
+//! policy that makes the fanout exchange the alternate exchange. The policy is layered: it inherits
+//! the other keys of the policy that it outranks. The policy is set last and cleared first, so no
+//! message is sent to a capture that is incomplete.
+//!
+//! A shard is the state of one virtual host.
 
 use menzil_core::{CAPTURE_PREFIX, ExchangeDeclare, QueueBind, QueueDeclare, Request, Shard};
 use menzil_model::{Name, Table, TableBuilder, Value as Field};
@@ -56,36 +56,8 @@ impl Capture {
         let topology = shard.topology();
         let definition = topology.exchange(exchange.as_bytes());
         let alternate = definition.and_then(|definition| topology.alternate_of(definition.id));
-        let is_argument = definition
-            .is_some_and(|definition| definition.arguments.find(b"alternate-exchange").is_some());
-        let alternate_exists =
-            alternate.is_some_and(|alternate| topology.exchange(alternate.as_bytes()).is_some());
         let queue = shard.view_queue(name.as_bytes());
-        let is_reserved = ["amq.rabbitmq.", CAPTURE_PREFIX]
-            .iter()
-            .any(|prefix| exchange.as_bytes().starts_with(prefix.as_bytes()));
-        let other_alternate = alternate.filter(|other| **other != name);
-        let obstacle = if exchange.is_empty() {
-            Some(
-                "the default exchange cannot have an alternate exchange; declare the missing \
-                 queue, or publish to a named exchange"
-                    .to_owned(),
-            )
-        } else if is_reserved {
-            Some(format!("clients do not publish to exchange '{exchange}'"))
-        } else if alternate_exists && let Some(other) = other_alternate {
-            Some(format!(
-                "exchange '{exchange}' already has the alternate exchange '{other}'; bind a queue \
-                 to that exchange, or capture its unroutable messages"
-            ))
-        } else if is_argument && let Some(other) = other_alternate {
-            Some(format!(
-                "exchange '{exchange}' has an alternate-exchange argument, which a policy cannot \
-                 override; declare the missing exchange '{other}' and bind a queue to it"
-            ))
-        } else {
-            None
-        };
+        let obstacle = find_obstacle(shard, exchange, &name);
 
         // A trial routing through the capture's fanout exchange shows whether it is bound.
         let is_bound = topology
@@ -100,6 +72,43 @@ impl Capture {
     }
 }
 
+/// Returns the reason why the exchange cannot have the capture `name`, if there is one.
+fn find_obstacle(shard: &Shard, exchange: &Name, name: &Name) -> Option<String> {
+    let topology = shard.topology();
+    let definition = topology.exchange(exchange.as_bytes());
+    let alternate = definition.and_then(|definition| topology.alternate_of(definition.id));
+    let has_alternate_argument = definition
+        .is_some_and(|definition| definition.arguments.find(b"alternate-exchange").is_some());
+    let alternate_exists =
+        alternate.is_some_and(|alternate| topology.exchange(alternate.as_bytes()).is_some());
+    let is_reserved = ["amq.rabbitmq.", CAPTURE_PREFIX]
+        .iter()
+        .any(|prefix| exchange.as_bytes().starts_with(prefix.as_bytes()));
+    let other_alternate = alternate.filter(|other| *other != name);
+
+    if exchange.is_empty() {
+        Some(
+            "the default exchange cannot have an alternate exchange; declare the missing \
+             queue, or publish to a named exchange"
+                .to_owned(),
+        )
+    } else if is_reserved {
+        Some(format!("clients do not publish to exchange '{exchange}'"))
+    } else if alternate_exists && let Some(other) = other_alternate {
+        Some(format!(
+            "exchange '{exchange}' already has the alternate exchange '{other}'; bind a queue \
+             to that exchange, or capture its unroutable messages"
+        ))
+    } else if has_alternate_argument && let Some(other) = other_alternate {
+        Some(format!(
+            "exchange '{exchange}' has an alternate-exchange argument, which a policy cannot \
+             override; declare the missing exchange '{other}' and bind a queue to it"
+        ))
+    } else {
+        None
+    }
+}
+
 /// Starts to capture the exchange's unroutable messages.
 ///
 /// They go to the durable queue `menzil.unroutable.NAME`, which keeps them for 24 hours and drops
@@ -110,14 +119,14 @@ impl Capture {
 #[cfg_attr(test, utoipa::path(put, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
     (status = 200, description = "The capture is active", body = Capture),
 )))]
-pub(crate) async fn start(change: VhostRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
-    let exchange = exchanges::find(&change.shard, &name)?.definition.name;
-    let node = Arc::clone(&change.node);
-    let shard = Arc::clone(&change.shard);
+pub(crate) async fn start(request: VhostRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let exchange = exchanges::find(&request.shard, &name)?.definition.name;
+    let node = Arc::clone(&request.node);
+    let shard = Arc::clone(&request.shard);
     let vhost = shard.name.clone();
     let checked_exchange = exchange.clone();
     let check = move |_: &Node, owner: &Owner| check_capture(owner, &vhost, &checked_exchange);
-    let creator = authorize_creator(&node, &change.caller, check).await?;
+    let creator = authorize_creator(&node, &request.caller, check).await?;
     if let Some(obstacle) = shard
         .inspect(|shard| Capture::for_exchange(shard, &exchange))
         .obstacle
@@ -125,15 +134,15 @@ pub(crate) async fn start(change: VhostRequest, Path((_, name)): Path<(String, S
         return Err(ApiError::bad_request(obstacle));
     }
 
-    set_creator(&change, &exchange, creator).await?;
-    execute_all(change, declarations(&capture_name(&exchange)).into()).await?;
+    set_creator(&request, &exchange, creator).await?;
+    execute_all(request, declarations(&capture_name(&exchange)).into()).await?;
     run_blocking(move || {
-        let state = || shard.inspect(|shard| Capture::for_exchange(shard, &exchange));
-        if !state().active {
+        let read_capture = || shard.inspect(|shard| Capture::for_exchange(shard, &exchange));
+        if !read_capture().active {
             set_policy(&node, &shard, &exchange)?;
         }
         // The new policy has no effect if another one outranks it, so the state is read again.
-        let capture = state();
+        let capture = read_capture();
         if !capture.active {
             policies::clear(&node, &shard, &capture.queue, IS_OPERATOR_POLICY)?;
             return Err(ApiError::bad_request(format_args!(
@@ -149,13 +158,13 @@ pub(crate) async fn start(change: VhostRequest, Path((_, name)): Path<(String, S
 #[cfg_attr(test, utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
     (status = 200, description = "The capture is stopped", body = Capture),
 )))]
-pub(crate) async fn stop(change: VhostRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn stop(request: VhostRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     // The exchange may have been deleted since the capture began.
     let exchange = name.exchange_name();
-    let node = Arc::clone(&change.node);
-    let shard = Arc::clone(&change.shard);
+    let node = Arc::clone(&request.node);
+    let shard = Arc::clone(&request.shard);
     let name = capture_name(&exchange);
-    let owner = Owner::from_identity(&node.users, &change.caller.identity);
+    let owner = Owner::from_identity(&node.users, &request.caller.identity);
     let driver = Arc::clone(&shard);
     let policy = text(&name);
     let checked_exchange = exchange.clone();
@@ -169,9 +178,9 @@ pub(crate) async fn stop(change: VhostRequest, Path((_, name)): Path<(String, Sh
         )?)
     })
     .await?;
-    set_creator(&change, &exchange, None).await?;
-    let state = || shard.inspect(|shard| Capture::for_exchange(shard, &exchange));
-    if state().messages.unwrap_or(0) == 0 {
+    set_creator(&request, &exchange, None).await?;
+    let read_capture = || shard.inspect(|shard| Capture::for_exchange(shard, &exchange));
+    if read_capture().messages.unwrap_or(0) == 0 {
         let deletions = vec![
             Request::QueueDelete {
                 queue: name.clone(),
@@ -185,26 +194,26 @@ pub(crate) async fn stop(change: VhostRequest, Path((_, name)): Path<(String, Sh
                 nowait: false,
             },
         ];
-        execute_all(change, deletions).await?;
+        execute_all(request, deletions).await?;
     }
-    ok(&state())
+    ok(&read_capture())
 }
 
 /// Records the user who started a capture, so that the capture stops when that user loses a
 /// permission. `None` removes the record.
 async fn set_creator(
-    change: &VhostRequest,
+    request: &VhostRequest,
     exchange: &Name,
     creator: Option<String>,
 ) -> Result<(), ApiError> {
     let key = [
-        change.shard.name.clone(),
+        request.shard.name.clone(),
         Name::from(CAPTURE),
         exchange.clone(),
     ];
     catalog::change(
-        Arc::clone(&change.node),
-        change.caller.clone(),
+        Arc::clone(&request.node),
+        request.caller.clone(),
         move |draft| {
             draft.set_creator(key, creator);
             Ok(())
@@ -213,14 +222,14 @@ async fn set_creator(
     .await
 }
 
-async fn execute_all(change: VhostRequest, requests: Vec<Request>) -> Result<(), ApiError> {
+async fn execute_all(request: VhostRequest, commands: Vec<Request>) -> Result<(), ApiError> {
     let work = |mut client: Client| async move {
-        for request in requests {
-            client.call(request).await?;
+        for command in commands {
+            client.call(command).await?;
         }
         Ok(())
     };
-    change.execute(work).await
+    request.execute(work).await
 }
 
 /// Returns the requests that declare a capture's queue and exchange, and bind them.
@@ -275,7 +284,20 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
         .into_iter()
         .find(|policy| !policy.is_operator && Some(&policy.name) == applied.as_ref());
     let priority = current.map_or(0, |policy| policy.priority.saturating_add(1));
-    // Build a regular expression that matches only the name of this exchange.
+    let name = text(&capture_name(exchange));
+    let parts = PolicyParts {
+        pattern: Some(json!(exact_pattern(exchange))),
+        apply_to: Some(json!("exchanges")),
+        priority: Some(json!(priority.max(PRIORITY_MIN))),
+        definition: Some(json!({"alternate-exchange": name, "layered": true})),
+    };
+    let result = policies::set(node, shard, &name, IS_OPERATOR_POLICY, &parts)?;
+    // Only the conversion of validation errors is needed here, not the description.
+    crate::http::objects::policies::validate_policy(shard, result).map(drop)
+}
+
+/// Returns a regular expression that matches only the name of this exchange.
+fn exact_pattern(exchange: &Name) -> String {
     let mut pattern = String::from("^");
     for character in text(exchange).chars() {
         if r"\.+*?()|[]{}^$".contains(character) {
@@ -283,14 +305,5 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
         }
         pattern.push(character);
     }
-    let name = text(&capture_name(exchange));
-    let parts = PolicyParts {
-        pattern: Some(json!(pattern + "$")),
-        apply_to: Some(json!("exchanges")),
-        priority: Some(json!(priority.max(PRIORITY_MIN))),
-        definition: Some(json!({"alternate-exchange": name, "layered": true})),
-    };
-    let set = policies::set(node, shard, &name, IS_OPERATOR_POLICY, &parts)?;
-    // Only the conversion of validation errors is needed here, not the description.
-    crate::http::objects::policies::validate_policy(shard, set).map(drop)
+    pattern + "$"
 }

@@ -37,13 +37,13 @@ impl DeadLetterCause {
 
 /// Replaces the numbers and identifiers in a routing key with `*`.
 fn key_pattern(key: &str) -> String {
-    let varies = |word: &str| {
+    let is_identifier = |word: &str| {
         let digits = word.bytes().filter(u8::is_ascii_digit).count();
         digits > 0 && (digits == word.len() || digits >= IDENTIFIER_DIGITS_MIN)
     };
     let words: Vec<_> = key
         .split('.')
-        .map(|word| if varies(word) { "*" } else { word })
+        .map(|word| if is_identifier(word) { "*" } else { word })
         .collect();
     words.join(".")
 }

@@ -106,7 +106,11 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
         let mut queues = Vec::new();
         let mut reads_left = HEADS_READ_MAX;
         for shard in &request.shards {
-            queues.extend(queues_of(&request.node, shard, &mut reads_left));
+            queues.extend(find_dead_letter_queues(
+                &request.node,
+                shard,
+                &mut reads_left,
+            ));
         }
         queues.sort_by_key(|queue| Reverse((queue.may_hold_dead_letters(), queue.messages_ready)));
         request.query.list_response(queues)
@@ -128,11 +132,11 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     ("after" = Option<String>, Query, description = "The `next` of the previous response"),
 ), responses((status = 200, body = DeadLetterGroups))))]
 pub(crate) async fn groups(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
-    let mut cursor = scan::open_cursor(&change, &name).await?;
+    let mut cursor = scan::open_cursor(&request, &name).await?;
     // The cause is in the headers, so no bodies are loaded.
     cursor.body_bytes = 0;
     scan::read(cursor, move |cursor| {
@@ -144,7 +148,11 @@ pub(crate) async fn groups(
 
 /// Returns the dead-letter queues of a virtual host, ordered by name. Each head that is read from
 /// disk decrements `reads_left`.
-fn queues_of(node: &Node, shard: &ShardDriver, reads_left: &mut usize) -> Vec<DeadLetterQueue> {
+fn find_dead_letter_queues(
+    node: &Node,
+    shard: &ShardDriver,
+    reads_left: &mut usize,
+) -> Vec<DeadLetterQueue> {
     let mut heads = peek::queues_with_dead_letter_sources(shard);
     heads.retain(|(queue, sources)| *sources > 0 || queue.head.is_some());
     // Disk reads are limited, so the likeliest queues come first: those with sources, and then
@@ -192,39 +200,44 @@ fn has_dead_letters(
 /// Scans from the cursor, and counts the dead letters of each cause.
 fn group_by_cause(cursor: &mut Cursor) -> DeadLetterGroups {
     #[derive(Default)]
-    struct Tally {
+    struct CauseTotals {
         count: u64,
-        oldest: Option<u64>,
+        oldest_seconds: Option<u64>,
         failed_again: u64,
         from_clients: u64,
     }
-    let mut tallies = BTreeMap::<DeadLetterCause, Tally>::new();
-    // The batch size is unlimited. The scan stops when the closure returns false.
-    let progress = scan::visit_messages(cursor, u64::MAX, |_, message| {
+    let mut totals_by_cause = BTreeMap::<DeadLetterCause, CauseTotals>::new();
+    let batch_size = u64::MAX;
+    // The scan stops when the closure returns false.
+    let progress = scan::visit_messages(cursor, batch_size, |_, message| {
         if let Some(death) = LastDeath::of(message) {
-            let tally = tallies
+            let totals = totals_by_cause
                 .entry(DeadLetterCause::from_death(&death))
                 .or_default();
-            tally.count += 1;
-            tally.oldest = tally.oldest.into_iter().chain(death.time).min();
+            totals.count += 1;
+            if let Some(time) = death.time {
+                totals.oldest_seconds = Some(totals.oldest_seconds.unwrap_or(time).min(time));
+            }
             if death.replays > 0 {
-                tally.failed_again += 1;
+                totals.failed_again += 1;
             }
             if death.is_from_client {
-                tally.from_clients += 1;
+                totals.from_clients += 1;
             }
         }
-        tallies.len() < GROUPS_MAX
+        totals_by_cause.len() < GROUPS_MAX
     });
-    let groups = tallies.into_iter().map(|(cause, tally)| DeadLetterGroup {
-        cause,
-        count: tally.count,
-        oldest_at: tally
-            .oldest
-            .map(|seconds| format_timestamp(seconds.saturating_mul(1000))),
-        failed_again: tally.failed_again,
-        from_clients: tally.from_clients,
-    });
+    let groups = totals_by_cause
+        .into_iter()
+        .map(|(cause, totals)| DeadLetterGroup {
+            cause,
+            count: totals.count,
+            oldest_at: totals
+                .oldest_seconds
+                .map(|seconds| format_timestamp(seconds.saturating_mul(1000))),
+            failed_again: totals.failed_again,
+            from_clients: totals.from_clients,
+        });
     let mut groups: Vec<_> = groups.collect();
     groups.sort_by_key(|group| Reverse(group.count));
     DeadLetterGroups {

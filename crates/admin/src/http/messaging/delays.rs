@@ -1,10 +1,9 @@
 //! `/api/delays`: lists and cancels delayed messages.
 //!
-//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
-//! host.
+//! A page is listed with the shard locked for one exchange at a time, and routing keys are read
+//! from the journal afterwards. A message that becomes due in between is listed without its key.
 //!
-//! A page is listed with the shard locked for one exchange at a time, and routing keys are read from
-//! the journal afterwards. A message that becomes due in between is listed without its key.
+//! A shard is the state of one virtual host.
 
 use menzil_base::log::{self, format_timestamp};
 use menzil_core::{Delay, DelaySummary, EntryState, Right, Subject};
@@ -24,12 +23,12 @@ use crate::http::response::list::LazyItem;
 
 /// The maximum number of messages on a page. A page can exceed it to keep together the messages of
 /// several exchanges that share an ID.
-const LISTED_MAX: usize = 1000;
+const PAGE_SIZE_MAX: usize = 1000;
 
 /// The maximum number of messages in one cancel request.
 const CANCELLED_MAX: usize = 10_000;
 /// The number of messages that are cancelled each time the shard is locked.
-const CANCELLED_AT_ONCE: usize = 100;
+const CANCEL_BATCH_SIZE: usize = 100;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -139,24 +138,24 @@ pub(crate) async fn list(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    let change = open_vhost(node, caller, &vhost)?;
+    let request = open_vhost(node, caller, &vhost)?;
     let name = query.values("exchange").next();
     if let Some(name) = name {
-        require_any_right(&change, name, &[Right::Read]).await?;
+        require_any_right(&request, name, &[Right::Read]).await?;
     }
     let after = query.number("after")?.unwrap_or(0);
     let limit = query.number("limit")?;
     let mut readable = Vec::new();
-    for summary in exchanges_of(&change.shard, name)? {
-        if has_any_right(&change, summary.exchange.as_bytes(), &[Right::Read]).await? {
+    for summary in delayed_exchanges(&request.shard, name)? {
+        if has_any_right(&request, summary.exchange.as_bytes(), &[Right::Read]).await? {
             readable.push(summary);
         }
     }
     run_blocking(move || {
-        let user = restricted_user(&change);
+        let user = restricted_user(&request);
         ok(&build_page(
-            &change.node,
-            &change.shard,
+            &request.node,
+            &request.shard,
             user.as_ref(),
             &readable,
             after,
@@ -178,18 +177,18 @@ pub(crate) async fn cancel(
     Path((vhost, exchange)): Path<(String, String)>,
     Body(body): Body<Cancellation>,
 ) -> Reply {
-    let change = open_vhost(node, caller, &vhost)?;
-    require_any_right(&change, &exchange, &[Right::Write, Right::Configure]).await?;
-    let number = |id: &Value| id.as_u64().or_else(|| id.as_str()?.parse().ok());
-    let ids: Option<Vec<u64>> = body.ids.iter().map(number).collect();
+    let request = open_vhost(node, caller, &vhost)?;
+    require_any_right(&request, &exchange, &[Right::Write, Right::Configure]).await?;
+    let parse_id = |id: &Value| id.as_u64().or_else(|| id.as_str()?.parse().ok());
+    let ids: Option<Vec<u64>> = body.ids.iter().map(parse_id).collect();
     let ids = ids.ok_or_else(|| ApiError::bad_request("ids: expected non-negative integers"))?;
     check_count(&ids)?;
     run_blocking(move || {
         // An ID that was not checked is not cancelled, because a new message could get it.
-        let checked = check_keys(&change, &exchange, &ids)?;
+        let cancellable = cancellable_ids(&request, &exchange, &ids)?;
         let (present, absent): (Vec<u64>, Vec<u64>) =
-            ids.iter().partition(|id| checked.contains(*id));
-        let mut result = cancel_all(&change.node, &vhost, &exchange, &present)?;
+            ids.iter().partition(|id| cancellable.contains(*id));
+        let mut result = cancel_all(&request.node, &vhost, &exchange, &present)?;
         result.absent.extend(absent.iter().map(u64::to_string));
         ok(&result)
     })
@@ -198,7 +197,7 @@ pub(crate) async fn cancel(
 
 /// A caller to whom topic permissions apply.
 struct RestrictedUser<'a> {
-    change: &'a VhostRequest,
+    request: &'a VhostRequest,
     owner: Owner,
 }
 
@@ -206,13 +205,17 @@ impl RestrictedUser<'_> {
     /// Returns whether topic permissions allow the message. For a topic exchange, the result is
     /// false if the routing key cannot be read.
     fn has_topic_right(&self, entry: &DelayEntry, right: Right) -> Result<bool, ApiError> {
-        let shard = &self.change.shard;
+        let shard = &self.request.shard;
         let exchange = entry.exchange.as_bytes();
         let kind = shard.inspect(|shard| Some(shard.topology().exchange(exchange)?.routes_as()));
         if kind.is_some_and(|kind| kind != ExchangeKind::Topic) {
             return Ok(true);
         }
-        let Some(key) = entry.routing_key.clone().or_else(|| self.read_key(entry)) else {
+        let Some(key) = entry
+            .routing_key
+            .clone()
+            .or_else(|| self.peek_routing_key(entry))
+        else {
             return Ok(false);
         };
         Ok(may_use_routing_key(
@@ -225,15 +228,15 @@ impl RestrictedUser<'_> {
     }
 
     /// Reads the routing key of a message that is not in the journal.
-    fn read_key(&self, entry: &DelayEntry) -> Option<Name> {
-        let queue = self.change.shard.inspect(|shard| {
+    fn peek_routing_key(&self, entry: &DelayEntry) -> Option<Name> {
+        let queue = self.request.shard.inspect(|shard| {
             let exchange = shard.topology().view_exchange(entry.exchange.as_bytes())?;
             Some(QueueId::store_of(
                 exchange.definition.id,
                 StorePurpose::Delay,
             ))
         })?;
-        let mut cursor = open_cursor(self.change, queue);
+        let mut cursor = open_cursor(self.request, queue);
         // Only the routing key is needed, so the body is not loaded.
         cursor.body_bytes = 0;
         let message = [EntryState::Ready, EntryState::Unacknowledged]
@@ -247,28 +250,32 @@ impl RestrictedUser<'_> {
 }
 
 /// Returns the caller, unless it is an administrator.
-fn restricted_user(change: &VhostRequest) -> Option<RestrictedUser<'_>> {
-    let is_restricted = !change.caller.has_tag(Tag::Administrator);
+fn restricted_user(request: &VhostRequest) -> Option<RestrictedUser<'_>> {
+    let is_restricted = !request.caller.has_tag(Tag::Administrator);
     is_restricted.then(|| RestrictedUser {
-        change,
-        owner: Owner::from_identity(&change.node.users, &change.caller.identity),
+        request,
+        owner: Owner::from_identity(&request.node.users, &request.caller.identity),
     })
 }
 
 /// Returns the IDs that may be cancelled. Fails if the caller may not write one of their keys.
-fn check_keys(change: &VhostRequest, exchange: &str, ids: &[u64]) -> Result<Set<u64>, ApiError> {
-    let Some(user) = restricted_user(change) else {
+fn cancellable_ids(
+    request: &VhostRequest,
+    exchange: &str,
+    ids: &[u64],
+) -> Result<Set<u64>, ApiError> {
+    let Some(user) = restricted_user(request) else {
         return Ok(ids.iter().copied().collect());
     };
-    let shard = &change.shard;
+    let shard = &request.shard;
     let name = Name::truncated_from(exchange.as_bytes());
-    let mut listed: Vec<_> = ids
+    let mut entries: Vec<_> = ids
         .iter()
         .filter_map(|id| DelayEntry::find(shard, &name, *id))
         .collect();
-    read_keys(&change.node, shard, &mut listed);
+    read_routing_keys(&request.node, shard, &mut entries);
     let mut permitted = Set::default();
-    for entry in &listed {
+    for entry in &entries {
         if user.has_topic_right(entry, Right::Write)? {
             permitted.insert(entry.delay.id.0);
         } else if DelayEntry::find(shard, &name, entry.delay.id.0).is_some() {
@@ -284,8 +291,8 @@ fn check_keys(change: &VhostRequest, exchange: &str, ids: &[u64]) -> Result<Set<
     Ok(permitted)
 }
 
-/// Checks the caller's access to a virtual host. Unlike the extractor of [`VhostRequest`], it names an
-/// unknown virtual host in the error.
+/// Checks the caller's access to a virtual host. Unlike the extractor of [`VhostRequest`], it names
+/// an unknown virtual host in the error.
 fn open_vhost(node: Arc<Node>, caller: Caller, vhost: &str) -> Result<VhostRequest, ApiError> {
     existing_shard(&node, vhost)?;
     let shard = caller.accessible_shard(&node, vhost)?;
@@ -297,15 +304,15 @@ fn open_vhost(node: Arc<Node>, caller: Caller, vhost: &str) -> Result<VhostReque
 }
 
 async fn has_any_right(
-    change: &VhostRequest,
+    request: &VhostRequest,
     exchange: &[u8],
     rights: &[Right],
 ) -> Result<bool, ApiError> {
-    if change.caller.has_tag(Tag::Administrator) {
+    if request.caller.has_tag(Tag::Administrator) {
         return Ok(true);
     }
     for right in rights {
-        if change
+        if request
             .has_permission(Subject::exchange(exchange, *right))
             .await?
         {
@@ -317,11 +324,11 @@ async fn has_any_right(
 
 /// Fails with 401 unless the caller has one of the permissions.
 async fn require_any_right(
-    change: &VhostRequest,
+    request: &VhostRequest,
     exchange: &str,
     rights: &[Right],
 ) -> Result<(), ApiError> {
-    if has_any_right(change, exchange.as_bytes(), rights).await? {
+    if has_any_right(request, exchange.as_bytes(), rights).await? {
         return Ok(());
     }
     let names: Vec<_> = rights.iter().map(|right| right.name()).collect();
@@ -331,7 +338,8 @@ async fn require_any_right(
     )))
 }
 
-/// A delayed message with its exchange. The routing key is `None` until [`read_keys`] has read it.
+/// A delayed message with its exchange. The routing key is `None` until [`read_routing_keys`] has
+/// read it.
 struct DelayEntry {
     exchange: Name,
     delay: Delay,
@@ -362,17 +370,20 @@ pub(crate) fn page(
     limit: Option<u64>,
 ) -> Result<DelayPage, ApiError> {
     let shard = &existing_shard(node, vhost)?;
-    let exchanges = exchanges_of(shard, exchange)?;
+    let exchanges = delayed_exchanges(shard, exchange)?;
     build_page(node, shard, None, &exchanges, after, limit)
 }
 
 /// Returns the delayed exchange with the given name, or all of them.
-fn exchanges_of(shard: &ShardDriver, name: Option<&str>) -> Result<Vec<DelaySummary>, ApiError> {
+fn delayed_exchanges(
+    shard: &ShardDriver,
+    name: Option<&str>,
+) -> Result<Vec<DelaySummary>, ApiError> {
     let mut exchanges = shard.delay_summaries();
     if let Some(name) = name {
         exchanges.retain(|summary| summary.exchange.as_bytes() == name.as_bytes());
         if exchanges.is_empty() {
-            return Err(no_exchange(name, &text(&shard.name)));
+            return Err(exchange_not_found(name, &text(&shard.name)));
         }
     }
     Ok(exchanges)
@@ -390,35 +401,23 @@ fn build_page(
 ) -> Result<DelayPage, ApiError> {
     let limit = limit
         .and_then(|limit| usize::try_from(limit).ok())
-        .unwrap_or(LISTED_MAX)
-        .clamp(1, LISTED_MAX);
-    let after = Sequence(after);
-    let mut listed: Vec<DelayEntry> = Vec::new();
-    for summary in exchanges {
-        // One extra entry shows whether there is another page.
-        let delays = shard
-            .list_delayed_messages(summary.exchange.as_bytes(), after, limit + 1)
-            .unwrap_or_default()
-            .into_iter();
-        listed.extend(delays.map(|delay| DelayEntry {
-            exchange: summary.exchange.clone(),
-            delay,
-            routing_key: None,
-        }));
-        // The sort is stable, so entries with the same ID stay in the order of their exchanges.
-        listed.sort_by_key(|entry| entry.delay.id);
-        listed.truncate(page_end(&listed, limit + 1));
-    }
-
-    let page_length = page_end(&listed, limit);
-    let has_more = listed.len() > page_length;
-    listed.truncate(page_length);
-    read_keys(node, shard, &mut listed);
+        .unwrap_or(PAGE_SIZE_MAX)
+        .clamp(1, PAGE_SIZE_MAX);
+    // One extra entry shows whether there is another page.
+    let mut entries = merge_entries(shard, exchanges, Sequence(after), limit + 1);
+    let page_length = page_end(&entries, limit);
+    let has_more = entries.len() > page_length;
+    entries.truncate(page_length);
+    read_routing_keys(node, shard, &mut entries);
     let now = shard.now_ms(node);
-    let next = if has_more { listed.last() } else { None };
+    let next = if has_more { entries.last() } else { None };
     let mut delays = Vec::new();
-    for entry in &listed {
-        if user.map_or(Ok(true), |user| user.has_topic_right(entry, Right::Read))? {
+    for entry in &entries {
+        let is_readable = match user {
+            Some(user) => user.has_topic_right(entry, Right::Read)?,
+            None => true,
+        };
+        if is_readable {
             delays.push(delayed_message(node, shard, entry, now));
         }
     }
@@ -431,16 +430,43 @@ fn build_page(
     })
 }
 
+/// Returns the first `count` messages of the exchanges that follow the ID `after`, and any others
+/// that have the same ID as the last one.
+fn merge_entries(
+    shard: &ShardDriver,
+    exchanges: &[DelaySummary],
+    after: Sequence,
+    count: usize,
+) -> Vec<DelayEntry> {
+    let mut entries: Vec<DelayEntry> = Vec::new();
+    for summary in exchanges {
+        let delays = shard
+            .list_delayed_messages(summary.exchange.as_bytes(), after, count)
+            .unwrap_or_default()
+            .into_iter();
+        entries.extend(delays.map(|delay| DelayEntry {
+            exchange: summary.exchange.clone(),
+            delay,
+            routing_key: None,
+        }));
+        // The sort is stable, so entries with the same ID stay in the order of their exchanges.
+        entries.sort_by_key(|entry| entry.delay.id);
+        entries.truncate(page_end(&entries, count));
+    }
+
+    entries
+}
+
 /// Returns the length of a page of `count` entries. The page is extended so that it does not
 /// separate entries with the same ID.
-fn page_end(listed: &[DelayEntry], count: usize) -> usize {
+fn page_end(entries: &[DelayEntry], count: usize) -> usize {
     let Some(last) = count
         .checked_sub(1)
-        .and_then(|position| listed.get(position))
+        .and_then(|position| entries.get(position))
     else {
-        return listed.len();
+        return entries.len();
     };
-    listed.partition_point(|entry| entry.delay.id <= last.delay.id)
+    entries.partition_point(|entry| entry.delay.id <= last.delay.id)
 }
 
 fn delayed_message(
@@ -462,8 +488,8 @@ fn delayed_message(
 }
 
 /// Fills in the routing keys from the journal, reading each record once.
-fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [DelayEntry]) {
-    let mut by_record: Vec<&mut DelayEntry> = listed.iter_mut().collect();
+fn read_routing_keys(node: &Node, shard: &ShardDriver, entries: &mut [DelayEntry]) {
+    let mut by_record: Vec<&mut DelayEntry> = entries.iter_mut().collect();
     // A message that is not in the journal has the index 0.
     by_record.retain(|entry| entry.delay.origin.index > 0);
     by_record.sort_by_key(|entry| entry.delay.origin.index);
@@ -473,10 +499,10 @@ fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [DelayEntry]) {
         .collect();
     indexes.dedup();
     let last = indexes.last().copied();
-    let Ok(facts) = node.log.fact_reader(shard.id, &shard.commit_progress, last) else {
+    let Ok(journal_reader) = node.log.fact_reader(shard.id, &shard.commit_progress, last) else {
         return;
     };
-    facts.read_each(indexes.iter().copied(), &mut |position, record| {
+    journal_reader.read_each(indexes.iter().copied(), &mut |position, record| {
         // The record may be gone if its message became due meanwhile.
         let (Some(index), Ok(record)) = (indexes.get(position), record) else {
             return;
@@ -499,26 +525,24 @@ pub(crate) fn cancel_all(
     let shard = &existing_shard(node, vhost)?;
     check_count(ids)?;
     let exchange = name.as_bytes();
-    // Listing zero messages only tests whether the delayed exchange exists.
-    if shard
+    let exchange_exists = shard
         .list_delayed_messages(exchange, Sequence(0), 0)
-        .is_none()
-    {
-        return Err(no_exchange(name, vhost));
+        .is_some();
+    if !exchange_exists {
+        return Err(exchange_not_found(name, vhost));
     }
     let mut cancelled = Vec::new();
     let mut absent = Vec::new();
-    for chunk in ids.chunks(CANCELLED_AT_ONCE) {
+    for chunk in ids.chunks(CANCEL_BATCH_SIZE) {
         let mut to_flush = FlushList::new();
         let mut batch = shard.batch(node);
         for id in chunk {
             let is_cancelled = batch.cancel_delayed_message(exchange, Sequence(*id), &mut to_flush);
-            let list = if is_cancelled {
-                &mut cancelled
+            if is_cancelled {
+                cancelled.push(id.to_string());
             } else {
-                &mut absent
-            };
-            list.push(id.to_string());
+                absent.push(id.to_string());
+            }
         }
         drop(batch);
         node.flush(&mut to_flush);
@@ -546,7 +570,7 @@ fn check_count(ids: &[u64]) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn no_exchange(name: &str, vhost: &str) -> ApiError {
+fn exchange_not_found(name: &str, vhost: &str) -> ApiError {
     not_found_with_reason(&format!(
         "there is no delayed exchange {name:?} in virtual host {vhost:?}"
     ))

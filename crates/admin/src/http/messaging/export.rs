@@ -1,10 +1,11 @@
 //! Streams the messages of a queue or stream as lines of JSON.
 //!
 //! The export alternates between reading a chunk into memory and sending it. A chunk consists of
-//! runs, which are the batches of messages that one read of the queue returns. The extractor
-//! `VhostRequest` holds the caller and the shard, which is the state of the path's virtual host.
+//! batches, each of which has the messages that one read of the queue returns.
 //!
 //! Invariant: the response ends normally only if it is complete.
+//!
+//! A shard is the state of one virtual host.
 
 use std::io;
 use std::pin::Pin;
@@ -39,14 +40,14 @@ const CHUNK_SCANNED_MAX: u64 = 10_000;
 
 /// An export, with the chunk that is being sent.
 struct Export {
-    change: VhostRequest,
+    request: VhostRequest,
     name: Short,
     /// Accounts for the memory of the chunk in the node's budget for responses.
     reader: Arc<Reader>,
     selection: Selection,
     /// How many more messages may be read; 0 at the end of the selection.
     remaining: u64,
-    /// Whether at least one run has been read.
+    /// Whether at least one batch has been read.
     has_begun: bool,
     chunk: ResponseBody,
     /// Whether a last line reports the messages that could not be examined.
@@ -58,7 +59,7 @@ struct Export {
 }
 
 /// The body of the response, as a state machine that sends one chunk and then reads the next.
-enum Lines {
+enum ExportBody {
     Sending(Box<Export>),
     Reading(Pin<Box<dyn Future<Output = io::Result<Box<Export>>> + Send>>),
     Ended,
@@ -77,9 +78,9 @@ struct Line<'a> {
 /// Each line is a message as `…/import` reads it. Messages that arrive after the
 /// request are left out. If the export fails, as it does when a stream discards messages before
 /// they are read, the connection is closed before the body ends. The
-/// headers `Menzil-Ready` and `Menzil-Unacknowledged` give the queue's counts at the start. A message
-/// that is delivered meanwhile is exported unless it has left the queue. For a queue without a
-/// filter, `Menzil-Expected` is the number of lines if none leaves or expires. Needs read
+/// headers `Menzil-Ready` and `Menzil-Unacknowledged` give the queue's counts at the start. A
+/// message that is delivered meanwhile is exported unless it has left the queue. For a queue
+/// without a filter, `Menzil-Expected` is the number of lines if none leaves or expires. Needs read
 /// permission on the queue.
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/export", tag = "messages", params(
     ("count" = Option<u64>, Query, description = "Maximum number of messages; all by default"),
@@ -93,7 +94,7 @@ struct Line<'a> {
     ("cause" = Option<String>, Query, description = "As in `…/scan`"),
 ), responses((status = 200, content_type = "application/x-ndjson", body = String))))]
 pub(crate) async fn export(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
@@ -101,15 +102,15 @@ pub(crate) async fn export(
     let filter = Filter::from_query(&query)?;
     let is_unfiltered = filter.is_empty();
     let (selection, queue) =
-        selection::open(&change, &name, filter, RequeuedMessages::Exclude).await?;
-    let expected = (is_unfiltered && !selection.is_stream).then(|| {
+        selection::open(&request, &name, filter, RequeuedMessages::Exclude).await?;
+    let expected_header = (is_unfiltered && !selection.is_stream).then(|| {
         [(
             HeaderName::from_static("menzil-expected"),
             queue.ready.min(count).to_string(),
         )]
     });
     let export = Box::new(Export {
-        change,
+        request,
         name,
         reader: budget::current_reader()?,
         reports_missing: query.text("report_missing") == Some("true") && !selection.is_stream,
@@ -122,7 +123,7 @@ pub(crate) async fn export(
     });
     // A failure of the first chunk can still be reported with its reason.
     let export = export.with_next_chunk().await?;
-    let kept = axum::Extension(ResponseMemoryBytes(export.chunk.memory_bytes()));
+    let memory_bytes = axum::Extension(ResponseMemoryBytes(export.chunk.memory_bytes()));
     let counts = [
         ("menzil-ready", queue.ready),
         ("menzil-unacknowledged", queue.unsettled),
@@ -132,8 +133,8 @@ pub(crate) async fn export(
         (header::CONTENT_TYPE, "application/x-ndjson"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
-    let body = axum::body::Body::new(Lines::Sending(export));
-    Ok((headers, counts, expected, kept, body).into_response())
+    let body = axum::body::Body::new(ExportBody::Sending(export));
+    Ok((headers, counts, expected_header, memory_bytes, body).into_response())
 }
 
 impl Export {
@@ -147,18 +148,22 @@ impl Export {
             .await
             .map_err(ApiError::internal)??;
         export.reader.finish_read(export.chunk.memory_bytes());
-        let change = &export.change;
+        let request = &export.request;
         // The chunk must reveal no message whose publish is not committed.
-        change.node.log.sync(&change.shard.commit_progress).await?;
-        change.caller.revalidate(&change.node)?;
-        selection::check_may_read(change, &export.name).await?;
+        request
+            .node
+            .log
+            .sync(&request.shard.commit_progress)
+            .await?;
+        request.caller.revalidate(&request.node)?;
+        selection::check_may_read(request, &export.name).await?;
         Ok(export)
     }
 
     /// Reads a later chunk. A failure is logged, because the response has begun and cannot report
     /// it.
-    async fn resume(self: Box<Self>) -> io::Result<Box<Self>> {
-        let vhost = self.change.shard.name.clone();
+    async fn read_later_chunk(self: Box<Self>) -> io::Result<Box<Self>> {
+        let vhost = self.request.shard.name.clone();
         let queue = self.name.name();
         self.with_next_chunk().await.map_err(|error| {
             log::warn(
@@ -179,19 +184,21 @@ impl Export {
             && self.chunk.memory_bytes() < CHUNK_BYTES
             && scanned < CHUNK_SCANNED_MAX
         {
-            let run = self
+            let batch = self
                 .selection
                 .read_batch()
                 .ok_or_else(|| not_found_with_reason("the queue was deleted"))?;
-            self.check_complete(&run)?;
+            self.check_complete(&batch)?;
             self.has_begun = true;
-            scanned += run.scanned;
-            self.unexamined = self.unexamined.saturating_sub(run.scanned - run.skipped);
+            scanned += batch.scanned;
+            self.unexamined = self
+                .unexamined
+                .saturating_sub(batch.scanned - batch.skipped);
             let count = usize::try_from(self.remaining).unwrap_or(usize::MAX);
-            for selected in run.selected.into_iter().take(count) {
+            for selected in batch.selected.into_iter().take(count) {
                 self.push_line(&selected.message, selected.is_durable)?;
             }
-            match run.next_position {
+            match batch.next_position {
                 Some(after) => self.selection.cursor.after = after,
                 None => self.finish(),
             }
@@ -201,10 +208,11 @@ impl Export {
 
     /// Ends the export, with a line that counts the missing messages if the client asked for it.
     fn finish(&mut self) {
-        if self.reports_missing && self.remaining > 0 && self.unexamined > 0 {
+        let has_missing = self.remaining > 0 && self.unexamined > 0;
+        if self.reports_missing && has_missing {
             let id = self.selection.cursor.queue;
             let queue = self
-                .change
+                .request
                 .shard
                 .inspect(|shard| shard.view_queue_by_id(id));
             let missing = self.unexamined;
@@ -220,23 +228,23 @@ impl Export {
         self.remaining = 0;
     }
 
-    /// Fails if messages of the run were unreadable, or were discarded before they were read.
-    fn check_complete(&self, run: &ScanBatch) -> Result<(), ApiError> {
-        if let Some(id) = run.first_unreadable {
+    /// Fails if messages of the batch were unreadable, or were discarded before they were read.
+    fn check_complete(&self, batch: &ScanBatch) -> Result<(), ApiError> {
+        if let Some(id) = batch.first_unreadable {
             return Err(ApiError::unavailable(format_args!(
                 "message {id} cannot be read: its record is damaged, or only an offline replica has it"
             )));
         }
-        let Some(removed) = &run.removed_offsets else {
+        let Some(removed) = &batch.removed_offsets else {
             return Ok(());
         };
-        // A busy stream discards its oldest messages all the time, so the export starts behind them.
-        if !self.has_begun
-            && run
+        // A busy stream discards its oldest messages all the time, so the export starts after them.
+        let is_gap_at_start = !self.has_begun
+            && batch
                 .selected
                 .first()
-                .is_none_or(|first| first.position.0 > removed.end)
-        {
+                .is_none_or(|first| first.position.0 > removed.end);
+        if is_gap_at_start {
             return Ok(());
         }
         Err(ApiError::unavailable(format_args!(
@@ -281,7 +289,7 @@ impl Serialize for Line<'_> {
     }
 }
 
-impl hyper::body::Body for Lines {
+impl hyper::body::Body for ExportBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -299,7 +307,7 @@ impl hyper::body::Body for Lines {
                     if let Self::Sending(export) = sent
                         && export.remaining > 0
                     {
-                        *self = Self::Reading(Box::pin(export.resume()));
+                        *self = Self::Reading(Box::pin(export.read_later_chunk()));
                     }
                 }
                 Self::Reading(next) => {

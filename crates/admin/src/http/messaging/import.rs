@@ -1,8 +1,9 @@
 //! Imports the lines of an export into a queue.
 //!
 //! Each line is one message as JSON. The body is read, parsed and stored in batches. A long import
-//! can span several requests, which pass on their progress as `import_position`. The extractor
-//! `VhostRequest` holds the caller and the shard, which is the state of the path's virtual host.
+//! can span several requests, which pass on their progress as `import_position`.
+//!
+//! A shard is the state of one virtual host.
 
 mod position;
 mod result;
@@ -40,15 +41,25 @@ struct Parser {
     first_line: u64,
 }
 
+/// The queue that receives the messages of one request.
+#[derive(Clone)]
+struct Destination {
+    name: Name,
+    queue: QueueId,
+    /// A random ID that tells the queue which messages belong to this request.
+    action_id: u64,
+    allows_discard: bool,
+}
+
 /// A line number, and the publish that imports the line.
 type Line = (u64, Result<Publish, ImportError>);
 
 /// Imports the lines of an export into a queue, in order and unchanged.
 ///
-/// Each message enters only this queue, and keeps its exchange, routing key, metadata and durability.
-/// Needs write permission on `amq.default` and on each message's exchange, and for another user's
-/// `user_id` the `impersonator` tag. An invalid or forbidden line fails alone; a full queue stops the
-/// import. The response is sent once the messages are on disk.
+/// Each message enters only this queue, and keeps its exchange, routing key, metadata and
+/// durability. Needs write permission on `amq.default` and on each message's exchange, and for
+/// another user's `user_id` the `impersonator` tag. An invalid or forbidden line fails alone; a
+/// full queue stops the import. The response is sent once the messages are on disk.
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/import", tag = "messages", params(
     ("import_id" = Option<u64>, Query, description = "A random number. Repeating the latest request with this number stores nothing twice. The body can then have 8,192 lines"),
     ("allow_discard" = Option<bool>, Query, description = "Store messages even if the queue may discard them or others"),
@@ -57,14 +68,14 @@ type Line = (u64, Result<Publish, ImportError>);
 ), request_body(content = String, content_type = "application/x-ndjson"),
     responses((status = 200, body = MessagesImported))))]
 pub(crate) async fn import_messages(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
-    request: axum::extract::Request,
+    http_request: axum::extract::Request,
 ) -> Reply {
-    let queue = check_destination(&change, &name).await?;
+    let queue = check_destination(&request, &name).await?;
     let parser = Parser {
-        node: Arc::clone(&change.node),
+        node: Arc::clone(&request.node),
         queue: name.name(),
         import_id: query.number("import_id")?,
         first_line: query.number("first_line")?.unwrap_or(1),
@@ -76,66 +87,66 @@ pub(crate) async fn import_messages(
     }
 
     let allows_discard = query.strict_flag("allow_discard")?;
-    let mut upload = Upload::new(&change, request.into_body());
-    let mut result = resume(&change, &query, queue, parser.first_line)?;
-    // A random ID tells the destination which messages belong to this request.
-    let action = (entropy() >> u64::BITS) as u64;
-    let mut number = parser.first_line;
+    let mut upload = Upload::new(&request, http_request.into_body());
+    let mut result = initial_result(&request, &query, queue, parser.first_line)?;
+    let destination = Destination {
+        name: name.name(),
+        queue,
+        action_id: (entropy() >> u64::BITS) as u64,
+        allows_discard,
+    };
+    let mut line_number = parser.first_line;
     loop {
         let mut batch = match upload.next_batch().await {
             Ok(Some(batch)) => batch,
             Ok(None) => return respond(&result),
-            Err(error) if number == parser.first_line => return Err(error),
+            Err(error) if line_number == parser.first_line => return Err(error),
             // The caller and the audit trail must learn of the lines that were stored.
             Err(error) => {
-                result.abandon(number, &error);
+                result.abandon(line_number, &error);
                 return respond(&result);
             }
         };
-        let texts = std::mem::take(&mut batch.lines);
-        let first = number;
-        number += texts.len() as u64;
+        let raw_lines = std::mem::take(&mut batch.lines);
+        let batch_first_line = line_number;
+        line_number += raw_lines.len() as u64;
         let parser = parser.clone();
-        let lines = run_blocking(move || Ok(parser.parse_all(first, texts))).await?;
+        let lines = run_blocking(move || Ok(parser.parse_all(batch_first_line, raw_lines))).await?;
         let stored = result.affected;
-        result = store(
-            &change,
-            name.name(),
-            queue,
-            action,
-            allows_discard,
-            lines,
-            result,
-        )
-        .await
-        .map_err(|error| with_progress(error, stored, first))?;
+        result = store_batch(&request, destination.clone(), lines, result)
+            .await
+            .map_err(|error| with_progress(error, stored, batch_first_line))?;
     }
 }
 
 /// Returns the initial result of a request. It is already stopped if the messages of earlier
 /// requests may be gone.
-fn resume(
-    change: &VhostRequest,
+fn initial_result(
+    request: &VhostRequest,
     query: &Query,
     queue: QueueId,
     line: u64,
 ) -> Result<MessagesImported, ApiError> {
-    let now = QueueVersion::current(&change.node, &change.shard, queue);
+    let current_version = QueueVersion::current(&request.node, &request.shard, queue);
     let earlier = match query.text("import_position") {
         Some(text) => ImportPosition::parse(text)?,
-        None => ImportPosition::new(now),
+        None => ImportPosition::new(current_version),
     };
     let mut result = MessagesImported::new(earlier);
-    if !earlier.destination_state.is_for_queue(&change.shard, queue) {
+    let has_restarted = || !earlier.destination_state.has_same_driver(&request.shard);
+    if !earlier
+        .destination_state
+        .is_for_queue(&request.shard, queue)
+    {
         let reason = "the queue was deleted during the import, with the earlier lines that it \
                       still held; import them again";
         result.stop(line, ImportStop::DestinationDeleted, reason.to_owned());
-    } else if earlier.has_transient && !earlier.destination_state.has_same_driver(&change.shard) {
+    } else if earlier.has_transient && has_restarted() {
         let reason = "a restart or a change of leader may have removed the transient messages of \
                       earlier lines; check the queue, and import the missing lines again";
         result.stop(line, ImportStop::Restarted, reason.to_owned());
     } else {
-        result.import_position.destination_state = now;
+        result.import_position.destination_state = current_version;
     }
     Ok(result)
 }
@@ -163,76 +174,70 @@ fn with_progress(error: ApiError, stored: u64, line: u64) -> ApiError {
 }
 
 /// Checks for write permission on the default exchange, and returns the destination queue.
-async fn check_destination(change: &VhostRequest, name: &Short) -> Result<QueueId, ApiError> {
-    let may_write = change
+async fn check_destination(request: &VhostRequest, name: &Short) -> Result<QueueId, ApiError> {
+    let may_write = request
         .has_permission(Subject::exchange(b"", Right::Write))
         .await?;
     require_allowed(
         may_write,
         "this needs write permission on exchange 'amq.default'",
     )?;
-    find_destination(change, name)
+    find_destination(request, name)
 }
 
 /// Stores a batch of lines. Each batch opens its own client, so the caller's current permissions
 /// apply.
-async fn store(
-    change: &VhostRequest,
-    name: Name,
-    queue: QueueId,
-    action: u64,
-    allows_discard: bool,
+async fn store_batch(
+    request: &VhostRequest,
+    destination: Destination,
     lines: Vec<Line>,
     mut result: MessagesImported,
 ) -> Result<MessagesImported, ApiError> {
     let work = move |mut client: Client| async move {
         // The client counts its waits for the destination here, across the lines of the batch.
-        let mut waits = 0;
-        for (number, publish) in lines {
+        let mut wait_count = 0;
+        for (line_number, publish) in lines {
             if result.has_stopped() {
                 result.skip();
                 continue;
             }
             let step = ActionStep {
-                action_id: action,
+                action_id: destination.action_id,
                 earlier_bytes: result.import_position.bytes,
+            };
+            let target = ImportTarget {
+                queue: destination.queue,
+                step,
+                allows_discard: destination.allows_discard,
             };
             let bytes = publish.as_ref().map_or(0, stored_bytes_max);
             let outcome = match publish {
-                Ok(publish) => {
-                    client
-                        .import(
-                            publish,
-                            ImportTarget {
-                                queue,
-                                step,
-                                allows_discard,
-                            },
-                            &mut waits,
-                        )
-                        .await
-                }
+                Ok(publish) => client.import(publish, target, &mut wait_count).await,
                 Err(error) => Err(error),
             };
             match outcome {
                 Ok(line) => result.add_stored(bytes, line),
-                Err(error) => result.fail(number, error, &name),
+                Err(error) => result.fail(line_number, error, &destination.name),
             }
         }
         Ok(result)
     };
-    change.clone().execute(work).await
+    request.clone().execute(work).await
 }
 
 impl Parser {
     /// Parses consecutive lines, and skips blank ones.
-    fn parse_all(&self, first: u64, texts: Vec<Result<Vec<u8>, ApiError>>) -> Vec<Line> {
-        (first..)
-            .zip(texts)
-            .filter_map(|(number, text)| match text {
+    fn parse_all(
+        &self,
+        batch_first_line: u64,
+        raw_lines: Vec<Result<Vec<u8>, ApiError>>,
+    ) -> Vec<Line> {
+        (batch_first_line..)
+            .zip(raw_lines)
+            .filter_map(|(line_number, text)| match text {
                 Ok(text) if text.trim_ascii().is_empty() => None,
-                Ok(text) => Some((number, self.parse(number, &text))),
-                Err(error) => Some((number, Err(upload_error(&error)))),
+                Ok(text) => Some((line_number, self.parse(line_number, &text))),
+                Err(error) => Some((line_number, Err(upload_error(&error)))),
             })
             .collect()
     }

@@ -119,8 +119,8 @@ impl Filter {
         })
     }
 
-    /// Returns whether a message meets all conditions. `properties_with_counts`, if given, is the message's
-    /// properties with its delivery counts added.
+    /// Returns whether a message meets all conditions. `properties_with_counts`, if given, is the
+    /// message's properties with its delivery counts added.
     pub(crate) fn matches(
         &self,
         message: &Message,
@@ -180,16 +180,22 @@ fn words(key: &[u8]) -> Vec<&[u8]> {
 /// Returns whether a routing key matches the binding key of a topic exchange.
 fn matches_topic_pattern(pattern: &[u8], key: &[u8]) -> bool {
     let key = words(key);
-    // The numbers of words of the key that the pattern so far can match, in ascending order.
-    let mut ends = vec![0];
-    for word in words(pattern) {
-        ends = match ends.first() {
-            Some(first) if word == b"#" => (*first..=key.len()).collect(),
-            _ => {
-                let fits = |end: &usize| key.get(*end).is_some_and(|w| word == b"*" || *w == word);
-                ends.into_iter().filter(fits).map(|end| end + 1).collect()
-            }
+    // The pattern so far matches the prefixes of the key that have these numbers of words. The
+    // numbers are in ascending order.
+    let mut prefix_lengths = vec![0];
+    for pattern_word in words(pattern) {
+        let matches_next_word = |length: &usize| {
+            key.get(*length)
+                .is_some_and(|word| pattern_word == b"*" || *word == pattern_word)
+        };
+        prefix_lengths = match prefix_lengths.first() {
+            Some(shortest) if pattern_word == b"#" => (*shortest..=key.len()).collect(),
+            _ => prefix_lengths
+                .into_iter()
+                .filter(matches_next_word)
+                .map(|length| length + 1)
+                .collect(),
         };
     }
-    ends.last() == Some(&key.len())
+    prefix_lengths.last() == Some(&key.len())
 }

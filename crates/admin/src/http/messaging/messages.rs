@@ -1,14 +1,13 @@
 //! The HTTP routes that publish a message to an exchange and get messages from a queue.
 //!
-//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
-//! host.
-//!
 //! Both run through an in-process client that has the caller's permissions.
+//!
+//! A shard is the state of one virtual host.
 
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
 use menzil_core::{Output, Publish};
-use menzil_node::client::{Client, FetchedMessage, SettleAction};
+use menzil_node::client::{Client, ClientError, FetchedMessage, SettleAction};
 use serde::Serialize;
 
 use super::payload::{
@@ -65,21 +64,21 @@ struct PublishResult {
     (status = 503, description = "An alarm blocks publishers, or the node is drained"),
 )))]
 pub(crate) async fn publish(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
-    request: axum::extract::Request,
+    http_request: axum::extract::Request,
 ) -> Reply {
-    let body = read_body(&change.node, request, MESSAGES_BYTES_MAX).await?;
-    exchanges::find(&change.shard, &name)
+    let body = read_body(&request.node, http_request, MESSAGES_BYTES_MAX).await?;
+    exchanges::find(&request.shard, &name)
         .map_err(|_| not_found_with_reason("exchange_not_found"))?;
-    let node = Arc::clone(&change.node);
+    let node = Arc::clone(&request.node);
     let publish = run_blocking(move || build_publish(&node, &name, body::parse(&body)?)).await?;
     let work = |mut client: Client| async move {
         client.publish(publish).await?;
         client.next_output().await
     };
     // A return precedes the confirm of a message that was not routed.
-    let Output::Confirm { accepted, .. } = change.execute(work).await? else {
+    let Output::Confirm { accepted, .. } = request.execute(work).await? else {
         return ok(&PublishResult { routed: false });
     };
     if !accepted {
@@ -150,6 +149,16 @@ enum AckMode {
     RejectRequeueFalse,
 }
 
+impl AckMode {
+    fn settle_action(&self) -> SettleAction {
+        match self {
+            Self::AckRequeueTrue | Self::RejectRequeueTrue => SettleAction::Requeue,
+            Self::AckRequeueFalse => SettleAction::Acknowledge,
+            Self::RejectRequeueFalse => SettleAction::Reject,
+        }
+    }
+}
+
 /// Gets messages from the head of a queue.
 ///
 /// Messages that are not requeued are removed before the response is sent, and are lost if it does
@@ -157,25 +166,22 @@ enum AckMode {
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted,
     responses((status = 200, body = Vec<QueueMessage>))))]
 pub(crate) async fn get(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((vhost, name)): Path<(String, Short)>,
-    Body(wanted): Body<Wanted>,
+    Body(options): Body<Wanted>,
 ) -> Reply {
-    queues::find(&change.shard, &name).map_err(|_| not_found_with_reason("queue_not_found"))?;
-    let settle = match wanted.ackmode {
-        AckMode::AckRequeueTrue | AckMode::RejectRequeueTrue => SettleAction::Requeue,
-        AckMode::AckRequeueFalse => SettleAction::Acknowledge,
-        AckMode::RejectRequeueFalse => SettleAction::Reject,
-    };
-    let action = if settle == SettleAction::Requeue {
-        "messages.requeued"
-    } else {
+    queues::find(&request.shard, &name).map_err(|_| not_found_with_reason("queue_not_found"))?;
+    let settle = options.ackmode.settle_action();
+    let removes_messages = settle != SettleAction::Requeue;
+    let action = if removes_messages {
         "messages.consumed"
+    } else {
+        "messages.requeued"
     };
     // The audit record is written only if the request gets at least one message.
     let record = PendingRecord::new(
-        &change.node,
-        &change.caller,
+        &request.node,
+        &request.caller,
         action,
         Some(&vhost),
         name.as_bytes(),
@@ -183,27 +189,19 @@ pub(crate) async fn get(
     // The reader accounts for the memory of the response. A response with removed messages holds
     // their only copy, so it must pass a further limit before anything is removed.
     let reader = budget::current_reader()?;
-    if settle != SettleAction::Requeue {
+    if removes_messages {
         budget::removal::admit_get(&reader)?;
     }
 
-    let node = Arc::clone(&change.node);
-    let marks = change.shard.commit_progress.clone();
-    let count_max = wanted.count.0.min(MESSAGES_MAX);
+    let node = Arc::clone(&request.node);
+    let commit_progress = request.shard.commit_progress.clone();
+    let count_max = options.count.0.min(MESSAGES_MAX);
     // The messages leave the task through a channel, so that they are available even if the commit
     // fails afterwards.
-    let (sender, settled) = tokio::sync::oneshot::channel();
+    let (sender, receiver) = tokio::sync::oneshot::channel();
     let work = move |mut client: Client| async move {
-        let mut messages = Vec::new();
-        let mut bytes = 0;
-        while (messages.len() as u64) < count_max
-            && bytes < MESSAGES_BYTES_MAX as u64
-            && let Some(got) = client.get(name.name()).await?
-        {
-            bytes += got.message.total_bytes();
-            messages.push(got);
-        }
-        if settle != SettleAction::Requeue && count_max > 0 {
+        let (messages, bytes) = fetch_messages(&mut client, &name, count_max).await?;
+        if removes_messages && count_max > 0 {
             client.record_reader(&name.name());
         }
         // Charge the fetched messages to the memory budget for responses.
@@ -214,45 +212,66 @@ pub(crate) async fn get(
             record.add_detail("messages", messages.len());
             record.finish().await;
         }
-        if settle != SettleAction::Requeue && !messages.is_empty() {
+        if removes_messages && !messages.is_empty() {
             // The response must reveal no message whose publish is not committed.
-            node.log.sync(&marks).await?;
+            node.log.sync(&commit_progress).await?;
         }
         client.settle(settle);
         let _ = sender.send(messages);
         Ok(())
     };
 
-    let committed = change.execute(work).await;
-    let messages = settled.await.unwrap_or_default();
+    let committed = request.execute(work).await;
+    let messages = receiver.await.unwrap_or_default();
     // After a failed commit, the messages may have been removed nevertheless. They are returned
     // instead of the error, because this could be their only copy.
-    if settle == SettleAction::Requeue || messages.is_empty() {
+    if !removes_messages || messages.is_empty() {
         committed?;
     }
-    run_blocking(move || {
-        let items: Vec<_> = messages
-            .iter()
-            .map(|got| queue_message(got, &wanted))
-            .collect();
-        let mut response = ok_with_payloads(&items, items.iter().map(|item| &item.payload))?;
-        if settle != SettleAction::Requeue {
-            response.extensions_mut().insert(NonEvictable);
-        }
-        Ok(response)
-    })
-    .await
+    run_blocking(move || build_get_response(&messages, &options)).await
 }
 
-fn queue_message(got: &FetchedMessage, wanted: &Wanted) -> QueueMessage {
+/// Fetches messages until the queue is empty or the response is full. Returns them with their total
+/// size.
+async fn fetch_messages(
+    client: &mut Client,
+    name: &Short,
+    count_max: u64,
+) -> Result<(Vec<FetchedMessage>, u64), ClientError> {
+    let mut messages = Vec::new();
+    let mut bytes = 0;
+    while (messages.len() as u64) < count_max
+        && bytes < MESSAGES_BYTES_MAX as u64
+        && let Some(fetched) = client.get(name.name()).await?
+    {
+        bytes += fetched.message.total_bytes();
+        messages.push(fetched);
+    }
+    Ok((messages, bytes))
+}
+
+fn build_get_response(messages: &[FetchedMessage], options: &Wanted) -> Reply {
+    let items: Vec<_> = messages
+        .iter()
+        .map(|fetched| queue_message(fetched, options))
+        .collect();
+    let mut response = ok_with_payloads(&items, items.iter().map(|item| &item.payload))?;
+    if options.ackmode.settle_action() != SettleAction::Requeue {
+        // The response has the only copy, so it must not be dropped to free memory.
+        response.extensions_mut().insert(NonEvictable);
+    }
+    Ok(response)
+}
+
+fn queue_message(fetched: &FetchedMessage, options: &Wanted) -> QueueMessage {
     let format = BodyFormat {
-        encoding: wanted.encoding,
-        truncate: wanted.truncate.map(|bytes| bytes.0),
+        encoding: options.encoding,
+        truncate: options.truncate.map(|bytes| bytes.0),
     };
     QueueMessage {
-        message_count: got.message_count.into(),
-        redelivered: got.redelivered,
-        ..QueueMessage::from_message(&got.message, got.properties.as_deref(), format)
+        message_count: fetched.message_count.into(),
+        redelivered: fetched.redelivered,
+        ..QueueMessage::from_message(&fetched.message, fetched.properties.as_deref(), format)
     }
 }
 

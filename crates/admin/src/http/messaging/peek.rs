@@ -1,8 +1,9 @@
 //! Shows the messages of a queue without consuming them.
 //!
-//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
-//! host. These routes use it only to read. An entry is a message's place in a queue, and a cursor
-//! reads the entries that are in one state, such as ready.
+//! An entry is a message's place in a queue, and a cursor reads the entries that are in one state,
+//! such as ready.
+//!
+//! A shard is the state of one virtual host.
 
 use axum::http::header;
 use axum::response::IntoResponse as _;
@@ -23,14 +24,15 @@ use crate::http::request::read_request::text;
 use crate::http::response::answer::{ResponseBody, ok_with_payloads};
 use crate::http::response::payload::Payload;
 
-/// Messages that are returned if `count` is not given.
+/// The number of messages that are returned if `count` is not given.
 pub(crate) const COUNT_DEFAULT: u64 = 10;
 
 /// A message in a queue, with the fields of `POST …/get`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PeekedMessage {
-    /// Identifies the message in this queue. A transient message gets a new ID when the leader changes.
+    /// Identifies the message in this queue. A transient message gets a new ID when the leader
+    /// changes.
     id: String,
     state: MessageState,
     /// The channel that holds the unacknowledged message. Absent if the message waits to be
@@ -67,7 +69,7 @@ struct MessageHolder {
     consumer_tag: Option<String>,
 }
 
-/// The messages that a scan found, and how far it came.
+/// The messages that a scan found, and where it ended.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MessageScan {
@@ -84,9 +86,10 @@ struct MessageScan {
 #[into_params(parameter_in = Query)]
 #[expect(dead_code, reason = "only its schema is used")]
 struct Options {
-    /// Maximum number of messages; 10 by default. A response is limited to 10,000 messages or 20 MiB.
+    /// Maximum number of messages; 10 by default. A response is limited to 10,000 messages or 20
+    /// MiB.
     count: Option<u64>,
-    /// Start behind the message with this `id`.
+    /// Start after the message with this `id`.
     after: Option<String>,
     /// `ready` (default), `unacknowledged` or `retrying`.
     state: Option<String>,
@@ -117,11 +120,11 @@ struct Options {
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages", tag = "messages", params(Options),
     responses((status = 200, body = Vec<PeekedMessage>))))]
 pub(crate) async fn list(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
-    let cursor = scan::open_cursor(&change, &name).await?;
+    let cursor = scan::open_cursor(&request, &name).await?;
     scan::read(cursor, move |cursor| {
         let found = scan_matching(cursor, &query)?.messages;
         ok_with_payloads(&found, payloads(&found))
@@ -133,11 +136,11 @@ pub(crate) async fn list(
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/scan", tag = "messages", params(Options),
     responses((status = 200, body = MessageScan))))]
 pub(crate) async fn search(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
-    let cursor = scan::open_cursor(&change, &name).await?;
+    let cursor = scan::open_cursor(&request, &name).await?;
     scan::read(cursor, move |cursor| {
         let found = scan_matching(cursor, &query)?;
         ok_with_payloads(&found, payloads(&found.messages))
@@ -151,11 +154,11 @@ pub(crate) async fn search(
     ("truncate" = Option<u64>, Query, description = "Truncates the payload to this many bytes"),
 ), responses((status = 200, body = PeekedMessage))))]
 pub(crate) async fn show(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, name, id)): Path<(String, Short, u64)>,
     query: Query,
 ) -> Reply {
-    let mut cursor = scan::open_cursor(&change, &name).await?;
+    let mut cursor = scan::open_cursor(&request, &name).await?;
     let format = parse_body_format(&query)?;
     cursor.body_bytes = format.truncate.unwrap_or(u64::MAX);
     scan::read(cursor, move |cursor| {
@@ -171,10 +174,10 @@ pub(crate) async fn show(
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages/{id}/body", tag = "messages",
     responses((status = 200, content_type = "application/octet-stream", body = String))))]
 pub(crate) async fn download(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, name, id)): Path<(String, Short, u64)>,
 ) -> Reply {
-    let cursor = scan::open_cursor(&change, &name).await?;
+    let cursor = scan::open_cursor(&request, &name).await?;
     scan::read(cursor, move |cursor| {
         let (_, message) = find(cursor, id)?;
         let mut body = ResponseBody::default();
@@ -198,7 +201,7 @@ fn scan_matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiE
     let format = parse_body_format(query)?;
     let filter = Filter::from_query(query)?;
     let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
-    cursor.state = state_of(query)?;
+    cursor.state = parse_state(query)?;
     scan::seek(cursor, query)?;
     if count == 0 {
         return Ok(MessageScan {
@@ -318,7 +321,7 @@ pub(crate) fn parse_body_format(query: &Query) -> Result<BodyFormat, ApiError> {
     Ok(BodyFormat { encoding, truncate })
 }
 
-fn state_of(query: &Query) -> Result<EntryState, ApiError> {
+fn parse_state(query: &Query) -> Result<EntryState, ApiError> {
     match query.text("state") {
         None | Some("ready") => Ok(EntryState::Ready),
         Some("unacknowledged") => Ok(EntryState::Unacknowledged),

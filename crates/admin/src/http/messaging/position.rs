@@ -1,14 +1,18 @@
 //! The continuation token of an action on messages: a move, copy, replay or deletion.
 //!
 //! An action can take many requests. Each response has a [`Position`] as `next`, which the client
-//! sends back as `after`. Its text is a list of numbers, in which `{n}` stands for n repetitions:
+//! sends back as `after`. Its text is a list of numbers, separated by hyphens:
 //!
 //! ```text
-//! source-destination-after-end-moment{4}-examined-unexamined-checked{2}-skipped-destroyed
-//!     -offset-disk-count-(target-error){count}-(distance-length)*
+//! source, destination, after, end
+//! initial_state (four numbers)
+//! examined, unexamined, added.count, added.bytes
+//! skipped, destroyed, destination_offset
+//! whether the disk was full, the number of full targets
+//! for each full target: its queue ID, the index of its error
+//! for each of ready_ranges: its distance from the previous range, its length
 //! ```
-//! The pairs are the ranges of the entries that were ready at the start. The client keeps all of the
-//! state, so the work continues after a restart and on the next leader.
+//! The client keeps all of the state, so the work continues after a restart and on the next leader.
 
 use std::fmt;
 
@@ -133,7 +137,7 @@ impl Position {
         Ok(())
     }
 
-    /// Returns the ranges of `ready`, cut off after the entry `last`.
+    /// Returns the `ready_ranges`, cut off after the entry `last`.
     fn ready_through(&self, last: Sequence) -> impl Iterator<Item = Range> {
         self.ready_ranges
             .iter()
@@ -160,7 +164,7 @@ impl Position {
     }
 
     pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
-        numbers_in(text)
+        parse_numbers(text)
             .and_then(|numbers| Self::from_numbers(&numbers))
             .ok_or_else(|| {
                 ApiError::bad_request(
@@ -171,49 +175,32 @@ impl Position {
 
     fn from_numbers(numbers: &[u64]) -> Option<Self> {
         let (&[source, destination, after, end], rest) = numbers.split_first_chunk::<4>()?;
-        let (began, rest) = rest.split_first_chunk()?;
+        let (initial_state, rest) = rest.split_first_chunk()?;
         let (&[examined, unexamined, count, bytes], rest) = rest.split_first_chunk::<4>()?;
-        let (&[skipped, destroyed, offset, disk, targets], rest) = rest.split_first_chunk::<5>()?;
-        let (targets, rest) =
-            rest.split_at_checked(usize::try_from(targets).ok()?.checked_mul(2)?)?;
+        let (&[skipped, destroyed, offset, disk_full, target_count], rest) =
+            rest.split_first_chunk::<5>()?;
+        let target_count = usize::try_from(target_count).ok()?;
+        let (targets, ranges) = rest.split_at_checked(target_count.checked_mul(2)?)?;
 
-        let (targets, _) = targets.as_chunks::<2>();
-        let targets = targets.iter().map(|&[id, error]| {
-            let error = FullTargets::CAPACITY_ERRORS.get(usize::try_from(error).ok()?)?;
-            Some((QueueId(id), *error))
-        });
         // The client can send any number, and sums of these must not overflow.
         for total in [examined, unexamined, count, bytes, skipped, destroyed] {
             i64::try_from(total).ok()?;
         }
 
-        let (pairs, []) = rest.as_chunks::<2>() else {
-            return None;
-        };
-        // Each range is encoded as its distance from the previous range, and its length.
-        let mut last = Sequence(0);
-        let ranges = pairs.iter().map(|&[distance, length]| {
-            let first = Sequence(last.0.checked_add(distance)?);
-            last = Sequence(first.0.checked_add(length)?);
-            Some(Range { first, last })
-        });
         Some(Self {
             source: QueueId(source),
             destination: QueueId(destination),
             after: Sequence(after),
             end,
-            initial_state: QueueVersion::from_numbers(*began),
+            initial_state: QueueVersion::from_numbers(*initial_state),
             examined,
             unexamined,
             added: DryRunTotals { count, bytes },
             skipped,
             destroyed,
             destination_offset: offset,
-            full_targets: FullTargets {
-                queues: targets.collect::<Option<_>>()?,
-                is_disk_full: disk != 0,
-            },
-            ready_ranges: ranges.collect::<Option<_>>()?,
+            full_targets: decode_full_targets(targets, disk_full != 0)?,
+            ready_ranges: decode_ranges(ranges)?,
         })
     }
 }
@@ -256,6 +243,33 @@ pub(super) fn destroyed_count(queue: &QueueView) -> u64 {
     counters.purged + counters.expired + counters.overflowed + counters.limited + counters.damaged
 }
 
-fn numbers_in(text: &str) -> Option<Vec<u64>> {
+/// Decodes pairs of a queue ID and an index into [`FullTargets::CAPACITY_ERRORS`].
+fn decode_full_targets(numbers: &[u64], is_disk_full: bool) -> Option<FullTargets> {
+    let (pairs, _) = numbers.as_chunks::<2>();
+    let queues = pairs.iter().map(|&[id, error_index]| {
+        let error = FullTargets::CAPACITY_ERRORS.get(usize::try_from(error_index).ok()?)?;
+        Some((QueueId(id), *error))
+    });
+    Some(FullTargets {
+        queues: queues.collect::<Option<_>>()?,
+        is_disk_full,
+    })
+}
+
+fn decode_ranges(numbers: &[u64]) -> Option<Arc<[Range]>> {
+    let (pairs, []) = numbers.as_chunks::<2>() else {
+        return None;
+    };
+    // Each range is encoded as its distance from the previous range, and its length.
+    let mut last = Sequence(0);
+    let ranges = pairs.iter().map(|&[distance, length]| {
+        let first = Sequence(last.0.checked_add(distance)?);
+        last = Sequence(first.0.checked_add(length)?);
+        Some(Range { first, last })
+    });
+    ranges.collect()
+}
+
+fn parse_numbers(text: &str) -> Option<Vec<u64>> {
     text.split('-').map(|number| number.parse().ok()).collect()
 }

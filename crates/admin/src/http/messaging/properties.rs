@@ -60,10 +60,10 @@ pub(crate) fn schema() -> utoipa::openapi::OneOfBuilder {
         AdditionalProperties, ArrayBuilder, ObjectBuilder, OneOfBuilder,
     };
 
-    let set =
+    let object =
         ObjectBuilder::new().additional_properties(Some(AdditionalProperties::FreeForm(true)));
     OneOfBuilder::new()
-        .item(set)
+        .item(object)
         .item(ArrayBuilder::new().max_items(Some(0)))
         .description(Some(
             "The AMQP properties that are set, or `[]` if none is.",
@@ -94,13 +94,13 @@ pub(crate) fn json(encoded: &[u8]) -> Value {
         ("app_id", properties.app_id.map(text)),
         ("cluster_id", properties.cluster_id.map(text)),
     ];
-    let set: Map<_, _> = fields
+    let object: Map<_, _> = fields
         .into_iter()
         .filter_map(|(name, value)| Some((name.to_owned(), value?)))
         .collect();
-    if set.is_empty() {
+    if object.is_empty() {
         json!([])
     } else {
-        set.into()
+        object.into()
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! A replay moves messages out of a queue and back to where they were meant to go. A captured
 //! message is an unroutable one that an alternate exchange kept. A target is a queue, stream or
-//! session that receives a replayed message. The extractor `VhostRequest` holds the caller and the shard,
-//! which is the state of the path's virtual host.
+//! session that receives a replayed message.
+//!
+//! A shard is the state of one virtual host.
 
 mod refusal;
 
@@ -46,7 +47,8 @@ pub(crate) struct Replay {
     /// Replay messages that are on disk even if no target is durable, and count on offline MQTT
     /// clients whose limits are unknown.
     allow_transient: Option<bool>,
-    /// Leave out full targets, if another keeps the message, and let a stream discard messages of this replay.
+    /// Leave out full targets, if another keeps the message, and let a stream discard messages of
+    /// this replay.
     allow_full: Option<bool>,
     /// A replay has no dry run. The route's check of options has already refused every value but
     /// false.
@@ -58,12 +60,12 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    fn is_of_dead_letters(&self) -> bool {
+    fn replays_dead_letters(&self) -> bool {
         self.to.is_some() || self.cause.is_some() || self.ids.is_some() || self.after.is_some()
     }
 
     fn target(&self) -> ReplayTarget {
-        if self.is_of_dead_letters() && !matches!(self.to, Some(ReplayTo::Exchange)) {
+        if self.replays_dead_letters() && !matches!(self.to, Some(ReplayTo::Exchange)) {
             ReplayTarget::Queue
         } else {
             ReplayTarget::Exchange
@@ -71,7 +73,7 @@ impl Replay {
     }
 
     fn into_kind(self) -> ReplayKind {
-        if !self.is_of_dead_letters() {
+        if !self.replays_dead_letters() {
             return ReplayKind::Captured;
         }
         let cause = self.cause;
@@ -105,7 +107,8 @@ enum ReplayTo {
 struct ReplayResult {
     /// Messages that were moved.
     replayed: u64,
-    /// The part of `replayed` for which a target was left out, or which one may have dropped. Absent if it is 0.
+    /// The part of `replayed` for which a target was left out, or which one may have dropped.
+    /// Absent if it is 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     incomplete: Option<u64>,
     /// Up to 100 of those targets. Absent if there are none.
@@ -153,17 +156,17 @@ pub(super) struct LeftOutTarget {
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/replay", tag = "messages", request_body = Replay,
     responses((status = 200, body = ReplayResult))))]
 pub(crate) async fn replay(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<Replay>,
 ) -> Reply {
-    let is_of_dead_letters = body.is_of_dead_letters();
-    if !is_of_dead_letters {
-        check_capture_queue(&change, &name).await?;
+    let replays_dead_letters = body.replays_dead_letters();
+    if !replays_dead_letters {
+        check_capture_queue(&request, &name).await?;
     }
-    let (mut selection, mut position) = open(&change, &name, &body).await?;
+    let (mut selection, mut position) = open_selection(&request, &name, &body).await?;
     let resolved_ids = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
-    let absent = resolved_ids
+    let unknown_id_count = resolved_ids
         .as_ref()
         .map_or(0, |resolved_ids| resolved_ids.missing_count);
     let is_whole_queue = resolved_ids.is_none();
@@ -171,19 +174,19 @@ pub(crate) async fn replay(
 
     let target = body.target();
     let options = body.options();
-    let count = body.count.unwrap_or(u64::MAX);
-    let shows_clients = change.caller.require_monitoring().is_ok();
-    let VhostRequest { node, caller, .. } = change.clone();
-    let selected = selection
+    let count_max = body.count.unwrap_or(u64::MAX);
+    let may_see_client_ids = request.caller.require_monitoring().is_ok();
+    let VhostRequest { node, caller, .. } = request.clone();
+    let selected_count = selection
         .ids
         .as_ref()
         .map_or(position.unexamined, |ids| ids.len() as u64);
-    let work = ReplayTask {
+    let task = ReplayTask {
         selection,
         kind: body.into_kind(),
         target,
         options,
-        count_max: count,
+        count_max,
         full_targets: std::mem::take(&mut position.full_targets),
         is_administrator: caller.require_administrator().is_ok(),
         // A replay can run for long, so it calls this to get the caller's current identity. `None`
@@ -193,8 +196,8 @@ pub(crate) async fn replay(
             caller.identity.with_current_tags(&node.users, &node.clock)
         }),
     };
-    let work = move |mut client: Client| async move { client.replay(work).await };
-    let mut outcome = change.execute(work).await?;
+    let work = move |mut client: Client| async move { client.replay(task).await };
+    let mut outcome = request.execute(work).await?;
 
     if let Err(error) = check_not_interrupted(&outcome) {
         let mut response = error.into_response();
@@ -206,30 +209,66 @@ pub(crate) async fn replay(
         return Ok(response);
     }
 
-    let left_out = skipped_targets(&outcome.missed, shows_clients);
     if outcome.is_revoked {
         // The caller lost access, so the messages that were not tried count as denied.
-        outcome.denied += selected
+        outcome.denied += selected_count
             .saturating_sub(outcome.scanned())
-            .min(count - outcome.attempted());
+            .min(count_max - outcome.attempted());
         outcome.next_position = None;
     }
+    let plan = ReplayPlan {
+        target,
+        options,
+        count_max,
+        unknown_id_count,
+        is_whole_queue,
+        replays_dead_letters,
+    };
+    ok(&build_result(&plan, outcome, position, may_see_client_ids))
+}
+
+/// The parameters of a replay that determine how its outcome is reported.
+struct ReplayPlan {
+    target: ReplayTarget,
+    options: ReplayOptions,
+    count_max: u64,
+    /// The number of requested IDs that name no message.
+    unknown_id_count: u64,
+    is_whole_queue: bool,
+    replays_dead_letters: bool,
+}
+
+fn build_result(
+    plan: &ReplayPlan,
+    outcome: ReplayReport,
+    position: Position,
+    may_see_client_ids: bool,
+) -> ReplayResult {
+    let ReplayPlan {
+        target,
+        options,
+        count_max,
+        unknown_id_count,
+        is_whole_queue,
+        replays_dead_letters,
+    } = *plan;
+    let left_out = skipped_targets(&outcome.missed, may_see_client_ids);
     let unexamined = position.unexamined.saturating_sub(outcome.scanned());
     // A message that was no longer ready counts as skipped if the request named its ID, and as
     // missing if the request covers the whole queue.
     let skipped = if is_whole_queue {
         outcome.filtered_out
     } else {
-        outcome.skipped + absent
+        outcome.skipped + unknown_id_count
     };
-    let mut missing = outcome.skipped + absent - skipped;
+    let mut missing = outcome.skipped + unknown_id_count - skipped;
     if is_whole_queue && outcome.next_position.is_none() {
         missing += unexamined;
     }
-    missing = missing.min(count - outcome.attempted());
+    missing = missing.min(count_max - outcome.attempted());
 
     let next = match outcome.next_position {
-        Some(after) if is_of_dead_letters && is_whole_queue => Some(Position {
+        Some(after) if replays_dead_letters && is_whole_queue => Some(Position {
             after,
             unexamined,
             full_targets: outcome.full_targets,
@@ -241,10 +280,10 @@ pub(crate) async fn replay(
     let mut refusals: Vec<_> = outcome
         .refusals
         .iter()
-        .map(|refusal| RefusedReplay::new(refusal, options, target, shows_clients))
+        .map(|refusal| RefusedReplay::new(refusal, options, target, may_see_client_ids))
         .collect();
     refusals.dedup();
-    ok(&ReplayResult {
+    ReplayResult {
         replayed: outcome.replayed,
         incomplete: (outcome.missed.messages > 0).then_some(outcome.missed.messages),
         left_out: (outcome.missed.messages > 0).then_some(left_out),
@@ -253,10 +292,10 @@ pub(crate) async fn replay(
         refusals: (outcome.refused > 0).then_some(refusals),
         denied: outcome.denied,
         remaining: outcome.remaining,
-        skipped: is_of_dead_letters.then_some(skipped),
+        skipped: replays_dead_letters.then_some(skipped),
         missing: (missing > 0).then_some(missing),
         next: next.as_ref().map(Position::to_string),
-    })
+    }
 }
 
 /// Fails if the replay was interrupted. This must be an error, because clients of earlier releases
@@ -276,28 +315,32 @@ fn check_not_interrupted(outcome: &ReplayReport) -> Result<(), ApiError> {
     Err(ApiError::unavailable(reason).with_possible_effect())
 }
 
-pub(super) fn skipped_targets(missed: &MissedTargets, shows_clients: bool) -> Vec<LeftOutTarget> {
+pub(super) fn skipped_targets(
+    missed: &MissedTargets,
+    may_see_client_ids: bool,
+) -> Vec<LeftOutTarget> {
     missed
         .targets
         .iter()
         .map(|(target, &missed)| LeftOutTarget {
-            target: describe(target, shows_clients),
+            target: describe(target, may_see_client_ids),
             missed,
         })
         .collect()
 }
 
-async fn check_capture_queue(change: &VhostRequest, name: &Short) -> Result<(), ApiError> {
-    let may_read = change.has_permission(Subject::Queue(name.as_bytes(), Right::Read));
+async fn check_capture_queue(request: &VhostRequest, name: &Short) -> Result<(), ApiError> {
+    let may_read = request.has_permission(Subject::Queue(name.as_bytes(), Right::Read));
     require_allowed(
         may_read.await?,
         "a replay needs read permission on the queue",
     )?;
-    check_not_exclusive(&queues::find(&change.shard, name)?)
+    check_not_exclusive(&queues::find(&request.shard, name)?)
 }
 
 fn check_not_exclusive(queue: &QueueView) -> Result<(), ApiError> {
-    if queue.owner.is_some() && queue.ready > 0 {
+    let is_exclusive = queue.owner.is_some();
+    if is_exclusive && queue.ready > 0 {
         return Err(ApiError::bad_request(
             "the queue is exclusive, so only its connection can remove messages: copy or export them",
         ));
@@ -306,13 +349,13 @@ fn check_not_exclusive(queue: &QueueView) -> Result<(), ApiError> {
 }
 
 /// Opens the selection of a replay, at its start or where an earlier request ended.
-async fn open(
-    change: &VhostRequest,
+async fn open_selection(
+    request: &VhostRequest,
     name: &Short,
     body: &Replay,
 ) -> Result<(Selection, Position), ApiError> {
     // The cursor is opened only for its checks, which refuse a stream.
-    scan::open_cursor(change, name).await?;
+    scan::open_cursor(request, name).await?;
     let resumed = body.after.as_deref().map(Position::parse).transpose()?;
     // A resumed position already has the ranges of the messages that were ready at the start.
     let requeued = if resumed.is_some() {
@@ -320,8 +363,8 @@ async fn open(
     } else {
         RequeuedMessages::Exclude
     };
-    let everything = Filter::from_query(&Query::default())?;
-    let (mut selection, queue) = selection::open(change, name, everything, requeued).await?;
+    let empty_filter = Filter::from_query(&Query::default())?;
+    let (mut selection, queue) = selection::open(request, name, empty_filter, requeued).await?;
     check_not_exclusive(&queue)?;
     let position = match resumed {
         Some(position) => position,
@@ -330,7 +373,7 @@ async fn open(
     };
     if !position
         .initial_state
-        .is_for_queue(&change.shard, queue.definition.id)
+        .is_for_queue(&request.shard, queue.definition.id)
     {
         return Err(ApiError::bad_request(
             "after: expected the `next` of an earlier replay of this queue; omit it to start again",

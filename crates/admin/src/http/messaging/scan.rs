@@ -1,7 +1,6 @@
-//! Opens a queue for reading, and walks through its messages within a budget.
+//! Opens a queue for reading, and scans a limited number of its messages.
 //!
-//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
-//! host.
+//! A shard is the state of one virtual host.
 
 use menzil_core::{EntryState, PeekedEntry, Right, Subject};
 use menzil_model::{Escaped, Message, Sequence};
@@ -21,42 +20,42 @@ pub(crate) const SCANNED_MAX: u64 = 10_000;
 /// The maximum size of the messages that one request reads.
 pub(crate) const SCANNED_BYTES_MAX: u64 = 64 << 20;
 
-/// How far a scan came.
+/// The number of messages that a scan examined, and where it ended.
 pub(crate) struct ScanProgress {
     pub(crate) scanned: u64,
-    /// The entry behind which it continues; `None` at the end of the queue.
+    /// The entry after which the scan continues; `None` at the end of the queue.
     pub(crate) next: Option<PeekedEntry>,
 }
 
 /// Returns a cursor at the head of a queue that the caller may read. An exclusive queue is open
 /// only to the user of its connection.
-pub(crate) async fn open_cursor(change: &VhostRequest, name: &Short) -> Result<Cursor, ApiError> {
+pub(crate) async fn open_cursor(request: &VhostRequest, name: &Short) -> Result<Cursor, ApiError> {
     let subject = Subject::Queue(name.as_bytes(), Right::Read);
-    let shown = Escaped(name.as_bytes());
-    if !change.has_permission(subject).await? {
+    let escaped_name = Escaped(name.as_bytes());
+    if !request.has_permission(subject).await? {
         return Err(ApiError::not_authorised(format_args!(
-            "reading messages needs read permission on queue '{shown}'{}",
+            "reading messages needs read permission on queue '{escaped_name}'{}",
             menzil_core::shared_queue_hint(name.as_bytes())
         )));
     }
     let queue =
-        queues::find(&change.shard, name).map_err(|_| not_found_with_reason("queue_not_found"))?;
+        queues::find(&request.shard, name).map_err(|_| not_found_with_reason("queue_not_found"))?;
     if queue.stream.is_some() {
         return Err(ApiError::bad_request(format_args!(
-            "queue '{shown}' is a stream: read it with a consumer, `menzil ctl search_stream` or …/stream/messages"
+            "queue '{escaped_name}' is a stream: read it with a consumer, `menzil ctl search_stream` or …/stream/messages"
         )));
     }
-    let is_own = |id| {
-        connection(&change.node, id).is_some_and(|owner| change.caller.owns_connection(&owner))
+    let is_callers_connection = |id| {
+        connection(&request.node, id).is_some_and(|owner| request.caller.owns_connection(&owner))
     };
-    if !queue.owner.is_none_or(is_own) {
+    if !queue.owner.is_none_or(is_callers_connection) {
         return Err(ApiError::bad_request(format_args!(
-            "queue '{shown}' is exclusive to a connection of another user"
+            "queue '{escaped_name}' is exclusive to a connection of another user"
         )));
     }
     Ok(Cursor {
-        node: Arc::clone(&change.node),
-        shard: Arc::clone(&change.shard),
+        node: Arc::clone(&request.node),
+        shard: Arc::clone(&request.shard),
         queue: queue.definition.id,
         state: EntryState::Ready,
         after: Sequence(0),
@@ -64,7 +63,7 @@ pub(crate) async fn open_cursor(change: &VhostRequest, name: &Short) -> Result<C
     })
 }
 
-/// Places the cursor behind the message that the option `after` names. Blocks the thread.
+/// Places the cursor after the message that the option `after` names. Blocks the thread.
 pub(crate) fn seek(cursor: &mut Cursor, query: &Query) -> Result<(), ApiError> {
     let id = query.number("after")?.unwrap_or(0);
     cursor.after = cursor.locate(id).ok_or_else(|| {
@@ -79,16 +78,16 @@ pub(crate) async fn read(
     work: impl FnOnce(&mut Cursor) -> Reply + Send + 'static,
 ) -> Reply {
     let node = Arc::clone(&cursor.node);
-    let marks = cursor.shard.commit_progress.clone();
-    run_with_read_permit(&node, &marks, move || work(&mut cursor)).await
+    let commit_progress = cursor.shard.commit_progress.clone();
+    run_with_read_permit(&node, &commit_progress, move || work(&mut cursor)).await
 }
 
-/// Runs `work` on a blocking thread, and ends the request's turn, which is its permission to load
+/// Runs `work` on a blocking thread, and then releases the request's permit to load
 /// messages into memory. The response is charged to the memory budget. Like a delivery, it is
 /// returned only once what it reveals is on disk.
 pub(crate) async fn run_with_read_permit(
     node: &Node,
-    marks: &ShardCommitProgress,
+    commit_progress: &ShardCommitProgress,
     work: impl FnOnce() -> Reply + Send + 'static,
 ) -> Reply {
     let reader = budget::current_reader()?;
@@ -96,11 +95,11 @@ pub(crate) async fn run_with_read_permit(
         work().inspect(|response| reader.finish_read(budget::response_memory_bytes(response)))
     })
     .await?;
-    node.log.sync(marks).await?;
+    node.log.sync(commit_progress).await?;
     Ok(response)
 }
 
-/// Calls `visit` with each message until it returns false or the budget is used up. Entries are
+/// Calls `visit` with each message until it returns false or the scan reaches a limit. Entries are
 /// read in batches of `batch_size`.
 pub(crate) fn visit_messages(
     cursor: &mut Cursor,
@@ -119,7 +118,9 @@ pub(crate) fn visit_messages(
             bytes += message.map_or(0, Message::total_bytes);
             let wants_more = message.is_none_or(|message| visit(&peeked.entry, message));
             is_last = peeked.entry.behind == 0;
-            if !is_last && (!wants_more || scanned >= SCANNED_MAX || bytes >= SCANNED_BYTES_MAX) {
+            let is_at_limit = scanned >= SCANNED_MAX || bytes >= SCANNED_BYTES_MAX;
+            let must_stop = !wants_more || is_at_limit;
+            if must_stop && !is_last {
                 return ScanProgress {
                     scanned,
                     next: Some(peeked.entry),

@@ -1,10 +1,9 @@
 //! Selects the messages of a queue or stream that a request moves, copies, exports or deletes.
 //!
-//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
-//! host.
-//!
 //! A selection is a cursor with a filter and a fixed end, so it excludes messages that arrive
 //! later.
+//!
+//! A shard is the state of one virtual host.
 
 use std::collections::BTreeSet;
 
@@ -44,9 +43,9 @@ impl MessageConditions {
     /// a search does, would select every message.
     pub(super) fn to_filter(&self) -> Result<Filter, ApiError> {
         // The conditions are encoded as a query string, so that they share the parser of `…/scan`.
-        let given = json!(self);
+        let conditions = json!(self);
         let mut pairs = Vec::new();
-        for (name, value) in given.as_object().into_iter().flatten() {
+        for (name, value) in conditions.as_object().into_iter().flatten() {
             let values = value
                 .as_array()
                 .map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
@@ -94,10 +93,10 @@ pub(super) async fn resolve(
             .filter_map(|id| cursor.find_sequence(*id))
             .collect();
         sequences.sort_unstable();
-        let absent = (ids.len() - sequences.len()) as u64;
+        let missing_count = (ids.len() - sequences.len()) as u64;
         Ok(Some(ResolvedIds {
             sequences,
-            missing_count: absent,
+            missing_count,
         }))
     })
     .await
@@ -113,26 +112,31 @@ pub(super) enum RequeuedMessages {
 /// Selects the messages that are ready now and match the filter. Returns the selection with the
 /// state of the queue at the same moment. Requires read permission.
 pub(super) async fn open(
-    change: &VhostRequest,
+    request: &VhostRequest,
     name: &Short,
     filter: Filter,
     requeued: RequeuedMessages,
 ) -> Result<(Selection, QueueView), ApiError> {
-    check_may_read(change, name).await?;
-    let found = change.shard.inspect(|shard| {
+    check_may_read(request, name).await?;
+    let found = request.shard.inspect(|shard| {
         let queue = shard.view_queue(name.as_bytes())?;
-        let ready = match requeued {
+        let ready_ranges = match requeued {
             RequeuedMessages::Include => None,
             RequeuedMessages::Exclude => shard.ready_ranges(queue.definition.id),
         };
-        Some((shard.next_arrival(queue.definition.id)?, ready, queue))
+        Some((
+            shard.next_arrival(queue.definition.id)?,
+            ready_ranges,
+            queue,
+        ))
     });
-    let (next_arrival, ready, queue) = found
-        .ok_or_else(|| object_not_found("queue", name.as_bytes(), &text(&change.shard.name)))?;
-    if queue.owner.is_some() {
-        // The queue is exclusive. A cursor is opened only for its check that the queue belongs to a
-        // connection of the caller.
-        scan::open_cursor(change, name).await?;
+    let (next_arrival, ready_ranges, queue) = found
+        .ok_or_else(|| object_not_found("queue", name.as_bytes(), &text(&request.shard.name)))?;
+    let is_exclusive = queue.owner.is_some();
+    if is_exclusive {
+        // A cursor is opened only for its check that the queue belongs to a connection of the
+        // caller.
+        scan::open_cursor(request, name).await?;
     }
     let is_wanted = move |message: &Message, properties_with_counts: Option<&[u8]>, size: u64| {
         filter.matches(message, properties_with_counts, size)
@@ -142,16 +146,16 @@ pub(super) async fn open(
         name: name.name(),
         is_stream: stream.is_some(),
         cursor: Cursor {
-            node: Arc::clone(&change.node),
-            shard: Arc::clone(&change.shard),
+            node: Arc::clone(&request.node),
+            shard: Arc::clone(&request.shard),
             queue: queue.definition.id,
             state: EntryState::Ready,
             after: Sequence(stream.map_or(0, |stream| stream.first_offset)),
             body_bytes: u64::MAX,
         },
         end: stream.map_or(next_arrival, |stream| stream.next_offset),
-        start_version: QueueVersion::current(&change.node, &change.shard, queue.definition.id),
-        ready_ranges: ready.as_deref().map(Arc::from),
+        start_version: QueueVersion::current(&request.node, &request.shard, queue.definition.id),
+        ready_ranges: ready_ranges.as_deref().map(Arc::from),
         includes_delivered: true,
         needs_messages: true,
         ids: None,
@@ -160,9 +164,9 @@ pub(super) async fn open(
     Ok((selection, queue))
 }
 
-pub(super) async fn check_may_read(change: &VhostRequest, name: &Short) -> Result<(), ApiError> {
+pub(super) async fn check_may_read(request: &VhostRequest, name: &Short) -> Result<(), ApiError> {
     let subject = Subject::Queue(name.as_bytes(), Right::Read);
-    if change.has_permission(subject).await? {
+    if request.has_permission(subject).await? {
         return Ok(());
     }
     Err(ApiError::not_authorised(format_args!(
@@ -173,14 +177,14 @@ pub(super) async fn check_may_read(change: &VhostRequest, name: &Short) -> Resul
 }
 
 /// Returns the queue that is to receive moved, copied or imported messages.
-pub(super) fn find_destination(change: &VhostRequest, name: &Short) -> Result<QueueId, ApiError> {
+pub(super) fn find_destination(request: &VhostRequest, name: &Short) -> Result<QueueId, ApiError> {
     let name = name.as_bytes();
-    match change.shard.inspect(|shard| shard.topology().queue(name)) {
+    match request.shard.inspect(|shard| shard.topology().queue(name)) {
         Some(queue) => Ok(queue),
         None if name.starts_with(b"mqtt.share/") => Err(ApiError::bad_request(
             "a shared subscription receives messages only through its topic filter; choose \
              another queue, or replay the messages through their exchange",
         )),
-        None => Err(object_not_found("queue", name, &text(&change.shard.name))),
+        None => Err(object_not_found("queue", name, &text(&request.shard.name))),
     }
 }

@@ -1,8 +1,9 @@
 //! `/api/message-traces`: starts and stops traces, and finds the stories of messages (ADR 0039).
 //!
 //! A trace follows the messages of an exchange, a queue or a topic filter for a limited time. A
-//! story is the record of the steps that one traced message took through the broker. The extractor
-//! `VhostRequest` holds the caller and the shard, which is the state of the path's virtual host.
+//! story is the record of the steps that one traced message took through the broker.
+//!
+//! A shard is the state of one virtual host.
 
 mod reader;
 mod search;
@@ -114,7 +115,7 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
             let records = request
                 .shards
                 .iter()
-                .map(|shard| read_record(request, shard, &search));
+                .map(|shard| read_vhost_traces(request, shard, &search));
             let vhosts = records
                 .filter_map(Result::transpose)
                 .collect::<Result<_, _>>()?;
@@ -135,38 +136,38 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 /// Needs the `monitoring` tag, and read permission on the exchange, the queue or the topic filter.
 #[cfg_attr(test, utoipa::path(post, path = "/api/message-traces/{vhost}", tag = "messages", request_body = TraceRequest,
     responses((status = 204, description = "The trace is running"))))]
-pub(crate) async fn start(change: VhostRequest, Body(body): Body<TraceRequest>) -> Reply {
+pub(crate) async fn start(request: VhostRequest, Body(body): Body<TraceRequest>) -> Reply {
     let seconds @ 1..=SECONDS_MAX = body.seconds.unwrap_or(SECONDS_DEFAULT) else {
         return Err(ApiError::bad_request(format_args!(
             "seconds: must be from 1 to {SECONDS_MAX}"
         )));
     };
     run_blocking(move || {
-        let (kind, name) = authorize_trace(&change, body.kind, &body.name)?;
-        let object = check_target(&change, kind, name)?;
+        let (kind, name) = authorize_trace(&request, body.kind, &body.name)?;
+        let object = check_target(&request, kind, name)?;
         // First end the traces whose object was deleted or whose creator has lost the permission.
-        traces::stop_invalid_traces(&change.node, &change.shard)?;
-        let now = change.shard.system_time_ms(&change.node);
+        traces::stop_invalid_traces(&request.node, &request.shard)?;
+        let now = request.shard.system_time_ms(&request.node);
         let mut trace = MessageTrace {
             kind,
             name: name.to_owned(),
             started_at: now,
             ends_at: now + seconds * 1000,
-            user: change.caller.name(),
+            user: request.caller.name(),
             creator: None,
             object: None,
         };
         // These two fields are stored only once every node of the cluster can read them.
-        if change.node.has_feature_level(feature_level::RELEASE_0_4) {
+        if request.node.has_feature_level(feature_level::RELEASE_0_4) {
             // A trace ends when its creator loses the permission. A user of an external backend is
             // not recorded as the creator, because that user's rights are unknown after the login.
-            let owner = Owner::from_identity(&change.node.users, &change.caller.identity);
+            let owner = Owner::from_identity(&request.node.users, &request.caller.identity);
             trace.creator = owner.creator().ok().flatten();
             trace.object = object;
         }
-        changes::change_catalog(&change.node, &change.caller.identity.name, |draft| {
-            let is_administrator = change.caller.has_tag(Tag::Administrator);
-            traces::start(draft, &text(&change.shard.name), trace, is_administrator)
+        changes::change_catalog(&request.node, &request.caller.identity.name, |draft| {
+            let is_administrator = request.caller.has_tag(Tag::Administrator);
+            traces::start(draft, &text(&request.shard.name), trace, is_administrator)
         })?;
         no_content()
     })
@@ -182,19 +183,19 @@ pub(crate) async fn start(change: VhostRequest, Body(body): Body<TraceRequest>) 
     ("name" = String, Query, description = "The exchange, queue or topic filter"),
 ),
     responses((status = 204, description = "The trace is stopped"))))]
-pub(crate) async fn stop(change: VhostRequest, query: Query) -> Reply {
+pub(crate) async fn stop(request: VhostRequest, query: Query) -> Reply {
     let target = TraceTarget::deserialize(json!(query.text("kind")))
         .map_err(|_| ApiError::bad_request("kind: expected exchange, queue or topic"))?;
     run_blocking(move || {
         let (kind, name) =
-            authorize_trace(&change, target, query.text("name").unwrap_or_default())?;
-        let now = change.shard.system_time_ms(&change.node);
-        let is_administrator = change.caller.has_tag(Tag::Administrator);
+            authorize_trace(&request, target, query.text("name").unwrap_or_default())?;
+        let now = request.shard.system_time_ms(&request.node);
+        let is_administrator = request.caller.has_tag(Tag::Administrator);
         let may_stop =
-            |stored: &MessageTrace| is_administrator || stored.user == change.caller.name();
+            |stored: &MessageTrace| is_administrator || stored.user == request.caller.name();
         let outcome =
-            changes::change_catalog(&change.node, &change.caller.identity.name, |draft| {
-                traces::stop(draft, &text(&change.shard.name), kind, name, now, may_stop)
+            changes::change_catalog(&request.node, &request.caller.identity.name, |draft| {
+                traces::stop(draft, &text(&request.shard.name), kind, name, now, may_stop)
             })?;
         match outcome {
             traces::StopOutcome::Stopped => no_content(),
@@ -212,7 +213,7 @@ pub(crate) async fn stop(change: VhostRequest, query: Query) -> Reply {
 /// Validates a trace's name, and checks the caller's permissions on it. Returns the kind and the
 /// name as they are stored, where the default exchange has an empty name. Blocks the thread.
 fn authorize_trace<'n>(
-    change: &VhostRequest,
+    request: &VhostRequest,
     target: TraceTarget,
     name: &'n str,
 ) -> Result<(TraceKind, &'n str), ApiError> {
@@ -228,7 +229,8 @@ fn authorize_trace<'n>(
         TraceTarget::Topic => {
             // A filter of any depth is accepted, but not that of a shared subscription.
             let filter = TopicFilter::parse(name.as_bytes(), TextPolicy::Any, u16::MAX);
-            if !filter.is_ok_and(|filter| filter.group().is_none()) {
+            let is_valid = filter.is_ok_and(|filter| filter.group().is_none());
+            if !is_valid {
                 return Err(ApiError::bad_request(
                     "name: expected a topic filter such as a/+/#",
                 ));
@@ -236,22 +238,22 @@ fn authorize_trace<'n>(
             (TraceKind::Topic, name)
         }
     };
-    let reader = TraceAccess::new(&change.node, &change.caller, &change.shard);
-    reader.check_trace(kind, name.as_bytes())?;
+    let access = TraceAccess::new(&request.node, &request.caller, &request.shard);
+    access.check_trace(kind, name.as_bytes())?;
     Ok((kind, name))
 }
 
 /// Checks that the exchange or queue exists, and is not exclusive to another user. Returns its
 /// identifier, or `None` for a topic filter.
 fn check_target(
-    change: &VhostRequest,
+    request: &VhostRequest,
     kind: TraceKind,
     name: &str,
 ) -> Result<Option<u64>, ApiError> {
-    let shard = &*change.shard;
+    let shard = &*request.shard;
     let name = name.as_bytes();
-    let reader = TraceAccess::new(&change.node, &change.caller, shard);
-    if kind == TraceKind::Queue && reader.is_exclusive_to_other(name) {
+    let access = TraceAccess::new(&request.node, &request.caller, shard);
+    if kind == TraceKind::Queue && access.is_exclusive_to_other(name) {
         return Err(ApiError::bad_request(format_args!(
             "queue '{}' is exclusive to a connection of another user",
             Escaped(name)
@@ -274,57 +276,54 @@ fn check_target(
 
 /// Returns the traces and stories of a virtual host, or `None` if it has no traces or the caller
 /// has no access to it. Blocks the thread.
-fn read_record(
+fn read_vhost_traces(
     request: &ReadRequest,
     shard: &ShardDriver,
     search: &Search,
 ) -> Result<Option<TraceRecord>, ApiError> {
     let node = &request.node;
     let summary = shard.inspect(Shard::story_summary);
-    let reader = TraceAccess::new(node, &request.caller, shard);
-    if summary.traces.is_empty() || !reader.has_permission(Subject::VirtualHost)? {
+    let access = TraceAccess::new(node, &request.caller, shard);
+    if summary.traces.is_empty() || !access.has_permission(Subject::VirtualHost)? {
         return Ok(None);
     }
     let now = shard.system_time_ms(node);
     let running_since = shard.running_since_ms(node);
     let mut traces = Vec::new();
     for trace in &summary.traces {
-        if trace.ends_at + RETENTION_MS > now && reader.may_trace(trace.kind, &trace.name)? {
+        let is_recent = trace.ends_at + RETENTION_MS > now;
+        if is_recent && access.may_trace(trace.kind, &trace.name)? {
             traces.push(trace_state(node, shard, trace, now));
         }
     }
 
-    let started = summary
+    let first_started_at = summary
         .traces
         .iter()
         .map(|trace| trace.started_at)
         .min()
         .unwrap_or(now);
-    let oldest = if summary.evicted > 0 {
+    let oldest_story_at = if summary.evicted > 0 {
         summary.oldest_at
     } else {
         None
     };
-    let records_since = format_timestamp(oldest.unwrap_or_else(|| started.max(running_since)));
+    let records_since =
+        format_timestamp(oldest_story_at.unwrap_or_else(|| first_started_at.max(running_since)));
     let mut warnings = Vec::new();
     if summary.evicted > 0 {
         warnings.push(format!(
             "The record is full: it has evicted {} messages from before {records_since}.",
             summary.evicted
         ));
-    } else if started < running_since {
+    } else if first_started_at < running_since {
         warnings.push(format!(
             "There are no records from before {records_since}, when the server restarted or the leader changed."
         ));
     }
-    let skipped: u64 = traces.iter().map(|trace| trace.skipped).sum();
-    if skipped > 0 {
-        warnings.push(format!(
-            "{skipped} messages were skipped, because a trace follows at most {MESSAGES_PER_SECOND_MAX} new messages a second."
-        ));
-    }
+    warnings.extend(rate_limit_warning(&traces));
 
-    let (messages, next) = search.run(shard, &reader)?;
+    let (messages, next) = search.run(shard, &access)?;
     Ok(Some(TraceRecord {
         vhost: text(&shard.name),
         traces,
@@ -337,6 +336,16 @@ fn read_record(
         messages,
         next: next.map(|id| id.to_string()),
     }))
+}
+
+fn rate_limit_warning(traces: &[TraceState]) -> Option<String> {
+    let skipped: u64 = traces.iter().map(|trace| trace.skipped).sum();
+    if skipped == 0 {
+        return None;
+    }
+    Some(format!(
+        "{skipped} messages were skipped, because a trace follows at most {MESSAGES_PER_SECOND_MAX} new messages a second."
+    ))
 }
 
 fn trace_state(node: &Node, shard: &ShardDriver, trace: &Trace, now: u64) -> TraceState {

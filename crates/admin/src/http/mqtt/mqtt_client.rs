@@ -22,7 +22,7 @@ use crate::http::request::change::VhostRequest;
 
 /// An MQTT client with the permissions that the caller has at the time of one request.
 pub(super) struct MqttClient<'a> {
-    change: &'a VhostRequest,
+    request: &'a VhostRequest,
     client_id: Bytes,
     access: Authorization,
 }
@@ -38,33 +38,33 @@ pub(super) struct UserProperty {
 impl<'a> MqttClient<'a> {
     /// Authorizes the caller as an MQTT client. Fails with 401 unless it may open the virtual host.
     pub(super) async fn authorize(
-        change: &'a VhostRequest,
+        request: &'a VhostRequest,
         client_id: &str,
     ) -> Result<Self, ApiError> {
-        let node = &change.node;
-        let identity = &change.caller.identity;
-        let vhost = &change.shard.name;
+        let node = &request.node;
+        let identity = &request.caller.identity;
+        let vhost = &request.shard.name;
         let client_id = Bytes::copy_from_slice(client_id.as_bytes());
         let check = PermissionCheck {
             client_id: Some(&client_id),
             ..PermissionCheck::virtual_host(vhost.as_bytes())
         };
+        let may_open_vhost = identity
+            .is_permitted(&node.users, check)
+            .await
+            .ok_or(LoginRefused::Unreachable)?;
         require_allowed(
-            identity
-                .is_permitted(&node.users, check)
-                .await
-                .ok_or(LoginRefused::Unreachable)?,
+            may_open_vhost,
             "the user has no permissions in this virtual host: grant them with set_permissions",
         )?;
         // An account can have restrictions on MQTT logins, such as on the client identifier. They
-        // apply only to users of the broker's own database, who have a stamp.
+        // apply only to users of the broker's own database.
         let refusal = node
             .users
             .table()
             .refusal_reason(identity.name.as_bytes(), &[], &client_id);
-        if identity.password_fingerprint.is_some()
-            && let Some(reason) = refusal
-        {
+        let has_account = identity.password_fingerprint.is_some();
+        if has_account && let Some(reason) = refusal {
             return Err(ApiError::not_authorised(reason));
         }
 
@@ -83,7 +83,7 @@ impl<'a> MqttClient<'a> {
         let access =
             Authorization::for_client(Arc::new(identity.clone()), &client_id, context, node);
         Ok(Self {
-            change,
+            request,
             client_id,
             access,
         })
@@ -102,7 +102,7 @@ impl<'a> MqttClient<'a> {
         let is_reserved = topic.starts_with('$') && !is_bridge_state(name);
         let reason = if !self.access.may_publish(name) {
             self.access.publish_denial_reason(name)
-        } else if is_reserved && !self.change.node.settings.mqtt_dollar_topics {
+        } else if is_reserved && !self.request.node.settings.mqtt_dollar_topics {
             "topics that begin with $ need the setting mqtt_dollar_topics".to_owned()
         } else {
             return Ok(());
@@ -129,7 +129,7 @@ impl<'a> MqttClient<'a> {
 
     /// Opens a clean session, which ends when it is dropped.
     pub(super) async fn open_session(self) -> Result<Session, ApiError> {
-        let VhostRequest { node, shard, .. } = self.change;
+        let VhostRequest { node, shard, .. } = self.request;
         let sessions_max = node.settings.mqtt_sessions_max;
         if sessions_max > 0 && shard.inspect(menzil_core::Shard::session_count) >= sessions_max {
             return Err(ApiError::unavailable(

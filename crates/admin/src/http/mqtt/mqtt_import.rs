@@ -17,11 +17,11 @@ use crate::http::request::change::VhostRequest;
 /// items, and lists the others in `left_out`.
 #[cfg_attr(test, utoipa::path(post, path = "/api/mqtt/import/{vhost}", tag = "mqtt", request_body = Object,
     responses((status = 200, body = Object))))]
-pub(crate) async fn import(change: VhostRequest, request: axum::extract::Request) -> Reply {
-    let bytes = read_body(&change.node, request, CONTENT_BYTES_MAX).await?;
+pub(crate) async fn import(request: VhostRequest, http_request: axum::extract::Request) -> Reply {
+    let bytes = read_body(&request.node, http_request, CONTENT_BYTES_MAX).await?;
     run_blocking(move || {
-        let caller = Owner::from_identity(&change.node.users, &change.caller.identity);
-        let outcome = import::import(&change.node, &change.shard, &caller, &parse(&bytes)?)
+        let caller = Owner::from_identity(&request.node.users, &request.caller.identity);
+        let outcome = import::import(&request.node, &request.shard, &caller, &parse(&bytes)?)
             .map_err(|error| match error {
                 ImportError::Denied(denial) => ApiError::from(denial),
                 ImportError::Unavailable(reason) => ApiError::unavailable(reason),
@@ -29,11 +29,11 @@ pub(crate) async fn import(change: VhostRequest, request: axum::extract::Request
         log::info(
             "MQTT state imported",
             &[
-                ("vhost", &change.shard.name),
+                ("vhost", &request.shard.name),
                 ("retained", &outcome.retained),
                 ("sessions", &outcome.sessions),
                 ("messages", &outcome.messages),
-                ("by", &change.caller.name()),
+                ("by", &request.caller.name()),
             ],
         );
         ok(&outcome)

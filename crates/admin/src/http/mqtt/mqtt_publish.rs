@@ -53,11 +53,11 @@ struct ValidMessage {
     (status = 200, body = MqttPublishResult),
     (status = 503, description = "An alarm blocks publishers, or the node is drained"),
 )))]
-pub(crate) async fn publish(change: VhostRequest, request: axum::extract::Request) -> Reply {
-    let bytes = read_body(&change.node, request, MESSAGES_BYTES_MAX).await?;
-    let node = Arc::clone(&change.node);
+pub(crate) async fn publish(request: VhostRequest, http_request: axum::extract::Request) -> Reply {
+    let bytes = read_body(&request.node, http_request, MESSAGES_BYTES_MAX).await?;
+    let node = Arc::clone(&request.node);
     let message = run_blocking(move || validate(&node.settings, body::parse(&bytes)?)).await?;
-    let mut client = MqttClient::authorize(&change, &new_client_id()?).await?;
+    let mut client = MqttClient::authorize(&request, &new_client_id()?).await?;
     client.check_publish(&message.topic).await?;
     let publish = TopicPublish {
         // QoS 0 has no packet identifier. Otherwise any nonzero one will do for a single message.
@@ -94,15 +94,7 @@ pub(crate) async fn publish(change: VhostRequest, request: axum::extract::Reques
 
 fn validate(settings: &Settings, message: NewMqttMessage) -> Result<ValidMessage, ApiError> {
     let topic = message.topic;
-    let levels_max = settings.mqtt_topic_levels_max;
-    if topic.len() > STRING_BYTES_MAX
-        || TopicName::parse(topic.as_bytes(), text_policy(settings), levels_max).is_err()
-    {
-        return Err(ApiError::bad_request(format_args!(
-            "topic: expected a name such as sensors/1/temperature, without +, # or control \
-             characters, of at most {levels_max} levels and {STRING_BYTES_MAX} bytes"
-        )));
-    }
+    check_topic(settings, &topic)?;
 
     let qos_max = settings.mqtt_qos_max;
     let qos = message.qos.unwrap_or_else(|| qos_max.min(1));
@@ -123,7 +115,8 @@ fn validate(settings: &Settings, message: NewMqttMessage) -> Result<ValidMessage
         PayloadEncoding::Base64 => Base64::decode_vec(&message.payload)
             .map_err(|_| ApiError::bad_request("payload: invalid base64"))?,
     };
-    let properties = properties(settings, &message.user_properties.unwrap_or_default())?;
+    let properties =
+        encode_user_properties(settings, &message.user_properties.unwrap_or_default())?;
     let packet_bytes = topic.len() + properties.as_properties().as_bytes().len() + payload.len();
     if payload.len() as u64 > settings.message_bytes_max.0
         || packet_bytes as u64 > settings.mqtt_packet_bytes_max.0
@@ -142,7 +135,21 @@ fn validate(settings: &Settings, message: NewMqttMessage) -> Result<ValidMessage
     })
 }
 
-fn properties(
+fn check_topic(settings: &Settings, topic: &str) -> Result<(), ApiError> {
+    let levels_max = settings.mqtt_topic_levels_max;
+    if topic.len() > STRING_BYTES_MAX
+        || TopicName::parse(topic.as_bytes(), text_policy(settings), levels_max).is_err()
+    {
+        return Err(ApiError::bad_request(format_args!(
+            "topic: expected a name such as sensors/1/temperature, without +, # or control \
+             characters, of at most {levels_max} levels and {STRING_BYTES_MAX} bytes"
+        )));
+    }
+
+    Ok(())
+}
+
+fn encode_user_properties(
     settings: &Settings,
     user_properties: &[UserProperty],
 ) -> Result<PropertyList, ApiError> {

@@ -48,11 +48,12 @@ pub(crate) async fn list_after(
     Body(Cursor { after }): Body<Cursor>,
 ) -> Reply {
     request
-        .respond_with(move |request, _| page(request, after.as_bytes()))
+        .respond_with(move |request, _| page_response(request, after.as_bytes()))
         .await
 }
 
-/// Counts the retained messages that match a topic filter, up to 100,000. Needs the `monitoring` tag.
+/// Counts the retained messages that match a topic filter, up to 100,000. Needs the `monitoring`
+/// tag.
 #[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/retained/{vhost}/count", tag = "mqtt", params(
     ("filter" = Option<String>, Query, description = "A topic filter. Default: `#`"),
 ),
@@ -62,9 +63,9 @@ pub(crate) async fn count(request: ReadRequest) -> Reply {
         .respond_with(|request, _| {
             let filter = checked_filter(request.query.text("filter").unwrap_or("#"))?;
             // The empty cursor starts at the first topic.
-            let mut found = views::retained(request.shard()?, filter, b"");
-            let count = found.by_ref().take(COUNTED_MAX).count();
-            let more = found.next().is_some();
+            let mut matching = views::retained(request.shard()?, filter, b"");
+            let count = matching.by_ref().take(COUNTED_MAX).count();
+            let more = matching.next().is_some();
             ok(&RetainedCount { count, more })
         })
         .await
@@ -76,31 +77,32 @@ pub(crate) async fn count(request: ReadRequest) -> Reply {
     ("if-messages-at-most" = Option<u64>, Query, description = "Answer 409 rather than delete more messages than this"),
 ),
     responses((status = 200, body = DeletedCount))))]
-pub(crate) async fn delete(change: VhostRequest, query: Query) -> Reply {
+pub(crate) async fn delete(request: VhostRequest, query: Query) -> Reply {
     run_blocking(move || {
         let filter = checked_filter(query.text("filter").unwrap_or_default())?;
         let bound = message_bound::from_query(&query)?;
         let count_max = usize::try_from(bound).unwrap_or(usize::MAX);
         // Messages are deleted in batches that cannot be undone. They are therefore counted first,
         // so that nothing is deleted if there are already too many.
-        if count_max < usize::MAX
-            && views::retained(&change.shard, filter, b"")
+        let has_bound = count_max < usize::MAX;
+        let exceeds_bound = has_bound
+            && views::retained(&request.shard, filter, b"")
                 .nth(count_max)
-                .is_some()
-        {
+                .is_some();
+        if exceeds_bound {
             return Err(message_bound::exceeded_error(bound, 0));
         }
-        let (count, is_complete) = change
+        let (count, is_complete) = request
             .shard
-            .delete_retained(&change.node, filter, count_max)?
+            .delete_retained(&request.node, filter, count_max)?
             .ok_or_else(|| ApiError::unavailable("the server is shutting down"))?;
         log::info(
             "retained messages deleted by an operator",
             &[
-                ("vhost", &change.shard.name),
+                ("vhost", &request.shard.name),
                 ("filter", &Name::truncated_from(filter)),
                 ("count", &count),
-                ("by", &change.caller.name()),
+                ("by", &request.caller.name()),
             ],
         );
         // Messages that arrived during the deletion have exceeded the limit.
@@ -112,10 +114,10 @@ pub(crate) async fn delete(change: VhostRequest, query: Query) -> Reply {
     .await
 }
 
-fn page(request: &ReadRequest, after: &[u8]) -> Reply {
+fn page_response(request: &ReadRequest, after: &[u8]) -> Reply {
     let query = &request.query;
     let filter = checked_filter(query.text("filter").unwrap_or("#"))?;
-    let size @ 1..=PAGE_SIZE_MAX = query.number("page_size")?.unwrap_or(PAGE_SIZE) else {
+    let size @ 1..=PAGE_SIZE_MAX = query.number("page_size")?.unwrap_or(PAGE_SIZE_DEFAULT) else {
         return Err(ApiError::bad_request(format_args!(
             "page_size: must be from 1 to {PAGE_SIZE_MAX}"
         )));
@@ -145,9 +147,9 @@ fn page(request: &ReadRequest, after: &[u8]) -> Reply {
     }
     .into_iter();
     let shard = request.shard()?;
-    let show =
+    let describe =
         |retained| retained_message(&request.node, shard, retained, payloads.next().flatten());
-    let items = items.iter().map(show).collect();
+    let items = items.iter().map(describe).collect();
     ok(&RetainedPage { items, next })
 }
 
@@ -218,7 +220,7 @@ pub(super) fn retained_message(
     }
 }
 
-const PAGE_SIZE: u64 = 1000;
+const PAGE_SIZE_DEFAULT: u64 = 1000;
 const PAGE_SIZE_MAX: u64 = 10_000;
 /// The total size of topics and payloads after which a page ends early.
 pub(super) const PAGE_BYTES: u64 = 4 << 20;

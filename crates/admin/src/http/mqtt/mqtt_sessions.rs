@@ -2,8 +2,7 @@
 //! rules as connections.
 //!
 //! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
-//! covers. The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's
-//! virtual host.
+//! covers.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -61,7 +60,7 @@ pub(crate) async fn show(
     ("if-messages-at-most" = Option<u64>, Query, description = "Answer 409 rather than delete more messages than this, including `shared_queued`"),
 )))]
 pub(crate) async fn delete(
-    change: VhostRequest,
+    request: VhostRequest,
     Path((_, client_id)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
@@ -72,16 +71,17 @@ pub(crate) async fn delete(
         // afterwards whether the limit prevented the deletion.
         let exceeds_bound = Cell::new(false);
         let is_within_bound = |shard: &Shard, session: &SessionSummary| {
-            let shared = shard.shared_backlog_of(&session.client_id);
-            exceeds_bound.set(session.ready + session.in_flight + shared > bound);
+            let shared_queued = shard.shared_backlog_of(&session.client_id);
+            exceeds_bound.set(session.ready + session.in_flight + shared_queued > bound);
             !exceeds_bound.get()
         };
-        match delete_sessions(
-            &change,
+        let deleted_count = delete_sessions(
+            &request,
             [client_id.into()],
             is_within_bound,
             ("client_id", &logged_id),
-        )? {
+        )?;
+        match deleted_count {
             0 if exceeds_bound.get() => Err(message_bound::exceeded_error(bound, 0)),
             0 => Err(ApiError::not_found()),
             _ => no_content(),
@@ -95,27 +95,27 @@ pub(crate) async fn delete(
     ("away_seconds" = u64, Query, description = "Minimum time offline, in seconds; 0 deletes all offline sessions"),
 ),
     responses((status = 200, body = DeletedCount))))]
-pub(crate) async fn delete_away(change: VhostRequest, query: Query) -> Reply {
+pub(crate) async fn delete_away(request: VhostRequest, query: Query) -> Reply {
     let seconds = query.number("away_seconds")?.ok_or_else(|| {
         ApiError::bad_request("away_seconds: required; specify the minimum time offline")
     })?;
-    let until = change
+    let cutoff_ms = request
         .shard
-        .now_ms(&change.node)
+        .now_ms(&request.node)
         .saturating_sub(seconds.saturating_mul(1000));
     run_blocking(move || {
         // A bridge's session is kept, because it is offline whenever the bridge is paused or the
         // remote broker is down.
         let is_offline_long_enough = |session: &SessionSummary| {
-            session.left_at.is_some_and(|at| at <= until)
+            session.left_at.is_some_and(|at| at <= cutoff_ms)
                 && SessionOwner::decode(&session.user) != SessionOwner::bridge()
         };
-        let clients = views::sessions(&change.shard)
+        let client_ids = views::sessions(&request.shard)
             .filter(is_offline_long_enough)
             .map(|session| session.client_id);
         let count = delete_sessions(
-            &change,
-            clients,
+            &request,
+            client_ids,
             // Check again under the lock, because the client may have reconnected meanwhile.
             |_, session| is_offline_long_enough(session),
             ("away_seconds", &seconds),
@@ -125,18 +125,18 @@ pub(crate) async fn delete_away(change: VhostRequest, query: Query) -> Reply {
     .await
 }
 
-/// Deletes the sessions of `clients` that pass `is_selected` and that the caller may delete, and
+/// Deletes the sessions of `client_ids` that pass `is_selected` and that the caller may delete, and
 /// returns their number. `selection_field` describes the selection in the log.
 fn delete_sessions(
-    change: &VhostRequest,
-    clients: impl IntoIterator<Item = Bytes>,
+    request: &VhostRequest,
+    client_ids: impl IntoIterator<Item = Bytes>,
     is_selected: impl Fn(&Shard, &SessionSummary) -> bool,
     selection_field: log::Field<'_>,
 ) -> Result<usize, NotLeader> {
-    let caller = &change.caller;
-    let shard = &change.shard;
-    let may_delete = session_access(&change.node, caller, Tag::Administrator);
-    let count = shard.delete_sessions(&change.node, clients, |shard, session| {
+    let caller = &request.caller;
+    let shard = &request.shard;
+    let may_delete = session_access(&request.node, caller, Tag::Administrator);
+    let count = shard.delete_sessions(&request.node, client_ids, |shard, session| {
         may_delete(session) && is_selected(shard, session)
     })?;
     if count > 0 {
@@ -164,11 +164,11 @@ pub(crate) fn session_access(
     caller: &Caller,
     tag: Tag,
 ) -> impl Fn(&SessionSummary) -> bool {
-    let has_all = caller.has_tag(tag);
+    let may_access_all = caller.has_tag(tag);
     let name = &caller.identity.name;
     let is_ambiguous = menzil_node::auth::sessions::anonymous::is_anonymous_name(node, name);
     move |session| {
-        has_all
+        may_access_all
             || match SessionOwner::decode(&session.user) {
                 SessionOwner::Anonymous(_) | SessionOwner::Unverified { .. } => false,
                 SessionOwner::User(user) | SessionOwner::Certificate(user) => user == *name,
@@ -178,13 +178,13 @@ pub(crate) fn session_access(
 }
 
 fn list_sessions(request: &ReadRequest) -> Reply {
-    let sees = session_access(&request.node, &request.caller, Tag::Monitoring);
+    let may_see = session_access(&request.node, &request.caller, Tag::Monitoring);
     let connected = match request.query.text("connected") {
         Some(_) => Some(request.query.strict_flag("connected")?),
         None => None,
     };
     let is_listed = |session: &SessionSummary| {
-        sees(session) && connected.is_none_or(|wanted| wanted == session.connection.is_some())
+        may_see(session) && connected.is_none_or(|wanted| wanted == session.connection.is_some())
     };
     let mut items = Vec::new();
     for shard in &request.shards {
@@ -239,21 +239,21 @@ impl ListItem for Item<'_> {
 }
 
 fn session_reply(request: &ReadRequest, client_id: &[u8]) -> Reply {
-    let sees = session_access(&request.node, &request.caller, Tag::Monitoring);
+    let may_see = session_access(&request.node, &request.caller, Tag::Monitoring);
     let driver = request.shard()?;
     let (session, subscriptions) = or_not_found(driver.inspect(|shard| {
-        let session = shard.view_session(client_id).filter(&sees)?;
+        let session = shard.view_session(client_id).filter(&may_see)?;
         Some((
             session,
-            shard.view_subscriptions(client_id, SUBSCRIPTIONS_SHOWN)?,
+            shard.view_subscriptions(client_id, SUBSCRIPTIONS_SHOWN_MAX)?,
         ))
     }))?;
     let mut object = json(&request.node, driver, &session);
     let details: Vec<_> = subscriptions.iter().map(describe_subscription).collect();
-    let shared = driver.inspect(|shard| shard.shared_backlog_of(client_id));
+    let shared_queued = driver.inspect(|shard| shard.shared_backlog_of(client_id));
     extend_object(
         &mut object,
-        json!({ "subscription_details": details, "shared_queued": shared }),
+        json!({ "subscription_details": details, "shared_queued": shared_queued }),
     );
     request.query.object_response(object)
 }
@@ -347,7 +347,8 @@ fn json(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> Value {
 
 fn ages(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> MessageAges {
     // Most sessions are empty, and need no lock.
-    let oldest = (session.ready + session.in_flight > 0)
+    let has_messages = session.ready + session.in_flight > 0;
+    let oldest = has_messages
         .then(|| shard.inspect(|shard| shard.view_oldest_of_session(&session.client_id)));
     MessageAges::new(
         oldest.unwrap_or_default().resolve_arrival_times(),
@@ -367,4 +368,4 @@ fn describe_subscription(subscription: &Subscription) -> MqttSubscription {
     }
 }
 
-const SUBSCRIPTIONS_SHOWN: usize = 1000;
+const SUBSCRIPTIONS_SHOWN_MAX: usize = 1000;

@@ -1,8 +1,5 @@
 //! `/api/mqtt/subscriptions`: subscriptions to MQTT topics that an HTTP client polls (ADR 0042).
 //!
-//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
-//! host.
-//!
 //! Invariant: every poll is checked against the caller's current login and permissions. No request
 //! stays open, so a subscription never delays a transfer of the leadership.
 
@@ -59,11 +56,11 @@ struct MqttMessages {
 /// the last request for its messages, and when the virtual host's leader changes.
 #[cfg_attr(test, utoipa::path(post, path = "/api/mqtt/subscriptions/{vhost}", tag = "mqtt", request_body = NewMqttSubscription,
     responses((status = 200, body = MqttSubscriptionId))))]
-pub(crate) async fn create(change: VhostRequest, Body(body): Body<NewMqttSubscription>) -> Reply {
-    check_filters(&change.node.settings, &body.filters)?;
+pub(crate) async fn create(request: VhostRequest, Body(body): Body<NewMqttSubscription>) -> Reply {
+    check_filters(&request.node.settings, &body.filters)?;
     let truncate = checked_truncate(body.truncate)?.unwrap_or(TRUNCATE_MAX);
     let id = new_client_id()?;
-    let mut client = MqttClient::authorize(&change, &id).await?;
+    let mut client = MqttClient::authorize(&request, &id).await?;
     client.check_subscribe(&body.filters).await?;
     let options = ViewerOptions {
         filters: body.filters,
@@ -72,7 +69,7 @@ pub(crate) async fn create(change: VhostRequest, Body(body): Body<NewMqttSubscri
         wants_retained: body.retained.unwrap_or(true),
     };
     run_blocking(move || {
-        Subscription::start(&change, &id, options)?;
+        Subscription::start(&request, &id, options)?;
         ok(&MqttSubscriptionId { id })
     })
     .await
@@ -85,10 +82,10 @@ pub(crate) async fn create(change: VhostRequest, Body(body): Body<NewMqttSubscri
     (status = 200, body = MqttMessages),
     (status = 404, description = "The subscription has ended"),
 )))]
-pub(crate) async fn get(change: VhostRequest, Path((_, id)): Path<(String, String)>) -> Reply {
-    let subscription = Subscription::find(&change, &id)?;
+pub(crate) async fn get(request: VhostRequest, Path((_, id)): Path<(String, String)>) -> Reply {
+    let subscription = Subscription::find(&request, &id)?;
     let authorize = async {
-        let mut client = MqttClient::authorize(&change, &id).await?;
+        let mut client = MqttClient::authorize(&request, &id).await?;
         client
             .check_subscribe(&subscription.options.filters)
             .await?;
@@ -96,7 +93,7 @@ pub(crate) async fn get(change: VhostRequest, Path((_, id)): Path<(String, Strin
     };
     let rights = authorize.await.inspect_err(|_| Subscription::end(&id))?;
     run_blocking(move || {
-        let ViewedMessages { messages, dropped } = subscription.poll(&change.node, rights)?;
+        let ViewedMessages { messages, dropped } = subscription.poll(&request.node, rights)?;
         let messages = MessageList {
             messages,
             payload_bytes_max: subscription.options.payload_bytes_max,
@@ -111,9 +108,9 @@ pub(crate) async fn get(change: VhostRequest, Path((_, id)): Path<(String, Strin
     test,
     utoipa::path(delete, path = "/api/mqtt/subscriptions/{vhost}/{id}", tag = "mqtt")
 )]
-pub(crate) async fn delete(change: VhostRequest, Path((_, id)): Path<(String, String)>) -> Reply {
+pub(crate) async fn delete(request: VhostRequest, Path((_, id)): Path<(String, String)>) -> Reply {
     // The lookup ensures that the subscription belongs to the caller.
-    Subscription::find(&change, &id)?;
+    Subscription::find(&request, &id)?;
     Subscription::end(&id);
     no_content()
 }

@@ -42,12 +42,14 @@ struct TopicLevel {
 ),
     responses((status = 200, body = TopicLevels))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.respond_with(|request, _| page(request)).await
+    request
+        .respond_with(|request, _| page_response(request))
+        .await
 }
 
-fn page(request: &ReadRequest) -> Reply {
+fn page_response(request: &ReadRequest) -> Reply {
     let truncate = checked_truncate(request.query.number("truncate")?)?;
-    let (levels, next) = levels(request, truncate.unwrap_or(0))?;
+    let (levels, next) = read_levels(request, truncate.unwrap_or(0))?;
     let messages: Vec<_> = levels
         .iter()
         .filter_map(|level| level.retained.clone())
@@ -75,7 +77,7 @@ fn page(request: &ReadRequest) -> Reply {
 /// Returns a page of levels, and the cursor of the next page. The virtual host is locked for only
 /// one level at a time. `truncate` is the number of bytes of each payload that count towards the
 /// page's size.
-fn levels(
+fn read_levels(
     request: &ReadRequest,
     truncate: u64,
 ) -> Result<(Vec<RetainedLevel>, Option<String>), ApiError> {
@@ -84,7 +86,8 @@ fn levels(
     let prefix = query.text("prefix").unwrap_or_default();
     let after = query.text("after").unwrap_or_default();
     for (name, text) in [("prefix", prefix), ("after", after)] {
-        if !text.is_empty() && !text.ends_with('/') || text.contains('\0') {
+        let lacks_slash = !text.is_empty() && !text.ends_with('/');
+        if lacks_slash || text.contains('\0') {
             return Err(ApiError::bad_request(format_args!(
                 "{name}: expected a value that ends in /, such as sensors/"
             )));

@@ -6,7 +6,8 @@
 //!      ── HTTP/1.1 request ──►   ◄── response ──
 //! ```
 //! Invariant: nothing of the request is sent before the other node has agreed, so a refused request
-//! can go to the next leader. A response whose node is lost ends with an error, never short.
+//! can go to the next leader. A response whose node is lost ends with an error, so that it cannot
+//! be mistaken for a complete one.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ use hyper_util::rt::TokioIo;
 use menzil_cluster::NodeId;
 use menzil_model::Name;
 use menzil_node::cluster::state::Cluster;
+use menzil_node::driver::shard_driver::{AdmissionGuard, ShardDriver};
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::timeout;
 
@@ -65,37 +67,38 @@ pub(super) struct RemoteNode(client::conn::http1::SendRequest<Content>);
 /// lead all of `vhosts`.
 pub(super) async fn open(
     dispatcher: &Dispatcher,
-    to: NodeId,
+    target: NodeId,
     parts: &Parts,
     vhosts: &[Name],
 ) -> Option<RemoteNode> {
     let cluster = dispatcher.cluster().ok()?;
-    // While the loan exists, the other node can ask this one about the caller's permissions. The
+    // While the guard exists, the other node can ask this one about the caller's permissions. The
     // connection's task therefore keeps it until the response has ended.
-    let (caller, loan) = Delegate::register(&dispatcher.admin, caller_of(parts).ok()?)?;
-    let watched = parts.extensions.get::<LiveRequest>();
+    let (caller, identity_guard) = Delegate::register(&dispatcher.admin, caller_of(parts).ok()?)?;
+    let live_request = parts.extensions.get::<LiveRequest>();
     let envelope = Envelope {
         caller,
         vhosts: vhosts.iter().map(|name| name.as_bytes().to_vec()).collect(),
-        watched_for: watched.map(|watched| watched.stream_opened_at.elapsed()),
+        watched_for: live_request.map(|live_request| live_request.stream_opened_at.elapsed()),
     };
     let envelope = serde_json::to_vec(&envelope).ok()?;
 
-    let agreed = Box::pin(async {
-        let mut stream = Box::new(cluster.peers.open(to, SERVICE).await.ok()?);
+    let negotiation = Box::pin(async {
+        let mut stream = Box::new(cluster.peers.open(target, SERVICE).await.ok()?);
         write_frame(&mut stream, &envelope).await.ok()?;
-        let leads = read_frame(&mut stream, 1).await.ok()?;
-        (leads.first() == Some(&1)).then_some(stream)
+        let reply = read_frame(&mut stream, 1).await.ok()?;
+        let leads_all_vhosts = reply.first() == Some(&1);
+        leads_all_vhosts.then_some(stream)
     });
-    let stream = TokioIo::new(cluster.while_alive(to, agreed).await?);
+    let stream = TokioIo::new(cluster.while_alive(target, negotiation).await?);
 
     let (sender, connection) = client::conn::http1::Builder::new()
         .max_buf_size(BUFFER_BYTES_MAX)
         .handshake(stream)
         .await
         .ok()?;
-    tokio::spawn(cluster.while_alive(to, async move {
-        let _loan = loan;
+    tokio::spawn(cluster.while_alive(target, async move {
+        let _identity_guard = identity_guard;
         connection.await.ok()
     }));
     Some(RemoteNode(sender))
@@ -134,7 +137,7 @@ pub(super) fn register_service(dispatcher: &Dispatcher, cluster: &Cluster) {
         let dispatcher = dispatcher.clone();
         async move {
             if let Some(cluster) = &dispatcher.admin.node.cluster {
-                let served = serve_one(&dispatcher, cluster, from, Box::new(stream));
+                let served = serve_connection(&dispatcher, cluster, from, Box::new(stream));
                 cluster.while_alive(from, Box::pin(served)).await;
             }
         }
@@ -143,7 +146,7 @@ pub(super) fn register_service(dispatcher: &Dispatcher, cluster: &Cluster) {
 
 /// Reads an envelope, tells the sender whether this node leads its virtual hosts, and serves the
 /// request. Returns `None` if the request is declined or the connection fails.
-async fn serve_one(
+async fn serve_connection(
     dispatcher: &Dispatcher,
     cluster: &Cluster,
     from: NodeId,
@@ -158,7 +161,7 @@ async fn serve_one(
         .map(|name| Name::truncated_from(name))
         .collect();
     // This subscription counts the request as an open HTTP connection until it is dropped.
-    let serving = node.http_connections.subscribe();
+    let connection_guard = node.http_connections.subscribe();
     let admitted = here::admit_to_shards(node, &vhosts);
     write_frame(&mut stream, &[u8::from(admitted.is_some())])
         .await
@@ -168,41 +171,27 @@ async fn serve_one(
     let (shards, admissions) = admitted?;
     let caller = envelope.caller.resolve_caller(node, cluster, from).ok();
     let admissions: Arc<[_]> = admissions.into();
-    let watched = envelope.watched_for.map(|age| LiveRequest {
+    let live_request = envelope.watched_for.map(|age| LiveRequest {
         snapshots: Arc::clone(&dispatcher.admin.snapshots),
         stream_opened_at: Instant::now().checked_sub(age).unwrap_or_else(Instant::now),
     });
 
-    let dispatcher = dispatcher.clone();
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        let (mut parts, body) = request.into_parts();
-        parts.extensions.insert(CachedBody::default());
-        if let Some(watched) = &watched {
-            parts.extensions.insert(watched.clone());
-        }
-        let dispatcher = dispatcher.clone();
-        let shards = shards.clone();
-        let caller = caller.clone();
-        let admissions = Arc::clone(&admissions);
-        async move {
-            let answered = async {
-                parts
-                    .extensions
-                    .insert(caller.ok_or_else(ApiError::login_refused)?);
-                dispatcher.check_catalog(&parts).await?;
-                Reply::Ok(
-                    here::run_request(&dispatcher, shards, &admissions, parts, Content::new(body))
-                        .await,
-                )
-            };
-            Ok::<_, Infallible>(answered.await.into_response())
-        }
+    let context = RequestContext {
+        dispatcher: dispatcher.clone(),
+        shards,
+        caller,
+        admissions,
+        live_request,
+    };
+    let service = hyper::service::service_fn(move |request| {
+        let context = context.clone();
+        async move { Ok::<_, Infallible>(context.run(request).await.into_response()) }
     });
     let served = server::conn::http1::Builder::new()
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(&mut stream), service)
         .await;
-    drop(serving);
+    drop(connection_guard);
     // Closing with unread input resets the connection, and the peer could lose the error response.
     let _ = timeout(
         DISCARD_MAX,
@@ -210,4 +199,31 @@ async fn serve_one(
     )
     .await;
     served.ok()
+}
+
+/// The state that a connection's envelope establishes for its request.
+#[derive(Clone)]
+struct RequestContext {
+    dispatcher: Dispatcher,
+    shards: Vec<Arc<ShardDriver>>,
+    /// The caller, or `None` if its account does not exist on this node.
+    caller: Option<Caller>,
+    admissions: Arc<[AdmissionGuard]>,
+    live_request: Option<LiveRequest>,
+}
+
+impl RequestContext {
+    async fn run(self, request: Request<Incoming>) -> Reply {
+        let (mut parts, body) = request.into_parts();
+        parts.extensions.insert(CachedBody::default());
+        if let Some(live_request) = self.live_request {
+            parts.extensions.insert(live_request);
+        }
+        let caller = self.caller.ok_or_else(ApiError::login_refused)?;
+        parts.extensions.insert(caller);
+
+        self.dispatcher.check_catalog(&parts).await?;
+        let body = Content::new(body);
+        Ok(here::run_request(&self.dispatcher, self.shards, &self.admissions, parts, body).await)
+    }
 }

@@ -1,7 +1,6 @@
 //! Sends a request to several nodes of a cluster, and merges their responses.
 //!
-//! The response of one node is called a part. The type `Parts` is unrelated: it is the head of the
-//! HTTP request.
+//! The response of one node is called a part.
 //!
 //! Invariant: each virtual host is asked of one node only, and an answer that lacks a virtual host
 //! or a node says so.
@@ -11,7 +10,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use axum::http::HeaderValue;
-use axum::http::request::Parts;
+use axum::http::request::Parts as RequestHead;
 use axum::response::Response;
 use bytes::Bytes;
 use menzil_cluster::NodeId;
@@ -29,7 +28,7 @@ use crate::http::prelude::*;
 use crate::http::response::list::ListPart;
 
 /// The response header that names the nodes that did not answer.
-const MISSING_NODES: &str = "menzil-missing-nodes";
+const MISSING_NODES_HEADER: &str = "menzil-missing-nodes";
 /// How long a node that is alive may take for its part.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 const PART_BYTES_MAX: usize = 1 << 30;
@@ -44,48 +43,32 @@ struct Gathered {
     missing_nodes: Vec<String>,
 }
 
-/// Collects the parts of a response and merges them. Requests that cover virtual hosts are retried
-/// until every leader has answered or the timeout passes.
+/// Collects the parts of a response and merges them.
 pub(super) async fn collect_and_merge(
     dispatcher: &Dispatcher,
-    merge: MergeStrategy,
-    mut parts: Parts,
+    strategy: MergeStrategy,
+    mut head: RequestHead,
 ) -> Reply {
     let cluster = dispatcher.cluster()?;
-    let deadline = Instant::now() + wait_timeout(&parts);
-    let mut gathered = loop {
-        let vhosts = if merge.is_by_vhost() {
-            caller_of(&parts)?.visible_vhosts(&dispatcher.admin.node)
-        } else {
-            Vec::new()
-        };
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let elected = || check_elected(&dispatcher.admin.node, cluster, &vhosts);
-        // Wait for running elections. A virtual host that still has no leader is reported as
-        // missing.
-        let _ = cluster.wait_for(remaining, elected).await;
-        let gathered = ask_all(dispatcher, cluster, merge, vhosts, &parts).await;
-        if gathered.missing_nodes.is_empty() || !merge.is_by_vhost() || Instant::now() >= deadline {
-            break gathered;
-        }
-        sleep(RETRY_PAUSE).await;
-    };
+    let mut gathered = collect_parts(dispatcher, cluster, strategy, &head).await?;
 
-    // Ask this node again, for no virtual host, in two cases. If its part failed, the fields that
-    // describe the node itself are still needed. And `/api/vhosts` lists even the unreachable
-    // virtual hosts, from their stored definitions.
-    let me = &cluster.peers.me().name;
-    let lists_vhosts = parts.uri.path() == "/api/vhosts" && !gathered.missing_vhosts.is_empty();
-    if merge.is_by_vhost() && (lists_vhosts || gathered.missing_nodes.contains(me)) {
-        if let MergeStrategy::List(order) = merge {
+    // Ask this node again, with an empty list of virtual hosts, in two cases. If its part failed,
+    // the fields that describe the node itself are still needed. And `/api/vhosts` lists even the
+    // unreachable virtual hosts, from their stored definitions.
+    let local_name = &cluster.peers.me().name;
+    let must_list_missing_vhosts =
+        head.uri.path() == "/api/vhosts" && !gathered.missing_vhosts.is_empty();
+    let lacks_local_part = gathered.missing_nodes.contains(local_name);
+    if strategy.is_by_vhost() && (must_list_missing_vhosts || lacks_local_part) {
+        if let MergeStrategy::List(order) = strategy {
             let missing = gathered.missing_vhosts.clone();
-            parts.extensions.insert(ListPart {
+            head.extensions.insert(ListPart {
                 order,
                 missing_vhosts: missing,
             });
         }
-        if let Some(part) = ask_one(dispatcher, cluster.local_id(), &[], &parts).await {
-            gathered.parts.insert(0, (me.clone(), part));
+        if let Some(part) = request_part(dispatcher, cluster.local_id(), &[], &head).await {
+            gathered.parts.insert(0, (local_name.clone(), part));
         }
     }
 
@@ -94,11 +77,40 @@ pub(super) async fn collect_and_merge(
         here::add_remote_cpu_time(part.headers_mut());
     }
     gathered
-        .merged(
-            merge,
-            Query::parse(parts.uri.query().unwrap_or_default().as_bytes()),
+        .into_response(
+            strategy,
+            Query::parse(head.uri.query().unwrap_or_default().as_bytes()),
         )
         .await
+}
+
+/// Requests the parts of a response. A request that covers virtual hosts is retried until every
+/// leader has answered or the timeout passes.
+async fn collect_parts(
+    dispatcher: &Dispatcher,
+    cluster: &Cluster,
+    strategy: MergeStrategy,
+    head: &RequestHead,
+) -> Result<Gathered, ApiError> {
+    let deadline = Instant::now() + wait_timeout(head);
+    loop {
+        let vhosts = if strategy.is_by_vhost() {
+            caller_of(head)?.visible_vhosts(&dispatcher.admin.node)
+        } else {
+            Vec::new()
+        };
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let elected = || check_elected(&dispatcher.admin.node, cluster, &vhosts);
+        // Wait for running elections. A virtual host that still has no leader is reported as
+        // missing.
+        let _ = cluster.wait_for(remaining, elected).await;
+        let gathered = request_all_parts(dispatcher, cluster, strategy, vhosts, head).await;
+        let should_retry = strategy.is_by_vhost() && !gathered.missing_nodes.is_empty();
+        if !should_retry || Instant::now() >= deadline {
+            return Ok(gathered);
+        }
+        sleep(RETRY_PAUSE).await;
+    }
 }
 
 /// Fails while a virtual host has no leader, but enough live voters to elect one.
@@ -110,12 +122,12 @@ fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), 
             .groups
             .get([name])
             .map_or(&[][..], |group| &group.voters);
-        if 2 * voters
+        let live_voter_count = voters
             .iter()
             .filter(|id| view.live_nodes.contains(id))
-            .count()
-            > voters.len()
-        {
+            .count();
+        let has_majority = live_voter_count > voters.len() / 2;
+        if has_majority {
             cluster.leader_of(name.as_bytes())?;
         }
     }
@@ -123,16 +135,16 @@ fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), 
 }
 
 /// Groups the virtual hosts by leader, and requests the parts of all nodes concurrently.
-async fn ask_all(
+async fn request_all_parts(
     dispatcher: &Dispatcher,
     cluster: &Cluster,
-    merge: MergeStrategy,
+    strategy: MergeStrategy,
     vhosts: Vec<Name>,
-    parts: &Parts,
+    head: &RequestHead,
 ) -> Gathered {
     let mut gathered = Gathered::default();
     let mut by_node = BTreeMap::from([(cluster.local_id(), Vec::new())]);
-    if merge.needs_every_node() {
+    if strategy.needs_every_node() {
         by_node.extend(cluster.view().live_nodes.iter().map(|id| (*id, Vec::new())));
     }
     for name in vhosts {
@@ -148,9 +160,9 @@ async fn ask_all(
     let mut requests = JoinSet::new();
     for (node, vhosts) in by_node {
         let dispatcher = dispatcher.clone();
-        let parts = parts.clone();
+        let head = head.clone();
         requests.spawn(async move {
-            let part = ask_one(&dispatcher, node, &vhosts, &parts).await;
+            let part = request_part(&dispatcher, node, &vhosts, &head).await;
             (node, vhosts, part)
         });
     }
@@ -174,29 +186,30 @@ async fn ask_all(
 
 /// Requests one node's part, without a request body. Returns `None` if the node is unreachable, is
 /// too slow, responds with 503, or does not lead all of `vhosts`.
-async fn ask_one(
+async fn request_part(
     dispatcher: &Dispatcher,
     node: NodeId,
     vhosts: &[Name],
-    parts: &Parts,
+    head: &RequestHead,
 ) -> Option<Response<Bytes>> {
-    let whole = async {
-        let (head, body) = dispatcher
-            .ask(node, vhosts, parts, &mut None)
+    let read_response = async {
+        let (response_head, body) = dispatcher
+            .run_on_node(node, vhosts, head, &mut None)
             .await?
             .into_parts();
         let body = axum::body::to_bytes(body, PART_BYTES_MAX).await.ok()?;
-        (head.status != StatusCode::SERVICE_UNAVAILABLE).then(|| Response::from_parts(head, body))
+        (response_head.status != StatusCode::SERVICE_UNAVAILABLE)
+            .then(|| Response::from_parts(response_head, body))
     };
-    timeout(PART_TIMEOUT, Box::pin(whole)).await.ok()?
+    timeout(PART_TIMEOUT, Box::pin(read_response)).await.ok()?
 }
 
 impl Gathered {
     /// Builds the response from the parts, with headers that name what is missing.
-    async fn merged(mut self, merge: MergeStrategy, query: Query) -> Reply {
+    async fn into_response(mut self, strategy: MergeStrategy, query: Query) -> Reply {
         // Some parts are returned unmerged. For a request about one connection (`Owner`), that is
         // the part of the node that found it. For other requests, it is the first error.
-        let is_final = |status: StatusCode| match merge {
+        let is_final = |status: StatusCode| match strategy {
             MergeStrategy::Owner => status != StatusCode::NOT_FOUND,
             MergeStrategy::List(_)
             | MergeStrategy::Concatenated(..)
@@ -213,10 +226,9 @@ impl Gathered {
             return Ok(response.map(Content::from));
         }
 
-        let is_complete = self.missing_nodes.is_empty();
-        if self.parts.is_empty()
-            || !is_complete && matches!(merge, MergeStrategy::Owner | MergeStrategy::Each)
-        {
+        let requires_all_parts = matches!(strategy, MergeStrategy::Owner | MergeStrategy::Each);
+        let lacks_required_part = requires_all_parts && !self.missing_nodes.is_empty();
+        if self.parts.is_empty() || lacks_required_part {
             let nodes = self.missing_nodes.join(", ");
             return Err(ApiError::unavailable(format_args!(
                 "no answer from {nodes}"
@@ -229,10 +241,13 @@ impl Gathered {
             .map(|(node, part)| (node, part.into_body()))
             .collect();
         let mut response =
-            run_blocking(move || merge::merge_responses(merge, &query, parts)).await?;
+            run_blocking(move || merge::merge_responses(strategy, &query, parts)).await?;
         let vhosts = names_header(self.missing_vhosts.iter().map(Name::as_bytes).collect());
         let nodes = names_header(self.missing_nodes.iter().map(String::as_bytes).collect());
-        for (header, names) in [(MISSING_VHOSTS_HEADER, vhosts), (MISSING_NODES, nodes)] {
+        for (header, names) in [
+            (MISSING_VHOSTS_HEADER, vhosts),
+            (MISSING_NODES_HEADER, nodes),
+        ] {
             if let Some(names) = names {
                 response.headers_mut().insert(header, names);
             }

@@ -29,9 +29,9 @@ use crate::http::routes::effect::Effect;
 
 /// Tells the node that asked that the leadership ended during the request. No client sees it.
 pub(super) const LEADERSHIP_LOST_STATUS: StatusCode = StatusCode::MISDIRECTED_REQUEST;
-/// The internal response header with the processor time that a live stream's request took. The
-/// stream repeats costly requests less often.
-const COST_US: &str = "menzil-cost-us";
+/// The internal response header with the processor time that a live stream's request took, in
+/// microseconds. The stream repeats costly requests less often.
+const CPU_TIME_HEADER: &str = "menzil-cost-us";
 
 /// Admits a request to the virtual hosts. Returns `None` unless this node leads them all and none
 /// is moving. Hold the admissions until the response is ready, so that a move waits for it.
@@ -65,7 +65,8 @@ pub(super) async fn run_request(
     response
 }
 
-/// Runs the handler and confirms the leadership. Responds with [`LEADERSHIP_LOST_STATUS`] if it has ended.
+/// Runs the handler and confirms the leadership. Responds with [`LEADERSHIP_LOST_STATUS`] if it has
+/// ended.
 async fn run_handler(
     dispatcher: &Dispatcher,
     shards: Vec<Arc<ShardDriver>>,
@@ -73,36 +74,43 @@ async fn run_handler(
     body: Content,
 ) -> Response {
     let (rule, _) = classify(&parts.method, &parts.uri);
-    let marks: Vec<_> = shards
+    let commit_progress: Vec<_> = shards
         .iter()
         .map(|shard| shard.commit_progress.clone())
         .collect();
     if let DispatchRule::All(merge) = rule {
-        ask_for_part(&mut parts, merge, shards);
+        restrict_to_local_part(&mut parts, merge, shards);
     }
-    let is_watched = parts.extensions.get::<LiveRequest>().is_some();
-    let (mut response, cost) = measure_cpu_time(dispatcher.call(parts, body)).await;
-    // Such a handler has waited for its own commit, which proves the leadership.
+    let is_live_request = parts.extensions.get::<LiveRequest>().is_some();
+    let (mut response, cpu_time) = measure_cpu_time(dispatcher.call(parts, body)).await;
+    // The handler of a `Committing` route has waited for its own commit, which proves the
+    // leadership.
     if rule == DispatchRule::Committing && response.status().is_success() {
         return response;
     }
-    if is_watched {
-        let cost_us = u64::try_from(cost.as_micros()).unwrap_or(u64::MAX);
-        response.headers_mut().insert(COST_US, cost_us.into());
+    if is_live_request {
+        let cpu_time_us = u64::try_from(cpu_time.as_micros()).unwrap_or(u64::MAX);
+        response
+            .headers_mut()
+            .insert(CPU_TIME_HEADER, cpu_time_us.into());
     } else {
         // A timeout is ignored. A deposed leader steps down before it passes, which the check below
         // detects. A leader that cannot commit, as on a full disk, must still show its state. A
         // handler that changes something waits for its own commit.
-        let _ = timeout(TIMEOUT, dispatcher.admin.node.log.sync_all(&marks)).await;
+        let _ = timeout(
+            TIMEOUT,
+            dispatcher.admin.node.log.sync_all(&commit_progress),
+        )
+        .await;
     }
-    if marks.iter().any(ShardCommitProgress::has_ended) {
+    if commit_progress.iter().any(ShardCommitProgress::has_ended) {
         return LEADERSHIP_LOST_STATUS.into_response();
     }
     response
 }
 
 /// Turns a request into one for this node's part of a merged response.
-fn ask_for_part(parts: &mut Parts, merge: MergeStrategy, shards: Vec<Arc<ShardDriver>>) {
+fn restrict_to_local_part(parts: &mut Parts, merge: MergeStrategy, shards: Vec<Arc<ShardDriver>>) {
     // The merge needs the body of every part.
     if parts.method == Method::HEAD {
         parts.method = Method::GET;
@@ -120,10 +128,11 @@ fn ask_for_part(parts: &mut Parts, merge: MergeStrategy, shards: Vec<Arc<ShardDr
     }
 }
 
-/// Removes the header [`COST_US`], and adds its value to the processor time of the current task.
+/// Removes the header [`CPU_TIME_HEADER`], and adds its value to the processor time of the current
+/// task.
 pub(super) fn add_remote_cpu_time(headers: &mut HeaderMap) {
-    let cost_us = headers
-        .remove(COST_US)
+    let cpu_time_us = headers
+        .remove(CPU_TIME_HEADER)
         .and_then(|digits| digits.to_str().ok()?.parse().ok());
-    add_cpu_time(Duration::from_micros(cost_us.unwrap_or(0)));
+    add_cpu_time(Duration::from_micros(cpu_time_us.unwrap_or(0)));
 }

@@ -12,7 +12,7 @@ use crate::http::prelude::*;
 
 /// The maximum number of findings of one kind, which is the same as on a single node.
 const FINDINGS_PER_KIND_MAX: usize = 10;
-const OLDEST: &str = "oldest_message";
+const OLDEST_MESSAGE_FIELD: &str = "oldest_message";
 
 /// Merges successful responses. `parts` has the name of each node and its body, beginning with this
 /// node.
@@ -22,7 +22,7 @@ pub(super) fn merge_responses(
     parts: Vec<(String, Bytes)>,
 ) -> Reply {
     let (nodes, parts): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
-    let objects = || {
+    let parse_parts = || {
         parts
             .iter()
             .map(|part| serde_json::from_slice(part))
@@ -31,9 +31,9 @@ pub(super) fn merge_responses(
     };
     match merge {
         MergeStrategy::List(order) => query.merge_lists(order, &parts),
-        MergeStrategy::Concatenated(field, order) => ok(&concatenated(objects()?, field, order)),
-        MergeStrategy::Totals => ok(&objects()?.into_iter().reduce(totals)),
-        MergeStrategy::Findings => ok(&findings(&nodes, objects()?)),
+        MergeStrategy::Concatenated(field, order) => ok(&concatenate(parse_parts()?, field, order)),
+        MergeStrategy::Totals => ok(&parse_parts()?.into_iter().reduce(add_totals)),
+        MergeStrategy::Findings => ok(&merge_findings(&nodes, parse_parts()?)),
         // A node that had the connection would have been returned unmerged, so none has it.
         MergeStrategy::Owner => Err(ApiError::not_found()),
         MergeStrategy::Each => no_content(),
@@ -45,25 +45,25 @@ fn take_list(object: &mut Value, field: &str) -> Vec<Value> {
     list.map(std::mem::take).unwrap_or_default()
 }
 
-fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
+fn string_field<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
     object.get(field)?.as_str()
 }
 
 /// Returns the first part, with its list `field` replaced by the items of all parts, sorted by
 /// their field `order`.
-fn concatenated(mut parts: Vec<Value>, field: &str, order: &str) -> Option<Value> {
+fn concatenate(mut parts: Vec<Value>, field: &str, order: &str) -> Option<Value> {
     let mut items: Vec<_> = parts
         .iter_mut()
         .flat_map(|part| take_list(part, field))
         .collect();
-    items.sort_by(|a, b| text(a, order).cmp(&text(b, order)));
+    items.sort_by(|a, b| string_field(a, order).cmp(&string_field(b, order)));
     let mut local = parts.into_iter().next()?;
     *local.get_mut(field)? = items.into();
     Some(local)
 }
 
 /// Adds the totals of one node's overview to `sum`, and keeps the older of their oldest messages.
-fn totals(mut sum: Value, mut part: Value) -> Value {
+fn add_totals(mut sum: Value, mut part: Value) -> Value {
     for field in [
         "message_stats",
         "queue_totals",
@@ -71,12 +71,15 @@ fn totals(mut sum: Value, mut part: Value) -> Value {
         "object_totals",
     ] {
         if let (Some(sum), Some(part)) = (sum.get_mut(field), part.get_mut(field)) {
-            add(sum, part.take());
+            add_numbers(sum, part.take());
         }
     }
     let age = |overview: &Value| overview.pointer("/oldest_message/seconds")?.as_u64();
     if age(&part) > age(&sum)
-        && let (Some(oldest), Some(older)) = (sum.get_mut(OLDEST), part.get_mut(OLDEST))
+        && let (Some(oldest), Some(older)) = (
+            sum.get_mut(OLDEST_MESSAGE_FIELD),
+            part.get_mut(OLDEST_MESSAGE_FIELD),
+        )
     {
         *oldest = older.take();
     }
@@ -84,11 +87,11 @@ fn totals(mut sum: Value, mut part: Value) -> Value {
 }
 
 /// Adds the numbers in `part` to the corresponding numbers in `sum`.
-fn add(sum: &mut Value, part: Value) {
+fn add_numbers(sum: &mut Value, part: Value) {
     match (sum, part) {
         (Value::Object(sum), Value::Object(part)) => {
             for (field, value) in part {
-                add(sum.entry(field).or_insert(Value::Null), value);
+                add_numbers(sum.entry(field).or_insert(Value::Null), value);
             }
         }
         (Value::Array(sum), Value::Array(part)) => add_samples(sum, part),
@@ -117,40 +120,51 @@ fn add_samples(sum: &mut Vec<Value>, mut part: Vec<Value>) {
         let latest = part.iter().find(|other| time(other) <= time(sample));
         let value = latest.and_then(|latest| latest.get("sample"));
         if let (Some(total), Some(value)) = (sample.get_mut("sample"), value) {
-            add(total, value.clone());
+            add_numbers(total, value.clone());
         }
     }
 }
 
 /// Merges the doctor's findings without duplicates. Findings about the cluster are taken from this
 /// node only, and a finding about another node is prefixed with that node's name.
-fn findings(nodes: &[String], parts: Vec<Value>) -> Value {
+fn merge_findings(nodes: &[String], parts: Vec<Value>) -> Value {
     let mut merged = Vec::new();
     let mut seen = Vec::new();
     let mut omitted = 0;
-    for (number, (node, mut part)) in nodes.iter().zip(parts).enumerate() {
-        let is_remote = number > 0;
+    for (index, (node, mut part)) in nodes.iter().zip(parts).enumerate() {
+        let is_remote = index > 0;
         omitted += part.get("omitted").and_then(Value::as_u64).unwrap_or(0);
         for mut finding in take_list(&mut part, "findings") {
-            let is_of_cluster = text(&finding, "object_type") == Some("cluster");
-            if (is_remote && is_of_cluster) || seen.contains(&finding) {
+            let concerns_cluster = string_field(&finding, "object_type") == Some("cluster");
+            if (is_remote && concerns_cluster) || seen.contains(&finding) {
                 continue;
             }
             seen.push(finding.clone());
-            let is_of_other_node = is_remote && text(&finding, "vhost").is_none();
-            if is_of_other_node && let Some(Value::String(text)) = finding.get_mut("text") {
+            let concerns_remote_node = is_remote && string_field(&finding, "vhost").is_none();
+            if concerns_remote_node && let Some(Value::String(text)) = finding.get_mut("text") {
                 *text = format!("On node {node}: {text}");
             }
             merged.push(finding);
         }
     }
 
+    omitted += limit_findings(&mut merged);
+    if omitted > 0 {
+        json!({ "findings": merged, "omitted": omitted })
+    } else {
+        json!({ "findings": merged })
+    }
+}
+
+/// Keeps at most [`FINDINGS_PER_KIND_MAX`] findings of each kind. Returns the number removed.
+fn limit_findings(merged: &mut Vec<Value>) -> u64 {
+    let mut omitted = 0;
     // Serious findings come first, so that the limit removes the less important ones.
-    merged.sort_by_key(|finding| text(finding, "severity") != Some("serious"));
+    merged.sort_by_key(|finding| string_field(finding, "severity") != Some("serious"));
     let mut counts_by_kind = HashMap::<_, usize>::new();
     merged.retain(|finding| {
         let count = counts_by_kind
-            .entry(text(finding, "kind").map(str::to_owned))
+            .entry(string_field(finding, "kind").map(str::to_owned))
             .or_default();
         *count += 1;
         let is_kept = *count <= FINDINGS_PER_KIND_MAX;
@@ -159,11 +173,7 @@ fn findings(nodes: &[String], parts: Vec<Value>) -> Value {
         }
         is_kept
     });
-    if omitted > 0 {
-        json!({ "findings": merged, "omitted": omitted })
-    } else {
-        json!({ "findings": merged })
-    }
+    omitted
 }
 
 #[cfg(test)]
@@ -185,7 +195,7 @@ mod tests {
             part(1, 0.5, &[(15, 1)]),
             part(2, -2.0, &[(20, 2), (10, 7)]),
         ];
-        let sum = parts.into_iter().reduce(totals);
+        let sum = parts.into_iter().reduce(add_totals);
         assert_eq!(sum, Some(part(3, -1.5, &[(20, 3), (10, 7)])));
     }
 }

@@ -31,14 +31,15 @@ pub(crate) enum DispatchRule {
 /// How the responses of several nodes, called parts, are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MergeStrategy {
-    /// A list with this default order; see [`crate::http::response::list::Part`].
+    /// The parts are lists, which are sorted by these fields by default; see
+    /// [`crate::http::response::list::ListPart`].
     List(&'static [&'static str]),
     /// The response is this node's object, in which one list has the items of all leaders. The
     /// first string names that list, and the second names the field by which its items are sorted.
     Concatenated(&'static str, &'static str),
     /// This node's overview, with the totals of all nodes.
     Totals,
-    /// The doctor's findings on all nodes.
+    /// The problems that the self-diagnosis of each node has found.
     Findings,
     /// The request concerns one client connection, and the node that has it supplies the response.
     Owner,
@@ -75,12 +76,12 @@ pub(super) fn classify(method: &Method, uri: &Uri) -> (DispatchRule, String) {
             .unwrap_or_default();
         percent_decode_str(value).decode_utf8_lossy().into_owned()
     };
-    // For three routes, the rule also depends on the query or on a path parameter.
     let rule = match (rule, path) {
         (DispatchRule::Leader | DispatchRule::Committing, _) => {
             return (rule, parameter("{vhost}"));
         }
         (DispatchRule::Node, _) => return (rule, parameter("{node}")),
+        // The overview of a single virtual host needs only its leader.
         (DispatchRule::All(MergeStrategy::Totals), _) => match query().text("vhost") {
             Some(vhost) => return (DispatchRule::Leader, vhost.to_owned()),
             None => rule,
@@ -88,6 +89,8 @@ pub(super) fn classify(method: &Method, uri: &Uri) -> (DispatchRule, String) {
         (DispatchRule::All(_), "/api/consumers") if query().text("connection").is_some() => {
             DispatchRule::All(MergeStrategy::Owner)
         }
+        // The commands under `/api/control` share a route, but these three do not concern a single
+        // virtual host.
         (DispatchRule::LeaderOfBody, "/api/control/import") => DispatchRule::Local,
         (DispatchRule::LeaderOfBody, "/api/control/policies") => {
             DispatchRule::All(MergeStrategy::Concatenated("policies", "vhost"))

@@ -18,14 +18,14 @@ pub(super) fn rule(method: &Method, path: &str) -> (DispatchRule, &'static str) 
             .copied()
             .find(|pattern| matches(pattern, path))
     };
-    if let Some(pattern) = find(NODE) {
+    if let Some(pattern) = find(NODE_PATTERNS) {
         return (DispatchRule::Node, pattern);
     }
-    if let Some(pattern) = find(LEADER) {
+    if let Some(pattern) = find(LEADER_PATTERNS) {
         return (DispatchRule::Leader, pattern);
     }
     if is_read(method)
-        && let Some(pattern) = find(LEADER_READS)
+        && let Some(pattern) = find(LEADER_READ_PATTERNS)
     {
         return (DispatchRule::Leader, pattern);
     }
@@ -48,15 +48,15 @@ fn is_read(method: &Method) -> bool {
     method == Method::GET || method == Method::HEAD
 }
 
-const NODE: &[&str] = &[
+const NODE_PATTERNS: &[&str] = &[
     "/api/auth/attempts/{node}",
     "/api/reset/{node}",
     "/api/vhosts/{vhost}/start/{node}",
 ];
 
-const LEADER_READS: &[&str] = &["/api/parameters/{component}/{vhost}/**"];
+const LEADER_READ_PATTERNS: &[&str] = &["/api/parameters/{component}/{vhost}/**"];
 
-const LEADER: &[&str] = &[
+const LEADER_PATTERNS: &[&str] = &[
     "/api/aliveness-test/{vhost}",
     "/api/bindings/{vhost}/**",
     "/api/collections/{vhost}/**",

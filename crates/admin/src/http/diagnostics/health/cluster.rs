@@ -3,12 +3,12 @@
 //! A group is the set of replicas of one virtual host, or of the catalog, whose group has no name.
 //! The catalog is the store of users, permissions, virtual hosts and parameters.
 //!
-//! No parameter is called `vhost` here: these checks are about the node that is asked, and must not
-//! be forwarded to a leader.
+//! These checks concern the node that receives the request, so they are never forwarded to a
+//! leader. In their paths, the parameter `name` is the name of a virtual host.
 
 use std::collections::BTreeMap;
 
-use super::{failed, out_of_service, passed};
+use super::{failed, passed, service_failure};
 use crate::cluster_status::{ClusterStatus, GroupStatus, Reports};
 use crate::doctor::group_names;
 use crate::http::prelude::*;
@@ -19,7 +19,7 @@ use crate::http::schemas::HealthCheck;
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/node-is-quorum-critical", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    let status = status_of(node).await?;
+    let status = cluster_status(node).await?;
     // The status of a node outside a cluster is empty.
     if status.nodes.len() == 1 || status.node.is_empty() {
         return ok(&json!({"status": "ok", "reason": "single node cluster"}));
@@ -38,11 +38,11 @@ pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) 
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/virtual-hosts", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_vhosts(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    let status = status_of(node).await?;
-    let down = status.vhosts.iter().filter(|group| group.leader.is_none());
-    fail_if_any(&caller, down.collect(), |groups| {
+    let status = cluster_status(node).await?;
+    let leaderless = status.vhosts.iter().filter(|group| group.leader.is_none());
+    fail_if_any(&caller, leaderless.collect(), |groups| {
         let names: Vec<_> = groups.iter().map(|group| &group.name).collect();
-        json!({"status": "failed", "reason": no_leader(groups), "virtual-hosts": names})
+        json!({"status": "failed", "reason": no_leader_reason(groups), "virtual-hosts": names})
     })
 }
 
@@ -56,7 +56,7 @@ pub(crate) async fn check_leader(State(node): State<Arc<Node>>, Path(name): Path
         None => node.shards.get(name.as_bytes()).is_some(),
     };
     if leads {
-        return out_of_service(&node).unwrap_or_else(passed);
+        return service_failure(&node).unwrap_or_else(passed);
     }
     // The route is public, so the response must not reveal whether the virtual host exists.
     failed(&json!({"status": "failed", "reason": "this node does not lead that virtual host"}))
@@ -69,37 +69,37 @@ pub(crate) async fn check_elected(
     caller: Caller,
     Path(parameters): Path<BTreeMap<String, String>>,
 ) -> Reply {
-    let status = status_of(node).await?;
+    let status = cluster_status(node).await?;
     let requested = parameters.get("name");
     let is_selected = |name: &String| {
         requested.is_none_or(|requested| requested == name && caller.can_see_vhost(name))
     };
-    let down = status
+    let leaderless = status
         .vhosts
         .iter()
         .filter(|group| group.leader.is_none() && group.name.as_ref().is_some_and(is_selected));
     fail_if_any(
         &caller,
-        down.collect(),
-        |groups| json!({"status": "failed", "reason": no_leader(groups), "queues": as_queues(groups)}),
+        leaderless.collect(),
+        |groups| json!({"status": "failed", "reason": no_leader_reason(groups), "queues": as_queues(groups)}),
     )
 }
 
 /// Fails on a node that has joined and has yet to receive the catalog.
 pub(crate) async fn check_catalog(State(node): State<Arc<Node>>) -> Reply {
     let catalog = node.catalog.read();
-    if node
+    let has_catalog = node
         .cluster
         .as_ref()
-        .is_none_or(|cluster| catalog.member(cluster.local_id()).is_some())
-    {
+        .is_none_or(|cluster| catalog.member(cluster.local_id()).is_some());
+    if has_catalog {
         return passed();
     }
     failed(&json!({"status": "failed", "reason": "this node has not received the catalog yet"}))
 }
 
 /// Returns the status of the cluster, which is empty on a single node.
-async fn status_of(node: Arc<Node>) -> Result<ClusterStatus, ApiError> {
+async fn cluster_status(node: Arc<Node>) -> Result<ClusterStatus, ApiError> {
     if node.cluster.is_none() {
         return Ok(ClusterStatus::default());
     }
@@ -131,7 +131,7 @@ fn fail_if_any(
     failed(&body(&groups))
 }
 
-fn no_leader(groups: &[&GroupStatus]) -> String {
+fn no_leader_reason(groups: &[&GroupStatus]) -> String {
     format!("This node reaches no leader of {}", group_names(groups))
 }
 

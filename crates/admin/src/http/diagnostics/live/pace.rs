@@ -9,27 +9,28 @@ use std::time::Duration;
 
 pub(super) const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The ratio of an interval to the processor time used in it, which gives 2 % of a core.
-const IDLE_PER_BUSY: u64 = 50;
+const INTERVAL_TO_COST_RATIO: u64 = 50;
 
 /// The number and the total cost of the watches of all streams.
 #[derive(Default)]
 pub(crate) struct Throttle {
-    watches: AtomicU64,
+    watch_count: AtomicU64,
     /// The processor time that it takes to answer every watch once.
     cost_us: AtomicU64,
 }
 
-/// The contribution of one watched request to the [`Throttle`]. Dropping it removes the contribution.
+/// The contribution of one watched request to the [`Throttle`]. Dropping it removes the
+/// contribution.
 pub(super) struct ThrottleEntry {
-    pace: Arc<Throttle>,
+    throttle: Arc<Throttle>,
     cost_us: u64,
 }
 
 impl Throttle {
     pub(super) fn register(self: &Arc<Self>) -> ThrottleEntry {
-        self.watches.fetch_add(1, Relaxed);
+        self.watch_count.fetch_add(1, Relaxed);
         ThrottleEntry {
-            pace: Arc::clone(self),
+            throttle: Arc::clone(self),
             cost_us: 0,
         }
     }
@@ -39,28 +40,30 @@ impl ThrottleEntry {
     /// Replaces the request's cost with its latest measurement.
     pub(super) fn record_cost(&mut self, cost: Duration) {
         let cost_us = u64::from(u32::try_from(cost.as_micros()).unwrap_or(u32::MAX));
-        let before = std::mem::replace(&mut self.cost_us, cost_us);
+        let previous_cost_us = std::mem::replace(&mut self.cost_us, cost_us);
         // With wrapping arithmetic, this also subtracts if the cost has fallen.
-        self.pace
+        self.throttle
             .cost_us
-            .fetch_add(cost_us.wrapping_sub(before), Relaxed);
+            .fetch_add(cost_us.wrapping_sub(previous_cost_us), Relaxed);
     }
 
     /// Returns the time until the request is repeated.
     ///
-    /// Requests of more than average cost share one interval. Cheaper ones repeat sooner, so that an
-    /// expensive request does not stall everybody; that can at most double the time used.
+    /// Requests of more than average cost share one interval. Cheaper ones repeat sooner, so that
+    /// an expensive request does not stall everybody; that can at most double the time used.
     pub(super) fn interval(&self) -> Duration {
-        let uniform_cost_us = self.cost_us * self.pace.watches.load(Relaxed);
-        let round_us = uniform_cost_us.min(self.pace.cost_us.load(Relaxed));
-        Duration::from_micros(round_us * IDLE_PER_BUSY).max(INTERVAL_MIN)
+        // This is what the total would be if every watch cost as much as this one.
+        let scaled_cost_us = self.cost_us * self.throttle.watch_count.load(Relaxed);
+        let total_cost_us = self.throttle.cost_us.load(Relaxed);
+        let charged_cost_us = scaled_cost_us.min(total_cost_us);
+        Duration::from_micros(charged_cost_us * INTERVAL_TO_COST_RATIO).max(INTERVAL_MIN)
     }
 }
 
 impl Drop for ThrottleEntry {
     fn drop(&mut self) {
         self.record_cost(Duration::ZERO);
-        self.pace.watches.fetch_sub(1, Relaxed);
+        self.throttle.watch_count.fetch_sub(1, Relaxed);
     }
 }
 
@@ -68,13 +71,13 @@ impl Drop for ThrottleEntry {
 mod tests {
     use super::*;
 
-    fn shares(pace: &Arc<Throttle>, costs_us: &[u64]) -> Vec<ThrottleEntry> {
-        let share = |cost_us: &u64| {
-            let mut share = pace.register();
-            share.record_cost(Duration::from_micros(*cost_us));
-            share
+    fn register_all(throttle: &Arc<Throttle>, costs_us: &[u64]) -> Vec<ThrottleEntry> {
+        let entry = |cost_us: &u64| {
+            let mut entry = throttle.register();
+            entry.record_cost(Duration::from_micros(*cost_us));
+            entry
         };
-        costs_us.iter().map(share).collect()
+        costs_us.iter().map(entry).collect()
     }
 
     #[test]
@@ -84,9 +87,9 @@ mod tests {
             &[30_000; 10],
             &[2_000_000, 900_000, 5_000, 1],
         ] {
-            let shares = shares(&Arc::default(), costs_us);
-            let used = shares.iter().map(|share| {
-                Duration::from_micros(share.cost_us).div_duration_f64(share.interval())
+            let entries = register_all(&Arc::default(), costs_us);
+            let used = entries.iter().map(|entry| {
+                Duration::from_micros(entry.cost_us).div_duration_f64(entry.interval())
             });
             assert!((0.019..=0.04).contains(&used.sum::<f64>()), "{costs_us:?}");
         }
@@ -94,10 +97,10 @@ mod tests {
 
     #[test]
     fn an_expensive_request_delays_only_similar_ones_and_only_while_it_is_watched() {
-        let pace = Arc::default();
-        let cheap = shares(&pace, &[200]);
-        let medium = shares(&pace, &[15_000]);
-        let expensive = shares(&pace, &[1_000_000]);
+        let throttle = Arc::default();
+        let cheap = register_all(&throttle, &[200]);
+        let medium = register_all(&throttle, &[15_000]);
+        let expensive = register_all(&throttle, &[1_000_000]);
         assert_eq!(cheap[0].interval(), INTERVAL_MIN);
         assert!(medium[0].interval() > INTERVAL_MIN);
         drop(expensive);

@@ -1,15 +1,16 @@
 //! Folds similar queues into groups, and chooses the nodes to show.
 //!
 //! The input is a graph with one vertex for each object of a virtual host. Queues with the same
-//! name pattern and the same neighbours form a class. The output consists of units, each of which
-//! is drawn as one node of the topology map: a single vertex, or a large enough class.
+//! name pattern and the same neighbours form a class. A class of at least [`GROUP_MIN`] queues
+//! becomes one group, and every other vertex is a group of its own. Each group is drawn as one node
+//! of the topology map.
 
 use std::cmp::Reverse;
 use std::hash::BuildHasher as _;
 
 use menzil_model::{FixedHasher, Map, Name, Set, text_of};
 
-use super::graph::{Graph, LinkKind, VertexKind};
+use super::graph::{EdgeKind, Graph, Vertex, VertexKind};
 
 const NODES_MAX: usize = 60;
 /// The number of nodes that are reserved for exchanges if there are many queues.
@@ -32,11 +33,11 @@ pub(super) struct Focus {
 /// A node of the map: one vertex of the graph, or a group of queues.
 #[derive(Default)]
 pub(super) struct VertexGroup {
-    /// The index of the unit's first vertex. A group has its further vertices in `others`.
+    /// The index of the group's first vertex. Any further vertices are in `others`.
     first: usize,
     others: Vec<usize>,
     pub(super) is_exchange: bool,
-    /// A built-in exchange without links or traffic.
+    /// Whether this is a built-in exchange without edges or traffic.
     pub(super) is_unused: bool,
     /// The number of its incoming edges.
     pub(super) incoming_edges: usize,
@@ -45,27 +46,81 @@ pub(super) struct VertexGroup {
 }
 
 impl VertexGroup {
-    /// Returns the indexes of the unit's vertices.
+    fn new(index: usize, vertex: &Vertex) -> Self {
+        let is_exchange = matches!(vertex.kind, VertexKind::Exchange(_));
+        let is_built_in = vertex.name.is_empty() || vertex.name.as_bytes().starts_with(b"amq.");
+        let has_traffic = vertex.history_key.is_some();
+        Self {
+            first: index,
+            is_exchange,
+            is_unused: is_exchange && is_built_in && !has_traffic,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the total rate of the messages that enter the group's vertices.
+    fn rate_in(&self, graph: &Graph<'_>) -> f64 {
+        let has_traffic = self
+            .vertices(graph)
+            .any(|vertex| vertex.history_key.is_some());
+        if has_traffic {
+            graph.rate_in(self.vertices(graph)).max(0.0)
+        } else {
+            0.0
+        }
+    }
+
+    fn vertices<'a>(&'a self, graph: &'a Graph<'_>) -> impl Iterator<Item = &'a Vertex> {
+        self.members().filter_map(|index| graph.vertices.get(index))
+    }
+
+    /// Returns the indexes of the group's vertices.
     pub(super) fn members(&self) -> impl Iterator<Item = usize> + '_ {
         std::iter::once(self.first).chain(self.others.iter().copied())
     }
 }
 
-/// The units of a graph, and the choice of those to show.
+/// The groups of a graph, and the choice of those to show.
 pub(super) struct GroupedGraph {
     pub(super) groups: Vec<VertexGroup>,
-    /// The indexes of the units to show.
+    /// The indexes of the groups to show.
     pub(super) shown: Vec<usize>,
-    /// The unit index of each vertex.
+    /// The group index of each vertex.
     group_of: Vec<usize>,
 }
 
-/// The source unit, the destination unit and the kind of an edge.
-type Edge = (usize, usize, LinkKind);
+/// The source group, the destination group and the kind of an edge.
+type GroupEdge = (usize, usize, EdgeKind);
 
 impl GroupedGraph {
-    /// Groups similar queues, except those in focus, and chooses the units to show.
+    /// Groups similar queues, except those in focus, and chooses the groups to show.
     pub(super) fn new(graph: &Graph<'_>, focus: Option<Focus>) -> Self {
+        let mut grouped = Self {
+            groups: Vec::new(),
+            shown: Vec::new(),
+            group_of: Vec::with_capacity(graph.vertices.len()),
+        };
+        let focused_groups = grouped.assign_groups(graph, focus);
+        let edges = grouped.connect(graph);
+
+        // Without a focus, every group that is in use is a candidate, at distance 0.
+        let candidates = if focused_groups.is_empty() {
+            grouped
+                .groups
+                .iter()
+                .enumerate()
+                .filter(|(_, group)| !group.is_unused)
+                .map(|(index, _)| (index, 0))
+                .collect()
+        } else {
+            distances(&edges, &focused_groups)
+        };
+        grouped.shown = grouped.choose_shown(graph, candidates);
+        grouped
+    }
+
+    /// Puts every vertex into a group. Returns the indexes of the groups that are in focus.
+    fn assign_groups(&mut self, graph: &Graph<'_>, focus: Option<Focus>) -> Vec<usize> {
         let classes = classes(graph);
         let in_focus = |vertex: usize| {
             focus.is_some_and(|focus| {
@@ -73,121 +128,88 @@ impl GroupedGraph {
                     || (focus.is_group && classes.get(vertex) == classes.get(focus.vertex))
             })
         };
-        let mut sizes: Map<u64, usize> = Map::default();
+        let mut class_sizes: Map<u64, usize> = Map::default();
         for class in &classes {
-            *sizes.entry(*class).or_default() += 1;
+            *class_sizes.entry(*class).or_default() += 1;
         }
-
-        let mut folded = Self {
-            groups: Vec::new(),
-            shown: Vec::new(),
-            group_of: Vec::with_capacity(graph.vertices.len()),
+        let is_large = |class| {
+            class_sizes
+                .get(class)
+                .is_some_and(|size| *size >= GROUP_MIN)
         };
-        let mut groups = Map::default();
-        let mut focused_units = Vec::new();
+
+        let mut group_by_class = Map::default();
+        let mut focused_groups = Vec::new();
         for (index, vertex) in graph.vertices.iter().enumerate() {
-            let next_unit = folded.groups.len();
-            let unit = match classes.get(index) {
-                Some(class) if sizes.get(class) >= Some(&GROUP_MIN) && !in_focus(index) => {
-                    *groups.entry(*class).or_insert(next_unit)
+            let next_group_index = self.groups.len();
+            let group_index = match classes.get(index) {
+                Some(class) if is_large(class) && !in_focus(index) => {
+                    *group_by_class.entry(*class).or_insert(next_group_index)
                 }
-                _ => next_unit,
+                _ => next_group_index,
             };
-            folded.group_of.push(unit);
-            // The unit exists already if an earlier queue has started this group.
-            if let Some(group) = folded.groups.get_mut(unit) {
-                group.others.push(index);
+            self.group_of.push(group_index);
+            if let Some(existing_group) = self.groups.get_mut(group_index) {
+                existing_group.others.push(index);
                 continue;
             }
             if in_focus(index) {
-                focused_units.push(unit);
+                focused_groups.push(group_index);
             }
-            let is_exchange = matches!(vertex.kind, VertexKind::Exchange(_));
-            let is_built_in = vertex.name.is_empty() || vertex.name.as_bytes().starts_with(b"amq.");
-            folded.groups.push(VertexGroup {
-                first: index,
-                is_exchange,
-                is_unused: is_exchange && is_built_in && vertex.history_key.is_none(),
-                ..VertexGroup::default()
-            });
+            self.groups.push(VertexGroup::new(index, vertex));
         }
-
-        let edges = folded.connect(graph);
-        // Without a focus, every unit that is in use is a candidate, at distance 0.
-        let distances = if focused_units.is_empty() {
-            folded
-                .groups
-                .iter()
-                .enumerate()
-                .filter(|(_, unit)| !unit.is_unused)
-                .map(|(index, _)| (index, 0))
-                .collect()
-        } else {
-            distances(&edges, &focused_units)
-        };
-        folded.shown = folded.choose(graph, distances);
-        folded
+        focused_groups
     }
 
     pub(super) fn group_of(&self, vertex: usize) -> usize {
         self.group_of.get(vertex).copied().unwrap_or(usize::MAX)
     }
 
-    /// Returns the distinct edges between units, and updates the edge counts of the units.
-    fn connect(&mut self, graph: &Graph<'_>) -> Set<Edge> {
-        let links = graph.links.iter();
+    /// Returns the distinct edges between groups, and updates the edge counts of the groups.
+    fn connect(&mut self, graph: &Graph<'_>) -> Set<GroupEdge> {
         let mut edges = Set::default();
-        for edge in links.map(|link| (self.group_of(link.from), self.group_of(link.to), link.kind))
-        {
-            edges.insert(edge);
+        for edge in &graph.edges {
+            edges.insert((self.group_of(edge.from), self.group_of(edge.to), edge.kind));
         }
         for (from, to, _) in &edges {
-            // An edge adds to the degree of both ends, but is an input only of its destination.
-            for (end, inputs) in [(*from, 0), (*to, 1)] {
-                if let Some(unit) = self.groups.get_mut(end) {
-                    unit.is_unused = false;
-                    unit.degree += 1;
-                    unit.incoming_edges += inputs;
+            for end in [*from, *to] {
+                if let Some(group) = self.groups.get_mut(end) {
+                    group.is_unused = false;
+                    group.degree += 1;
                 }
+            }
+            if let Some(destination) = self.groups.get_mut(*to) {
+                destination.incoming_edges += 1;
             }
         }
         edges
     }
 
-    /// Returns the indexes of at most [`NODES_MAX`] units to show. Each candidate is a unit index
-    /// and its distance from the focus. The nearest units are preferred, then those that have
+    /// Returns the indexes of at most [`NODES_MAX`] groups to show. Each candidate is a group index
+    /// and its distance from the focus. The nearest groups are preferred, then those that have
     /// unroutable messages, and then the busiest.
-    fn choose(&self, graph: &Graph<'_>, candidates: Vec<(usize, usize)>) -> Vec<usize> {
+    fn choose_shown(&self, graph: &Graph<'_>, candidates: Vec<(usize, usize)>) -> Vec<usize> {
         let mut exchanges = Vec::new();
         let mut queues = Vec::new();
         for (index, distance) in candidates {
-            let Some(unit) = self.groups.get(index) else {
+            let Some(group) = self.groups.get(index) else {
                 continue;
             };
-            let Some(first) = graph.vertices.get(unit.first) else {
+            let Some(first) = graph.vertices.get(group.first) else {
                 continue;
             };
-            let members = || {
-                unit.members()
-                    .filter_map(|vertex| graph.vertices.get(vertex))
-            };
-            let has_traffic = members().any(|vertex| vertex.history_key.is_some());
-            let rate = if has_traffic {
-                graph.rate_in(members()).max(0.0)
-            } else {
-                0.0
-            };
-            let messages: u64 = members().map(|vertex| vertex.messages).sum();
+            let rate = group.rate_in(graph);
+            let messages: u64 = group.vertices(graph).map(|vertex| vertex.messages).sum();
             // The bits of non-negative floats are ordered as their values.
             let load = (
                 first.rate_unroutable > 0.0,
                 rate.to_bits(),
                 messages,
-                unit.others.len(),
-                unit.degree,
+                group.others.len(),
+                group.degree,
             );
             let rank = (distance, Reverse(load), &first.name, index);
-            if unit.is_exchange {
+            if group.is_exchange {
                 exchanges.push(rank);
             } else {
                 queues.push(rank);
@@ -223,13 +245,13 @@ fn classes(graph: &Graph<'_>) -> Vec<u64> {
             hasher.hash_one((&pattern, matches!(vertex.kind, VertexKind::Stream)))
         })
         .collect();
-    let mut neighbours = Vec::with_capacity(graph.links.len());
-    for link in &graph.links {
-        for (queue, other, is_input) in [(link.to, link.from, true), (link.from, link.to, false)] {
+    let mut neighbours = Vec::with_capacity(graph.edges.len());
+    for edge in &graph.edges {
+        for (queue, other, is_input) in [(edge.to, edge.from, true), (edge.from, edge.to, false)] {
             // Queues are the first vertices, so this tests whether the vertex is a queue.
             if queue < patterns.len() {
                 let other = patterns.get(other).copied().unwrap_or(other as u64);
-                neighbours.push((queue, hasher.hash_one((other, link.kind, is_input))));
+                neighbours.push((queue, hasher.hash_one((other, edge.kind, is_input))));
             }
         }
     }
@@ -244,9 +266,9 @@ fn classes(graph: &Graph<'_>) -> Vec<u64> {
     classes
 }
 
-/// Returns the units within [`FOCUS_DEPTH`] edges upstream or downstream, with their distances.
-fn distances(edges: &Set<Edge>, focused_units: &[usize]) -> Vec<(usize, usize)> {
-    let start: Map<usize, usize> = focused_units.iter().map(|unit| (*unit, 0)).collect();
+/// Returns the groups within [`FOCUS_DEPTH`] edges upstream or downstream, with their distances.
+fn distances(edges: &Set<GroupEdge>, focused_groups: &[usize]) -> Vec<(usize, usize)> {
+    let start: Map<usize, usize> = focused_groups.iter().map(|group| (*group, 0)).collect();
     let mut nearest = start.clone();
     for is_downstream in [true, false] {
         let mut reached = start.clone();
@@ -262,8 +284,8 @@ fn distances(edges: &Set<Edge>, focused_units: &[usize]) -> Vec<(usize, usize)> 
                 }
             }
         }
-        for (unit, distance) in reached {
-            let known = nearest.entry(unit).or_insert(distance);
+        for (group, distance) in reached {
+            let known = nearest.entry(group).or_insert(distance);
             *known = distance.min(*known);
         }
     }
@@ -286,20 +308,21 @@ fn write_pattern(name: &[u8], out: &mut Vec<u8>) {
     let mut is_in_identifier = false;
     for part in name.chunk_by(|a, b| a.is_ascii_alphanumeric() == b.is_ascii_alphanumeric()) {
         let is_hex = part.iter().all(u8::is_ascii_hexdigit);
-        if is_hex
-            && (is_in_identifier
-                || part.len() >= IDENTIFIER_CHARS_MIN
-                || part.iter().any(u8::is_ascii_digit))
-        {
+        let is_long = part.len() >= IDENTIFIER_CHARS_MIN;
+        let has_digit = part.iter().any(u8::is_ascii_digit);
+        let looks_generated = is_in_identifier || is_long || has_digit;
+        if is_hex && looks_generated {
             // A UUID becomes a single `#`, so each later part only removes the hyphen before it.
             if is_in_identifier {
                 out.pop();
             } else {
                 out.push(b'#');
             }
-            is_in_identifier |= part.len() >= IDENTIFIER_CHARS_MIN;
+            is_in_identifier |= is_long;
             continue;
         }
+
+        // Only a hyphen continues an identifier.
         is_in_identifier &= part == b"-";
         for run in part.chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
             let is_number = run.first().is_some_and(u8::is_ascii_digit);

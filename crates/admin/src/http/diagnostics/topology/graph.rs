@@ -1,8 +1,7 @@
 //! A copy of a virtual host's exchanges and queues, and of the edges between them.
 //!
 //! The copy is taken a few objects at a time, so that the virtual host is never locked for long.
-//! The struct [`Link`] is an edge, whereas the variants named `Link` refer to a shovel, a
-//! federation link or an MQTT bridge.
+//! A link is a shovel, a federation link or an MQTT bridge.
 
 use menzil_core::{Bindings, Object, QueueFlow, VIEW_PAGE_SLOTS};
 use menzil_model::{Map, Name};
@@ -41,7 +40,7 @@ pub(super) struct Vertex {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(test, schema(as = TopologyEdgeKind))]
-pub(super) enum LinkKind {
+pub(super) enum EdgeKind {
     Binding,
     Default,
     Alternate,
@@ -51,16 +50,16 @@ pub(super) enum LinkKind {
 }
 
 /// A directed edge. `from` and `to` are indexes of vertices.
-pub(super) struct Link {
+pub(super) struct Edge {
     pub(super) from: usize,
     pub(super) to: usize,
-    pub(super) kind: LinkKind,
+    pub(super) kind: EdgeKind,
     pub(super) key: Option<Name>,
 }
 
 pub(super) struct Graph<'a> {
     pub(super) vertices: Vec<Vertex>,
-    pub(super) links: Vec<Link>,
+    pub(super) edges: Vec<Edge>,
     /// The vertex index of each exchange, by name.
     pub(super) exchanges: Map<Name, usize>,
     pub(super) queues: Map<Name, usize>,
@@ -72,13 +71,13 @@ pub(super) struct Graph<'a> {
 }
 
 impl<'a> Graph<'a> {
-    /// Copies the topology of a virtual host. Call [`Graph::add_default_links`] after adding all
+    /// Copies the topology of a virtual host. Call [`Graph::add_default_edges`] after adding all
     /// other edges.
     pub(super) fn from_shard(shard: &ShardDriver, history: &'a History, now_ms: u64) -> Self {
         let queues: Vec<_> = views::queue_flows(shard).collect();
         let mut graph = Self {
             vertices: Vec::with_capacity(queues.len()),
-            links: Vec::with_capacity(queues.len()),
+            edges: Vec::with_capacity(queues.len()),
             exchanges: Map::default(),
             queues: Map::default(),
             collections_and_links: Map::default(),
@@ -86,19 +85,26 @@ impl<'a> Graph<'a> {
             history,
         };
         graph.add_queues(shard, &queues);
-        graph.add_exchanges(shard, now_ms);
+        graph.add_exchanges(shard);
+        graph.set_unroutable_rates(shard, now_ms);
+        graph.add_binding_edges(shard);
+        graph.add_dead_letter_edges(queues);
+        graph
+    }
+
+    fn add_binding_edges(&mut self, shard: &ShardDriver) {
         for binding in views::bindings(shard, &Bindings::All) {
+            let from = self.exchanges.get(&binding.source);
             let to = match &binding.destination {
-                Object::Queue(name) => graph.queues.get(name),
-                Object::Exchange(name) => graph.exchanges.get(name),
+                Object::Queue(name) => self.queues.get(name),
+                Object::Exchange(name) => self.exchanges.get(name),
             };
-            graph.connect(
-                graph.exchanges.get(&binding.source).copied(),
-                to.copied(),
-                LinkKind::Binding,
-                Some(binding.key).filter(|key| !key.is_empty()),
-            );
+            let key = Some(binding.key).filter(|key| !key.is_empty());
+            self.connect(from.copied(), to.copied(), EdgeKind::Binding, key);
         }
+    }
+
+    fn add_dead_letter_edges(&mut self, queues: Vec<QueueFlow>) {
         for (from, queue) in queues.into_iter().enumerate() {
             let Some((exchange, key)) = queue.dead_letters else {
                 continue;
@@ -106,24 +112,23 @@ impl<'a> Graph<'a> {
             // A dead letter that passes through the default exchange goes to the queue that its key
             // names.
             let to = match &key {
-                Some(queue) if exchange.is_empty() => graph.queues.get(queue),
-                _ => graph.exchanges.get(&exchange),
+                Some(queue) if exchange.is_empty() => self.queues.get(queue),
+                _ => self.exchanges.get(&exchange),
             };
-            graph.connect(Some(from), to.copied(), LinkKind::DeadLetter, key);
+            self.connect(Some(from), to.copied(), EdgeKind::DeadLetter, key);
         }
-        graph
     }
 
     /// Adds the queues as the first vertices, so that a queue's index is also its vertex index.
     fn add_queues(&mut self, shard: &ShardDriver, queues: &[QueueFlow]) {
         self.queues.reserve(queues.len());
-        let roles = queues.chunks(VIEW_PAGE_SLOTS).flat_map(|slice| {
+        let stream_flags = queues.chunks(VIEW_PAGE_SLOTS).flat_map(|batch| {
             shard.inspect(|shard| {
-                let are_streams = slice.iter().map(|queue| shard.is_stream(queue.id));
+                let are_streams = batch.iter().map(|queue| shard.is_stream(queue.id));
                 are_streams.collect::<Vec<_>>()
             })
         });
-        for (queue, is_stream) in queues.iter().zip(roles) {
+        for (queue, is_stream) in queues.iter().zip(stream_flags) {
             self.queues.insert(queue.name.clone(), self.vertices.len());
             self.vertices.push(Vertex {
                 name: queue.name.clone(),
@@ -140,9 +145,10 @@ impl<'a> Graph<'a> {
         }
     }
 
-    fn add_exchanges(&mut self, shard: &ShardDriver, now_ms: u64) {
+    /// Adds the exchanges, and the edges to their alternate exchanges.
+    fn add_exchanges(&mut self, shard: &ShardDriver) {
         let exchanges: Vec<_> = views::exchanges(shard).collect();
-        let first = self.vertices.len();
+        let first_index = self.vertices.len();
         for view in &exchanges {
             let definition = &view.definition;
             self.exchanges
@@ -158,19 +164,21 @@ impl<'a> Graph<'a> {
             });
         }
 
-        let alternates = exchanges.chunks(VIEW_PAGE_SLOTS).flat_map(|slice| {
+        let alternates = exchanges.chunks(VIEW_PAGE_SLOTS).flat_map(|batch| {
             shard.inspect(|shard| {
-                let alternates = slice
+                let alternates = batch
                     .iter()
                     .map(|view| shard.topology().alternate_of(view.definition.id).cloned());
                 alternates.collect::<Vec<_>>()
             })
         });
-        for (from, alternate) in (first..).zip(alternates) {
+        for (from, alternate) in (first_index..).zip(alternates) {
             let to = alternate.and_then(|name| self.exchanges.get(&name));
-            self.connect(Some(from), to.copied(), LinkKind::Alternate, None);
+            self.connect(Some(from), to.copied(), EdgeKind::Alternate, None);
         }
+    }
 
+    fn set_unroutable_rates(&mut self, shard: &ShardDriver, now_ms: u64) {
         for unroutable in shard.inspect(|shard| shard.unroutable(now_ms)) {
             let index = self.exchanges.get(&unroutable.exchange);
             if let Some(vertex) = index.and_then(|index| self.vertices.get_mut(*index)) {
@@ -181,23 +189,25 @@ impl<'a> Graph<'a> {
     }
 
     /// Connects the default exchange, if it is in use, to the queues that have no other source.
-    pub(super) fn add_default_links(&mut self) {
+    pub(super) fn add_default_edges(&mut self) {
         let Some(&default) = self.exchanges.get(&Name::empty()) else {
             return;
         };
         let mut has_source = vec![false; self.vertices.len()];
-        for link in &self.links {
-            if let Some(has_source) = has_source.get_mut(link.to) {
+        for edge in &self.edges {
+            if let Some(has_source) = has_source.get_mut(edge.to) {
                 *has_source = true;
             }
         }
-        let has_input = has_source.get(default) == Some(&true);
+        let default_has_source = has_source.get(default) == Some(&true);
         let vertex = self.vertices.get(default);
-        self.is_default_exchange_active = has_input || self.rate_in(vertex.into_iter()) > 0.0;
-        if has_input || vertex.is_some_and(|vertex| vertex.history_key.is_some()) {
+        self.is_default_exchange_active =
+            default_has_source || self.rate_in(vertex.into_iter()) > 0.0;
+        let has_had_traffic = vertex.is_some_and(|vertex| vertex.history_key.is_some());
+        if default_has_source || has_had_traffic {
             let queues = has_source.iter().take(self.queues.len()).enumerate();
             for (to, _) in queues.filter(|(_, has_source)| !**has_source) {
-                self.connect(Some(default), Some(to), LinkKind::Default, None);
+                self.connect(Some(default), Some(to), EdgeKind::Default, None);
             }
         }
     }
@@ -208,11 +218,11 @@ impl<'a> Graph<'a> {
         &mut self,
         from: Option<usize>,
         to: Option<usize>,
-        kind: LinkKind,
+        kind: EdgeKind,
         key: Option<Name>,
     ) {
         if let (Some(from), Some(to)) = (from, to) {
-            self.links.push(Link {
+            self.edges.push(Edge {
                 from,
                 to,
                 kind,
@@ -230,12 +240,12 @@ impl<'a> Graph<'a> {
     /// Returns the total rate of outgoing messages. The vertices must be of one kind.
     pub(super) fn rate_out<'p>(&self, vertices: impl Iterator<Item = &'p Vertex>) -> f64 {
         let keys: Vec<_> = vertices.filter_map(|vertex| vertex.history_key).collect();
-        let figure = match keys.first() {
+        let metric = match keys.first() {
             Some(Key::Exchange(..)) => ObjectMetrics::EXCHANGE_OUT,
             // A shovel or bridge has only one counter, for the messages that it has forwarded.
             Some(Key::Link(_)) => ObjectMetrics::MESSAGES_IN,
             _ => ObjectMetrics::QUEUE_OUT,
         };
-        self.history.rate(&keys, figure)
+        self.history.rate(&keys, metric)
     }
 }

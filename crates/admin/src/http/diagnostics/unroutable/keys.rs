@@ -38,11 +38,10 @@ pub(super) fn describe(
     shard: &ShardDriver,
     unroutable: &UnroutableExchange,
 ) -> Vec<UnroutableRoutingKey> {
-    let mut search = NearestSearch::default();
-    let mut candidates: Map<Name, Vec<MatchedBinding>> = Map::default();
+    let mut finder = BindingFinder::default();
     let keys = unroutable.keys.iter().map(|entry| {
-        // Route the key on trial. If it is still unroutable, keep the result and the type of the
-        // last exchange that is not an alternate exchange.
+        // Route the key without publishing a message. If it is still unroutable, keep the result
+        // and the type of the last exchange that is not an alternate exchange.
         let unrouted = shard.inspect(|shard| {
             let topology = shard.topology();
             let probe = topology.probe(&unroutable.exchange, &entry.key, Some(CAPTURE_PREFIX))?;
@@ -51,22 +50,7 @@ pub(super) fn describe(
         });
         let routing_key = text(&entry.key);
         let nearest = unrouted.as_ref().and_then(|(probe, kind)| {
-            if !matches!(kind, ExchangeKind::Direct | ExchangeKind::Topic) {
-                return None;
-            }
-            let source = &probe.last_bound;
-            let bindings = candidates
-                .entry(source.clone())
-                .or_insert_with(|| bindings_of(shard, source));
-            let patterns = bindings.iter().map(|binding| &binding.key);
-            let (index, miss) = search.find(&entry.key, patterns, *kind == ExchangeKind::Topic)?;
-            Some(ExplainedBinding::new(
-                source,
-                *kind,
-                bindings.get(index)?,
-                &routing_key,
-                &[miss],
-            ))
+            finder.find_nearest(shard, &probe.last_bound, *kind, &entry.key)
         });
         UnroutableRoutingKey {
             routing_key,
@@ -86,6 +70,41 @@ pub(super) fn describe(
         }
     });
     keys.collect()
+}
+
+/// Finds the bindings that nearly match routing keys. It reads the bindings of each exchange once.
+#[derive(Default)]
+struct BindingFinder {
+    search: NearestSearch,
+    bindings_by_exchange: Map<Name, Vec<MatchedBinding>>,
+}
+
+impl BindingFinder {
+    fn find_nearest(
+        &mut self,
+        shard: &ShardDriver,
+        exchange: &Name,
+        kind: ExchangeKind,
+        routing_key: &Name,
+    ) -> Option<ExplainedBinding> {
+        let is_topic = kind == ExchangeKind::Topic;
+        if !is_topic && kind != ExchangeKind::Direct {
+            return None;
+        }
+        let bindings = self
+            .bindings_by_exchange
+            .entry(exchange.clone())
+            .or_insert_with(|| bindings_of(shard, exchange));
+        let binding_keys = bindings.iter().map(|binding| &binding.key);
+        let (index, mismatch) = self.search.find(routing_key, binding_keys, is_topic)?;
+        Some(ExplainedBinding::new(
+            exchange,
+            kind,
+            bindings.get(index)?,
+            &text(routing_key),
+            &[mismatch],
+        ))
+    }
 }
 
 /// Returns the bindings of an exchange. The default exchange has an implicit one for each queue.

@@ -48,12 +48,15 @@ pub(super) async fn readable_samples(
     let exchange = definition.name.as_bytes();
     let right = Right::Read;
     let identity = &request.caller.identity;
-    let vhost = PermissionCheck::virtual_host(shard.name.as_bytes());
+    let vhost_check = PermissionCheck::virtual_host(shard.name.as_bytes());
     let subject = Subject::exchange(exchange, right);
     if !request.caller.can_access_vhost(shard.name.as_bytes()) {
         return Ok(None);
     }
-    let check = PermissionCheck { subject, ..vhost };
+    let check = PermissionCheck {
+        subject,
+        ..vhost_check
+    };
     if identity.is_permitted(&request.node.users, check).await != Some(true) {
         return Ok(None);
     }
@@ -66,27 +69,22 @@ pub(super) async fn readable_samples(
             key,
             right,
         };
-        let check = PermissionCheck { subject, ..vhost };
+        let check = PermissionCheck {
+            subject,
+            ..vhost_check
+        };
         if definition.routes_as() != ExchangeKind::Topic
             || identity.is_permitted(&request.node.users, check).await == Some(true)
         {
-            samples.push(message(request, &sample));
+            samples.push(describe_sample(request, &sample));
         }
     }
     Ok(Some(samples))
 }
 
-fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessage {
-    let head = sample.body_head.as_slice();
-    let is_truncated = sample.body_bytes > head.len() as u64;
-    let as_text = match std::str::from_utf8(head) {
-        // The sample may be cut off inside a UTF-8 character. It is still text without that
-        // character.
-        Err(error) if is_truncated && error.error_len().is_none() => {
-            head.utf8_chunks().next().map(|chunk| chunk.valid())
-        }
-        whole => whole.ok(),
-    };
+fn describe_sample(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessage {
+    let body_prefix = sample.body_head.as_slice();
+    let as_text = body_as_text(sample);
     let publisher = sample.publisher.as_ref();
     let connection = publisher
         .and_then(|(id, _)| views::connection(&request.node, *id))
@@ -108,7 +106,7 @@ fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessag
                 json!({})
             }
         }),
-        payload: as_text.map_or_else(|| Base64::encode_string(head), str::to_owned),
+        payload: as_text.map_or_else(|| Base64::encode_string(body_prefix), str::to_owned),
         payload_encoding: if as_text.is_some() {
             "string"
         } else {
@@ -118,6 +116,20 @@ fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessag
         user: publisher.map(|(_, user)| text(user)),
         connection: connection.as_ref().map(ConnectionView::name),
         connection_name: connection.as_ref().and_then(provided_name),
+    }
+}
+
+/// Returns the sampled part of the body, if it is UTF-8.
+fn body_as_text(sample: &UnroutableSample) -> Option<&str> {
+    let body_prefix = sample.body_head.as_slice();
+    let is_truncated = sample.body_bytes > body_prefix.len() as u64;
+    match std::str::from_utf8(body_prefix) {
+        // The sample may be cut off inside a UTF-8 character. It is still text without that
+        // character.
+        Err(error) if is_truncated && error.error_len().is_none() => {
+            body_prefix.utf8_chunks().next().map(|chunk| chunk.valid())
+        }
+        result => result.ok(),
     }
 }
 

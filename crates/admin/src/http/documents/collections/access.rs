@@ -19,7 +19,7 @@ use crate::http::request::read_request::text;
 
 /// A caller's access to the collections of the path's `{vhost}`.
 pub(crate) struct CollectionAccess {
-    pub(super) change: VhostRequest,
+    pub(super) request: VhostRequest,
     pub(super) ingest: Arc<Ingest>,
 }
 
@@ -28,7 +28,7 @@ impl FromRequestParts<Admin> for CollectionAccess {
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
         Ok(Self {
-            change: VhostRequest::from_request_parts(parts, admin).await?,
+            request: VhostRequest::from_request_parts(parts, admin).await?,
             ingest: Arc::clone(&admin.ingest),
         })
     }
@@ -47,19 +47,19 @@ impl CollectionAccess {
             )));
         }
         let name = name.parse().map_err(ApiError::bad_request)?;
-        if self.may(&name, right).await? {
+        if self.has_permission(&name, right).await? {
             return Ok(name);
         }
         let right = right.name();
         Err(ApiError::not_authorised(format_args!(
             "user '{}' needs {right} permission on collection '{name}'",
-            self.change.caller.name()
+            self.request.caller.name()
         )))
     }
 
     /// Validates a name and requires configure permission on it. It then waits for the sink, which
     /// may not yet have created the table of a new collection. A timeout of that wait is ignored.
-    pub(super) async fn with_configurable_table(
+    pub(super) async fn prepare_index_change(
         &self,
         name: &str,
     ) -> Result<CollectionName, ApiError> {
@@ -70,13 +70,14 @@ impl CollectionAccess {
 
     /// Returns whether the caller may read the collection. Blocks the thread.
     pub(super) fn may_read_blocking(&self, name: &CollectionName) -> Result<bool, ApiError> {
-        Handle::current().block_on(self.may(name, Right::Read))
+        Handle::current().block_on(self.has_permission(name, Right::Read))
     }
 
-    /// Waits until these collections have everything that was acknowledged so far, or fails with 503.
+    /// Waits until these collections have everything that was acknowledged so far, or fails with
+    /// 503.
     pub(super) async fn wait_for_ingest(&self, names: &[CollectionName]) -> Result<(), ApiError> {
         self.ingest
-            .caught_up(&self.change.shard, |name| names.contains(name))
+            .caught_up(&self.request.shard, |name| names.contains(name))
             .await
             .map_err(|lag| ApiError::ingest_lagging(lag.messages, &lag))
     }
@@ -87,9 +88,11 @@ impl CollectionAccess {
         is_wanted: impl Fn(&str) -> bool,
     ) -> Result<(), ApiError> {
         let mut names = Vec::new();
-        for backlog in self.ingest.backlogs(&self.change.shard) {
+        for backlog in self.ingest.backlogs(&self.request.shard) {
             if is_wanted(backlog.collection.as_str())
-                && self.may(&backlog.collection, Right::Read).await?
+                && self
+                    .has_permission(&backlog.collection, Right::Read)
+                    .await?
             {
                 names.push(backlog.collection);
             }
@@ -98,7 +101,7 @@ impl CollectionAccess {
     }
 
     pub(super) fn sink(&self) -> Result<Arc<dyn Sink>, Error> {
-        self.ingest.sink(&self.change.shard)
+        self.ingest.sink(&self.request.shard)
     }
 
     /// Returns the sink, or fails with 404 unless a collection has exactly this name. Permissions
@@ -108,9 +111,10 @@ impl CollectionAccess {
         name: &CollectionName,
     ) -> Result<Arc<dyn Sink>, ApiError> {
         let sink = self.sink()?;
-        let shard = &self.change.shard;
+        let shard = &self.request.shard;
         let backlogs = self.ingest.backlogs(shard);
-        if backlogs.iter().any(|backlog| backlog.collection == *name)
+        let has_backlog = backlogs.iter().any(|backlog| backlog.collection == *name);
+        if has_backlog
             || sink
                 .collections()?
                 .iter()
@@ -122,8 +126,8 @@ impl CollectionAccess {
         Err(object_not_found("collection", name, &text(&shard.name)))
     }
 
-    async fn may(&self, name: &CollectionName, right: Right) -> Result<bool, ApiError> {
+    async fn has_permission(&self, name: &CollectionName, right: Right) -> Result<bool, ApiError> {
         let subject = Subject::Queue(name.as_str().as_bytes(), right);
-        self.change.has_permission(subject).await
+        self.request.has_permission(subject).await
     }
 }

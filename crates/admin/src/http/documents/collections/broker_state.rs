@@ -1,8 +1,8 @@
 //! The collections `_mqtt` and `_amqp`: the durable state of a virtual host as documents.
 //!
 //! Nothing is stored or changed. The documents are generated while a query runs, from copies that
-//! are made in slices, so two of them may reflect different moments. A message is among them only
-//! if the caller could also read it through the route for its queue or for retained messages.
+//! are made in batches, so two documents may reflect different moments. A message is among them
+//! only if the caller could also read it through the route for its queue or for retained messages.
 
 use std::ops::ControlFlow::{self, Continue};
 
@@ -25,7 +25,7 @@ use crate::http::request::read_request::{extend_object, text};
 const PAYLOAD_BYTES_MAX: u64 = 1 << 20;
 
 /// The number of retained messages that are looked up each time the shard is locked.
-const RETAINED_AT_ONCE: usize = 256;
+const RETAINED_BATCH_SIZE: usize = 256;
 
 #[derive(Clone, Copy)]
 pub(super) enum BrokerState {
@@ -42,29 +42,29 @@ impl BrokerState {
         }
     }
 
-    /// Calls `emit` with at least the documents that match `filter`, until it breaks. Blocks the
-    /// thread.
+    /// Calls `emit` with each document until it returns `Break`. Some documents that cannot match
+    /// `filter` are skipped, but the caller must still apply the filter. Blocks the thread.
     pub(super) fn generate(
         self,
-        change: &VhostRequest,
+        request: &VhostRequest,
         filter: &Value,
         emit: &mut dyn FnMut(Value) -> ControlFlow<()>,
     ) {
         let mut generator = Generator {
-            node: &change.node,
-            shard: &change.shard,
-            caller: &change.caller,
-            reader: TopicReadAccess::new(
-                &change.node,
-                &change.caller,
-                change.shard.name.as_bytes(),
+            node: &request.node,
+            shard: &request.shard,
+            caller: &request.caller,
+            access: TopicReadAccess::new(
+                &request.node,
+                &request.caller,
+                request.shard.name.as_bytes(),
             ),
             filter,
             emit,
         };
         let _stopped = match self {
-            Self::Mqtt => generator.mqtt(),
-            Self::Amqp => generator.amqp(),
+            Self::Mqtt => generator.emit_mqtt(),
+            Self::Amqp => generator.emit_amqp(),
         };
     }
 }
@@ -75,7 +75,7 @@ struct Generator<'a> {
     shard: &'a ShardDriver,
     caller: &'a Caller,
     /// Checks the caller's permissions on topics and queues.
-    reader: TopicReadAccess<'a>,
+    access: TopicReadAccess<'a>,
     filter: &'a Value,
     emit: &'a mut dyn FnMut(Value) -> ControlFlow<()>,
 }
@@ -90,32 +90,32 @@ impl Generator<'_> {
 
     fn may_read_queue(&self, name: &[u8]) -> bool {
         let subject = Subject::Queue(name, Right::Read);
-        self.reader
+        self.access
             .owner
             .check(self.shard.name.as_bytes(), subject)
             .is_ok()
     }
 
-    fn mqtt(&mut self) -> ControlFlow<()> {
+    fn emit_mqtt(&mut self) -> ControlFlow<()> {
         if self.filter_allows("_kind", "retain") {
-            self.retained()?;
+            self.emit_retained()?;
         }
         for session in views::sessions(self.shard).filter(|session| session.durable) {
             if self.filter_allows("client", &text_of(&session.client_id)) {
-                self.subscriptions(&session.client_id)?;
-                self.session_messages(&session.client_id)?;
+                self.emit_subscriptions(&session.client_id)?;
+                self.emit_session_messages(&session.client_id)?;
             }
         }
         Continue(())
     }
 
-    fn retained(&mut self) -> ControlFlow<()> {
+    fn emit_retained(&mut self) -> ControlFlow<()> {
         let node = self.node;
         let shard = self.shard;
         // List all topics, from the first one on.
         let mut retained = views::retained(shard, b"#", b"").peekable();
         while retained.peek().is_some() {
-            let batch: Vec<_> = retained.by_ref().take(RETAINED_AT_ONCE).collect();
+            let batch: Vec<_> = retained.by_ref().take(RETAINED_BATCH_SIZE).collect();
             let entries: Vec<_> = shard.inspect(|shard| {
                 let entries = batch.iter().map(|view| shard.peek_retained(&view.topic));
                 entries.collect()
@@ -126,22 +126,27 @@ impl Generator<'_> {
                 return ControlFlow::Break(());
             }
             for (view, entry) in batch.iter().zip(entries) {
-                if let Some(entry) = entry.filter(|entry| !entry.has_expired(shard.now_ms(node)))
-                    && self.reader.may_read(&view.topic) == Ok(true)
-                    && let Some(found) =
-                        peek::read(node, shard, vec![entry], PAYLOAD_BYTES_MAX).pop()
+                let Some(entry) = entry else {
+                    continue;
+                };
+                if entry.has_expired(shard.now_ms(node))
+                    || self.access.may_read(&view.topic) != Ok(true)
+                {
+                    continue;
+                }
+                if let Some(found) = peek::read(node, shard, vec![entry], PAYLOAD_BYTES_MAX).pop()
                     && let Some(message) = found.message
                 {
-                    let head =
+                    let document =
                         json!({"_kind": "retain", "topic": text_of(&view.topic), "qos": view.qos});
-                    (self.emit)(with_payload(head, &message, found.entry.body_bytes()))?;
+                    (self.emit)(with_payload(document, &message, found.entry.body_bytes()))?;
                 }
             }
         }
         Continue(())
     }
 
-    fn subscriptions(&mut self, client: &[u8]) -> ControlFlow<()> {
+    fn emit_subscriptions(&mut self, client: &[u8]) -> ControlFlow<()> {
         let subscriptions = self
             .shard
             .inspect(|shard| shard.view_subscriptions(client, usize::MAX));
@@ -158,7 +163,7 @@ impl Generator<'_> {
             })
     }
 
-    fn session_messages(&mut self, client: &[u8]) -> ControlFlow<()> {
+    fn emit_session_messages(&mut self, client: &[u8]) -> ControlFlow<()> {
         let queue = self.shard.inspect(|shard| shard.session_queue(client));
         let Some(queue) = queue else {
             return Continue(());
@@ -171,36 +176,35 @@ impl Generator<'_> {
         let names = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client, qos].concat());
         messages.try_for_each(|(entry, message)| {
             let topic = TopicNotes::read(message.notes()).unwrap_or_default().topic;
-            if !names.iter().any(|name| self.may_read_queue(name))
-                || self.reader.may_read(topic) != Ok(true)
-            {
+            let may_read_session = names.iter().any(|name| self.may_read_queue(name));
+            if !may_read_session || self.access.may_read(topic) != Ok(true) {
                 return Continue(());
             }
-            let head = json!({
+            let document = json!({
                 "_kind": "msg",
                 "client": text_of(client),
                 "seq": entry.arrival(),
                 "topic": text_of(topic),
                 "qos": entry.qos(),
             });
-            (self.emit)(with_payload(head, &message, entry.body_bytes()))
+            (self.emit)(with_payload(document, &message, entry.body_bytes()))
         })
     }
 
-    fn amqp(&mut self) -> ControlFlow<()> {
+    fn emit_amqp(&mut self) -> ControlFlow<()> {
         if self.filter_allows("_kind", "exchange") {
-            self.exchanges()?;
+            self.emit_exchanges()?;
         }
         if self.filter_allows("_kind", "bind") {
-            self.bindings()?;
+            self.emit_bindings()?;
         }
         for view in views::queues(self.shard).filter(|view| view.definition.durable) {
             let queue = &view.definition;
-            let is_own = |id| {
+            let is_callers_connection = |id| {
                 connection(self.node, id).is_some_and(|view| self.caller.owns_connection(&view))
             };
-            let is_readable =
-                view.owner.is_none_or(is_own) && self.may_read_queue(queue.name.as_bytes());
+            let is_readable = view.owner.is_none_or(is_callers_connection)
+                && self.may_read_queue(queue.name.as_bytes());
             let name = text(&queue.name);
             let arguments = table_to_json(&queue.arguments);
             let mut document = json!({"_kind": "queue", "name": name, "arguments": arguments});
@@ -208,21 +212,21 @@ impl Generator<'_> {
                 extend_object(&mut document, json!({"readable": false}));
             }
             (self.emit)(document)?;
-            if is_readable
-                && self.filter_allows("_kind", "qmsg")
-                && self.filter_allows("queue", &name)
-            {
-                self.queue_messages(queue.id, &queue.name)?;
+            let wants_messages =
+                self.filter_allows("_kind", "qmsg") && self.filter_allows("queue", &name);
+            if is_readable && wants_messages {
+                self.emit_queue_messages(queue.id, &queue.name)?;
             }
         }
         Continue(())
     }
 
     /// Emits the durable exchanges, except the built-in ones.
-    fn exchanges(&mut self) -> ControlFlow<()> {
+    fn emit_exchanges(&mut self) -> ControlFlow<()> {
         for exchange in views::exchanges(self.shard).map(|view| view.definition) {
             let name = text(&exchange.name);
-            if exchange.durable && !name.is_empty() && !name.starts_with("amq.") {
+            let is_built_in = name.is_empty() || name.starts_with("amq.");
+            if exchange.durable && !is_built_in {
                 (self.emit)(json!({
                     "_kind": "exchange",
                     "name": name,
@@ -234,7 +238,7 @@ impl Generator<'_> {
         Continue(())
     }
 
-    fn bindings(&mut self) -> ControlFlow<()> {
+    fn emit_bindings(&mut self) -> ControlFlow<()> {
         for binding in views::bindings(self.shard, &Bindings::All) {
             let (field, destination) = match &binding.destination {
                 Object::Queue(name) => ("queue", name),
@@ -253,7 +257,7 @@ impl Generator<'_> {
         Continue(())
     }
 
-    fn queue_messages(&mut self, queue: QueueId, name: &Name) -> ControlFlow<()> {
+    fn emit_queue_messages(&mut self, queue: QueueId, name: &Name) -> ControlFlow<()> {
         // Local permissions are checked for each message. An external backend is asked only once
         // per queue.
         let has_local_permissions = self.caller.identity.authority.is_local();

@@ -27,7 +27,7 @@ use crate::http::prelude::*;
 const LIMIT_DEFAULT: u64 = 1000;
 
 /// The response header that says that [`LIMIT_DEFAULT`] left out documents.
-const TRUNCATED: &str = "menzil-truncated";
+const TRUNCATED_HEADER: &str = "menzil-truncated";
 
 /// Returns the documents that match a MongoDB filter, in arrival order unless they are sorted.
 ///
@@ -40,7 +40,7 @@ const TRUNCATED: &str = "menzil-truncated";
 pub(crate) async fn find(reader: CollectionReader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, Some(LIMIT_DEFAULT));
     reader
-        .answer(body, parse, Format::Array, Some(LIMIT_DEFAULT))
+        .respond(body, parse, Format::Array, Some(LIMIT_DEFAULT))
         .await
 }
 
@@ -49,7 +49,7 @@ pub(crate) async fn find(reader: CollectionReader, Body(body): Body<Box<RawValue
     request_body = schemas::CountQuery, responses((status = 200, body = schemas::DocumentCount))))]
 pub(crate) async fn count(reader: CollectionReader, Body(body): Body<Box<RawValue>>) -> Reply {
     reader
-        .answer(body, DocumentQuery::count, Format::Object, None)
+        .respond(body, DocumentQuery::count, Format::Object, None)
         .await
 }
 
@@ -58,7 +58,7 @@ pub(crate) async fn count(reader: CollectionReader, Body(body): Body<Box<RawValu
     request_body = schemas::AggregateQuery, responses((status = 200, body = Vec<schemas::FieldTable>))))]
 pub(crate) async fn aggregate(reader: CollectionReader, Body(body): Body<Box<RawValue>>) -> Reply {
     reader
-        .answer(body, DocumentQuery::aggregate, Format::Array, None)
+        .respond(body, DocumentQuery::aggregate, Format::Array, None)
         .await
 }
 
@@ -70,7 +70,7 @@ pub(crate) async fn aggregate(reader: CollectionReader, Body(body): Body<Box<Raw
     responses((status = 200, content_type = "application/x-ndjson", body = String))))]
 pub(crate) async fn export(reader: CollectionReader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, None);
-    reader.answer(body, parse, Format::Lines, None).await
+    reader.respond(body, parse, Format::Lines, None).await
 }
 
 /// A caller that may read the path's collection.
@@ -92,7 +92,7 @@ impl FromRequestParts<Admin> for CollectionReader {
         let collections = CollectionAccess::from_request_parts(parts, admin).await?;
         let Path((_, name)) = Path::<(String, String)>::from_request_parts(parts, admin).await?;
         let source = if let Some(state) = BrokerState::from_name(&name) {
-            collections.change.caller.require_administrator()?;
+            collections.request.caller.require_administrator()?;
             Source::Broker(state)
         } else {
             Source::Stored(collections.require_permission(&name, Right::Read).await?)
@@ -107,7 +107,7 @@ impl FromRequestParts<Admin> for CollectionReader {
 impl CollectionReader {
     /// Runs a query and responds with its result. `limit` is the default limit that `parse`
     /// applies.
-    async fn answer(
+    async fn respond(
         self,
         body: Box<RawValue>,
         parse: fn(&str) -> Result<DocumentQuery, Error>,
@@ -123,48 +123,31 @@ impl CollectionReader {
                 .await?;
         }
 
-        let change = &self.collections.change;
-        // A turn is a permit to run one query. Exports have separate permits and no deadline.
-        let turn = match format {
-            Format::Lines => QueryPermit::acquire_for_export(&change.caller).await?,
-            Format::Array | Format::Object => QueryPermit::acquire(&change.caller).await?,
+        let request = &self.collections.request;
+        // Exports have separate permits and no deadline.
+        let permit = match format {
+            Format::Lines => QueryPermit::acquire_for_export(&request.caller).await?,
+            Format::Array | Format::Object => QueryPermit::acquire(&request.caller).await?,
         };
-        let stopping = change.node.stopping.subscribe();
+        let stopping = request.node.stopping.subscribe();
         let collections = Arc::clone(&self.collections);
-        let deadline = turn.deadline;
+        let deadline = permit.deadline;
         let names = Arc::new(Mutex::new(self.names().to_vec()));
         let is_truncated = Arc::new(AtomicBool::new(false));
         let truncation_flag = Arc::clone(&is_truncated);
         let mut response = results::respond(format, move |chunks| {
-            turn.spawn_query(collections, names, move || {
+            permit.spawn_query(collections, names, move || {
                 let check = || self.check_before_sending();
                 let mut writer = ChunkWriter::new(format, chunks, &check, stopping, deadline);
-                let mut unchecked_limit = limit;
-                let mut count = 0_u64;
-                let mut failure = None;
-                self.run(&query, &body, deadline, &mut |document: &str| {
-                    count += 1;
-                    // The header `Menzil-Truncated` must be decided before the first chunk is sent.
-                    // A second query therefore looks beyond the limit, once, when the limit is
-                    // reached or the first chunk is about to be full.
-                    if let Some(limit) = unchecked_limit
-                        && (count == limit || writer.would_fill_chunk(document))
-                    {
-                        unchecked_limit = None;
-                        match self.exceeds_limit(&body, limit, deadline) {
-                            Ok(exceeds) => truncation_flag.store(exceeds, Ordering::SeqCst),
-                            Err(error) => {
-                                failure = Some(error);
-                                return ControlFlow::Break(());
-                            }
-                        }
-                    }
-                    writer.push(document)
-                })?;
-                match failure {
-                    Some(error) => Err(error),
-                    None => writer.finish(),
-                }
+                self.write_documents(
+                    &query,
+                    &body,
+                    limit,
+                    deadline,
+                    &mut writer,
+                    &truncation_flag,
+                )?;
+                writer.finish()
             })
         })
         .await?;
@@ -172,9 +155,44 @@ impl CollectionReader {
         if is_truncated.load(Ordering::SeqCst) {
             response
                 .headers_mut()
-                .insert(TRUNCATED, HeaderValue::from_static("true"));
+                .insert(TRUNCATED_HEADER, HeaderValue::from_static("true"));
         }
         Ok(response)
+    }
+
+    /// Writes the query's documents, and sets `truncation_flag` if the default `limit` omits some.
+    fn write_documents(
+        &self,
+        query: &DocumentQuery,
+        body: &RawValue,
+        limit: Option<u64>,
+        deadline: Option<Instant>,
+        writer: &mut ChunkWriter<'_>,
+        truncation_flag: &AtomicBool,
+    ) -> Result<(), ApiError> {
+        let mut unchecked_limit = limit;
+        let mut count = 0_u64;
+        let mut failure = None;
+        self.run(query, body, deadline, &mut |document: &str| {
+            count += 1;
+            // The header `Menzil-Truncated` must be decided before the first chunk is sent.
+            // A second query therefore looks beyond the limit, once, when the limit is
+            // reached or the first chunk is about to be full.
+            if let Some(limit) = unchecked_limit
+                && (count == limit || writer.would_fill_chunk(document))
+            {
+                unchecked_limit = None;
+                match self.exceeds_limit(body, limit, deadline) {
+                    Ok(exceeds) => truncation_flag.store(exceeds, Ordering::SeqCst),
+                    Err(error) => {
+                        failure = Some(error);
+                        return ControlFlow::Break(());
+                    }
+                }
+            }
+            writer.push(document)
+        })?;
+        failure.map_or(Ok(()), Err)
     }
 
     /// Returns whether a `find` has no limit of its own, and more than `limit` results.
@@ -220,7 +238,7 @@ impl CollectionReader {
                 let body: Value = serde_json::from_str(body.get()).unwrap_or_default();
                 let filter = body.get("filter").unwrap_or(&Value::Null);
                 let mut generate = |emit: &mut dyn FnMut(Value) -> ControlFlow<()>| {
-                    state.generate(&self.collections.change, filter, emit);
+                    state.generate(&self.collections.request, filter, emit);
                 };
                 query.run(Documents::Generated(&mut generate), deadline, each)?;
             }
@@ -231,13 +249,13 @@ impl CollectionReader {
     /// Runs before each part of a result is sent: the caller must still be allowed to read it, and
     /// the broker's state in it must be committed. Blocks the thread.
     fn check_before_sending(&self) -> Result<(), ApiError> {
-        let change = &self.collections.change;
+        let request = &self.collections.request;
         Handle::current().block_on(check_access(&self.collections, self.names()))?;
         if let Source::Broker(_) = self.source {
-            change
+            request
                 .node
                 .log
-                .sync_blocking(&change.shard.commit_progress)?;
+                .sync_blocking(&request.shard.commit_progress)?;
         }
         Ok(())
     }

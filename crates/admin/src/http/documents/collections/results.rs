@@ -34,7 +34,7 @@ pub(super) enum Format {
     /// The result is one document.
     Object,
     Array,
-    /// NDJSON.
+    /// Each document is on its own line (NDJSON). Exports use this format.
     Lines,
 }
 
@@ -82,7 +82,7 @@ pub(super) async fn respond(
     let body = match chunks.recv().await {
         // The query ended without sending a chunk, so its last chunk is the whole result.
         None => query.await?.bytes.into(),
-        first @ Some(_) => axum::body::Body::new(Streamed {
+        first @ Some(_) => axum::body::Body::new(StreamedBody {
             first,
             chunks,
             stage: Stage::Running(query),
@@ -100,7 +100,7 @@ pub(super) struct ChunkWriter<'a> {
     format: Format,
     output: ChunkSender,
     /// Checks that the caller may still read the result. It runs before each chunk is sent.
-    check: &'a dyn Fn() -> Result<(), ApiError>,
+    check_access: &'a dyn Fn() -> Result<(), ApiError>,
     stopping: watch::Receiver<bool>,
     deadline: Option<Instant>,
     chunk: Vec<u8>,
@@ -113,14 +113,14 @@ impl<'a> ChunkWriter<'a> {
     pub(super) fn new(
         format: Format,
         output: ChunkSender,
-        check: &'a dyn Fn() -> Result<(), ApiError>,
+        check_access: &'a dyn Fn() -> Result<(), ApiError>,
         stopping: watch::Receiver<bool>,
         deadline: Option<Instant>,
     ) -> Self {
         Self {
             format,
             output,
-            check,
+            check_access,
             stopping,
             deadline,
             chunk: if format == Format::Array {
@@ -134,7 +134,8 @@ impl<'a> ChunkWriter<'a> {
         }
     }
 
-    /// Adds a document. It breaks if the query must stop; [`ChunkWriter::finish`] then says why.
+    /// Adds a document. It returns `Break` if the query must stop; [`ChunkWriter::finish`] then
+    /// says why.
     pub(super) fn push(&mut self, document: &str) -> ControlFlow<()> {
         let is_export = self.format == Format::Lines;
         if self.has_documents && !is_export {
@@ -165,7 +166,7 @@ impl<'a> ChunkWriter<'a> {
         if let Some(error) = self.failure {
             return Err(error);
         }
-        (self.check)()?;
+        (self.check_access)()?;
         if self.format == Format::Array {
             self.chunk.push(b']');
         }
@@ -173,7 +174,7 @@ impl<'a> ChunkWriter<'a> {
     }
 
     fn send(&mut self) -> Result<(), ApiError> {
-        (self.check)()?;
+        (self.check_access)()?;
         let chunk = self.output.charge(std::mem::take(&mut self.chunk));
         let deadline = self.deadline;
         let expired = async {
@@ -203,7 +204,7 @@ impl<'a> ChunkWriter<'a> {
 }
 
 /// The body of a long result. Dropping it stops the query.
-struct Streamed {
+struct StreamedBody {
     first: Option<Chunk>,
     chunks: mpsc::Receiver<Chunk>,
     stage: Stage,
@@ -218,7 +219,7 @@ enum Stage {
     Failed,
 }
 
-impl hyper::body::Body for Streamed {
+impl hyper::body::Body for StreamedBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -226,12 +227,13 @@ impl hyper::body::Body for Streamed {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let data = |chunk: Chunk| Poll::Ready(Some(Ok(Frame::data(Bytes::from_owner(chunk)))));
+        let ready_frame =
+            |chunk: Chunk| Poll::Ready(Some(Ok(Frame::data(Bytes::from_owner(chunk)))));
         if let Some(chunk) = self.first.take() {
-            return data(chunk);
+            return ready_frame(chunk);
         }
         if let Some(chunk) = ready!(self.chunks.poll_recv(cx)) {
-            return data(chunk);
+            return ready_frame(chunk);
         }
         match &mut self.stage {
             Stage::Running(query) => {
@@ -240,7 +242,7 @@ impl hyper::body::Body for Streamed {
                     Err(error) => (Stage::Flushing, error_line(&error)),
                 };
                 self.stage = stage;
-                data(chunk)
+                ready_frame(chunk)
             }
             Stage::Complete => Poll::Ready(None),
             Stage::Flushing => {

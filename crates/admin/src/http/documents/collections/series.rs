@@ -1,4 +1,4 @@
-//! `/api/series`: the latest values and the rollups of a collection.
+//! `/api/series`: the latest values and the summaries by period of a collection's time series.
 //!
 //! A collection holds messages as JSON documents, in a database that is called the sink. A series
 //! holds the readings, or numeric values, of one field on one topic. A bucket summarizes the
@@ -35,9 +35,9 @@ const BUCKETS_DEFAULT: u64 = 500;
 /// Returns the count, minimum, maximum, mean and last value of a field for each period that has
 /// readings.
 ///
-/// Periods are in device time, and whole even if `from` or `to` lies inside one. The header
-/// `Menzil-Step` has the step. `Menzil-Truncated: true` says that retention has deleted readings
-/// that it needs. Needs read permission on the collection's name.
+/// Periods are in device time. A period is not shortened if `from` or `to` lies inside it. The
+/// header `Menzil-Step` has the step. `Menzil-Truncated: true` says that retention has deleted
+/// readings that it needs. Needs read permission on the collection's name.
 #[cfg_attr(test, utoipa::path(get, path = "/api/series/{vhost}/{name}", tag = "documents",
     params(
         ("field" = String, Query, description = "The dotted path of a numeric field."),
@@ -55,49 +55,60 @@ pub(crate) async fn buckets(request: SeriesRequest) -> Reply {
     let by = request.group_by()?;
     request.require_field()?;
     request
-        .answer(Format::Array, move |selected, writer, headers| {
-            let group_of = |reading: &LatestReading| match by.as_deref()? {
-                "topic" => Some(reading.topic.clone()),
-                name => selected.level(&reading.topic, name),
-            };
-            // Pair each series with the index of its group among the sorted, distinct group keys.
-            let keys: Vec<_> = selected.latest.iter().map(group_of).collect();
-            let mut groups = keys.clone();
-            groups.sort_unstable();
-            groups.dedup();
-            let group_indexes = keys
-                .iter()
-                .map(|key| groups.binary_search(key).unwrap_or(0));
-            let members: Vec<_> = selected.latest.iter().zip(group_indexes).collect();
-
-            let plan =
-                selected
-                    .series
-                    .plan(&selected.state, &members, &range, selected.deadline)?;
-            let step = HeaderValue::try_from(plan.step.to_string()).map_err(ApiError::internal)?;
-            let mut response_headers = HeaderMap::new();
-            response_headers.insert("menzil-step", step);
-            if plan.is_truncated {
-                response_headers.insert("menzil-truncated", HeaderValue::from_static("true"));
-            }
-            headers.get_or_init(|| response_headers);
-
-            // A label is the JSON member that names a bucket's group, such as `"topic":"a/b"`.
-            let labels: Vec<_> = groups
-                .iter()
-                .map(|key| Some(format!("{}:{}", json!(by.as_ref()?), json!(key))))
-                .collect();
-            let mut text = String::new();
-            Ok(plan.run(&mut |bucket| {
-                text.clear();
-                bucket.write_json(
-                    labels.get(bucket.group).and_then(Option::as_deref),
-                    &mut text,
-                );
-                writer.push(&text)
-            })?)
+        .respond(Format::Array, move |selected, writer, headers| {
+            write_buckets(selected, &range, by.as_deref(), writer, headers)
         })
         .await
+}
+
+/// Sets the response headers and writes the buckets. `by` groups the series; it is `topic` or the
+/// name of a topic level.
+fn write_buckets(
+    selected: &SelectedSeries<'_>,
+    range: &Range,
+    by: Option<&str>,
+    writer: &mut ChunkWriter<'_>,
+    headers: &OnceLock<HeaderMap>,
+) -> Result<(), ApiError> {
+    let group_of = |reading: &LatestReading| match by? {
+        "topic" => Some(reading.topic.clone()),
+        name => selected.level(&reading.topic, name),
+    };
+    // Pair each series with the index of its group among the sorted, distinct group keys.
+    let keys: Vec<_> = selected.latest.iter().map(group_of).collect();
+    let mut groups = keys.clone();
+    groups.sort_unstable();
+    groups.dedup();
+    let group_indexes = keys
+        .iter()
+        .map(|key| groups.binary_search(key).unwrap_or(0));
+    let members: Vec<_> = selected.latest.iter().zip(group_indexes).collect();
+
+    let plan = selected
+        .series
+        .plan(&selected.state, &members, range, selected.deadline)?;
+    let step = HeaderValue::try_from(plan.step.to_string()).map_err(ApiError::internal)?;
+    let mut response_headers = HeaderMap::new();
+    response_headers.insert("menzil-step", step);
+    if plan.is_truncated {
+        response_headers.insert("menzil-truncated", HeaderValue::from_static("true"));
+    }
+    headers.get_or_init(|| response_headers);
+
+    // A label is the JSON member that names a bucket's group, such as `"topic":"a/b"`.
+    let labels: Vec<_> = groups
+        .iter()
+        .map(|key| Some(format!("{}:{}", json!(by?), json!(key))))
+        .collect();
+    let mut text = String::new();
+    Ok(plan.run(&mut |bucket| {
+        text.clear();
+        bucket.write_json(
+            labels.get(bucket.group).and_then(Option::as_deref),
+            &mut text,
+        );
+        writer.push(&text)
+    })?)
 }
 
 /// Returns the reading with the latest device time for each topic.
@@ -110,14 +121,14 @@ pub(crate) async fn buckets(request: SeriesRequest) -> Reply {
     responses((status = 200, body = Vec<schemas::SeriesValue>))))]
 pub(crate) async fn latest(request: SeriesRequest) -> Reply {
     request.require_field()?;
-    let silent = request
+    let silence_ms = request
         .query
         .text("silent")
         .map(|text| series::parse_duration("silent", text))
         .transpose()?;
-    let time_max = silent.map_or(i64::MAX, |age| request.now() - age);
+    let time_max = silence_ms.map_or(i64::MAX, |age| request.now() - age);
     request
-        .answer(Format::Array, move |selected, writer, _| {
+        .respond(Format::Array, move |selected, writer, _| {
             let mut readings = selected
                 .latest
                 .iter()
@@ -134,7 +145,7 @@ pub(crate) async fn latest(request: SeriesRequest) -> Reply {
     responses((status = 200, body = schemas::SeriesFields))))]
 pub(crate) async fn fields(request: SeriesRequest) -> Reply {
     request
-        .answer(Format::Object, |selected, writer, _| {
+        .respond(Format::Object, |selected, writer, _| {
             let mut counts = BTreeMap::<&str, u64>::new();
             for reading in &selected.latest {
                 *counts.entry(&reading.field).or_default() += 1;
@@ -163,10 +174,10 @@ pub(crate) async fn fields(request: SeriesRequest) -> Reply {
     ),
     responses((status = 200, content_type = "text/plain", body = String))))]
 pub(crate) async fn metrics(request: SeriesRequest) -> Reply {
-    let common_labels = Labels::new("vhost", request.collections.change.shard.name.as_bytes())
+    let common_labels = Labels::new("vhost", request.collections.request.shard.name.as_bytes())
         .with("collection", request.name.as_str());
     let mut response = request
-        .answer(Format::Lines, move |selected, writer, _| {
+        .respond(Format::Lines, move |selected, writer, _| {
             let mut write_family = |name: &str, help: &str, value: fn(&LatestReading) -> String| {
                 writer.push(&format!("# HELP {name} {help}\n# TYPE {name} gauge"))?;
                 selected.latest.iter().try_for_each(|reading| {
@@ -181,11 +192,8 @@ pub(crate) async fn metrics(request: SeriesRequest) -> Reply {
                 })
             };
             let help = "The reading with the latest device time.";
-            if write_family("menzil_series_value", help, |reading| {
-                reading.value.to_string()
-            })
-            .is_continue()
-            {
+            let value = |reading: &LatestReading| reading.value.to_string();
+            if write_family("menzil_series_value", help, value).is_continue() {
                 let help = "The device time of that reading, in seconds since 1970.";
                 let seconds = |reading: &LatestReading| {
                     format!("{}.{:03}", reading.time / 1000, reading.time % 1000)
@@ -234,7 +242,7 @@ impl FromRequestParts<Admin> for SeriesRequest {
             })?;
         }
         let node = &admin.node;
-        let vhost = &collections.change.shard.name;
+        let vhost = &collections.request.shard.name;
         let rules = ingest_rules::all(&node.settings, &node.catalog.read(), vhost);
         Ok(Self {
             rules: Rules::new(&rules, name.as_str()),
@@ -298,13 +306,13 @@ impl SeriesRequest {
     }
 
     fn now(&self) -> i64 {
-        let clock = &self.collections.change.node.clock;
+        let clock = &self.collections.request.node.clock;
         clock.to_calendar_ms(clock.now_ms()).cast_signed()
     }
 
     /// Selects the series and responds with the output of `write`, which must set any response
     /// headers before it writes.
-    async fn answer(
+    async fn respond(
         self,
         format: Format,
         write: impl FnOnce(
@@ -315,18 +323,17 @@ impl SeriesRequest {
         + Send
         + 'static,
     ) -> Reply {
-        let change = &self.collections.change;
+        let request = &self.collections.request;
         let catch_up_deadline =
-            Instant::now() + Duration::from_secs(change.node.settings.ingest_wait_seconds);
+            Instant::now() + Duration::from_secs(request.node.settings.ingest_wait_seconds);
         // Wait until the sink has every message that was acknowledged before this request.
         self.collections
             .wait_for_ingest(std::slice::from_ref(&self.name))
             .await?;
 
-        // A turn is a permit to run one query, and sets its deadline.
-        let turn = QueryPermit::acquire(&change.caller).await?;
-        let stopping = change.node.stopping.subscribe();
-        let deadline = turn
+        let permit = QueryPermit::acquire(&request.caller).await?;
+        let stopping = request.node.stopping.subscribe();
+        let deadline = permit
             .deadline
             .unwrap_or_else(|| Instant::now() + QUERY_TIME_MAX);
         let collections = Arc::clone(&self.collections);
@@ -335,7 +342,7 @@ impl SeriesRequest {
         let query_headers = Arc::clone(&headers);
 
         let mut response = results::respond(format, move |chunks| {
-            turn.spawn_query(collections, names, move || {
+            permit.spawn_query(collections, names, move || {
                 let names = std::slice::from_ref(&self.name);
                 // The writer repeats this permission check before it sends each chunk.
                 let check = || Handle::current().block_on(check_access(&self.collections, names));
@@ -343,7 +350,7 @@ impl SeriesRequest {
                 let sink = self.collections.sink_for_collection(&self.name)?;
                 let series = Series::new(sink.database()?, &self.name);
                 write(
-                    &self.find(series, catch_up_deadline, deadline)?,
+                    &self.select_series(series, catch_up_deadline, deadline)?,
                     &mut writer,
                     &query_headers,
                 )?;
@@ -359,14 +366,14 @@ impl SeriesRequest {
 
     /// Waits until the series are complete, at most until `catch_up_deadline`, and selects those
     /// that match the options `field` and `topic`.
-    fn find<'a>(
+    fn select_series<'a>(
         &'a self,
         series: Series<'a>,
         catch_up_deadline: Instant,
         deadline: Instant,
     ) -> Result<SelectedSeries<'a>, ApiError> {
         let rules = &self.rules;
-        let catalog = self.collections.change.node.catalog.read();
+        let catalog = self.collections.request.node.catalog.read();
         if rules.has_series() && !ingest_rules::supports_sensor_readings(&catalog) {
             return Err(ApiError::unavailable(
                 "series begin once all nodes of the cluster are upgraded and running",

@@ -16,7 +16,8 @@ use crate::http::prelude::*;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SqlQuery {
-    /// One read-only statement. Each collection is a table with `id`, `topic`, `received_at` and `doc`.
+    /// One read-only statement. Each collection is a table with `id`, `topic`, `received_at` and
+    /// `doc`.
     query: String,
 }
 
@@ -42,14 +43,14 @@ pub(crate) async fn run(
     let is_named = move |name: &str| text.contains(&name.to_ascii_lowercase());
     // Wait until those collections have all acknowledged messages. With `ingest_url`, the sink is
     // PostgreSQL, which refuses SQL queries anyway.
-    if collections.change.node.settings.ingest_url.is_empty() {
+    if collections.request.node.settings.ingest_url.is_empty() {
         collections.wait_for_readable_ingest(&is_named).await?;
     }
     let sink = collections.sink()?;
     let collections = Arc::new(collections);
-    let turn = QueryPermit::acquire(&collections.change.caller).await?;
+    let permit = QueryPermit::acquire(&collections.request.caller).await?;
     let names = Arc::new(Mutex::new(Vec::new()));
-    let running = turn.spawn_query(Arc::clone(&collections), Arc::clone(&names), move || {
+    let running = permit.spawn_query(Arc::clone(&collections), Arc::clone(&names), move || {
         // The callback can only return a Boolean, so the error of an authorization backend is kept
         // here.
         let backend_error = Cell::new(None);

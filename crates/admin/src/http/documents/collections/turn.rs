@@ -1,8 +1,8 @@
 //! Limits on how many queries run at once, and for how long.
 //!
-//! A turn is a permit to run one query on collections of documents. Exports have separate turns, so
-//! that long exports cannot delay other queries. One user can hold at most half of the turns. A
-//! query is stopped once nobody waits for its result, or its user may no longer read it.
+//! Each query on collections of documents needs a permit. Exports have separate permits, so that
+//! long exports cannot delay other queries. One user can hold at most half of the permits. A query
+//! is stopped once nobody waits for its result, or its user may no longer read it.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -23,7 +23,7 @@ use crate::http::prelude::*;
 static QUERIES: Semaphore = Semaphore::const_new(8);
 static EXPORTS: Semaphore = Semaphore::const_new(4);
 
-/// How long a request waits for its turn.
+/// How long a request waits for a permit.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// How long a query other than an export may take, including the transfer of its result.
@@ -48,22 +48,22 @@ pub(super) struct RunningQuery<T> {
 }
 
 impl QueryPermit {
-    /// Runs a query on a blocking thread, which holds the turn until the query ends. `names` lists
-    /// the collections whose permissions are checked meanwhile, and the query adds any others that
-    /// it reads.
+    /// Runs a query on a blocking thread, which holds the permit until the query ends. `names`
+    /// lists the collections whose permissions are checked meanwhile, and the query adds any others
+    /// that it reads.
     pub(super) fn spawn_query<T: Send + 'static>(
         self,
         collections: Arc<CollectionAccess>,
         names: Arc<Mutex<Vec<CollectionName>>>,
         query: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> RunningQuery<T> {
-        let control = QueryControl::new(&collections.change.caller.name());
-        report_memory(&collections.change.node, &control);
+        let control = QueryControl::new(&collections.request.caller.name());
+        report_memory(&collections.request.node, &control);
         let query_control = control.clone();
         let supervisor_control = control.clone();
         let supervisor = tokio::spawn(async move {
             let result = run_blocking(move || {
-                let _turn = self;
+                let _permit = self;
                 query_control.run(query)
             });
             tokio::select! {
@@ -82,17 +82,17 @@ impl QueryPermit {
     }
 
     pub(super) async fn acquire(caller: &Caller) -> Result<Self, ApiError> {
-        let mut turn = Self::wait("queries", &caller.quota.queries, &QUERIES).await?;
-        turn.deadline = Some(Instant::now() + QUERY_TIME_MAX);
-        Ok(turn)
+        let mut permit = Self::acquire_from("queries", &caller.quota.queries, &QUERIES).await?;
+        permit.deadline = Some(Instant::now() + QUERY_TIME_MAX);
+        Ok(permit)
     }
 
     pub(super) async fn acquire_for_export(caller: &Caller) -> Result<Self, ApiError> {
-        Self::wait("exports", &caller.quota.exports, &EXPORTS).await
+        Self::acquire_from("exports", &caller.quota.exports, &EXPORTS).await
     }
 
     /// Acquires a permit of the user and then a global one, or fails with 503 after [`WAIT_MAX`].
-    async fn wait(
+    async fn acquire_from(
         kind: &str,
         user_permits: &Arc<Semaphore>,
         global_permits: &'static Semaphore,
@@ -108,13 +108,12 @@ impl QueryPermit {
                 _global_permit: global_permits.acquire().await.ok()?,
             })
         };
-        timeout(WAIT_MAX, acquire)
-            .await
-            .ok()
-            .flatten()
-            .ok_or_else(|| {
-                ApiError::unavailable(format_args!("too many {kind} are running; try again later"))
-            })
+        match timeout(WAIT_MAX, acquire).await {
+            Ok(Some(permit)) => Ok(permit),
+            Ok(None) | Err(_) => Err(ApiError::unavailable(format_args!(
+                "too many {kind} are running; try again later"
+            ))),
+        }
     }
 }
 
@@ -142,7 +141,7 @@ async fn supervise(
 ) -> ApiError {
     loop {
         sleep(CHECK_INTERVAL).await;
-        report_memory(&collections.change.node, control);
+        report_memory(&collections.request.node, control);
         let names = names.lock().clone();
         if let Err(reason) = check_access(collections, &names).await {
             return reason;
@@ -155,15 +154,15 @@ pub(super) async fn check_access(
     collections: &CollectionAccess,
     names: &[CollectionName],
 ) -> Result<(), ApiError> {
-    let change = &collections.change;
-    change.caller.revalidate(&change.node)?;
-    if change.shard.is_deleted() {
+    let request = &collections.request;
+    request.caller.revalidate(&request.node)?;
+    if request.shard.is_deleted() {
         return Err(ApiError::unavailable(
             "the virtual host was deleted, or has a new leader",
         ));
     }
-    let vhost = menzil_model::text_of(change.shard.name.as_bytes());
-    change.caller.check_vhost_access(&change.node, &vhost)?;
+    let vhost = menzil_model::text_of(request.shard.name.as_bytes());
+    request.caller.check_vhost_access(&request.node, &vhost)?;
     for name in names {
         collections
             .require_permission(name.as_str(), Right::Read)
@@ -174,13 +173,13 @@ pub(super) async fn check_access(
 
 /// Tells a query how much memory the node uses, and what its limit is.
 fn report_memory(node: &Node, control: &QueryControl) {
-    let reading = node.alarms.usage();
+    let usage = node.alarms.usage();
     // Both are 0 if the system does not report its memory.
-    let is_known = reading.memory_limit > 0 || reading.memory_total > 0;
+    let is_known = usage.memory_limit > 0 || usage.memory_total > 0;
     let limit = if is_known {
-        reading.memory_limit
+        usage.memory_limit
     } else {
         u64::MAX
     };
-    control.update_memory_limit(reading.memory_used, limit);
+    control.update_memory_limit(usage.memory_used, limit);
 }

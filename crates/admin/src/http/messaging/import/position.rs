@@ -1,7 +1,9 @@
 //! The state that an import's client passes from one request to the next, so that it survives a
 //! restart of the server.
 //!
-//! `menzil migrate` compares the second number of its text to detect a restart or a new leader.
+//! Its text is six numbers, separated by hyphens: four for the [`QueueVersion`], then `bytes`, and
+//! then `has_transient`. `menzil migrate` compares the second number to detect a restart or a new
+//! leader.
 
 use menzil_node::inspection::moment::QueueVersion;
 
@@ -18,9 +20,9 @@ pub(super) struct ImportPosition {
 }
 
 impl ImportPosition {
-    pub(super) fn new(moment: QueueVersion) -> Self {
+    pub(super) fn new(destination_state: QueueVersion) -> Self {
         Self {
-            destination_state: moment,
+            destination_state,
             bytes: 0,
             has_transient: false,
         }

@@ -19,7 +19,8 @@ const FAILURES_MAX: usize = 1000;
 pub(super) struct MessagesImported {
     /// Messages that were stored, also by an earlier request with the same `import_id`.
     pub(super) affected: u64,
-    /// The part of `affected` for which this request may have discarded a message. Absent if it is 0.
+    /// The part of `affected` for which this request may have discarded a message. Absent if it is
+    /// 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     incomplete: Option<u64>,
     /// The value of `import_position` for the request with the following lines of this import.
@@ -131,7 +132,9 @@ impl MessagesImported {
                 let advice = "or use menzil messages import --allow-discard";
                 (None, format!("{reason}, {advice}"))
             }
-            ImportError::Destination(error) => (stop_of(error), error.describe(queue.as_bytes())),
+            ImportError::Destination(error) => {
+                (stop_cause(error), error.describe(queue.as_bytes()))
+            }
         };
         if let Some(stop) = stop {
             self.stop(line, stop, reason);
@@ -142,7 +145,7 @@ impl MessagesImported {
 }
 
 /// Returns the cause with which an error stops the import, or `None` if only its line fails.
-fn stop_of(error: TransferError) -> Option<ImportStop> {
+fn stop_cause(error: TransferError) -> Option<ImportStop> {
     match error {
         TransferError::TargetDeleted => Some(ImportStop::DestinationDeleted),
         TransferError::TargetFull

@@ -23,7 +23,7 @@ const ESCAPE_BYTES_MAX: usize = 6;
 
 /// Reads the body of an import request, which has one message on each line.
 pub(super) struct Upload<'a> {
-    change: &'a VhostRequest,
+    request: &'a VhostRequest,
     body: axum::body::Body,
     /// The received bytes that are not in a batch yet.
     unread: Bytes,
@@ -40,9 +40,9 @@ pub(super) struct Batch {
 }
 
 impl<'a> Upload<'a> {
-    pub(super) fn new(change: &'a VhostRequest, body: axum::body::Body) -> Self {
+    pub(super) fn new(request: &'a VhostRequest, body: axum::body::Body) -> Self {
         Self {
-            change,
+            request,
             body,
             unread: Bytes::new(),
             has_ended: false,
@@ -54,14 +54,14 @@ impl<'a> Upload<'a> {
     pub(super) async fn next_batch(&mut self) -> Result<Option<Batch>, ApiError> {
         let mut batch = Batch {
             lines: Vec::new(),
-            reservation: Reservation::new(&self.change.caller.quota, BATCH_BYTES),
+            reservation: Reservation::new(&self.request.caller.quota, BATCH_BYTES),
             bytes: 0,
             started_at: Instant::now(),
         };
         while !batch.is_full() && self.wait_for_data(&batch).await? {
             self.read_line(&mut batch).await?;
         }
-        self.change.caller.revalidate(&self.change.node)?;
+        self.request.caller.revalidate(&self.request.node)?;
         Ok((!batch.lines.is_empty()).then_some(batch))
     }
 
@@ -70,10 +70,10 @@ impl<'a> Upload<'a> {
     async fn read_line(&mut self, batch: &mut Batch) -> Result<(), ApiError> {
         let mut line: Result<_, ApiError> = Ok(Vec::new());
         while self.wait_for_data(batch).await? {
-            let end = self.unread.iter().position(|byte| *byte == b'\n');
+            let newline_index = self.unread.iter().position(|byte| *byte == b'\n');
             let piece = self
                 .unread
-                .split_to(end.map_or(self.unread.len(), |index| index + 1));
+                .split_to(newline_index.map_or(self.unread.len(), |index| index + 1));
             batch.bytes += piece.len();
             line = line.and_then(|mut text| {
                 self.check_line_allowed(text.len() + piece.len())?;
@@ -81,7 +81,7 @@ impl<'a> Upload<'a> {
                 text.extend_from_slice(&piece);
                 Ok(text)
             });
-            if end.is_some() {
+            if newline_index.is_some() {
                 break;
             }
         }
@@ -91,17 +91,19 @@ impl<'a> Upload<'a> {
 
     /// Fails if the line is too long, or if the node blocks publishers.
     fn check_line_allowed(&self, line_bytes: usize) -> Result<(), ApiError> {
-        let VhostRequest { node, caller, .. } = self.change;
+        let VhostRequest { node, caller, .. } = self.request;
         let payload_bytes_max = node
             .settings
             .message_bytes_max
             .as_usize()
             .saturating_mul(ESCAPE_BYTES_MAX);
-        let advice = if line_bytes.saturating_sub(METADATA_BYTES_MAX) > payload_bytes_max {
+        let exceeds_message_limit =
+            line_bytes.saturating_sub(METADATA_BYTES_MAX) > payload_bytes_max;
+        let exceeds_body_limit = !caller.identity.is_data_dir_owner
+            && line_bytes > node.settings.http_body_bytes_max.as_usize();
+        let advice = if exceeds_message_limit {
             "raise the setting message_bytes_max"
-        } else if !caller.identity.is_data_dir_owner
-            && line_bytes > node.settings.http_body_bytes_max.as_usize()
-        {
+        } else if exceeds_body_limit {
             "import it on the server with --data-dir, which is exempt from http_body_bytes_max"
         } else {
             return match node.blocked_reason() {
@@ -117,7 +119,7 @@ impl<'a> Upload<'a> {
     /// Waits until there is something to read. Returns false at the end of the body.
     async fn wait_for_data(&mut self, batch: &Batch) -> Result<bool, ApiError> {
         while self.unread.is_empty() && !self.has_ended {
-            let mut stopping = self.change.node.stopping.subscribe();
+            let mut stopping = self.request.node.stopping.subscribe();
             let frame = tokio::select! {
                 biased;
                 _ = stopping.wait_for(|stopping| *stopping) => {
@@ -125,7 +127,7 @@ impl<'a> Upload<'a> {
                 }
                 frame = timeout_at(batch.deadline(), self.body.frame()) => frame,
             };
-            match frame.map_err(|_| too_slow())? {
+            match frame.map_err(|_| timeout_error())? {
                 Some(frame) => {
                     self.unread = frame
                         .map_err(ApiError::bad_request)?
@@ -154,7 +156,7 @@ impl Batch {
     }
 }
 
-fn too_slow() -> ApiError {
+fn timeout_error() -> ApiError {
     ApiError::new(
         StatusCode::REQUEST_TIMEOUT,
         "timeout",

@@ -1,6 +1,6 @@
 //! Explains why a replay left messages in their queue.
 //!
-//! A replay sends dead letters or captured unroutable messages on again. A target is a queue,
+//! A replay routes dead letters or captured unroutable messages again. A target is a queue,
 //! stream or session that would receive one. A message is refused if a target could lose it.
 
 use menzil_core::{ReplayOptions, ReplayRefusal, ReplayTarget, TargetName, TransferError};
@@ -13,34 +13,34 @@ use serde::Serialize;
 pub(super) struct RefusedReplay {
     /// Names the target, and says what to do. Client identifiers need the `monitoring` tag.
     reason: String,
-    /// The field of the request that relaxes this check: `allow_full`, `allow_transient` or `allow_discard`.
+    /// The field of the request that relaxes this check: `allow_full`, `allow_transient` or
+    /// `allow_discard`.
     option: Option<String>,
 }
 
 impl RefusedReplay {
-    /// Describes a refusal, and names the request option that would override it. `shows_clients`
-    /// says whether the caller may see MQTT client identifiers.
+    /// Describes a refusal, and names the request option that would override it.
     pub(super) fn new(
         refusal: &ReplayRefusal,
         options: ReplayOptions,
-        to: ReplayTarget,
-        shows_clients: bool,
+        replay_target: ReplayTarget,
+        may_see_client_ids: bool,
     ) -> Self {
         let reason = match &refusal.target {
             Some(target) => format!(
                 "{} {}",
-                describe(target, shows_clients),
+                describe(target, may_see_client_ids),
                 advice(refusal.error, target)
             ),
             None => refusal.error.describe(b""),
         };
         // `allow_full` skips a full target, which helps only if an exchange can route the message
         // to others. It also lets a stream discard messages.
-        let can_relax =
-            to == ReplayTarget::Exchange || matches!(refusal.target, Some(TargetName::Stream(_)));
+        let allow_full_helps = replay_target == ReplayTarget::Exchange
+            || matches!(refusal.target, Some(TargetName::Stream(_)));
         let is_full = refusal.error.is_full() || refusal.error == TransferError::StreamFull;
         let option = match refusal.error {
-            _ if is_full && can_relax && !options.allows_full => Some("allow_full"),
+            _ if is_full && allow_full_helps && !options.allows_full => Some("allow_full"),
             TransferError::WouldBeTransient | TransferError::UnknownLimits => {
                 Some("allow_transient")
             }
@@ -65,9 +65,9 @@ impl RefusedReplay {
     }
 }
 
-pub(super) fn describe(target: &TargetName, shows_clients: bool) -> String {
+pub(super) fn describe(target: &TargetName, may_see_client_ids: bool) -> String {
     let (kind, name) = match target {
-        TargetName::Session(_) if !shows_clients => return "an MQTT session".to_owned(),
+        TargetName::Session(_) if !may_see_client_ids => return "an MQTT session".to_owned(),
         TargetName::Session(client_id) => ("MQTT session", &client_id[..]),
         TargetName::Queue(name) => ("queue", name.as_bytes()),
         TargetName::Stream(name) => ("stream", name.as_bytes()),

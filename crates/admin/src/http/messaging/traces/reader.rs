@@ -52,30 +52,30 @@ impl<'a> TraceAccess<'a> {
     /// Returns whether a queue of this name is now exclusive to a connection of another user.
     pub(super) fn is_exclusive_to_other(&self, queue: &[u8]) -> bool {
         let owner = self.shard.inspect(|shard| shard.view_queue(queue)?.owner);
-        !self.may_use(owner)
+        !self.may_read_exclusive(owner)
     }
 
     /// Returns whether the caller may read a queue that is exclusive to the connection `owner`, if
     /// any. A user of the control socket (`is_data_dir_owner`) may read every queue.
-    fn may_use(&self, owner: Option<ConnectionId>) -> bool {
-        let is_own =
+    fn may_read_exclusive(&self, owner: Option<ConnectionId>) -> bool {
+        let is_callers_connection =
             |id| connection(self.node, id).is_some_and(|view| self.caller.owns_connection(&view));
-        self.caller.identity.is_data_dir_owner || owner.is_none_or(is_own)
+        self.caller.identity.is_data_dir_owner || owner.is_none_or(is_callers_connection)
     }
 
-    /// Removes the steps in queues that the caller may not read, and returns their number. `None`
-    /// if the caller could not have received the message at all.
+    /// Removes the steps in queues that the caller may not read, and returns their number. Returns
+    /// `None` if the caller could not have received the message at all.
     pub(super) fn remove_unreadable_steps(
         &self,
         story: &mut Story,
     ) -> Result<Option<usize>, Denial> {
         let may_subscribe = self.may_subscribe(story)?;
         let mut may_consume = false;
-        let mut hidden = 0;
+        let mut hidden_count = 0;
         for mut step in std::mem::take(&mut story.steps) {
             if let Some(place) = &step.place {
                 if !self.may_read_place(place, may_subscribe)? {
-                    hidden += 1;
+                    hidden_count += 1;
                     continue;
                 }
                 may_consume = true;
@@ -85,7 +85,7 @@ impl<'a> TraceAccess<'a> {
             }
             story.steps.push(step);
         }
-        Ok((may_subscribe || may_consume).then_some(hidden))
+        Ok((may_subscribe || may_consume).then_some(hidden_count))
     }
 
     /// Returns whether a binding or subscription of the caller could have received the message.
@@ -96,22 +96,30 @@ impl<'a> TraceAccess<'a> {
         let may_bind = || is_allowed(self.topics.owner.check_can_bind(self.vhost, exchange, key));
         match &message.topic {
             Some(topic) => Ok(self.topics.may_read(topic)? && (exchange.is_empty() || may_bind()?)),
-            // Nothing can be bound to the default exchange. If the message reached no queue, its
-            // key is checked as a queue name. Keys in `amq.` are direct replies, or names that no
-            // client can declare.
-            None if exchange.is_empty() => Ok(story.steps.iter().all(|step| step.place.is_none())
-                && (self.caller.identity.is_data_dir_owner || !key.starts_with(b"amq."))
-                && !self.is_exclusive_to_other(key)
-                && self.has_permission(Subject::Queue(key, Right::Read))?),
+            None if exchange.is_empty() => self.may_read_addressed_queue(story),
             None => may_bind(),
         }
+    }
+
+    /// Checks a message that was published to the default exchange, to which nothing can be bound.
+    /// Returns true if the message reached no queue, and the caller may read a queue that has the
+    /// routing key as its name.
+    fn may_read_addressed_queue(&self, story: &Story) -> Result<bool, Denial> {
+        let key = story.envelope.routing_key.as_bytes();
+        let was_routed = story.steps.iter().any(|step| step.place.is_some());
+        // Keys that begin with `amq.` are direct replies, or names that no client can declare.
+        let is_reserved = key.starts_with(b"amq.") && !self.caller.identity.is_data_dir_owner;
+        if was_routed || is_reserved || self.is_exclusive_to_other(key) {
+            return Ok(false);
+        }
+        self.has_permission(Subject::Queue(key, Right::Read))
     }
 
     fn may_read_place(&self, place: &Place, may_subscribe: bool) -> Result<bool, Denial> {
         let name = place.name.as_bytes();
         match place.kind {
             PlaceKind::Queue | PlaceKind::Stream | PlaceKind::Collection => Ok(self
-                .may_use(place.owner)
+                .may_read_exclusive(place.owner)
                 && self.has_permission(Subject::Queue(name, Right::Read))?),
             PlaceKind::Session | PlaceKind::SharedSubscription => place
                 .topic

@@ -14,7 +14,7 @@ const LIMIT_DEFAULT: u64 = 20;
 const LIMIT_MAX: u64 = 200;
 const TRACE_ID_DIGITS: usize = 32;
 /// The number of messages that are copied under the lock at a time.
-const SLICE_MESSAGES: usize = 1024;
+const BATCH_SIZE: usize = 1024;
 
 #[cfg(test)]
 #[derive(utoipa::IntoParams)]
@@ -68,18 +68,18 @@ impl Search {
     pub(super) fn run(
         &self,
         shard: &ShardDriver,
-        reader: &TraceAccess<'_>,
+        access: &TraceAccess<'_>,
     ) -> Result<(Vec<TracedMessage>, Option<u64>), ApiError> {
         let mut found = Vec::new();
         let mut before = self.ids.end;
         while self.limit > 0 && before > self.ids.start {
-            let slice = shard.inspect(|shard| shard.traced_messages(before, SLICE_MESSAGES));
-            before = slice.last().map_or(0, |oldest| oldest.id);
-            for message in slice.iter().filter(|message| self.matches(message)) {
+            let batch = shard.inspect(|shard| shard.traced_messages(before, BATCH_SIZE));
+            before = batch.last().map_or(0, |oldest| oldest.id);
+            for message in batch.iter().filter(|message| self.matches(message)) {
                 let Some(mut story) = shard.inspect(|shard| shard.story(message.id)) else {
                     continue;
                 };
-                let Some(hidden) = reader.remove_unreadable_steps(&mut story)? else {
+                let Some(hidden_step_count) = access.remove_unreadable_steps(&mut story)? else {
                     continue;
                 };
                 if found.len() as u64 == self.limit {
@@ -87,7 +87,7 @@ impl Search {
                     // this match.
                     return Ok((found, Some(message.id + 1)));
                 }
-                found.push(TracedMessage::new(&story, hidden));
+                found.push(TracedMessage::new(&story, hidden_step_count));
             }
         }
         Ok((found, None))
@@ -106,23 +106,25 @@ impl Search {
         let properties = Properties::of_stored(&message.properties);
         let pair = text.split_once('=');
         let has_header = properties.header_fields().any(|(name, value)| {
-            let is_pair = |(key, text): (&str, _)| key.as_bytes() == name && equals(value, text);
-            equals(value, text) || pair.is_some_and(is_pair)
+            let is_pair =
+                |(key, text): (&str, _)| key.as_bytes() == name && value_matches(value, text);
+            value_matches(value, text) || pair.is_some_and(is_pair)
         });
-        has_header
-            || [properties.message_id, properties.correlation_id].contains(&Some(text.as_bytes()))
-            || message
-                .trace_parent
-                .is_some_and(|(id, _)| Some(id) == self.trace_id)
+        let has_id =
+            [properties.message_id, properties.correlation_id].contains(&Some(text.as_bytes()));
+        let has_trace_id = message
+            .trace_parent
+            .is_some_and(|(id, _)| Some(id) == self.trace_id);
+        has_header || has_id || has_trace_id
     }
 }
 
 /// Returns whether a header's value, or an item of it, is written as `text`.
-fn equals(value: Field<'_>, text: &str) -> bool {
+fn value_matches(value: Field<'_>, text: &str) -> bool {
     if let Field::LongString(bytes) | Field::Binary(bytes) = value {
         bytes == text.as_bytes()
     } else if let Field::Array(mut items) = value {
-        items.any(|item| equals(item, text))
+        items.any(|item| value_matches(item, text))
     } else if let Field::Bool(flag) = value {
         text.parse() == Ok(flag)
     } else {

@@ -107,7 +107,7 @@ impl TracedMessage {
             incomplete: describe_gaps(story, hidden),
             steps: steps
                 .iter()
-                .map(|step| TracedStep::of(message, step))
+                .map(|step| TracedStep::new(message, step))
                 .collect(),
         }
     }
@@ -141,7 +141,7 @@ fn describe_gaps(story: &Story, hidden: usize) -> Vec<String> {
 }
 
 impl TracedStep {
-    fn of(message: &Envelope, step: &Step) -> Self {
+    fn new(message: &Envelope, step: &Step) -> Self {
         let peer = step.client.as_ref().and_then(|client| client.peer.get());
         let at = step_time(step);
         let mut traced = Self {
@@ -162,7 +162,7 @@ impl TracedStep {
             Detail::Reason(reason) => traced.reason = Some(reason),
             Detail::Consumer(tag) => traced.consumer_tag = Some(text(tag)),
             Detail::Bindings(bindings) => {
-                traced.bindings = Some(bindings.listed.iter().map(TracedBinding::of).collect());
+                traced.bindings = Some(bindings.listed.iter().map(TracedBinding::new).collect());
             }
         }
         traced
@@ -170,7 +170,7 @@ impl TracedStep {
 }
 
 impl TracedBinding {
-    fn of(binding: &Binding) -> Self {
+    fn new(binding: &Binding) -> Self {
         let (destination_type, destination) = match &binding.destination {
             Object::Queue(name) => ("queue", text(name)),
             Object::Exchange(name) => ("exchange", text(name)),

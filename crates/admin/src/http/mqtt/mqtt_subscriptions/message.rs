@@ -19,7 +19,7 @@ impl Serialize for MessageList {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let messages = self.messages.iter();
         serializer
-            .collect_seq(messages.map(|message| MqttMessage::of(message, self.payload_bytes_max)))
+            .collect_seq(messages.map(|message| MqttMessage::new(message, self.payload_bytes_max)))
     }
 }
 
@@ -40,12 +40,12 @@ pub(super) struct MqttMessage {
 }
 
 impl MqttMessage {
-    fn of(copy: &ViewedMessage, payload_bytes_max: usize) -> Self {
-        let notes = copy.notes();
-        let start = copy
+    fn new(message: &ViewedMessage, payload_bytes_max: usize) -> Self {
+        let notes = message.notes();
+        let payload_prefix = message
             .payload
             .get(..payload_bytes_max)
-            .unwrap_or(&copy.payload);
+            .unwrap_or(&message.payload);
         let properties =
             Properties::parse(notes.properties, Place::PublishFromServer, TextPolicy::Any)
                 .unwrap_or_default();
@@ -56,11 +56,11 @@ impl MqttMessage {
         Self {
             topic: text_of(notes.topic),
             qos: notes.qos,
-            retain: copy.retain,
-            received_at: copy.received_at,
+            retain: message.retain,
+            received_at: message.received_at,
             user_properties: pairs.take(USER_PROPERTIES_MAX).collect(),
-            payload_bytes: copy.payload_bytes,
-            content: RetainedContent::from_prefix(start.to_vec(), copy.payload_bytes),
+            payload_bytes: message.payload_bytes,
+            content: RetainedContent::from_prefix(payload_prefix.to_vec(), message.payload_bytes),
         }
     }
 }

@@ -18,9 +18,8 @@ const BATCH_PAGES_MAX: usize = 256;
 /// A position among the retained messages that a list of filters matches.
 #[derive(Default)]
 pub(super) struct RetainedCursor {
-    /// The index of the current filter.
-    filter: usize,
-    /// The topic after which the search for that filter continues.
+    filter_index: usize,
+    /// The topic after which the search for the current filter continues.
     after: Option<Vec<u8>>,
 }
 
@@ -38,7 +37,7 @@ impl RetainedCursor {
             let Some(entries) = self.next_page(node, shard, options) else {
                 break;
             };
-            let page = read(node, shard, entries, options.payload_bytes_max)?;
+            let page = load_messages(node, shard, entries, options.payload_bytes_max)?;
             bytes += page.iter().map(ViewedMessage::memory_bytes).sum::<usize>();
             messages.extend(page);
             if bytes >= BATCH_BYTES {
@@ -55,14 +54,14 @@ impl RetainedCursor {
         driver: &ShardDriver,
         options: &ViewerOptions,
     ) -> Option<Vec<PeekedEntry>> {
-        let filter = options.filters.get(self.filter)?;
+        let filter = options.filters.get(self.filter_index)?;
         let now_ms = driver.now_ms(node);
         Some(driver.inspect(|shard| {
             let page = shard.view_retained(filter.as_bytes(), self.after.as_deref());
             // `behind` is the topic at which the search continues, or `None` once this filter is
             // finished.
             if page.behind.is_none() {
-                self.filter += 1;
+                self.filter_index += 1;
             }
             self.after = page.behind;
             page.found
@@ -76,7 +75,7 @@ impl RetainedCursor {
 }
 
 /// Loads the messages of a page from the journal, with up to `bytes_max` bytes of each payload.
-fn read(
+fn load_messages(
     node: &Node,
     shard: &ShardDriver,
     entries: Vec<PeekedEntry>,
@@ -86,7 +85,7 @@ fn read(
         // Only committed records can be read, and only those may be revealed.
         node.log.sync_blocking(&shard.commit_progress)?;
     }
-    let copy = |peeked: PeekedItem| {
+    let to_viewed_message = |peeked: PeekedItem| {
         let payload_bytes = peeked.entry.body_bytes();
         let message = peeked.message?;
         Some(ViewedMessage::from_retained(
@@ -101,5 +100,5 @@ fn read(
     let peeked = entries
         .into_iter()
         .flat_map(|entry| peek::read(node, shard, vec![entry], bytes_max as u64));
-    Ok(peeked.filter_map(copy).collect())
+    Ok(peeked.filter_map(to_viewed_message).collect())
 }

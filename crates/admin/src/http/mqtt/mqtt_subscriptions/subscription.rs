@@ -25,17 +25,17 @@ static SUBSCRIPTIONS: Mutex<BTreeMap<String, Arc<Subscription>>> = Mutex::new(BT
 pub(super) struct Subscription {
     /// The quota of the user who subscribed. All requests of a user share one quota, so comparing
     /// pointers tells whether a request is from the same user.
-    owner: Arc<Quota>,
+    owner_quota: Arc<Quota>,
     viewer: Viewer,
     pub(super) options: ViewerOptions,
-    retained: Mutex<Retained>,
+    retained: Mutex<PrefetchedRetained>,
     polled_at: Mutex<Instant>,
 }
 
 /// The retained messages for the next poll. They are read one poll in advance, so that a newer
 /// message on a topic is returned after the topic's retained message.
 #[derive(Default)]
-struct Retained {
+struct PrefetchedRetained {
     cursor: RetainedCursor,
     batch: Vec<ViewedMessage>,
 }
@@ -44,33 +44,33 @@ impl Subscription {
     /// Starts to collect messages. Fails with 503 if there are too many subscriptions. Blocks the
     /// thread.
     pub(super) fn start(
-        change: &VhostRequest,
+        request: &VhostRequest,
         id: &str,
         options: ViewerOptions,
     ) -> Result<(), ApiError> {
         let subscription = Arc::new(Self {
-            owner: Arc::clone(&change.caller.quota),
-            viewer: Viewer::open(&change.node, Arc::clone(&change.shard), options.clone()),
+            owner_quota: Arc::clone(&request.caller.quota),
+            viewer: Viewer::open(&request.node, Arc::clone(&request.shard), options.clone()),
             options,
             retained: Mutex::default(),
             polled_at: Mutex::new(Instant::now()),
         });
         subscription.register(id)?;
-        tokio::spawn(expire(id.to_owned()));
+        tokio::spawn(end_when_inactive(id.to_owned()));
         // Read the retained messages for the first poll. There is no previous batch to return.
         subscription
-            .advance_retained(&change.node, &subscription.options)
+            .advance_retained(&request.node, &subscription.options)
             .inspect_err(|_| Self::end(id))?;
         Ok(())
     }
 
     /// Returns the subscription. Fails with 404 unless it belongs to the caller and to the
     /// request's virtual host.
-    pub(super) fn find(change: &VhostRequest, id: &str) -> Result<Arc<Self>, ApiError> {
+    pub(super) fn find(request: &VhostRequest, id: &str) -> Result<Arc<Self>, ApiError> {
         let found = SUBSCRIPTIONS.lock().get(id).cloned();
         found
-            .filter(|subscription| Arc::ptr_eq(&subscription.owner, &change.caller.quota))
-            .filter(|subscription| Arc::ptr_eq(subscription.viewer.shard(), &change.shard))
+            .filter(|subscription| Arc::ptr_eq(&subscription.owner_quota, &request.caller.quota))
+            .filter(|subscription| Arc::ptr_eq(subscription.viewer.shard(), &request.shard))
             .ok_or_else(ended_error)
     }
 
@@ -109,7 +109,7 @@ impl Subscription {
         let mut subscriptions = SUBSCRIPTIONS.lock();
         let same_user = subscriptions
             .values()
-            .filter(|subscription| Arc::ptr_eq(&subscription.owner, &self.owner));
+            .filter(|subscription| Arc::ptr_eq(&subscription.owner_quota, &self.owner_quota));
         if same_user.count() >= PER_USER_MAX || subscriptions.len() >= PER_NODE_MAX {
             return Err(ApiError::unavailable(format_args!(
                 "a user may have {PER_USER_MAX} subscriptions over HTTP, and a node \
@@ -142,7 +142,7 @@ impl Subscription {
 }
 
 /// Waits until a subscription is idle or its virtual host is gone, and then ends it.
-async fn expire(id: String) {
+async fn end_when_inactive(id: String) {
     let is_active = || {
         SUBSCRIPTIONS
             .lock()
