@@ -68,12 +68,14 @@ impl Queue {
         if !self.records_arrivals() {
             return;
         }
-        // An empty queue needs no earlier marks. Otherwise, `push` returns true when it is time to
-        // drop the unused ones.
         if self.index.len() == 0 {
+            // An empty queue needs no earlier marks.
             self.arrivals = ArrivalTimes::starting_at(self.next_sequence, second);
-        } else if self.arrivals.push(self.next_sequence, second) {
-            self.trim_arrivals();
+            return;
+        }
+        let is_trim_due = self.arrivals.push(self.next_sequence, second);
+        if is_trim_due {
+            self.drop_unused_marks();
         }
     }
 
@@ -90,13 +92,13 @@ impl Queue {
     #[inline]
     pub(crate) fn trim_arrival_times(&mut self) {
         if self.arrivals.has_multiple_blocks() && self.index.head().is_none() {
-            self.trim_arrivals();
+            self.drop_unused_marks();
         }
     }
 
     /// Drops the arrival marks that no entry needs any more.
     #[cold]
-    fn trim_arrivals(&mut self) {
+    fn drop_unused_marks(&mut self) {
         let order = self.order;
         let entries = self.index.len();
         let ready = self.index.search_oldest_ready(order).arrival_counter();

@@ -14,7 +14,7 @@ use super::Queue;
 const ENTRY_BYTES: u64 = 64;
 
 /// Below this size in bytes, the map is not searched for the headers of removed entries.
-const SWEEP_BYTES_MIN: u64 = 4 << 10;
+const CLEANUP_BYTES_MIN: u64 = 4 << 10;
 
 /// The added headers of a queue's entries, by sequence.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +22,7 @@ pub(crate) struct Annotations {
     pub(crate) by_entry: BTreeMap<Sequence, Table>,
     pub(crate) bytes: u64,
     /// The value of `bytes` after the headers of settled messages were last removed.
-    swept_bytes: u64,
+    bytes_after_cleanup: u64,
 }
 
 impl Queue {
@@ -40,7 +40,7 @@ impl Queue {
     /// Sets the added headers of an entry, replacing earlier ones.
     pub(crate) fn add_message_annotations(&mut self, sequence: Sequence, headers: Table) {
         if let Some(annotations) = &self.annotations
-            && annotations.bytes > SWEEP_BYTES_MIN.max(2 * annotations.swept_bytes)
+            && annotations.bytes > CLEANUP_BYTES_MIN.max(2 * annotations.bytes_after_cleanup)
         {
             self.remove_stale_annotations();
         }
@@ -63,7 +63,7 @@ impl Queue {
                 .values()
                 .map(annotation_memory_bytes)
                 .sum();
-            annotations.swept_bytes = annotations.bytes;
+            annotations.bytes_after_cleanup = annotations.bytes;
         }
     }
 }

@@ -7,7 +7,8 @@
 //!
 //! ```text
 //! block := counter second delta*                       all numbers are varints
-//! delta := (seconds << 1) | (seconds << 1 | 1) count   the count is 1 if it is absent
+//! delta := (2 * seconds)                               the counter advances by 1
+//!        | (2 * seconds + 1) count                     the counter advances by count
 //! ```
 //!
 //! Invariants: the counters of the marks never decrease, and the last mark is always kept.
@@ -27,7 +28,7 @@ const DELTA_BYTES_MAX: usize = 15;
 const HAS_COUNT: u64 = 1;
 
 /// A queue may have this many blocks, and one more for every [`ENTRIES_PER_BLOCK`] entries.
-const BLOCKS_MIN: u64 = 512;
+const BASE_BLOCKS_MAX: u64 = 512;
 const ENTRIES_PER_BLOCK: u64 = 1024;
 
 /// The marks of removed entries are dropped once for every so many new marks.
@@ -48,8 +49,8 @@ impl Arrival {
         now.saturating_sub(self.at) / 1000
     }
 
-    /// Whether the entry may be older than [`Arrival::age_seconds`]. That includes an arrival in the
-    /// future, which shows that the clock was set back.
+    /// Whether the entry may be older than [`Arrival::age_seconds`]. That includes an arrival in
+    /// the future, which shows that the clock was set back.
     pub fn is_lower_bound(self, now: u64) -> bool {
         !self.is_exact || self.at > now + 1000
     }
@@ -73,7 +74,7 @@ struct Mark {
 struct Marks {
     blocks: VecDeque<Block>,
     /// The number of marks that were added since a trim was last due.
-    untrimmed: u8,
+    marks_since_trim: u8,
 }
 
 #[derive(Clone, Debug)]
@@ -110,7 +111,7 @@ impl ArrivalTimes {
         let history = Arc::make_mut(self.history.get_or_insert_with(|| {
             Arc::new(Marks {
                 blocks: [Block::new(previous)].into(),
-                untrimmed: 0,
+                marks_since_trim: 0,
             })
         }));
         // A delta cannot be negative, so an earlier time starts a new block.
@@ -123,21 +124,21 @@ impl ArrivalTimes {
             history.blocks.push_back(Block::new(self.last));
         }
 
-        history.untrimmed = (history.untrimmed + 1) % MARKS_PER_TRIM;
-        history.untrimmed == 0
+        history.marks_since_trim = (history.marks_since_trim + 1) % MARKS_PER_TRIM;
+        history.marks_since_trim == 0
     }
 
     /// Returns when the entry with this arrival counter arrived. The entry must be in the queue.
     pub(crate) fn lookup(&self, counter: u64) -> Option<Arrival> {
-        let mut exact = None;
+        let mut exact_time = None;
         for mark in self
             .blocks_from(counter)
             .flat_map(Block::marks)
             .chain([self.last])
         {
             if mark.counter <= counter {
-                exact = mark.time_ms();
-            } else if exact.is_some() {
+                exact_time = mark.time_ms();
+            } else if exact_time.is_some() {
                 break;
             } else if let Some(at) = mark.time_ms() {
                 // The entry's own time is unknown, but it arrived before this mark.
@@ -147,7 +148,7 @@ impl ArrivalTimes {
                 });
             }
         }
-        exact.map(|at| Arrival { at, is_exact: true })
+        exact_time.map(|at| Arrival { at, is_exact: true })
     }
 
     /// Iterates over the blocks, starting with the one that covers `counter`. Yields nothing if the
@@ -175,10 +176,11 @@ impl ArrivalTimes {
             return;
         };
         let blocks = &mut Arc::make_mut(history).blocks;
+        let blocks_max = BASE_BLOCKS_MAX + entries / ENTRIES_PER_BLOCK;
         while blocks
             .get(1)
             .is_some_and(|next| next.first.counter <= oldest)
-            || blocks.len() as u64 > BLOCKS_MIN + entries / ENTRIES_PER_BLOCK
+            || blocks.len() as u64 > blocks_max
         {
             blocks.pop_front();
         }
@@ -268,15 +270,17 @@ impl Mark {
     /// Decodes one delta and returns the mark that follows this one, or `None` at the end.
     #[inline]
     fn read_next(self, deltas: &mut Reader<'_>) -> Option<Self> {
-        let head = deltas.varint().ok()?;
-        let count = if head & HAS_COUNT == 0 {
+        let seconds_and_flag = deltas.varint().ok()?;
+        let count = if seconds_and_flag & HAS_COUNT == 0 {
             1
         } else {
             deltas.varint().ok()?
         };
         Some(Self {
             counter: self.counter.checked_add(count)?,
-            second: self.second.checked_add((head >> 1).try_into().ok()?)?,
+            second: self
+                .second
+                .checked_add((seconds_and_flag >> 1).try_into().ok()?)?,
         })
     }
 }
@@ -295,11 +299,11 @@ impl Block {
         // A power of two, so that the capacity never exceeds the size of a block.
         self.deltas
             .reserve_exact(needed.next_power_of_two() - self.deltas.len());
-        let head = u64::from(seconds) << 1;
+        let seconds_and_flag = u64::from(seconds) << 1;
         if count == 1 {
-            self.deltas.put_varint(head);
+            self.deltas.put_varint(seconds_and_flag);
         } else {
-            self.deltas.put_varint(head | HAS_COUNT);
+            self.deltas.put_varint(seconds_and_flag | HAS_COUNT);
             self.deltas.put_varint(count);
         }
     }
@@ -312,14 +316,14 @@ impl Block {
     /// Drops the marks before the one that covers the counter `oldest`.
     fn trim(&mut self, oldest: u64) {
         let mut deltas = Reader::new(&self.deltas);
-        let mut dropped = 0;
+        let mut dropped_bytes = 0;
         while let Some(next) = self.first.read_next(&mut deltas)
             && next.counter <= oldest
         {
             self.first = next;
-            dropped = self.deltas.len() - deltas.rest().len();
+            dropped_bytes = self.deltas.len() - deltas.rest().len();
         }
-        self.deltas.drain(..dropped);
+        self.deltas.drain(..dropped_bytes);
     }
 
     fn encode(&self) -> Vec<u8> {

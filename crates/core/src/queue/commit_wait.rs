@@ -8,7 +8,7 @@
 
 use super::item::QueueItem;
 
-/// The value of `durable` with which every delivery waits for the record of its message.
+/// The value of `durable_move_index` with which every delivery waits for the record of its message.
 const ALL_RECORDS: u64 = u64::MAX;
 
 /// The journal indexes that must be committed before messages moved here from other queues, as by
@@ -17,25 +17,28 @@ const ALL_RECORDS: u64 = u64::MAX;
 pub(crate) struct DeliveryCommitWait {
     /// The journal index of the last record that moved a message here as a durable entry. That
     /// record is the entry's `origin`. In a replicated shard, the value is `ALL_RECORDS`.
-    durable: u64,
+    durable_move_index: u64,
     /// The journal index of the last record that moved a durable message from another queue to a
     /// transient entry here. In a replicated shard this also covers entries that refer to existing
     /// journal records, and every delivery waits for it.
-    transient: u64,
+    transient_move_index: u64,
 }
 
 impl DeliveryCommitWait {
     /// Passes each journal index to `visit`, so that [`super::DormantSession`] can save or restore
     /// it.
     pub(super) fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
-        let Self { durable, transient } = self;
-        visit(durable);
-        visit(transient);
+        let Self {
+            durable_move_index,
+            transient_move_index,
+        } = self;
+        visit(durable_move_index);
+        visit(transient_move_index);
     }
 
     /// Makes every later delivery wait until the journal record of its message is committed.
     pub(crate) fn hold_deliveries_until_commit(&mut self) {
-        self.durable = ALL_RECORDS;
+        self.durable_move_index = ALL_RECORDS;
     }
 
     /// Makes deliveries wait for the journal record at `index`, with which a replicated shard added
@@ -43,34 +46,35 @@ impl DeliveryCommitWait {
     pub(crate) fn wait_for_enqueue_commit(&mut self, index: u64) {
         // The index is stored as for a transient entry, because every delivery of a replicated
         // shard waits for that field.
-        self.wait_for_queue_move_commit(false, index);
+        self.transient_move_index = self.transient_move_index.max(index);
     }
 
     /// Notes the journal index of the record that moved a message here from another queue, so that
-    /// its delivery waits for the commit. `durable` says whether the new entry is in the journal.
-    pub(crate) fn wait_for_queue_move_commit(&mut self, durable: bool, index: u64) {
-        let last = if durable {
-            &mut self.durable
+    /// its delivery waits for the commit.
+    pub(crate) fn wait_for_queue_move_commit(&mut self, is_durable: bool, index: u64) {
+        let last = if is_durable {
+            &mut self.durable_move_index
         } else {
-            &mut self.transient
+            &mut self.transient_move_index
         };
         *last = index.max(*last);
     }
 
     /// Returns the journal index that must be committed before a transient entry is delivered.
     pub(crate) fn commit_index_for_transient(&self) -> u64 {
-        self.transient
+        self.transient_move_index
     }
 
     /// Returns the journal index that must be committed before this entry is delivered. The result
     /// is 0 if the delivery need not wait.
     #[inline]
     pub(crate) fn commit_index_for_delivery(&self, item: &QueueItem) -> u64 {
-        if self.durable == ALL_RECORDS && item.is_journaled() {
-            item.origin.index.max(self.transient)
+        let is_replicated = self.durable_move_index == ALL_RECORDS;
+        if is_replicated && item.is_journaled() {
+            item.origin.index.max(self.transient_move_index)
         } else if !item.durable {
-            self.transient
-        } else if item.origin.index <= self.durable {
+            self.transient_move_index
+        } else if item.origin.index <= self.durable_move_index {
             item.origin.index
         } else {
             0

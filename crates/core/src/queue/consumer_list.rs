@@ -28,9 +28,9 @@ pub(crate) struct ConsumerList {
 struct DispatchRules {
     /// The priority levels of the eligible consumers, highest first. No level is empty.
     levels: Vec<PriorityLevel>,
-    single: Option<SingleActiveConsumers>,
+    single_active: Option<SingleActiveConsumers>,
     /// Whether the queue has message groups.
-    groups: bool,
+    has_message_groups: bool,
 }
 
 /// Adjacent consumers in the list that have the same priority.
@@ -55,17 +55,15 @@ struct ConsumerWithPriority {
 }
 
 impl ConsumerList {
-    /// Creates an empty list. `single_active` is the queue's `x-single-active-consumer` argument.
-    /// `groups` says that the queue has message groups, in which case
-    /// [`ConsumerList::needs_special_dispatch`] is always true.
-    pub(crate) fn new(single_active: bool, groups: bool) -> Self {
-        if !single_active && !groups {
+    /// Creates an empty list.
+    pub(crate) fn new(is_single_active: bool, has_message_groups: bool) -> Self {
+        if !is_single_active && !has_message_groups {
             return Self::default();
         }
         let rules = DispatchRules {
             levels: Vec::new(),
-            single: single_active.then(SingleActiveConsumers::default),
-            groups,
+            single_active: is_single_active.then(SingleActiveConsumers::default),
+            has_message_groups,
         };
         Self {
             eligible: VecDeque::new(),
@@ -82,7 +80,9 @@ impl ConsumerList {
     /// Returns the number of consumers, including inactive ones.
     pub(crate) fn count(&self) -> usize {
         match self.single_active_state() {
-            Some(single) => single.waiting.len() + usize::from(single.active.is_some()),
+            Some(single_active) => {
+                single_active.waiting.len() + usize::from(single_active.active.is_some())
+            }
             None => self.eligible.len(),
         }
     }
@@ -99,7 +99,7 @@ impl ConsumerList {
     }
 
     fn single_active_state(&self) -> Option<&SingleActiveConsumers> {
-        self.rules.as_ref()?.single.as_ref()
+        self.rules.as_ref()?.single_active.as_ref()
     }
 
     /// Adds a consumer. With `x-single-active-consumer`, it receives nothing until
@@ -113,8 +113,8 @@ impl ConsumerList {
         }
         match &mut self.rules {
             None => self.eligible.push_back(added),
-            Some(rules) => match &mut rules.single {
-                Some(single) => single.add_waiting_consumer(ConsumerWithPriority {
+            Some(rules) => match &mut rules.single_active {
+                Some(single_active) => single_active.add_waiting_consumer(ConsumerWithPriority {
                     priority,
                     recipient: added,
                 }),
@@ -126,42 +126,53 @@ impl ConsumerList {
     }
 
     pub(crate) fn remove(&mut self, consumer: ConsumerId) {
-        if let Some(single) = self.rules.as_mut().and_then(|rules| rules.single.as_mut()) {
-            single.remove(consumer);
+        if let Some(single_active) = self
+            .rules
+            .as_mut()
+            .and_then(|rules| rules.single_active.as_mut())
+        {
+            single_active.remove(consumer);
         }
-        let Some(at) = self
+        let Some(position) = self
             .eligible
             .iter()
             .position(|recipient| recipient.consumer == consumer)
         else {
             return;
         };
-        self.eligible.remove(at);
+        self.eligible.remove(position);
 
-        let Some(rules) = self.rules.as_mut().filter(|rules| rules.single.is_none()) else {
+        let Some(rules) = self
+            .rules
+            .as_mut()
+            .filter(|rules| rules.single_active.is_none())
+        else {
             return;
         };
-        rules.remove_at(at);
+        rules.remove_at(position);
         // Return to plain round-robin once only the default priority is left.
-        if !rules.groups && rules.levels.iter().all(|level| level.priority == 0) {
+        if !rules.has_message_groups && rules.levels.iter().all(|level| level.priority == 0) {
             self.rules = None;
         }
     }
 
     pub(crate) fn take_all(&mut self) -> Vec<ConsumerRef> {
         let consumers = self.iter_all().collect();
-        let groups = self.rules.as_ref().is_some_and(|rules| rules.groups);
-        *self = Self::new(self.is_single_active_consumer(), groups);
+        let has_message_groups = self
+            .rules
+            .as_ref()
+            .is_some_and(|rules| rules.has_message_groups);
+        *self = Self::new(self.is_single_active_consumer(), has_message_groups);
         consumers
     }
 
     /// Iterates over all consumers, active ones first.
     pub(crate) fn iter_all(&self) -> impl Iterator<Item = ConsumerRef> + '_ {
         let (listed, active, waiting) = match self.single_active_state() {
-            Some(single) => (
+            Some(single_active) => (
                 vec_deque::Iter::default(),
-                single.active.as_ref(),
-                single.waiting.as_slice(),
+                single_active.active.as_ref(),
+                single_active.waiting.as_slice(),
             ),
             None => (self.eligible.iter(), None, [].as_slice()),
         };
@@ -172,28 +183,28 @@ impl ConsumerList {
         listed.copied().chain(candidates)
     }
 
-    /// Moves the consumer at `at`, which was just served, to the end of its priority level,
+    /// Moves the consumer at `position`, which was just served, to the end of its priority level,
     /// together with the skipped consumers before it.
     #[inline]
-    pub(crate) fn advance_round_robin_past(&mut self, at: usize) {
+    pub(crate) fn advance_round_robin_past(&mut self, position: usize) {
         if self.eligible.len() > 1 {
-            self.rotate_round_robin(at, 1);
+            self.rotate_round_robin(position, 1);
         }
     }
 
-    /// Makes the consumer at `at` the next to be served in its priority level.
+    /// Makes the consumer at `position` the next to be served in its priority level.
     #[inline]
-    pub(crate) fn advance_round_robin_to(&mut self, at: usize) {
-        self.rotate_round_robin(at, 0);
+    pub(crate) fn advance_round_robin_to(&mut self, position: usize) {
+        self.rotate_round_robin(position, 0);
     }
 
-    /// Rotates the consumer at `at` to the front of its priority level if `past` is 0, or to the
-    /// end if `past` is 1.
+    /// Rotates the priority level of the consumer at `position`, so that the consumer `offset`
+    /// places after it comes first.
     #[inline(never)]
-    fn rotate_round_robin(&mut self, at: usize, past: usize) {
+    fn rotate_round_robin(&mut self, position: usize, offset: usize) {
         match &self.rules {
-            None => self.eligible.rotate_left(at + past),
-            Some(rules) => rules.rotate_priority_level(&mut self.eligible, at, past),
+            None => self.eligible.rotate_left(position + offset),
+            Some(rules) => rules.rotate_priority_level(&mut self.eligible, position, offset),
         }
     }
 
@@ -208,10 +219,14 @@ impl ConsumerList {
     /// consumer has unacknowledged deliveries.
     #[cold]
     pub(crate) fn elect_active_consumer(&mut self, has_unacked: impl Fn(ConsumerRef) -> bool) {
-        let Some(single) = self.rules.as_mut().and_then(|rules| rules.single.as_mut()) else {
+        let Some(single_active) = self
+            .rules
+            .as_mut()
+            .and_then(|rules| rules.single_active.as_mut())
+        else {
             return;
         };
-        let active = single
+        let active = single_active
             .elect_active_consumer(has_unacked)
             .map(|candidate| candidate.recipient);
         if self.eligible.front().copied() != active {
@@ -230,13 +245,13 @@ impl ConsumerList {
             );
             return;
         };
-        if let Some(single) = &rules.single {
+        if let Some(single_active) = &rules.single_active {
             let key = |waiting: &ConsumerWithPriority| {
                 (-i128::from(waiting.priority), waiting.recipient.consumer)
             };
-            assert!(single.waiting.is_sorted_by_key(key));
+            assert!(single_active.waiting.is_sorted_by_key(key));
             assert!(self.eligible.len() <= 1);
-            let active = single.active.map(|active| active.recipient);
+            let active = single_active.active.map(|active| active.recipient);
             assert!(
                 self.eligible
                     .iter()
@@ -269,28 +284,34 @@ impl DispatchRules {
     /// Counts a new consumer at the end of its priority level, and returns its position in the
     /// list.
     fn add_to_priority_level(&mut self, priority: i64) -> usize {
-        let at = self
+        let level_index = self
             .levels
             .partition_point(|level| level.priority > priority);
-        let before: usize = self.levels.iter().take(at).map(|level| level.count).sum();
-        match self.levels.get_mut(at) {
+        let level_start: usize = self
+            .levels
+            .iter()
+            .take(level_index)
+            .map(|level| level.count)
+            .sum();
+        match self.levels.get_mut(level_index) {
             Some(level) if level.priority == priority => {
                 level.count += 1;
-                before + level.count - 1
+                level_start + level.count - 1
             }
             _ => {
-                self.levels.insert(at, PriorityLevel { priority, count: 1 });
-                before
+                self.levels
+                    .insert(level_index, PriorityLevel { priority, count: 1 });
+                level_start
             }
         }
     }
 
-    /// Records the removal of the consumer at `at`.
-    fn remove_at(&mut self, at: usize) {
+    /// Records the removal of the consumer at `position`.
+    fn remove_at(&mut self, position: usize) {
         let mut end = 0;
         for level in &mut self.levels {
             end += level.count;
-            if at < end {
+            if position < end {
                 level.count -= 1;
                 break;
             }
@@ -298,20 +319,24 @@ impl DispatchRules {
         self.levels.retain(|level| level.count > 0);
     }
 
-    /// Rotates the priority level of the consumer at `at` so that it is first (`past` = 0) or last
-    /// (`past` = 1).
-    fn rotate_priority_level(&self, eligible: &mut VecDeque<ConsumerRef>, at: usize, past: usize) {
+    /// Implements [`ConsumerList::rotate_round_robin`] for a list with priority levels.
+    fn rotate_priority_level(
+        &self,
+        eligible: &mut VecDeque<ConsumerRef>,
+        position: usize,
+        offset: usize,
+    ) {
         if self.levels.len() <= 1 {
-            eligible.rotate_left(at + past);
+            eligible.rotate_left(position + offset);
             return;
         }
         let mut end = 0;
         for level in &self.levels {
             let first = end;
             end += level.count;
-            if at < end {
+            if position < end {
                 if let Some(level_consumers) = eligible.make_contiguous().get_mut(first..end) {
-                    level_consumers.rotate_left(at + past - first);
+                    level_consumers.rotate_left(position + offset - first);
                 }
                 return;
             }
@@ -448,8 +473,8 @@ mod tests {
             let mut model: Vec<(i64, u64, u64)> = Vec::new();
             let mut next = 0;
             let mut turns = 0;
-            for (step, at, priority) in steps {
-                let at = if model.is_empty() { 0 } else { at % model.len() };
+            for (step, position, priority) in steps {
+                let position = if model.is_empty() { 0 } else { position % model.len() };
                 turns += 1;
                 match step {
                     0 => {
@@ -458,15 +483,15 @@ mod tests {
                         model.push((-priority, turns * 100, next));
                     }
                     1 if !model.is_empty() => {
-                        let (_, _, removed) = model.remove(at);
+                        let (_, _, removed) = model.remove(position);
                         list.remove(ConsumerId(removed));
                     }
                     _ if !model.is_empty() => {
-                        list.advance_round_robin_past(at);
-                        let (level, ..) = model[at];
-                        let served = model[..=at].iter_mut().filter(|(other, ..)| *other == level);
-                        for (past, (_, turn, _)) in (0..).zip(served) {
-                            *turn = turns * 100 + past;
+                        list.advance_round_robin_past(position);
+                        let (level, ..) = model[position];
+                        let served = model[..=position].iter_mut().filter(|(other, ..)| *other == level);
+                        for (offset, (_, turn, _)) in (0..).zip(served) {
+                            *turn = turns * 100 + offset;
                         }
                     }
                     _ => {}

@@ -1,14 +1,14 @@
 //! Accounts for the memory used by a shard's queued messages, and picks the next queue to evict
 //! messages from when the total exceeds the limit. The entries own the messages.
 //!
+//! To *evict* a message is to drop it from memory when it can be read again from disk. To *page
+//! out* a message that is not in the journal is to write it to temporary disk space first.
+//!
 //! Messages that cannot leave memory, because they are not on disk and cannot be paged out, are not
 //! counted. Otherwise a total that cannot be reduced would cause a useless scan of all queues for
 //! every message.
 //!
 //! Invariant: every queue that contributes to the total is in the eviction list.
-//!
-//! To *evict* a message is to drop it from memory when it can be read again from disk. To *page
-//! out* a message that is not in the journal is to write it to temporary disk space first.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -23,9 +23,9 @@ pub(crate) struct QueueMemory {
     /// The bytes that this queue contributes to the shard's total message memory.
     bytes: u64,
     /// Bytes of messages that exist only in memory and could not be paged out to disk.
-    pinned: u64,
+    unpageable_bytes: u64,
     /// Whether the queue is in the eviction list.
-    is_listed: bool,
+    is_in_eviction_list: bool,
     /// Whether the queue delivered since it was last considered for evicting messages from memory.
     is_recently_used: bool,
 }
@@ -35,8 +35,8 @@ impl QueueMemory {
     /// restore it.
     pub(super) fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
         visit(&mut self.bytes);
-        visit(&mut self.pinned);
-        for flag in [&mut self.is_listed, &mut self.is_recently_used] {
+        visit(&mut self.unpageable_bytes);
+        for flag in [&mut self.is_in_eviction_list, &mut self.is_recently_used] {
             let mut number = u64::from(*flag);
             visit(&mut number);
             *flag = number != 0;
@@ -52,20 +52,20 @@ impl QueueMemory {
     /// publishes cost only this comparison.
     #[inline]
     pub(crate) fn is_usage_stale(&self, index: &QueueIndex) -> bool {
-        index.pageable_bytes() > self.bytes + self.pinned + UNCOUNTED_BYTES_MAX
+        index.pageable_bytes() > self.bytes + self.unpageable_bytes + UNCOUNTED_BYTES_MAX
     }
 
     /// Whether paging out the queue's messages would free some memory.
     pub(crate) fn has_pageable_messages(&self, index: &QueueIndex) -> bool {
-        index.pageable_bytes() > self.pinned
+        index.pageable_bytes() > self.unpageable_bytes
     }
 
     /// Returns the bytes that the queue contributes to the shard's total message memory.
     #[inline]
     pub(crate) fn measure_bytes(&mut self, index: &QueueIndex) -> u64 {
         let pageable = index.pageable_bytes();
-        self.pinned = self.pinned.min(pageable);
-        index.evictable_bytes() + pageable - self.pinned
+        self.unpageable_bytes = self.unpageable_bytes.min(pageable);
+        index.evictable_bytes() + pageable - self.unpageable_bytes
     }
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct MessageMemory {
     deleted_count: usize,
     /// Queues whose messages could not be paged out for lack of disk space. They are retried at
     /// `retry_at`.
-    refused: BTreeSet<QueueId>,
+    queues_to_retry: BTreeSet<QueueId>,
     retry_at: Option<u64>,
 }
 
@@ -117,8 +117,12 @@ impl MessageMemory {
     /// deliver. A queue without consumers keeps none, so that idle queues do not take memory from
     /// active ones.
     #[inline]
-    pub(crate) fn queue_memory_limit(&self, has_consumers: bool) -> u64 {
-        if has_consumers { self.bytes_max / 2 } else { 0 }
+    pub(crate) fn queue_memory_limit(&self, keeps_messages: bool) -> u64 {
+        if keeps_messages {
+            self.bytes_max / 2
+        } else {
+            0
+        }
     }
 
     /// Returns the memory that the queue may use when it gets a new message. A message that is not
@@ -130,19 +134,20 @@ impl MessageMemory {
         item: &QueueItem,
         has_consumers: bool,
     ) -> u64 {
-        self.queue_memory_limit((!item.is_on_disk() || has_consumers) && !queue.settings.is_lazy)
+        let keeps_messages = (!item.is_on_disk() || has_consumers) && !queue.settings.is_lazy;
+        self.queue_memory_limit(keeps_messages)
     }
 
     /// Moves a queue's memory-only messages to temporary disk space; see
     /// [`QueueIndex::page_out_messages`].
     pub(crate) fn page_out_messages(&mut self, id: QueueId, queue: &mut Queue, keeps_next: bool) {
         if !queue.index.page_out_messages(keeps_next) {
-            self.refused.insert(id);
+            self.queues_to_retry.insert(id);
             // Time 0 makes the first retry due at once.
             self.retry_at.get_or_insert(0);
         }
         // The messages that are still in memory no longer count towards the shard's total.
-        queue.memory.pinned = queue.index.pageable_bytes();
+        queue.memory.unpageable_bytes = queue.index.pageable_bytes();
     }
 
     /// Returns when to retry paging out the queues for which there was no disk space.
@@ -156,8 +161,8 @@ impl MessageMemory {
         if self.retry_at.is_none_or(|at| at > now) {
             return BTreeSet::new();
         }
-        self.retry_at = (!self.refused.is_empty()).then_some(now + PAGE_OUT_RETRY_MS);
-        std::mem::take(&mut self.refused)
+        self.retry_at = (!self.queues_to_retry.is_empty()).then_some(now + PAGE_OUT_RETRY_MS);
+        std::mem::take(&mut self.queues_to_retry)
     }
 
     /// Returns how many bytes a queue may read from disk at once. Half of the memory limit is
@@ -172,8 +177,8 @@ impl MessageMemory {
     pub(crate) fn record_usage(&mut self, queue: QueueId, usage: &mut QueueMemory, bytes: u64) {
         self.bytes = self.bytes - usage.bytes + bytes;
         usage.bytes = bytes;
-        if bytes > 0 && !usage.is_listed {
-            usage.is_listed = true;
+        if bytes > 0 && !usage.is_in_eviction_list {
+            usage.is_in_eviction_list = true;
             self.eviction_list.push_back(queue);
         }
     }
@@ -182,7 +187,7 @@ impl MessageMemory {
     /// still exists. Deleted queues stay in the eviction list until they outnumber the others.
     pub(crate) fn remove_queue(&mut self, usage: QueueMemory, exists: impl Fn(&QueueId) -> bool) {
         self.bytes -= usage.bytes;
-        if usage.is_listed {
+        if usage.is_in_eviction_list {
             self.deleted_count += 1;
         }
         if self.deleted_count > DELETED_QUEUES_MAX
@@ -227,7 +232,7 @@ impl MessageMemory {
     pub(crate) fn record_eviction(&mut self, queue: QueueId, usage: &mut QueueMemory, bytes: u64) {
         // `next_queue_to_evict` took the queue off the list. `record_usage` adds it again if it
         // still uses memory.
-        usage.is_listed = false;
+        usage.is_in_eviction_list = false;
         self.record_usage(queue, usage, bytes);
     }
 
@@ -241,7 +246,7 @@ impl MessageMemory {
         let mut bytes = 0;
         for usage in usages {
             bytes += usage.bytes;
-            assert!(usage.bytes == 0 || usage.is_listed);
+            assert!(usage.bytes == 0 || usage.is_in_eviction_list);
         }
         assert_eq!(self.bytes, bytes, "content bytes are off");
     }

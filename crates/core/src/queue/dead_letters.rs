@@ -10,6 +10,9 @@
 //! The number of waiting entries is limited. Entries that expire or exceed a length limit stay
 //! ready, but are not delivered, until there is room. Rejected entries are always accepted, because
 //! they were already held as unacknowledged.
+//!
+//! Each entry has two numbers of type [`Sequence`]: its position in the queue, and its *insertion
+//! number*, which is its position among the dead letters.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,7 +29,7 @@ pub(crate) struct PendingDeadLetters {
     /// The number of entries at the end of `untried` that are not yet recorded in the journal.
     unjournaled_count: usize,
     /// The number of the first entry in `untried`. Entries are numbered in the order of insertion.
-    next_number: u64,
+    first_untried_number: u64,
     /// Entries that a target queue refused, keyed by their insertion number.
     refused: BTreeMap<Sequence, (Sequence, DeadLetterReason)>,
     /// For each target queue, the insertion numbers of the dead letters that it refused.
@@ -41,7 +44,7 @@ pub(crate) struct DeadLetterAttempt {
     /// The entry's insertion number, which orders the wait lists.
     number: Sequence,
     /// For an entry that was refused before, the target queue for which it is being retried.
-    waits_for: Option<QueueId>,
+    retried_target: Option<QueueId>,
 }
 
 /// A placeholder target for dead letters that wait for a route or for disk space instead of a
@@ -150,16 +153,20 @@ impl PendingDeadLetters {
     /// Returns the next entry to dead-letter. Entries that a target queue refused earlier come
     /// first.
     pub(crate) fn next_attempt(&self, now: u64) -> Option<DeadLetterAttempt> {
-        let (waits_for, number, entry) = match self.wait_lists.next_due_retry(now) {
+        let (retried_target, number, entry) = match self.wait_lists.next_due_retry(now) {
             Some((target, number)) => (Some(target), number, self.refused.get(&number)),
             None if self.wait_lists.is_reading_from_disk() => return None,
-            None => (None, Sequence(self.next_number), self.untried.front()),
+            None => (
+                None,
+                Sequence(self.first_untried_number),
+                self.untried.front(),
+            ),
         };
         entry.map(|&(sequence, reason)| DeadLetterAttempt {
             sequence,
             reason,
             number,
-            waits_for,
+            retried_target,
         })
     }
 
@@ -176,26 +183,26 @@ impl PendingDeadLetters {
 
     /// Removes the entry of a finished attempt.
     pub(crate) fn remove(&mut self, attempt: DeadLetterAttempt) {
-        if attempt.waits_for.is_some() {
+        if attempt.retried_target.is_some() {
             self.refused.remove(&attempt.number);
             // An empty list of queues removes the entry from all wait lists, so the retry time is
             // unused.
             self.wait_lists
                 .set_queues_to_wait_for(attempt.number, &[], 0);
         } else {
-            self.pop_unattempted_entry();
+            self.pop_untried_entry();
         }
     }
 
-    fn pop_unattempted_entry(&mut self) {
+    fn pop_untried_entry(&mut self) {
         self.untried.pop_front();
         self.unjournaled_count = self.unjournaled_count.min(self.untried.len());
-        self.next_number += 1;
+        self.first_untried_number += 1;
     }
 
     /// Whether the journal does not yet record that this entry waits to be dead-lettered.
     pub(crate) fn is_missing_from_journal(&self, attempt: DeadLetterAttempt) -> bool {
-        attempt.waits_for.is_none() && self.unjournaled_count == self.untried.len()
+        attempt.retried_target.is_none() && self.unjournaled_count == self.untried.len()
     }
 
     /// Makes a dead letter wait for `targets`, or for a route or disk space if
@@ -214,7 +221,7 @@ impl PendingDeadLetters {
         };
         self.wait_lists
             .set_queues_to_wait_for(attempt.number, targets, retry_at);
-        match attempt.waits_for {
+        match attempt.retried_target {
             // The queue that was being retried has refused again, so its whole list waits.
             Some(target) if targets.contains(&target) => {
                 let numbers = self.wait_lists.postpone_retry(target, retry_at);
@@ -225,7 +232,7 @@ impl PendingDeadLetters {
             None => {
                 let entry = (attempt.sequence, attempt.reason);
                 self.refused.insert(attempt.number, entry);
-                self.pop_unattempted_entry();
+                self.pop_untried_entry();
             }
         }
         vec![attempt.sequence]
@@ -234,7 +241,7 @@ impl PendingDeadLetters {
     /// Returns this dead letter and the following ones whose messages should be read from disk with
     /// it.
     pub(crate) fn entries_to_read_from_disk(&self, attempt: DeadLetterAttempt) -> Vec<Sequence> {
-        match attempt.waits_for {
+        match attempt.retried_target {
             Some(target) => {
                 self.sequences_of_refused(&self.wait_lists.entries_to_read_from_disk(target))
             }
@@ -262,10 +269,10 @@ impl PendingDeadLetters {
         attempt: DeadLetterAttempt,
         retry_at: u64,
     ) -> bool {
-        if let Some(target) = attempt.waits_for {
+        if let Some(target) = attempt.retried_target {
             self.wait_lists.record_disk_read_started(target, retry_at);
         }
-        attempt.waits_for.is_some()
+        attempt.retried_target.is_some()
     }
 
     /// Schedules an immediate retry of the refused dead letters that waited for a disk read.

@@ -43,11 +43,12 @@ impl Queue {
 
     /// Returns a lower bound on when the first ready entry expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        let store = self.role.retention_state();
+        let retained = self.role.retention_state();
         // Retained messages do not expire in a recent-history exchange, or while a replay reads
         // them.
-        if store.is_some_and(|store| store.retention.is_recent_history || store.active_replays > 0)
-        {
+        if retained.is_some_and(|retained| {
+            retained.retention.is_recent_history || retained.active_replays > 0
+        }) {
             return None;
         }
         let expires_at = self.index.next_expiry()?;
@@ -63,29 +64,27 @@ impl Queue {
     pub(crate) fn is_being_replayed(&self) -> bool {
         self.role
             .retention_state()
-            .is_some_and(|store| store.active_replays > 0)
+            .is_some_and(|retained| retained.active_replays > 0)
     }
 
     /// Returns when the oldest entry of a stream, or of an exchange's retained messages, exceeds
     /// the maximum age.
     fn retention_deadline(&self) -> Option<u64> {
         if let Some(stream) = self.settings.stream {
+            // The entries of a stream keep their arrival time in `expires_at`.
+            let arrived_at = self.index.head()?.expires_at?;
+            let deadline = arrived_at.checked_add(stream.age_max?)?;
             // Round up to a whole second, so that a busy stream does not write a truncation to the
             // journal every millisecond.
-            let at = self
-                .index
-                .head()?
-                .expires_at?
-                .checked_add(stream.age_max?)?;
-            return at.checked_next_multiple_of(1000);
+            return deadline.checked_next_multiple_of(1000);
         }
 
-        let store = self
+        let retained = self
             .role
             .retention_state()
-            .filter(|store| store.active_replays == 0)?;
+            .filter(|retained| retained.active_replays == 0)?;
         let arrived_at = time_of_sequence(self.index.head()?.sequence);
-        Some(arrived_at.saturating_add(store.retention.age_max?))
+        Some(arrived_at.saturating_add(retained.retention.age_max?))
     }
 
     /// Returns when the queue's next timer is due.
@@ -99,7 +98,7 @@ impl Queue {
             }
             _ => None,
         };
-        let (expiry, retry) = match self.pending_dead_letters.as_deref() {
+        let (message_expiry, dead_letter_retry) = match self.pending_dead_letters.as_deref() {
             // Nothing expires until there is room for more pending dead letters.
             Some(pending) if pending.remaining_capacity() == 0 => (None, pending.next_retry_at()),
             Some(pending) => (self.next_expiry(), pending.next_retry_at()),
@@ -108,8 +107,8 @@ impl Queue {
 
         let times = [
             queue_expiry,
-            expiry,
-            retry,
+            message_expiry,
+            dead_letter_retry,
             self.retention_deadline(),
             self.next_delayed_message_due_at(),
             self.delayed_message_retry_at(),

@@ -55,17 +55,19 @@ impl DeduplicationWindows {
 /// The most recent deduplication keys, in arrival order and indexed by a hash table.
 #[derive(Debug)]
 pub(crate) struct DeduplicationWindow {
-    /// Full blocks of keys in arrival order. Keys are numbered consecutively from `start`.
+    /// Full blocks of keys in arrival order. Keys are numbered consecutively from
+    /// `first_stored_number`.
     blocks: VecDeque<Arc<Vec<DeduplicationEntry>>>,
     /// The newest deduplication keys, which do not fill a block yet.
     tail: Vec<DeduplicationEntry>,
     /// The arrival number (a running count) of the first deduplication key in the first block.
-    start: u64,
-    /// The arrival number of the first key that is still in the window; at least `start`.
-    first: u64,
+    first_stored_number: u64,
+    /// The arrival number of the first key that is still in the window; at least
+    /// `first_stored_number`.
+    oldest_number: u64,
     /// The partitions of the hash table. For each key it holds the low 32 bits of the arrival
     /// number of its latest occurrence.
-    numbers: Box<[HashTable<u32>]>,
+    partitions: Box<[HashTable<u32>]>,
 }
 
 /// The number of keys in a block. A block is shared with checkpoints and freed as a whole.
@@ -87,9 +89,9 @@ impl DeduplicationWindow {
         Self {
             blocks: VecDeque::new(),
             tail: Vec::new(),
-            start: 0,
-            first: 0,
-            numbers: (0..partitions).map(|_| HashTable::new()).collect(),
+            first_stored_number: 0,
+            oldest_number: 0,
+            partitions: (0..partitions).map(|_| HashTable::new()).collect(),
         }
     }
 
@@ -126,10 +128,12 @@ impl DeduplicationWindow {
             self.remove_oldest_key();
         }
         for _ in 0..EXPIRED_PER_ADD_MAX {
-            let first = self
-                .entry_by_arrival_number(self.first)
-                .map(|first| first.arrived_at);
-            if first.is_none_or(|at| entry.arrived_at < at.saturating_add(rule.age)) {
+            let is_oldest_expired = self
+                .entry_by_arrival_number(self.oldest_number)
+                .is_some_and(|oldest| {
+                    entry.arrived_at >= oldest.arrived_at.saturating_add(rule.age)
+                });
+            if !is_oldest_expired {
                 break;
             }
             self.remove_oldest_key();
@@ -137,7 +141,7 @@ impl DeduplicationWindow {
     }
 
     pub(crate) fn len(&self) -> u64 {
-        self.next_arrival_number() - self.first
+        self.next_arrival_number() - self.oldest_number
     }
 
     /// Returns a snapshot of the window, for a checkpoint.
@@ -145,18 +149,19 @@ impl DeduplicationWindow {
         DeduplicationSnapshot {
             age: rule.age,
             blocks: self.blocks.iter().map(Arc::clone).collect(),
-            skipped: usize::try_from(self.first - self.start).unwrap_or(usize::MAX),
+            skipped: usize::try_from(self.oldest_number - self.first_stored_number)
+                .unwrap_or(usize::MAX),
             tail: self.tail.clone(),
         }
     }
 
     fn next_arrival_number(&self) -> u64 {
         let full = self.blocks.len() * BLOCK_KEYS;
-        self.start + (full + self.tail.len()) as u64
+        self.first_stored_number + (full + self.tail.len()) as u64
     }
 
     fn entry_by_arrival_number(&self, number: u64) -> Option<&DeduplicationEntry> {
-        let position = usize::try_from(number.checked_sub(self.start)?).ok()?;
+        let position = usize::try_from(number.checked_sub(self.first_stored_number)?).ok()?;
         let block_number = position / BLOCK_KEYS;
         let offset = position % BLOCK_KEYS;
         match self.blocks.get(block_number) {
@@ -167,60 +172,60 @@ impl DeduplicationWindow {
     }
 
     fn latest_arrival_number(&self, key: MessageKey) -> Option<u64> {
-        let (partition, hash) = partition_and_hash(key, self.numbers.len());
-        let numbers = self.numbers.get(partition)?;
-        let has_key = |low: &u32| {
-            self.entry_by_arrival_number(self.widen_arrival_number(*low))
+        let (partition, hash) = partition_and_hash(key, self.partitions.len());
+        let numbers = self.partitions.get(partition)?;
+        let has_key = |low_bits: &u32| {
+            self.entry_by_arrival_number(self.widen_arrival_number(*low_bits))
                 .is_some_and(|entry| entry.key == key)
         };
         numbers
             .find(hash, has_key)
-            .map(|low| self.widen_arrival_number(*low))
+            .map(|low_bits| self.widen_arrival_number(*low_bits))
     }
 
     /// Reconstructs a key's 64-bit arrival number from the low 32 bits in the hash table: the first
-    /// number at or after `first` that has these bits.
-    fn widen_arrival_number(&self, low: u32) -> u64 {
-        self.first + u64::from(low.wrapping_sub(low_32_bits(self.first)))
+    /// number at or after `oldest_number` that has these bits.
+    fn widen_arrival_number(&self, low_bits: u32) -> u64 {
+        self.oldest_number + u64::from(low_bits.wrapping_sub(low_32_bits(self.oldest_number)))
     }
 
     fn add_to_hash_table(&mut self, key: MessageKey, number: u64) {
-        let (partition, hash) = partition_and_hash(key, self.numbers.len());
+        let (partition, hash) = partition_and_hash(key, self.partitions.len());
         // The partition is taken out while it changes, because its callbacks borrow `self`.
-        let Some(mut numbers) = self.numbers.get_mut(partition).map(std::mem::take) else {
+        let Some(mut numbers) = self.partitions.get_mut(partition).map(std::mem::take) else {
             return;
         };
-        let key_at = |low: &u32| {
-            self.entry_by_arrival_number(self.widen_arrival_number(*low))
+        let key_at = |low_bits: &u32| {
+            self.entry_by_arrival_number(self.widen_arrival_number(*low_bits))
                 .map(|entry| entry.key)
         };
-        if let Some(low) = numbers.find_mut(hash, |low| key_at(low) == Some(key)) {
-            *low = low_32_bits(number);
+        if let Some(low_bits) = numbers.find_mut(hash, |low_bits| key_at(low_bits) == Some(key)) {
+            *low_bits = low_32_bits(number);
         } else {
-            let hash_at = |low: &u32| key_at(low).map_or(0, hash_of);
+            let hash_at = |low_bits: &u32| key_at(low_bits).map_or(0, hash_of);
             numbers.insert_unique(hash, low_32_bits(number), hash_at);
         }
-        if let Some(table) = self.numbers.get_mut(partition) {
+        if let Some(table) = self.partitions.get_mut(partition) {
             *table = numbers;
         }
     }
 
     fn remove_oldest_key(&mut self) {
-        let number = self.first;
+        let number = self.oldest_number;
         let Some(key) = self.entry_by_arrival_number(number).map(|entry| entry.key) else {
             return;
         };
-        let (partition, hash) = partition_and_hash(key, self.numbers.len());
-        if let Some(numbers) = self.numbers.get_mut(partition)
+        let (partition, hash) = partition_and_hash(key, self.partitions.len());
+        if let Some(numbers) = self.partitions.get_mut(partition)
             // If the key arrived again later, the hash table must keep that occurrence.
-            && let Ok(occupied) = numbers.find_entry(hash, |low| *low == low_32_bits(number))
+            && let Ok(occupied) = numbers.find_entry(hash, |low_bits| *low_bits == low_32_bits(number))
         {
             occupied.remove();
         }
 
-        self.first += 1;
-        if self.first - self.start == BLOCK_KEYS as u64 {
-            self.start = self.first;
+        self.oldest_number += 1;
+        if self.oldest_number - self.first_stored_number == BLOCK_KEYS as u64 {
+            self.first_stored_number = self.oldest_number;
             // If there is no full block, the exhausted keys are those in `tail`.
             if self.blocks.pop_front().is_none() {
                 self.tail.clear();
@@ -230,11 +235,14 @@ impl DeduplicationWindow {
 
     /// Checks the hash table against the keys; for tests.
     pub(crate) fn check_invariants(&self) {
-        let indexed: usize = self.numbers.iter().map(HashTable::len).sum();
+        let indexed: usize = self.partitions.iter().map(HashTable::len).sum();
         assert!(indexed as u64 <= self.len(), "keys are noted twice");
-        assert!(self.first >= self.start && self.first <= self.next_arrival_number());
-        for low in self.numbers.iter().flatten() {
-            let number = self.widen_arrival_number(*low);
+        assert!(
+            self.oldest_number >= self.first_stored_number
+                && self.oldest_number <= self.next_arrival_number()
+        );
+        for low_bits in self.partitions.iter().flatten() {
+            let number = self.widen_arrival_number(*low_bits);
             let entry = self.entry_by_arrival_number(number);
             assert!(entry.is_some(), "key {number} is not there");
             let key = entry.map(|entry| entry.key);
@@ -250,8 +258,9 @@ impl DeduplicationWindow {
 /// its low half selects the partition and its high half is the hash within it. `partitions` is a
 /// power of two.
 fn partition_and_hash(key: MessageKey, partitions: usize) -> (usize, u64) {
-    let low = u64::try_from(key.0 & u128::from(u64::MAX)).unwrap_or_default();
-    let partition = usize::try_from(low & (partitions as u64).wrapping_sub(1)).unwrap_or_default();
+    let low_bits = u64::try_from(key.0 & u128::from(u64::MAX)).unwrap_or_default();
+    let partition =
+        usize::try_from(low_bits & (partitions as u64).wrapping_sub(1)).unwrap_or_default();
     (partition, hash_of(key))
 }
 
@@ -274,9 +283,9 @@ pub(crate) struct DeduplicationSnapshot {
 }
 
 impl DeduplicationSnapshot {
-    /// Passes the keys to `each` in batches, omitting those that had expired when the last key
+    /// Passes the keys to `visit` in batches, omitting those that had expired when the last key
     /// arrived.
-    pub(crate) fn for_each_key_batch(self, mut each: impl FnMut(Vec<SeenKey>)) {
+    pub(crate) fn for_each_key_batch(self, mut visit: impl FnMut(Vec<SeenKey>)) {
         let mut skipped = self.skipped;
         let last = self.tail.last().map_or(0, |entry| entry.arrived_at);
         let is_unexpired =
@@ -293,7 +302,7 @@ impl DeduplicationSnapshot {
                 })
                 .collect();
             if !keys.is_empty() {
-                each(keys);
+                visit(keys);
             }
             skipped = 0;
         }
@@ -374,10 +383,10 @@ mod tests {
             assert_eq!(window.len(), size);
             let blocks = window.blocks.iter().map(|block| block.capacity());
             let keys = blocks.sum::<usize>() + window.tail.capacity();
-            let table_bytes = window.numbers.iter().map(HashTable::allocation_size);
+            let table_bytes = window.partitions.iter().map(HashTable::allocation_size);
             let bytes = keys * size_of::<DeduplicationEntry>() + table_bytes.sum::<usize>();
             let fixed =
-                size_of_val(&*window.numbers) + BLOCK_KEYS * size_of::<DeduplicationEntry>();
+                size_of_val(&*window.partitions) + BLOCK_KEYS * size_of::<DeduplicationEntry>();
             assert!(
                 bytes as u64 <= 48 * size + fixed as u64,
                 "{bytes} of {size}"

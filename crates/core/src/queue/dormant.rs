@@ -34,7 +34,7 @@ pub(crate) struct DormantSession {
     pub(crate) subscriptions: Subscriptions,
     settings: Arc<Settings>,
     /// The position and the value, as varints, of each number of the queue that is not 0.
-    numbers: Box<[u8]>,
+    saved_fields: Box<[u8]>,
 }
 
 impl DormantSession {
@@ -45,12 +45,12 @@ impl DormantSession {
             return None;
         }
 
-        let mut numbers = Vec::with_capacity(128);
+        let mut saved_fields = Vec::with_capacity(128);
         let mut position = 0;
         queue.visit_saved_fields(&mut |number| {
             if *number != 0 {
-                numbers.put_varint(position);
-                numbers.put_varint(*number);
+                saved_fields.put_varint(position);
+                saved_fields.put_varint(*number);
             }
             position += 1;
         });
@@ -67,7 +67,7 @@ impl DormantSession {
             connection: session.connection,
             subscriptions: std::mem::take(&mut session.subscriptions),
             settings: Arc::clone(&queue.settings),
-            numbers: numbers.as_slice().into(),
+            saved_fields: saved_fields.as_slice().into(),
         })
     }
 
@@ -92,14 +92,14 @@ impl DormantSession {
         let mut queue =
             Queue::for_mqtt_session(definition, settings, session, page_entries, budget);
 
-        let mut numbers = Reader::new(&self.numbers);
+        let mut saved_fields = Reader::new(&self.saved_fields);
         let mut position = 0;
-        let mut next = numbers.varint().ok();
+        let mut next_saved_position = saved_fields.varint().ok();
         queue.visit_saved_fields(&mut |number| {
             *number = 0;
-            if next == Some(position) {
-                *number = numbers.varint().unwrap_or(0);
-                next = numbers.varint().ok();
+            if next_saved_position == Some(position) {
+                *number = saved_fields.varint().unwrap_or(0);
+                next_saved_position = saved_fields.varint().ok();
             }
             position += 1;
         });
@@ -124,11 +124,11 @@ impl Queue {
             role,
             index,
             consumers,
-            message_groups: groups,
+            message_groups,
             pending_dead_letters,
-            deferred_requeues: requeuing,
+            deferred_requeues,
             wait_lists,
-            deduplication_windows: windows,
+            deduplication_windows,
             annotations,
             // A dormant session keeps these.
             next_sequence: _,
@@ -160,11 +160,11 @@ impl Queue {
             && index.len() == 0
             && !index.is_reading_from_disk()
             && consumers.has_no_consumers()
-            && groups.is_none()
+            && message_groups.is_none()
             && pending_dead_letters.is_none()
-            && requeuing.is_none()
+            && deferred_requeues.is_none()
             && wait_lists.is_none()
-            && windows.is_none()
+            && deduplication_windows.is_none()
             && annotations.is_none()
     }
 
@@ -238,7 +238,7 @@ mod tests {
             }),
             subscriptions,
             settings: Arc::default(),
-            numbers: Box::default(),
+            saved_fields: Box::default(),
         };
         // Each number is 0 in one round, and differs from all others in the rest.
         for round in 0..3 {

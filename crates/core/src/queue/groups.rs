@@ -3,8 +3,10 @@
 //!
 //! ```text
 //! ready:   1:a 2:b 3:a 4:- 5:c | 6 7 8 …        a is held by a consumer at its prefetch limit
-//!          waiting: 1 3 (of a)  ▲ seen_below     2, 4 and 5 were delivered
+//!          waiting: 1 3 (of a)  ▲ scanned_below  2, 4 and 5 were delivered
 //! ```
+//!
+//! In the diagram, `1:a` is the entry with sequence 1 in group `a`, and `-` means no group.
 //!
 //! Entries are scanned in order to find their message group. Entries that cannot be delivered yet
 //! are listed here by group, and keep their position in the queue. The first few thousand are
@@ -17,8 +19,10 @@
 //! later entries of its group, so the journal record of its requeue includes the group. No other
 //! state is durable: after a restart all entries are ready and are scanned again from the start.
 //!
-//! Invariant: a ready entry below `seen_below` is in `waiting`, in `unseen`, or in a `skipped`
-//! range of its group.
+//! Invariant: a ready entry below `scanned_below` is in `waiting`, in `unscanned`, or in the
+//! `waiting_ranges` of its group.
+
+mod invariants;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, Hasher as _};
@@ -52,16 +56,16 @@ pub(crate) struct MessageGroups {
     states: Map<MessageGroupKey, MessageGroupState>,
     /// The scanned entries that are listed individually until their delivery, with their groups.
     waiting: BTreeMap<Sequence, MessageGroupKey>,
-    /// Entries inserted behind the scan position `seen_below`, whose message group header has not
-    /// been read yet.
-    unseen: BTreeSet<Sequence>,
+    /// Entries inserted behind the scan position `scanned_below`, whose message group header has
+    /// not been read yet.
+    unscanned: BTreeSet<Sequence>,
     /// The scan position: entries at or above this sequence have not been scanned yet.
-    seen_below: u64,
-    /// The total number of sequence ranges of waiting entries (`skipped`) in all message groups.
+    scanned_below: u64,
+    /// The total number of sequence ranges of waiting entries in all message groups.
     range_count: usize,
     /// The last entry added to any message group's ranges of waiting entries. No range ends after
     /// it.
-    last_skipped: Option<(Sequence, MessageGroupKey)>,
+    last_range_entry: Option<(Sequence, MessageGroupKey)>,
     /// The message group of each unacknowledged entry that has one.
     unacked: BTreeMap<Sequence, MessageGroupKey>,
     /// Entries that belong to a group and wait for a delayed retry.
@@ -80,12 +84,12 @@ struct MessageGroupState {
     waiting: BTreeSet<Sequence>,
     /// Ascending sequence ranges that contain the group's waiting entries that are not listed
     /// individually. They may also contain entries of other groups.
-    skipped: VecDeque<Range>,
+    waiting_ranges: VecDeque<Range>,
     /// Entries that wait for a delayed retry. They block the group's later entries.
     delayed: BTreeSet<Sequence>,
     /// The group's next deliverable entry, as listed in `MessageGroups::free` or
     /// `MessageGroups::assigned`.
-    listed: Option<NextGroupMessage>,
+    next_message: Option<NextGroupMessage>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,10 +135,10 @@ impl MessageGroups {
             hasher: FixedHasher::default(),
             states: Map::default(),
             waiting: BTreeMap::new(),
-            unseen: BTreeSet::new(),
-            seen_below: 0,
+            unscanned: BTreeSet::new(),
+            scanned_below: 0,
             range_count: 0,
-            last_skipped: None,
+            last_range_entry: None,
             unacked: BTreeMap::new(),
             delayed: BTreeMap::new(),
             free: BTreeSet::new(),
@@ -196,8 +200,9 @@ impl MessageGroups {
     /// Returns the dispatch step for a candidate entry. An earlier entry whose message group is not
     /// known yet may belong to the same group, so it is scanned first.
     fn dispatch_step_for_entry(&self, ready: Option<Candidate>) -> GroupDispatchStep {
-        let unseen = self.unseen.first().copied();
-        let ready = ready.filter(|ready| unseen.is_none_or(|unseen| ready.sequence <= unseen));
+        let unscanned = self.unscanned.first().copied();
+        let ready =
+            ready.filter(|ready| unscanned.is_none_or(|unscanned| ready.sequence <= unscanned));
         let Some(Candidate {
             sequence,
             group,
@@ -205,17 +210,17 @@ impl MessageGroups {
         }) = ready
         else {
             return GroupDispatchStep::Scan(Range {
-                first: unseen.unwrap_or(Sequence(self.seen_below)),
+                first: unscanned.unwrap_or(Sequence(self.scanned_below)),
                 last: Sequence(u64::MAX),
             });
         };
         // An entry that is listed individually can be delivered. Otherwise the candidate is only
-        // the start of a skipped range, which must be searched for the group's next entry.
+        // the start of a waiting range, which must be searched for the group's next entry.
         let state = self
             .states
             .get(&group)
             .filter(|state| state.waiting.first() != Some(&sequence));
-        match state.and_then(|state| state.skipped.front().copied()) {
+        match state.and_then(|state| state.waiting_ranges.front().copied()) {
             Some(range) => GroupDispatchStep::Resume {
                 range,
                 group,
@@ -250,8 +255,8 @@ impl MessageGroups {
     /// Records a new entry. In a priority queue it may precede entries whose message groups were
     /// already read.
     pub(crate) fn record_insert(&mut self, sequence: Sequence) {
-        if sequence.0 < self.seen_below {
-            self.unseen.insert(sequence);
+        if sequence.0 < self.scanned_below {
+            self.unscanned.insert(sequence);
             self.limit_tracked_entries();
         }
     }
@@ -263,9 +268,9 @@ impl MessageGroups {
         sequence: Sequence,
         group: MessageGroupKey,
     ) -> bool {
-        self.unseen.remove(&sequence);
-        if sequence.0 >= self.seen_below {
-            self.seen_below = sequence.0 + 1;
+        self.unscanned.remove(&sequence);
+        if sequence.0 >= self.scanned_below {
+            self.scanned_below = sequence.0 + 1;
             if self.try_extend_waiting_range(sequence, group) {
                 return true;
             }
@@ -286,16 +291,18 @@ impl MessageGroups {
         } else {
             WAITING_MAX
         };
-        if state.skipped.is_empty() && self.waiting.len() < waiting_max {
+        if state.waiting_ranges.is_empty() && self.waiting.len() < waiting_max {
             return false;
         }
 
-        let previous = self.last_skipped.replace((sequence, group));
-        let follows = previous.is_some_and(|(_, previous)| previous == group);
-        match state.skipped.back_mut() {
-            Some(range) if follows || self.range_count >= RANGES_MAX => range.last = sequence,
+        let previous = self.last_range_entry.replace((sequence, group));
+        let continues_last_range = previous.is_some_and(|(_, previous)| previous == group);
+        match state.waiting_ranges.back_mut() {
+            Some(range) if continues_last_range || self.range_count >= RANGES_MAX => {
+                range.last = sequence;
+            }
             Some(_) | None => {
-                state.skipped.push_back(single_range(sequence));
+                state.waiting_ranges.push_back(single_range(sequence));
                 self.range_count += 1;
             }
         }
@@ -313,10 +320,15 @@ impl MessageGroups {
         let Some(state) = self.states.get(&group) else {
             return Vec::new();
         };
-        state.skipped.iter().take(count_max).copied().collect()
+        state
+            .waiting_ranges
+            .iter()
+            .take(count_max)
+            .copied()
+            .collect()
     }
 
-    /// Records the search of the oldest queue range that was skipped while `group` was busy.
+    /// Records the search of the first waiting range of `group`.
     /// `found` is the range's first ready entry, with its group: other groups' entries lie in
     /// between.
     pub(crate) fn record_waiting_range_scan(
@@ -327,23 +339,25 @@ impl MessageGroups {
         let Some(state) = self.states.get_mut(&group) else {
             return;
         };
-        match (state.skipped.front_mut(), found) {
+        match (state.waiting_ranges.front_mut(), found) {
             (None, _) => {}
             (Some(range), Some((sequence, _))) if sequence < range.last => {
                 range.first = Sequence(sequence.0 + 1);
             }
             (Some(_), _) => {
-                state.skipped.pop_front();
+                state.waiting_ranges.pop_front();
                 self.range_count -= 1;
-                if state.skipped.capacity() > 4 * (state.skipped.len() + 1) {
-                    state.skipped.shrink_to_fit();
+                let is_mostly_unused =
+                    state.waiting_ranges.capacity() > 4 * (state.waiting_ranges.len() + 1);
+                if is_mostly_unused {
+                    state.waiting_ranges.shrink_to_fit();
                 }
             }
         }
 
         match found.filter(|(_, found_group)| *found_group == group) {
             Some((sequence, _)) => {
-                self.unseen.remove(&sequence);
+                self.unscanned.remove(&sequence);
                 self.add_waiting_entry(sequence, group);
             }
             None => self.update_next_group_message(group),
@@ -355,10 +369,10 @@ impl MessageGroups {
         self.waiting.insert(sequence, group);
         let state = self.states.entry(group).or_default();
         let is_free = state.unacked == 0 && state.delayed.is_empty();
-        let is_behind = !is_free || !state.waiting.is_empty();
+        let must_wait = !is_free || !state.waiting.is_empty();
         state.waiting.insert(sequence);
         self.update_next_group_message(group);
-        group.is_some() && is_behind
+        group.is_some() && must_wait
     }
 
     /// Records the delivery of a waiting entry to the consumer `holder`, which is `None` for
@@ -428,24 +442,20 @@ impl MessageGroups {
 
     /// Records that a requeued entry is ready again.
     pub(crate) fn record_requeue(&mut self, sequence: Sequence) {
-        if let Some(group) = self.end_retry_delay(sequence) {
-            // An entry at or above the scan position needs no listing, because the scan will reach
-            // it.
-            if sequence.0 < self.seen_below {
-                self.add_waiting_entry(sequence, group);
-                self.limit_tracked_entries();
-            }
+        let group = if let Some(group) = self.end_retry_delay(sequence) {
+            group
+        } else if let Some(group) = self.unacked.remove(&sequence) {
+            self.decrement_unacked(group);
+            group
+        } else {
+            self.record_insert(sequence);
             return;
-        }
-        match self.unacked.remove(&sequence) {
-            None => self.record_insert(sequence),
-            Some(group) => {
-                self.decrement_unacked(group);
-                if sequence.0 < self.seen_below {
-                    self.add_waiting_entry(sequence, group);
-                    self.limit_tracked_entries();
-                }
-            }
+        };
+
+        // An entry at or above the scan position needs no listing, because the scan will reach it.
+        if sequence.0 < self.scanned_below {
+            self.add_waiting_entry(sequence, group);
+            self.limit_tracked_entries();
         }
     }
 
@@ -456,9 +466,9 @@ impl MessageGroups {
             for sequence in waiting.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
                 self.remove_waiting_entry(sequence);
             }
-            let unseen = self.unseen.range(*first..=*last);
-            for sequence in unseen.copied().collect::<Vec<_>>() {
-                self.unseen.remove(&sequence);
+            let unscanned = self.unscanned.range(*first..=*last);
+            for sequence in unscanned.copied().collect::<Vec<_>>() {
+                self.unscanned.remove(&sequence);
             }
             let unacked = self.unacked.range(*first..=*last);
             for sequence in unacked.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
@@ -476,7 +486,7 @@ impl MessageGroups {
     pub(crate) fn remove_consumer(&mut self, consumer: ConsumerId) {
         for (_, group) in self.assigned.remove(&consumer).unwrap_or_default() {
             if let Some(state) = self.states.get_mut(&group) {
-                state.listed = None;
+                state.next_message = None;
                 state.holder = None;
             }
         }
@@ -499,13 +509,13 @@ impl MessageGroups {
             return;
         };
         let delayed = state.delayed.first().copied();
-        let skipped = state.skipped.front().map(|range| &range.first);
-        let first = state.waiting.first().into_iter().chain(skipped).min();
+        let range_start = state.waiting_ranges.front().map(|range| &range.first);
+        let first = state.waiting.first().into_iter().chain(range_start).min();
         let is_idle = state.unacked == 0 && first.is_none() && delayed.is_none();
 
         // An entry that waits for a retry blocks the later entries of its group.
         let deliverable = first.filter(|first| delayed.is_none_or(|delayed| **first < delayed));
-        let listed = match deliverable {
+        let next_message = match deliverable {
             Some(&first) if state.unacked == 0 => Some(NextGroupMessage {
                 first,
                 holder: None,
@@ -518,22 +528,22 @@ impl MessageGroups {
             Some(_) | None => None,
         };
 
-        let previous = std::mem::replace(&mut state.listed, listed);
+        let previous = std::mem::replace(&mut state.next_message, next_message);
         if is_idle {
             self.states.remove(&group);
         }
-        if previous == listed {
+        if previous == next_message {
             return;
         }
         if let Some(previous) = previous {
-            self.unlist_group(group, previous);
+            self.remove_candidate(group, previous);
         }
-        if let Some(listed) = listed {
-            self.list_group(group, listed);
+        if let Some(next_message) = next_message {
+            self.add_candidate(group, next_message);
         }
     }
 
-    fn list_group(&mut self, group: MessageGroupKey, next: NextGroupMessage) {
+    fn add_candidate(&mut self, group: MessageGroupKey, next: NextGroupMessage) {
         let first_entries = match next.holder {
             None => &mut self.free,
             Some(holder) => self.assigned.entry(holder).or_default(),
@@ -541,7 +551,7 @@ impl MessageGroups {
         first_entries.insert((next.first, group));
     }
 
-    fn unlist_group(&mut self, group: MessageGroupKey, next: NextGroupMessage) {
+    fn remove_candidate(&mut self, group: MessageGroupKey, next: NextGroupMessage) {
         let Some(holder) = next.holder else {
             self.free.remove(&(next.first, group));
             return;
@@ -557,86 +567,42 @@ impl MessageGroups {
     /// Forgets the message groups of the last scanned entries if too many are tracked, to bound
     /// memory. Those entries will be scanned again.
     fn limit_tracked_entries(&mut self) {
-        while self.waiting.len() + self.unseen.len() > 2 * WAITING_MAX {
+        while self.waiting.len() + self.unscanned.len() > 2 * WAITING_MAX {
             let waiting = self.waiting.last_key_value().map(|(last, _)| *last);
-            let Some(last) = waiting.max(self.unseen.last().copied()) else {
+            let Some(last) = waiting.max(self.unscanned.last().copied()) else {
                 return;
             };
-            self.unseen.remove(&last);
+            self.unscanned.remove(&last);
             self.remove_waiting_entry(last);
-            self.seen_below = last.0;
+            self.scanned_below = last.0;
             self.truncate_waiting_ranges(last);
         }
     }
 
-    /// Removes the sequences at or above `from` from the `skipped` ranges of all groups.
+    /// Removes the sequences at or above `from` from the `waiting_ranges` of all groups.
     fn truncate_waiting_ranges(&mut self, from: Sequence) {
-        if self.last_skipped.is_none_or(|(last, _)| last < from) {
+        if self.last_range_entry.is_none_or(|(last, _)| last < from) {
             return;
         }
         let mut changed = Vec::new();
         let mut last = None;
         for (group, state) in &mut self.states {
-            let kept = state.skipped.partition_point(|range| range.first < from);
-            if kept < state.skipped.len() {
-                self.range_count -= state.skipped.len() - kept;
-                state.skipped.truncate(kept);
+            let remaining = state
+                .waiting_ranges
+                .partition_point(|range| range.first < from);
+            if remaining < state.waiting_ranges.len() {
+                self.range_count -= state.waiting_ranges.len() - remaining;
+                state.waiting_ranges.truncate(remaining);
                 changed.push(*group);
             }
-            if let Some(range) = state.skipped.back_mut() {
+            if let Some(range) = state.waiting_ranges.back_mut() {
                 range.last = range.last.min(Sequence(from.0 - 1));
                 last = last.max(Some((range.last, *group)));
             }
         }
-        self.last_skipped = last;
+        self.last_range_entry = last;
         for group in changed {
             self.update_next_group_message(group);
         }
-    }
-
-    /// Checks the state against the ordered ready entries and the unacknowledged ones; for tests.
-    pub(crate) fn check_invariants(
-        &self,
-        ready: impl Iterator<Item = Sequence>,
-        is_unacked: impl Fn(Sequence) -> bool,
-        is_delayed: impl Fn(Sequence) -> bool,
-    ) {
-        let seen = ready.take_while(|sequence| sequence.0 < self.seen_below);
-        let mut known: Vec<Sequence> = self.waiting.keys().chain(&self.unseen).copied().collect();
-        known.sort_unstable();
-        let mut ranges: Vec<&Range> = self
-            .states
-            .values()
-            .flat_map(|state| &state.skipped)
-            .collect();
-        assert_eq!(ranges.len(), self.range_count);
-        assert!(ranges.iter().all(|range| range.last.0 < self.seen_below));
-        ranges.sort_unstable_by_key(|range| range.first);
-
-        let mut known = known.into_iter().peekable();
-        let mut ranges = ranges.into_iter().peekable();
-        for sequence in seen {
-            while ranges.next_if(|range| range.last < sequence).is_some() {}
-            let is_skipped = ranges.peek().is_some_and(|range| range.first <= sequence);
-            let is_known = known.next_if_eq(&sequence).is_some();
-            assert!(is_known || is_skipped, "a ready entry is forgotten");
-        }
-        assert_eq!(known.next(), None, "an entry that waits is not ready");
-
-        assert!(self.unacked.keys().all(|sequence| is_unacked(*sequence)));
-        assert!(self.delayed.keys().all(|sequence| is_delayed(*sequence)));
-        let delayed: usize = self.states.values().map(|state| state.delayed.len()).sum();
-        assert_eq!(delayed, self.delayed.len());
-        assert!(self.waiting.len() + self.unseen.len() <= 2 * WAITING_MAX + self.states.len());
-        let waiting: usize = self.states.values().map(|state| state.waiting.len()).sum();
-        let unacked: u64 = self.states.values().map(|state| state.unacked).sum();
-        assert_eq!(
-            (waiting, unacked),
-            (self.waiting.len(), self.unacked.len() as u64)
-        );
-
-        let assigned: usize = self.assigned.values().map(BTreeSet::len).sum();
-        let listed = self.states.values().filter(|state| state.listed.is_some());
-        assert_eq!(listed.count(), assigned + self.free.len());
     }
 }

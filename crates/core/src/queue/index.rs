@@ -12,19 +12,25 @@
 //! are not decoded until they become the head. The head is a plain list. So is the tail, unless it
 //! only grows and all its messages are only on disk: then entries are encoded as they arrive.
 //!
-//! Invariants: an entry is in exactly one of these parts; the head precedes all pages, which
-//! precede the tail; the head is empty only if the pages and the tail are; at least one form of the
-//! tail is empty.
+//! Invariants:
+//! - An entry is in exactly one of these parts.
+//! - The head precedes all pages, which precede the tail.
+//! - The head is empty only if the pages and the tail are.
+//! - At least one of `tail` and `packed_tail` is empty.
 
+mod checkpoint;
 mod dead_letters;
 mod delayed;
 mod expiry;
 mod fetch;
 mod handoff;
 mod insertion;
+mod invariants;
+mod iteration;
 mod oldest;
 mod paging;
 mod random_access;
+mod recovery;
 mod removal;
 mod requeued;
 mod runs;
@@ -38,13 +44,12 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use menzil_model::fact::{Packed, PackedSummary, Packing, Range, Ranges};
+use menzil_model::fact::Packing;
 use menzil_model::{Message, Sequence};
 
+use self::recovery::DeliveredBeforeCrash;
 use super::item::{ENTRY_OVERHEAD_BYTES, LoadedItem, QueueItem};
-use super::order::first_sequence_of_priority;
-use super::packed_page::ENTRY_PACKED_BYTES;
-use super::page::{IndexPage, IndexPageContent};
+use super::page::IndexPage;
 use super::unsettled::UnackedEntries;
 use crate::memory::IndexMemoryBudget;
 
@@ -100,42 +105,6 @@ pub(crate) struct QueueIndex {
     decoded_pages: Option<Box<insertion::DecodedIndexPages>>,
     /// Requeued entries that wait for a delayed retry.
     delayed: Option<Box<delayed::DelayedRetries>>,
-}
-
-/// Entries that may have been delivered before a crash.
-#[derive(Clone, Debug, Default)]
-struct DeliveredBeforeCrash {
-    /// Entries at or above this sequence were not delivered before the crash, except MQTT messages
-    /// that were sent on arrival.
-    below: u64,
-    /// The flag bits in a sequence that mark an MQTT entry as sent on arrival. An entry below `end`
-    /// with one of them was delivered.
-    sent_bits: u64,
-    /// One past the last sequence at the time of recovery.
-    end: u64,
-    /// For a priority queue, the end of the possibly delivered sequences of each priority.
-    classes: Option<Box<[u64]>>,
-}
-
-impl DeliveredBeforeCrash {
-    #[inline]
-    fn was_delivered(&self, sequence: Sequence) -> bool {
-        (sequence.0 < self.below && self.was_delivered_at_its_priority(sequence))
-            || (sequence.0 & self.sent_bits != 0 && sequence.0 < self.end)
-    }
-
-    #[cold]
-    fn was_delivered_at_its_priority(&self, sequence: Sequence) -> bool {
-        let Some(classes) = &self.classes else {
-            return true;
-        };
-        let at = classes.partition_point(|below| *below <= sequence.0);
-        // The first bound above the sequence applies only if it belongs to the same priority.
-        let below = classes.get(at).copied();
-        below.is_some_and(|below| {
-            first_sequence_of_priority(Sequence(below)) == first_sequence_of_priority(sequence)
-        })
-    }
 }
 
 impl QueueIndex {
@@ -241,27 +210,6 @@ impl QueueIndex {
         self.content_bytes
     }
 
-    /// Returns the approximate size of the index in a checkpoint.
-    pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        let pages = self.pages.iter().map(|page| match &page.content {
-            IndexPageContent::Encoded(page) => {
-                page.size_bytes() + page.entries_with_delivery_count() * ENTRY_PACKED_BYTES
-            }
-            IndexPageContent::Decoded(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
-        });
-        let listed = self.head.len() + self.tail.len() + self.requeued.len();
-        // A delayed entry counts twice, because the checkpoint also has its retry time.
-        let plain = listed as u64 + self.unsettled.len() + 2 * self.delayed_count();
-        let tail = if self.packed_tail.is_empty() {
-            0
-        } else {
-            self.packed_tail.bytes() + TAIL_OVERHEAD_BYTES
-        };
-        // A requeued entry counts twice, because the checkpoint also has its delivery counts.
-        let requeued = self.requeued.len() as u64;
-        pages.sum::<u64>() + tail + (plain + requeued) * ENTRY_PACKED_BYTES
-    }
-
     /// Inserts an entry in order, almost always at the end. Its message stays in memory if it is
     /// the next to be delivered, or if the whole queue then uses at most `memory_limit` bytes of
     /// memory. Otherwise it is read back before delivery, and paged out now if it is not in the
@@ -363,10 +311,8 @@ impl QueueIndex {
         } else {
             self.entries_per_index_page()
         };
-        if self.pages.is_empty()
-            && self.tail_entry_count() == 0
-            && self.head.len() < head_entries_max
-        {
+        let is_head_last = self.pages.is_empty() && self.tail_entry_count() == 0;
+        if is_head_last && self.head.len() < head_entries_max {
             self.head.push_back(LoadedItem::new(item, content));
         } else if is_packable && self.tail.is_empty() {
             self.packed_tail.add(&item.to_stored_entry());
@@ -515,83 +461,6 @@ impl QueueIndex {
         self.is_unacked(sequence) || self.has_ready_entry(sequence)
     }
 
-    /// Iterates over the unacknowledged entries, in no particular order.
-    pub(crate) fn unacked_items(&self) -> impl Iterator<Item = &QueueItem> {
-        self.unsettled.iter().map(|loaded| &loaded.item)
-    }
-
-    /// Iterates in order over the ready entries after a sequence, except requeued ones.
-    pub(crate) fn ready_items_after(&self, after: Sequence) -> impl Iterator<Item = QueueItem> {
-        let first = self.pages.partition_point(|page| page.last <= after);
-        let pages = self.pages.iter().skip(first);
-        let head = self
-            .head
-            .partition_point(|loaded| loaded.sequence() <= after);
-        self.head
-            .iter()
-            .skip(head)
-            .map(|loaded| loaded.item)
-            .chain(pages.flat_map(|page| page.items(self.durable)))
-            .chain(self.decoded_tail_items())
-            .chain(self.tail.iter().map(|loaded| loaded.item))
-            .skip_while(move |item| item.sequence <= after)
-    }
-
-    /// The total size of [`Self::ready_items_after`]. It decodes at most one page.
-    pub(crate) fn ready_total_bytes_after(&self, after: Sequence) -> u64 {
-        let first = self.pages.partition_point(|page| page.last <= after);
-        let whole = self.pages.partition_point(|page| page.first <= after);
-        let page_bytes: u64 = self.pages.range(whole..).map(|page| page.total_bytes).sum();
-        let item_bytes: u64 = self
-            .pages
-            .range(first..whole)
-            .flat_map(|page| page.items(self.durable))
-            .chain(self.head.iter().map(|loaded| loaded.item))
-            .chain(self.decoded_tail_items())
-            .chain(self.tail.iter().map(|loaded| loaded.item))
-            .filter(|item| item.sequence > after)
-            .map(|item| item.extent.total_bytes)
-            .sum();
-        page_bytes + item_bytes
-    }
-
-    /// Iterates over the ready entries in delivery order.
-    pub(crate) fn ready_items(&self) -> impl Iterator<Item = QueueItem> {
-        let mut front = self
-            .head
-            .iter()
-            .map(|loaded| loaded.item)
-            .chain(self.pages.iter().flat_map(|page| page.items(self.durable)))
-            .chain(self.decoded_tail_items())
-            .chain(self.tail.iter().map(|loaded| loaded.item))
-            .peekable();
-        let mut requeued = self.requeued.values().map(|loaded| loaded.item).peekable();
-        std::iter::from_fn(move || match (front.peek(), requeued.peek()) {
-            (Some(listed), Some(returned)) if returned.sequence < listed.sequence => {
-                requeued.next()
-            }
-            (Some(_), _) => front.next(),
-            (None, _) => requeued.next(),
-        })
-    }
-
-    fn decoded_tail_items(&self) -> impl Iterator<Item = QueueItem> {
-        let entries = self.packed_tail.entries();
-        entries.map(|entry| QueueItem::from_stored_entry(entry, self.durable))
-    }
-
-    /// Iterates over all entries, in no particular order.
-    pub(crate) fn all_items(&self) -> impl Iterator<Item = QueueItem> {
-        self.ready_items()
-            .chain(self.unsettled.iter().map(|loaded| loaded.item))
-            .chain(
-                self.delayed
-                    .iter()
-                    .flat_map(|delayed| delayed.iter())
-                    .map(|loaded| loaded.item),
-            )
-    }
-
     /// Marks the next entry as unacknowledged and returns it with its message. A message that
     /// cannot be read again from disk stays in the index for a possible requeue; see
     /// [`QueueIndex::unacked_message`].
@@ -699,60 +568,6 @@ impl QueueIndex {
         }
     }
 
-    /// Returns ranges that cover every ready entry and no unacknowledged or delayed entry.
-    pub(crate) fn ready_sequence_ranges(&self) -> Ranges {
-        let mut ranges = Ranges::new();
-        let Some(head) = self.head() else {
-            return ranges;
-        };
-        let requeued = self.requeued.last_key_value().map(|(last, _)| *last);
-        let Some(last) = self.last_ready_sequence().max(requeued) else {
-            return ranges;
-        };
-
-        let delayed = self.delayed.iter().flat_map(|delayed| delayed.iter());
-        let mut excluded: Vec<Sequence> = self
-            .unsettled
-            .iter()
-            .chain(delayed)
-            .map(LoadedItem::sequence)
-            .collect();
-        excluded.retain(|sequence| (head.sequence..=last).contains(sequence));
-        excluded.sort_unstable();
-
-        let mut first = head.sequence.0;
-        for sequence in excluded {
-            if first < sequence.0 {
-                ranges.push(Range {
-                    first: Sequence(first),
-                    last: Sequence(sequence.0 - 1),
-                });
-            }
-            first = sequence.0 + 1;
-        }
-        if first <= last.0 {
-            let first = Sequence(first);
-            ranges.push(Range { first, last });
-        }
-        ranges
-    }
-
-    /// Records which entries may have been delivered before a crash. `below` has an exclusive upper
-    /// bound for each priority, in ascending order. Entries before `end` also count if their
-    /// sequence has one of the flags in `sent_bits`.
-    pub(crate) fn set_delivered_before_crash(&mut self, below: Vec<u64>, sent_bits: u64, end: u64) {
-        let last = below.last().copied().unwrap_or_default();
-        // If the highest bound has no priority bits, that one bound covers all entries.
-        let is_one_class = first_sequence_of_priority(Sequence(last)) == 0;
-        self.recovered = DeliveredBeforeCrash {
-            below: last,
-            sent_bits,
-            end,
-            classes: (!is_one_class).then(|| below.into()),
-        };
-        self.compact_requeued_entries();
-    }
-
     pub(crate) fn is_unacked(&self, sequence: Sequence) -> bool {
         self.unsettled.get(sequence).is_some()
     }
@@ -761,129 +576,6 @@ impl QueueIndex {
         self.unsettled
             .get(sequence)
             .is_some_and(|loaded| loaded.item.durable)
-    }
-
-    /// Loads a page of entries from a checkpoint.
-    pub(crate) fn load_entries_from_checkpoint(&mut self, packed: Packed, summary: PackedSummary) {
-        // The page can stay encoded only if it follows existing entries. Otherwise its entries are
-        // inserted one by one, without their messages.
-        let is_last = self
-            .last_ready_sequence()
-            .is_some_and(|last| last < summary.first);
-        if !is_last {
-            for entry in packed.entries() {
-                self.insert(QueueItem::from_stored_entry(entry, self.durable), None, 0);
-            }
-            return;
-        }
-
-        let page = IndexPage::from_encoded_entries(packed, summary, &self.page_budget);
-        self.ready_count += page.count;
-        self.ready_bytes += page.body_bytes;
-        self.ready_total_bytes += page.total_bytes;
-        if page.earliest_expiry.is_some() {
-            for item in page.items(self.durable) {
-                self.expiry.record_insert(item.expires_at);
-            }
-        }
-        self.move_tail_to_index_pages();
-        self.pages.push_back(page);
-    }
-
-    /// Returns the durable entries for a checkpoint: the shared index pages, the decoded entries in
-    /// order, and the newest entries in encoded form.
-    pub(crate) fn snapshot_for_checkpoint(
-        &self,
-    ) -> (Vec<IndexPageContent>, Vec<QueueItem>, Packing) {
-        if !self.durable {
-            return (Vec::new(), Vec::new(), Packing::default());
-        }
-        let mut plain: Vec<QueueItem> = self
-            .entries_held_in_memory()
-            .map(|loaded| loaded.item)
-            .filter(|item| item.durable)
-            .collect();
-        plain.sort_unstable_by_key(|item| item.sequence);
-        let pages = self.pages.iter().map(|page| page.content.clone()).collect();
-        (pages, plain, self.packed_tail.clone())
-    }
-
-    /// Iterates over the entries, in any state, that are not compactly encoded.
-    fn entries_held_in_memory(&self) -> impl Iterator<Item = &LoadedItem> {
-        self.head
-            .iter()
-            .chain(&self.tail)
-            .chain(self.requeued.values())
-            .chain(self.unsettled.iter())
-            .chain(self.delayed.iter().flat_map(|delayed| delayed.iter()))
-    }
-
-    /// Calls `visit` with the first index and the count of each run of consecutive journal records
-    /// that entries reference, once for each reference.
-    pub(crate) fn for_each_journal_reference(&self, visit: &mut dyn FnMut(u64, u64)) {
-        for page in &self.pages {
-            match &page.content {
-                IndexPageContent::Encoded(page) => {
-                    page.for_each_journal_reference(visit);
-                }
-                IndexPageContent::Decoded(entries) => {
-                    entries
-                        .iter()
-                        .for_each(|loaded| for_each_journal_record_of(&loaded.item, visit));
-                }
-            }
-        }
-        for item in self.decoded_tail_items() {
-            for_each_journal_record_of(&item, visit);
-        }
-        for loaded in self.entries_held_in_memory() {
-            for_each_journal_record_of(&loaded.item, visit);
-        }
-    }
-
-    /// Checks the cached totals and the order against the entries; for tests.
-    pub(crate) fn check_invariants(&self) {
-        let ready: Vec<QueueItem> = self.ready_items().collect();
-        assert_eq!(self.ready_count, ready.len() as u64);
-        let bytes: u64 = ready.iter().map(|item| item.extent.body_bytes).sum();
-        assert_eq!(self.ready_bytes, bytes);
-        let bytes: u64 = ready.iter().map(|item| item.extent.total_bytes).sum();
-        assert_eq!(self.ready_total_bytes, bytes);
-        assert!(ready.is_sorted_by(|a, b| a.sequence < b.sequence));
-
-        let expires_first = ready.iter().filter_map(|item| self.expiry_of(item)).min();
-        assert!(
-            expires_first.is_none_or(|at| self.next_expiry().is_some_and(|bound| bound <= at)),
-            "an entry would expire late"
-        );
-        assert!(!self.head.is_empty() || self.pages.is_empty() && self.tail_entry_count() == 0);
-        assert!(self.tail.is_empty() || self.packed_tail.is_empty());
-
-        let plain: u64 = self
-            .entries_held_in_memory()
-            .map(LoadedItem::evictable_bytes)
-            .sum();
-        let in_pages: u64 = self.pages.iter().map(|page| page.evictable_bytes).sum();
-        assert_eq!(
-            self.content_bytes,
-            plain + in_pages,
-            "content bytes are off"
-        );
-
-        self.check_index_page_invariants();
-        self.check_byte_totals();
-        for page in &self.pages {
-            let items: Vec<QueueItem> = page.items(self.durable).collect();
-            assert_eq!(page.count, items.len() as u64);
-            assert_eq!(Some(page.first), items.first().map(|item| item.sequence));
-            assert_eq!(Some(page.last), items.last().map(|item| item.sequence));
-            let at = items.iter().filter_map(|item| item.expires_at).min();
-            assert_eq!(page.earliest_expiry, at);
-        }
-        for loaded in self.unsettled.iter() {
-            assert!(!self.requeued.contains_key(&loaded.sequence()));
-            assert!(!ready.iter().any(|item| item.sequence == loaded.sequence()));
-        }
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) struct DelayedRetries {
     /// Each entry, with the time at which its retry delay ends.
     entries: BTreeMap<Sequence, (u64, LoadedItem)>,
     /// The entries in the order in which their retry delays end.
-    times: BTreeSet<(u64, Sequence)>,
+    retry_times: BTreeSet<(u64, Sequence)>,
     /// The expiry times of the entries that have one.
     expiries: BTreeSet<(u64, Sequence)>,
     pub(super) body_bytes: u64,
@@ -27,7 +27,7 @@ pub(super) struct DelayedRetries {
 impl DelayedRetries {
     fn insert(&mut self, ready_at: u64, loaded: LoadedItem) {
         self.body_bytes += loaded.item.extent.body_bytes;
-        self.times.insert((ready_at, loaded.sequence()));
+        self.retry_times.insert((ready_at, loaded.sequence()));
         if let Some(at) = loaded.item.expires_at {
             self.expiries.insert((at, loaded.sequence()));
         }
@@ -37,7 +37,7 @@ impl DelayedRetries {
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<LoadedItem> {
         let (ready_at, loaded) = self.entries.remove(&sequence)?;
         self.body_bytes -= loaded.item.extent.body_bytes;
-        self.times.remove(&(ready_at, sequence));
+        self.retry_times.remove(&(ready_at, sequence));
         if let Some(at) = loaded.item.expires_at {
             self.expiries.remove(&(at, sequence));
         }
@@ -130,7 +130,7 @@ impl QueueIndex {
             let Some(delayed) = self.delayed.as_deref_mut() else {
                 return;
             };
-            let Some(&(ready_at, sequence)) = delayed.times.first() else {
+            let Some(&(ready_at, sequence)) = delayed.retry_times.first() else {
                 self.delayed = None;
                 return;
             };
@@ -147,7 +147,7 @@ impl QueueIndex {
     /// Returns when the earliest retry delay ends.
     pub(crate) fn next_retry_at(&self) -> Option<u64> {
         let delayed = self.delayed.as_deref()?;
-        delayed.times.first().map(|(at, _)| *at)
+        delayed.retry_times.first().map(|(at, _)| *at)
     }
 
     /// Returns when the first delayed entry expires.
@@ -192,12 +192,12 @@ impl QueueIndex {
             return;
         };
         for range in ranges {
-            let inside: Vec<Sequence> = delayed
+            let sequences_in_range: Vec<Sequence> = delayed
                 .entries
                 .range(range.first..=range.last)
                 .map(|(sequence, _)| *sequence)
                 .collect();
-            for sequence in inside {
+            for sequence in sequences_in_range {
                 if let Some(loaded) = delayed.remove(sequence) {
                     self.content_bytes -= loaded.evictable_bytes();
                     self.transient_bytes -= loaded.item.memory_only_bytes();

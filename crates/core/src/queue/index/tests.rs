@@ -4,9 +4,10 @@
 use std::collections::btree_map::Entry;
 
 use super::*;
+use crate::queue::page::IndexPageContent;
 use crate::testing::MemoryScratch;
 use menzil_model::Name;
-use menzil_model::fact::{Chunks, Extent, Origin};
+use menzil_model::fact::{Chunks, Extent, Origin, Packed, Range};
 use proptest::prelude::*;
 
 #[derive(Default)]
