@@ -5,16 +5,13 @@
 //! step: one or two nanoseconds of CPU time, such as decompressing one byte or matching one byte
 //! against a pattern.
 
-/// Work that can wait is postponed after this many steps (units of CPU time), which take a
-/// millisecond or two.
+/// Work that can wait is postponed after this many steps, which take a millisecond or two.
 const BUDGET_STEPS: u64 = 1 << 20;
 
-/// Once work that cannot be postponed has used this many steps (units of CPU time), the batch of
-/// commands ends.
+/// Once work that cannot be postponed has used this many steps, the batch of commands ends.
 const END_BATCH_STEPS: u64 = 2 * BUDGET_STEPS;
 
-/// The hard limit on the steps (units of CPU time) in one batch of commands. No single command may
-/// exceed it.
+/// The hard limit on the steps in one batch of commands. No single command may exceed it.
 const STEPS_MAX: u64 = 8 * BUDGET_STEPS;
 
 /// The CPU time spent in the current batch of commands, in steps of one or two nanoseconds.

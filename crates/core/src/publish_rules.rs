@@ -68,12 +68,14 @@ pub(crate) fn fits_on_disk(log: &dyn Log, is_written: bool, bytes: u64) -> bool 
     !is_written || log.has_room(bytes)
 }
 
-/// Whether a message is persistent. `is_requested` says whether its publisher asked for that, and
-/// `any_persists_all` whether it reaches a quorum queue or a stream. In that case it is persistent
-/// in all of its queues, so that after a crash either all of them have it or none does.
+/// Whether a message is persistent. If it reaches a quorum queue or a stream, it is persistent in
+/// all of its queues, so that after a crash either all of them have it or none does.
 #[inline]
-pub(crate) fn is_persistent(is_requested: bool, any_persists_all: impl FnOnce() -> bool) -> bool {
-    is_requested || any_persists_all()
+pub(crate) fn is_persistent(
+    is_requested_by_publisher: bool,
+    reaches_quorum_or_stream: impl FnOnce() -> bool,
+) -> bool {
+    is_requested_by_publisher || reaches_quorum_or_stream()
 }
 
 /// Whether a message's entry in a queue is durable.
@@ -82,12 +84,15 @@ pub(crate) fn is_entry_durable(queue: &Queue, is_persistent: bool) -> bool {
     is_persistent && queue.is_durable()
 }
 
-/// Whether a message's entry in an MQTT session or shared subscription is durable. `is_stored` says
-/// whether the message is written to the journal, and `is_durable` whether the session survives a
-/// restart. A QoS 0 entry is never durable, because it could then be sent twice after a crash.
+/// Whether a message's entry in an MQTT session or shared subscription is durable. A QoS 0 entry is
+/// never durable, because it could then be sent twice after a crash.
 #[inline]
-pub(crate) fn is_session_entry_durable(is_stored: bool, qos: u8, is_durable: bool) -> bool {
-    is_stored && qos > 0 && is_durable
+pub(crate) fn is_session_entry_durable(
+    is_written: bool,
+    qos: u8,
+    is_session_durable: bool,
+) -> bool {
+    is_written && qos > 0 && is_session_durable
 }
 
 /// Whether a message with these entries is written to the journal.
@@ -100,11 +105,15 @@ pub(crate) fn is_journaled(entries: &[Entry]) -> bool {
 /// publisher confirm also guarantees that earlier acknowledgements are on disk. If the message gets
 /// no confirm, a buffer of only automatic acknowledgements is left for later.
 #[inline]
-pub(crate) fn flush_settlements(settles: &mut SettleBatch, log: &mut dyn Log, is_confirmed: bool) {
+pub(crate) fn flush_settlements(
+    settlements: &mut SettleBatch,
+    log: &mut dyn Log,
+    is_confirmed: bool,
+) {
     if is_confirmed {
-        settles.write_to_journal(log);
+        settlements.write_to_journal(log);
     } else {
-        settles.write_unless_only_auto_acks(log);
+        settlements.write_unless_only_auto_acks(log);
     }
 }
 
@@ -116,8 +125,8 @@ pub(crate) fn confirm_commit_index(record: u64, original: u64) -> u64 {
 }
 
 /// Returns the journal index that must be committed before a message is delivered without being
-/// enqueued. `record` is the index of the message's own record. `watermark_record` is the index of the record
-/// that flags it as possibly delivered, or 0 if it needs none.
+/// enqueued. `record` is the index of the message's own record. `watermark_record` is the index of
+/// the record that flags it as possibly delivered, or 0 if it needs none.
 #[inline]
 pub(crate) fn delivery_commit_index(
     record: u64,

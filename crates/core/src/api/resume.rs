@@ -239,7 +239,13 @@ impl ChannelProgress {
 
     fn decode(reader: &mut Reader<'_>) -> Option<Self> {
         let channel = reader.u16().ok()?;
-        let [opening, publishes, requests, returned, forgotten] = read_numbers(reader)?;
+        let [
+            open_ordinal,
+            publishes,
+            requests,
+            returned,
+            outcomes_dropped_through,
+        ] = read_numbers(reader)?;
         let outcomes = read_list(reader, |reader| {
             let [first, last] = read_numbers(reader)?;
             let code = reader.u8().ok()?;
@@ -247,12 +253,12 @@ impl ChannelProgress {
         })?;
         Some(Self {
             channel,
-            open_ordinal: opening,
+            open_ordinal,
             publishes,
             requests,
             returned,
             outcomes,
-            outcomes_dropped_through: forgotten,
+            outcomes_dropped_through,
         })
     }
 }
@@ -274,11 +280,21 @@ impl ClientState {
 }
 
 impl ChannelState {
+    // The bits of the encoded flags.
+    const TRANSACTIONAL: u64 = 1;
+    const PENDING_WORK: u64 = 2;
+
     fn encode(&self, out: &mut Vec<u8>) {
         self.progress.encode(out);
         // The number is stored plus one, so that 0 can stand for `None`.
         let confirm = self.last_confirm.map_or(0, |last| last + 1);
-        let flags = u64::from(self.is_transactional) | u64::from(self.has_pending_work) << 1;
+        let mut flags = 0;
+        if self.is_transactional {
+            flags |= Self::TRANSACTIONAL;
+        }
+        if self.has_pending_work {
+            flags |= Self::PENDING_WORK;
+        }
         put_numbers([self.last_tag, confirm, flags], out);
         put_numbers(
             [
@@ -295,27 +311,38 @@ impl ChannelState {
     fn decode(reader: &mut Reader<'_>) -> Option<Self> {
         let progress = ChannelProgress::decode(reader)?;
         let [last_tag, confirm, flags] = read_numbers(reader)?;
-        let [resent, prefetch_next, prefetch_channel] = read_numbers(reader)?;
+        let [resent_publishes, prefetch_next, prefetch_channel] = read_numbers(reader)?;
+        let last_queue = read_name(reader)?;
         Some(Self {
             progress,
             last_tag,
             last_confirm: confirm.checked_sub(1),
-            is_transactional: flags & 1 != 0,
-            has_pending_work: flags & 2 != 0,
-            resent_publishes: resent,
+            is_transactional: flags & Self::TRANSACTIONAL != 0,
+            has_pending_work: flags & Self::PENDING_WORK != 0,
+            resent_publishes,
             prefetch_next,
             prefetch_channel,
-            last_queue: Some(read_name(reader)?).filter(|name| !name.as_bytes().is_empty()),
+            last_queue: (!last_queue.is_empty()).then_some(last_queue),
             consumers: read_list(reader, ConsumerState::decode)?,
         })
     }
 }
 
 impl ConsumerState {
+    // The bits of the encoded flags.
+    const NO_ACK: u64 = 1;
+    const EXCLUSIVE: u64 = 2;
+
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_short_string(self.tag.as_bytes());
         out.put_short_string(self.queue.as_bytes());
-        let flags = u64::from(self.no_ack) | u64::from(self.exclusive) << 1;
+        let mut flags = 0;
+        if self.no_ack {
+            flags |= Self::NO_ACK;
+        }
+        if self.exclusive {
+            flags |= Self::EXCLUSIVE;
+        }
         put_numbers([flags, self.prefetch], out);
         out.put_long_string(self.arguments.as_bytes());
     }
@@ -327,8 +354,8 @@ impl ConsumerState {
         Some(Self {
             tag,
             queue,
-            no_ack: flags & 1 != 0,
-            exclusive: flags & 2 != 0,
+            no_ack: flags & Self::NO_ACK != 0,
+            exclusive: flags & Self::EXCLUSIVE != 0,
             prefetch,
             arguments: Table::copy_from(reader.long_string().ok()?).ok()?,
         })

@@ -1,8 +1,8 @@
 //! Validation of the arguments that Menzil adds to RabbitMQ's, which are called extensions.
 //!
 //! Like RabbitMQ, Menzil ignores unknown arguments, unless they share a prefix with one of its
-//! extensions: a typo must not disable a feature silently. The exact name of an argument of another
-//! kind of object is no typo, and is ignored too: many libraries pass one table to everything.
+//! extensions: a typo must not disable a feature silently. A correctly spelled argument of another
+//! kind of object is ignored, because many libraries pass the same table to every declaration.
 
 use menzil_model::{Name, Table, Value};
 
@@ -27,9 +27,9 @@ struct ArgumentPrefixGroup {
     accepted_text: &'static str,
 }
 
-/// The extensions, in families that share a prefix. An argument that has one of these prefixes but
+/// The extensions, in groups that share a prefix. An argument that has one of these prefixes but
 /// is not listed is refused as a misspelling.
-const FAMILIES: &[ArgumentPrefixGroup] = &[
+const EXTENSION_GROUPS: &[ArgumentPrefixGroup] = &[
     ArgumentPrefixGroup {
         prefix: b"x-deduplication",
         known: &[(
@@ -131,13 +131,13 @@ pub(crate) fn misplaced_arguments(
     table: &Table,
 ) -> impl Iterator<Item = &[u8]> {
     let names = table.fields().map(|(name, _)| name);
-    names.filter(move |name| object_kind_of_argument(name).is_some_and(|other| other != target))
+    names.filter(move |name| target_of_argument(name).is_some_and(|other| other != target))
 }
 
-fn object_kind_of_argument(name: &[u8]) -> Option<ArgumentTarget> {
-    let (target, _) = FAMILIES
+fn target_of_argument(name: &[u8]) -> Option<ArgumentTarget> {
+    let (target, _) = EXTENSION_GROUPS
         .iter()
-        .flat_map(|family| family.known)
+        .flat_map(|group| group.known)
         .chain(STANDARD_ARGUMENTS)
         .find(|(_, names)| names.iter().any(|known| known.as_bytes() == name))?;
     Some(*target)
@@ -151,17 +151,17 @@ pub(crate) fn check_extension_arguments(
     object: &Object,
 ) -> Result<(), Refusal> {
     for (name, _) in table.fields() {
-        let Some(family) = FAMILIES
+        let Some(group) = EXTENSION_GROUPS
             .iter()
-            .find(|family| name.starts_with(family.prefix))
+            .find(|group| name.starts_with(group.prefix))
         else {
             continue;
         };
-        if object_kind_of_argument(name).is_none() {
+        if target_of_argument(name).is_none() {
             return Err(Refusal::UnknownArgument {
                 object: object.clone(),
                 argument: Name::truncated_from(name),
-                known: family.accepted_text,
+                known: group.accepted_text,
             });
         }
     }
@@ -192,12 +192,12 @@ pub(crate) fn invalid_argument(
     object: Object,
     argument: &'static str,
     value: Value<'_>,
-    wanted: &str,
+    expected: &str,
 ) -> Refusal {
     Refusal::InvalidArgument {
         object,
         argument: Name::from(argument),
-        reason: format!("must be {wanted}, got {}", display_value(value)),
+        reason: format!("must be {expected}, got {}", display_value(value)),
     }
 }
 
@@ -223,8 +223,8 @@ mod tests {
 
     #[test]
     fn an_argument_of_another_kind_of_object_is_ignored_and_reported() {
-        for family in FAMILIES {
-            for (holder, names) in family.known {
+        for group in EXTENSION_GROUPS {
+            for (holder, names) in group.known {
                 for name in *names {
                     let needs = name.starts_with("x-deduplication-");
                     let names = if needs {

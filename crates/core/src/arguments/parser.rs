@@ -60,25 +60,25 @@ impl<'a> ArgumentParser<'a> {
         let Some(number) = self.read_integer(argument)? else {
             return Ok(None);
         };
-        let term = match u64::try_from(number) {
+        let error_tag = match u64::try_from(number) {
             Err(_) => "value_negative",
             Ok(_) if number < min => "value_zero",
             Ok(number) => return Ok(Some(number)),
         };
-        Err(self.invalid_argument_error(argument, format!("{{{term},{number}}}")))
+        Err(self.invalid_argument_error(argument, format!("{{{error_tag},{number}}}")))
     }
 
-    /// Reads an integer from `min` to `max`. `term` is RabbitMQ's error tag for a larger value.
+    /// Reads an integer from `min` to `max`. A larger value is reported with `error_tag`.
     pub(crate) fn read_bounded_unsigned(
         &self,
         argument: &'static str,
         min: i128,
         max: u64,
-        term: &str,
+        error_tag: &str,
     ) -> Result<Option<u64>, Refusal> {
         match self.read_unsigned(argument, min)? {
             Some(number) if number > max => {
-                Err(self.invalid_argument_error(argument, format!("{{{term},{number}}}")))
+                Err(self.invalid_argument_error(argument, format!("{{{error_tag},{number}}}")))
             }
             number => Ok(number),
         }
@@ -193,18 +193,18 @@ impl<'a> ArgumentParser<'a> {
         }
     }
 
-    /// Reads a string that must be one of a known set. `known` parses the string, and `term` is the
-    /// error text for a string that it does not recognize.
+    /// Reads a string that must be one of a known set. `parse` parses the string, and `error_tag`
+    /// is the error text for a string that it does not recognize.
     pub(crate) fn read_one_of<T>(
         &self,
         argument: &'static str,
-        known: impl Fn(&[u8]) -> Option<T>,
-        term: &str,
+        parse: impl Fn(&[u8]) -> Option<T>,
+        error_tag: &str,
     ) -> Result<Option<T>, Refusal> {
         let Some(text) = self.read_string(argument)? else {
             return Ok(None);
         };
-        let value = known(text).ok_or_else(|| self.invalid_argument_error(argument, term))?;
+        let value = parse(text).ok_or_else(|| self.invalid_argument_error(argument, error_tag))?;
         Ok(Some(value))
     }
 

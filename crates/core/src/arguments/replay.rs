@@ -20,26 +20,25 @@ pub(crate) enum ReplayStart {
 }
 
 impl ReplayStart {
-    /// Parses and validates the arguments of a new binding. `retains` says whether the exchange
-    /// retains messages.
+    /// Parses and validates the arguments of a new binding.
     pub(crate) fn from_arguments(
         arguments: &Table,
         exchange: &ExchangeDefinition,
-        retains: bool,
+        retains_messages: bool,
         now: u64,
     ) -> Result<Option<Self>, Refusal> {
         let Some(value) = arguments.find(ARGUMENT.as_bytes()) else {
             return Ok(None);
         };
         let object = || Object::Exchange(exchange.name.clone());
-        if !retains {
+        if !retains_messages {
             return Err(Refusal::InvalidArgument {
                 object: object(),
                 argument: Name::from(ARGUMENT),
                 reason: NO_RETENTION_ERROR.to_owned(),
             });
         }
-        let from = match (value, value.as_integer()) {
+        let start = match (value, value.as_integer()) {
             (Value::LongString(b"first"), _) => Some(Self::First),
             (Value::LongString(b"last"), _) => Some(Self::Last(1)),
             (Value::LongString(text), _) => {
@@ -49,7 +48,8 @@ impl ReplayStart {
             (_, Some(number)) => u64::try_from(number).ok().map(Self::Last),
             (_, None) => None,
         };
-        from.map(Some)
+        start
+            .map(Some)
             .ok_or_else(|| invalid_argument(object(), ARGUMENT, value, VALID_VALUES))
     }
 }

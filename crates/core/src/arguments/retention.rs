@@ -7,7 +7,7 @@ use super::{ArgumentParser, ErlangTerm};
 use crate::api::{Object, Refusal};
 
 /// The default length of a recent-history exchange, as in RabbitMQ.
-const HISTORY_LENGTH: u64 = 20;
+const DEFAULT_HISTORY_LENGTH: u64 = 20;
 
 /// The limits on the messages that an exchange retains. Without any limit, it retains all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl Retention {
 /// type.
 fn recent_history_length(table: &Table) -> Result<u64, Refusal> {
     let Some(value) = table.find(b"x-recent-history-length") else {
-        return Ok(HISTORY_LENGTH);
+        return Ok(DEFAULT_HISTORY_LENGTH);
     };
     let is_signed = matches!(
         value,

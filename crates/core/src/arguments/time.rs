@@ -7,10 +7,10 @@ use crate::api::Refusal;
 /// Ten years in milliseconds: the longest TTL that RabbitMQ accepts.
 pub(crate) const TTL_MAX: u64 = 315_360_000_000;
 
-/// Returns the value if it is an integer in `first..=last`.
-pub(crate) fn integer_in_range(value: Value<'_>, first: u64, last: u64) -> Option<u64> {
+/// Returns the value if it is an integer in `min..=max`.
+pub(crate) fn integer_in_range(value: Value<'_>, min: u64, max: u64) -> Option<u64> {
     let number = u64::try_from(value.as_integer()?).ok()?;
-    (first..=last).contains(&number).then_some(number)
+    (min..=max).contains(&number).then_some(number)
 }
 
 /// Parses a positive duration, given in milliseconds or as an interval such as `7D`.
@@ -29,9 +29,9 @@ pub(crate) fn interval_to_milliseconds(interval: &[u8]) -> Option<u64> {
         b's' => 1,
         b'm' => 60,
         b'h' => 3600,
-        b'D' => DAY,
-        b'M' => 30 * DAY,
-        b'Y' => 365 * DAY,
+        b'D' => SECONDS_PER_DAY,
+        b'M' => 30 * SECONDS_PER_DAY,
+        b'Y' => 365 * SECONDS_PER_DAY,
         _ => return None,
     };
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
@@ -41,10 +41,10 @@ pub(crate) fn interval_to_milliseconds(interval: &[u8]) -> Option<u64> {
     number.checked_mul(seconds)?.checked_mul(1000)
 }
 
-const DAY: u64 = 24 * 3600;
+const SECONDS_PER_DAY: u64 = 24 * 3600;
 
 /// Parses the `expiration` property, which must be a whole number of milliseconds from 0 to
-/// [`TTL_MAX`].
+/// [`TTL_MAX`]. The reasons for a refusal are the Erlang terms that RabbitMQ reports.
 pub(crate) fn parse_expiration(value: &[u8]) -> Result<u64, Refusal> {
     let refuse = |reason: String| Refusal::InvalidExpiration {
         value: Name::truncated_from(value),
@@ -53,13 +53,13 @@ pub(crate) fn parse_expiration(value: &[u8]) -> Result<u64, Refusal> {
     let text = std::str::from_utf8(value).map_err(|_| refuse("no_integer".to_owned()))?;
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        let leading = digits.bytes().take_while(u8::is_ascii_digit).count();
-        return Err(refuse(if leading == 0 {
+        let digit_count = digits.bytes().take_while(u8::is_ascii_digit).count();
+        return Err(refuse(if digit_count == 0 {
             "no_integer".to_owned()
         } else {
             format!(
                 "{{leftover_string,\"{}\"}}",
-                Escaped(digits.as_bytes().get(leading..).unwrap_or_default())
+                Escaped(digits.as_bytes().get(digit_count..).unwrap_or_default())
             )
         }));
     }

@@ -1,8 +1,10 @@
 //! The acknowledgement timeout of one consumer: when its oldest unacknowledged delivery expires.
 //!
-//! Deliveries sent within 1/32 of the timeout share one time bucket, which counts from the latest
-//! of them. The timeout therefore fires at most that much late, never early, and about 32 buckets
-//! cover any number of deliveries. Invariant: the first bucket has an unacknowledged delivery.
+//! To save memory, deliveries are counted in time buckets, each of which spans at most 1/32 of the
+//! timeout. A bucket expires when its latest delivery does. The timeout therefore never fires
+//! early, and fires late by at most the span of a bucket.
+//!
+//! Invariant: the first bucket has an unacknowledged delivery.
 
 use std::collections::VecDeque;
 
@@ -24,7 +26,7 @@ pub(crate) struct AckTimeout {
 #[derive(Clone, Copy, Debug)]
 struct DeliveryTimeBucket {
     /// The tag of the first delivery in the bucket.
-    first: DeliveryTag,
+    first_tag: DeliveryTag,
     first_sent_at: u64,
     last_sent_at: u64,
     unacked: u64,
@@ -43,12 +45,13 @@ impl AckTimeout {
     /// Restores a timeout from the result of [`AckTimeout::buckets`]. The caller must register it
     /// in the shard's timers.
     pub(crate) fn with_buckets(timeout_ms: u64, buckets: Vec<[u64; 4]>) -> Self {
-        let bucket = |[first, first_sent_at, last_sent_at, unacked]: [u64; 4]| DeliveryTimeBucket {
-            first: DeliveryTag(first),
-            first_sent_at,
-            last_sent_at,
-            unacked,
-        };
+        let bucket =
+            |[first_tag, first_sent_at, last_sent_at, unacked]: [u64; 4]| DeliveryTimeBucket {
+                first_tag: DeliveryTag(first_tag),
+                first_sent_at,
+                last_sent_at,
+                unacked,
+            };
         Self {
             buckets: buckets.into_iter().map(bucket).collect(),
             ..Self::new(timeout_ms)
@@ -62,7 +65,7 @@ impl AckTimeout {
             .iter()
             .map(|bucket| {
                 [
-                    bucket.first.0,
+                    bucket.first_tag.0,
                     bucket.first_sent_at,
                     bucket.last_sent_at,
                     bucket.unacked,
@@ -75,16 +78,19 @@ impl AckTimeout {
         self.timeout_ms
     }
 
-    /// Records `count` deliveries from the tag `first` on. Tags must ascend.
+    /// Records `count` deliveries from the tag `first_tag` on. Tags must ascend.
     #[inline]
-    pub(crate) fn record_deliveries(&mut self, first: DeliveryTag, count: u64, now: u64) {
+    pub(crate) fn record_deliveries(&mut self, first_tag: DeliveryTag, count: u64, now: u64) {
         match self.buckets.back_mut() {
-            Some(last) if now.saturating_sub(last.first_sent_at) <= self.timeout_ms / BUCKETS => {
+            Some(last)
+                if now.saturating_sub(last.first_sent_at)
+                    <= self.timeout_ms / BUCKETS_PER_TIMEOUT =>
+            {
                 last.last_sent_at = now;
                 last.unacked += count;
             }
             _ => self.buckets.push_back(DeliveryTimeBucket {
-                first,
+                first_tag,
                 first_sent_at: now,
                 last_sent_at: now,
                 unacked: count,
@@ -93,8 +99,12 @@ impl AckTimeout {
     }
 
     pub(crate) fn record_settlement(&mut self, tag: DeliveryTag) {
-        let after = self.buckets.partition_point(|bucket| bucket.first <= tag);
-        let bucket = after.checked_sub(1).and_then(|at| self.buckets.get_mut(at));
+        let next_bucket_index = self
+            .buckets
+            .partition_point(|bucket| bucket.first_tag <= tag);
+        let bucket = next_bucket_index
+            .checked_sub(1)
+            .and_then(|at| self.buckets.get_mut(at));
         if let Some(bucket) = bucket {
             bucket.unacked = bucket.unacked.saturating_sub(1);
         }
@@ -109,23 +119,23 @@ impl AckTimeout {
 
     /// Like [`AckTimeout::record_settlement`], for ascending tags.
     pub(crate) fn record_settlements(&mut self, tags: &[DeliveryTag]) {
-        let (Some((last, others)), Some(first)) = (tags.split_last(), tags.first()) else {
+        let (Some((last, earlier_tags)), Some(first_tag)) = (tags.split_last(), tags.first())
+        else {
             return;
         };
         // If all tags are in the oldest bucket, they need no search. The last tag is settled
         // separately in either case, because that also removes the empty buckets.
-        if self
+        let ends_before_second_bucket = self
             .buckets
             .get(1)
-            .is_none_or(|second| *last < second.first)
-            && let Some(oldest) = self
-                .buckets
-                .front_mut()
-                .filter(|bucket| bucket.first <= *first)
+            .is_none_or(|second| *last < second.first_tag);
+        if ends_before_second_bucket
+            && let Some(oldest) = self.buckets.front_mut()
+            && oldest.first_tag <= *first_tag
         {
-            oldest.unacked = oldest.unacked.saturating_sub(others.len() as u64);
+            oldest.unacked = oldest.unacked.saturating_sub(earlier_tags.len() as u64);
         } else {
-            for tag in others {
+            for tag in earlier_tags {
                 self.record_settlement(*tag);
             }
         }
@@ -140,7 +150,7 @@ impl AckTimeout {
 }
 
 /// The number of time buckets into which deliveries within one timeout period are grouped.
-const BUCKETS: u64 = 32;
+const BUCKETS_PER_TIMEOUT: u64 = 32;
 
 #[cfg(test)]
 mod tests {
@@ -177,8 +187,8 @@ mod tests {
                 let exact = unacked.values().min().map(|oldest| oldest + timeout_ms);
                 prop_assert_eq!(timeout.deadline().is_some(), exact.is_some());
                 let late = timeout.deadline().unwrap_or(0) - exact.unwrap_or(0);
-                prop_assert!(late <= timeout_ms / BUCKETS, "late by {late}");
-                prop_assert!(timeout.buckets.len() as u64 <= BUCKETS + 2);
+                prop_assert!(late <= timeout_ms / BUCKETS_PER_TIMEOUT, "late by {late}");
+                prop_assert!(timeout.buckets.len() as u64 <= BUCKETS_PER_TIMEOUT + 2);
             }
         }
     }

@@ -120,7 +120,8 @@ pub(crate) struct Transaction {
     pub(crate) weight: u64,
     /// The messages that viewers see at the commit.
     pub(crate) viewer_messages: Vec<Arc<Message>>,
-    /// The size of the messages in `viewer_messages` that have no recipient, and so are not in `publishes`.
+    /// The size of the messages in `viewer_messages` that have no recipient, and so are not in
+    /// `publishes`.
     pub(crate) viewer_only_bytes: u64,
 }
 
@@ -230,11 +231,12 @@ impl LinkSource {
 impl Channel {
     /// Returns the channel's counts of deliveries and acknowledgements.
     pub(crate) fn delivery_counts(&self) -> Consumed {
+        let delivered_on_this_node = self.last_tag - self.previous_leader_last_tag;
         Consumed {
             ack: self.acknowledged,
             ..self
                 .delivery_counters
-                .counts_by_kind(self.last_tag - self.previous_leader_last_tag, 0)
+                .counts_by_kind(delivered_on_this_node, 0)
         }
     }
 
@@ -252,8 +254,8 @@ impl Channel {
             .is_some_and(|link| link.message_bytes_max.is_some())
     }
 
-    /// Withdraws the credit of an AMQP 1.0 link that an effect has ended. Its connection closes the
-    /// channel only later, and would discard the deliveries until then.
+    /// Withdraws the credit of an AMQP 1.0 link if its connection has ended the link. The channel
+    /// is closed only later, and the connection would discard any deliveries until then.
     #[cold]
     pub(crate) fn revoke_credit_if_ended(&mut self, key: ChannelKey, effects: &mut dyn Effects) {
         if let Some(link) = &mut self.link

@@ -1,4 +1,4 @@
-//! The unsettled deliveries of one channel, by delivery tag.
+//! The unacknowledged deliveries of one channel, by delivery tag.
 //!
 //! Tags ascend, so the list is sorted. A delivery settled out of order leaves a gap, and gaps are
 //! removed when they outnumber the deliveries. Invariant: the first slot, if any, is occupied.
@@ -61,12 +61,12 @@ pub(crate) struct UnackedDeliveries {
 /// it.
 const NO_QUEUE: QueueId = QueueId(0);
 
-/// The number of empty slots that out-of-order acknowledgements may leave before compaction.
-const GAPS_MAX: usize = 64;
+/// By how many the gaps may outnumber the deliveries before they are removed.
+const EXCESS_GAPS_MAX: usize = 64;
 
 /// The capacity that the list may keep after many deliveries are settled at once: enough for the
 /// largest prefetch count.
-const CAPACITY_KEPT: usize = 1 << 16;
+const RETAINED_CAPACITY_MAX: usize = 1 << 16;
 
 impl UnackedDeliveries {
     pub(crate) fn len(&self) -> usize {
@@ -86,9 +86,9 @@ impl UnackedDeliveries {
     /// Adds `count` new deliveries whose tags and sequences count up from those of `first`.
     pub(crate) fn insert_run(&mut self, first: Delivery, count: usize) {
         self.unacked_count += count;
-        self.slots.extend((0..count).map(|at| {
-            let tag = DeliveryTag(first.tag.0 + at as u64);
-            let sequence = Sequence(first.sequence.0 + at as u64);
+        self.slots.extend((0..count).map(|index| {
+            let tag = DeliveryTag(first.tag.0 + index as u64);
+            let sequence = Sequence(first.sequence.0 + index as u64);
             let delivery = Delivery {
                 tag,
                 sequence,
@@ -109,10 +109,10 @@ impl UnackedDeliveries {
         for ((_, slot), tag) in front.iter().zip(tags) {
             sequence += 1;
             let Some(delivery) = slot else { break };
-            if delivery.sequence.0 != sequence
-                || delivery.tag != *tag
-                || !delivery.has_same_queue_and_consumer(previous)
-            {
+            let continues_run = delivery.sequence.0 == sequence
+                && delivery.tag == *tag
+                && delivery.has_same_queue_and_consumer(previous);
+            if !continues_run {
                 break;
             }
             count += 1;
@@ -121,17 +121,17 @@ impl UnackedDeliveries {
         if count > 0 {
             self.slots.drain(..count);
             self.unacked_count -= count;
-            self.remove_settled_deliveries();
+            self.remove_gaps();
         }
         count
     }
 
     #[cold]
     fn insert_out_of_order(&mut self, delivery: Delivery) {
-        let at = self.slots.partition_point(|(tag, _)| *tag < delivery.tag);
-        match self.slots.get_mut(at) {
+        let index = self.slots.partition_point(|(tag, _)| *tag < delivery.tag);
+        match self.slots.get_mut(index) {
             Some((tag, slot)) if *tag == delivery.tag => *slot = Some(delivery),
-            _ => self.slots.insert(at, (delivery.tag, Some(delivery))),
+            _ => self.slots.insert(index, (delivery.tag, Some(delivery))),
         }
     }
 
@@ -141,8 +141,8 @@ impl UnackedDeliveries {
             let (_, delivery) = self.slots.pop_front()?;
             self.unacked_count -= 1;
             let is_front_occupied = matches!(self.slots.front(), Some((_, Some(_))));
-            if !is_front_occupied || self.slots.len() > 2 * self.unacked_count + GAPS_MAX {
-                self.remove_settled_deliveries();
+            if !is_front_occupied || self.has_too_many_gaps() {
+                self.remove_gaps();
             }
             return delivery;
         }
@@ -150,25 +150,30 @@ impl UnackedDeliveries {
     }
 
     fn take_out_of_order(&mut self, tag: DeliveryTag) -> Option<Delivery> {
-        let at = self.slots.partition_point(|(other, _)| *other < tag);
-        let (_, slot) = self.slots.get_mut(at).filter(|(other, _)| *other == tag)?;
+        let index = self.slots.partition_point(|(slot_tag, _)| *slot_tag < tag);
+        let (_, slot) = self
+            .slots
+            .get_mut(index)
+            .filter(|(slot_tag, _)| *slot_tag == tag)?;
         let delivery = slot.take()?;
         self.unacked_count -= 1;
-        self.remove_settled_deliveries();
+        self.remove_gaps();
         Some(delivery)
     }
 
     /// Removes and returns all deliveries up to and including `tag`, in order.
     pub(crate) fn take_up_to_tag(&mut self, tag: DeliveryTag) -> Vec<Delivery> {
-        let end = self.slots.partition_point(|(other, _)| *other <= tag);
+        let end = self.slots.partition_point(|(slot_tag, _)| *slot_tag <= tag);
         let taken: Vec<_> = self
             .slots
             .drain(..end)
             .filter_map(|(_, delivery)| delivery)
             .collect();
         self.unacked_count -= taken.len();
-        self.remove_settled_deliveries();
-        if self.slots.capacity() > CAPACITY_KEPT.max(16 * self.slots.len()) {
+        self.remove_gaps();
+        let is_mostly_unused =
+            self.slots.capacity() > RETAINED_CAPACITY_MAX.max(16 * self.slots.len());
+        if is_mostly_unused {
             self.slots.shrink_to(2 * self.slots.len());
         }
         taken
@@ -202,9 +207,9 @@ impl UnackedDeliveries {
 
     pub(crate) fn get(&self, tag: DeliveryTag) -> Option<Delivery> {
         self.slots
-            .binary_search_by_key(&tag, |(other, _)| *other)
+            .binary_search_by_key(&tag, |(slot_tag, _)| *slot_tag)
             .ok()
-            .and_then(|at| self.slots.get(at))
+            .and_then(|index| self.slots.get(index))
             .and_then(|(_, delivery)| *delivery)
     }
 
@@ -215,12 +220,17 @@ impl UnackedDeliveries {
             .filter_map(|(_, delivery)| delivery.as_ref())
     }
 
+    #[inline]
+    fn has_too_many_gaps(&self) -> bool {
+        self.slots.len() > 2 * self.unacked_count + EXCESS_GAPS_MAX
+    }
+
     /// Removes the gaps at the front of the list, and all gaps if there are too many.
-    fn remove_settled_deliveries(&mut self) {
+    fn remove_gaps(&mut self) {
         while matches!(self.slots.front(), Some((_, None))) {
             self.slots.pop_front();
         }
-        if self.slots.len() > 2 * self.unacked_count + GAPS_MAX {
+        if self.has_too_many_gaps() {
             self.slots.retain(|(_, delivery)| delivery.is_some());
         }
     }

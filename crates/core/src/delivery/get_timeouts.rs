@@ -15,17 +15,17 @@ pub(crate) struct BasicGetAckTimeouts {
 }
 
 impl BasicGetAckTimeouts {
-    /// Records a delivery; `limit` is in milliseconds. Tags must ascend.
+    /// Records a delivery. Tags must ascend.
     pub(crate) fn record_delivery(
         &mut self,
         queue: QueueId,
-        limit: u64,
+        timeout_ms: u64,
         tag: DeliveryTag,
         now: u64,
     ) {
         self.timeouts
             .entry(queue)
-            .or_insert_with(|| AckTimeout::new(limit))
+            .or_insert_with(|| AckTimeout::new(timeout_ms))
             .record_deliveries(tag, 1, now);
     }
 

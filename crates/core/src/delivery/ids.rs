@@ -10,7 +10,7 @@ use crate::api::forwarding::{MessageId, RESENT, hash_with_seed};
 use crate::queue::QueueItem;
 
 /// The number of leading body bytes that are hashed into a shovel's message identifier.
-const HASHED_BYTES: usize = 256;
+const HASHED_BODY_BYTES: usize = 256;
 
 /// The inputs for the message identifiers by which a shovel or federation link detects duplicates.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub(crate) struct RestartEpoch {
 impl MessageIdGenerator {
     /// Returns the message identifier of a delivery from a queue, encoded as a consumer tag.
     pub(crate) fn message_id_for_queue_entry(&self, item: &QueueItem, message: &Message) -> Name {
-        let (stored, seed) = if item.is_journaled() {
+        let (discriminator, seed) = if item.is_journaled() {
             (
                 item.origin.index,
                 self.hash_seed_at_journal_index(item.origin.index),
@@ -44,54 +44,63 @@ impl MessageIdGenerator {
         } else {
             (self.transient_seed, 0)
         };
-        self.compute_message_id(item.sequence.0, stored, seed, message)
+        self.compute_message_id(item.sequence.0, discriminator, seed, message)
             .to_consumer_tag(item.durable)
     }
 
     /// Returns the message identifier of a delivery from a stream, encoded as a consumer tag.
-    /// Rewriting small entries as one record changes their journal index, but not their epoch.
+    ///
+    /// The journal index is not hashed, because it changes when small stream entries are rewritten
+    /// as one record. It only selects the epoch, which stays the same.
     pub(crate) fn message_id_for_stream_offset(
         &self,
         offset: u64,
         index: u64,
         message: &Message,
     ) -> Name {
-        self.compute_message_id(offset, 0, self.hash_seed_at_journal_index(index), message)
-            .to_consumer_tag(true)
+        let seed = self.hash_seed_at_journal_index(index);
+        let discriminator = 0;
+        let is_durable = true;
+        self.compute_message_id(offset, discriminator, seed, message)
+            .to_consumer_tag(is_durable)
     }
 
-    /// Returns the hash seed of the shard's run (epoch) that wrote this journal index. It is 0
+    /// Returns the hash seed of the epoch that wrote this journal index. It is 0
     /// before the first epoch, so that those records keep their identifiers of version 0.2.0.
     fn hash_seed_at_journal_index(&self, index: u64) -> u64 {
-        let started = self
+        let started_epochs = self
             .epochs
             .partition_point(|epoch| epoch.starts_after_index < index);
-        let epoch = started.checked_sub(1).and_then(|at| self.epochs.get(at));
+        let epoch = started_epochs
+            .checked_sub(1)
+            .and_then(|at| self.epochs.get(at));
         epoch.map_or(0, |epoch| epoch.seed)
     }
 
-    /// Hashes a message's position and the start of its body into an identifier. `stored`
+    /// Hashes a message's position and the start of its body into an identifier. `discriminator`
     /// distinguishes messages with the same sequence: it is the journal index, the transient seed,
     /// or 0 for a stream. The bit `RESENT` stays clear, because it marks a repeated publish.
     fn compute_message_id(
         &self,
         sequence: u64,
-        stored: u64,
+        discriminator: u64,
         seed: u64,
         message: &Message,
     ) -> MessageId {
-        let mut input = [0; 16 + HASHED_BYTES];
-        let mut free = input.as_mut_slice();
+        let mut input = [0; size_of::<u128>() + HASHED_BODY_BYTES];
+        let mut unfilled = input.as_mut_slice();
         let mut length = 0;
-        let position = (u128::from(sequence) << 64 | u128::from(stored)).to_be_bytes();
+        let position = (u128::from(sequence) << 64 | u128::from(discriminator)).to_be_bytes();
         let chunks = message.chunks().iter().map(|chunk| &chunk[..]);
         for part in [&position[..], message.inline_body()]
             .into_iter()
             .chain(chunks)
         {
-            let count = part.len().min(free.len());
-            if let (Some(to), Some(from)) = (free.split_off_mut(..count), part.get(..count)) {
-                to.copy_from_slice(from);
+            let count = part.len().min(unfilled.len());
+            if let (Some(destination), Some(from)) =
+                (unfilled.split_off_mut(..count), part.get(..count))
+            {
+                destination.copy_from_slice(from);
                 length += count;
             }
         }

@@ -16,7 +16,7 @@ use menzil_model::{Message, Properties};
 pub(super) use event::REJECTED;
 pub(crate) use event::{DeadLetterEvent, DeadLetterReason};
 pub(crate) use history::X_DEATH;
-pub(super) use history::x_death_entries;
+pub(super) use history::{ARRAY_TAG, x_death_entries};
 use history::{DEATHS_MAX, build_dead_letter_headers, entry_matches_event};
 pub use metadata::properties_with_bcc;
 use metadata::{BROKER_HISTORY, HISTORY_OMITTED, TRACE, UNVERIFIED};
@@ -42,25 +42,15 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
         notes.has_broker_history || notes.is_unverified || death.trusts_client_headers;
     properties.expiration = None;
     let mut flags = BROKER_HISTORY;
-    let mut written = Vec::new();
+
     if is_firehose_trace(message) {
         flags |= TRACE;
     }
 
-    // Shorten the history until the properties fit in a frame.
-    for entries_max in [DEATHS_MAX, 1, 0] {
-        let headers = build_dead_letter_headers(message, death, trusts_history, entries_max);
-        if entries_max == 0 {
-            flags |= HISTORY_OMITTED;
-        }
-        written = Properties {
-            headers: Some(&headers),
-            ..properties
-        }
-        .replacing(message.properties());
-        if fits_in_frame(&written) {
-            break;
-        }
+    let (mut encoded_properties, entries_max) =
+        encode_with_history(message, &properties, death, trusts_history);
+    if entries_max == 0 {
+        flags |= HISTORY_OMITTED;
     }
 
     // If the result has `x-death` entries that the broker did not write, a replay must not trust
@@ -71,30 +61,79 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
     if notes.is_unverified || keeps_client_history {
         flags |= UNVERIFIED;
     }
-    if trusts_history && x_death_entries(&properties).any(|entry| entry_matches_event(death, entry))
-    {
+
+    let repeats_earlier_death = trusts_history
+        && x_death_entries(&properties).any(|entry| entry_matches_event(death, entry));
+    if repeats_earlier_death {
         let reason = death.reason.header_value();
-        written = with_last_death(written, death.queue.as_bytes(), reason, death.now);
+        encoded_properties = with_last_death(
+            encoded_properties,
+            death.queue.as_bytes(),
+            reason,
+            death.now,
+        );
     }
 
     // A dead-letter routing key replaces both the routing key and the `BCC` keys.
-    let (key, keys) = match death.routing_key {
-        Some(key) => (key.as_bytes(), &[][..]),
+    let (routing_key, bcc_keys) = match death.routing_key {
+        Some(routing_key) => (routing_key.as_bytes(), &[][..]),
         None => (message.routing_key(), notes.encoded_bcc_keys),
     };
-    // Update the number of `x-death` entries that are newer than the last move by an operator. This
-    // death's entry moves to the front, so the number grows unless the entry was already among
-    // them.
-    let deaths_since_transfer = notes.deaths_since_transfer.map(|count| {
-        let mut newer = x_death_entries(&properties).take(count.into());
-        let is_repeated = newer.any(|entry| entry_matches_event(death, entry));
-        if is_repeated {
-            count
-        } else {
-            count.saturating_add(1)
-        }
-    });
-    with_routing_and_properties(message, death.exchange.as_bytes(), key, &written).with_notes(
-        &DeadLetterMetadata::encode(flags, keys, deaths_since_transfer),
+    let deaths_since_transfer = notes
+        .deaths_since_transfer
+        .map(|count| count_death_since_transfer(count, &properties, death));
+    with_routing_and_properties(
+        message,
+        death.exchange.as_bytes(),
+        routing_key,
+        &encoded_properties,
     )
+    .with_notes(&DeadLetterMetadata::encode(
+        flags,
+        bcc_keys,
+        deaths_since_transfer,
+    ))
+}
+
+/// Encodes the properties of a dead letter, and shortens its history until they fit in a frame.
+/// Also returns the limit on `x-death` entries that was applied.
+fn encode_with_history(
+    message: &Message,
+    properties: &Properties<'_>,
+    death: &DeadLetterEvent<'_>,
+    trusts_history: bool,
+) -> (Vec<u8>, usize) {
+    let encode = |entries_max| {
+        let headers = build_dead_letter_headers(message, death, trusts_history, entries_max);
+        Properties {
+            headers: Some(&headers),
+            ..*properties
+        }
+        .replacing(message.properties())
+    };
+    for entries_max in [DEATHS_MAX, 1] {
+        let encoded = encode(entries_max);
+        if fits_in_frame(&encoded) {
+            return (encoded, entries_max);
+        }
+    }
+    (encode(0), 0)
+}
+
+/// Returns the number of `x-death` entries that are newer than the last move by an operator, once
+/// `death` is recorded. Its entry moves to the front, so `count` grows unless the entry was already
+/// among them.
+fn count_death_since_transfer(
+    count: u16,
+    properties: &Properties<'_>,
+    death: &DeadLetterEvent<'_>,
+) -> u16 {
+    let is_repeated = x_death_entries(properties)
+        .take(count.into())
+        .any(|entry| entry_matches_event(death, entry));
+    if is_repeated {
+        count
+    } else {
+        count.saturating_add(1)
+    }
 }

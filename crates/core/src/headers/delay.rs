@@ -55,8 +55,8 @@ pub(crate) fn negate_delay_header(properties: &[u8]) -> Option<Vec<u8>> {
     rewrite_headers(properties, |name, field, out| {
         if name == HEADER {
             out.put_short_string(name);
-            let short = i32::try_from(delay).map(Value::I32);
-            write_value(out, short.unwrap_or(Value::I64(delay)));
+            let as_i32 = i32::try_from(delay).map(Value::I32);
+            write_value(out, as_i32.unwrap_or(Value::I64(delay)));
         } else {
             out.put(field);
         }
@@ -72,8 +72,13 @@ pub(crate) fn check_delayed_exchange(
     match arguments.find(b"x-delayed") {
         None | Some(Value::Bool(_)) => {}
         Some(value) => {
-            let wanted = "true or false";
-            return Err(invalid_argument(object.clone(), "x-delayed", value, wanted));
+            let expected = "true or false";
+            return Err(invalid_argument(
+                object.clone(),
+                "x-delayed",
+                value,
+                expected,
+            ));
         }
     }
     if kind != ExchangeKind::Delayed {

@@ -42,7 +42,7 @@ impl<'a> LastDeath<'a> {
         let fields = death::x_death_entries(&properties).next()?;
         Some(Self {
             replays: replay_count_of(&properties).unwrap_or(0),
-            ..Self::of_entry(message, fields)?
+            ..Self::from_entry(message, fields)?
         })
     }
 
@@ -51,11 +51,12 @@ impl<'a> LastDeath<'a> {
     #[doc(hidden)]
     pub fn all_entries(message: &'a Message) -> impl Iterator<Item = Self> {
         death::x_death_entries(&Properties::of_stored(message.properties()))
-            .filter_map(move |fields| Self::of_entry(message, fields))
+            .filter_map(move |fields| Self::from_entry(message, fields))
     }
 
-    fn of_entry(message: &Message, fields: Fields<'a>) -> Option<Self> {
-        let name = |field| death::find_string_field(fields, field).filter(fits_in_short_string);
+    fn from_entry(message: &Message, fields: Fields<'a>) -> Option<Self> {
+        let read_name =
+            |field| death::find_string_field(fields, field).filter(fits_in_short_string);
         let mut time = None;
         let mut keys = Vec::new();
         for field in fields {
@@ -71,25 +72,26 @@ impl<'a> LastDeath<'a> {
             }
         }
         // The first key is the routing key, and the others come from the `CC` header.
-        let (routing_key, copies) = keys.split_first()?;
+        let (routing_key, cc_keys) = keys.split_first()?;
         Some(Self {
-            queue: name(b"queue")?,
-            reason: name(b"reason")?,
-            exchange: name(b"exchange")?,
+            queue: read_name(b"queue")?,
+            reason: read_name(b"reason")?,
+            exchange: read_name(b"exchange")?,
             routing_key,
             time,
             is_from_client: !DeadLetterMetadata::from_message(message).has_verified_origin(),
             replays: 0,
-            cc_keys: copies.to_vec(),
+            cc_keys: cc_keys.to_vec(),
         })
     }
 
     /// Returns the dead letter with its earlier exchange and routing keys, and with
     /// `x-replay-count` incremented. Headers are added only if they fit in a frame.
     pub fn restore(&self, dead_letter: &Message) -> Message {
-        let written = death::with_headers(dead_letter.properties(), &self.encode_replay_headers());
-        let properties = if death::fits_in_frame(&written) {
-            &written
+        let with_replay_headers =
+            death::with_headers(dead_letter.properties(), &self.encode_replay_headers());
+        let properties = if death::fits_in_frame(&with_replay_headers) {
+            &with_replay_headers
         } else {
             dead_letter.properties()
         };
@@ -116,7 +118,7 @@ impl<'a> LastDeath<'a> {
                 write_value(&mut keys, Value::LongString(key));
             }
             headers.put_short_string(b"CC");
-            headers.put_u8(b'A');
+            headers.put_u8(death::ARRAY_TAG);
             headers.put_long_string(&keys);
         }
         headers

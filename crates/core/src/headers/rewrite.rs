@@ -20,8 +20,8 @@ pub(crate) fn rewrite_headers(
     let mut rest = headers;
     while let Some((name, _)) = fields.next() {
         let length = rest.len() - fields.rest().len();
-        let (field, behind) = rest.split_at_checked(length).unwrap_or_default();
-        rest = behind;
+        let (field, following_fields) = rest.split_at_checked(length).unwrap_or_default();
+        rest = following_fields;
         write(name, field, &mut out);
     }
     let content_start = start + LENGTH_BYTES;

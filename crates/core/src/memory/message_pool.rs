@@ -32,14 +32,14 @@ impl MessagePool {
     #[inline]
     pub(crate) fn recycle(&mut self, message: Option<Arc<Message>>) {
         let Some(message) = message else { return };
-        let is_kept = if message.is_one_piece() {
+        let fits_in_pool = if message.is_one_piece() {
             self.messages.len() < SHORT_MESSAGES_MAX
         } else {
             self.messages.len() < LONG_MESSAGES_MAX
                 && message.chunks().is_empty()
                 && message.total_bytes() <= LONG_BYTES_MAX
         };
-        if is_kept {
+        if fits_in_pool {
             self.messages.push(message);
         }
     }
@@ -58,7 +58,10 @@ impl MessagePool {
                     body,
                 )
             }
-            Body::Parts(_) => Arc::new(publish.message(usize::MAX)),
+            Body::Parts(_) => {
+                let inline_bytes_max = usize::MAX;
+                Arc::new(publish.message(inline_bytes_max))
+            }
         }
     }
 
@@ -70,8 +73,8 @@ impl MessagePool {
 
     /// Removes and returns at most `count` pooled messages.
     pub(crate) fn take_pooled_messages(&mut self, count: usize) -> Vec<Arc<Message>> {
-        let kept = self.messages.len().saturating_sub(count);
-        self.messages.split_off(kept)
+        let remaining = self.messages.len().saturating_sub(count);
+        self.messages.split_off(remaining)
     }
 }
 

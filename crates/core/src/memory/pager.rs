@@ -15,7 +15,7 @@ use crate::api::is_paged;
 /// Removes from encoded queue entries those whose messages are paged out; `None` if none remain.
 pub(crate) fn drop_paged_out_entries(page: Packed) -> Option<Packed> {
     let mut has_paged = false;
-    // `needs` visits the ranges of record indexes that the entries refer to.
+    // Each reference is a range of record indexes.
     page.for_each_reference(&mut |first, _| has_paged |= is_paged(first));
     if !has_paged {
         return Some(page);

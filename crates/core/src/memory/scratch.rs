@@ -1,6 +1,10 @@
-//! Storage for index pages (encoded blocks of queue entries): memory up to a limit, then temporary
-//! disk space (scratch space) that lasts as long as the process. Durability does not depend on it,
+//! Storage for *index pages*, which are encoded blocks of queue entries.
+//!
+//! Pages stay in memory up to a limit. Further pages are *spilled* to *scratch space*, which is
+//! temporary disk space that lasts as long as the process. Durability does not depend on it,
 //! because the journal and its checkpoints have all data.
+//!
+//! *Paging out* is a separate mechanism: a [`Pager`] moves the messages themselves to disk.
 
 use std::fmt;
 use std::sync::Arc;

@@ -31,7 +31,7 @@ impl SlotIndex {
 pub(crate) struct SlotMap<K, V> {
     indexes: Map<K, SlotIndex>,
     items: Vec<Option<(K, Box<V>)>>,
-    free: Vec<SlotIndex>,
+    free_slots: Vec<SlotIndex>,
     tracker: Option<Box<ChangeTracker>>,
 }
 
@@ -61,7 +61,7 @@ impl<K, V> Default for SlotMap<K, V> {
         Self {
             indexes: Map::default(),
             items: Vec::new(),
-            free: Vec::new(),
+            free_slots: Vec::new(),
             tracker: None,
         }
     }
@@ -76,7 +76,7 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     #[inline]
     pub(crate) fn get_by_slot(&self, index: SlotIndex, key: K) -> Option<&V> {
         match self.items.get(index.position()) {
-            Some(Some((found, item))) if *found == key => Some(item),
+            Some(Some((stored_key, item))) if *stored_key == key => Some(item),
             _ => None,
         }
     }
@@ -87,7 +87,7 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
         // The caller may modify the item, so every mutable access counts as a change.
         self.record_change(index);
         match self.items.get_mut(index.position()) {
-            Some(Some((found, item))) if *found == key => Some(item),
+            Some(Some((stored_key, item))) if *stored_key == key => Some(item),
             _ => None,
         }
     }
@@ -129,7 +129,7 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     }
 
     fn allocate_slot(&mut self) -> SlotIndex {
-        if let Some(index) = self.free.pop() {
+        if let Some(index) = self.free_slots.pop() {
             return index;
         }
         self.items.push(None);
@@ -139,7 +139,7 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         let index = self.indexes.remove(key)?;
         let (_, item) = self.items.get_mut(index.position())?.take()?;
-        self.free.push(index);
+        self.free_slots.push(index);
         self.record_change(index);
         Some(*item)
     }
@@ -205,16 +205,16 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     /// Returns the next slot to copy, with its item if any, and marks the slot as copied.
     pub(crate) fn next_slot_to_copy(&mut self) -> Option<(usize, Option<&V>)> {
         let tracker = self.tracker.as_mut()?;
-        let at = if tracker.is_copied.len() < self.items.len() {
+        let position = if tracker.is_copied.len() < self.items.len() {
             tracker.is_copied.push(true);
             tracker.is_copied.len() - 1
         } else {
-            let at = tracker.changed.pop()?.position();
-            *tracker.is_copied.get_mut(at)? = true;
-            at
+            let position = tracker.changed.pop()?.position();
+            *tracker.is_copied.get_mut(position)? = true;
+            position
         };
-        let item = self.items.get(at)?.as_ref();
-        Some((at, item.map(|(_, item)| item.as_ref())))
+        let item = self.items.get(position)?.as_ref();
+        Some((position, item.map(|(_, item)| item.as_ref())))
     }
 
     /// Returns the number of slots that the incremental copy has yet to visit.
@@ -265,11 +265,11 @@ mod tests {
             let mut copy = Vec::new();
             let copy_next = |slots: &mut SlotMap<u64, u16>, copy: &mut Vec<Option<u16>>| {
                 let left = slots.slots_left_to_copy();
-                let Some((at, item)) = slots.next_slot_to_copy() else {
+                let Some((position, item)) = slots.next_slot_to_copy() else {
                     return false;
                 };
-                copy.resize(copy.len().max(at + 1), None);
-                copy[at] = item.copied();
+                copy.resize(copy.len().max(position + 1), None);
+                copy[position] = item.copied();
                 assert_eq!(slots.slots_left_to_copy(), left - 1);
                 true
             };

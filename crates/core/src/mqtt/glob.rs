@@ -2,6 +2,9 @@
 //!
 //! A pattern is a literal prefix and an automaton whose states are the bits of one integer, so a
 //! match takes one step per byte of the topic and never backtracks.
+//!
+//! Redis channels are mapped to MQTT topics, so each pattern also has a topic filter that covers
+//! it.
 
 use bytes::Bytes;
 use menzil_model::mqtt::channel_to_topic;
@@ -15,9 +18,9 @@ pub struct Glob {
     prefix: Vec<u8>,
     /// For each byte value, a bit mask of the states that the byte advances. State `n` has matched
     /// `n` pattern elements.
-    advances: Box<[u128; 256]>,
+    advancing_states: Box<[u128; 256]>,
     /// A bit mask of the states at a `*`, which stay active on any byte.
-    loops: u128,
+    star_states: u128,
     /// The bit of the accepting state, which is reached when every element has matched.
     accepting_state: u128,
 }
@@ -33,8 +36,8 @@ impl Glob {
             text: Bytes::copy_from_slice(text),
             filter: Bytes::new(),
             prefix: Vec::new(),
-            advances: Box::new([0; 256]),
-            loops: 0,
+            advancing_states: Box::new([0; 256]),
+            star_states: 0,
             accepting_state: 1,
         };
         let mut rest = text;
@@ -42,7 +45,7 @@ impl Glob {
             rest = match rest {
                 [] => break,
                 [b'*', tail @ ..] => {
-                    glob.loops |= glob.accepting_state;
+                    glob.star_states |= glob.accepting_state;
                     tail
                 }
                 [b'?', tail @ ..] => {
@@ -81,7 +84,7 @@ impl Glob {
 
     /// Whether the pattern contains `*`, `?` or a set.
     pub fn has_wildcard(&self) -> bool {
-        self.accepting_state > 1 || self.loops != 0
+        self.accepting_state > 1 || self.star_states != 0
     }
 
     /// Whether the pattern matches the channel. As with the MQTT filter `#`, a wildcard in the
@@ -96,8 +99,8 @@ impl Glob {
         // Only state 0 is active at first. Each byte moves the states that accept it forward by
         // one, and the states at a `*` also stay active.
         let states = rest.iter().fold(1, |states: u128, byte| {
-            let advances = self.advances.get(usize::from(*byte)).unwrap_or(&0);
-            ((states & advances) << 1) | (states & self.loops)
+            let advancing_states = self.advancing_states.get(usize::from(*byte)).unwrap_or(&0);
+            ((states & advancing_states) << 1) | (states & self.star_states)
         });
         states & self.accepting_state != 0
     }
@@ -116,7 +119,7 @@ impl Glob {
     /// Extends the glob's automaton with a state that matches one byte. Returns `None` if the
     /// automaton has no bit left for another state.
     fn push_byte_matcher(&mut self, accepts: impl Fn(u8) -> bool) -> Option<()> {
-        for (byte, states) in (0..=u8::MAX).zip(self.advances.iter_mut()) {
+        for (byte, states) in (0..=u8::MAX).zip(self.advancing_states.iter_mut()) {
             if accepts(byte) {
                 *states |= self.accepting_state;
             }
@@ -128,8 +131,9 @@ impl Glob {
     /// Appends the set that follows a `[`, and returns the rest. As in Redis, the end of the
     /// pattern also closes a set, and a range may be written backwards.
     fn push_character_class<'a>(&mut self, text: &'a [u8]) -> Option<&'a [u8]> {
-        let negated = text.strip_prefix(b"^");
-        let mut rest = negated.unwrap_or(text);
+        let after_caret = text.strip_prefix(b"^");
+        let mut rest = after_caret.unwrap_or(text);
+        let is_negated = after_caret.is_some();
         let mut ranges = Vec::new();
         let rest = loop {
             let (from, to, tail) = match rest {
@@ -143,7 +147,8 @@ impl Glob {
             rest = tail;
         };
         self.push_byte_matcher(|byte| {
-            ranges.iter().any(|range| range.contains(&byte)) != negated.is_some()
+            let is_listed = ranges.iter().any(|range| range.contains(&byte));
+            is_listed != is_negated
         })?;
         Some(rest)
     }

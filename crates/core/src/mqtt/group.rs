@@ -26,8 +26,8 @@ pub(crate) const SHARED_QUEUE_PREFIX: &[u8] = b"mqtt.share/";
 /// name.
 pub(crate) const SHARED_FILTER_ARGUMENT: &[u8] = b"x-mqtt-filter";
 
-/// The length of the hash suffix of a truncated queue name.
-const HASH_BYTES: usize = 17;
+/// The length of the hash suffix of a truncated queue name: `~` and 16 hexadecimal digits.
+const HASH_SUFFIX_BYTES: usize = 17;
 
 /// For an entry that a shared subscription assigned to a session, its position in the shared
 /// subscription's queue.
@@ -59,11 +59,11 @@ pub(crate) struct SharedSubscriptionGroup {
     /// The connected members, in round-robin order.
     rotation: VecDeque<QueueId>,
     /// The number of members whose sessions survive a restart.
-    durable: usize,
+    durable_count: usize,
     /// The number of suspended members.
-    suspended: usize,
+    suspended_count: usize,
     /// The number of members that subscribed with QoS 1 or 2.
-    acknowledging: usize,
+    qos1_or_2_count: usize,
     /// Whether queued messages are kept after the last member leaves, which is the case if that
     /// member had lost its read permission.
     keeps_backlog: bool,
@@ -77,7 +77,7 @@ impl SharedSubscriptionGroup {
 
     /// Whether the shared subscription queues new messages: some member has the read permission.
     pub(crate) fn accepts_messages(&self) -> bool {
-        self.members.len() > self.suspended
+        self.members.len() > self.suspended_count
     }
 
     /// Whether the session is a member that lacks the permission for this subscription.
@@ -89,7 +89,7 @@ impl SharedSubscriptionGroup {
 
     /// Whether a member is connected and all members subscribed with QoS 0.
     pub(crate) fn is_connected_and_all_qos0(&self) -> bool {
-        self.acknowledging == 0 && self.has_connected_member()
+        self.qos1_or_2_count == 0 && self.has_connected_member()
     }
 
     /// Whether a connected member can receive messages.
@@ -99,13 +99,13 @@ impl SharedSubscriptionGroup {
 
     /// Whether one of the members survives a restart.
     pub(crate) fn is_durable(&self) -> bool {
-        self.durable > 0
+        self.durable_count > 0
     }
 
-    /// Whether a message with this QoS stays on disk until it is acknowledged, whichever member gets
-    /// it. With QoS 0 or 2, it leaves the shared queue before it is sent.
+    /// Whether a message with this QoS stays on disk until it is acknowledged, whichever member
+    /// gets it. With QoS 0 or 2, it leaves the shared queue before it is sent.
     pub(crate) fn persists_until_acknowledged(&self, qos: u8) -> bool {
-        let keeps = |member: &GroupMember| match qos.min(member.options.qos()) {
+        let persists_for = |member: &GroupMember| match qos.min(member.options.qos()) {
             0 => false,
             1 => true,
             // With QoS 2, only the member's session holds the message, so that session must be
@@ -116,7 +116,7 @@ impl SharedSubscriptionGroup {
             && self
                 .members
                 .values()
-                .all(|member| member.is_suspended || keeps(member))
+                .all(|member| member.is_suspended || persists_for(member))
     }
 
     /// Returns the connected members, in round-robin order.
@@ -132,22 +132,22 @@ impl SharedSubscriptionGroup {
     }
 
     /// Advances the round-robin order past the member at this position.
-    pub(crate) fn advance_round_robin_past(&mut self, at: usize) {
-        if at < self.rotation.len() {
-            self.rotation.rotate_left(at + 1);
+    pub(crate) fn advance_round_robin_past(&mut self, position: usize) {
+        if position < self.rotation.len() {
+            self.rotation.rotate_left(position + 1);
         }
     }
 
     fn remove(&mut self, id: QueueId) -> Option<GroupMember> {
         let member = self.members.remove(&id)?;
         if member.durable {
-            self.durable -= 1;
+            self.durable_count -= 1;
         }
         if member.is_suspended {
-            self.suspended -= 1;
+            self.suspended_count -= 1;
         }
         if member.options.qos() > 0 {
-            self.acknowledging -= 1;
+            self.qos1_or_2_count -= 1;
         }
         Some(member)
     }
@@ -223,21 +223,21 @@ impl SharedSubscriptions {
         filter: &Bytes,
         id: QueueId,
         member: GroupMember,
-        has_client: bool,
+        is_connected: bool,
     ) {
         let group = self.by_filter.entry(filter.clone()).or_default();
         group.remove(id);
         group.members.insert(id, member);
         if member.durable {
-            group.durable += 1;
+            group.durable_count += 1;
         }
         if member.options.qos() > 0 {
-            group.acknowledging += 1;
+            group.qos1_or_2_count += 1;
         }
         if member.is_suspended {
-            group.suspended += 1;
+            group.suspended_count += 1;
             self.mark_member_disconnected(filter, id);
-        } else if has_client {
+        } else if is_connected {
             self.mark_member_connected(filter, id);
         }
     }
@@ -295,9 +295,9 @@ impl SharedSubscriptions {
             );
             assert!(!group.rotation.iter().any(|id| group.is_suspended(*id)));
             let suspended = group.members.values().filter(|member| member.is_suspended);
-            assert_eq!(suspended.count(), group.suspended);
+            assert_eq!(suspended.count(), group.suspended_count);
             let durable = group.members.values().filter(|member| member.durable);
-            assert_eq!(durable.count(), group.durable);
+            assert_eq!(durable.count(), group.durable_count);
         }
     }
 }
@@ -306,18 +306,18 @@ impl SharedSubscriptions {
 /// long is truncated and ends with a hash of the whole filter.
 pub(crate) fn shared_queue_name(filter: &[u8]) -> Name {
     let rest = filter.strip_prefix(b"$share/").unwrap_or(filter);
-    let whole = [SHARED_QUEUE_PREFIX, rest].concat();
-    if let Some(name) = Name::new(&whole) {
+    let full_name = [SHARED_QUEUE_PREFIX, rest].concat();
+    if let Some(name) = Name::new(&full_name) {
         return name;
     }
-    let text = String::from_utf8_lossy(&whole);
-    let mut end = Name::BYTES_MAX - HASH_BYTES;
+    let text = String::from_utf8_lossy(&full_name);
+    let mut end = Name::BYTES_MAX - HASH_SUFFIX_BYTES;
     while !text.is_char_boundary(end) {
         end -= 1;
     }
     let hash = XxHash3_64::oneshot(filter);
-    let kept = text.get(..end).unwrap_or_default();
-    Name::truncated_from(format!("{kept}~{hash:016x}").as_bytes())
+    let truncated = text.get(..end).unwrap_or_default();
+    Name::truncated_from(format!("{truncated}~{hash:016x}").as_bytes())
 }
 
 /// The inverse of `shared_queue_name`; `None` for the name of any other queue. For a truncated name
@@ -327,7 +327,7 @@ pub fn shared_filter_of_name(queue: &[u8]) -> Option<Vec<u8>> {
     // Truncation stops at a character boundary, so a truncated name can be a few bytes shorter than
     // the maximum.
     let is_truncated = queue.len() + char::MAX.len_utf8() > Name::BYTES_MAX
-        && queue.iter().nth_back(HASH_BYTES - 1) == Some(&b'~');
+        && queue.iter().nth_back(HASH_SUFFIX_BYTES - 1) == Some(&b'~');
     if !is_truncated {
         return Some([b"$share/", rest].concat());
     }

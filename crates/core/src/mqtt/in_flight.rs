@@ -28,9 +28,9 @@ pub(crate) struct InFlightWindow {
     /// The total size of the in-flight messages.
     bytes: u64,
     /// The offsets that are added to packet identifiers, in order of sequence.
-    shifts: Vec<Shift>,
+    offsets: Vec<Shift>,
     /// The journal index of the record that stores the offsets added to packet identifiers.
-    shifts_index: u64,
+    offsets_journal_index: u64,
 }
 
 /// An unacknowledged QoS 1 or 2 delivery.
@@ -74,7 +74,7 @@ impl InFlightWindow {
 
     /// Whether the window is in the same state as a new one.
     pub(crate) fn is_unused(&self) -> bool {
-        self.unacked.is_empty() && self.shifts.is_empty() && self.shifts_index == 0
+        self.unacked.is_empty() && self.offsets.is_empty() && self.offsets_journal_index == 0
     }
 
     /// Adds a delivered entry of `bytes` bytes. Returns its packet identifier.
@@ -97,15 +97,16 @@ impl InFlightWindow {
         packet_id
     }
 
-    /// Reserves the packet identifier of a lost message, which must not be in use. It counts against
-    /// Receive Maximum until the client completes the delivery.
-    pub(crate) fn reserve_packet_id(&mut self, held: ClientDelivery) {
-        let low_bits = u64::from(held.packet_id) << SESSION_FLAG_BITS | u64::from(held.qos & 3);
+    /// Reserves the packet identifier of a lost message, which must not be in use. It counts
+    /// against Receive Maximum until the client completes the delivery.
+    pub(crate) fn reserve_packet_id(&mut self, delivery: ClientDelivery) {
+        let low_bits = u64::from(delivery.packet_id) << SESSION_FLAG_BITS
+            | u64::from(delivery.qos & DeliveryFlags::QOS_MASK);
         self.insert(InFlightMessage {
             sequence: Sequence(FIRST_RESERVATION.0 | low_bits),
             bytes: 0,
-            packet_id: held.packet_id,
-            is_released: held.is_released,
+            packet_id: delivery.packet_id,
+            is_released: delivery.is_released,
         });
     }
 
@@ -134,10 +135,10 @@ impl InFlightWindow {
 
     #[cold]
     fn insert(&mut self, message: InFlightMessage) {
-        let at = self
+        let position = self
             .unacked
             .partition_point(|other| other.sequence < message.sequence);
-        self.unacked.insert(at, message);
+        self.unacked.insert(position, message);
     }
 
     /// Whether a message with a higher sequence is in flight, not counting reservations. This
@@ -158,7 +159,7 @@ impl InFlightWindow {
     /// Returns the journal index that must be committed before a delivery is sent, so that its
     /// packet identifier survives a crash.
     pub(crate) fn journal_index_to_await(&self) -> u64 {
-        self.shifts_index
+        self.offsets_journal_index
     }
 
     /// Returns the position and the entry with this packet identifier.
@@ -175,11 +176,11 @@ impl InFlightWindow {
 
     /// Removes the acknowledged entry at this position.
     #[inline]
-    pub(crate) fn remove_at(&mut self, at: usize) {
-        let removed = if at == 0 {
+    pub(crate) fn remove_at(&mut self, position: usize) {
+        let removed = if position == 0 {
             self.unacked.pop_front()
         } else {
-            self.unacked.remove(at)
+            self.unacked.remove(position)
         };
         self.bytes -= removed.map_or(0, |message| u64::from(message.bytes));
     }
@@ -192,11 +193,11 @@ impl InFlightWindow {
 
     /// Whether any entry in this range of sequences is in flight.
     pub(crate) fn has_entry_in_range(&self, sequences: &Range<Sequence>) -> bool {
-        let at = self
+        let position = self
             .unacked
             .partition_point(|message| message.sequence < sequences.start);
         self.unacked
-            .get(at)
+            .get(position)
             .is_some_and(|message| message.sequence < sequences.end)
     }
 
@@ -208,10 +209,10 @@ impl InFlightWindow {
         };
         // The search can be skipped if all entries precede this one, use the same offset, and are
         // so close that the identifiers have not wrapped around.
-        let cannot_collide =
-            sequence_without_flags(sequence).abs_diff(sequence_without_flags(first)) < PACKET_IDS
-                && self.shifts.last().is_none_or(|last| last.from <= first)
-                && !self.has_entry_after(sequence);
+        let distance = sequence_without_flags(sequence).abs_diff(sequence_without_flags(first));
+        let cannot_collide = distance < PACKET_ID_COUNT
+            && self.offsets.last().is_none_or(|last| last.from <= first)
+            && !self.has_entry_after(sequence);
         if cannot_collide {
             return false;
         }
@@ -224,56 +225,60 @@ impl InFlightWindow {
     /// Computes the offsets to add to packet identifiers so that the entry `from` gets an unused
     /// identifier and those in flight keep theirs.
     pub(crate) fn offsets_for_free_packet_id(&self, from: Sequence) -> Vec<Shift> {
-        let busy: BTreeSet<u16> = self
+        let ids_in_use: BTreeSet<u16> = self
             .unacked
             .iter()
             .map(|message| message.packet_id)
             .collect();
         let current = self.packet_id_offset_at(from);
-        let by = (current..u16::MAX)
+        let free_offset = (current..u16::MAX)
             .chain(0..current)
-            .find(|by| !busy.contains(&packet_id_for_sequence(from, *by)));
+            .find(|offset| !ids_in_use.contains(&packet_id_for_sequence(from, *offset)));
+
         // An offset applies until the next one begins. Only the offsets that still apply to an
         // entry in flight are kept.
-        let ends = self.shifts.iter().skip(1).map(|next| next.from);
-        self.shifts
-            .iter()
-            .zip(ends.chain([from]))
-            .filter(|(shift, end)| self.has_entry_in_range(&(shift.from..*end)))
-            .map(|(shift, _)| *shift)
-            .chain(by.map(|by| Shift { from, by }))
-            .collect()
+        let ends = self.offsets.iter().skip(1).map(|next| next.from);
+        let mut offsets = Vec::new();
+        for (offset, end) in self.offsets.iter().zip(ends.chain([from])) {
+            if self.has_entry_in_range(&(offset.from..end)) {
+                offsets.push(*offset);
+            }
+        }
+        if let Some(offset) = free_offset {
+            offsets.push(Shift { from, by: offset });
+        }
+        offsets
     }
 
     pub(crate) fn packet_id_offsets(&self) -> &[Shift] {
-        &self.shifts
+        &self.offsets
     }
 
     /// Replaces the packet identifier offsets with those from the journal record at `index`.
-    pub(crate) fn set_packet_id_offsets(&mut self, shifts: Vec<Shift>, index: u64) {
-        self.shifts = shifts;
-        self.shifts_index = index;
+    pub(crate) fn set_packet_id_offsets(&mut self, offsets: Vec<Shift>, index: u64) {
+        self.offsets = offsets;
+        self.offsets_journal_index = index;
     }
 
     #[inline]
     fn packet_id_offset_at(&self, sequence: Sequence) -> u16 {
-        let shift = self.shifts.iter().rfind(|shift| shift.from <= sequence);
-        shift.map_or(0, |shift| shift.by)
+        let offset = self.offsets.iter().rfind(|offset| offset.from <= sequence);
+        offset.map_or(0, |offset| offset.by)
     }
 
-    /// Asserts the invariants. `is_unacked` says whether an entry is unacknowledged in the session's
-    /// queue.
+    /// Asserts the invariants. `is_unacked` says whether an entry is unacknowledged in the
+    /// session's queue.
     pub(crate) fn check_invariants(&self, is_unacked: impl Fn(Sequence) -> bool) {
         let bytes = self.unacked.iter().map(|message| u64::from(message.bytes));
         assert_eq!(self.bytes, bytes.sum::<u64>());
-        let mut packets = BTreeSet::new();
+        let mut packet_ids = BTreeSet::new();
         for message in &self.unacked {
             if !message.is_reservation() {
                 assert!(is_unacked(message.sequence));
                 assert_eq!(message.packet_id, self.packet_id_of(message.sequence));
             }
             assert!(
-                packets.insert(message.packet_id),
+                packet_ids.insert(message.packet_id),
                 "a packet identifier is out twice"
             );
         }
@@ -289,17 +294,18 @@ fn sequence_without_flags(sequence: Sequence) -> u64 {
     sequence.0 >> SESSION_FLAG_BITS
 }
 
-fn packet_id_for_sequence(sequence: Sequence, shift: u16) -> u16 {
-    // Queue entries are counted from 1, and the first must get packet identifier 1.
-    let number = sequence_without_flags(sequence) + u64::from(shift) + PACKET_IDS - 1;
-    u16::try_from(number % PACKET_IDS).unwrap_or(0) + 1
+fn packet_id_for_sequence(sequence: Sequence, offset: u16) -> u16 {
+    // Queue entries are counted from 1, and the first must get packet identifier 1. Adding
+    // `PACKET_ID_COUNT - 1` subtracts 1 modulo the count, without underflow.
+    let number = sequence_without_flags(sequence) + u64::from(offset) + PACKET_ID_COUNT - 1;
+    u16::try_from(number % PACKET_ID_COUNT).unwrap_or(0) + 1
 }
 
 /// The sequences from here on consist of a reserved packet identifier and a QoS.
 const FIRST_RESERVATION: Sequence = Sequence(1 << 62);
 
 /// How many packet identifiers there are.
-const PACKET_IDS: u64 = 65_535;
+const PACKET_ID_COUNT: u64 = 65_535;
 
 #[cfg(test)]
 mod tests {
@@ -326,8 +332,8 @@ mod tests {
                 }
                 flight.record_sent(sequence, 1, false);
                 flight.check_invariants(|_| true);
-                if let Some(at) = answered {
-                    flight.remove_at(at);
+                if let Some(position) = answered {
+                    flight.remove_at(position);
                 }
             }
         }

@@ -34,6 +34,10 @@ const RESPONSE_TOPIC: u8 = 0x08;
 const CORRELATION_DATA: u8 = 0x09;
 const USER_PROPERTY: u8 = 0x26;
 
+// The values of AMQP's `delivery_mode`.
+const TRANSIENT: u8 = 1;
+const PERSISTENT: u8 = 2;
+
 /// AMQP headers for MQTT properties that have no AMQP equivalent.
 const CORRELATION_HEADER: &[u8] = b"x-correlation-id";
 const RESPONSE_HEADER: &[u8] = b"x-reply-to-topic";
@@ -130,26 +134,65 @@ pub(crate) fn to_amqp(
     expiry: Option<u32>,
     properties: &[u8],
     translation: Translation,
-    sender: Option<PublisherIdentity<'_>>,
+    publisher: Option<PublisherIdentity<'_>>,
 ) -> Vec<u8> {
-    let forwarded = MqttProperties::parse(properties);
+    let mqtt_properties = MqttProperties::parse(properties);
     let is_short = |value: &[u8]| value.len() <= Name::BYTES_MAX;
     let is_text = |value: &[u8]| std::str::from_utf8(value).is_ok_and(|text| !text.contains('\0'));
-    let content_type = forwarded.content_type.filter(|value| value.is_ascii());
-    let correlation = forwarded.correlation_data;
+    let content_type = mqtt_properties
+        .content_type
+        .filter(|value| value.is_ascii());
+    let correlation = mqtt_properties.correlation_data;
     let correlation_id = correlation.filter(|value| is_short(value) && is_text(value));
 
+    let header_correlation = if correlation_id.is_none() {
+        correlation
+    } else {
+        None
+    };
+    let headers = build_amqp_headers(
+        &mqtt_properties,
+        header_correlation,
+        qos,
+        translation,
+        publisher,
+    );
+
+    let expiration = expiry.map(|seconds| (u64::from(seconds) * 1000).min(TTL_MAX).to_string());
+    let mut out = Vec::new();
+    let converted = Properties {
+        content_type: content_type.filter(|value| is_short(value)),
+        headers: (!headers.is_empty()).then_some(&headers),
+        delivery_mode: Some(if qos > 0 { PERSISTENT } else { TRANSIENT }),
+        correlation_id,
+        expiration: expiration.as_deref().map(str::as_bytes),
+        ..Properties::default()
+    };
+    converted.write(&mut out);
+    out
+}
+
+/// Builds the headers of a converted message. `header_correlation` is the correlation data if it
+/// cannot be sent as `correlation_id`.
+fn build_amqp_headers(
+    mqtt_properties: &MqttProperties<'_>,
+    header_correlation: Option<&[u8]>,
+    qos: u8,
+    translation: Translation,
+    publisher: Option<PublisherIdentity<'_>>,
+) -> Vec<u8> {
     let mut headers = Vec::new();
-    let user = forwarded.user.get(..HEADERS_MAX).unwrap_or(&forwarded.user);
-    let mut has_all_headers = user.len() == forwarded.user.len();
+    let user = mqtt_properties
+        .user
+        .get(..HEADERS_MAX)
+        .unwrap_or(&mqtt_properties.user);
+    let mut has_all_headers = user.len() == mqtt_properties.user.len();
     // The publisher's headers come first, so that user properties cannot displace them.
-    if let Some(sender) = sender {
-        has_all_headers &= put_if_it_fits(&mut headers, |out| sender.put_headers(qos, out));
+    if let Some(publisher) = publisher {
+        has_all_headers &= put_if_it_fits(&mut headers, |out| publisher.put_headers(qos, out));
     }
     has_all_headers &= put_if_it_fits(&mut headers, |out| put_user_properties(user, out));
-    if correlation_id.is_none()
-        && let Some(data) = correlation
-    {
+    if let Some(data) = header_correlation {
         let data = Value::LongString(data);
         has_all_headers &= put_if_it_fits(&mut headers, |out| {
             put_header(CORRELATION_HEADER, data, out);
@@ -158,24 +201,12 @@ pub(crate) fn to_amqp(
     if !has_all_headers {
         put_header(b"x-mqtt-headers-cut", Value::Bool(true), &mut headers);
     }
-    if let Some(topic) = forwarded.response_topic
+    if let Some(topic) = mqtt_properties.response_topic
         && let Some(key) = translation.key_of(topic)
     {
         put_header(RESPONSE_HEADER, Value::LongString(&key), &mut headers);
     }
-
-    let expiration = expiry.map(|seconds| (u64::from(seconds) * 1000).min(TTL_MAX).to_string());
-    let mut out = Vec::new();
-    let converted = Properties {
-        content_type: content_type.filter(|value| is_short(value)),
-        headers: (!headers.is_empty()).then_some(&headers),
-        delivery_mode: Some(if qos > 0 { 2 } else { 1 }),
-        correlation_id,
-        expiration: expiration.as_deref().map(str::as_bytes),
-        ..Properties::default()
-    };
-    converted.write(&mut out);
-    out
+    headers
 }
 
 /// Appends the headers that `put` writes. If the table then exceeds its size limit, removes them
@@ -204,8 +235,8 @@ fn is_reserved_header(name: &[u8]) -> bool {
 fn put_user_properties(user: &[(&[u8], &[u8])], out: &mut Vec<u8>) {
     let mut seen: Vec<&[u8]> = Vec::new();
     for (name, value) in user {
-        let is_name = (1..=Name::BYTES_MAX).contains(&name.len());
-        if !is_name || is_reserved_header(name) || seen.contains(name) {
+        let is_valid_name = (1..=Name::BYTES_MAX).contains(&name.len());
+        if !is_valid_name || is_reserved_header(name) || seen.contains(name) {
             continue;
         }
         seen.push(name);
@@ -234,22 +265,27 @@ pub(crate) fn from_amqp(
 ) -> Vec<u8> {
     let mut out = Vec::new();
     // A body that consists of encoded AMQP 1.0 sections is announced by a special content type.
-    let encoded = (properties.kind == Some(ENCODED_BODY_TYPE)).then_some(ENCODED_CONTENT_TYPE);
-    if let Some(content_type) =
-        encoded.or_else(|| properties.content_type.and_then(as_valid_mqtt_string))
-    {
+    let content_type = if properties.kind == Some(ENCODED_BODY_TYPE) {
+        Some(ENCODED_CONTENT_TYPE)
+    } else {
+        properties.content_type.and_then(as_valid_mqtt_string)
+    };
+    if let Some(content_type) = content_type {
         put_string_property(CONTENT_TYPE, content_type, &mut out);
     }
-    let header = |wanted: &[u8]| {
+
+    let header = |header_name: &[u8]| {
         let mut fields = properties.header_fields();
-        let found = fields.find(|(name, _)| *name == wanted);
+        let found = fields.find(|(name, _)| *name == header_name);
         found.and_then(|(_, value)| long_string(&value))
     };
     let address = properties
         .reply_to
         .and_then(Address::parse)
-        .filter(|to| *to.exchange == *exchange);
-    if let Some(key) = header(RESPONSE_HEADER).or_else(|| address.as_ref().map(|to| &*to.key))
+        .filter(|address| *address.exchange == *exchange);
+    let response_key =
+        header(RESPONSE_HEADER).or_else(|| address.as_ref().map(|address| &*address.key));
+    if let Some(key) = response_key
         && let Some(topic) = translation.topic_of(key)
         && as_valid_mqtt_string(&topic).is_some()
     {
@@ -261,6 +297,7 @@ pub(crate) fn from_amqp(
     {
         put_string_property(CORRELATION_DATA, data, &mut out);
     }
+
     for (name, value) in properties.header_fields().take(HEADERS_MAX) {
         let is_reserved = [CORRELATION_HEADER, RESPONSE_HEADER].contains(&name)
             || name.starts_with(RESERVED_PREFIX);
@@ -398,11 +435,11 @@ mod tests {
         let names: Vec<_> = read.header_fields().map(|(name, _)| name).collect();
         assert_eq!(names, [&b"k"[..], b"l", RESPONSE_HEADER]);
         let back = from_amqp(&read, Translation::Reversible, b"amq.topic");
-        let forwarded = MqttProperties::parse(&back);
-        assert_eq!(forwarded.response_topic, Some(&b"a/b.c"[..]));
-        assert_eq!(forwarded.correlation_data, Some(&b"id-7"[..]));
+        let mqtt_properties = MqttProperties::parse(&back);
+        assert_eq!(mqtt_properties.response_topic, Some(&b"a/b.c"[..]));
+        assert_eq!(mqtt_properties.correlation_data, Some(&b"id-7"[..]));
         let user: [(&[u8], &[u8]); 3] = [(b"k", b"1"), (b"k", b"3"), (b"l", b"2")];
-        assert_eq!(forwarded.user, user);
+        assert_eq!(mqtt_properties.user, user);
     }
 
     #[test]
@@ -415,9 +452,9 @@ mod tests {
         let read = Properties::parse(&amqp).unwrap();
         assert_eq!((read.correlation_id, read.content_type), (None, None));
         assert_eq!(read.delivery_mode, Some(1));
-        let forwarded = from_amqp(&read, Translation::Reversible, b"amq.topic");
+        let mqtt_properties = from_amqp(&read, Translation::Reversible, b"amq.topic");
         assert_eq!(
-            MqttProperties::parse(&forwarded).correlation_data,
+            MqttProperties::parse(&mqtt_properties).correlation_data,
             Some(&[0xff, 0][..])
         );
     }

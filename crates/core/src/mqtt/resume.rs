@@ -4,6 +4,15 @@ use menzil_model::wire::{Reader, Writer as _};
 
 use crate::api::resume::{put_list, put_numbers, read_list, read_numbers};
 
+// The encoded flags of a connection.
+const REPEATS_REFUSED: u8 = 1;
+const RESENT_ALL_PUBRELS: u8 = 2;
+
+// The encoded state of a delivery.
+const QOS_MASK: u8 = 0b011;
+const RELEASED: u8 = 0b100;
+const RELEASED_QOS2: u8 = RELEASED | 2;
+
 /// The packet exchanges of a connection, as its client knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientInFlight {
@@ -44,11 +53,19 @@ impl ClientInFlight {
     /// Appends the binary encoding of this state to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16(self.receive_max);
-        out.put_u8(u8::from(self.repeats_refused) | u8::from(self.has_resent_all_pubrels) << 1);
+        let mut flags = 0;
+        if self.repeats_refused {
+            flags |= REPEATS_REFUSED;
+        }
+        if self.has_resent_all_pubrels {
+            flags |= RESENT_ALL_PUBRELS;
+        }
+        out.put_u8(flags);
+
         let put = |delivery: &ClientDelivery, out: &mut Vec<u8>| {
             out.put_u16(delivery.packet_id);
-            // Bits 0 and 1 hold the QoS, and bit 2 is set after PUBREL.
-            out.put_u8(delivery.qos | u8::from(delivery.is_released) << 2);
+            let released = if delivery.is_released { RELEASED } else { 0 };
+            out.put_u8(delivery.qos | released);
         };
         put_list(&self.deliveries, put, out);
         put_list(&self.incoming_qos2_ids, |id, out| out.put_u16(*id), out);
@@ -64,20 +81,20 @@ impl ClientInFlight {
             let packet_id = reader.u16().ok()?;
             let bits = reader.u8().ok()?;
             // The valid states are QoS 1, QoS 2, and QoS 2 after PUBREL.
-            matches!(bits, 1 | 2 | 6).then_some(ClientDelivery {
+            matches!(bits, 1 | 2 | RELEASED_QOS2).then_some(ClientDelivery {
                 packet_id,
-                qos: bits & 3,
-                is_released: bits & 4 != 0,
+                qos: bits & QOS_MASK,
+                is_released: bits & RELEASED != 0,
             })
         })?;
-        let received = read_list(reader, |reader| reader.u16().ok())?;
+        let incoming_qos2_ids = read_list(reader, |reader| reader.u16().ok())?;
         let [publishes, resent_publishes, requests, repeated_requests] = read_numbers(reader)?;
         Some(Self {
             receive_max,
-            repeats_refused: flags & 1 != 0,
+            repeats_refused: flags & REPEATS_REFUSED != 0,
             deliveries,
-            has_resent_all_pubrels: flags & 2 != 0,
-            incoming_qos2_ids: received,
+            has_resent_all_pubrels: flags & RESENT_ALL_PUBRELS != 0,
+            incoming_qos2_ids,
             publishes,
             resent_publishes,
             requests,

@@ -1,5 +1,5 @@
-//! The index of the topics that have a retained message. Each topic maps to a [`RetainedRecord`], which holds
-//! the message's location in the journal, its size, its QoS and its expiry time.
+//! The index of the topics that have a retained message. Each topic maps to a [`RetainedRecord`],
+//! which holds the message's location in the journal, its size, its QoS and its expiry time.
 //!
 //! Topics are sorted level by level: `/` is stored as U+0000, which no topic contains. A filter is
 //! matched by seeking: to the name for a literal level, from one name to the next for `+`, and
@@ -17,6 +17,12 @@ use menzil_model::fact::RetainedRecord;
 
 /// The most topics in one block of the sorted topic list. A larger block is split in half.
 const BLOCK_TOPICS_MAX: usize = 256;
+
+/// The byte that replaces `/` in a sort key.
+const SEPARATOR: u8 = 0;
+
+/// A key followed by this byte sorts after all of its subtopics, and not after its next sibling.
+const AFTER_SUBTOPICS: u8 = SEPARATOR + 1;
 
 /// A topic with its levels separated by U+0000.
 type TopicSortKey = Box<[u8]>;
@@ -55,13 +61,13 @@ pub(crate) struct RetainedSearchResult {
 fn topic_to_sort_key(topic: &[u8]) -> TopicSortKey {
     topic
         .iter()
-        .map(|byte| if *byte == b'/' { 0 } else { *byte })
+        .map(|byte| if *byte == b'/' { SEPARATOR } else { *byte })
         .collect()
 }
 
 fn sort_key_to_topic(key: &[u8]) -> Vec<u8> {
     key.iter()
-        .map(|byte| if *byte == 0 { b'/' } else { *byte })
+        .map(|byte| if *byte == SEPARATOR { b'/' } else { *byte })
         .collect()
 }
 
@@ -78,8 +84,8 @@ impl RetainedTopics {
     pub(crate) fn get(&self, topic: &[u8]) -> Option<RetainedRecord> {
         let key = topic_to_sort_key(topic);
         let (_, block) = self.block_containing(&key)?;
-        let at = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
-        block.get(at).map(|(_, kept)| *kept)
+        let position = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
+        block.get(position).map(|(_, record)| *record)
     }
 
     /// Returns the block of the sorted topic list that would contain a key.
@@ -89,7 +95,7 @@ impl RetainedTopics {
     }
 
     /// Sets a topic's retained message. Returns the previous one.
-    pub(crate) fn set(&mut self, topic: &[u8], kept: RetainedRecord) -> Option<RetainedRecord> {
+    pub(crate) fn set(&mut self, topic: &[u8], record: RetainedRecord) -> Option<RetainedRecord> {
         let key = topic_to_sort_key(topic);
         // A topic that sorts before all others goes into the first block.
         let first = self
@@ -97,32 +103,39 @@ impl RetainedTopics {
             .or_else(|| self.blocks.first_key_value());
         let Some(first) = first.map(|(first, _)| first.clone()) else {
             self.count_inserted_topic(&key);
-            self.blocks.insert(key.clone(), Arc::new(vec![(key, kept)]));
+            self.blocks
+                .insert(key.clone(), Arc::new(vec![(key, record)]));
             return None;
         };
         // The block is removed and inserted again, because its first topic, which is its key in the
         // map, may change.
         let mut block = self.blocks.remove(&first)?;
         let topics = Arc::make_mut(&mut block);
-        let before = match topics.binary_search_by(|(other, _)| other.cmp(&key)) {
-            Ok(at) => {
-                let existing = topics.get_mut(at).map(|(_, message)| message);
-                existing.map(|existing| std::mem::replace(existing, kept))
+        let previous = match topics.binary_search_by(|(other, _)| other.cmp(&key)) {
+            Ok(position) => {
+                let existing = topics.get_mut(position).map(|(_, message)| message);
+                existing.map(|existing| std::mem::replace(existing, record))
             }
-            Err(at) => {
+            Err(position) => {
                 self.count_inserted_topic(&key);
-                topics.insert(at, (key, kept));
+                topics.insert(position, (key, record));
                 None
             }
         };
         let upper_half =
             (topics.len() > BLOCK_TOPICS_MAX).then(|| topics.split_off(BLOCK_TOPICS_MAX / 2));
-        for block in std::iter::once(block).chain(upper_half.map(Arc::new)) {
-            if let Some((first, _)) = block.first() {
-                self.blocks.insert(first.clone(), block);
-            }
+        self.insert_block(block);
+        if let Some(upper_half) = upper_half {
+            self.insert_block(Arc::new(upper_half));
         }
-        before
+        previous
+    }
+
+    /// Inserts a block under its first topic. An empty block is dropped.
+    fn insert_block(&mut self, block: SortedTopicBlock) {
+        if let Some((first, _)) = block.first() {
+            self.blocks.insert(first.clone(), block);
+        }
     }
 
     fn count_inserted_topic(&mut self, key: &[u8]) {
@@ -136,19 +149,17 @@ impl RetainedTopics {
         let (first, _) = self.block_containing(&key)?;
         let first = first.clone();
         let block = self.blocks.get(&first)?;
-        let at = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
+        let position = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
         let mut block = self.blocks.remove(&first)?;
-        let (_, kept) = Arc::make_mut(&mut block).remove(at);
-        if let Some((first, _)) = block.first() {
-            self.blocks.insert(first.clone(), block);
-        }
+        let (_, record) = Arc::make_mut(&mut block).remove(position);
+        self.insert_block(block);
         self.count -= 1;
         self.bytes -= key.len() as u64;
-        Some(kept)
+        Some(record)
     }
 
-    /// Finds the topics following `after` that match a filter, in order. A wildcard in the first level
-    /// does not match topics that begin with `$`.
+    /// Finds the topics following `after` that match a filter, in order. A wildcard in the first
+    /// level does not match topics that begin with `$`.
     pub(crate) fn find_matching_topics(
         &self,
         filter: &[u8],
@@ -163,28 +174,28 @@ impl RetainedTopics {
         };
         let mut found: Vec<(Vec<u8>, RetainedRecord)> = Vec::new();
         let resume_after = loop {
-            let Some((key, kept)) = self.first_topic_from(&from) else {
+            let Some((key, record)) = self.first_topic_from(&from) else {
                 break None;
             };
             match next_search_step(&levels, key) {
                 TopicSearchStep::Match => {
-                    let fits = budget.topics > 0 && kept.extent.total_bytes <= budget.bytes;
+                    let fits = budget.topics > 0 && record.extent.total_bytes <= budget.bytes;
                     // The first match is returned even if it exceeds the budget, so that the search
                     // always advances.
                     if !fits && let Some((last, _)) = found.last() {
                         break Some(last.clone());
                     }
                     budget.topics = budget.topics.saturating_sub(1);
-                    budget.bytes = budget.bytes.saturating_sub(kept.extent.total_bytes);
-                    found.push((sort_key_to_topic(key), kept));
+                    budget.bytes = budget.bytes.saturating_sub(record.extent.total_bytes);
+                    found.push((sort_key_to_topic(key), record));
                     from = Bound::Excluded(key.to_vec());
                 }
                 TopicSearchStep::Seek(_) if budget.seeks == 0 => {
                     break Some(sort_key_to_topic(key));
                 }
-                TopicSearchStep::Seek(to) => {
+                TopicSearchStep::Seek(seek_key) => {
                     budget.seeks -= 1;
-                    from = Bound::Included(to);
+                    from = Bound::Included(seek_key);
                 }
                 TopicSearchStep::End => break None,
             }
@@ -210,15 +221,15 @@ impl RetainedTopics {
             }
         };
         let in_block = self.block_containing(key).and_then(|(_, block)| {
-            let at = block.partition_point(|(other, _)| is_before(other));
-            block.get(at)
+            let position = block.partition_point(|(other, _)| is_before(other));
+            block.get(position)
         });
         let found = in_block.or_else(|| {
             let after = (Bound::Excluded(key), Bound::Unbounded);
             let (_, block) = self.blocks.range::<[u8], _>(after).next()?;
             block.first()
         });
-        found.map(|(key, kept)| (key.as_ref(), *kept))
+        found.map(|(key, record)| (key.as_ref(), *record))
     }
 
     /// Returns a snapshot of all retained topics, as shared blocks.
@@ -231,7 +242,7 @@ impl RetainedTopics {
     ) -> impl Iterator<Item = (Vec<u8>, RetainedRecord)> + '_ {
         block
             .iter()
-            .map(|(key, kept)| (sort_key_to_topic(key), *kept))
+            .map(|(key, record)| (sort_key_to_topic(key), *record))
     }
 
     pub(crate) fn check_invariants(&self) {
@@ -270,65 +281,62 @@ fn next_search_step(filter: &[&[u8]], key: &[u8]) -> TopicSearchStep {
         // Skip all topics that begin with `$`.
         return TopicSearchStep::Seek(vec![b'$' + 1]);
     }
-    let levels: Vec<&[u8]> = key.split(|byte| *byte == 0).collect();
-    let path = |count: usize| levels.get(..count).unwrap_or_default().join(&0);
-    for (number, wanted) in filter.iter().enumerate() {
-        if *wanted == b"#" {
+    let levels: Vec<&[u8]> = key.split(|byte| *byte == SEPARATOR).collect();
+    let key_prefix = |count: usize| levels.get(..count).unwrap_or_default().join(&SEPARATOR);
+    for (depth, filter_level) in filter.iter().enumerate() {
+        if *filter_level == b"#" {
             return TopicSearchStep::Match;
         }
-        let Some(level) = levels.get(number) else {
+        let Some(level) = levels.get(depth) else {
             // The topic has too few levels. Its descendants come next in sort order.
-            return seek_to_subtopics(filter, key, number);
+            return seek_to_subtopics(filter, key, depth);
         };
-        if *wanted == b"+" || wanted == level {
+        if *filter_level == b"+" || filter_level == level {
             continue;
         }
-        // This level differs from the filter. If the wanted name sorts later, seek to it. The byte
-        // 0 separates the levels of a key.
-        let mut to = path(number);
-        if number > 0 {
-            to.push(0);
+        // This level differs from the filter. If the wanted name sorts later, seek to it.
+        let mut seek_key = key_prefix(depth);
+        if depth > 0 {
+            seek_key.push(SEPARATOR);
         }
-        if *level < *wanted {
-            to.extend_from_slice(wanted);
-            return TopicSearchStep::Seek(to);
+        if *level < *filter_level {
+            seek_key.extend_from_slice(filter_level);
+            return TopicSearchStep::Seek(seek_key);
         }
-        return seek_next_wildcard_match(filter, &levels, number);
+        return seek_next_wildcard_match(filter, &levels, depth);
     }
     if levels.len() == filter.len() {
         return TopicSearchStep::Match;
     }
-    // The topic has too many levels, as do all others below the matched prefix. Appending the byte
-    // 1 to that prefix gives a key that sorts after all of them.
-    let mut to = path(filter.len());
-    to.push(1);
-    TopicSearchStep::Seek(to)
+    // The topic has too many levels, as do all others below the matched prefix.
+    let mut seek_key = key_prefix(filter.len());
+    seek_key.push(AFTER_SUBTOPICS);
+    TopicSearchStep::Seek(seek_key)
 }
 
 /// Seeks to the descendants of a topic that has fewer levels than the filter.
-fn seek_to_subtopics(filter: &[&[u8]], key: &[u8], number: usize) -> TopicSearchStep {
-    let mut to = key.to_vec();
-    to.push(0);
-    if let Some(wanted) = filter
-        .get(number)
-        .filter(|wanted| !matches!(**wanted, b"+" | b"#"))
+fn seek_to_subtopics(filter: &[&[u8]], key: &[u8], depth: usize) -> TopicSearchStep {
+    let mut seek_key = key.to_vec();
+    seek_key.push(SEPARATOR);
+    if let Some(filter_level) = filter
+        .get(depth)
+        .filter(|filter_level| !matches!(**filter_level, b"+" | b"#"))
     {
-        to.extend_from_slice(wanted);
+        seek_key.extend_from_slice(filter_level);
     }
-    TopicSearchStep::Seek(to)
+    TopicSearchStep::Seek(seek_key)
 }
 
-/// Handles a topic whose level `number` sorts after that level of the filter: seeks to the next
+/// Handles a topic whose level `depth` sorts after that level of the filter: seeks to the next
 /// name at the nearest `+` level above it.
-fn seek_next_wildcard_match(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> TopicSearchStep {
-    let above = filter.get(..number).unwrap_or_default();
-    let Some(wildcard) = above.iter().rposition(|wanted| *wanted == b"+") else {
+fn seek_next_wildcard_match(filter: &[&[u8]], levels: &[&[u8]], depth: usize) -> TopicSearchStep {
+    let above = filter.get(..depth).unwrap_or_default();
+    let Some(wildcard) = above.iter().rposition(|filter_level| *filter_level == b"+") else {
         return TopicSearchStep::End;
     };
-    let mut to = levels.get(..=wildcard).unwrap_or_default().join(&0);
-    // This key sorts after all subtopics of the level's name and before its next sibling.
-    to.push(1);
-    TopicSearchStep::Seek(to)
+    let mut seek_key = levels.get(..=wildcard).unwrap_or_default().join(&SEPARATOR);
+    seek_key.push(AFTER_SUBTOPICS);
+    TopicSearchStep::Seek(seek_key)
 }
 
 #[cfg(test)]

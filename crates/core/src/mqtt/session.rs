@@ -39,22 +39,29 @@ pub(crate) struct DeliveryFlags {
 }
 
 impl DeliveryFlags {
+    pub(super) const QOS_MASK: u8 = 0b11;
+    const RETAIN_BIT: u32 = 2;
+    const SENT_ON_ARRIVAL_BIT: u32 = 3;
+    const SHARED_BIT: u32 = 4;
+
     /// Encodes the flags as the low bits of a sequence.
     pub(crate) fn to_bits(self) -> u8 {
-        self.qos & 3
-            | u8::from(self.retain) << 2
-            | u8::from(self.was_sent_on_arrival) << 3
-            | u8::from(self.shared) << 4
+        self.qos & Self::QOS_MASK
+            | u8::from(self.retain) << Self::RETAIN_BIT
+            | u8::from(self.was_sent_on_arrival) << Self::SENT_ON_ARRIVAL_BIT
+            | u8::from(self.shared) << Self::SHARED_BIT
     }
 
     /// Decodes the flags from an entry's sequence.
     pub(crate) fn from_sequence(sequence: Sequence) -> Self {
         let bits = sequence.0;
         Self {
-            qos: u8::try_from(bits & 3).unwrap_or(0).min(2),
-            retain: bits & 4 != 0,
-            was_sent_on_arrival: bits & 8 != 0,
-            shared: bits & 16 != 0,
+            qos: u8::try_from(bits & u64::from(Self::QOS_MASK))
+                .unwrap_or(0)
+                .min(2),
+            retain: bits & (1 << Self::RETAIN_BIT) != 0,
+            was_sent_on_arrival: bits & (1 << Self::SENT_ON_ARRIVAL_BIT) != 0,
+            shared: bits & (1 << Self::SHARED_BIT) != 0,
         }
     }
 }
@@ -168,12 +175,12 @@ impl Session {
     pub(crate) fn is_idle(&self) -> bool {
         // Every field is listed, so that a new field cannot be overlooked here.
         let Self {
-            redis_patterns: patterns,
-            shared_assignments: assigned,
+            redis_patterns,
+            shared_assignments,
             retained_cursors,
             in_flight,
-            awaiting_pubrel: received,
-            awaiting_pubcomp: released,
+            awaiting_pubrel,
+            awaiting_pubcomp,
             // A dormant session keeps these.
             client_id: _,
             user: _,
@@ -195,11 +202,11 @@ impl Session {
             route: _,
         } = self;
         in_flight.is_unused()
-            && patterns.is_none()
-            && assigned.is_empty()
+            && redis_patterns.is_none()
+            && shared_assignments.is_empty()
             && retained_cursors.is_empty()
-            && received.is_empty()
-            && released.is_empty()
+            && awaiting_pubrel.is_empty()
+            && awaiting_pubcomp.is_empty()
     }
 
     /// Passes each number and flag that a dormant session keeps to `visit`. The visitor may read or

@@ -18,15 +18,15 @@ pub(crate) struct SessionSnapshot {
     state: SessionState,
     subscriptions: Vec<Subscription>,
     /// The packet identifiers of incoming QoS 2 messages that await PUBREL.
-    received: Vec<u16>,
+    awaiting_pubrel: Vec<u16>,
     /// The outgoing QoS 2 entries for which the client has sent PUBREC.
-    released: Vec<Sequence>,
+    awaiting_pubcomp: Vec<Sequence>,
     /// The offsets that are added to the packet identifiers of deliveries.
     shifts: Vec<Shift>,
     retained_cursors: Vec<(Bytes, RetainedDeliveryCursor)>,
     /// The entries that shared subscriptions assigned to the session, by the shared subscription's
     /// queue.
-    assigned: BTreeMap<QueueId, Vec<AssignedEntry>>,
+    shared_assignments: BTreeMap<QueueId, Vec<AssignedEntry>>,
 }
 
 impl SessionSnapshot {
@@ -38,15 +38,18 @@ impl SessionSnapshot {
             durable,
             state: session.state.clone(),
             subscriptions: Vec::new(),
-            received: Vec::new(),
-            released: Vec::new(),
+            awaiting_pubrel: Vec::new(),
+            awaiting_pubcomp: Vec::new(),
             shifts: Vec::new(),
             retained_cursors: Vec::new(),
-            assigned: BTreeMap::new(),
+            shared_assignments: BTreeMap::new(),
         };
         for (sequence, assignment) in &session.shared_assignments {
             if assignment.durable {
-                let entries = snapshot.assigned.entry(assignment.group).or_default();
+                let entries = snapshot
+                    .shared_assignments
+                    .entry(assignment.group)
+                    .or_default();
                 // `here` is the entry's position in the session's queue, and `there` is its
                 // position in the shared subscription's queue.
                 entries.push(AssignedEntry {
@@ -73,13 +76,13 @@ impl SessionSnapshot {
             .collect();
         // Omit QoS 2 packet identifiers that are not in the journal, because their PUBREL is not
         // written to it either.
-        self.received = session
+        self.awaiting_pubrel = session
             .awaiting_pubrel
             .iter()
-            .filter(|(_, index)| **index > 0)
+            .filter(|(_, journal_index)| **journal_index > 0)
             .map(|(packet_id, _)| *packet_id)
             .collect();
-        self.released = session.awaiting_pubcomp.iter().copied().collect();
+        self.awaiting_pubcomp = session.awaiting_pubcomp.iter().copied().collect();
         self.shifts = session.in_flight.packet_id_offsets().to_vec();
         self.retained_cursors = session
             .retained_cursors
@@ -104,10 +107,10 @@ impl SessionSnapshot {
         for subscription in self.subscriptions {
             put(SessionChange::Subscribed(subscription));
         }
-        for packet_id in self.received {
+        for packet_id in self.awaiting_pubrel {
             put(SessionChange::PacketReceived { packet_id });
         }
-        for sequence in self.released {
+        for sequence in self.awaiting_pubcomp {
             put(SessionChange::DeliveryReceived { sequence });
         }
         if !self.shifts.is_empty() {
@@ -129,7 +132,7 @@ impl SessionSnapshot {
     /// Returns the journal records for the entries that shared subscriptions assigned to the
     /// session. They must be written after the queues of those subscriptions.
     pub(crate) fn take_shared_assignment_records(&mut self, session: QueueId) -> Vec<Fact> {
-        std::mem::take(&mut self.assigned)
+        std::mem::take(&mut self.shared_assignments)
             .into_iter()
             .map(|(group, entries)| Fact::Session {
                 session,
@@ -139,8 +142,14 @@ impl SessionSnapshot {
     }
 }
 
-/// Estimates the size of a session in a checkpoint. The constants approximate the encoding overhead
-/// of each item, in bytes.
+// The approximate encoding overhead of each item in a checkpoint.
+const SESSION_OVERHEAD_BYTES: u64 = 64;
+const WILL_OVERHEAD_BYTES: u64 = 64;
+const SUBSCRIPTION_OVERHEAD_BYTES: usize = 16;
+const CURSOR_OVERHEAD_BYTES: usize = 32;
+const ENTRY_OVERHEAD_BYTES: usize = 16;
+
+/// Estimates the size of a session in a checkpoint.
 pub(crate) fn session_checkpoint_bytes(session: &Session) -> u64 {
     let entries = session.awaiting_pubrel.len()
         + session.awaiting_pubcomp.len()
@@ -149,10 +158,10 @@ pub(crate) fn session_checkpoint_bytes(session: &Session) -> u64 {
     let cursor_bytes: usize = session
         .retained_cursors
         .iter()
-        .map(|(filter, cursor)| filter.len() + cursor.resume_after.len() + 32)
+        .map(|(filter, cursor)| filter.len() + cursor.resume_after.len() + CURSOR_OVERHEAD_BYTES)
         .sum();
     let will = session.state.will.as_deref();
-    (16 * entries + cursor_bytes) as u64
+    (ENTRY_OVERHEAD_BYTES * entries + cursor_bytes) as u64
         + checkpoint_bytes_of_empty_session(&session.client_id, &session.subscriptions, will)
 }
 
@@ -164,8 +173,8 @@ pub(crate) fn checkpoint_bytes_of_empty_session(
 ) -> u64 {
     let filters: usize = subscriptions
         .filters()
-        .map(|filter| filter.len() + 16)
+        .map(|filter| filter.len() + SUBSCRIPTION_OVERHEAD_BYTES)
         .sum();
-    let will = will.map_or(0, |will| will.message.total_bytes() + 64);
-    (client_id.len() + filters) as u64 + will + 64
+    let will = will.map_or(0, |will| will.message.total_bytes() + WILL_OVERHEAD_BYTES);
+    (client_id.len() + filters) as u64 + will + SESSION_OVERHEAD_BYTES
 }

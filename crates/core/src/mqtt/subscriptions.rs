@@ -1,4 +1,8 @@
 //! The subscriptions of one session: a sorted list, since most sessions have one or two.
+//!
+//! A *suspended* subscription collects no messages. It is *forbidden* if the client has lost the
+//! permission for it, and *ended* if the client has unsubscribed; it can be both. An ended
+//! subscription stays in the list only for permission checks.
 
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
@@ -73,7 +77,7 @@ impl Subscriptions {
             // Most sessions have one subscription, and a `Vec` would allocate space for four.
             self.by_filter.reserve_exact(1);
         }
-        let (Ok(at) | Err(at)) = self.position_of_filter(&filter);
+        let (Ok(position) | Err(position)) = self.position_of_filter(&filter);
         if settings.options.is_ended() {
             self.ended_count += 1;
         }
@@ -83,15 +87,15 @@ impl Subscriptions {
         if settings.id != 0 {
             self.id_count += 1;
         }
-        self.by_filter.insert(at, (filter, settings));
+        self.by_filter.insert(position, (filter, settings));
     }
 
     /// Removes a subscription. Returns false if it does not exist.
     pub(crate) fn remove(&mut self, filter: &[u8]) -> bool {
-        let Ok(at) = self.position_of_filter(filter) else {
+        let Ok(position) = self.position_of_filter(filter) else {
             return false;
         };
-        let (_, settings) = self.by_filter.remove(at);
+        let (_, settings) = self.by_filter.remove(position);
         if settings.options.is_ended() {
             self.ended_count -= 1;
         }
@@ -119,13 +123,14 @@ impl Subscriptions {
     /// Whether the topic matches only subscriptions for which the client has lost the permission,
     /// and at least one of them.
     pub(crate) fn matches_only_suspended(&self, topic: &[u8]) -> bool {
-        let any_matches = |is_forbidden: bool| {
-            self.iter().any(|(filter, settings)| {
-                settings.options.is_forbidden() == is_forbidden
-                    && matches(plain_filter(filter), topic)
-            })
-        };
-        any_matches(true) && !any_matches(false)
+        let matches_topic = |(filter, _): &(Bytes, _)| matches(plain_filter(filter), topic);
+        let mut forbidden = self
+            .iter()
+            .filter(|(_, settings)| settings.options.is_forbidden());
+        let mut others = self
+            .iter()
+            .filter(|(_, settings)| !settings.options.is_forbidden());
+        forbidden.any(matches_topic) && !others.any(matches_topic)
     }
 
     #[inline]
@@ -142,39 +147,32 @@ impl Subscriptions {
     /// list is narrowed level by level, so filters that do not match cost almost nothing.
     pub(crate) fn ids_matching_topic(&self, topic: &[u8]) -> SubscriptionIds {
         let mut ids = SubscriptionIds::new();
-        // All candidates share their first `length` bytes, so a filter of exactly that length sorts
-        // first.
-        let mut add_exact_match = |candidates: &[(Bytes, SubscriptionSettings)], length: usize| {
-            if let Some((filter, settings)) = candidates.first()
-                && filter.len() == length
-                && settings.id != 0
-                && !settings.options.is_suspended()
-                && split_shared_filter(filter).is_none()
-            {
-                ids.push(settings.id);
-            }
-        };
+
         // Each item of this stack holds the candidate filters, the length of their matched prefix,
         // and the rest of the topic, which is `None` after the last level.
         let mut pending: SmallVec<[_; 4]> = smallvec![(self.by_filter.as_slice(), 0, Some(topic))];
-        while let Some((candidates, at, rest)) = pending.pop() {
+        while let Some((candidates, position, rest)) = pending.pop() {
             // A wildcard in the first level does not match a topic that begins with `$`.
-            let takes_wildcards = at > 0 || !topic.starts_with(b"$");
-            if takes_wildcards {
-                add_exact_match(narrow_filters_by_prefix(candidates, at, b"#"), at + 1);
+            let wildcards_match = position > 0 || !topic.starts_with(b"$");
+            if wildcards_match {
+                add_exact_match(
+                    &mut ids,
+                    narrow_filters_by_prefix(candidates, position, b"#"),
+                    position + 1,
+                );
             }
             let Some(rest) = rest else { continue };
             let mut parts = rest.splitn(2, |byte| *byte == b'/');
             let level = parts.next();
             let rest = parts.next();
-            for word in level
+            for filter_level in level
                 .into_iter()
-                .chain(takes_wildcards.then_some(&b"+"[..]))
+                .chain(wildcards_match.then_some(&b"+"[..]))
             {
-                let candidates = narrow_filters_by_prefix(candidates, at, word);
-                let end = at + word.len();
+                let candidates = narrow_filters_by_prefix(candidates, position, filter_level);
+                let end = position + filter_level.len();
                 if rest.is_none() {
-                    add_exact_match(candidates, end);
+                    add_exact_match(&mut ids, candidates, end);
                 }
                 let deeper = narrow_filters_by_prefix(candidates, end, b"/");
                 if !deeper.is_empty() {
@@ -192,13 +190,32 @@ impl Subscriptions {
     }
 }
 
-/// Narrows filters that share their first `at` bytes to those that continue with `text`.
+/// Adds the identifier of the candidate whose filter has exactly `length` bytes. All candidates
+/// share their first `length` bytes, so that filter sorts first.
+#[inline]
+fn add_exact_match(
+    ids: &mut SubscriptionIds,
+    candidates: &[(Bytes, SubscriptionSettings)],
+    length: usize,
+) {
+    let Some((filter, settings)) = candidates.first() else {
+        return;
+    };
+    if filter.len() != length || settings.id == 0 {
+        return;
+    }
+    if !settings.options.is_suspended() && split_shared_filter(filter).is_none() {
+        ids.push(settings.id);
+    }
+}
+
+/// Narrows filters that share their first `position` bytes to those that continue with `text`.
 fn narrow_filters_by_prefix<'a, T>(
     candidates: &'a [(Bytes, T)],
-    at: usize,
+    position: usize,
     text: &[u8],
 ) -> &'a [(Bytes, T)] {
-    let order = |filter: &Bytes| filter.iter().skip(at).take(text.len()).cmp(text);
+    let order = |filter: &Bytes| filter.iter().skip(position).take(text.len()).cmp(text);
     let first = candidates.partition_point(|(filter, _)| order(filter).is_lt());
     let end = candidates.partition_point(|(filter, _)| order(filter).is_le());
     candidates.get(first..end).unwrap_or_default()

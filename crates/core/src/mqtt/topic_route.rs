@@ -30,9 +30,9 @@ pub(crate) struct TopicRoute {
     pub(crate) notes: Vec<u8>,
     qos: u8,
     /// The position in `notes` at which the topic begins.
-    topic_at: usize,
+    topic_start: usize,
     /// The position in `notes` at which the properties begin.
-    properties_at: usize,
+    properties_start: usize,
     /// The receiving sessions, sorted by id, without duplicates.
     pub(crate) sessions: Vec<SessionTarget>,
     /// The receiving AMQP queues and database ingest queues, without duplicates.
@@ -55,10 +55,10 @@ impl TopicRoute {
     /// Whether the route is still valid, and is for this topic, QoS and properties.
     #[inline]
     pub(crate) fn is_valid_for_publish(&self, generation: u64, notes: &TopicNotes<'_>) -> bool {
-        let properties = self.notes.get(self.properties_at..).unwrap_or_default();
+        let properties = self.notes.get(self.properties_start..).unwrap_or_default();
         self.generation == generation
             && self.qos == notes.qos
-            && self.notes.get(self.topic_at..self.properties_at) == Some(notes.topic)
+            && self.notes.get(self.topic_start..self.properties_start) == Some(notes.topic)
             && is_same(properties, notes.properties)
     }
 
@@ -79,8 +79,8 @@ impl TopicRoute {
         self.qos = notes.qos;
         self.notes.clear();
         notes.write(&mut self.notes);
-        self.properties_at = self.notes.len() - notes.properties.len();
-        self.topic_at = self.properties_at - notes.topic.len();
+        self.properties_start = self.notes.len() - notes.properties.len();
+        self.topic_start = self.properties_start - notes.topic.len();
         self.sessions.clear();
         self.queues.clear();
         self.shared_queues.clear();
@@ -106,19 +106,20 @@ impl TopicRoute {
             return;
         }
         self.sessions.sort_by_key(|target| target.session);
-        self.sessions.dedup_by(|later, kept| {
-            let is_same = later.session == kept.session;
-            if is_same {
-                let qos = later.options.qos().max(kept.options.qos());
-                let merged =
-                    if later.options.retain_as_published() || kept.options.retain_as_published() {
-                        Options::RETAIN_AS_PUBLISHED
-                    } else {
-                        Options::default()
-                    };
-                kept.options = merged.with_qos(qos);
+        self.sessions.dedup_by(|later, earlier| {
+            let is_duplicate = later.session == earlier.session;
+            if is_duplicate {
+                let qos = later.options.qos().max(earlier.options.qos());
+                let merged = if later.options.retain_as_published()
+                    || earlier.options.retain_as_published()
+                {
+                    Options::RETAIN_AS_PUBLISHED
+                } else {
+                    Options::default()
+                };
+                earlier.options = merged.with_qos(qos);
             }
-            is_same
+            is_duplicate
         });
     }
 }

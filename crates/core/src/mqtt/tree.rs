@@ -26,7 +26,7 @@ struct Subscribers {
     /// Sorted by session id.
     sessions: SmallVec<[Subscriber; 1]>,
     /// The queues of the shared subscriptions with this filter, sorted by id.
-    groups: Vec<(QueueId, SlotIndex)>,
+    shared_queues: Vec<(QueueId, SlotIndex)>,
 }
 
 /// A subscriber that matches a topic.
@@ -122,9 +122,9 @@ impl SubscriptionTree {
         let Some(subscribers) = self.filters.get_or_insert_default(filter) else {
             return;
         };
-        let groups = &mut subscribers.groups;
-        if let Err(at) = groups.binary_search_by_key(&queue, |(id, _)| *id) {
-            groups.insert(at, (queue, slot));
+        let shared_queues = &mut subscribers.shared_queues;
+        if let Err(at) = shared_queues.binary_search_by_key(&queue, |(id, _)| *id) {
+            shared_queues.insert(at, (queue, slot));
             self.count += 1;
         }
     }
@@ -133,9 +133,9 @@ impl SubscriptionTree {
         let Some(subscribers) = self.filters.find_mut(filter) else {
             return;
         };
-        let groups = &mut subscribers.groups;
-        if let Ok(at) = groups.binary_search_by_key(&group, |(id, _)| *id) {
-            groups.remove(at);
+        let shared_queues = &mut subscribers.shared_queues;
+        if let Ok(at) = shared_queues.binary_search_by_key(&group, |(id, _)| *id) {
+            shared_queues.remove(at);
             self.count -= 1;
             self.remove_if_unused(filter);
         }
@@ -144,7 +144,7 @@ impl SubscriptionTree {
     fn remove_if_unused(&mut self, filter: &[u8]) {
         let subscribers = self.filters.find(filter);
         if subscribers.is_some_and(|subscribers| {
-            subscribers.sessions.is_empty() && subscribers.groups.is_empty()
+            subscribers.sessions.is_empty() && subscribers.shared_queues.is_empty()
         }) {
             self.filters.remove(filter);
         }
@@ -155,14 +155,14 @@ impl SubscriptionTree {
         &self,
         topic: &[u8],
         scratch: &mut TrieScratch,
-        mut found: impl FnMut(TopicMatch),
+        mut visit: impl FnMut(TopicMatch),
     ) {
         for_each_match(&self.filters, topic, scratch, |subscribers| {
             for subscriber in &subscribers.sessions {
-                found(TopicMatch::Session(*subscriber));
+                visit(TopicMatch::Session(*subscriber));
             }
-            for (group, slot) in &subscribers.groups {
-                found(TopicMatch::SharedSubscription(*group, *slot));
+            for (group, slot) in &subscribers.shared_queues {
+                visit(TopicMatch::SharedSubscription(*group, *slot));
             }
         });
     }
@@ -172,7 +172,7 @@ impl SubscriptionTree {
         let count: usize = self
             .filters
             .values()
-            .map(|subscribers| subscribers.sessions.len() + subscribers.groups.len())
+            .map(|subscribers| subscribers.sessions.len() + subscribers.shared_queues.len())
             .sum();
         assert_eq!(count, self.count);
     }
@@ -185,12 +185,12 @@ pub(super) fn for_each_match<V: Default>(
     filters: &Trie<V>,
     topic: &[u8],
     scratch: &mut TrieScratch,
-    mut found: impl FnMut(&V),
+    mut visit: impl FnMut(&V),
 ) {
     if topic.first() == Some(&b'$') {
-        filters.matches_no_leading_wildcard(topic, scratch, &mut found);
+        filters.matches_no_leading_wildcard(topic, scratch, &mut visit);
     } else {
-        filters.for_each_match(topic, scratch, &mut found);
+        filters.for_each_match(topic, scratch, &mut visit);
     }
 }
 

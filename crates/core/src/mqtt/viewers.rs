@@ -120,17 +120,17 @@ impl Viewers {
     }
 
     /// Adds a message to the buffers of the viewers in `ids`, which must be in the order that
-    /// [`Self::matching_topic`] returns. `copy` builds the message, and its argument is the number of
-    /// payload bytes to keep.
+    /// [`Self::matching_topic`] returns. `build_copy` builds the message, and its argument is the
+    /// number of payload bytes to keep.
     pub(crate) fn buffer_message(
         &mut self,
         ids: &[ViewerId],
-        copy: impl FnOnce(usize) -> ViewedMessage,
+        build_copy: impl FnOnce(usize) -> ViewedMessage,
     ) {
         let Some(first) = ids.first().and_then(|id| self.options(*id)) else {
             return;
         };
-        let mut message = copy(first.payload_bytes_max);
+        let mut message = build_copy(first.payload_bytes_max);
         for id in ids {
             let Some(viewer) = self.by_id.get_mut(id) else {
                 continue;

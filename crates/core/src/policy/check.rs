@@ -123,7 +123,7 @@ impl PolicyRequest<'_> {
         let Some(value) = self.apply_to else {
             return Ok(ApplyTo::All);
         };
-        let named = if let Value::LongString(text) = value {
+        let shown = if let Value::LongString(text) = value {
             if let Some(apply_to) = ApplyTo::from_name(text) {
                 return Ok(apply_to);
             }
@@ -133,7 +133,7 @@ impl PolicyRequest<'_> {
         };
         Err(PolicyError::new(
             format!(
-                "apply-to '{named}' unrecognised; should be one of: 'queues', 'classic_queues',  \
+                "apply-to '{shown}' unrecognised; should be one of: 'queues', 'classic_queues',  \
                  'quorum_queues', 'streams', 'exchanges', or 'all'"
             ),
             format!(
@@ -148,21 +148,7 @@ impl PolicyRequest<'_> {
     fn check_definition(&self) -> Result<Table, PolicyError> {
         let value = self.definition.unwrap_or(Value::Void);
         let Value::Table(fields) = value else {
-            let validator = if self.is_operator {
-                "operator_policy_validator"
-            } else {
-                "policy_validator"
-            };
-            return Err(PolicyError::new(
-                format!(
-                    "parse error while reading policy definition: {}. Validator: {validator}.",
-                    ErlangTerm(value)
-                ),
-                format!(
-                    "the definition must be a JSON object such as {{\"max-length\": 1000}}, got {}",
-                    describe_value(value)
-                ),
-            ));
+            return Err(self.definition_type_error(value));
         };
         let mut fields: Vec<_> = fields.collect();
         fields.sort_by_key(|(name, _)| *name);
@@ -173,14 +159,14 @@ impl PolicyRequest<'_> {
             ));
         }
         self.check_definition_keys(&fields)?;
-        let table = fields
-            .iter()
-            .fold(TableBuilder::new(), |table, (name, value)| {
-                // Unknown keys were refused above, so this lookup always finds the key's name.
-                let known = PolicyKey::find_by_name(name).map_or("", |key| key.name);
-                table.field(known, *value)
-            });
-        let table = table.build();
+
+        let mut builder = TableBuilder::new();
+        for (name, value) in &fields {
+            // Unknown keys were refused above, so this lookup always finds the key.
+            let key_name = PolicyKey::find_by_name(name).map_or("", |key| key.name);
+            builder = builder.field(key_name, *value);
+        }
+        let table = builder.build();
         if table.as_bytes().len() > DEFINITION_BYTES_MAX {
             return Err(PolicyError::new(
                 format!("definition must not exceed {DEFINITION_BYTES_MAX} bytes"),
@@ -188,6 +174,24 @@ impl PolicyRequest<'_> {
             ));
         }
         Ok(table)
+    }
+
+    fn definition_type_error(&self, value: Value<'_>) -> PolicyError {
+        let validator = if self.is_operator {
+            "operator_policy_validator"
+        } else {
+            "policy_validator"
+        };
+        PolicyError::new(
+            format!(
+                "parse error while reading policy definition: {}. Validator: {validator}.",
+                ErlangTerm(value)
+            ),
+            format!(
+                "the definition must be a JSON object such as {{\"max-length\": 1000}}, got {}",
+                describe_value(value)
+            ),
+        )
     }
 
     /// Returns the first error in a definition. Invalid values are reported first, then conflicts
@@ -201,8 +205,8 @@ impl PolicyRequest<'_> {
             .iter()
             .filter_map(|(name, value)| Some((find(name)?, *value)))
             .collect();
-        // RabbitMQ validates the keys in `KEYS_VALIDATED_LAST` after all others. The sort is stable, so it
-        // only moves those keys to the end.
+        // RabbitMQ validates the keys in `KEYS_VALIDATED_LAST` after all others. The sort is
+        // stable, so it only moves those keys to the end.
         known.sort_by_key(|(key, _)| KEYS_VALIDATED_LAST.contains(&key.name));
         for &(key, value) in &known {
             if !(key.accepts)(value) {

@@ -96,25 +96,26 @@ fn unknown_key_message(name: &[u8], is_operator: bool) -> String {
 /// Whether `name` differs from `key` by at most one inserted, deleted, replaced or transposed
 /// letter. Case is ignored, and underscores count as hyphens.
 fn is_typo_of(key: &[u8], name: &[u8]) -> bool {
-    let plain = |byte: &u8| match byte {
+    let normalize = |byte: &u8| match byte {
         b'_' => b'-',
         other => other.to_ascii_lowercase(),
     };
     let key: Vec<u8> = key.to_vec();
-    let name: Vec<u8> = name.iter().take(NAME_MAX).map(plain).collect();
+    let name: Vec<u8> = name.iter().take(NAME_MAX).map(normalize).collect();
     // Remove the common prefix and the common suffix, which leaves the parts that differ.
-    let front = key.iter().zip(&name).take_while(|(a, b)| a == b).count();
-    let key = key.get(front..).unwrap_or_default();
-    let name = name.get(front..).unwrap_or_default();
-    let back = key
+    let prefix_length = key.iter().zip(&name).take_while(|(a, b)| a == b).count();
+    let key = key.get(prefix_length..).unwrap_or_default();
+    let name = name.get(prefix_length..).unwrap_or_default();
+    let suffix_length = key
         .iter()
         .rev()
         .zip(name.iter().rev())
         .take_while(|(a, b)| a == b)
         .count();
-    let key = key.get(..key.len() - back).unwrap_or_default();
-    let name = name.get(..name.len() - back).unwrap_or_default();
+    let key = key.get(..key.len() - suffix_length).unwrap_or_default();
+    let name = name.get(..name.len() - suffix_length).unwrap_or_default();
     match (key, name) {
+        // Two letters are transposed.
         ([a, b], [c, d]) => (a, b) == (d, c),
         (key, name) => key.len() <= 1 && name.len() <= 1,
     }

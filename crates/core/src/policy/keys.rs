@@ -29,9 +29,8 @@ pub(crate) struct PolicyKey {
 
 /// Decides which value wins when two sources set the same key.
 ///
-/// The rules call the two values "own" and "imposed". Between a queue argument and a policy, the
-/// argument is the own value. Between a policy and an operator policy, the policy has the own
-/// value.
+/// One value is the *base* and the other is the *overriding* value. A policy overrides a queue
+/// argument, and an operator policy overrides a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MergeRule {
     /// The lower value wins.
@@ -49,23 +48,23 @@ pub(crate) enum MergeRule {
 }
 
 impl MergeRule {
-    /// Whether `own` wins over `imposed`: an argument over a policy, or a policy over an operator
-    /// policy.
+    /// Whether `base` wins over `overriding`: an argument over a policy, or a policy over an
+    /// operator policy.
     pub(crate) fn base_value_wins_over_override(
         self,
-        own: Value<'_>,
-        imposed: Value<'_>,
-        subject: ObjectKind,
+        base: Value<'_>,
+        overriding: Value<'_>,
+        kind: ObjectKind,
     ) -> bool {
-        match (self, numeric_value(own), numeric_value(imposed)) {
+        match (self, numeric_value(base), numeric_value(overriding)) {
             (Self::Fallback, _, _) => true,
-            (Self::ByQueueType, _, _) => subject != ObjectKind::QuorumQueue,
+            (Self::ByQueueType, _, _) => kind != ObjectKind::QuorumQueue,
             (Self::Override, _, _) | (_, None, _) | (_, _, None) => false,
-            (Self::Higher, Some(own), Some(imposed)) => own >= imposed,
-            (Self::StricterLimit, Some(own), Some(imposed)) if own < 0 || imposed < 0 => {
-                own >= imposed
+            (Self::Higher, Some(base), Some(overriding)) => base >= overriding,
+            (Self::StricterLimit, Some(base), Some(overriding)) if base < 0 || overriding < 0 => {
+                base >= overriding
             }
-            (Self::Lower | Self::StricterLimit, Some(own), Some(imposed)) => own <= imposed,
+            (Self::Lower | Self::StricterLimit, Some(base), Some(overriding)) => base <= overriding,
         }
     }
 }
@@ -81,18 +80,18 @@ impl PolicyKey {
         &self,
         argument: Value<'_>,
         policy: Value<'_>,
-        subject: ObjectKind,
+        kind: ObjectKind,
     ) -> bool {
-        subject != ObjectKind::Stream
+        kind != ObjectKind::Stream
             && self
                 .argument_merge_rule
-                .base_value_wins_over_override(argument, policy, subject)
+                .base_value_wins_over_override(argument, policy, kind)
     }
 
     /// Whether this kind of queue or exchange supports the key. As in RabbitMQ, a policy with an
     /// unsupported key does not apply to the object at all.
-    pub(super) fn is_supported_by(&self, subject: ObjectKind) -> bool {
-        let unsupported: &[&str] = match subject {
+    pub(super) fn is_supported_by(&self, kind: ObjectKind) -> bool {
+        let unsupported: &[&str] = match kind {
             ObjectKind::Exchange => &[],
             ObjectKind::ClassicQueue => &[
                 "max-age",
@@ -239,7 +238,7 @@ pub(super) const LAYERED_KEY: &str = "layered";
 /// All policy keys.
 pub(super) static KEYS: &[PolicyKey] = {
     use MergeRule::{ByQueueType, Fallback, Higher, Lower, Override, StricterLimit};
-    const BYTES: &str = "is not a valid maximum memory in bytes";
+    const MEMORY_LIMIT_ERROR: &str = "is not a valid maximum memory in bytes";
     const NAME: &str = "a string of at most 255 bytes";
     const COUNT: &str = "a non-negative integer";
     const POSITIVE: &str = "a positive integer";
@@ -383,7 +382,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         PolicyKey {
             name: "max-in-memory-length",
             accepts: is_non_negative,
-            rabbitmq_error: BYTES,
+            rabbitmq_error: MEMORY_LIMIT_ERROR,
             expected: COUNT,
             operator_merge_rule: Some(Lower),
             argument_merge_rule: Lower,
@@ -391,7 +390,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         PolicyKey {
             name: "max-in-memory-bytes",
             accepts: is_non_negative,
-            rabbitmq_error: BYTES,
+            rabbitmq_error: MEMORY_LIMIT_ERROR,
             expected: COUNT,
             operator_merge_rule: Some(Lower),
             argument_merge_rule: Lower,

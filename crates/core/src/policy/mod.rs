@@ -107,18 +107,18 @@ impl Policy {
 
     /// Whether the policy can apply to this kind of object.
     fn applies_to_kind(&self, kind: ObjectKind) -> bool {
-        // `position` is the index into `supported_kinds`, and `wanted` lists the `apply-to` values
-        // that cover this kind. `Exchanges` is repeated only to give the arrays one length.
-        let (position, wanted) = match kind {
-            ObjectKind::Exchange => (0, [ApplyTo::All, ApplyTo::Exchanges, ApplyTo::Exchanges]),
-            ObjectKind::ClassicQueue => {
-                (1, [ApplyTo::All, ApplyTo::Queues, ApplyTo::ClassicQueues])
-            }
-            ObjectKind::QuorumQueue => (2, [ApplyTo::All, ApplyTo::Queues, ApplyTo::QuorumQueues]),
-            ObjectKind::Stream => (3, [ApplyTo::All, ApplyTo::Queues, ApplyTo::Streams]),
+        let apply_to = self.definition.apply_to;
+        let [exchanges, classic_queues, quorum_queues, streams] = self.supported_kinds;
+        let (exact_apply_to, are_keys_supported) = match kind {
+            ObjectKind::Exchange => (ApplyTo::Exchanges, exchanges),
+            ObjectKind::ClassicQueue => (ApplyTo::ClassicQueues, classic_queues),
+            ObjectKind::QuorumQueue => (ApplyTo::QuorumQueues, quorum_queues),
+            ObjectKind::Stream => (ApplyTo::Streams, streams),
         };
-        wanted.contains(&self.definition.apply_to)
-            && self.supported_kinds.get(position) == Some(&true)
+        let is_covered = apply_to == ApplyTo::All
+            || apply_to == exact_apply_to
+            || (apply_to == ApplyTo::Queues && kind != ObjectKind::Exchange);
+        is_covered && are_keys_supported
     }
 
     fn applies_to(&self, kind: ObjectKind, name: &[u8]) -> bool {
@@ -209,20 +209,24 @@ impl Policies {
         warnings: &mut Warnings,
     ) -> Vec<EffectiveValue<'_>> {
         let mut values = values_with_inheritance(&self.ordinary, kind, name, warnings);
-        for imposed in values_with_inheritance(&self.operators, kind, name, warnings) {
+        for operator_value in values_with_inheritance(&self.operators, kind, name, warnings) {
             // All keys are in one static table, so equal keys have the same address.
             let ordinary = values
                 .iter_mut()
-                .find(|ordinary| std::ptr::eq(ordinary.key, imposed.key));
+                .find(|ordinary| std::ptr::eq(ordinary.key, operator_value.key));
             match ordinary {
-                None => values.push(imposed),
+                None => values.push(operator_value),
                 Some(ordinary) => {
-                    let merge = ordinary
+                    let merge_rule = ordinary
                         .key
                         .operator_merge_rule
                         .unwrap_or(keys::MergeRule::Override);
-                    if !merge.base_value_wins_over_override(ordinary.value, imposed.value, kind) {
-                        *ordinary = imposed;
+                    if !merge_rule.base_value_wins_over_override(
+                        ordinary.value,
+                        operator_value.value,
+                        kind,
+                    ) {
+                        *ordinary = operator_value;
                     }
                 }
             }

@@ -1,9 +1,9 @@
 //! The pattern of a policy, a permission or a list filter: a PCRE expression over the bytes of a
 //! name, with the meaning that it has in RabbitMQ.
 //!
-//! `translate` rewrites PCRE syntax into a subset that both engines read alike, and refuses what
-//! it cannot express. `engine` uses the linear engine if it can, and otherwise backtracking with
-//! a limit.
+//! There are two regex engines: one runs in linear time, and the other backtracks up to a limit.
+//! The module `translate` rewrites PCRE syntax into a subset that both read alike, and refuses what
+//! it cannot express. The module `engine` chooses the linear engine if the pattern allows it.
 //!
 //! Invariant: whether a name matches, or exceeds the backtracking limit, depends only on the
 //! pattern and the name, so recovery arrives at the same policies as the running broker did.
@@ -65,11 +65,11 @@ impl Pattern {
     /// Compiles a stored pattern that this or an earlier version has accepted. If it does not
     /// compile, it matches no name.
     pub fn stored(pattern: &[u8]) -> Self {
-        // A pattern that is refused today may be valid in the syntax of Menzil 0.1.0. Stored
-        // patterns are case-sensitive.
+        // A pattern that is refused today may be valid in the syntax of Menzil 0.1.0.
+        let is_caseless = false;
         let compiled = Self::new(pattern)
             .ok()
-            .or_else(|| legacy::compile_legacy_pattern(pattern, false));
+            .or_else(|| legacy::compile_legacy_pattern(pattern, is_caseless));
         compiled.unwrap_or(Self::Never)
     }
 
@@ -96,7 +96,7 @@ impl Pattern {
         Some(match self {
             Self::Always => true,
             Self::Never => false,
-            Self::Found(found) => found.is_match(&decode_latin1(name)),
+            Self::Found(regex) => regex.is_match(&decode_latin1(name)),
             Self::Ahead {
                 ahead,
                 is_wanted,

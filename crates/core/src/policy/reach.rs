@@ -38,7 +38,7 @@ impl Reach {
         .into_iter();
         Self {
             exchanges: has_exchange_key && policy.applies_to_kind(ObjectKind::Exchange),
-            queues: has_queue_key && queues.any(|subject| policy.applies_to_kind(subject)),
+            queues: has_queue_key && queues.any(|kind| policy.applies_to_kind(kind)),
         }
     }
 }

@@ -29,22 +29,22 @@ pub(crate) fn queue_settings_with_warnings(
     policies: &Policies,
     warnings: &mut Warnings,
 ) -> Settings {
-    let subject = ObjectKind::for_queue(queue);
+    let kind = ObjectKind::for_queue(queue);
     // The arguments were validated when the queue was declared.
     let mut requested = RequestedSettings::from_arguments(&queue.name, &queue.arguments)
         .unwrap_or_else(|_| RequestedSettings {
-            is_quorum: subject == ObjectKind::QuorumQueue,
-            is_stream: subject == ObjectKind::Stream,
+            is_quorum: kind == ObjectKind::QuorumQueue,
+            is_stream: kind == ObjectKind::Stream,
             ..RequestedSettings::default()
         });
-    for effective in policies.effective_values_or_warn(subject, queue.name.as_bytes(), warnings) {
+    for effective in policies.effective_values_or_warn(kind, queue.name.as_bytes(), warnings) {
         let argument = queue
             .arguments
             .find(&argument_name_for_key(effective.key.name));
         let argument_wins = |argument| {
             effective
                 .key
-                .argument_wins_over_policy(argument, effective.value, subject)
+                .argument_wins_over_policy(argument, effective.value, kind)
         };
         if !argument.is_some_and(argument_wins) {
             effective

@@ -51,23 +51,26 @@ impl PolicyTrial {
         self.outcome_for_object(ObjectKind::Exchange, name.as_bytes())
     }
 
-    fn outcome_for_object(&self, subject: ObjectKind, name: &[u8]) -> PolicyOutcome<'_> {
+    fn outcome_for_object(&self, kind: ObjectKind, name: &[u8]) -> PolicyOutcome<'_> {
         let is_replaced =
             |policy: &Policy| policy.definition.name == self.candidate.definition.name;
-        let applies = |policy: &&Policy| policy.applies_to(subject, name);
+        let applies = |policy: &&Policy| policy.applies_to(kind, name);
         let candidate = Some(&self.candidate).filter(applies);
-        let replaced = || self.existing.iter().find(|policy| is_replaced(policy));
-        if candidate.is_none() && replaced().as_ref().is_none_or(|policy| !applies(policy)) {
+        let replaced_applies = || {
+            let replaced = self.existing.iter().find(|policy| is_replaced(policy));
+            replaced.as_ref().is_some_and(applies)
+        };
+        if candidate.is_none() && !replaced_applies() {
             return PolicyOutcome::default();
         }
         let mut matching = self.existing.iter().filter(applies);
         let before = matching.next();
         // The candidate competes with the best matching policy that it does not replace.
-        let other = before
+        let competitor = before
             .into_iter()
             .chain(matching)
             .find(|policy| !is_replaced(policy));
-        let after = other
+        let after = competitor
             .into_iter()
             .chain(candidate)
             .min_by_key(|policy| policy.precedence_sort_key());

@@ -26,7 +26,10 @@ impl PoliciesView {
     pub fn replace(&mut self, name: &Name, policy: Option<PolicyDefinition>) {
         match policy {
             Some(policy) => self.0.set(policy),
-            None => self.0.remove(name, false),
+            None => {
+                let is_operator = false;
+                self.0.remove(name, is_operator);
+            }
         }
     }
 
@@ -47,7 +50,7 @@ impl PoliciesView {
     /// inherits from. `is_operator` selects operator policies or ordinary ones.
     #[doc(hidden)]
     pub fn policy_names_for_queue(&self, queue: &QueueDefinition, is_operator: bool) -> Vec<&Name> {
-        self.used_by(
+        self.policy_names(
             ObjectKind::for_queue(queue),
             queue.name.as_bytes(),
             is_operator,
@@ -60,36 +63,36 @@ impl PoliciesView {
         if name.is_empty() {
             return Vec::new();
         }
-        self.used_by(ObjectKind::Exchange, name.as_bytes(), is_operator)
+        self.policy_names(ObjectKind::Exchange, name.as_bytes(), is_operator)
     }
 
-    fn used_by(&self, subject: ObjectKind, name: &[u8], is_operator: bool) -> Vec<&Name> {
-        let mut used = Vec::new();
+    fn policy_names(&self, kind: ObjectKind, name: &[u8], is_operator: bool) -> Vec<&Name> {
+        let mut names = Vec::new();
         let policies = self.0.policies_of_kind(is_operator).iter();
-        for policy in policies.filter(|policy| policy.applies_to(subject, name)) {
-            used.push(&policy.definition.name);
+        for policy in policies.filter(|policy| policy.applies_to(kind, name)) {
+            names.push(&policy.definition.name);
             if !policy.is_layered {
                 break;
             }
         }
-        used
+        names
     }
 
-    fn applied_policies(&self, subject: ObjectKind, name: &[u8]) -> Applied {
-        let first = |list: &[Policy]| {
-            let found = list.iter().find(|policy| policy.applies_to(subject, name));
+    fn applied_policies(&self, kind: ObjectKind, name: &[u8]) -> Applied {
+        let first_matching_name = |list: &[Policy]| {
+            let found = list.iter().find(|policy| policy.applies_to(kind, name));
             found.map(|policy| policy.definition.name.clone())
         };
         let definition = self
             .0
-            .effective_values(subject, name)
+            .effective_values(kind, name)
             .into_iter()
             .fold(TableBuilder::new(), |table, effective| {
                 table.field(effective.key.name, effective.value)
             });
         Applied {
-            policy: first(&self.0.ordinary),
-            operator_policy: first(&self.0.operators),
+            policy: first_matching_name(&self.0.ordinary),
+            operator_policy: first_matching_name(&self.0.operators),
             definition: definition.build(),
         }
     }

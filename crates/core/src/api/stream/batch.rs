@@ -1,5 +1,6 @@
-//! Messages from the stream protocol, stored together as one message without an exchange, routing
-//! key or properties.
+//! Batches of messages that were published with the stream protocol.
+//!
+//! A batch is stored as one message, which has no exchange, routing key or properties:
 //!
 //! ```text
 //! notes := 0x7F  messages:varint  entries:varint  has_unfiltered:u8  (filter value:long string)*
@@ -44,16 +45,24 @@ pub struct StreamEntry<'a> {
     pub(crate) sub_batch: Option<(u8, u32)>,
 }
 
+/// The first byte of a sub-entry batch has this bit, which is the highest, set.
+const SUB_BATCH_FLAG: u8 = 0x80;
+
+// The compression code is in the next three bits of that byte.
+const COMPRESSION_SHIFT: u8 = 4;
+const COMPRESSION_MASK: u8 = 0b111;
+
 impl<'a> StreamEntry<'a> {
     /// Reads one message or sub-entry batch, without parsing its content.
     #[inline]
     pub fn read(reader: &mut Reader<'a>) -> Result<Self, Truncated> {
         let start = reader.rest();
         let (messages, sub_batch) = match start.first() {
-            // The highest bit marks a sub-entry batch, and the next three bits are its compression.
-            Some(0x80..) => {
-                let compression = reader.u8()? >> 4 & 7;
-                (reader.u16()?, Some((compression, reader.u32()?)))
+            Some(SUB_BATCH_FLAG..) => {
+                let compression = (reader.u8()? >> COMPRESSION_SHIFT) & COMPRESSION_MASK;
+                let messages = reader.u16()?;
+                let uncompressed_bytes = reader.u32()?;
+                (messages, Some((compression, uncompressed_bytes)))
             }
             _ => (1, None),
         };
@@ -183,9 +192,9 @@ impl<'a> BatchBuilder<'a> {
         self.bytes >= BATCH_BYTES_MAX
     }
 
-    /// Builds the message that stores the batch. A body larger than `chunk_bytes` is split into
+    /// Builds the message that stores the batch. A body larger than `part_bytes` is split into
     /// parts of that size.
-    pub(crate) fn build(&self, chunk_bytes: usize) -> Arc<Message> {
+    pub(crate) fn build(&self, part_bytes: usize) -> Arc<Message> {
         let mut notes = vec![MARKER];
         notes.put_varint(self.messages);
         notes.put_varint(self.entries.len() as u64);
@@ -194,17 +203,16 @@ impl<'a> BatchBuilder<'a> {
             notes.put_long_string(value);
         }
         let body = self.entries.concat();
-        if body.len() <= chunk_bytes {
-            // Build a message of only notes and a body. There is no spare allocation to reuse
-            // (`None`).
-            return Message::noted_into(None, &notes, &body);
+        if body.len() <= part_bytes {
+            let reusable_message = None;
+            return Message::noted_into(reusable_message, &notes, &body);
         }
         let parts = body
-            .chunks(chunk_bytes)
+            .chunks(part_bytes)
             .map(Bytes::copy_from_slice)
             .collect();
         let empty = Name::empty();
-        // An inline size limit of 0 keeps the body in its parts.
-        Arc::new(Message::new(&empty, &empty, &[], parts, 0).with_notes(&notes))
+        let inline_bytes_max = 0;
+        Arc::new(Message::new(&empty, &empty, &[], parts, inline_bytes_max).with_notes(&notes))
     }
 }

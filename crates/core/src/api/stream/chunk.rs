@@ -16,11 +16,11 @@ use crate::api::DELIVERY_OVERHEAD_BYTES;
 
 /// The size from which a batch is sent without being copied. For a smaller batch, the copy costs
 /// less than a separate part in a vectored write.
-const SHARED_BYTES_MIN: u64 = 4 << 10;
+const SENT_IN_PLACE_BYTES_MIN: u64 = 4 << 10;
 
 /// The size from which a batch's checksum is cached. Combining a known checksum with the chunk's
 /// then costs less than computing it again.
-const SHARED_CHECKSUM_BYTES_MIN: usize = 16 << 10;
+const CACHED_CHECKSUM_BYTES_MIN: usize = 16 << 10;
 
 /// The content of one `Deliver` frame.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ pub(crate) struct LoadedEntry {
 
 impl LoadedEntry {
     pub(crate) fn new(message: &Arc<Message>) -> Self {
-        let is_large = message.inline_body().len() >= SHARED_CHECKSUM_BYTES_MIN;
+        let is_large = message.inline_body().len() >= CACHED_CHECKSUM_BYTES_MIN;
         Self {
             message: Arc::clone(message),
             checksum: (is_large && message.chunks().is_empty()).then(Arc::default),
@@ -60,7 +60,7 @@ impl LoadedEntry {
 
     /// Whether the stored bytes are sent as they are, without a copy.
     fn is_sent_in_place(&self) -> bool {
-        self.message.body_bytes() >= SHARED_BYTES_MIN
+        self.message.body_bytes() >= SENT_IN_PLACE_BYTES_MIN
             && BatchMetadata::from_message(&self.message).is_some()
     }
 }
@@ -104,12 +104,12 @@ impl Chunk {
             content.messages = batch.messages;
             rest = others;
             let body = contiguous_body(&first.message);
-            let wanted = self.skip_entries_before_offset(&body, &mut content);
-            visit(body.slice_ref(wanted), None);
+            let remaining_body = self.skip_entries_before_offset(&body, &mut content);
+            visit(body.slice_ref(remaining_body), None);
         }
         while let Some((first, others)) = rest.split_first() {
             if first.is_sent_in_place() {
-                content.count(BatchMetadata::from_message(&first.message));
+                content.add_stored_entry(BatchMetadata::from_message(&first.message));
                 for part in first.message.body_parts() {
                     visit(part, first.checksum.as_deref());
                 }
@@ -125,7 +125,7 @@ impl Chunk {
         content
     }
 
-    /// Returns the body of a batch without the protocol entries before the offset `self.from`, and
+    /// Returns the body of a batch without the protocol entries before the requested offset, and
     /// adjusts `content` to match. A sub-entry batch is not split, and the last entry is always
     /// kept.
     fn skip_entries_before_offset<'a>(
@@ -134,23 +134,25 @@ impl Chunk {
         content: &mut ChunkContent,
     ) -> &'a [u8] {
         let mut reader = Reader::new(body);
-        let mut wanted = body;
-        while let Ok(entry) = StreamEntry::read(&mut reader)
-            && content.first_offset + u64::from(entry.messages) <= self.requested_offset
-            && content.entries > 1
-        {
-            wanted = reader.rest();
-            content.first_offset += u64::from(entry.messages);
+        let mut remaining_body = body;
+        while let Ok(entry) = StreamEntry::read(&mut reader) {
+            let next_offset = content.first_offset + u64::from(entry.messages);
+            let is_last_entry = content.entries <= 1;
+            if next_offset > self.requested_offset || is_last_entry {
+                break;
+            }
+            remaining_body = reader.rest();
+            content.first_offset = next_offset;
             content.messages -= u64::from(entry.messages);
             content.entries -= 1;
         }
-        wanted
+        remaining_body
     }
 }
 
 impl ChunkContent {
     /// Counts a stored batch, or else one message of another protocol.
-    fn count(&mut self, batch: Option<BatchMetadata<'_>>) {
+    fn add_stored_entry(&mut self, batch: Option<BatchMetadata<'_>>) {
         self.entries += batch.map_or(1, |batch| batch.entries);
         self.messages += batch.map_or(1, |batch| batch.messages);
     }
@@ -164,7 +166,7 @@ fn copy_entries(entries: &[LoadedEntry], content: &mut ChunkContent) -> Vec<u8> 
     let mut out = Vec::with_capacity(usize::try_from(bytes).unwrap_or_default());
     for LoadedEntry { message, .. } in entries {
         let batch = BatchMetadata::from_message(message);
-        content.count(batch);
+        content.add_stored_entry(batch);
         if batch.is_some() {
             out.put(message.inline_body());
             message.chunks().iter().for_each(|part| out.put(part));
@@ -181,8 +183,9 @@ fn write_as_amqp1_entry(message: &Message, out: &mut Vec<u8>) {
     let start = out.len();
     out.put_u32(0);
     menzil_amqp1_codec::from_basic(message, out);
-    let size = u32::try_from(out.len() - start - 4).unwrap_or(u32::MAX);
-    if let Some(size_field) = out.get_mut(start..start + 4) {
+    let message_start = start + size_of::<u32>();
+    let size = u32::try_from(out.len() - message_start).unwrap_or(u32::MAX);
+    if let Some(size_field) = out.get_mut(start..message_start) {
         size_field.copy_from_slice(&size.to_be_bytes());
     }
 }

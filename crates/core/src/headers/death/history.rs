@@ -17,6 +17,10 @@ pub(super) const DEATHS_BYTES_MAX: usize = 64 << 10;
 pub(crate) const X_DEATH: &[u8] = b"x-death";
 const CC: &[u8] = b"CC";
 
+// The type tags of AMQP field values.
+pub(in crate::headers) const ARRAY_TAG: u8 = b'A';
+const TABLE_TAG: u8 = b'F';
+
 /// Builds the headers of a dead letter with at most `entries_max` `x-death` entries. If
 /// `entries_max` is 0, no header is added. The existing history is continued only if
 /// `trusts_history` is set.
@@ -35,27 +39,39 @@ pub(super) fn build_dead_letter_headers(
         } else {
             &untrusted
         };
-        let past = x_death_entries(history);
-        write_x_death_header(message, &properties, death, past, entries_max, &mut added);
-    }
-    let mut put = |name: &str, value: &[u8]| {
-        added.put_short_string(name.as_bytes());
-        write_value(&mut added, Value::LongString(value));
-    };
-    let reason = death.reason.header_value();
-    if entries_max > 0 && !(trusts_history && has_first_death_header(&properties)) {
-        put("x-first-death-reason", reason);
-        put("x-first-death-queue", death.queue.as_bytes());
-        put("x-first-death-exchange", message.exchange());
-    }
-    if entries_max > 0 {
+        let earlier_entries = x_death_entries(history);
+        write_x_death_header(
+            message,
+            &properties,
+            death,
+            earlier_entries,
+            entries_max,
+            &mut added,
+        );
+
+        let mut put = |name: &str, value: &[u8]| {
+            added.put_short_string(name.as_bytes());
+            write_value(&mut added, Value::LongString(value));
+        };
+        let reason = death.reason.header_value();
+        let keeps_first_death = trusts_history && has_first_death_header(&properties);
+        if !keeps_first_death {
+            put("x-first-death-reason", reason);
+            put("x-first-death-queue", death.queue.as_bytes());
+            put("x-first-death-exchange", message.exchange());
+        }
         put("x-last-death-reason", reason);
         put("x-last-death-queue", death.queue.as_bytes());
         put("x-last-death-exchange", message.exchange());
     }
+
     // A dead-letter routing key replaces all routing keys, so the `CC` header is removed.
-    let without = death.routing_key.map(|_| CC);
-    merge_tables(&added, properties.headers.unwrap_or_default(), without)
+    let removed_header = death.routing_key.map(|_| CC);
+    merge_tables(
+        &added,
+        properties.headers.unwrap_or_default(),
+        removed_header,
+    )
 }
 
 fn has_first_death_header(properties: &Properties<'_>) -> bool {
@@ -96,17 +112,17 @@ fn write_x_death_header<'a>(
     message: &Message,
     properties: &Properties<'_>,
     death: &DeadLetterEvent<'_>,
-    past: impl Iterator<Item = Fields<'a>> + Clone,
+    earlier_entries: impl Iterator<Item = Fields<'a>> + Clone,
     entries_max: usize,
     out: &mut Vec<u8>,
 ) {
     let is_same_cause = |fields: &Fields<'_>| entry_matches_event(death, *fields);
     let mut deaths = Vec::new();
-    match past.clone().find(is_same_cause) {
+    match earlier_entries.clone().find(is_same_cause) {
         Some(existing) => put_table(&mut deaths, &increment_death_count(existing)),
         None => put_table(&mut deaths, &new_death_entry(message, properties, death)),
     }
-    for other in past
+    for other in earlier_entries
         .filter(|fields| !is_same_cause(fields))
         .take(entries_max - 1)
     {
@@ -116,14 +132,13 @@ fn write_x_death_header<'a>(
         put_table(&mut deaths, other.rest());
     }
     out.put_short_string(X_DEATH);
-    // `A` is the AMQP type tag of an array.
-    out.put_u8(b'A');
+    out.put_u8(ARRAY_TAG);
     out.put_long_string(&deaths);
 }
 
-/// Appends encoded fields as a value with the AMQP type tag of a table, `F`.
+/// Appends encoded fields as a table value.
 fn put_table(out: &mut Vec<u8>, content: &[u8]) {
-    out.put_u8(b'F');
+    out.put_u8(TABLE_TAG);
     out.put_long_string(content);
 }
 
@@ -156,7 +171,7 @@ fn new_death_entry(
         write_value(&mut keys, Value::LongString(key));
     }
     table.put_short_string(b"routing-keys");
-    table.put_u8(b'A');
+    table.put_u8(ARRAY_TAG);
     table.put_long_string(&keys);
     table
 }

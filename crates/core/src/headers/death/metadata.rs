@@ -3,17 +3,22 @@
 //! *Notes* are internal metadata that clients cannot write. They hold a byte of flags, the `BCC`
 //! keys, and the optional parts that the flags announce. A *death* is one dead-lettering, and a
 //! *transfer* is a move of the message by an operator.
+//!
+//! ```text
+//! notes   := flags:u8  (BCC key:long string)*  deaths?  pending?
+//! deaths  := count:u16                                if TRANSFERRED is set
+//! pending := KEYS_END  (queue ID:u64)*  count:u16     if PENDING_QUEUES is set
+//! ```
 
 use menzil_model::table::write_value;
 use menzil_model::wire::{Reader, Writer};
 use menzil_model::{Message, Properties, QueueId, Value};
 
-use super::history::x_death_entries;
+use super::history::{ARRAY_TAG, x_death_entries};
 use super::properties::{routing_keys_in_header, with_headers};
 use crate::api::mqtt::TopicNotes;
 
-/// The broker wrote the `x-death` header. This and the following flags are in the first byte of a
-/// message's notes (its internal metadata).
+/// The broker wrote the `x-death` header.
 pub(super) const BROKER_HISTORY: u8 = 1;
 /// The `x-death` history was omitted because the headers were too large.
 pub(super) const HISTORY_OMITTED: u8 = 2;
@@ -29,8 +34,7 @@ const TRANSFERRED: u8 = 16;
 /// but a replay does not trust the exchanges that the message names.
 pub(super) const UNVERIFIED: u8 = 32;
 
-/// In a message's notes (its internal metadata), separates the `BCC` keys from the queue ids that
-/// follow. Each key has a length prefix, which can never have this value.
+/// Separates the `BCC` keys from the queue IDs. No key has this value as its length prefix.
 const KEYS_END: [u8; 4] = [0xFF; 4];
 
 const BCC: &[u8] = b"BCC";
@@ -129,14 +133,14 @@ impl<'a> DeadLetterMetadata<'a> {
     pub(in crate::headers) fn encode_for_transfer(&self) -> Vec<u8> {
         Self::encode(
             self.encode_flags() & !HISTORY_OMITTED,
-            self.whole_keys(),
+            self.complete_bcc_keys(),
             Some(0),
         )
     }
 
     /// Encodes only the parts that an imported message may have, with the keys of its `BCC` header.
     pub(crate) fn encode_for_import(&self, properties: &Properties<'_>) -> Vec<u8> {
-        let mut keys = self.whole_keys().to_vec();
+        let mut keys = self.complete_bcc_keys().to_vec();
         for key in routing_keys_in_header(properties, BCC) {
             keys.put_long_string(key);
         }
@@ -152,7 +156,7 @@ impl<'a> DeadLetterMetadata<'a> {
     }
 
     /// The encoded `BCC` keys, without any bytes that follow the last one.
-    fn whole_keys(&self) -> &'a [u8] {
+    fn complete_bcc_keys(&self) -> &'a [u8] {
         let bytes: usize = self
             .bcc_keys()
             .map(|key| size_of::<u32>() + key.len())
@@ -249,7 +253,7 @@ pub fn properties_with_bcc(message: &Message) -> Vec<u8> {
     }
     let mut header = Vec::new();
     header.put_short_string(BCC);
-    header.put_u8(b'A');
+    header.put_u8(ARRAY_TAG);
     header.put_long_string(&keys);
     with_headers(message.properties(), &header)
 }

@@ -40,12 +40,14 @@ pub(crate) fn with_routing_and_properties(
     if message.chunks().is_empty() {
         return Message::copied(exchange, key, properties, message.inline_body());
     }
+    // Keep the body in its parts.
+    let inline_bytes_max = 0;
     Message::new(
         &Name::truncated_from(exchange),
         &Name::truncated_from(key),
         properties,
         message.chunks().to_vec(),
-        0,
+        inline_bytes_max,
     )
 }
 
@@ -63,13 +65,13 @@ pub(crate) fn with_headers(stored: &[u8], added: &[u8]) -> Vec<u8> {
 }
 
 /// Merges two tables, sorted by field name, as RabbitMQ does when it adds to a table. Of fields
-/// with the same name, the first is kept. The field that `without` names is left out.
-pub(crate) fn merge_tables(added: &[u8], existing: &[u8], without: Option<&[u8]>) -> Vec<u8> {
+/// with the same name, the first is kept. The field `removed_name` is left out.
+pub(crate) fn merge_tables(added: &[u8], existing: &[u8], removed_name: Option<&[u8]>) -> Vec<u8> {
     let mut fields: Vec<(&[u8], &[u8])> = Fields::of(added)
         .encoded()
         .chain(Fields::of(existing).encoded())
         .collect();
-    fields.retain(|(name, _)| Some(*name) != without);
+    fields.retain(|(name, _)| Some(*name) != removed_name);
     fields.sort_by_key(|(name, _)| *name);
     fields.dedup_by_key(|(name, _)| *name);
     let mut table = Vec::with_capacity(added.len() + existing.len());

@@ -3,7 +3,7 @@
 
 use std::ops::Bound;
 
-use super::{RetainedTopics, topic_to_sort_key};
+use super::{AFTER_SUBTOPICS, RetainedTopics, SEPARATOR, topic_to_sort_key};
 
 /// The most blocks that one count visits, because the shard is locked meanwhile.
 const COUNTED_BLOCKS_MAX: usize = 2048;
@@ -13,20 +13,21 @@ impl RetainedTopics {
     /// `after` is set, only level names that sort after it are considered.
     pub(crate) fn next_level(&self, prefix: &[u8], after: Option<&[u8]>) -> Option<&[u8]> {
         let start = topic_to_sort_key(prefix);
-        // A name followed by 1 sorts after all its subtopics and not after its next sibling.
-        let from = after.map_or_else(|| start.to_vec(), |name| [&start[..], name, &[1]].concat());
+        let from = after.map_or_else(
+            || start.to_vec(),
+            |name| [&start[..], name, &[AFTER_SUBTOPICS]].concat(),
+        );
         let (key, _) = self.first_topic_from(&Bound::Included(from))?;
         key.strip_prefix(&start[..])?
-            .split(|byte| *byte == 0)
+            .split(|byte| *byte == SEPARATOR)
             .next()
     }
 
     /// The number of topics below a topic, and whether counting stopped at its limit.
     pub(crate) fn count_subtopics(&self, topic: &[u8]) -> (usize, bool) {
         let key = topic_to_sort_key(topic);
-        // The keys of subtopics continue with the separator, which is stored as 0.
-        let from = [&key[..], &[0]].concat();
-        let until = [&key[..], &[1]].concat();
+        let from = [&key[..], &[SEPARATOR]].concat();
+        let until = [&key[..], &[AFTER_SUBTOPICS]].concat();
         let first = self
             .block_containing(&from)
             .map_or(from.as_slice(), |(first, _)| &first[..]);
@@ -34,14 +35,13 @@ impl RetainedTopics {
         let mut blocks = self.blocks.range::<[u8], _>(range).map(|(_, block)| block);
         let mut count = 0;
         for block in blocks.by_ref().take(COUNTED_BLOCKS_MAX) {
-            // This closure counts the topics of the block that sort before `end`.
-            let before = |end: &[u8]| match block.last() {
+            let count_before = |end: &[u8]| match block.last() {
                 Some((last, _)) if **last < *end => block.len(),
                 Some(_) | None => block.partition_point(|(key, _)| **key < *end),
             };
             // Only the first block can have topics that sort before the subtree.
-            let start = if count == 0 { before(&from) } else { 0 };
-            count += before(&until) - start;
+            let start = if count == 0 { count_before(&from) } else { 0 };
+            count += count_before(&until) - start;
         }
         (count, blocks.next().is_some())
     }

@@ -8,6 +8,9 @@ use menzil_model::Escaped;
 use super::set::ByteSet;
 use super::translate::{ParseResult, Translator};
 
+const OCTAL: u32 = 8;
+const HEXADECIMAL: u32 = 16;
+
 /// A member of a character class.
 pub(super) enum CharClassMember {
     Byte(u8),
@@ -48,8 +51,8 @@ impl Translator<'_> {
         }
         self.skip_quote_marks();
         if !self.is_quoting && self.rest.starts_with(b"]") {
-            // A hyphen at the end of a class is a literal. `--` is the range from `-` to `-`.
-            return Ok(single.union(&ByteSet::from_ranges(b"--")));
+            // A hyphen at the end of a class is a literal.
+            return Ok(single.union(&ByteSet::single(b'-')));
         }
         match self.parse_class_member()? {
             CharClassMember::Byte(high) if low <= high => {
@@ -85,17 +88,18 @@ impl Translator<'_> {
         }
         // Skip the name and the closing `:]`.
         self.take_bytes(name.len() + 2);
-        let bare = name.strip_prefix(b"^").unwrap_or(name);
-        let set = ByteSet::from_posix_class(bare, self.flags.is_caseless)
+        let class_name = name.strip_prefix(b"^").unwrap_or(name);
+        let set = ByteSet::from_posix_class(class_name, self.flags.is_caseless)
             .ok_or_else(|| format!("unknown POSIX class {}", Escaped(name)))?;
-        Ok(CharClassMember::Set(set.negated_if(bare != name).into()))
+        let is_negated = class_name != name;
+        Ok(CharClassMember::Set(set.negated_if(is_negated).into()))
     }
 
     /// Parses an escape for a byte or a set of bytes, such as `\n` or `\d`, after its backslash.
     pub(super) fn parse_escaped_member(&mut self) -> ParseResult<CharClassMember> {
         if matches!(self.rest, [b'0'..=b'7', ..]) {
             // An octal code has at most three digits.
-            return self.parse_character_code(8, 3);
+            return self.parse_character_code(OCTAL, 3);
         }
         let letter = self
             .next_byte()
@@ -118,9 +122,11 @@ impl Translator<'_> {
                 // `\cX` is the control character Ctrl-X, which differs from `X` in one bit.
                 byte.to_ascii_uppercase() ^ 0x40
             }
-            b'o' if self.consume_prefix(b"{") => return self.parse_braced_character_code(8),
-            b'x' if self.consume_prefix(b"{") => return self.parse_braced_character_code(16),
-            b'x' => return self.parse_character_code(16, 2),
+            b'o' if self.consume_prefix(b"{") => return self.parse_braced_character_code(OCTAL),
+            b'x' if self.consume_prefix(b"{") => {
+                return self.parse_braced_character_code(HEXADECIMAL);
+            }
+            b'x' => return self.parse_character_code(HEXADECIMAL, 2),
             b'p' | b'P' => return self.parse_unicode_property(letter == b'P'),
             b'l' | b'L' | b'N' | b'o' | b'u' | b'U' | b'X' => {
                 return Err(format!(r"\{} is not supported", char::from(letter)));
@@ -164,15 +170,17 @@ impl Translator<'_> {
 
 /// Returns the name of a POSIX class if `text` starts with `:name:]`, `.name.]` or `=name=]`.
 fn posix_class_name(text: &[u8]) -> Option<&[u8]> {
-    let (mark, inner) = text
+    let (delimiter, inner) = text
         .split_first()
-        .filter(|(mark, _)| b":.=".contains(mark))?;
+        .filter(|(delimiter, _)| b":.=".contains(delimiter))?;
     let mut rest = inner;
     loop {
         rest = match rest {
             [b'\\', b']' | b'\\', rest @ ..] => rest,
-            [b'[', second, ..] if second == mark => return None,
-            [first, b']', ..] if first == mark => return inner.get(..inner.len() - rest.len()),
+            [b'[', second, ..] if second == delimiter => return None,
+            [first, b']', ..] if first == delimiter => {
+                return inner.get(..inner.len() - rest.len());
+            }
             [] | [b']', ..] => return None,
             [_, rest @ ..] => rest,
         };

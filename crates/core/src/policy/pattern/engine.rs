@@ -2,7 +2,7 @@
 //! them.
 //!
 //! Each byte becomes the character with that number. PCRE's `$` also matches before a final
-//! newline, which the linear engine cannot express. So every other newline becomes
+//! newline, which the linear engine cannot express. So each earlier newline becomes
 //! [`INNER_NEWLINE`], and `$` becomes the multi-line `$`. A backreference must see all newlines as
 //! equal, so a pattern that has one gets the name unchanged and uses look-ahead for `$`.
 
@@ -30,7 +30,7 @@ const ELEMENTS_MAX: usize = 8192;
 pub struct Engine {
     regex: Regex,
     /// Whether the newlines inside a name are replaced with [`INNER_NEWLINE`] before matching.
-    marks_newlines: bool,
+    replaces_inner_newlines: bool,
 }
 
 #[derive(Debug)]
@@ -53,7 +53,7 @@ impl Engine {
         };
         Ok(Self {
             regex,
-            marks_newlines: !translated.has_backreference,
+            replaces_inner_newlines: !translated.has_backreference,
         })
     }
 
@@ -64,14 +64,14 @@ impl Engine {
     /// Returns whether the name matches, or `None` if the backtracking limit is exceeded.
     pub(super) fn try_match(&self, name: &[u8]) -> Option<bool> {
         let mut text = decode_latin1(name);
-        if self.marks_newlines && name.contains(&b'\n') {
-            let inner = text
+        if self.replaces_inner_newlines && name.contains(&b'\n') {
+            let inner_newline_count = text
                 .strip_suffix('\n')
                 .unwrap_or(&text)
                 .matches('\n')
                 .count();
             text = text
-                .replacen('\n', &INNER_NEWLINE.to_string(), inner)
+                .replacen('\n', &INNER_NEWLINE.to_string(), inner_newline_count)
                 .into();
         }
         match &self.regex {

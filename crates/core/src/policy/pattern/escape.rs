@@ -2,7 +2,11 @@
 
 use super::class::CharClassMember;
 use super::set::ByteSet;
-use super::translate::{ParseResult, PatternFragment, RECURSION, Translator};
+use super::translate::{ParseResult, PatternFragment, RECURSION_ERROR, Translator};
+
+// The operators of a positive and a negative look-ahead.
+const FOLLOWED_BY: &str = "=";
+const NOT_FOLLOWED_BY: &str = "!";
 
 impl Translator<'_> {
     /// Translates an escape sequence whose backslash was just read.
@@ -10,30 +14,21 @@ impl Translator<'_> {
         if let Some(group) = self.parse_backreference_number() {
             return self.translate_backreference(group);
         }
-        let before = self.rest;
+        let saved_input = self.rest;
         Ok(match self.next_byte() {
             Some(b'A' | b'G') => PatternFragment::anchor(r"\A"),
             Some(b'z') => PatternFragment::anchor(r"\z"),
-            // `\Z` means the same as `$` outside multi-line mode.
-            Some(b'Z') => self.translate_end_anchor(false),
+            Some(b'Z') => self.translate_end_of_name(),
             // `\K` only moves the start of the match, which no caller uses.
-            Some(b'K') => PatternFragment::anchor(""),
-            Some(b'b') => self.translate_word_boundary("!", "="),
-            Some(b'B') => self.translate_word_boundary("=", "!"),
+            Some(b'K') => PatternFragment::empty(),
+            Some(b'b') => self.translate_word_boundary(NOT_FOLLOWED_BY, FOLLOWED_BY),
+            Some(b'B') => self.translate_word_boundary(FOLLOWED_BY, NOT_FOLLOWED_BY),
             Some(b'C') => PatternFragment::from_byte_set(&ByteSet::ALL),
-            // `\N` matches any character except a newline.
+            // `\N{name}` is a different escape, which is refused below.
             Some(b'N') if !self.rest.starts_with(b"{") || self.is_at_repeat_bounds() => {
-                PatternFragment::any_character(false)
+                PatternFragment::any_except_newline()
             }
-            // `\R` matches any line break. Each pair of bytes below is the start and end of a
-            // range.
-            Some(b'R') => {
-                let cr = ByteSet::from_ranges(b"\r\r").to_regex_syntax();
-                let lf = ByteSet::from_ranges(b"\n\n").to_regex_syntax();
-                let line_break = ByteSet::from_ranges(b"\n\r\x85\x85").to_regex_syntax();
-                let text = format!("(?>{cr}{lf}|{line_break})");
-                PatternFragment::atom(self.wrap_with_backtrack_counter(&text))
-            }
+            Some(b'R') => self.translate_line_break(),
             Some(b'g') => self.translate_g_backreference()?,
             Some(b'k') => match self.next_byte() {
                 Some(b'<') => self.translate_named_backreference(b'>')?,
@@ -43,7 +38,7 @@ impl Translator<'_> {
             },
             _ => {
                 // The other escapes stand for bytes, and are parsed as in a character class.
-                self.rest = before;
+                self.rest = saved_input;
                 match self.parse_escaped_member()? {
                     CharClassMember::Byte(byte) => self.translate_literal(byte),
                     CharClassMember::Set(set) => PatternFragment::from_byte_set(&set),
@@ -52,27 +47,42 @@ impl Translator<'_> {
         })
     }
 
+    /// Translates `\R`: CR LF, one of the bytes from LF to CR, or NEL (0x85).
+    fn translate_line_break(&mut self) -> PatternFragment {
+        let cr = ByteSet::single(b'\r').to_regex_syntax();
+        let lf = ByteSet::single(b'\n').to_regex_syntax();
+        let line_break = ByteSet::from_ranges(b"\n\r\x85\x85").to_regex_syntax();
+        let text = format!("(?>{cr}{lf}|{line_break})");
+        PatternFragment::atom(self.wrap_with_backtrack_counter(&text))
+    }
+
     /// Translates `^`.
     pub(super) fn translate_start_anchor(&mut self) -> PatternFragment {
         if !self.flags.is_multi_line {
             return PatternFragment::anchor(r"\A");
         }
-        let newline = ByteSet::from_ranges(b"\n\n").to_regex_syntax();
+        let newline = ByteSet::single(b'\n').to_regex_syntax();
         PatternFragment::anchor(
             self.wrap_with_backtrack_counter(&format!(r"(?:\A|(?<={newline})(?!\z))")),
         )
     }
 
-    /// Translates `$`, which also matches before a final newline.
+    /// Translates `$`.
+    pub(super) fn translate_end_anchor(&mut self) -> PatternFragment {
+        if !self.flags.is_multi_line {
+            return self.translate_end_of_name();
+        }
+        let newline = ByteSet::single(b'\n').to_regex_syntax();
+        PatternFragment::anchor(self.wrap_with_backtrack_counter(&format!(r"(?={newline}|\z)")))
+    }
+
+    /// Translates an anchor that matches at the end of the name, and before a final newline.
     ///
-    /// The engine normally replaces all other newlines in a name, so that its multi-line `$` has
-    /// that meaning. It does not do so for a pattern with backreferences (`self.captures`), which
-    /// therefore needs a look-ahead.
-    pub(super) fn translate_end_anchor(&mut self, is_multi_line: bool) -> PatternFragment {
-        if is_multi_line {
-            let newline = ByteSet::from_ranges(b"\n\n").to_regex_syntax();
-            PatternFragment::anchor(self.wrap_with_backtrack_counter(&format!(r"(?={newline}|\z)")))
-        } else if self.captures {
+    /// All earlier newlines in a name are normally replaced before matching, so a multi-line `$`
+    /// has that meaning. A pattern whose groups capture gets the name unchanged, and therefore
+    /// needs a look-ahead.
+    fn translate_end_of_name(&mut self) -> PatternFragment {
+        if self.groups_capture {
             PatternFragment::anchor(self.wrap_with_backtrack_counter(r"(?=\n?\z)"))
         } else {
             PatternFragment::anchor("(?m:$)")
@@ -81,8 +91,7 @@ impl Translator<'_> {
 
     /// Translates `\b` or `\B` into look-around, because the regex engines' own `\b` does not use
     /// the Latin-1 word characters. `after_word` and `otherwise` are the look-ahead operators that
-    /// apply after a word character and elsewhere: `=` requires a word character next, and `!`
-    /// forbids one.
+    /// apply after a word character and elsewhere.
     fn translate_word_boundary(&mut self, after_word: &str, otherwise: &str) -> PatternFragment {
         let word = ByteSet::word_characters().to_regex_syntax();
         let text = format!("(?:(?<={word})(?{after_word}{word})|(?<!{word})(?{otherwise}{word}))");
@@ -92,26 +101,26 @@ impl Translator<'_> {
     /// Parses a backreference such as `\1`, and returns its group number. `\1` to `\7` are always
     /// backreferences. A larger number is one only if there are that many groups.
     fn parse_backreference_number(&mut self) -> Option<usize> {
-        let before = self.rest;
-        if !matches!(before, [b'1'..=b'9', ..]) {
+        let saved_input = self.rest;
+        if !matches!(saved_input, [b'1'..=b'9', ..]) {
             return None;
         }
-        let number = self.parse_number(10, usize::MAX)?;
+        let number = self.parse_decimal()?;
         if number < 8 || number <= self.groups.len() {
             return Some(number);
         }
-        self.rest = before;
+        self.rest = saved_input;
         None
     }
 
     /// Reads the rest of `\g1`, `\g{-1}` or `\g{name}`.
     fn translate_g_backreference(&mut self) -> ParseResult<PatternFragment> {
         if matches!(self.rest, [b'<' | b'\'', ..]) {
-            return Err(RECURSION.into());
+            return Err(RECURSION_ERROR.into());
         }
         let is_braced = self.consume_prefix(b"{");
         let is_relative = self.consume_prefix(b"-");
-        match self.parse_number(10, usize::MAX) {
+        match self.parse_decimal() {
             None if is_braced && !is_relative => self.translate_named_backreference(b'}'),
             Some(number @ 1..) if !is_braced || self.consume_prefix(b"}") => {
                 let relative = (self.groups.len() + 1).saturating_sub(number);

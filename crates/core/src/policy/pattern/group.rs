@@ -1,6 +1,6 @@
 //! PCRE's groups and inline flags.
 
-use super::translate::{ParseResult, PatternFlags, PatternFragment, RECURSION, Translator};
+use super::translate::{ParseResult, PatternFlags, PatternFragment, RECURSION_ERROR, Translator};
 
 /// Maximum nesting depth of groups.
 const DEPTH_MAX: usize = 50;
@@ -24,14 +24,7 @@ impl<'a> Translator<'a> {
         // These prefixes start a look-ahead, a look-behind or an atomic group.
         for kind in ["=", "!", "<=", "<!", ">"] {
             if self.consume_prefix(kind.as_bytes()) {
-                let mut fragment = self.translate_group_body(&format!("(?{kind}"), self.flags)?;
-                if self.captures {
-                    // Make the group atomic, because PCRE does not backtrack into an assertion to
-                    // capture something else.
-                    fragment.text = format!("(?>{})", fragment.text);
-                }
-                fragment.text = self.wrap_with_backtrack_counter(&fragment.text);
-                return Ok(fragment);
+                return self.translate_assertion(kind);
             }
         }
         // PCRE has three spellings for a named group.
@@ -46,12 +39,24 @@ impl<'a> Translator<'a> {
         }
         match self.rest {
             [b'R' | b'&' | b'+' | b'0'..=b'9', ..] | [b'P', b'>', ..] | [b'-', b'0'..=b'9', ..] => {
-                Err(RECURSION.into())
+                Err(RECURSION_ERROR.into())
             }
             [b'(', ..] => Err("conditional groups are not supported".into()),
             [b'|', ..] => Err("branch reset groups are not supported".into()),
             _ => self.translate_flag_group(),
         }
+    }
+
+    /// Translates a look-around or an atomic group after its opening, which is `(?` and `kind`.
+    fn translate_assertion(&mut self, kind: &str) -> ParseResult<PatternFragment> {
+        let mut fragment = self.translate_group_body(&format!("(?{kind}"), self.flags)?;
+        if self.groups_capture {
+            // Make the group atomic, because PCRE does not backtrack into an assertion to
+            // capture something else.
+            fragment.text = format!("(?>{})", fragment.text);
+        }
+        fragment.text = self.wrap_with_backtrack_counter(&fragment.text);
+        Ok(fragment)
     }
 
     /// Reads the rest of `(?i-s)` or `(?i-s:…)`.
@@ -70,7 +75,7 @@ impl<'a> Translator<'a> {
                 Some(b')') => {
                     // The flags apply to the rest of the enclosing group, and produce no output.
                     self.flags = flags;
-                    return Ok(PatternFragment::anchor(""));
+                    return Ok(PatternFragment::empty());
                 }
                 _ => return Err("unknown flag after (?: the flags are i, m, s, x and U".into()),
             }
@@ -95,7 +100,7 @@ impl<'a> Translator<'a> {
             name,
             is_closed: false,
         });
-        let opening = if self.captures { "(" } else { "(?:" };
+        let opening = if self.groups_capture { "(" } else { "(?:" };
         let fragment = self.translate_group_body(opening, self.flags)?;
         if let Some(group) = self.groups.get_mut(at) {
             group.is_closed = true;

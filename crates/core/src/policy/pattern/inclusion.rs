@@ -45,8 +45,9 @@ impl Inclusion {
 /// Searches for a name that only `inner` matches, with both patterns case-sensitive. Returns `None`
 /// if the search cannot decide.
 fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
-    let inner = translate_pcre(inner, false).ok()?;
-    let outer = translate_pcre(outer, false).ok()?;
+    let is_caseless = false;
+    let inner = translate_pcre(inner, is_caseless).ok()?;
+    let outer = translate_pcre(outer, is_caseless).ok()?;
     if outer.backtracks || inner.has_backreference {
         return None;
     }
@@ -55,9 +56,11 @@ fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
     let is_exact = !inner.backtracks;
     let mut inner = Automaton::new(&strip_lookaround_assertions(&inner.text))?;
     let mut outer = Automaton::new(&outer.text)?;
+
     // Try letters first, so that the reported counterexample is readable.
     let others = (0..=u8::MAX).filter(|byte| *byte != b'\n' && !byte.is_ascii_lowercase());
     let bytes: Vec<u8> = (b'a'..=b'z').chain(others).collect();
+
     let mut seen = BTreeSet::new();
     let start = (inner.start_state()?, outer.start_state()?);
     let mut pending = VecDeque::from([(start, Vec::new())]);
@@ -85,18 +88,20 @@ fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
 /// least the same names. In a translated pattern, every parenthesis belongs to a group.
 fn strip_lookaround_assertions(text: &str) -> String {
     let text = text.replace("(?>", "(?:");
-    let mut kept = String::new();
-    let mut depth = 0_usize;
+    let mut stripped = String::new();
+    let mut lookaround_depth = 0_usize;
     for (at, character) in text.char_indices() {
         let starts = |opening| text.get(at..).is_some_and(|rest| rest.starts_with(opening));
         match character {
-            '(' if depth > 0 || ["(?=", "(?!", "(?<"].into_iter().any(starts) => depth += 1,
-            ')' if depth > 0 => depth -= 1,
-            _ if depth == 0 => kept.push(character),
+            '(' if lookaround_depth > 0 || ["(?=", "(?!", "(?<"].into_iter().any(starts) => {
+                lookaround_depth += 1;
+            }
+            ')' if lookaround_depth > 0 => lookaround_depth -= 1,
+            _ if lookaround_depth == 0 => stripped.push(character),
             _ => {}
         }
     }
-    kept
+    stripped
 }
 
 /// A lazy DFA that accepts the names that a pattern matches. Its methods return `None` once its

@@ -54,32 +54,34 @@ fn parse_negated_pattern(text: &str) -> Option<(String, &'static str)> {
         (".*(?<!", ")$", "$", ""),
         ("(?<!", ")$", "$", ""),
     ];
-    forms.into_iter().find_map(|(before, after, anchor, rest)| {
-        let inner = text.strip_prefix(before)?;
-        let (unwanted, end) = inner.split_at_checked(find_outside_groups(inner, ')')?)?;
-        (end == after).then(|| (format!("(?:{unwanted}){anchor}"), rest))
-    })
+    forms
+        .into_iter()
+        .find_map(|(prefix, suffix, anchor, rest)| {
+            let inner = text.strip_prefix(prefix)?;
+            let (unwanted, end) = inner.split_at_checked(find_outside_groups(inner, ')')?)?;
+            (end == suffix).then(|| (format!("(?:{unwanted}){anchor}"), rest))
+        })
 }
 
-/// Returns the first position of `wanted` outside any group or character class.
-fn find_outside_groups(text: &str, wanted: char) -> Option<usize> {
+/// Returns the first position of `delimiter` outside any group or character class.
+fn find_outside_groups(text: &str, delimiter: char) -> Option<usize> {
     let mut depth = 0_u32;
     // Inside a character class, this is the position of the first member of the class.
-    let mut class = None;
+    let mut class_start = None;
     let mut characters = text.char_indices();
     while let Some((position, character)) = characters.next() {
-        match (character, class) {
+        match (character, class_start) {
             ('\\', _) => {
                 characters.next();
             }
             // A `]` at the start of a class is a literal.
-            (']', Some(start)) if position > start => class = None,
+            (']', Some(start)) if position > start => class_start = None,
             (_, Some(_)) => {}
             ('[', None) => {
                 let negated = text.get(position + 1..)?.starts_with('^');
-                class = Some(if negated { position + 2 } else { position + 1 });
+                class_start = Some(if negated { position + 2 } else { position + 1 });
             }
-            _ if character == wanted && depth == 0 => return Some(position),
+            _ if character == delimiter && depth == 0 => return Some(position),
             ('(', None) => depth += 1,
             (')', None) => depth = depth.saturating_sub(1),
             (_, None) => {}

@@ -1,5 +1,7 @@
 //! Sets of bytes, including those of POSIX classes, escapes and Unicode properties. As in Erlang's
 //! `re`, bytes above 127 count as Latin-1.
+//!
+//! Ranges are written as pairs of bytes in a string: `b"09__"` means `0` to `9`, and `_` alone.
 
 use super::engine::INNER_NEWLINE;
 
@@ -40,12 +42,21 @@ const EMPTY_CATEGORIES: [&[u8]; 12] = [
     b"Cn", b"Co", b"Cs", b"Lm", b"Lt", b"M", b"Mc", b"Me", b"Mn", b"Nl", b"Zl", b"Zp",
 ];
 
+/// In Latin-1, the two cases of a letter differ only in this bit.
+const CASE_BIT: u8 = 0x20;
+
 impl ByteSet {
     pub(super) const EMPTY: Self = Self([false; 256]);
     pub(super) const ALL: Self = Self([true; 256]);
 
-    fn from_fn(has: impl Fn(u8) -> bool) -> Self {
-        Self(std::array::from_fn(|at| u8::try_from(at).is_ok_and(&has)))
+    fn from_fn(is_member: impl Fn(u8) -> bool) -> Self {
+        Self(std::array::from_fn(|at| {
+            u8::try_from(at).is_ok_and(&is_member)
+        }))
+    }
+
+    pub(super) fn single(byte: u8) -> Self {
+        Self::from_ranges(&[byte, byte])
     }
 
     /// Creates a set from pairs of bytes, each the first and last byte of a range.
@@ -126,16 +137,24 @@ impl ByteSet {
         Self::from_fn(|byte| self.contains(byte) || other.contains(byte))
     }
 
+    pub(super) fn complement(&self) -> Self {
+        Self(self.0.map(|is_member| !is_member))
+    }
+
     pub(super) fn negated_if(&self, is_negated: bool) -> Self {
-        Self(self.0.map(|has| has != is_negated))
+        if is_negated { self.complement() } else { *self }
     }
 
     /// A range of bytes, with the other case of each letter if `is_caseless`.
     pub(super) fn range(low: u8, high: u8, is_caseless: bool) -> Self {
-        let has = |byte| (low..=high).contains(&byte);
-        // In Latin-1, the two cases of a letter differ only in the bit 0x20.
-        let has_case = |byte: u8| matches!(byte & !0x20, b'A'..=b'Z' | 0xc0..=0xd6 | 0xd8..=0xde);
-        Self::from_fn(|byte| has(byte) || is_caseless && has_case(byte) && has(byte ^ 0x20))
+        let is_member = |byte| (low..=high).contains(&byte);
+
+        let has_case =
+            |byte: u8| matches!(byte & !CASE_BIT, b'A'..=b'Z' | 0xc0..=0xd6 | 0xd8..=0xde);
+        Self::from_fn(|byte| {
+            let is_other_case = is_caseless && has_case(byte) && is_member(byte ^ CASE_BIT);
+            is_member(byte) || is_other_case
+        })
     }
 
     /// Formats the set in the syntax of the regex engines.

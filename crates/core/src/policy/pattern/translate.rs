@@ -11,7 +11,7 @@ use super::set::ByteSet;
 pub(super) type ParseResult<T> = Result<T, String>;
 
 pub(super) const TOO_LARGE: &str = "the pattern is too large";
-pub(super) const RECURSION: &str = "recursion is not supported";
+pub(super) const RECURSION_ERROR: &str = "recursion is not supported";
 
 /// The largest number in `{n,m}`, as in PCRE.
 const COUNT_MAX: usize = 65_535;
@@ -29,11 +29,17 @@ pub(super) struct TranslatedPattern {
 /// Translates a PCRE pattern. The first pass makes all groups non-capturing. If it finds a
 /// backreference, which needs the captured text, a second pass translates with capturing groups.
 pub(super) fn translate_pcre(pattern: &[u8], is_caseless: bool) -> ParseResult<TranslatedPattern> {
-    let translated = Translator::translate_pattern(pattern, is_caseless, false)?;
+    let translated = Translator::translate_pattern(pattern, is_caseless, GroupMode::NonCapturing)?;
     if translated.has_backreference {
-        return Translator::translate_pattern(pattern, is_caseless, true);
+        return Translator::translate_pattern(pattern, is_caseless, GroupMode::Capturing);
     }
     Ok(translated)
+}
+
+#[derive(Clone, Copy)]
+enum GroupMode {
+    Capturing,
+    NonCapturing,
 }
 
 /// A translated part of a pattern.
@@ -66,10 +72,20 @@ impl PatternFragment {
         Self::atom(set.to_regex_syntax())
     }
 
-    /// Translates `.`.
-    pub(super) fn any_character(with_newline: bool) -> Self {
-        let excluded: &[u8] = if with_newline { b"" } else { b"\n\n" };
-        Self::from_byte_set(&ByteSet::from_ranges(excluded).negated_if(true))
+    pub(super) fn empty() -> Self {
+        Self::anchor("")
+    }
+
+    pub(super) fn any_except_newline() -> Self {
+        Self::from_byte_set(&ByteSet::single(b'\n').complement())
+    }
+
+    /// Whether the fragment consists only of non-capturing groups without content.
+    fn is_empty_group(&self) -> bool {
+        self.text
+            .replace("(?:", "")
+            .bytes()
+            .all(|byte| byte == b')')
     }
 }
 
@@ -94,7 +110,7 @@ pub(super) struct Translator<'a> {
     pub(super) depth: usize,
     pub(super) groups: Vec<CaptureGroup<'a>>,
     /// Whether groups capture. Only backreferences need that.
-    pub(super) captures: bool,
+    pub(super) groups_capture: bool,
     pub(super) has_backreference: bool,
     backtracks: bool,
 }
@@ -103,11 +119,11 @@ impl<'a> Translator<'a> {
     fn translate_pattern(
         pattern: &'a [u8],
         is_caseless: bool,
-        captures: bool,
+        group_mode: GroupMode,
     ) -> ParseResult<TranslatedPattern> {
         let mut translator = Self {
             rest: pattern,
-            captures,
+            groups_capture: matches!(group_mode, GroupMode::Capturing),
             ..Self::default()
         };
         translator.flags.is_caseless = is_caseless;
@@ -125,21 +141,22 @@ impl<'a> Translator<'a> {
 
     /// Translates alternatives separated by `|`, up to a `)` or the end of the pattern.
     pub(super) fn translate_alternatives(&mut self) -> ParseResult<PatternFragment> {
-        let mut translated = PatternFragment::anchor("");
-        let mut is_first = true;
+        let mut translated = PatternFragment::empty();
+        let mut starts_alternative = true;
         loop {
             self.skip_comments_and_whitespace()?;
-            if self.rest.is_empty() || !self.is_quoting && self.rest.starts_with(b")") {
+            let is_group_end = !self.is_quoting && self.rest.starts_with(b")");
+            if self.rest.is_empty() || is_group_end {
                 return Ok(translated);
             }
             if self.consume_unless_quoted(b"|") {
                 translated.text.push('|');
-                is_first = true;
+                starts_alternative = true;
                 continue;
             }
             let atom = self.translate_atom()?;
-            let is_leading = is_first && self.depth == 0;
-            is_first = false;
+            let is_leading = starts_alternative && self.depth == 0;
+            starts_alternative = false;
             let is_leading_set = is_leading && atom.text.starts_with('[');
             let fragment = self.apply_quantifier(atom, is_leading_set)?;
             translated.text.push_str(&fragment.text);
@@ -158,9 +175,10 @@ impl<'a> Translator<'a> {
             b'\\' => self.translate_escape()?,
             b'(' => self.translate_group()?,
             b'[' => PatternFragment::from_byte_set(&self.parse_character_class()?),
-            b'.' => PatternFragment::any_character(self.flags.dot_matches_newline),
+            b'.' if self.flags.dot_matches_newline => PatternFragment::from_byte_set(&ByteSet::ALL),
+            b'.' => PatternFragment::any_except_newline(),
             b'^' => self.translate_start_anchor(),
-            b'$' => self.translate_end_anchor(self.flags.is_multi_line),
+            b'$' => self.translate_end_anchor(),
             byte => self.translate_literal(byte),
         })
     }
@@ -187,6 +205,7 @@ impl<'a> Translator<'a> {
         if count < min || count > COUNT_MAX {
             return Err(format!("{{n,m}} requires n <= m <= {COUNT_MAX}"));
         }
+
         self.skip_comments_and_whitespace()?;
         let is_possessive = self.consume_unless_quoted(b"+");
         // A `?` after the quantifier inverts the default, which the option `U` sets.
@@ -196,14 +215,11 @@ impl<'a> Translator<'a> {
             // position anyway, and a leading `.*` would make it quadratic.
             max = Some(min);
         }
+
         let max = max.map(|max| max.to_string()).unwrap_or_default();
         let lazy = if is_lazy { "?" } else { "" };
         // The backtracking engine refuses to repeat an empty group.
-        let is_empty = atom
-            .text
-            .replace("(?:", "")
-            .bytes()
-            .all(|byte| byte == b')');
+        let is_empty = atom.is_empty_group();
         let mut text = atom.text;
         if !is_empty {
             text = format!("{text}{{{min},{max}}}{lazy}");
@@ -220,7 +236,7 @@ impl<'a> Translator<'a> {
 
     /// Reads the minimum and the maximum of a quantifier.
     fn parse_quantifier(&mut self) -> Option<(usize, Option<usize>)> {
-        let before = self.rest;
+        let saved_input = self.rest;
         let bounds = match self.next_byte() {
             Some(b'*') => Some((0, None)),
             Some(b'+') => Some((1, None)),
@@ -229,15 +245,15 @@ impl<'a> Translator<'a> {
             _ => None,
         };
         if bounds.is_none() {
-            self.rest = before;
+            self.rest = saved_input;
         }
         bounds
     }
 
     fn parse_repeat_bounds(&mut self) -> Option<(usize, Option<usize>)> {
-        let min = self.parse_number(10, usize::MAX)?;
+        let min = self.parse_decimal()?;
         let max = if self.consume_prefix(b",") {
-            self.parse_number(10, usize::MAX)
+            self.parse_decimal()
         } else {
             Some(min)
         };
@@ -246,9 +262,9 @@ impl<'a> Translator<'a> {
 
     /// Whether `{n}`, `{n,}` or `{n,m}` follows. Any other brace stands for itself.
     pub(super) fn is_at_repeat_bounds(&mut self) -> bool {
-        let before = self.rest;
+        let saved_input = self.rest;
         let has_bounds = self.consume_prefix(b"{") && self.parse_repeat_bounds().is_some();
-        self.rest = before;
+        self.rest = saved_input;
         has_bounds
     }
 
@@ -315,6 +331,10 @@ impl<'a> Translator<'a> {
         let text = self.take_bytes(length.ok_or_else(|| format!("missing {}", char::from(end)))?);
         self.next_byte();
         Ok(text)
+    }
+
+    pub(super) fn parse_decimal(&mut self) -> Option<usize> {
+        self.parse_number(10, usize::MAX)
     }
 
     /// Parses a number, saturating on overflow. Returns `None` if no digit follows.
