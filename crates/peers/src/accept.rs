@@ -39,19 +39,17 @@ impl Peers {
 
         let (hello, purpose): (Hello, Purpose) =
             with_timeout(HANDSHAKE_TIMEOUT, read_json(&mut stream)).await?;
-        if !tls::peer_has_name(
-            &stream,
-            &tls::server_name(&self.credentials, hello.peer.id)?,
-        ) {
+        let claimed_name = tls::server_name(&self.credentials, hello.peer.id)?;
+        if !tls::peer_has_name(&stream, &claimed_name) {
             return Err(io::Error::other("its hello does not match its certificate"));
         }
 
         match purpose {
             Purpose::Probe => write_json(&mut stream, &Verdict::Accepted(self.hello())).await,
             Purpose::Lane(lane) => {
-                if let Some(link) = self.give_verdict(&mut stream, &hello).await? {
+                if let Some(link) = self.verify_and_reply(&mut stream, &hello).await? {
                     socket::move_to_runtime(&self.lane_runtime, &mut stream)?;
-                    self.receive(&link, hello.boot, lane, Box::new(stream));
+                    self.spawn_lane_reader(&link, hello.boot, lane, Box::new(stream));
                 }
                 Ok(())
             }
@@ -60,7 +58,7 @@ impl Peers {
                 let (Some(service), Some(started)) = (service, self.started.get()) else {
                     return write_json(&mut stream, &Verdict::UnknownService).await;
                 };
-                if let Some(link) = self.give_verdict(&mut stream, &hello).await? {
+                if let Some(link) = self.verify_and_reply(&mut stream, &hello).await? {
                     socket::move_to_runtime(&started.runtime, &mut stream)?;
                     started
                         .runtime
@@ -73,7 +71,7 @@ impl Peers {
 
     /// Checks that the peer is compatible, not removed and not a copy of another node, and sends it
     /// the result. Returns its link if it is accepted.
-    async fn give_verdict(
+    async fn verify_and_reply(
         &self,
         stream: &mut PeerStream,
         hello: &Hello,
@@ -90,7 +88,7 @@ impl Peers {
     }
 
     /// Makes `stream` the lane's incoming connection, in place of any earlier one.
-    fn receive(
+    fn spawn_lane_reader(
         self: &Arc<Self>,
         link: &Arc<Link>,
         boot: Boot,

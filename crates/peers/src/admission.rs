@@ -56,7 +56,7 @@ pub(crate) enum Admission {
     /// The node is admitted, and gets the certificate authority and the list of members. It creates
     /// its own key, and signs its certificate with the authority's key.
     Admitted(Authority, Vec<Peer>),
-    /// The `admit` hook has rejected the node for this reason, which may be temporary.
+    /// The `on_join` hook has rejected the node for this reason, which may be temporary.
     Declined(String),
     /// The node is incompatible or was removed, so another attempt would not help.
     Refused(Refusal),
@@ -74,7 +74,8 @@ impl Peers {
         // connections.
         drop(slot);
         let application: Application = with_timeout(HANDSHAKE_TIMEOUT, read_json(stream)).await?;
-        let admission = with_timeout(ADMIT_TIMEOUT, self.decide(&application, proof)).await?;
+        let admission =
+            with_timeout(ADMIT_TIMEOUT, self.decide_admission(&application, proof)).await?;
 
         let reason = match &admission {
             Admission::Admitted(..) => None,
@@ -100,9 +101,9 @@ impl Peers {
     }
 
     async fn check_token(&self, stream: &mut PeerStream, secret: &Digest) -> io::Result<Proof> {
-        let check = self.hooks.lock().on_token.clone().ok_or_else(not_ready)?;
+        let on_token = self.hooks.lock().on_token.clone().ok_or_else(not_ready)?;
         let digest = token::digest_of(secret);
-        let result = check(&digest);
+        let result = on_token(&digest);
         write_json(stream, &result).await?;
         result.map_err(io::Error::other)?;
         Ok(Proof::Token { digest })
@@ -125,7 +126,11 @@ impl Peers {
         Err(io::Error::other(reason))
     }
 
-    async fn decide(&self, application: &Application, proof: Proof) -> io::Result<Admission> {
+    async fn decide_admission(
+        &self,
+        application: &Application,
+        proof: Proof,
+    ) -> io::Result<Admission> {
         let peer = match Peer::new(&application.seed, &application.name, &application.address) {
             Ok(peer) => peer,
             Err(reason) => return Ok(Admission::Declined(reason)),
@@ -140,9 +145,9 @@ impl Peers {
             return Ok(Admission::Refused(Refusal::Removed));
         }
 
-        let admit = self.hooks.lock().on_join.clone().ok_or_else(not_ready)?;
+        let on_join = self.hooks.lock().on_join.clone().ok_or_else(not_ready)?;
         let runtime = &self.started.get().ok_or_else(not_ready)?.runtime;
-        let decision = runtime.spawn(async move { admit(JoinRequest { peer, proof }).await });
+        let decision = runtime.spawn(async move { on_join(JoinRequest { peer, proof }).await });
         Ok(match decision.await? {
             Ok(members) => Admission::Admitted(self.credentials.authority.clone(), members),
             Err(reason) => Admission::Declined(reason),

@@ -40,8 +40,9 @@ impl Peer {
         // The public ID is a hash of the private seed. Somebody who has only a used token therefore
         // cannot repeat the join under the ID of the node that used it.
         let hash = sha256(seed).first_chunk().copied().unwrap_or_default();
+        let leading_bits = u64::from_be_bytes(hash) >> (u64::BITS - NODE_ID_BITS);
         Ok(Self {
-            id: (u64::from_be_bytes(hash) >> (u64::BITS - NODE_ID_BITS)).max(1),
+            id: leading_bits.max(1),
             name: name.to_owned(),
             address: address.to_owned(),
         })
@@ -148,27 +149,29 @@ impl Credentials {
 impl Authority {
     fn new() -> Result<Self, String> {
         let cluster_id = hex(&random::<16>());
-        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(not_issued)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(issuance_error)?;
         let certificate = authority_parameters(&cluster_id).self_signed(&key);
         Ok(Self {
             cluster_id,
-            certificate: certificate.map_err(not_issued)?.pem(),
+            certificate: certificate.map_err(issuance_error)?.pem(),
             key: key.serialize_pem(),
         })
     }
 
     /// Creates a key and a certificate for the node.
     pub(crate) fn issue(self, peer: Peer) -> Result<Credentials, String> {
-        let signer = KeyPair::from_pem(&self.key).map_err(not_issued)?;
-        let issuer = Issuer::new(authority_parameters(&self.cluster_id), signer);
+        let authority_key = KeyPair::from_pem(&self.key).map_err(issuance_error)?;
+        let issuer = Issuer::new(authority_parameters(&self.cluster_id), authority_key);
         let name = certificate_name(&self.cluster_id, peer.id);
-        let mut parameters = CertificateParams::new([name]).map_err(not_issued)?;
+        let mut parameters = CertificateParams::new([name]).map_err(issuance_error)?;
         let subject = format!("Menzil node {}", peer.id);
         parameters
             .distinguished_name
             .push(DnType::CommonName, subject);
-        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(not_issued)?;
-        let certificate = parameters.signed_by(&key, &issuer).map_err(not_issued)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(issuance_error)?;
+        let certificate = parameters
+            .signed_by(&key, &issuer)
+            .map_err(issuance_error)?;
         Ok(Credentials {
             authority: self,
             peer,
@@ -193,7 +196,7 @@ fn authority_parameters(cluster_id: &str) -> CertificateParams {
     parameters
 }
 
-fn not_issued(error: impl std::fmt::Display) -> String {
+fn issuance_error(error: impl std::fmt::Display) -> String {
     format!("cannot create a cluster certificate: {error}")
 }
 

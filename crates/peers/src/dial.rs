@@ -26,26 +26,28 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 /// How long failures to connect are not logged, because a new peer may still be opening its port.
-const START_TIMEOUT: Duration = Duration::from_secs(5);
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 impl Peers {
     /// Connects one outgoing lane and writes its frames, reconnecting after every failure.
     pub(crate) async fn keep_connected(&self, link: &Link, lane: Lane) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let pause = match self.dial(link, Purpose::Lane(lane)).await {
+            let retry_delay = match self.dial(link, Purpose::Lane(lane)).await {
                 Ok(stream) => {
-                    log_change(link, lane, "connected to a cluster node");
+                    log_if_control_lane(link, lane, "connected to a cluster node");
                     let _ = Box::pin(link.outboxes.get(lane).drain_into(stream)).await;
-                    log_change(link, lane, "lost the connection to a cluster node");
+                    log_if_control_lane(link, lane, "lost the connection to a cluster node");
                     RETRY_AFTER
                 }
-                Err(error) if may_be_starting(&error) && began.elapsed() < START_TIMEOUT => {
+                Err(error)
+                    if may_be_starting(&error) && started_at.elapsed() < STARTUP_GRACE_PERIOD =>
+                {
                     RETRY_AFTER
                 }
                 Err(error) => self.report_failure(link, &error),
             };
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(retry_delay).await;
         }
     }
 
@@ -57,7 +59,7 @@ impl Peers {
         {
             return RETRY_AFTER_REFUSAL;
         }
-        let (reason, pause) = match tls::describe_error(error) {
+        let (reason, retry_delay) = match tls::describe_error(error) {
             Some(reason) => (reason, RETRY_AFTER_REFUSAL),
             None => (error.to_string(), RETRY_AFTER),
         };
@@ -65,23 +67,24 @@ impl Peers {
         let description = format!("{} at {}", peer.name, peer.address);
         self.reporter
             .warn("cannot connect to a cluster node", &description, &reason);
-        pause
+        retry_delay
     }
 
     /// Connects to the peer. This succeeds only if each side accepts the other's process.
     pub(crate) async fn dial(&self, link: &Link, purpose: Purpose) -> io::Result<PeerStream> {
-        let (stream, verdict) = with_timeout(DIAL_TIMEOUT, self.greet(link, purpose)).await?;
+        let (stream, verdict) =
+            with_timeout(DIAL_TIMEOUT, self.exchange_hellos(link, purpose)).await?;
         match verdict {
             Verdict::Accepted(hello) => {
                 self.is_accepted.store(true, Ordering::Relaxed);
                 Box::pin(self.verify_peer(&hello, Direction::Outgoing))
                     .await
-                    .map_err(denied)?;
+                    .map_err(refusal_error)?;
                 Ok(stream)
             }
             Verdict::Refused { refusal, uptime_ms } => {
                 self.handle_refusal(link, &refusal, uptime_ms);
-                Err(denied(refusal))
+                Err(refusal_error(refusal))
             }
             Verdict::UnknownService => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
@@ -90,9 +93,9 @@ impl Peers {
         }
     }
 
-    /// Returns the process that answers at the peer's known address, if one does.
+    /// Returns the identity of the process that answers at the peer's address, if one does.
     pub(crate) async fn probe(&self, link: &Link) -> Option<Boot> {
-        let (_, verdict) = with_timeout(PROBE_TIMEOUT, self.greet(link, Purpose::Probe))
+        let (_, verdict) = with_timeout(PROBE_TIMEOUT, self.exchange_hellos(link, Purpose::Probe))
             .await
             .ok()?;
         match verdict {
@@ -102,7 +105,11 @@ impl Peers {
     }
 
     /// Opens a TLS connection, sends this node's hello and reads the verdict.
-    async fn greet(&self, link: &Link, purpose: Purpose) -> io::Result<(PeerStream, Verdict)> {
+    async fn exchange_hellos(
+        &self,
+        link: &Link,
+        purpose: Purpose,
+    ) -> io::Result<(PeerStream, Verdict)> {
         let name = tls::server_name(&self.credentials, link.id)?;
         let socket = socket::connect(&link.peer().address).await?;
         let mut stream = self.connector.connect(name, socket).await?.into();
@@ -143,9 +150,9 @@ impl Peers {
     }
 
     fn mark_as_copy(&self, refusal: &Refusal) {
-        let stored = &self.roster.files;
-        if !stored.path(files::COPY_MARKER).exists()
-            && let Err(error) = stored.write(files::COPY_MARKER, refusal)
+        let cluster_files = &self.roster.files;
+        if !cluster_files.path(files::COPY_MARKER).exists()
+            && let Err(error) = cluster_files.write(files::COPY_MARKER, refusal)
         {
             log::error(
                 "cannot mark the data directory as a copy",
@@ -165,11 +172,11 @@ fn may_be_starting(error: &io::Error) -> bool {
     ) || tls::has_not_joined(error)
 }
 
-fn denied(refusal: Refusal) -> io::Error {
+fn refusal_error(refusal: Refusal) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, refusal)
 }
 
-fn log_change(link: &Link, lane: Lane, message: &str) {
+fn log_if_control_lane(link: &Link, lane: Lane, message: &str) {
     if lane == Lane::Control {
         log::info(message, &[("peer", &link.peer().name)]);
     }

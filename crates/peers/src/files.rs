@@ -57,11 +57,12 @@ impl ClusterFiles {
     /// Increments and returns the start counter. Its file has a fixed size and is overwritten in
     /// place, which also works on a full disk.
     pub(crate) fn increment_start_count(&self) -> Result<u64, String> {
-        let before = self.read::<u64>(STARTS)?;
-        let starts = before.unwrap_or(0).saturating_add(1);
+        let previous_starts = self.read::<u64>(STARTS)?;
+        let starts = previous_starts.unwrap_or(0).saturating_add(1);
+        // The width of 20 digits fits every `u64`.
         let text = format!("{starts:20}\n");
-        let result = match before {
-            Some(_) => write_synced(&self.path(STARTS), text.as_bytes(), false),
+        let result = match previous_starts {
+            Some(_) => write_synced(&self.path(STARTS), text.as_bytes(), WriteMode::InPlace),
             None => self.replace(STARTS, text.as_bytes()),
         };
         result.map_err(|error| self.write_error(STARTS, &error))?;
@@ -75,7 +76,7 @@ impl ClusterFiles {
             .mode(0o700)
             .create(&self.directory)?;
         let temporary = self.path(&format!("{name}.new"));
-        write_synced(&temporary, bytes, true)?;
+        write_synced(&temporary, bytes, WriteMode::Truncate)?;
         fs::rename(temporary, self.path(name))?;
         File::open(&self.directory)?.sync_all()?;
         File::open(self.path(".."))?.sync_all()
@@ -86,11 +87,17 @@ impl ClusterFiles {
     }
 }
 
-fn write_synced(path: &Path, bytes: &[u8], truncate: bool) -> io::Result<()> {
+#[derive(Clone, Copy)]
+enum WriteMode {
+    InPlace,
+    Truncate,
+}
+
+fn write_synced(path: &Path, bytes: &[u8], mode: WriteMode) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
-        .truncate(truncate)
+        .truncate(matches!(mode, WriteMode::Truncate))
         .mode(0o600)
         .open(path)?;
     file.write_all(bytes)?;

@@ -1,7 +1,7 @@
 //! Forms a cluster unattended, from a shared secret and a list of peers.
 //!
 //! Invariant: only the first listed peer founds a cluster, and only after all the others have
-//! answered in one round that they are empty too, which means that they belong to no cluster.
+//! answered in one round that they belong to no cluster either.
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ pub enum Formed {
 /// A listed peer's answer to the proof of the secret.
 enum Answer {
     Member(Box<PeerStream>),
-    Empty,
+    NonMember,
     WrongSecret { is_member: bool },
 }
 
@@ -47,27 +47,27 @@ pub async fn form(
 ) -> Result<Formed, String> {
     let (name, address) = me;
     let secret = SharedSecret::new(secret)?;
-    let mut others = peers.to_vec();
+    let mut other_peers = peers.to_vec();
     let position = position_among_peers(address, peers).await?;
-    let listed_as = others.remove(position);
-    others.retain(|peer| *peer != listed_as);
+    let local_entry = other_peers.remove(position);
+    other_peers.retain(|peer| *peer != local_entry);
     let founder = if position == 0 {
         None
     } else {
-        others.first().cloned()
+        other_peers.first().cloned()
     };
 
     let forming = Forming {
         joiner: Joiner::new(name, address, data_dir)?,
         founder,
-        others,
+        other_peers,
         secret,
         reporter: Arc::default(),
     };
     // The port stays open for as long as this worker lives.
     let _listening = forming.listen(name, address)?;
     loop {
-        if let Some(formed) = Box::pin(forming.round()).await? {
+        if let Some(formed) = Box::pin(forming.try_join_or_found()).await? {
             return Ok(formed);
         }
         tokio::time::sleep(RETRY_AFTER).await;
@@ -77,7 +77,7 @@ pub async fn form(
 /// The state of a node that repeatedly queries its peers until it can join or found a cluster.
 struct Forming {
     joiner: Joiner,
-    others: Vec<String>,
+    other_peers: Vec<String>,
     /// The first listed peer, unless that is this node.
     founder: Option<String>,
     secret: SharedSecret,
@@ -104,17 +104,9 @@ impl Forming {
     }
 
     /// Queries all other peers once. Returns `None` if this node can neither join nor found yet.
-    async fn round(&self) -> Result<Option<Formed>, String> {
-        let mut queries = JoinSet::new();
-        for peer in self.others.clone() {
-            let secret = self.secret.clone();
-            queries.spawn(async move {
-                let answer = with_timeout(HANDSHAKE_TIMEOUT, query_peer(&peer, &secret)).await;
-                (answer, peer)
-            });
-        }
-
-        let mut empty_peers = 0;
+    async fn try_join_or_found(&self) -> Result<Option<Formed>, String> {
+        let mut queries = self.spawn_queries();
+        let mut non_member_count = 0;
         let mut peer_with_other_secret = None;
         while let Some(Ok((answer, peer))) = queries.join_next().await {
             let is_founder = self.founder.as_ref() == Some(&peer);
@@ -124,11 +116,11 @@ impl Forming {
                         return Ok(Some(Formed::Joined(credentials)));
                     }
                 }
-                Ok(Answer::Empty) if is_founder => {
+                Ok(Answer::NonMember) if is_founder => {
                     self.report_wait(&peer, "it has not founded the cluster yet");
                 }
-                Ok(Answer::Empty) => empty_peers += 1,
-                // A mismatch with a member or the founder is fatal. A mismatch with another empty
+                Ok(Answer::NonMember) => non_member_count += 1,
+                // A mismatch with a member or the founder is fatal. A mismatch with any other
                 // peer is not, because that peer's secret may be the wrong one.
                 Ok(Answer::WrongSecret { is_member }) if is_member || is_founder => {
                     peer_with_other_secret = Some(peer);
@@ -146,12 +138,27 @@ impl Forming {
                 "cannot join the cluster through {peer}: {WRONG_SECRET}; give all nodes the same secret"
             ));
         }
-        if self.founder.is_some() || empty_peers < self.others.len() {
+        let is_listed_first = self.founder.is_none();
+        if !is_listed_first || non_member_count < self.other_peers.len() {
             return Ok(None);
         }
         // The stored seed of the node ID is needed only for joining.
         self.joiner.remove_seed();
         Ok(Some(Formed::Found))
+    }
+
+    /// Queries the other peers concurrently. Each task returns the answer and the peer's address.
+    fn spawn_queries(&self) -> JoinSet<(io::Result<Answer>, String)> {
+        let mut queries = JoinSet::new();
+        for peer in self.other_peers.clone() {
+            let secret = self.secret.clone();
+            queries.spawn(async move {
+                let answer = with_timeout(HANDSHAKE_TIMEOUT, query_peer(&peer, &secret)).await;
+                (answer, peer)
+            });
+        }
+
+        queries
     }
 
     /// Asks a member for admission. Returns `None` if the attempt should be repeated later.
@@ -187,7 +194,7 @@ async fn query_peer(peer: &str, secret: &SharedSecret) -> io::Result<Answer> {
     let message = Message::read(&mut stream).await?;
     match (message.kind, secret.is_valid_proof(&message, &stream)) {
         (proof::MEMBER, true) => Ok(Answer::Member(Box::new(stream))),
-        (proof::NON_MEMBER, true) => Ok(Answer::Empty),
+        (proof::NON_MEMBER, true) => Ok(Answer::NonMember),
         (proof::REJECTED_BY_MEMBER, _) => Ok(Answer::WrongSecret { is_member: true }),
         (proof::REJECTED_BY_NON_MEMBER, _) => Ok(Answer::WrongSecret { is_member: false }),
         (proof::NO_SECRET, _) => Err(io::Error::other("it is a member without a cluster secret")),
@@ -195,8 +202,8 @@ async fn query_peer(peer: &str, secret: &SharedSecret) -> io::Result<Answer> {
     }
 }
 
-/// Tells a peer that proves the secret that this node is empty. `_slot` counts the connection as
-/// unauthenticated until it ends.
+/// Tells a peer that proves the secret that this node is not a member. `_slot` counts the
+/// connection as unauthenticated until it ends.
 async fn answer_query(
     acceptor: TlsAcceptor,
     secret: SharedSecret,

@@ -17,7 +17,7 @@ use crate::token::Token;
 use crate::{PeerStream, tls};
 
 /// How long a member that does not answer is tried again.
-const RETRY_FOR: Duration = Duration::from_secs(10);
+const RETRY_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// Asks the token's member to admit this node, and stores the members and the credentials.
@@ -31,9 +31,9 @@ pub async fn join(
     // A node that cannot listen must not become a member.
     socket::check_address(address)?;
     let joiner = Joiner::new(name, address, data_dir)?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let reason = loop {
-        match Box::pin(present(token, &joiner)).await {
+        match Box::pin(present_token(token, &joiner)).await {
             Ok(Admission::Admitted(authority, members)) => return joiner.store(authority, members),
             Ok(Admission::Declined(reason)) => break reason,
             Ok(Admission::Refused(refusal)) => break refusal.to_string(),
@@ -41,7 +41,9 @@ pub async fn join(
                 Some(reason) => {
                     break format!("{reason}; get a new token with `menzil cluster token`");
                 }
-                None if began.elapsed() < RETRY_FOR => tokio::time::sleep(RETRY_AFTER).await,
+                None if started_at.elapsed() < RETRY_PERIOD => {
+                    tokio::time::sleep(RETRY_AFTER).await;
+                }
                 None => break format!("{error}; check that this member is running and reachable"),
             },
         }
@@ -53,7 +55,7 @@ pub async fn join(
 }
 
 /// Presents the token to its member and, if it is accepted, asks for admission.
-async fn present(token: &Token, joiner: &Joiner) -> io::Result<Admission> {
+async fn present_token(token: &Token, joiner: &Joiner) -> io::Result<Admission> {
     let connecting = tls::connect_as_joiner(&token.address, Some(token.fingerprint));
     let mut stream = with_timeout(HANDSHAKE_TIMEOUT, connecting).await?;
     let message = Message {

@@ -2,7 +2,8 @@
 //!
 //! A lane is lossy because the sender drops frames while it is disconnected or its queue is full.
 //!
-//! An idle sender writes the length `0xFFFFFFFF` alone, so silence means that the peer is gone.
+//! An idle sender writes a keep-alive, which is the length `0xFFFFFFFF` without a frame. Silence
+//! therefore means that the peer is gone.
 
 use std::io::{self, BufRead as _};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -59,7 +60,7 @@ pub(crate) async fn receive(
     let PeerStream::Server(stream) = stream else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
-    // Left to itself, rustls would read the socket 4 KiB at a time.
+    // The socket is read directly, because rustls would read only 4 KiB at a time.
     let (mut socket, mut tls) = stream.into_inner();
     let mut encrypted = Vec::with_capacity(BUFFER_BYTES);
     let mut plaintext = BytesMut::new();
@@ -79,9 +80,8 @@ pub(crate) async fn receive(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         reads.fetch_add(1, Ordering::Relaxed);
-        // After a large read, let other tasks run.
+        // The other lanes share this thread, so they get to run after a large read.
         if encrypted.len() > COPY_BYTES_MAX {
-            // The other lanes share this thread.
             tokio::task::yield_now().await;
         }
     }
@@ -135,7 +135,7 @@ fn next_frame(plaintext: &mut BytesMut) -> io::Result<Option<Bytes>> {
     if body.len() < length {
         let missing = length - body.len();
         if plaintext.capacity() - plaintext.len() < missing {
-            // The record that completes the frame may hold the start of the next one.
+            // The TLS record that completes the frame may hold the start of the next one.
             plaintext.reserve(missing + 2 * COPY_BYTES_MAX);
         }
         return Ok(None);

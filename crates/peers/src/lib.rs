@@ -8,7 +8,7 @@
 //! joiner:  proof →  ← status   application →  ← admission
 //! ```
 //!
-//! Invariant: nothing but TLS and the fixed-size proof is read from a peer that is not authenticated.
+//! Invariant: nothing but TLS and the fixed-size proof is read from an unauthenticated peer.
 
 mod accept;
 mod admission;

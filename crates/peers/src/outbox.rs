@@ -23,23 +23,23 @@ use crate::lane::{BUFFER_BYTES, COPY_BYTES_MAX, KEEPALIVE};
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The largest frame that its sender encrypts and writes.
 const DIRECT_BYTES_MAX: usize = 32 << 10;
-const KEEPALIVE_EVERY: Duration = Duration::from_millis(250);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The frames that wait to be written.
 #[derive(Default)]
 pub(crate) struct Outbox {
     queue: Mutex<Queue>,
     /// Wakes the lane's task when it has something to write.
-    filled: Notify,
+    has_output: Notify,
 }
 
 #[derive(Default)]
 struct Queue {
-    connected: bool,
+    is_connected: bool,
     frames: Vec<Vec<u8>>,
     bytes: usize,
     /// The connection, while the lane's task is not writing to it.
-    idle: Option<Box<Connection>>,
+    idle_connection: Option<Box<Connection>>,
 }
 
 struct Connection {
@@ -52,14 +52,15 @@ impl Outbox {
     pub(crate) fn push(&self, frame: Vec<u8>) {
         let mut guard = self.queue.lock();
         let queue = &mut *guard;
-        if !queue.connected || queue.bytes >= QUEUE_BYTES_MAX || frame.len() > FRAME_BYTES_MAX {
+        let accepts_frames = queue.is_connected && queue.bytes < QUEUE_BYTES_MAX;
+        if !accepts_frames || frame.len() > FRAME_BYTES_MAX {
             return;
         }
 
         let was_empty = queue.frames.is_empty();
-        if was_empty
-            && frame.len() <= DIRECT_BYTES_MAX
-            && let Some(connection) = &mut queue.idle
+        let may_write_directly = was_empty && frame.len() <= DIRECT_BYTES_MAX;
+        if may_write_directly
+            && let Some(connection) = &mut queue.idle_connection
             && !connection.tls.wants_write()
         {
             // After an error the encrypted frame stays in the connection, and the task tries again.
@@ -73,61 +74,63 @@ impl Outbox {
         }
         drop(guard);
         if was_empty {
-            self.filled.notify_one();
+            self.has_output.notify_one();
         }
     }
 
     pub(crate) fn is_connected(&self) -> bool {
-        self.queue.lock().connected
+        self.queue.lock().is_connected
     }
 
     /// Writes frames until the connection fails.
     pub(crate) async fn drain_into(&self, stream: PeerStream) -> io::Result<()> {
         let connection = Connection::new(stream)?;
         let socket = Arc::clone(&connection.socket);
-        self.queue.lock().idle = Some(connection);
-        let _connected = Connected::new(self);
+        self.queue.lock().idle_connection = Some(connection);
+        let _connected = ConnectedGuard::new(self);
 
         let mut frames = Vec::new();
         let mut buffer = Vec::new();
         let mut byte = [0];
-        let mut keepalive = interval(KEEPALIVE_EVERY);
+        let mut keepalive = interval(KEEPALIVE_INTERVAL);
         keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                () = self.filled.notified() => {}
+                () = self.has_output.notified() => {}
                 _ = keepalive.tick() => buffer.extend_from_slice(&KEEPALIVE),
                 // The receiver sends nothing, so this is the end of the connection.
                 end = socket.peek(&mut byte) => return end.map(drop),
             }
-            let mut connection = self.take(&mut frames).ok_or(io::ErrorKind::NotConnected)?;
+            let mut connection = self
+                .take_frames_and_connection(&mut frames)
+                .ok_or(io::ErrorKind::NotConnected)?;
             connection.write_batch(&mut frames, &mut buffer).await?;
-            self.queue.lock().idle = Some(connection);
+            self.queue.lock().idle_connection = Some(connection);
         }
     }
 
     /// Takes the frames together with the connection, so that no later frame overtakes them.
-    fn take(&self, frames: &mut Vec<Vec<u8>>) -> Option<Box<Connection>> {
+    fn take_frames_and_connection(&self, frames: &mut Vec<Vec<u8>>) -> Option<Box<Connection>> {
         let mut queue = self.queue.lock();
         queue.bytes = 0;
         std::mem::swap(&mut queue.frames, frames);
-        queue.idle.take()
+        queue.idle_connection.take()
     }
 }
 
 /// Opens an outbox, and closes and empties it when dropped.
-struct Connected<'a> {
+struct ConnectedGuard<'a> {
     outbox: &'a Outbox,
 }
 
-impl<'a> Connected<'a> {
+impl<'a> ConnectedGuard<'a> {
     fn new(outbox: &'a Outbox) -> Self {
-        outbox.queue.lock().connected = true;
+        outbox.queue.lock().is_connected = true;
         Self { outbox }
     }
 }
 
-impl Drop for Connected<'_> {
+impl Drop for ConnectedGuard<'_> {
     fn drop(&mut self) {
         let _freed_after_unlocking = std::mem::take(&mut *self.outbox.queue.lock());
     }
@@ -140,6 +143,7 @@ impl Connection {
             return Err(io::ErrorKind::InvalidInput.into());
         };
         let (socket, mut tls) = stream.into_inner();
+        // The connection fails if sent data stays unacknowledged for this long.
         #[cfg(target_os = "linux")]
         rustix::net::sockopt::set_tcp_user_timeout(
             &socket,
@@ -243,12 +247,12 @@ mod tests {
     fn the_outbox_drops_frames_while_disconnected_or_full() {
         let outbox = Outbox::default();
         outbox.push(vec![1]);
-        let _connected = Connected::new(&outbox);
+        let _connected = ConnectedGuard::new(&outbox);
         for length in [FRAME_BYTES_MAX + 1, FRAME_BYTES_MAX, 2] {
             outbox.push(vec![0; length]);
         }
         let mut frames = Vec::new();
-        outbox.take(&mut frames);
+        outbox.take_frames_and_connection(&mut frames);
         assert_eq!(
             frames.iter().map(Vec::len).collect::<Vec<_>>(),
             [FRAME_BYTES_MAX]

@@ -136,7 +136,8 @@ impl Peers {
         let Some(listener) = self.listener.lock().take() else {
             return;
         };
-        // The write lock ensures that each link is connected once, either here or by `get_or_create_link`.
+        // The write lock ensures that each link is connected once, either here or by
+        // `get_or_create_link`.
         let links = self.links.write();
         let _ = self.started.set(started);
         for link in links.values() {
@@ -186,7 +187,7 @@ impl Peers {
             }
         }
         members.retain(|member| !roster.removed.contains(&member.id));
-        let before = std::mem::replace(&mut roster.members, members.clone());
+        let previous_members = std::mem::replace(&mut roster.members, members.clone());
         drop(roster);
 
         for id in &newly_removed {
@@ -194,12 +195,15 @@ impl Peers {
                 link.remove();
             }
         }
-        for member in members.iter().filter(|member| !before.contains(member)) {
+        for member in members
+            .iter()
+            .filter(|member| !previous_members.contains(member))
+        {
             if let Some(link) = self.get_or_create_link(member) {
                 link.state.lock().peer.clone_from(member);
             }
         }
-        if before != members || !newly_removed.is_empty() {
+        if previous_members != members || !newly_removed.is_empty() {
             self.roster.store();
         }
     }
@@ -228,8 +232,8 @@ impl Peers {
         Some(version)
     }
 
-    /// Refuses from now on the nodes that do not speak that version of the protocol or a newer one.
-    /// Fails if this node does not.
+    /// Raises the oldest protocol version that this node accepts from other nodes. Fails with this
+    /// node's version if it does not support `protocol_min` itself.
     pub fn require_protocol(&self, protocol_min: u32) -> Result<(), Version> {
         let mut version = self.version.lock();
         if version.protocol_max < protocol_min {

@@ -21,7 +21,7 @@ pub(crate) type Digest = [u8; 32];
 pub(crate) const TOKEN: u8 = 1;
 pub(crate) const SECRET: u8 = 2;
 
-// The answers to `SECRET`, from a member or from an empty node, which belongs to no cluster yet.
+// The answers to `SECRET`, from a member or from a node that belongs to no cluster yet.
 // Only the first two carry an HMAC.
 pub(crate) const MEMBER: u8 = 3;
 pub(crate) const NON_MEMBER: u8 = 4;

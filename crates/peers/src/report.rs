@@ -23,7 +23,7 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     pub(crate) fn warn(&self, message: &'static str, peer: &str, reason: &str) {
-        if self.is_due(message, format!("{peer} {reason}")) {
+        if self.try_record_line(message, format!("{peer} {reason}")) {
             log::warn(message, &[("peer", &peer), ("reason", &reason)]);
         }
     }
@@ -39,15 +39,15 @@ impl Reporter {
     }
 
     /// Returns whether the line may be logged now, and records it if so.
-    fn is_due(&self, message: &'static str, line: String) -> bool {
+    fn try_record_line(&self, message: &'static str, line: String) -> bool {
         let mut messages = self.recent.lock();
         let logged = messages.entry(message).or_default();
         logged.retain(|_, at| at.elapsed() < REPEAT_AFTER);
-        let due = logged.len() < LINES_MAX && !logged.contains_key(&line);
-        if due {
+        let may_log = logged.len() < LINES_MAX && !logged.contains_key(&line);
+        if may_log {
             logged.insert(line, Instant::now());
         }
-        due
+        may_log
     }
 }
 
@@ -58,9 +58,9 @@ mod tests {
     #[test]
     fn repeats_and_floods_are_dropped() {
         let reporter = Reporter::default();
-        let due = (0..1000).filter(|n| reporter.is_due("a", (n / 2).to_string()));
-        assert_eq!(due.count(), LINES_MAX);
-        assert!(reporter.is_due("b", String::new()));
-        assert!(!reporter.is_due("b", String::new()));
+        let may_log = (0..1000).filter(|n| reporter.try_record_line("a", (n / 2).to_string()));
+        assert_eq!(may_log.count(), LINES_MAX);
+        assert!(reporter.try_record_line("b", String::new()));
+        assert!(!reporter.try_record_line("b", String::new()));
     }
 }
