@@ -51,8 +51,8 @@ impl Handover {
         let mut out = Vec::new();
         out.put_short_string(self.vhost.as_bytes());
         let peer = self.peer.to_string();
-        let local = self.entry_node.local_address.to_string();
-        put_texts([&self.listener, &peer, &local], &mut out);
+        let local_address = self.entry_node.local_address.to_string();
+        put_texts([&self.listener, &peer, &local_address], &mut out);
         out.put_long_string(&self.input);
         out.put_u8(self.entry_node.tls.is_some().into());
         if let Some(tls) = &self.entry_node.tls {
@@ -68,18 +68,18 @@ impl Handover {
         let vhost = read_name(reader)?;
         let listener = read_text(reader)?;
         let peer = read_text(reader)?.parse().ok()?;
-        let local = read_text(reader)?.parse().ok()?;
+        let local_address = read_text(reader)?.parse().ok()?;
         let input = reader.long_string().ok()?.to_vec();
         let tls = match reader.u8().ok()? {
             0 => None,
             _ => Some(read_tls(reader)?),
         };
-        let entry = TunnelOrigin::new(node, local, tls);
+        let entry_node = TunnelOrigin::new(node, local_address, tls);
         Some(Self {
             vhost,
             listener,
             peer,
-            entry_node: entry,
+            entry_node,
             input,
         })
     }

@@ -93,7 +93,7 @@ impl Preamble {
             if !trusted.iter().any(|network| network.contains(peer.ip())) {
                 return Err("PROXY: the peer is not in proxy_trusted".to_owned());
             }
-            if has_left(&socket).await {
+            if closes_without_data(&socket).await {
                 return Ok(None);
             }
             let source = proxy::read(&mut socket)
@@ -105,7 +105,7 @@ impl Preamble {
         if !self.has_tls {
             return Ok(Some(Stream::Plain(socket)));
         }
-        if has_left(&socket).await {
+        if closes_without_data(&socket).await {
             return Ok(None);
         }
         let (acceptor, login_field) = node
@@ -121,7 +121,7 @@ impl Preamble {
 }
 
 /// Waits for the next byte; true if the peer closes instead.
-async fn has_left(socket: &TcpStream) -> bool {
+async fn closes_without_data(socket: &TcpStream) -> bool {
     !matches!(socket.peek(&mut [0]).await, Ok(1))
 }
 

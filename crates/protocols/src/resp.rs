@@ -22,10 +22,10 @@ pub(crate) struct Service {
 }
 
 impl service::Service for Service {
-    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first_input: &mut [u8]) {
         let outbound = Outbound::Resp(Box::default());
         if let Some(state) = incoming.admit(Protocol::Resp, outbound, None) {
-            crate::connection::spawn(Connection::new(state, Arc::clone(&self.mqtt)), first);
+            crate::connection::spawn(Connection::new(state, Arc::clone(&self.mqtt)), first_input);
         }
     }
 

@@ -1,17 +1,17 @@
 //! A new leader takes over the clients of the previous one (ADR 0037).
 //!
-//! ```text
-//! moved client     Offer                          ─► verify ─► Service::restore
-//! pending record   Offer with progress ─► Resume  ─► verify ─► Service::restore
-//! ```
-//! Invariant: each client either gets a connection or is removed from the shard, within a bounded
-//! time. Only the node that its record names is asked for it.
-//!
 //! A client stays connected to its *entry node*, which the leader reaches over a *trunk*, a
 //! multiplexed connection between nodes. *Moved* clients were handed over in a planned change of
 //! leader. *Pending* clients are known only from their records in the shard, the state of the
 //! virtual host. A record's *progress* says how much input was executed, and a *ticket* describes
 //! the client's login.
+//!
+//! The leader sends an `Offer` to each client's entry node. For a pending client, the offer
+//! includes the progress, and the entry node answers `Resume` with the ticket. The leader verifies
+//! the ticket, and the client's listener restores the connection.
+//!
+//! Invariant: each client either gets a connection or is removed from the shard, within a bounded
+//! time. The offer goes only to the entry node that the client's record names.
 
 mod former_leaders;
 
@@ -45,7 +45,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a move waits for the trunks of a node that has just become reachable.
 const TRUNK_TIMEOUT: Duration = Duration::from_millis(500);
 
-const UNREADABLE: &str = "the new leader cannot verify the connection; reconnect";
+const UNVERIFIABLE: &str = "the new leader cannot verify the connection; reconnect";
 
 /// The takeover of one virtual host's clients after this node has become its leader.
 struct Takeover {
@@ -63,8 +63,8 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, services: Arc<Services>
         let Promotion {
             shard,
             term,
-            moved_clients: moved,
-            pending_clients: pending,
+            moved_clients,
+            pending_clients,
         } = promotion;
         let Some(cluster) = &node.cluster else { return };
         let lost_leader = former_leaders.take_unreachable(cluster, &shard);
@@ -74,8 +74,8 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, services: Arc<Services>
             shard,
             term,
         });
-        takeover.take_pending(pending, lost_leader);
-        takeover.take_moved(cluster, moved);
+        takeover.resume_pending_clients(pending_clients, lost_leader);
+        takeover.restore_moved_clients(cluster, moved_clients);
     });
 }
 
@@ -83,28 +83,29 @@ impl Takeover {
     /// Offers to resume each client that has a record in the shard. The clients whose entry node
     /// was the lost leader are abandoned at once: they may already be reconnecting, and would find
     /// their exclusive queues locked.
-    fn take_pending(
+    fn resume_pending_clients(
         self: &Arc<Self>,
-        pending: Vec<(ClientId, Progress)>,
+        pending_clients: Vec<(ClientId, Progress)>,
         lost_leader: Option<u64>,
     ) {
         // The barrier delays the input of each restored connection until the others are ready.
         let barrier = StartBarrier::new();
-        let mut lost = Vec::new();
-        for (client, progress) in pending {
+        let mut abandoned = Vec::new();
+        for (client, progress) in pending_clients {
             if Some(client.node) == lost_leader {
-                lost.push(client);
+                abandoned.push(client);
                 continue;
             }
             let takeover = Arc::clone(self);
             let barrier = barrier.clone();
             tokio::spawn(async move {
-                if takeover.resume(client, progress, barrier).await.is_none() {
+                let is_accepted = takeover.resume(client, progress, barrier).await.is_some();
+                if !is_accepted {
                     takeover.shard.abandon_clients(&takeover.node, &[client]);
                 }
             });
         }
-        self.shard.abandon_clients(&self.node, &lost);
+        self.shard.abandon_clients(&self.node, &abandoned);
     }
 
     /// Offers to resume one client. Returns `None` if its entry node does not accept the offer.
@@ -145,21 +146,25 @@ impl Takeover {
             input: Vec::new(),
             close_reason: None,
         };
-        let accepted_before = self
-            .node
-            .connections_accepted
-            .fetch_add(1, Ordering::Relaxed);
-        let id = ConnectionId(accepted_before + 1);
+        let id = self.next_connection_id();
         if let Err(reason) = self.restore(id, &ticket, ResumeSource::Crash(state), start) {
             offered.refuse(&self.node, &reason);
         }
         Some(())
     }
 
+    fn next_connection_id(&self) -> ConnectionId {
+        let accepted_before = self
+            .node
+            .connections_accepted
+            .fetch_add(1, Ordering::Relaxed);
+        ConnectionId(accepted_before + 1)
+    }
+
     /// Restores the connections of a planned move. They do not wait for the pending clients, whose
     /// entry nodes may be slow to answer.
-    fn take_moved(&self, cluster: &Cluster, moved: Vec<MovedClient>) {
-        let nodes: BTreeSet<u64> = moved
+    fn restore_moved_clients(&self, cluster: &Cluster, moved_clients: Vec<MovedClient>) {
+        let nodes: BTreeSet<u64> = moved_clients
             .iter()
             .map(|moved_client| moved_client.client.node)
             .collect();
@@ -167,7 +172,7 @@ impl Takeover {
             await_trunk(cluster, node);
         }
         let barrier = StartBarrier::new();
-        for moved_client in moved {
+        for moved_client in moved_clients {
             let Some(substream) = cluster.trunks.try_open(moved_client.client.node) else {
                 self.shard
                     .close_imported(&self.node, moved_client.connection);
@@ -190,7 +195,7 @@ impl Takeover {
         offered: OfferedClient,
         barrier: StartBarrier,
     ) -> Result<(), String> {
-        let moved = MovedConnection::decode(&client.state).ok_or(UNREADABLE)?;
+        let moved = MovedConnection::decode(&client.state).ok_or(UNVERIFIABLE)?;
         let start = PendingStart {
             offered,
             barrier,
@@ -231,9 +236,9 @@ impl Takeover {
         origin: ResumeSource,
         start: PendingStart,
     ) -> Result<(), String> {
-        let ticket = Ticket::decode(ticket).ok_or(UNREADABLE)?;
+        let ticket = Ticket::decode(ticket).ok_or(UNVERIFIABLE)?;
         if ticket.client != start.offered.client || ticket.handover.vhost != self.shard.name {
-            return Err(UNREADABLE.to_owned());
+            return Err(UNVERIFIABLE.to_owned());
         }
 
         let listener = &ticket.handover.listener;

@@ -50,9 +50,9 @@ impl Response {
         let node = Arc::clone(&state.node);
         let connection = Arc::clone(&state.connection);
         let user = self.user(&node, &connection);
-        let verdict =
-            await_login(handler, is_renewal, pin!(self.check(&node, &connection))).await?;
-        match verdict {
+        let result =
+            await_login(handler, is_renewal, pin!(self.verify(&node, &connection))).await?;
+        match result {
             Ok(identity) => {
                 let name = identity.name.clone();
                 connection.set_identity(identity);
@@ -69,7 +69,7 @@ impl Response {
     }
 
     /// Verifies the credentials, and returns the identity that they prove.
-    async fn check(
+    async fn verify(
         self,
         node: &Node,
         connection: &ConnectionHandle,
@@ -99,9 +99,17 @@ impl Response {
             }
             Mechanism::External => {
                 let certificate = connection.certificate().ok_or(LoginRefused::Credentials)?;
-                // There is no MQTT session, and the certificate must name a known user.
-                return login_with_certificate(node, certificate, from, protocol, None, false)
-                    .await;
+                let mqtt_context = None;
+                let accepts_unknown_user = false;
+                return login_with_certificate(
+                    node,
+                    certificate,
+                    from,
+                    protocol,
+                    mqtt_context,
+                    accepts_unknown_user,
+                )
+                .await;
             }
         };
         let attempt = Attempt {
@@ -112,27 +120,37 @@ impl Response {
         };
         let identity = login(node, attempt).await?;
 
-        // A renewal must keep the user, and the access to the open virtual host.
-        if let Some(previous) = connection.identity()
-            && previous.name != identity.name
-        {
-            return Err(USER_MISMATCH);
-        }
-        if let Some(shard) = connection.shard() {
-            let check = PermissionCheck::virtual_host(shard.name.as_bytes());
-            // The answer is `None` if the authorization backend is unavailable.
-            let has_access = identity
-                .is_permitted(&node.users, check)
-                .await
-                .ok_or(LoginRefused::Unreachable)?;
-            if !has_access {
-                return Err(LoginRefused::Unproved(
-                    "the new secret grants no access to this virtual host",
-                ));
-            }
-        }
+        check_renewal(node, connection, &identity).await?;
         Ok(identity)
     }
+}
+
+/// Checks that a new secret keeps the connection's user and its access to the open virtual host.
+/// A first login has neither, and always passes.
+async fn check_renewal(
+    node: &Node,
+    connection: &ConnectionHandle,
+    identity: &Identity,
+) -> Result<(), LoginRefused> {
+    if let Some(previous) = connection.identity()
+        && previous.name != identity.name
+    {
+        return Err(USER_MISMATCH);
+    }
+    if let Some(shard) = connection.shard() {
+        let check = PermissionCheck::virtual_host(shard.name.as_bytes());
+        // The answer is `None` if the authorization backend is unavailable.
+        let has_access = identity
+            .is_permitted(&node.users, check)
+            .await
+            .ok_or(LoginRefused::Unreachable)?;
+        if !has_access {
+            return Err(LoginRefused::Unproved(
+                "the new secret grants no access to this virtual host",
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// The mechanisms in `amqp_mechanisms` that the client can use.
@@ -153,10 +171,10 @@ pub(crate) fn offered_mechanisms(settings: &Settings, has_certificate: bool) -> 
 /// that may also offer the mechanism EXTERNAL.
 pub(crate) fn session_config(
     node: &Node,
-    common: &Arc<SessionConfig>,
+    listener_config: &Arc<SessionConfig>,
     connection: &ConnectionHandle,
 ) -> Arc<SessionConfig> {
-    let mut config = Arc::clone(common);
+    let mut config = Arc::clone(listener_config);
     if connection.certificate().is_some() {
         Arc::make_mut(&mut config).mechanisms = offered_mechanisms(&node.settings, true);
     }

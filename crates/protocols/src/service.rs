@@ -25,7 +25,7 @@ pub trait Service: Send + Sync {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]);
 
     /// Continues a connection of the previous leader. An error is the reason for the client.
-    fn restore(self: Arc<Self>, _arrival: ResumingClient) -> Result<(), String> {
+    fn restore(self: Arc<Self>, _client: ResumingClient) -> Result<(), String> {
         Err("the new leader's listener has another protocol".to_owned())
     }
 
@@ -59,7 +59,7 @@ impl Incoming<'_> {
             stream,
             peer,
             listener,
-            entry_node: entry,
+            entry_node,
         } = self;
         let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
         if let Some(limit) = limit_reached.or_else(|| reached_limit_of(node, protocol)) {
@@ -70,7 +70,7 @@ impl Incoming<'_> {
         let (reader, writer) = stream.into_split();
         let connection =
             ConnectionHandle::new(ConnectionId(number), peer, protocol, writer, outbound)
-                .with_tunnel(entry);
+                .with_tunnel(entry_node);
         let state = ConnectionState::new(node, connection, reader, listener);
         if node.settings.reverse_dns_lookups {
             crate::reverse_dns::look_up(&state.connection);

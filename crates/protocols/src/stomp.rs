@@ -67,10 +67,10 @@ impl Service {
 }
 
 impl service::Service for Service {
-    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first_input: &mut [u8]) {
         let outbound = Outbound::Stomp(Box::new(menzil_stomp::Outbound::new(self.framing)));
         if let Some(state) = incoming.admit(self.protocol, outbound, None) {
-            crate::connection::spawn(Connection::new(state, &self), first);
+            crate::connection::spawn(Connection::new(state, &self), first_input);
         }
     }
 }

@@ -18,10 +18,10 @@ use crate::service::{self, Incoming};
 pub(crate) struct Service;
 
 impl service::Service for Service {
-    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first_input: &mut [u8]) {
         let outbound = Outbound::Stream(menzil_stream::Outbound::default().into());
         if let Some(state) = incoming.admit(Protocol::Stream, outbound, None) {
-            crate::connection::spawn(Connection::new(state), first);
+            crate::connection::spawn(Connection::new(state), first_input);
         }
     }
 }

@@ -38,18 +38,18 @@ pub fn serve_tunnels(node: &Arc<Node>, services: Services) {
     let services = Arc::new(services);
     crate::resume::serve(node, cluster, Arc::clone(&services));
     serve_substreams(cluster, Arc::clone(node), Arc::clone(&services));
-    serve_connections(cluster, Arc::clone(node), services);
+    serve_tcp_tunnels(cluster, Arc::clone(node), services);
 }
 
 /// Accepts the tunnels and offers that arrive as substreams of a trunk.
 fn serve_substreams(cluster: &Cluster, node: Arc<Node>, services: Arc<Services>) {
-    cluster.trunks.serve(move |from, substream| {
+    cluster.trunks.serve(move |peer_id, substream| {
         let node = Arc::clone(&node);
         let services = Arc::clone(&services);
         async move {
             let _ = timeout(
                 HANDOVER_TIMEOUT,
-                dispatch(&node, &services, from, substream),
+                accept_substream(&node, &services, peer_id, substream),
             )
             .await;
         }
@@ -57,34 +57,40 @@ fn serve_substreams(cluster: &Cluster, node: Arc<Node>, services: Arc<Services>)
 }
 
 /// Accepts the tunnels that arrive on connections of their own.
-fn serve_connections(cluster: &Cluster, node: Arc<Node>, services: Arc<Services>) {
-    cluster.peers.serve(handover::SERVICE, move |from, stream| {
-        let node = Arc::clone(&node);
-        let services = Arc::clone(&services);
-        async move {
-            // The entry node reports a failure to its client.
-            let _ = timeout(HANDOVER_TIMEOUT, accept(&node, &services, from, stream)).await;
-        }
-    });
+fn serve_tcp_tunnels(cluster: &Cluster, node: Arc<Node>, services: Arc<Services>) {
+    cluster
+        .peers
+        .serve(handover::SERVICE, move |peer_id, stream| {
+            let node = Arc::clone(&node);
+            let services = Arc::clone(&services);
+            async move {
+                // The entry node reports a failure to its client.
+                let _ = timeout(
+                    HANDOVER_TIMEOUT,
+                    accept_tcp_tunnel(&node, &services, peer_id, stream),
+                )
+                .await;
+            }
+        });
 }
 
 /// Handles a substream that starts with `Offer` or `Open`. Otherwise this returns `None` and drops
 /// the substream, which resets it.
-async fn dispatch(
+async fn accept_substream(
     node: &Arc<Node>,
     services: &Services,
-    from: u64,
+    peer_id: u64,
     substream: Substream,
 ) -> Option<()> {
-    let first = TunnelMessage::decode(&substream.recv_control().await?)?;
+    let first_message = TunnelMessage::decode(&substream.recv_control().await?)?;
     if let TunnelMessage::Offer {
         client,
         term,
         progress,
-    } = first
+    } = first_message
     {
         let offer = Offer {
-            leader: from,
+            leader: peer_id,
             term,
             progress,
             substream,
@@ -93,17 +99,21 @@ async fn dispatch(
         return Some(());
     }
 
-    let TunnelMessage::Open { number, handover } = first else {
+    let TunnelMessage::Open { number, handover } = first_message else {
         return None;
     };
-    let mut client = Handover::decode(from, &handover)?;
+    let mut client = Handover::decode(peer_id, &handover)?;
     // Only a client that can continue on a later leader has a number.
-    client.entry_node.resumption =
-        number.map(|number| Resumption::new(ClientId { node: from, number }));
+    client.entry_node.resumption = number.map(|number| {
+        Resumption::new(ClientId {
+            node: peer_id,
+            number,
+        })
+    });
     match choose_service(node, node.cluster.as_ref()?, services, &client).await {
         Ok(service) => {
             substream.send_control(&TunnelMessage::Accepted.encode());
-            start(node, service, client, Stream::Tunnel(substream));
+            start_connection(node, service, client, Stream::Tunnel(substream));
         }
         Err(reason) => substream.send_control(&TunnelMessage::Refused(reason).encode()),
     }
@@ -112,14 +122,14 @@ async fn dispatch(
 
 /// Accepts a tunnel on a TCP connection of its own, as nodes before release 0.3 open them. Returns
 /// `None` if the handover fails or is refused.
-async fn accept(
+async fn accept_tcp_tunnel(
     node: &Arc<Node>,
     services: &Services,
-    from: u64,
+    peer_id: u64,
     mut stream: PeerStream,
 ) -> Option<()> {
     let bytes_max = handover::input_bytes_max(&node.settings) + handover::DETAILS_BYTES_MAX;
-    let client = Handover::decode(from, &read_frame(&mut stream, bytes_max).await.ok()?)?;
+    let client = Handover::decode(peer_id, &read_frame(&mut stream, bytes_max).await.ok()?)?;
     let service = choose_service(node, node.cluster.as_ref()?, services, &client).await;
     // An empty answer accepts the client.
     let answer = match &service {
@@ -130,7 +140,7 @@ async fn accept(
     let (Ok(service), PeerStream::Server(stream)) = (service, stream) else {
         return None;
     };
-    start(
+    start_connection(
         node,
         service,
         client,
@@ -140,7 +150,12 @@ async fn accept(
 }
 
 /// Starts the client's connection, which first processes the recorded handshake.
-fn start(node: &Arc<Node>, service: Arc<dyn Service>, mut client: Handover, stream: Stream) {
+fn start_connection(
+    node: &Arc<Node>,
+    service: Arc<dyn Service>,
+    mut client: Handover,
+    stream: Stream,
+) {
     let incoming = Incoming {
         node,
         stream,
@@ -165,7 +180,7 @@ async fn choose_service(
         .find(|(name, _)| name == listener)
         .ok_or_else(|| format!("it has no listener named {listener}"))?;
     // Also wait until the entry node counts as reachable, or the connection would end at once.
-    let find = || {
+    let find_leader = || {
         let is_entry_alive = cluster.view().live_nodes.contains(&client.entry_node.node);
         let leader = cluster.leader_of(client.vhost.as_bytes())?;
         if is_entry_alive {
@@ -174,7 +189,7 @@ async fn choose_service(
             Err(UnavailableReason::CatchingUp)
         }
     };
-    let leader = cluster.wait_for(PROMOTION_TIMEOUT, find).await;
+    let leader = cluster.wait_for(PROMOTION_TIMEOUT, find_leader).await;
     if leader != Ok(cluster.local_id()) {
         Err("it is not ready".to_owned())
     } else if node.maintenance.closes_connections() || *node.stopping.borrow() {

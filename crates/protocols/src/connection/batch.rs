@@ -14,6 +14,9 @@ use menzil_node::driver::outbound::Outbound;
 use menzil_node::driver::shard_driver::{Batch, FlushList};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+/// The time that [`release_worker`] allows another thread to start.
+const WORKER_START_DELAY: Duration = Duration::from_micros(200);
+
 /// A connection's batch, which locks the shard when it is first needed.
 pub(crate) struct LazyBatch<'a> {
     pub(crate) node: &'a Node,
@@ -32,7 +35,7 @@ pub(crate) enum PermissionResult {
     Permitted,
     /// The client has been sent the refusal.
     Denied,
-    /// The request must be deferred until the backend answers.
+    /// The request must be deferred until the authorization backend answers.
     Pending,
 }
 
@@ -84,14 +87,14 @@ impl<'a> LazyBatch<'a> {
     #[inline]
     pub(crate) fn lock_without_yield(&mut self) -> Option<(&mut Batch<'a>, &mut FlushList)> {
         if self.locked.is_none() {
-            self.begin();
+            self.lock_shard();
         }
         Some((self.locked.as_mut()?, self.flush_list))
     }
 
     /// Locks the connection's shard, if it has one.
     #[inline(never)]
-    fn begin(&mut self) {
+    fn lock_shard(&mut self) {
         let Some(shard) = self.connection.shard() else {
             return;
         };
@@ -125,14 +128,14 @@ impl<'a> LazyBatch<'a> {
     }
 
     /// Checks the permissions for a request, or for a publish if `request` is `None`, and sends the
-    /// refusal if one is missing. Refusals that are to be logged are added to `denied`.
+    /// refusal if one is missing. Refusals that are to be logged are added to `refusals_to_log`.
     pub(crate) fn authorize(
         &mut self,
         cache: &mut PermissionCache,
         channel: ChannelKey,
         request: Option<&Request>,
         check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
-        denied: &mut Vec<Refusal>,
+        refusals_to_log: &mut Vec<Refusal>,
     ) -> PermissionResult {
         let node = self.node;
         let Some((batch, flush_list)) = self.lock() else {
@@ -144,7 +147,7 @@ impl<'a> LazyBatch<'a> {
             Err(_) if cache.needs_lookup() => PermissionResult::Pending,
             Err(refusal) => {
                 if node.refusal_log_limiter.try_acquire(node.clock.uptime_ms()) {
-                    denied.push(refusal.clone());
+                    refusals_to_log.push(refusal.clone());
                 }
                 batch.deny(channel, request, refusal, flush_list);
                 PermissionResult::Denied
@@ -180,6 +183,6 @@ impl<'a> LazyBatch<'a> {
 fn release_worker() {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
     if flavor.is_ok_and(|flavor| flavor == RuntimeFlavor::MultiThread) {
-        tokio::task::block_in_place(|| std::thread::sleep(Duration::from_micros(200)));
+        tokio::task::block_in_place(|| std::thread::sleep(WORKER_START_DELAY));
     }
 }

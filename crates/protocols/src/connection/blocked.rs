@@ -3,6 +3,8 @@
 //! Blocked publishers must not use up the connections that consumers need to end the alarm. A
 //! socket that is not read does not report its close, and heartbeats are suspended meanwhile, so it
 //! is polled for a close and TCP keep-alive is turned on (ADR 0022).
+//!
+//! A *capacity alarm* is one that may last until consumers have drained their queues.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -65,8 +67,6 @@ impl BlockedState {
         connection: &ConnectionHandle,
         is_near_limit: impl FnOnce() -> bool,
     ) -> Option<CloseCause> {
-        // `has_capacity_alarm` is true while an alarm is raised that may last until queues are
-        // drained.
         if !node.alarms.has_capacity_alarm() {
             self.unblock(connection);
             return None;
@@ -109,7 +109,7 @@ impl BlockedState {
 
     /// Marks the connection as unblocked, and turns TCP keep-alive off if it was blocked.
     pub(super) fn unblock(&mut self, connection: &ConnectionHandle) {
-        let was_blocked = self.deadline().is_some();
+        let was_blocked = matches!(self, Self::Blocked { .. } | Self::PeerGone { .. });
         *self = Self::Unblocked;
         if was_blocked && let Some(socket) = connection.socket() {
             let _ = sockopt::set_socket_keepalive(socket, false);
@@ -158,7 +158,7 @@ pub(super) fn has_peer_closed(connection: &ConnectionHandle) -> bool {
 }
 
 /// Turns on TCP keep-alive, because a dead host sends no close, and a close cannot arrive while
-/// the receive window is full. For a tunnelled client, the entry node does this.
+/// the receive window is full. For a forwarded client, the node that holds the socket does this.
 pub(crate) fn enable_keepalive(connection: &ConnectionHandle) -> rustix::io::Result<()> {
     let Some(socket) = connection.socket() else {
         return Ok(());
@@ -170,7 +170,8 @@ pub(crate) fn enable_keepalive(connection: &ConnectionHandle) -> rustix::io::Res
 }
 
 const CHECK_INTERVAL_MS: u64 = 1000;
-/// Two minutes in total, like two heartbeats at the default interval.
+/// The idle time before the first probe, and the time between probes. A dead peer is detected after
+/// two minutes, as it is with heartbeats at the default interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_PROBES: u32 = 5;
 

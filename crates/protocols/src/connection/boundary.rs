@@ -13,6 +13,13 @@ const WEBSOCKET_CLOSE: u8 = 0x88;
 const WEBSOCKET_LENGTH_16: u8 = 126;
 const WEBSOCKET_LENGTH_64: u8 = 127;
 
+/// How far [`FrameTracker::advance`] goes.
+#[derive(Clone, Copy)]
+pub(super) enum StopAt {
+    EndOfBytes,
+    FrameBoundary,
+}
+
 /// The position in the leader's output, relative to the current frame.
 #[derive(Default)]
 pub(crate) struct FrameTracker {
@@ -24,7 +31,7 @@ pub(crate) struct FrameTracker {
     /// A counter for protocols whose frames have several heads. RESP counts the nested elements
     /// that remain, and STOMP counts bytes. It is 0 between frames.
     pub(crate) elements: usize,
-    /// The leader has answered the last frame of the handshake. Only `closing_bytes` uses this.
+    /// The leader has answered the last frame of the handshake, so the connection is open.
     pub(crate) is_open: bool,
     /// The leader has begun to close the connection itself.
     pub(crate) is_closed: bool,
@@ -36,21 +43,20 @@ impl FrameTracker {
         self.head.is_empty() && self.body_bytes == 0 && self.elements == 0
     }
 
-    /// Advances over `bytes`, or with `stop_at_boundary` only up to the next frame boundary.
-    /// Returns the number of bytes consumed.
-    /// `read_head` is the protocol's [`super::Handler::read_frame_head`].
+    /// Advances over `bytes`, and returns how many were consumed. `read_head` is the protocol's
+    /// [`super::Handler::read_frame_head`].
     pub(super) fn advance(
         &mut self,
         read_head: impl Fn(&mut Self) -> Option<usize>,
         bytes: &[u8],
-        stop_at_boundary: bool,
+        stop_at: StopAt,
     ) -> usize {
         let mut consumed = 0;
         loop {
             let skipped = self.body_bytes.min(bytes.len() - consumed);
             self.body_bytes -= skipped;
             consumed += skipped;
-            if stop_at_boundary && self.is_at_boundary() {
+            if matches!(stop_at, StopAt::FrameBoundary) && self.is_at_boundary() {
                 return consumed;
             }
             let Some(&byte) = bytes.get(consumed) else {
@@ -92,14 +98,17 @@ impl FrameTracker {
         frames: &[&[u8]],
     ) {
         let bytes = frames.concat();
-        for cut in 1..bytes.len() {
-            let mut boundary = Self::default();
-            assert_eq!(boundary.advance(read_head, &bytes[..cut], false), cut);
-            let end = cut + boundary.advance(read_head, &bytes[cut..], true);
+        for split in 1..bytes.len() {
+            let mut tracker = Self::default();
+            assert_eq!(
+                tracker.advance(read_head, &bytes[..split], StopAt::EndOfBytes),
+                split
+            );
+            let end = split + tracker.advance(read_head, &bytes[split..], StopAt::FrameBoundary);
             let mut ends = (1..=frames.len()).map(|count| frames[..count].concat().len());
-            assert_eq!(Some(end), ends.find(|end| *end >= cut), "{cut}");
-            assert!(boundary.is_at_boundary());
-            assert_eq!(boundary.is_closed, end == bytes.len());
+            assert_eq!(Some(end), ends.find(|end| *end >= split), "{split}");
+            assert!(tracker.is_at_boundary());
+            assert_eq!(tracker.is_closed, end == bytes.len());
         }
     }
 }

@@ -1,9 +1,10 @@
 //! The orderly close of a connection, in every protocol (ADR 0043).
 //!
-//! ```text
-//! stop, drain, transfer, operator ─► execute arrived input ─┐
-//! revoked login, protocol error ────────────────────────────┴─► leave ─► confirms ─► last frame
-//! ```
+//! 1. The connection executes its arrived input. This step is skipped after a revoked login or a
+//!    protocol error.
+//! 2. It leaves its *shard*, the state of its virtual host.
+//! 3. It sends the confirms of what it has executed, and then the protocol's last frame.
+//!
 //! Invariants: the arrived input passes through the ordinary loop, with its permission checks and
 //! flow control. Each wait has a limit, and output whose commit is unknown is never sent.
 //!
@@ -38,7 +39,7 @@ pub(super) struct OrderlyClose {
     cause: Cause,
     input: RemainingInput,
     /// The entry node of a tunnel may still have input, so the end of `input` is not known yet.
-    awaits_entry: bool,
+    awaits_entry_node: bool,
 }
 
 enum Cause {
@@ -64,16 +65,16 @@ impl OrderlyClose {
         // Tell the shard that the broker causes this close, so that no delivery counts as failed.
         state.interrupt();
         // The other half of `stop_seconds` is left for the commit and the closing handshake.
-        let input = RemainingInput::new(state, stop_ms(state) / 2);
+        let input = RemainingInput::new(state, stop_timeout_ms(state) / 2);
         Some(Box::new(Self {
             cause,
             input,
-            awaits_entry: request_flush(state),
+            awaits_entry_node: request_flush(state),
         }))
     }
 
     /// Extends the arrived input once the entry node has sent its part, or can send no more.
-    fn check_entry<R>(&mut self, state: &ConnectionState<R>) {
+    fn check_entry_node<R>(&mut self, state: &ConnectionState<R>) {
         let connection = &state.connection;
         let mut is_flushed = connection
             .substream()
@@ -86,7 +87,7 @@ impl OrderlyClose {
             is_flushed = message == TunnelMessage::Flushed;
         }
         if is_flushed {
-            self.awaits_entry = false;
+            self.awaits_entry_node = false;
             self.input.end_bytes = arrived_bytes(state);
         }
     }
@@ -94,19 +95,19 @@ impl OrderlyClose {
     /// Whether the close can be completed: the arrived input is executed, or cannot be executed.
     pub(super) fn can_complete(&mut self, handler: &mut impl Handler) -> bool {
         let state = handler.state();
-        if self.awaits_entry {
-            self.check_entry(state);
+        if self.awaits_entry_node {
+            self.check_entry_node(state);
         }
         let connection = &state.connection;
         let cannot_execute = connection.shard().is_none_or(|shard| shard.is_deleted())
             || connection.has_move_request()
             || state.node.alarms.blocked_reason(&connection.flow).is_some();
-        cannot_execute || self.input.has_timed_out(state) || self.is_executed(handler)
+        cannot_execute || self.input.has_timed_out(state) || self.is_input_executed(handler)
     }
 
     /// Starts the protocol's closing handshake.
     pub(super) fn complete(&self, handler: &mut impl Handler) {
-        if self.input.has_timed_out(handler.state()) && !self.is_executed(handler) {
+        if self.input.has_timed_out(handler.state()) && !self.is_input_executed(handler) {
             log_input_timeout(handler.state());
         }
         apply_refusals(handler);
@@ -117,8 +118,8 @@ impl OrderlyClose {
         });
     }
 
-    fn is_executed(&self, handler: &mut impl Handler) -> bool {
-        !self.awaits_entry
+    fn is_input_executed(&self, handler: &mut impl Handler) -> bool {
+        !self.awaits_entry_node
             && !handler.has_waiting_input()
             && !awaits_backend(handler)
             && self.input.is_fully_read(handler.state())
@@ -150,7 +151,7 @@ impl RemainingInput {
         }
         // The leader spends at most half of the stop timeout on input. A further quarter is allowed
         // here for its commit.
-        Some(Self::new(state, stop_ms(state) * 3 / 4))
+        Some(Self::new(state, stop_timeout_ms(state) * 3 / 4))
     }
 
     /// Measures the input on an entry node that answers [`TunnelMessage::Flush`]. There is no
@@ -222,9 +223,8 @@ pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
             return true;
         }
     }
-    // Other code may already have consumed the `Interrupt` message: a change of leader,
-    // `check_entry`, or a rate-limited connection. It then records the close in
-    // `is_closing_for_transfer`.
+    // The `Interrupt` message may have been consumed earlier, for example by `check_entry_node`.
+    // Code that consumes it sets `is_closing_for_transfer` instead.
     state.connection.is_closing_for_transfer() && state.connection.writer().is_closed_by_peer()
 }
 
@@ -252,6 +252,6 @@ pub(super) fn log_input_timeout<R>(state: &ConnectionState<R>) {
     }
 }
 
-fn stop_ms<R>(state: &ConnectionState<R>) -> u64 {
+fn stop_timeout_ms<R>(state: &ConnectionState<R>) -> u64 {
     state.node.settings.stop_seconds * 1000
 }

@@ -3,8 +3,8 @@
 //! ```text
 //! socket ◄──► Downstream ◄──► Upstream: Relay ◄──► substream to the current leader
 //! ```
-//! Invariant: while there is a leader, each side is read only when the previous read from it is
-//! written. Control messages and offers are handled whether or not either side reads.
+//! Invariant: while there is a leader, neither side is read again until its previous bytes have
+//! been written to the other side. Control messages and offers are handled even during that wait.
 //!
 //! The *entry node* holds the client's socket, and the *leader* runs its virtual host. The *relay*
 //! follows the protocol and keeps the input that the next leader may need. A new leader sends an
@@ -77,7 +77,7 @@ struct ResumableTunnel {
     /// The wait for a new leader, or `None` while a leader serves the client.
     wait: Option<LeaderWait>,
     /// The upstream's stage when `wait` was last brought up to date.
-    reviewed_stage: Stage,
+    last_seen_stage: Stage,
     /// When the client last sent something, or reading resumed.
     last_input_ms: u64,
     /// When to check next whether the client has disconnected. This is set only while input cannot
@@ -92,6 +92,12 @@ struct PendingClose {
     input: RemainingInput,
 }
 
+/// When the tunnel's task takes its next step.
+enum NextStep {
+    Immediately,
+    AfterWakeup,
+}
+
 impl ResumableTunnel {
     /// Relays until the tunnel ends, and returns why it did.
     async fn run(mut self: Box<Self>, handler: &mut impl Handler) -> String {
@@ -100,50 +106,37 @@ impl ResumableTunnel {
         let connection = Arc::clone(&state.connection);
         // Not every client has heartbeats, and the leader cannot probe this socket.
         let _ = blocked::enable_keepalive(&connection);
-        let offered = self.registration.notifier();
+        let offer_notifier = self.registration.notifier();
         let mut timer = pin!(sleep(Duration::ZERO));
         let end = loop {
-            if let Err(end) = self.review(state) {
+            if let Err(end) = self.apply_external_changes(state) {
                 break end;
             }
             tokio::select! {
                 biased;
                 () = connection.wake.notified() => {}
-                () = offered.notified() => {}
+                () = offer_notifier.notified() => {}
                 end = poll_fn(|cx| self.poll(cx, state, timer.as_mut())) => break end,
             }
         };
 
         // If this node was closing a client that is still connected, the client gets that reason.
         let end = match self.closing.as_deref() {
-            Some(close) if self.downstream.disconnect_reason().is_none() => {
-                End::Forced(close.reason.clone())
-            }
+            Some(close) if !self.downstream.is_disconnected() => End::Forced(close.reason.clone()),
             Some(_) | None => end,
         };
-        // `status` is the WebSocket close code, which other transports ignore.
-        let (flush_timeout, status) = match end {
+
+        let (flush_timeout, websocket_status) = match end {
             End::Closed => (LINGER_TIMEOUT, NORMAL_CLOSURE),
             End::Stalled | End::Lost | End::NotResumed(_) | End::Forced(_) => {
                 (CLOSE_TIMEOUT, GOING_AWAY)
             }
         };
         let (mut downstream, reason) = self.close(handler, end);
-        downstream.close(status);
+        downstream.close(websocket_status);
 
         let state = handler.state();
-        let flushed = timeout(
-            flush_timeout,
-            poll_fn(move |cx| downstream.poll_flush(cx, state)),
-        );
-        let stopped = async {
-            node.stopped().await;
-            sleep(CLOSE_TIMEOUT).await;
-        };
-        tokio::select! {
-            _ = flushed => {}
-            () = stopped => {}
-        }
+        flush_last_output(downstream, state, &node, flush_timeout).await;
         reason
     }
 
@@ -180,23 +173,11 @@ impl ResumableTunnel {
     }
 
     /// Acts on what other tasks have changed: an offer, the cluster, a drain or a stop.
-    fn review<R>(&mut self, state: &ConnectionState<R>) -> Result<(), End> {
+    fn apply_external_changes<R>(&mut self, state: &ConnectionState<R>) -> Result<(), End> {
         if self.closing.is_none()
             && let Some(cause) = closing::node_close_cause(state)
         {
-            let reason = cause.text().to_owned();
-            let Some(input) = RemainingInput::for_tunnel(state) else {
-                return Err(End::Forced(reason));
-            };
-            if self.wait.is_some()
-                && self.upstream.buffered_bytes() == 0
-                && input.is_fully_read(state)
-            {
-                // There is nothing for a leader to execute or confirm.
-                return Err(End::Forced(reason));
-            }
-            self.upstream.announce_close();
-            self.closing = Some(Box::new(PendingClose { reason, input }));
+            self.close_for_node(state, cause.text().to_owned())?;
         }
         if let Some(reason) = state.connection.take_close_request() {
             self.close_for_operator(state, reason.into())?;
@@ -206,12 +187,29 @@ impl ResumableTunnel {
         // Handle the leader's last messages before deciding that it is gone.
         self.upstream.drain_control(now_ms)?;
         if let Some(offer) = self.registration.take_offer() {
-            if self.downstream.disconnect_reason().is_some() {
+            if self.downstream.is_disconnected() {
                 self.upstream.on_client_disconnect();
             }
             self.upstream.on_offer(now_ms, *offer)?;
         }
-        self.review_wait(state, now_ms)
+        self.update_leader_wait(state, now_ms)
+    }
+
+    /// Closes the client because this node stops or enters maintenance mode. If possible, the
+    /// leader first executes the input that has arrived.
+    fn close_for_node<R>(&mut self, state: &ConnectionState<R>, reason: String) -> Result<(), End> {
+        let Some(input) = RemainingInput::for_tunnel(state) else {
+            return Err(End::Forced(reason));
+        };
+        if self.awaits_leader() {
+            let has_input = self.upstream.buffered_bytes() > 0 || !input.is_fully_read(state);
+            if !has_input {
+                return Err(End::Forced(reason));
+            }
+        }
+        self.upstream.announce_close();
+        self.closing = Some(Box::new(PendingClose { reason, input }));
+        Ok(())
     }
 
     /// Closes the client at an operator's request. During a move, the next leader first executes
@@ -234,10 +232,14 @@ impl ResumableTunnel {
     }
 
     /// Starts, limits or ends the wait for a leader.
-    fn review_wait<R>(&mut self, state: &ConnectionState<R>, now_ms: u64) -> Result<(), End> {
+    fn update_leader_wait<R>(
+        &mut self,
+        state: &ConnectionState<R>,
+        now_ms: u64,
+    ) -> Result<(), End> {
         let node = &state.node;
         let cluster = node.cluster.as_ref().ok_or(End::Lost)?;
-        self.reviewed_stage = self.upstream.stage();
+        self.last_seen_stage = self.upstream.stage();
         let vhost = self.registration.vhost();
         let view = cluster.view();
         let group = cluster
@@ -250,7 +252,7 @@ impl ResumableTunnel {
             claim.map(|claim| (claim.leader, claim.term)),
         );
 
-        let is_waiting = is_replaced || self.reviewed_stage != Stage::Serving;
+        let is_waiting = is_replaced || self.last_seen_stage != Stage::Serving;
         if is_waiting && group.is_none() {
             return Err(End::Forced(format!("vhost '{vhost}' is deleted")));
         }
@@ -280,6 +282,10 @@ impl ResumableTunnel {
         Ok(())
     }
 
+    fn awaits_leader(&self) -> bool {
+        self.wait.is_some()
+    }
+
     fn poll<R>(
         &mut self,
         cx: &mut Context<'_>,
@@ -288,21 +294,21 @@ impl ResumableTunnel {
     ) -> Poll<End> {
         loop {
             match self.step(cx, state, timer.as_mut()) {
-                Ok(true) => {}
-                Ok(false) => return Poll::Pending,
+                Ok(NextStep::Immediately) => {}
+                Ok(NextStep::AfterWakeup) => return Poll::Pending,
                 Err(end) => return Poll::Ready(end),
             }
         }
     }
 
     /// Forwards at most one read in each direction, so that neither starves the other, and handles
-    /// the timer. Returns whether the next step must follow at once.
+    /// the timer.
     fn step<R>(
         &mut self,
         cx: &mut Context<'_>,
         state: &mut ConnectionState<R>,
         mut timer: Pin<&mut Sleep>,
-    ) -> Result<bool, End> {
+    ) -> Result<NextStep, End> {
         let now_ms = state.now_ms();
         self.upstream.poll_control(cx, now_ms)?;
         if let Some(PendingClose { reason, input }) = self.closing.as_deref()
@@ -315,43 +321,54 @@ impl ResumableTunnel {
             let user = Ticket::decode(ticket).and_then(|ticket| voucher::user(&ticket.voucher));
             self.registration.set_user(user);
         }
-        if self.upstream.stage() != self.reviewed_stage {
-            self.review_wait(state, now_ms)?;
+        if self.upstream.stage() != self.last_seen_stage {
+            self.update_leader_wait(state, now_ms)?;
         }
 
-        let has_read_output = self.pass_output(cx, state, now_ms);
-        let has_read_input = self.pass_input(cx, state, now_ms);
+        let has_read_output = self.forward_output(cx, state, now_ms);
+        let has_read_input = self.forward_input(cx, state, now_ms);
         let buffered_bytes = self.upstream.buffered_bytes() + self.downstream.buffered_bytes();
         self.memory
             .set_buffered_bytes(&state.node, &mut self.registration, buffered_bytes)?;
 
-        if self.due_ms(now_ms).is_some_and(|due_ms| due_ms <= now_ms) {
+        if self
+            .deadline_ms(now_ms)
+            .is_some_and(|deadline_ms| deadline_ms <= now_ms)
+        {
             self.on_timer(state, now_ms)?;
             // The timer's output is sent at the next step. Other tasks run first.
             cx.waker().wake_by_ref();
-            return Ok(false);
+            return Ok(NextStep::AfterWakeup);
         }
         if has_read_output || has_read_input {
-            return Ok(true);
+            return Ok(NextStep::Immediately);
         }
-        let Some(due_ms) = self.due_ms(now_ms) else {
-            return Ok(false);
+        let Some(deadline_ms) = self.deadline_ms(now_ms) else {
+            return Ok(NextStep::AfterWakeup);
         };
-        arm(timer.as_mut(), state.node.clock.instant_at(due_ms).into());
-        Ok(timer.poll(cx).is_ready())
+        arm(
+            timer.as_mut(),
+            state.node.clock.instant_at(deadline_ms).into(),
+        );
+        match timer.poll(cx) {
+            Poll::Ready(()) => Ok(NextStep::Immediately),
+            Poll::Pending => Ok(NextStep::AfterWakeup),
+        }
     }
 
-    /// Passes on one read from the leader. Returns whether there was one.
-    fn pass_output<R>(
+    /// Forwards one read from the leader. Returns whether there was one.
+    fn forward_output<R>(
         &mut self,
         cx: &mut Context<'_>,
         state: &ConnectionState<R>,
         now_ms: u64,
     ) -> bool {
         self.downstream.push(self.upstream.take_output());
-        if self.downstream.poll_flush(cx, state).is_pending()
-            || !with_read_buffer(|buffer| self.upstream.poll_output(cx, now_ms, buffer))
-        {
+        if self.downstream.poll_flush(cx, state).is_pending() {
+            return false;
+        }
+        let has_read = with_read_buffer(|buffer| self.upstream.poll_output(cx, now_ms, buffer));
+        if !has_read {
             return false;
         }
         self.downstream.push(self.upstream.take_output());
@@ -359,27 +376,19 @@ impl ResumableTunnel {
         true
     }
 
-    /// Passes on one read from the client, or its close. Returns whether there was one.
-    fn pass_input<R>(
+    /// Forwards one read from the client, or its close. Returns whether there was one.
+    fn forward_input<R>(
         &mut self,
         cx: &mut Context<'_>,
         state: &mut ConnectionState<R>,
         now_ms: u64,
     ) -> bool {
-        let has_left = self.downstream.disconnect_reason().is_some();
-        let unsent_before = self.upstream.unsent_bytes();
-        self.upstream.poll_send(cx, has_left);
-        self.upstream.answer_flush(state);
-        if has_left {
-            // The leader learns of the close only after the rest of the input.
-            let unsent = self.upstream.unsent_bytes();
-            if unsent == 0 {
-                self.stall_check_ms = None;
-            } else if unsent != unsent_before || self.stall_check_ms.is_none() {
-                self.stall_check_ms = Some(now_ms + stall_interval_ms(&state.node));
-            }
+        if self.downstream.is_disconnected() {
+            self.forward_last_input(cx, state, now_ms);
             return false;
         }
+        self.upstream.poll_send(cx);
+        self.upstream.answer_flush(state);
         if let Some(PendingClose { input, .. }) = self.closing.as_deref()
             && (self.upstream.is_interrupted() || input.is_fully_read(state))
         {
@@ -387,8 +396,8 @@ impl ResumableTunnel {
             return false;
         }
 
-        let has_room = self.upstream.wants_input() && self.downstream.has_reply_capacity();
-        if !has_room || !self.memory.allows_read(now_ms, self.wait.is_some()) {
+        let has_buffer_space = self.upstream.wants_input() && self.downstream.has_reply_capacity();
+        if !has_buffer_space || !self.memory.allows_read(now_ms, self.awaits_leader()) {
             self.stall_check_ms
                 .get_or_insert_with(|| now_ms + stall_interval_ms(&state.node));
             return false;
@@ -406,13 +415,32 @@ impl ResumableTunnel {
         self.last_input_ms = now_ms;
         self.memory.record_read(count);
         self.downstream.push_reply(self.upstream.take_output());
-        // The argument `false` keeps the substream open, because more input may follow.
-        self.upstream.poll_send(cx, false);
+        self.upstream.poll_send(cx);
         true
     }
 
+    /// Sends the remaining input of a client that has disconnected, and then its close. The stall
+    /// check is postponed for as long as the leader keeps reading.
+    fn forward_last_input<R>(
+        &mut self,
+        cx: &mut Context<'_>,
+        state: &ConnectionState<R>,
+        now_ms: u64,
+    ) {
+        let unsent_before = self.upstream.unsent_bytes();
+        self.upstream.poll_send_and_close(cx);
+        self.upstream.answer_flush(state);
+
+        let unsent = self.upstream.unsent_bytes();
+        if unsent == 0 {
+            self.stall_check_ms = None;
+        } else if unsent != unsent_before || self.stall_check_ms.is_none() {
+            self.stall_check_ms = Some(now_ms + stall_interval_ms(&state.node));
+        }
+    }
+
     /// Returns the earliest of the tunnel's deadlines.
-    fn due_ms(&self, now_ms: u64) -> Option<u64> {
+    fn deadline_ms(&self, now_ms: u64) -> Option<u64> {
         let is_closing = self.closing.is_some() || self.upstream.is_flushing();
         let deadlines = [
             self.upstream.relay().deadline_ms(),
@@ -430,8 +458,7 @@ impl ResumableTunnel {
         self.upstream.on_timer(now_ms);
         if self.stall_check_ms.is_some_and(|at_ms| at_ms <= now_ms) {
             // During a wait, the unread input is for the next leader.
-            let has_left = self.downstream.disconnect_reason().is_some();
-            if self.wait.is_none() && (has_left || blocked::has_peer_closed(&state.connection)) {
+            if !self.awaits_leader() && self.is_client_gone(state) {
                 return Err(End::Stalled);
             }
             self.stall_check_ms = Some(now_ms + stall_interval_ms(&state.node));
@@ -442,13 +469,40 @@ impl ResumableTunnel {
         // No leader watches the client's heartbeats now.
         let silent_ms = now_ms.saturating_sub(self.last_input_ms.max(wait.started_at_ms()));
         let limit_ms = self.upstream.relay().idle_timeout_ms();
-        if self.stall_check_ms.is_none() && limit_ms.is_some_and(|limit_ms| silent_ms > limit_ms) {
+        let is_reading = self.stall_check_ms.is_none();
+        if is_reading && limit_ms.is_some_and(|limit_ms| silent_ms > limit_ms) {
             self.downstream.abandon(
                 &state.connection,
                 "the client fell silent during a leader change",
             );
         }
-        self.review_wait(state, now_ms)
+        self.update_leader_wait(state, now_ms)
+    }
+
+    fn is_client_gone<R>(&self, state: &ConnectionState<R>) -> bool {
+        self.downstream.is_disconnected() || blocked::has_peer_closed(&state.connection)
+    }
+}
+
+/// Writes the client's last output. This gives up after `flush_timeout`, or soon after the node has
+/// begun to stop.
+async fn flush_last_output<R>(
+    mut downstream: Downstream,
+    state: &mut ConnectionState<R>,
+    node: &Node,
+    flush_timeout: Duration,
+) {
+    let flushed = timeout(
+        flush_timeout,
+        poll_fn(move |cx| downstream.poll_flush(cx, state)),
+    );
+    let stopped = async {
+        node.stopped().await;
+        sleep(CLOSE_TIMEOUT).await;
+    };
+    tokio::select! {
+        _ = flushed => {}
+        () = stopped => {}
     }
 }
 

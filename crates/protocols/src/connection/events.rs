@@ -1,4 +1,4 @@
-//! What a connection's task waits for between two steps.
+//! The events that a connection's task waits for: input, writability, notifications and its timer.
 //!
 //! This replaces a `select!`, whose state would take a tenth of an idle task's memory.
 //!
@@ -35,7 +35,7 @@ pub(super) enum Event {
 pub(super) struct Events<'a, 'l> {
     connection: &'l ConnectionHandle,
     /// The notification from other tasks. It stays registered between reads.
-    woken: Pin<&'a mut Notified<'l>>,
+    notification: Pin<&'a mut Notified<'l>>,
     pub(super) timer: Pin<&'a mut Sleep>,
     pub(super) quota_wait: QuotaWait,
     /// Whether the publisher waits for [`Event::QuotaAvailable`]. The socket is not read meanwhile.
@@ -43,30 +43,30 @@ pub(super) struct Events<'a, 'l> {
     /// Whether the protocol takes no input now, so that the socket is not read.
     pub(super) is_paused: bool,
     /// The source to poll first.
-    first: u8,
+    first_source: u8,
 }
 
 impl<'a, 'l> Events<'a, 'l> {
     pub(super) fn new(
         connection: &'l ConnectionHandle,
-        woken: Pin<&'a mut Notified<'l>>,
+        notification: Pin<&'a mut Notified<'l>>,
         timer: Pin<&'a mut Sleep>,
     ) -> Self {
         Self {
             connection,
-            woken,
+            notification,
             timer,
             quota_wait: QuotaWait::default(),
             awaits_quota: false,
             is_paused: false,
-            first: 0,
+            first_source: 0,
         }
     }
 
     /// Stops waiting for notifications. One that has already arrived passes to the next waiter.
     pub(super) fn unregister(&mut self) {
         // Dropping the old future unregisters it. The new one registers only when it is polled.
-        self.woken.set(self.connection.wake.notified());
+        self.notification.set(self.connection.wake.notified());
     }
 
     /// Returns the next event. `read` reads and processes input.
@@ -75,8 +75,8 @@ impl<'a, 'l> Events<'a, 'l> {
         cx: &mut Context<'_>,
         mut read: impl FnMut(&mut Context<'_>) -> Poll<usize>,
     ) -> Poll<Event> {
-        for offset in 0..SOURCES {
-            let event = match (self.first + offset) % SOURCES {
+        for offset in 0..SOURCE_COUNT {
+            let event = match (self.first_source + offset) % SOURCE_COUNT {
                 INPUT if self.awaits_quota => {
                     self.quota_wait.poll(cx).map(|()| Event::QuotaAvailable)
                 }
@@ -85,15 +85,15 @@ impl<'a, 'l> Events<'a, 'l> {
                     let writer = self.connection.writer();
                     writer.poll_write_ready(cx).map(|_| Event::Writable)
                 }
-                NOTIFICATION => self.woken.as_mut().poll(cx).map(|()| {
-                    self.woken.set(self.connection.wake.notified());
+                NOTIFICATION => self.notification.as_mut().poll(cx).map(|()| {
+                    self.notification.set(self.connection.wake.notified());
                     Event::Notified
                 }),
                 TIMER => self.timer.as_mut().poll(cx).map(|()| Event::Timer),
                 _ => Poll::Pending,
             };
             if event.is_ready() {
-                self.first = (self.first + 1) % SOURCES;
+                self.first_source = (self.first_source + 1) % SOURCE_COUNT;
                 return event;
             }
         }
@@ -106,4 +106,4 @@ const INPUT: u8 = 0;
 const OUTPUT: u8 = 1;
 const NOTIFICATION: u8 = 2;
 const TIMER: u8 = 3;
-const SOURCES: u8 = 4;
+const SOURCE_COUNT: u8 = 4;

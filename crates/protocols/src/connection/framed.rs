@@ -3,6 +3,9 @@
 //!
 //! Invariant: a frame stays in the input until it is executed. One that needs a backend's answer
 //! or the end of an alarm stops the reading, and is then executed again.
+//!
+//! A *shard* is the state of a virtual host, and a *backend* is an external source of permissions,
+//! such as an LDAP server. A client is *forwarded* if another node leads its virtual host.
 
 use menzil_core::Command;
 use menzil_node::auth::access::PermissionCache;
@@ -17,7 +20,7 @@ const FREE_BUFFERS_INTERVAL_MS: u64 = 60_000;
 
 /// The protocol-specific part of a connection that executes its input frame by frame.
 pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
-    /// As [`Handler::CloseReason`].
+    /// The protocol's description of why a connection was closed.
     type CloseReason: Send;
     /// A request whose answer takes time: a login, or the opening of a virtual host.
     type AuthRequest: Send;
@@ -53,8 +56,8 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
     /// Marks the connection as ended. Returns whether it was open.
     fn mark_ended(&mut self) -> bool;
 
-    /// Executes the complete frames of [`FramedState::input`], and sets [`FramedState::wait`] if one must
-    /// wait.
+    /// Executes the complete frames of [`FramedState::input`], and sets [`FramedState::wait`] if
+    /// a frame cannot be executed yet.
     fn execute_input(&mut self);
 
     /// Executes new input, after any that is buffered.
@@ -101,7 +104,7 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
     /// Frees the protocol's own buffers when the timer fires.
     fn free_buffers(&mut self) {}
 
-    /// Reacts to resource alarms. Returns whether the connection loop must start its round again.
+    /// Reacts to resource alarms. Returns whether the connection loop must restart its iteration.
     fn handle_alarms(&mut self) -> bool;
 
     /// Handles what the shard has left in the connection's output state, such as a failure to send.
@@ -112,7 +115,7 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
 
     /// Finds the length of a frame that another node sends to a forwarded client. See
     /// [`Handler::read_frame_head`].
-    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize>;
+    fn read_frame_head(&self, tracker: &mut FrameTracker) -> Option<usize>;
 
     /// Observes input that is forwarded to the leader of the virtual host.
     fn on_forwarded(&mut self, _bytes: &[u8]) {}
@@ -135,7 +138,8 @@ pub(crate) struct FramedState<A> {
     pub(crate) wait: Option<WaitReason<A>>,
     pub(crate) permissions: Permissions,
     /// The start of the handshake or, on an open connection, the time of the last input.
-    active_at_ms: u64,
+    timeout_start_ms: u64,
+    /// Whether the broker has stopped reading an open connection, which suspends its timeout.
     is_paused: bool,
 }
 
@@ -165,13 +169,13 @@ impl<A> WaitReason<A> {
 }
 
 impl<A> FramedState<A> {
-    /// Creates the state for a handshake that began at `since_ms`.
-    pub(crate) fn new(since_ms: u64) -> Self {
+    /// Creates the state for a handshake that began at `started_at_ms`.
+    pub(crate) fn new(started_at_ms: u64) -> Self {
         Self {
             input: Vec::new(),
             wait: None,
             permissions: Permissions::default(),
-            active_at_ms: since_ms,
+            timeout_start_ms: started_at_ms,
             is_paused: false,
         }
     }
@@ -234,7 +238,7 @@ impl<P: FrameHandler> Handler for P {
     }
 
     fn restart_handshake_timer(&mut self, now_ms: u64) {
-        self.framed_mut().active_at_ms = now_ms;
+        self.framed_mut().timeout_start_ms = now_ms;
     }
 
     fn review_permissions(&mut self) {
@@ -297,8 +301,8 @@ impl<P: FrameHandler> Handler for P {
         }
     }
 
-    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
-        FrameHandler::read_frame_head(self, boundary)
+    fn read_frame_head(&self, tracker: &mut FrameTracker) -> Option<usize> {
+        FrameHandler::read_frame_head(self, tracker)
     }
 
     fn on_forwarded(&mut self, bytes: &[u8]) {
@@ -330,7 +334,7 @@ fn continue_after_wait(handler: &mut impl FrameHandler) {
 /// Restarts the idle timeout of an open connection. The handshake's timeout is not extended.
 fn restart_idle_timer(handler: &mut impl FrameHandler, now_ms: u64) {
     if handler.is_open() {
-        handler.framed_mut().active_at_ms = now_ms;
+        handler.framed_mut().timeout_start_ms = now_ms;
     }
 }
 
@@ -347,7 +351,7 @@ fn timeout_at_ms(handler: &impl FrameHandler) -> Option<u64> {
     }
     Some(
         framed
-            .active_at_ms
+            .timeout_start_ms
             .saturating_add(seconds.saturating_mul(1000)),
     )
 }

@@ -1,16 +1,17 @@
 //! Reads a rapid stream of small writes about once a millisecond instead of once per write.
 //!
 //! Each write to a sleeping reader costs both ends a wake-up, and each read causes its own replies.
-//! Invariant: input waits only directly after a read, and for at most [`wait_for_more_input`]'s time. A client
-//! that waits for replies would slow down, so gathering ends as soon as the input rate falls.
-//!
-//! The rate is compared with that of a run of reads that did not wait. Each failed attempt makes
-//! the next run longer. If a client writes in bursts, as pika does, the run covers whole bursts
-//! with their pauses, so that the next pause is not taken for a fall of the rate.
 //!
 //! To *gather* is to wait before a read. A *run* is a series of consecutive reads that are measured
 //! together. A *pause* is an interval between two reads that exceeds [`INTERVAL_MICROS_MAX`], and a
 //! *burst* is the reads between two pauses.
+//!
+//! Gathering would slow down a client that waits for replies, so it ends as soon as the input rate
+//! falls below the *baseline*, the rate of a run without gathering. After each failed attempt, the
+//! baseline is measured for longer. If a client writes in bursts, the baseline covers whole bursts
+//! with their pauses, so that the next pause is not mistaken for a falling rate.
+//!
+//! Invariant: input is delayed only directly after a read, by one call of [`wait_for_more_input`].
 
 use std::future::poll_fn;
 use std::os::fd::AsFd as _;
@@ -27,11 +28,11 @@ pub(super) struct ReadCoalescer {
     /// gathered.
     baseline: Run,
     /// How many reads are measured without gathering before the next attempt to gather.
-    run_reads: u16,
+    baseline_reads_min: u16,
     /// Whether this run began after a pause, and should therefore end after one.
     follows_pause: bool,
     /// The number of consecutive gathered reads that were at most twice the baseline's mean size.
-    short_reads: u8,
+    small_reads: u8,
 }
 
 /// Consecutive reads, of which all or none waited.
@@ -53,9 +54,9 @@ impl ReadCoalescer {
             last_read: now,
             run: Run::default(),
             baseline: Run::default(),
-            run_reads: RUN_READS_MIN,
+            baseline_reads_min: RUN_READS_MIN,
             follows_pause: false,
-            short_reads: 0,
+            small_reads: 0,
         }
     }
 
@@ -73,10 +74,7 @@ impl ReadCoalescer {
             if self.run.reads < GATHERED_READS_MAX && self.is_effective(bytes) {
                 return true;
             }
-            // Gathering ends, and the next run measures a new baseline.
-            self.run_reads = self.next_run_reads();
-            self.baseline = Run::default();
-            self.follows_pause = false;
+            self.stop_gathering();
         } else if micros > PAUSE_MICROS_MAX {
             // The client was idle, so the run starts again.
             self.follows_pause = false;
@@ -84,12 +82,10 @@ impl ReadCoalescer {
             // A burst begins, and the run starts again with it.
             self.follows_pause = true;
         } else {
-            let reads_max = self.run_reads.saturating_add(BURST_READS_MAX);
-            let is_in_burst = self.follows_pause && !is_pause && self.run.reads < reads_max;
-            if is_in_burst || self.run.reads < self.run_reads {
+            if !self.is_run_complete(is_pause) {
                 return false;
             }
-            // The run is complete. Setting the baseline starts gathering.
+            // Setting the baseline starts gathering.
             if self.run.is_rapid_and_small() {
                 self.baseline = self.run;
             }
@@ -97,30 +93,61 @@ impl ReadCoalescer {
         }
 
         self.run = Run::default();
-        self.short_reads = 0;
+        self.small_reads = 0;
         self.is_gathering()
+    }
+
+    /// Discards the baseline, so that the next run measures a new one.
+    fn stop_gathering(&mut self) {
+        self.baseline_reads_min = self.next_baseline_reads_min();
+        self.baseline = Run::default();
+        self.follows_pause = false;
+    }
+
+    /// Whether the run is long enough for a baseline. A run that began with a burst is extended to
+    /// the end of a burst.
+    fn is_run_complete(&self, ends_with_pause: bool) -> bool {
+        let reads_max = self.baseline_reads_min.saturating_add(BURST_READS_MAX);
+        let is_in_burst = self.follows_pause && !ends_with_pause;
+        let reads_needed = if is_in_burst {
+            reads_max
+        } else {
+            self.baseline_reads_min
+        };
+        self.run.reads >= reads_needed
     }
 
     fn is_gathering(&self) -> bool {
         self.baseline.reads > 0
     }
 
-    /// Records the size of a gathered read, and returns whether gathering still helps. Reads must
-    /// be more than twice as large as in the baseline, at 90% of its input rate or more. If the
-    /// client writes in bursts, two small reads in a row are tolerated, and two pauses are deducted
-    /// from the elapsed time. The required rate is then 95% to make up for that.
+    /// Records the size of a gathered read, and returns whether gathering still helps. It helps
+    /// if reads are more than twice as large as in the baseline, and the input rate has not fallen.
     fn is_effective(&mut self, last_bytes: u32) -> bool {
         let baseline = self.baseline;
-        let pause = self.baseline.usual_pause_micros();
-        let is_short = last_bytes <= 2 * baseline.bytes / u32::from(baseline.reads);
-        self.short_reads = if is_short { self.short_reads + 1 } else { 0 };
-        let (short_reads_max, rate_percent_min) = if pause > 0 { (2, 95) } else { (0, 90) };
-        if self.short_reads > short_reads_max {
+        let pause_micros = self.baseline.usual_pause_micros();
+        let is_small = last_bytes <= 2 * baseline.bytes / u32::from(baseline.reads);
+        self.small_reads = if is_small { self.small_reads + 1 } else { 0 };
+        let has_bursts = pause_micros > 0;
+        let small_reads_max = if has_bursts {
+            SMALL_READS_MAX_IN_BURSTS
+        } else {
+            0
+        };
+        if self.small_reads > small_reads_max {
             return false;
         }
 
+        let rate_percent_min = if has_bursts {
+            RATE_PERCENT_MIN_IN_BURSTS
+        } else {
+            RATE_PERCENT_MIN
+        };
+        let micros = self
+            .run
+            .micros
+            .saturating_sub(IGNORED_PAUSES * pause_micros);
         // Both rates are multiplied by both durations, which avoids a division.
-        let micros = self.run.micros.saturating_sub(2 * pause);
         let rate = u128::from(self.run.bytes) * u128::from(baseline.micros);
         let baseline_rate = u128::from(baseline.bytes) * u128::from(micros);
         100 * rate >= rate_percent_min * baseline_rate
@@ -129,15 +156,15 @@ impl ReadCoalescer {
     /// Returns how many reads to measure before the next attempt to gather. The number grows
     /// fourfold after a failed attempt, and shrinks after a successful one. With bursts, a failure
     /// takes longer to detect, so an attempt must last longer to count as a success.
-    fn next_run_reads(&self) -> u16 {
+    fn next_baseline_reads_min(&self) -> u16 {
         let (gathered_min, run_min) = match self.baseline.usual_pause_micros() {
             0 => (GATHERED_READS_MIN, RUN_READS_MIN),
             _ => (GATHERED_READS_MIN_IN_BURSTS, BURST_READS_MAX),
         };
         if self.run.reads < gathered_min {
-            self.run_reads.saturating_mul(4)
+            self.baseline_reads_min.saturating_mul(4)
         } else {
-            (self.run_reads / 4).max(run_min)
+            (self.baseline_reads_min / 4).max(run_min)
         }
     }
 }
@@ -158,12 +185,13 @@ impl Run {
         self.micros <= reads * INTERVAL_MICROS_MAX && self.bytes <= reads * READ_BYTES_MAX
     }
 
-    /// The mean pause if the client writes in bursts, and otherwise 0. A client that pauses after
-    /// every few writes is probably waiting for replies.
+    /// The mean pause if the client writes in bursts, and otherwise 0. Pauses must take at least a
+    /// quarter of the time. They must also be rare, because a client that pauses after every few
+    /// writes is probably waiting for replies.
     fn usual_pause_micros(self) -> u32 {
-        let has_bursts =
-            self.pause_micros >= self.micros / 4 && self.pauses <= self.reads / BURST_READS_MIN;
-        if !has_bursts {
+        let has_long_pauses = self.pause_micros >= self.micros / 4;
+        let has_long_bursts = self.pauses <= self.reads / BURST_READS_MIN;
+        if !has_long_pauses || !has_long_bursts {
             return 0;
         }
         self.pause_micros
@@ -204,6 +232,15 @@ const PAUSE_MICROS_MAX: u32 = 100_000;
 const BURST_READS_MIN: u16 = 16;
 /// A run is extended by at most this many reads to reach the end of a burst.
 const BURST_READS_MAX: u16 = 512;
+/// Gathering ends if the input rate falls below this share of the baseline's rate.
+const RATE_PERCENT_MIN: u128 = 90;
+/// With bursts, this many pauses are left out when the input rate is calculated.
+const IGNORED_PAUSES: u32 = 2;
+/// The required share is higher with bursts, to make up for [`IGNORED_PAUSES`].
+const RATE_PERCENT_MIN_IN_BURSTS: u128 = 95;
+/// With bursts, gathering tolerates this many small reads in a row.
+const SMALL_READS_MAX_IN_BURSTS: u8 = 2;
+/// A wait ends early when this much input has arrived.
 const GATHERED_BYTES: u16 = 16 << 10;
 /// An attempt to gather has failed if it ends after fewer reads.
 const GATHERED_READS_MIN: u16 = 4;

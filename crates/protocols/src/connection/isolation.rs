@@ -21,7 +21,7 @@ pub(crate) fn run_catching_panic(connection: &ConnectionHandle, work: impl FnOnc
         planted::panic_if_planted(&planted::IN_SESSION, connection);
     }));
     if outcome.is_err() {
-        log::error(CLOSED, &connection.log_fields(&[]));
+        log::error(PANIC_LOG_TEXT, &connection.log_fields(&[]));
     }
     outcome.is_ok()
 }
@@ -33,13 +33,14 @@ pub(crate) fn run_isolated(
 ) -> impl Future<Output = ()> {
     poll_fn(move |cx| {
         catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(cx))).unwrap_or_else(|_| {
-            log::error(CLOSED, &[]);
+            log::error(PANIC_LOG_TEXT, &[]);
             Poll::Ready(())
         })
     })
 }
 
-const CLOSED: &str = "connection closed after an internal error: this is a bug, please report it";
+const PANIC_LOG_TEXT: &str =
+    "connection closed after an internal error: this is a bug, please report it";
 
 #[cfg(test)]
 pub(crate) mod planted;

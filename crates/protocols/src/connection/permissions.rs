@@ -41,7 +41,7 @@ impl Permissions {
         let (Some(identity), Some(shard)) = (connection.identity(), connection.shard()) else {
             return Ok(());
         };
-        let replaced = self.cache.take();
+        let previous_cache = self.cache.take();
         self.cache = PermissionCache::for_user(
             &node.users,
             &identity,
@@ -51,9 +51,9 @@ impl Permissions {
             node.clock.now_ms(),
         );
         if let Some(cache) = &mut self.cache
-            && let Some(replaced) = replaced
+            && let Some(previous_cache) = previous_cache
         {
-            cache.inherit_review_deadline(&replaced);
+            cache.inherit_review_deadline(&previous_cache);
         }
 
         let has_expired = identity.has_expired(&node.clock);

@@ -1,9 +1,11 @@
 //! How a connection continues on a new leader (ADR 0037).
 //!
-//! ```text
-//! Arrival ─► the protocol's handler ─► access ─► rejoin (after a crash) ─► review ─► credit ─►
-//! barrier ─► the connection loop
-//! ```
+//! 1. The protocol builds its handler from a [`ResumingClient`].
+//! 2. The client's access to the virtual host is checked.
+//! 3. After a crash, the handler restores the client's state in the shard.
+//! 4. The current permissions are applied, and deliveries start.
+//! 5. The connection waits for the other clients at the [`StartBarrier`], and then runs its loop.
+//!
 //! Invariant: the connection gets no delivery before its permissions are applied, and executes no
 //! input before the barrier.
 //!
@@ -110,14 +112,14 @@ impl ResumingClient {
         let input = std::mem::take(&mut self.start.input);
         let node = &self.node;
         let offered = &self.start.offered;
-        let mut entry = self.handover.entry_node;
+        let mut entry_node = self.handover.entry_node;
         let info = ConnectionInfo {
             connected_at_ms: self.connected_at_ms,
-            local_address: entry.local_address,
+            local_address: entry_node.local_address,
             user: self.identity.name.clone(),
             handshake,
         };
-        entry.resumption = Some(Resumption::from_previous_leader(
+        entry_node.resumption = Some(Resumption::from_previous_leader(
             offered.client,
             info.connected_at_ms,
             input,
@@ -125,7 +127,7 @@ impl ResumingClient {
         let (reader, writer) = Stream::Tunnel(offered.substream.clone()).into_split();
         let connection =
             ConnectionHandle::new(self.id, self.handover.peer, protocol, writer, outbound)
-                .with_tunnel(Some(Box::new(entry)));
+                .with_tunnel(Some(Box::new(entry_node)));
         let slot = ConnectionSlot::resume(node, &connection, &self.identity, &offered.shard);
         connection.set_identity(self.identity);
         *connection.info.lock() = Some(Arc::new(info));
@@ -171,25 +173,13 @@ impl PendingStart {
         let state = task.handler.state();
         let node = Arc::clone(&state.node);
         let connection = Arc::clone(&state.connection);
-        if self.ticket.is_none() {
+        let is_move = self.ticket.is_none();
+        if is_move {
             self.offered.shard.batch(&node).add_connection(&connection);
         }
         tokio::spawn(async move {
             if let Err(reason) = self.prepare(&mut task.handler, &node, &connection).await {
-                // Tell the shard that the broker causes this close, so that no delivery counts as
-                // failed.
-                self.offered.shard.batch(&node).interrupt(connection.id);
-                if connection.protocol.is_mqtt() {
-                    // Removes a will that the client may no longer publish.
-                    super::apply_pending_changes(&mut task.handler);
-                }
-                task.handler.leave_shard();
-                if self.offered.shard.commit_progress.has_ended() {
-                    // This node has lost its leadership too, so the next leader may take the
-                    // client.
-                    connection.mark_moved();
-                }
-                return self.offered.refuse(&node, &reason);
+                return self.abort(&mut task.handler, &node, &connection, &reason);
             }
             self.barrier.wait().await;
             if let Some(reason) = &self.close_reason {
@@ -200,6 +190,30 @@ impl PendingStart {
             task.handler.set_paused(node.clock.now_ms(), false);
             task.spawn(&mut []);
         });
+    }
+
+    /// Removes a connection that cannot continue from its shard, and refuses the client.
+    fn abort(
+        &self,
+        handler: &mut impl RestoredConnection,
+        node: &Arc<Node>,
+        connection: &ConnectionHandle,
+        reason: &str,
+    ) {
+        // Tell the shard that the broker causes this close, so that no delivery counts as failed.
+        self.offered.shard.batch(node).interrupt(connection.id);
+        if connection.protocol.is_mqtt() {
+            // This removes a will message that the client may no longer publish.
+            super::apply_pending_changes(handler);
+        }
+        handler.leave_shard();
+
+        let has_lost_leadership = self.offered.shard.commit_progress.has_ended();
+        if has_lost_leadership {
+            // The next leader may still take the client over.
+            connection.mark_moved();
+        }
+        self.offered.refuse(node, reason);
     }
 
     /// Checks the client's access, rejoins the shard after a crash, applies the permissions and
@@ -220,7 +234,9 @@ impl PendingStart {
             handler.rejoin().await?;
             resumption.set_ticket(ticket);
         }
-        review(handler).await.map_err(LoginRefused::retry_text)?;
+        apply_current_permissions(handler)
+            .await
+            .map_err(LoginRefused::retry_text)?;
 
         // Reporting all output as written gives the connection its full credit for deliveries.
         let credit = Command::Drained {
@@ -261,7 +277,7 @@ async fn await_promotion(node: &Node, shard: &ShardDriver) {
     else {
         return;
     };
-    let is_listed = || {
+    let check_listed = || {
         let is_done =
             node.shards.get_by_group(leadership.group).is_some() || leadership.is_log_closed();
         if is_done {
@@ -270,7 +286,7 @@ async fn await_promotion(node: &Node, shard: &ShardDriver) {
             Err(UnavailableReason::CatchingUp)
         }
     };
-    let _ = cluster.wait_for(PROMOTION_TIMEOUT, is_listed).await;
+    let _ = cluster.wait_for(PROMOTION_TIMEOUT, check_listed).await;
 }
 
 /// Checks the access to the virtual host, as for a new login.
@@ -279,11 +295,11 @@ async fn check_access(
     connection: &ConnectionHandle,
     vhost: &Name,
 ) -> Result<(), String> {
-    let opened = connection.info.lock().clone();
-    let (Some(identity), Some(opened)) = (connection.identity(), opened) else {
+    let info = connection.info.lock().clone();
+    let (Some(identity), Some(info)) = (connection.identity(), info) else {
         return Err("the connection has ended".to_owned());
     };
-    let client_id = match &opened.handshake.client {
+    let client_id = match &info.handshake.client {
         ClientInfo::Id(client_id) => Some(client_id.as_ref()),
         ClientInfo::Properties(_) | ClientInfo::Container(..) => None,
     };
@@ -310,7 +326,7 @@ async fn check_access(
 }
 
 /// Applies the current permissions, including those for which a backend must be asked.
-async fn review(handler: &mut impl Handler) -> Result<(), LoginRefused> {
+async fn apply_current_permissions(handler: &mut impl Handler) -> Result<(), LoginRefused> {
     handler.state().connection.request_permission_check();
     super::apply_pending_changes(handler);
     while let Some(cache) = handler.permission_cache() {

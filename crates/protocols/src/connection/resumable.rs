@@ -5,8 +5,8 @@
 //! that opens the connection. A move then uses [`Handler::negotiation`], [`Handler::can_suspend`]
 //! and [`Handler::suspend`].
 //!
-//! On the next leader, `Service::restore` builds the handler from an [`super::Arrival`], which then
-//! calls the methods of [`RestoredConnection`].
+//! On the next leader, `Service::restore` builds the handler from a [`super::ResumingClient`].
+//! The connection's task then calls the methods of [`RestoredConnection`].
 //!
 //! A *ticket* describes a client's login and handshake to the next leader. It is kept by the *entry
 //! node*, which holds the client's socket, along with a *relay* that follows the client's traffic.
@@ -44,15 +44,15 @@ pub(crate) struct SuspendedConnection {
 
 /// What a restored connection continues from.
 pub(crate) enum ResumeSource {
-    /// The connection has moved, and these bytes are its [`SuspendedConnection::state`]. The shard has
-    /// imported the connection.
+    /// The connection has moved, and these bytes are its [`SuspendedConnection::state`]. The shard
+    /// has imported the connection.
     Move(Vec<u8>),
     /// The previous leader has crashed, and these bytes are the result of [`Relay::resume`]. The
     /// shard has only the client's record.
     Crash(Vec<u8>),
 }
 
-/// A connection that was built from an [`super::Arrival`].
+/// A connection that was built from a [`super::ResumingClient`].
 pub(crate) trait RestoredConnection: Handler {
     /// Creates the connection in the shard after a crash, once the login is verified. The
     /// connection gets delivery credit only after its permissions have been reviewed. An error is
@@ -88,7 +88,7 @@ impl<R> ConnectionState<R> {
             .info
             .lock()
             .as_ref()
-            .map(|opened| opened.connected_at_ms);
+            .map(|info| info.connected_at_ms);
         let connected_at_ms = match opened_at_ms {
             Some(at_ms) => at_ms,
             None => connection.resumption()?.connected_at_ms,

@@ -2,7 +2,7 @@
 //!
 //! If another node leads, this node becomes the client's *entry node*. It opens a *tunnel* to the
 //! leader, sends it the recorded handshake, and then forwards all bytes. A *move* is a planned
-//! change of leader. An [`AdmissionGuard`] delays a move while a client is opening the virtual host.
+//! change of leader. An [`AdmissionGuard`] delays a move while a client opens the virtual host.
 
 use std::io;
 use std::time::Duration;
@@ -27,19 +27,20 @@ use super::{ConnectionEnd, ConnectionState, Handler, ServerClose};
 use crate::handover::{self, Handover};
 
 /// How long a client waits for a leader, or for the catalog of users and permissions to be current.
-const TIMEOUT_MS: u64 = 5000;
+const CLUSTER_WAIT_MS: u64 = 5000;
 /// How long a client waits on a node without a quorum. It should soon try another node.
 const MINORITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long opening a tunnel may take, including the wait behind other clients.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The reason for a refusal during a move. Its subject is the leader.
+/// The reason for a refusal during a move. In the client's message, "it" refers to the leader.
 const MOVING: &str = "it is handing over to the next leader";
 
 pub(crate) enum Route {
     Local,
-    /// The client is tunnelled. [`ConnectionState::end_reason`] is set, and the session must do no more.
+    /// The client is tunnelled. [`ConnectionState::end_reason`] is set, and the session must send
+    /// nothing more.
     Tunnel,
     /// The client is refused for this reason, and should try again.
     Refused(String),
@@ -66,8 +67,14 @@ pub(crate) struct RecordedHandshake {
 enum Destination {
     /// This node serves the client. There is no admission without a cluster or a running virtual
     /// host.
-    Here(Option<AdmissionGuard>),
+    Local(Option<AdmissionGuard>),
     Tunnel(EntryTunnel),
+}
+
+enum LocalAdmission {
+    Admitted(Option<AdmissionGuard>),
+    /// A move has begun, so the next leader must be tried.
+    Moving,
 }
 
 /// A tunnel that the leader has accepted.
@@ -81,7 +88,7 @@ impl EntryTunnel {
     pub(super) async fn run(self, handler: &mut impl Handler) -> String {
         match self {
             Self::Plain(tunnel) => tunnel.run(handler).await,
-            Self::Resumable(start) => start.run(handler).await,
+            Self::Resumable(pending) => pending.run(handler).await,
         }
     }
 }
@@ -148,7 +155,7 @@ impl<R> ConnectionState<R> {
             Box::pin(node.until_stopped(find_destination(node, connection, vhost, *recording)))
                 .await;
         match destination.unwrap_or_else(|| Err(ServerClose::Shutdown.text().to_owned())) {
-            Ok(Destination::Here(admission)) => {
+            Ok(Destination::Local(admission)) => {
                 if admission.is_some() {
                     // This otherwise empty recording only holds the admission until
                     // `release_admission`.
@@ -179,13 +186,17 @@ pub(crate) async fn await_catalog(
         return Ok(());
     };
     let check = || cluster.check_catalog_current(node.clock.uptime_ms());
-    Box::pin(wait_for_cluster(node, cluster, deadline(), check))
-        .await
-        .map_err(|reason| log_refusal(node, connection, reason.to_string()))
+    Box::pin(wait_for_cluster(
+        node,
+        cluster,
+        cluster_wait_deadline(),
+        check,
+    ))
+    .await
+    .map_err(|reason| log_refusal(node, connection, reason.to_string()))
 }
 
-/// Finds the leader, and opens a tunnel to it if it is another node. A leader that fails or moves
-/// meanwhile is replaced by the next one.
+/// Finds the leader, and opens a tunnel to it if it is another node.
 async fn find_destination(
     node: &Node,
     connection: &ConnectionHandle,
@@ -193,27 +204,20 @@ async fn find_destination(
     recording: RecordedHandshake,
 ) -> Result<Destination, String> {
     let Some(cluster) = &node.cluster else {
-        return Ok(Destination::Here(None));
+        return Ok(Destination::Local(None));
     };
     // A client that came through a tunnel is never tunnelled further.
     if connection.tunnel_origin.is_some() {
-        if let Some(destination) = admit(node, cluster, vhost).await {
-            return destination;
-        }
-        // Nothing was executed, so the entry node may try the next leader.
-        if let Some(substream) = connection.substream() {
-            substream.send_control(&TunnelMessage::Refused(MOVING.to_owned()).encode());
-        }
-        return Err(lost_leader_text(vhost));
+        return admit_tunnelled(node, cluster, connection, vhost).await;
     }
     if node.maintenance.is_draining() {
         return Err(ServerClose::Maintenance.text().to_owned());
     }
 
-    let local = connection
+    let local_address = connection
         .local_address()
         .map_err(|error| error.to_string())?;
-    let entry = TunnelOrigin::new(cluster.local_id(), local, connection.tls().cloned());
+    let entry = TunnelOrigin::new(cluster.local_id(), local_address, connection.tls().cloned());
     let client = Handover {
         vhost: vhost.clone(),
         listener: recording.listener,
@@ -223,10 +227,39 @@ async fn find_destination(
     };
     let is_resumable = recording.is_resumable && node.keeps_connections();
 
-    let deadline = deadline();
-    let find = || cluster.leader_of(vhost.as_bytes());
+    connect_to_leader(node, cluster, &client, is_resumable).await
+}
+
+/// Admits a client that another node has forwarded to this one.
+async fn admit_tunnelled(
+    node: &Node,
+    cluster: &Cluster,
+    connection: &ConnectionHandle,
+    vhost: &Name,
+) -> Result<Destination, String> {
+    if let LocalAdmission::Admitted(guard) = admit_locally(node, cluster, vhost).await? {
+        return Ok(Destination::Local(guard));
+    }
+    // Nothing was executed, so the entry node may try the next leader.
+    if let Some(substream) = connection.substream() {
+        substream.send_control(&TunnelMessage::Refused(MOVING.to_owned()).encode());
+    }
+    Err(lost_leader_text(vhost))
+}
+
+/// Passes the client to the current leader, which may be this node. If the leader fails or moves,
+/// the next one is tried until the deadline.
+async fn connect_to_leader(
+    node: &Node,
+    cluster: &Cluster,
+    client: &Handover,
+    is_resumable: bool,
+) -> Result<Destination, String> {
+    let vhost = &client.vhost;
+    let deadline = cluster_wait_deadline();
+    let lookup = || cluster.leader_of(vhost.as_bytes());
     loop {
-        let leader = match wait_for_cluster(node, cluster, deadline, find).await {
+        let leader = match wait_for_cluster(node, cluster, deadline, lookup).await {
             Ok(leader) => leader,
             // This node serves the client, so that its protocol reports the missing virtual host.
             Err(UnavailableReason::NoVirtualHost) => cluster.local_id(),
@@ -234,12 +267,12 @@ async fn find_destination(
         };
         let mut changes = cluster.view.subscribe();
         let reason = if leader == cluster.local_id() {
-            match admit(node, cluster, vhost).await {
-                Some(destination) => return destination,
-                None => MOVING.to_owned(),
+            match admit_locally(node, cluster, vhost).await? {
+                LocalAdmission::Admitted(guard) => return Ok(Destination::Local(guard)),
+                LocalAdmission::Moving => MOVING.to_owned(),
             }
         } else {
-            match tunnel_to(node, cluster, leader, &client, is_resumable).await {
+            match tunnel_to(node, cluster, leader, client, is_resumable).await {
                 Ok(tunnel) => return Ok(Destination::Tunnel(tunnel)),
                 Err(reason) => reason,
             }
@@ -250,24 +283,26 @@ async fn find_destination(
             ));
         }
         if !cluster.has_leader_changed(vhost.as_bytes(), leader) {
-            let _ = timeout(RETRY_AFTER, changes.changed()).await;
+            let _ = timeout(RETRY_INTERVAL, changes.changed()).await;
         }
     }
 }
 
-/// Admits the client on this node. Returns `None` if a move has begun, so that the next leader must
-/// be tried. Returns `Some(Err(_))` with the reason if the virtual host cannot commit.
-async fn admit(
+/// Admits the client on this node. Fails with the reason if the virtual host cannot commit.
+async fn admit_locally(
     node: &Node,
     cluster: &Cluster,
     vhost: &Name,
-) -> Option<Result<Destination, String>> {
+) -> Result<LocalAdmission, String> {
     let admission = match node.shards.get(vhost.as_bytes()) {
-        Some(shard) => Some(shard.admit_client()?),
+        Some(shard) => match shard.admit_client() {
+            Some(guard) => Some(guard),
+            None => return Ok(LocalAdmission::Moving),
+        },
         None => None,
     };
-    let checked = check_can_commit(node, cluster, vhost).await;
-    Some(checked.map(|()| Destination::Here(admission)))
+    check_can_commit(node, cluster, vhost).await?;
+    Ok(LocalAdmission::Admitted(admission))
 }
 
 /// Opens a tunnel to the leader. After an error, another leader may be tried.
@@ -278,8 +313,9 @@ async fn tunnel_to(
     client: &Handover,
     is_resumable: bool,
 ) -> Result<EntryTunnel, String> {
+    let answer = send_handover(node, cluster, leader, client, is_resumable);
     let accepted = tokio::select! {
-        accepted = timeout(OPEN_TIMEOUT, open(node, cluster, leader, client, is_resumable)) => {
+        accepted = timeout(OPEN_TIMEOUT, answer) => {
             accepted.unwrap_or_else(|elapsed| Err(elapsed.into()))
         }
         () = await_replacement(cluster, &client.vhost, leader) => {
@@ -297,7 +333,7 @@ async fn tunnel_to(
 }
 
 /// Sends the client's handshake to the leader, and waits until the leader accepts the tunnel.
-async fn open(
+async fn send_handover(
     node: &Node,
     cluster: &Cluster,
     leader: u64,
@@ -305,7 +341,7 @@ async fn open(
     is_resumable: bool,
 ) -> io::Result<Accepted> {
     if !node.has_feature_level(feature_level::RELEASE_0_3) {
-        return open_connection(cluster, leader, client)
+        return open_tcp_tunnel(cluster, leader, client)
             .await
             .map(Accepted::Plain);
     }
@@ -334,13 +370,14 @@ async fn open(
 
 /// Opens a tunnel on a TCP connection of its own, because nodes before release 0.3 have no
 /// substreams.
-async fn open_connection(
+async fn open_tcp_tunnel(
     cluster: &Cluster,
     leader: u64,
     client: &Handover,
 ) -> io::Result<Box<Tunnel>> {
     let mut stream = cluster.peers.open(leader, handover::SERVICE).await?;
     write_frame(&mut stream, &client.encode()).await?;
+    // An empty answer means that the leader accepts the client.
     let refusal = read_frame(&mut stream, handover::DETAILS_BYTES_MAX).await?;
     match stream {
         PeerStream::Client(stream) if refusal.is_empty() => {
@@ -361,29 +398,29 @@ async fn await_replacement(cluster: &Cluster, vhost: &Name, leader: u64) {
     }
 }
 
-/// Waits until `find` succeeds or the deadline passes. A node without a quorum gives up sooner.
+/// Waits until `lookup` succeeds or the deadline passes. A node without a quorum gives up sooner.
 async fn wait_for_cluster<T>(
     node: &Node,
     cluster: &Cluster,
     deadline: Instant,
-    find: impl Fn() -> Result<T, UnavailableReason> + Copy,
+    lookup: impl Fn() -> Result<T, UnavailableReason> + Copy,
 ) -> Result<T, UnavailableReason> {
-    let found = cluster.wait_for(MINORITY_TIMEOUT, find).await;
+    let found = cluster.wait_for(MINORITY_TIMEOUT, lookup).await;
     let is_in_minority = matches!(
         found,
         Err(UnavailableReason::NoLeader { reachable, nodes, .. }) if 2 * reachable <= nodes
     );
     // A node that has just started may not have heard the others yet.
-    let is_cut_off = node.clock.uptime_ms() > TIMEOUT_MS && is_in_minority;
+    let is_cut_off = node.clock.uptime_ms() > CLUSTER_WAIT_MS && is_in_minority;
     if found.is_ok() || is_cut_off {
         return found;
     }
     let remaining = deadline.saturating_duration_since(Instant::now());
-    cluster.wait_for(remaining, find).await
+    cluster.wait_for(remaining, lookup).await
 }
 
-fn deadline() -> Instant {
-    Instant::now() + Duration::from_millis(TIMEOUT_MS)
+fn cluster_wait_deadline() -> Instant {
+    Instant::now() + Duration::from_millis(CLUSTER_WAIT_MS)
 }
 
 /// Logs why a client is refused, and returns the reason.

@@ -1,8 +1,8 @@
 //! The protocol-independent state of a connection: its socket, flow control and lingering close.
 //!
-//! The *shard* is the state of the connection's virtual host. In a cluster, a client of another
-//! node than the virtual host's leader is *tunnelled*: its *entry node* forwards its bytes to the
-//! leader.
+//! The *shard* is the state of the connection's virtual host. In a cluster, one node leads each
+//! virtual host. A client that connects to another node, its *entry node*, is *tunnelled*: its
+//! bytes are forwarded to the leader.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -102,31 +102,31 @@ impl<R> ConnectionState<R> {
     /// Marks the handshake as complete, so that the connection appears in listings and events. A
     /// later call changes what they show.
     pub(crate) fn set_open(&self, user: Name, handshake: Handshake) {
-        let Ok(local) = self.connection.local_address() else {
+        let Ok(local_address) = self.connection.local_address() else {
             return;
         };
-        let since_ms = self
+        let previous_open_ms = self
             .connection
             .info
             .lock()
             .as_ref()
-            .map(|opened| opened.connected_at_ms);
-        let ticket_ms = self
+            .map(|info| info.connected_at_ms);
+        let first_leader_open_ms = self
             .connection
             .resumption()
             .map(|resumption| resumption.connected_at_ms);
         // Keep the time of the first call, or the time that a resumable client was first seen.
-        let at_ms = since_ms
-            .or(ticket_ms)
+        let at_ms = previous_open_ms
+            .or(first_leader_open_ms)
             .unwrap_or_else(menzil_base::clock::system_ms);
-        let opened = Arc::new(ConnectionInfo {
+        let info = Arc::new(ConnectionInfo {
             connected_at_ms: at_ms,
-            local_address: local,
+            local_address,
             user,
             handshake,
         });
-        *self.connection.info.lock() = Some(opened);
-        if since_ms.is_none() {
+        *self.connection.info.lock() = Some(info);
+        if previous_open_ms.is_none() {
             self.node
                 .metrics
                 .connections_opened
@@ -235,7 +235,7 @@ impl<R> ConnectionState<R> {
     /// back.
     pub(crate) fn can_process_input(&self) -> bool {
         let connection = &self.connection;
-        // A connection is parked while one of its requests waits for the journal.
+        // Reading is paused while a request of the connection waits for the journal.
         if self.is_outbox_full() || connection.is_read_paused.load(Ordering::Acquire) {
             return false;
         }
@@ -261,15 +261,16 @@ impl<R> ConnectionState<R> {
     /// Records how many bytes of incomplete messages this connection holds, and aborts it if that
     /// takes the node's total over its limit.
     pub(crate) fn track_incomplete_bytes(&mut self, bytes: u64) {
-        let before = self.connection.assembling_bytes.load(Ordering::Relaxed);
+        let previous_bytes = self.connection.assembling_bytes.load(Ordering::Relaxed);
         self.connection
             .assembling_bytes
             .store(bytes, Ordering::Relaxed);
         let node_bytes = &self.node.assembling_bytes;
-        if bytes < before {
-            node_bytes.fetch_sub(before - bytes, Ordering::Relaxed);
-        } else if bytes > before {
-            let total = node_bytes.fetch_add(bytes - before, Ordering::Relaxed) + (bytes - before);
+        if bytes < previous_bytes {
+            node_bytes.fetch_sub(previous_bytes - bytes, Ordering::Relaxed);
+        } else if bytes > previous_bytes {
+            let added = bytes - previous_bytes;
+            let total = node_bytes.fetch_add(added, Ordering::Relaxed) + added;
             if total > self.node.settings.assembling_bytes_per_node.0 {
                 log::warn(
                     "connection dropped: incomplete messages on this node exceed \
@@ -317,36 +318,36 @@ impl<R> ConnectionState<R> {
     }
 
     /// Detaches from the shard, then runs the connection's last command, whose reply is discarded.
-    pub(crate) fn leave_shard(&mut self, last: Option<Command>) {
+    pub(crate) fn leave_shard(&mut self, last_command: Option<Command>) {
         let Some(shard) = self.connection.shard() else {
             return;
         };
         let mut batch = shard.batch(&self.node);
         batch.remove_connection(self.connection.id);
-        if let Some(command) = last {
+        if let Some(command) = last_command {
             batch.execute(command, &mut self.flush_list);
         }
         drop(batch);
         self.node.flush(&mut self.flush_list);
     }
 
-    /// Logs why the connection ended. `client` are the fields that identify its client.
+    /// Logs why the connection ended. `client_fields` identify its client.
     pub(crate) fn log_end(
         &self,
         end: &ConnectionEnd<R>,
         describe: impl FnOnce(&R) -> (Logger, String),
-        client: &[log::Field<'_>],
+        client_fields: &[log::Field<'_>],
     ) {
-        let (level, description): (Logger, _) = match end {
+        let (logger, description): (Logger, _) = match end {
             ConnectionEnd::Closed(reason) => describe(reason),
-            ConnectionEnd::ClosedWithReason(level, description) => (*level, description.clone()),
+            ConnectionEnd::ClosedWithReason(logger, description) => (*logger, description.clone()),
             ConnectionEnd::Transport(description) | ConnectionEnd::Aborted(description) => {
                 (log::debug, description.clone())
             }
         };
-        let mut fields = self.connection.log_fields(client);
+        let mut fields = self.connection.log_fields(client_fields);
         fields.push(("why", &description));
-        level("disconnected", &fields);
+        logger("disconnected", &fields);
     }
 
     /// Sends pending output, shuts down the write side and discards input for a moment. Closing a
@@ -355,45 +356,24 @@ impl<R> ConnectionState<R> {
         let connection = Arc::clone(&self.connection);
         connection.flush(&self.node);
         let node = Arc::clone(&self.node);
-        let sent = async {
-            while connection.has_unsent_output()
-                && !connection.has_write_failed.load(Ordering::Acquire)
-            {
-                if connection
-                    .shard()
-                    .is_some_and(|shard| shard.commit_progress.has_ended())
-                {
-                    // The shard will commit nothing more, so this output could never be sent.
-                    discard_uncommitted(&node, &connection);
-                }
-                let writable = poll_fn(|cx| connection.writer().poll_write_ready(cx));
-                tokio::select! {
-                    _ = writable, if connection.is_write_blocked.load(Ordering::Acquire) => {
-                        connection.is_write_blocked.store(false, Ordering::Release);
-                        connection.flush(&node);
-                    }
-                    () = connection.wake.notified() => {}
-                    () = tokio::time::sleep(LINGER_POLL_INTERVAL) => {}
-                }
-            }
-        };
-        let _ = tokio::time::timeout(LINGER_MAX, sent).await;
+        let sent = send_remaining_output(&node, &connection);
+        let _ = tokio::time::timeout(LINGER_TIMEOUT, sent).await;
 
         if !close_write(connection.writer()) {
             return;
         }
-        let rest = poll_fn(|cx| self.poll_discard(cx));
-        let _ = tokio::time::timeout(DISCARD_MAX, rest).await;
+        let peer_closed = poll_fn(|cx| self.poll_discard(cx));
+        let _ = tokio::time::timeout(DISCARD_TIMEOUT, peer_closed).await;
     }
 
     /// Reads and discards input until the peer closes the connection.
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         with_read_buffer(|buffer| {
             loop {
-                match ready!(
-                    self.reader
-                        .poll_read_raw(cx, self.connection.writer(), buffer)
-                ) {
+                let read = self
+                    .reader
+                    .poll_read_raw(cx, self.connection.writer(), buffer);
+                match ready!(read) {
                     Ok(1..) => {}
                     Ok(0) | Err(_) => return Poll::Ready(()),
                 }
@@ -423,6 +403,28 @@ impl<R> Drop for ConnectionState<R> {
     }
 }
 
+/// Waits until all output of a closing connection is written, or writing has failed.
+async fn send_remaining_output(node: &Node, connection: &Arc<ConnectionHandle>) {
+    while connection.has_unsent_output() && !connection.has_write_failed.load(Ordering::Acquire) {
+        if connection
+            .shard()
+            .is_some_and(|shard| shard.commit_progress.has_ended())
+        {
+            // The shard will commit nothing more, so this output could never be sent.
+            discard_uncommitted(node, connection);
+        }
+        let writable = poll_fn(|cx| connection.writer().poll_write_ready(cx));
+        tokio::select! {
+            _ = writable, if connection.is_write_blocked.load(Ordering::Acquire) => {
+                connection.is_write_blocked.store(false, Ordering::Release);
+                connection.flush(node);
+            }
+            () = connection.wake.notified() => {}
+            () = tokio::time::sleep(LINGER_POLL_INTERVAL) => {}
+        }
+    }
+}
+
 /// Sends what is committed, and drops what still waits. The connection must be closing.
 pub(crate) fn discard_uncommitted(node: &Node, connection: &Arc<ConnectionHandle>) {
     connection.release_committed(node);
@@ -433,6 +435,6 @@ pub(crate) fn discard_uncommitted(node: &Node, connection: &Arc<ConnectionHandle
 pub(super) const CLOSED_BY_PEER: &str = "closed by the peer";
 const ALARM_READ_BYTES: usize = 2048;
 const ALARM_FREE_BUFFERS_INTERVAL_MS: u64 = 2000;
-const LINGER_MAX: Duration = Duration::from_secs(30);
-const DISCARD_MAX: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 const LINGER_POLL_INTERVAL: Duration = Duration::from_millis(50);

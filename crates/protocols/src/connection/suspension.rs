@@ -1,17 +1,17 @@
 //! How a connection leaves its leader: for a move, or because it has ended (ADR 0037).
 //!
-//! ```text
-//! request ─► Pause, Paused ─► quiesced ─► export ─► all output, Moved ─► suspended state
-//! ```
-//! A client of this node needs no control messages: its task becomes the entry node's end of a
-//! tunnel. Invariant: from the start of these steps until their end, no input is executed. A
-//! connection that gives up returns to its loop, and ends with the leadership as after a crash.
-//!
 //! A *move* is a planned change of a virtual host's leader. Each connection first *quiesces*, which
 //! means that it stops executing input. The old leader then *exports* the shard, the state of the
 //! virtual host, and each connection adds its session to that export. The *entry node* holds the
 //! client's socket and forwards its bytes through a *tunnel*. A *ticket* describes the client's
 //! login to the next leader.
+//!
+//! A tunnelled connection sends `Pause` to its entry node, and quiesces when it gets `Paused`.
+//! After the export, it sends its remaining output and then `Moved`. A direct client needs none of
+//! these messages, because this node becomes its entry node. A connection that cannot move returns
+//! to its loop, and ends with the leadership as it would after a crash.
+//!
+//! Invariant: no input is executed from the first of these steps until the last.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -34,15 +34,18 @@ use crate::handover::MovedConnection;
 /// How long the end of a resumable connection waits for its commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The connection cannot move, and returns to its loop.
+struct CannotMove;
+
 /// Whether the connection is ready to accept or decline a request to move. Until then, it reads no
-/// input, and finishes the requests that are deferred or that wait for the journal ("parked").
+/// input, and finishes the requests that are deferred or that wait for the journal.
 pub(super) fn can_answer_move_request(handler: &mut impl Handler) -> bool {
-    let is_parked = handler
+    let awaits_journal = handler
         .state()
         .connection
         .is_read_paused
         .load(Ordering::Acquire);
-    if !is_parked && handler.can_suspend() {
+    if !awaits_journal && handler.can_suspend() {
         return true;
     }
     // A connection that cannot continue on another leader declines.
@@ -56,7 +59,7 @@ pub(super) async fn answer_move_request(handler: &mut impl Handler) {
         return;
     };
     set_moving(&connection, true);
-    if try_move(handler, &connection, request).await.is_none() {
+    if try_move(handler, &connection, request).await.is_err() {
         // The shard may have closed the connection just before the export.
         handler.state().flush();
         set_moving(&connection, false);
@@ -71,26 +74,25 @@ fn set_moving(connection: &ConnectionHandle, is_moving: bool) {
     }
 }
 
-/// Stops the input, waits for the shard's export and suspends the session. Returns `None` if the
-/// connection cannot move.
+/// Stops the input, waits for the shard's export and suspends the session.
 async fn try_move(
     handler: &mut impl Handler,
     connection: &Arc<ConnectionHandle>,
     mut request: MoveRequest,
-) -> Option<()> {
+) -> Result<(), CannotMove> {
     apply_pending_changes(handler);
-    let negotiation = handler.negotiation()?;
+    let negotiation = handler.negotiation().ok_or(CannotMove)?;
     let state = handler.state();
-    let client = client_id(&state.node, connection)?;
+    let client = client_id(&state.node, connection).ok_or(CannotMove)?;
     if state.end_reason.is_some() {
-        return None;
+        return Err(CannotMove);
     }
-    let ticket = state.ticket(client, &negotiation)?;
+    let ticket = state.ticket(client, &negotiation).ok_or(CannotMove)?;
 
     let quiesce = async {
         if let Some(substream) = connection.substream() {
             tokio::select! {
-                is_paused = pause(connection, substream) => {
+                is_paused = pause_entry_node(connection, substream) => {
                     if !is_paused {
                         return None;
                     }
@@ -101,7 +103,7 @@ async fn try_move(
         request.report_quiesced(client).await
     };
     let exported = tokio::select! {
-        exported = quiesce => exported?,
+        exported = quiesce => exported.ok_or(CannotMove)?,
         never = pause_deliveries_at_change(handler, connection) => match never {},
     };
     suspend(handler, connection, exported, client, ticket).await
@@ -140,13 +142,13 @@ fn client_id(node: &Node, connection: &ConnectionHandle) -> Option<ClientId> {
     // A client that is connected directly to this node has no ID yet, and gets a random one.
     Some(ClientId {
         node: node.cluster.as_ref()?.local_id(),
-        number: u64::try_from(entropy() >> 64).ok()?,
+        number: u64::try_from(entropy() >> u64::BITS).ok()?,
     })
 }
 
 /// Asks the entry node to stop sending, and returns whether all input has arrived. The input of a
 /// client that has disconnected moves too.
-async fn pause(connection: &ConnectionHandle, substream: &Substream) -> bool {
+async fn pause_entry_node(connection: &ConnectionHandle, substream: &Substream) -> bool {
     substream.send_control(&TunnelMessage::Pause.encode());
     while let Some(bytes) = substream.recv_control().await {
         let answer = TunnelMessage::decode(&bytes);
@@ -162,26 +164,26 @@ async fn pause(connection: &ConnectionHandle, substream: &Substream) -> bool {
     !substream.is_reset()
 }
 
-/// Adds the session's state to the exported shard. Returns `None` if the session cannot be
-/// suspended, so that the connection returns to its loop. `Some` means that the loop ends, even if
-/// the connection was lost instead of moved.
+/// Adds the session's state to the exported shard. After `Ok`, the connection's loop ends, either
+/// because the client has moved or because it was lost meanwhile.
 async fn suspend(
     handler: &mut impl Handler,
     connection: &Arc<ConnectionHandle>,
     exported: ExportedConnection,
     client: ClientId,
     ticket: Vec<u8>,
-) -> Option<()> {
-    if connection.substream().is_none() && exported.channels.is_none() && exported.session.is_none()
-    {
-        // The client has no record, so no relay can start.
-        return None;
+) -> Result<(), CannotMove> {
+    let is_direct = connection.substream().is_none();
+    let has_exported_state = exported.channels.is_some() || exported.session.is_some();
+    if is_direct && !has_exported_state {
+        // This node needs the exported state to become the client's entry node.
+        return Err(CannotMove);
     }
 
     let node = Arc::clone(&handler.state().node);
     apply_refusals(handler);
     connection.release_committed(&node);
-    let suspended = handler.suspend(&exported)?;
+    let suspended = handler.suspend(&exported).ok_or(CannotMove)?;
     let mut moved = MovedConnection {
         ticket,
         state: suspended.state,
@@ -195,7 +197,7 @@ async fn suspend(
             connection.mark_moved();
             handler.state().abort("moved to the next leader");
             if !finish_tunnel(&node, connection, substream).await {
-                return Some(());
+                return Ok(());
             }
             if let Some(resumption) = connection.resumption() {
                 moved.input.append(&mut resumption.take_moved_input());
@@ -212,11 +214,11 @@ async fn suspend(
         }),
         (None, None) => {
             handler.state().abort("the connection cannot be relayed");
-            return Some(());
+            return Ok(());
         }
     }
     exported.suspend(moved.encode());
-    Some(())
+    Ok(())
 }
 
 /// Sends all output, which the outbox limit bounds, and then `Moved`. Returns false after a reset.

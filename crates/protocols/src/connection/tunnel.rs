@@ -24,7 +24,7 @@ use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::connection::ConnectionHandle;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::boundary::FrameTracker;
+use super::boundary::{FrameTracker, StopAt};
 use super::closing::{self, RemainingInput};
 use super::pipe::{Pipe, close_write};
 use super::state::{CLOSED_BY_PEER, with_read_buffer};
@@ -46,13 +46,13 @@ pub(crate) struct Tunnel {
     to_leader: Pipe,
     to_client: Pipe,
     /// The position within the leader's current frame.
-    boundary: FrameTracker,
-    has_client_left: bool,
+    tracker: FrameTracker,
+    has_input_ended: bool,
     /// The leader has closed in order, and all of its output was read.
     has_leader_closed: bool,
     /// The timer for checking whether the client has disconnected. It runs while the leader does
     /// not read, because the client's socket is then not read either.
-    stall: Option<Pin<Box<Sleep>>>,
+    stall_timer: Option<Pin<Box<Sleep>>>,
     /// The input that is still to be forwarded, if this node is closing the client.
     last_input: Option<RemainingInput>,
     /// The input that the leader has asked for, if the leader is closing the client.
@@ -66,6 +66,13 @@ enum ForcedClose {
     LostLeader,
 }
 
+/// The result of one read from the leader.
+#[derive(PartialEq)]
+enum LeaderOutput {
+    Forwarded,
+    Ended,
+}
+
 impl Tunnel {
     pub(super) fn new(leader: u64, vhost: Name, reader: Reader, writer: Writer) -> Box<Self> {
         Box::new(Self {
@@ -75,10 +82,10 @@ impl Tunnel {
             writer,
             to_leader: Pipe::default(),
             to_client: Pipe::default(),
-            boundary: FrameTracker::default(),
-            has_client_left: false,
+            tracker: FrameTracker::default(),
+            has_input_ended: false,
             has_leader_closed: false,
-            stall: None,
+            stall_timer: None,
             last_input: None,
             requested_input: None,
         })
@@ -97,7 +104,7 @@ impl Tunnel {
         handler.on_forwarded(&[]);
 
         let Some(forced) = self.copy(handler).await else {
-            let reason = if self.has_client_left {
+            let reason = if self.has_input_ended {
                 CLOSED_BY_PEER
             } else {
                 "closed by the leader"
@@ -112,13 +119,14 @@ impl Tunnel {
 
         // This node can insert its close only between two of the leader's frames.
         let _ = timeout(CLOSE_TIMEOUT, self.finish_frame(handler, &connection)).await;
-        if self.boundary.is_at_boundary() && !self.boundary.is_closed && self.to_client.is_empty() {
+        let is_between_frames = self.tracker.is_at_boundary() && self.to_client.is_empty();
+        if is_between_frames && !self.tracker.is_closed {
             let close = match forced {
-                ForcedClose::Node(_) => handler.closing_bytes(self.boundary.is_open, &reason),
-                ForcedClose::LostLeader => handler.failover_bytes(self.boundary.is_open, &reason),
+                ForcedClose::Node(_) => handler.closing_bytes(self.tracker.is_open, &reason),
+                ForcedClose::LostLeader => handler.failover_bytes(self.tracker.is_open, &reason),
             };
             self.to_client.push(connection.writer(), &close);
-            let _ = timeout(CLOSE_TIMEOUT, self.flush(&connection)).await;
+            let _ = timeout(CLOSE_TIMEOUT, self.flush_to_client(&connection)).await;
         }
         reason
     }
@@ -145,7 +153,7 @@ impl Tunnel {
                 () = node.stopped() => {}
             }
         }
-        if self.has_client_left || self.has_leader_closed {
+        if self.has_input_ended || self.has_leader_closed {
             return None;
         }
         Some(ForcedClose::LostLeader)
@@ -199,14 +207,13 @@ impl Tunnel {
     ) -> Poll<()> {
         self.poll_control(cx, handler.state());
         loop {
-            let sent = self.poll_client(cx, handler);
+            let sent = self.poll_forward_input(cx, handler);
             // A pending read may still have consumed part of a TLS record, so check again.
             self.answer_flush(handler.state());
-            // Forward the whole read, without stopping at a frame boundary.
-            match self.poll_leader(cx, handler, connection, false) {
-                Poll::Ready(false) => return Poll::Ready(()),
+            match self.poll_forward_output(cx, handler, connection, StopAt::EndOfBytes) {
+                Poll::Ready(LeaderOutput::Ended) => return Poll::Ready(()),
                 Poll::Pending if sent.is_pending() => return self.poll_stall(cx, handler.state()),
-                Poll::Ready(true) | Poll::Pending => {}
+                Poll::Ready(LeaderOutput::Forwarded) | Poll::Pending => {}
             }
         }
     }
@@ -234,12 +241,12 @@ impl Tunnel {
         }
     }
 
-    /// Passes on one read from the client, or its close.
-    fn poll_client(&mut self, cx: &mut Context<'_>, handler: &mut impl Handler) -> Poll<()> {
+    /// Forwards one read from the client, or its close.
+    fn poll_forward_input(&mut self, cx: &mut Context<'_>, handler: &mut impl Handler) -> Poll<()> {
         ready!(self.to_leader.poll_flush(cx, &self.writer));
         self.answer_flush(handler.state());
-        self.stall = None;
-        if self.has_client_left {
+        self.stall_timer = None;
+        if self.has_input_ended {
             return Poll::Pending;
         }
         if let Some(input) = &self.last_input
@@ -247,7 +254,7 @@ impl Tunnel {
             && input.is_fully_read(handler.state())
         {
             substream.send_control(&TunnelMessage::Interrupt.encode());
-            self.close_write();
+            self.end_input();
             return Poll::Ready(());
         }
         with_read_buffer(|buffer| {
@@ -256,34 +263,33 @@ impl Tunnel {
                     self.to_leader.push(&self.writer, bytes);
                     handler.on_forwarded(bytes);
                 }
-                Err(_) => self.close_write(),
+                Err(_) => self.end_input(),
             }
             Poll::Ready(())
         })
     }
 
     /// Tells the leader that the client's input has ended.
-    fn close_write(&mut self) {
-        self.has_client_left = true;
+    fn end_input(&mut self) {
+        self.has_input_ended = true;
         close_write(&self.writer);
     }
 
-    /// Passes on one read from the leader, with `stop_at_boundary` only up to the end of a frame.
-    /// Returns false if the leader's output has ended.
-    fn poll_leader(
+    /// Forwards one read from the leader.
+    fn poll_forward_output(
         &mut self,
         cx: &mut Context<'_>,
         handler: &impl Handler,
         connection: &ConnectionHandle,
-        stop_at_boundary: bool,
-    ) -> Poll<bool> {
+        stop_at: StopAt,
+    ) -> Poll<LeaderOutput> {
         ready!(self.to_client.poll_flush(cx, connection.writer()));
         with_read_buffer(|buffer| {
             let count = ready!(self.reader.poll_read(cx, &self.writer, READ_BYTES, buffer));
             let bytes = buffer.get(..count.unwrap_or(0)).unwrap_or_default();
             self.has_leader_closed = bytes.is_empty() && self.writer.is_closed_by_peer();
-            let read_head = |boundary: &mut FrameTracker| handler.read_frame_head(boundary);
-            let consumed = self.boundary.advance(read_head, bytes, stop_at_boundary);
+            let read_head = |tracker: &mut FrameTracker| handler.read_frame_head(tracker);
+            let consumed = self.tracker.advance(read_head, bytes, stop_at);
             self.to_client.push(
                 connection.writer(),
                 bytes.get(..consumed).unwrap_or_default(),
@@ -291,7 +297,11 @@ impl Tunnel {
             connection
                 .bytes_out
                 .fetch_add(consumed as u64, Ordering::Relaxed);
-            Poll::Ready(!bytes.is_empty())
+            if bytes.is_empty() {
+                Poll::Ready(LeaderOutput::Ended)
+            } else {
+                Poll::Ready(LeaderOutput::Forwarded)
+            }
         })
     }
 
@@ -299,11 +309,13 @@ impl Tunnel {
     fn poll_stall<R>(&mut self, cx: &mut Context<'_>, state: &ConnectionState<R>) -> Poll<()> {
         let interval = Duration::from_secs(state.node.settings.blocked_linger_seconds.max(1));
         while !self.to_leader.is_empty() {
-            let timer = self.stall.get_or_insert_with(|| Box::pin(sleep(interval)));
+            let timer = self
+                .stall_timer
+                .get_or_insert_with(|| Box::pin(sleep(interval)));
             ready!(timer.as_mut().poll(cx));
-            self.stall = None;
+            self.stall_timer = None;
             if blocked::has_peer_closed(&state.connection) {
-                self.has_client_left = true;
+                self.has_input_ended = true;
                 return Poll::Ready(());
             }
         }
@@ -313,18 +325,20 @@ impl Tunnel {
     /// Sends the client the rest of the current frame, if the leader supplies it.
     async fn finish_frame(&mut self, handler: &impl Handler, connection: &ConnectionHandle) {
         loop {
-            self.flush(connection).await;
-            if self.boundary.is_at_boundary() {
+            self.flush_to_client(connection).await;
+            if self.tracker.is_at_boundary() {
                 return;
             }
-            let read = poll_fn(|cx| self.poll_leader(cx, handler, connection, true));
-            if timeout(FRAME_TIMEOUT, read).await != Ok(true) {
+            let read = poll_fn(|cx| {
+                self.poll_forward_output(cx, handler, connection, StopAt::FrameBoundary)
+            });
+            if timeout(FRAME_TIMEOUT, read).await != Ok(LeaderOutput::Forwarded) {
                 return;
             }
         }
     }
 
-    async fn flush(&mut self, connection: &ConnectionHandle) {
+    async fn flush_to_client(&mut self, connection: &ConnectionHandle) {
         poll_fn(|cx| self.to_client.poll_flush(cx, connection.writer())).await;
     }
 }

@@ -1,6 +1,5 @@
-//! A publisher's wait for its next turn at the journal. The commit log shares its capacity among
-//! publishers by letting them take turns, and a publisher that has used up its turn is not read
-//! until the next one.
+//! A publisher's wait for its next quota. The commit log shares the journal's capacity by giving
+//! each publisher a quota. A publisher that has used up its quota is not read until it gets more.
 //!
 //! Only reading waits: output, timers and notifications are served meanwhile. The wait is far
 //! shorter than any heartbeat timeout, so those keep running.
@@ -19,8 +18,8 @@ pub(super) struct QuotaWait {
 }
 
 impl QuotaWait {
-    /// Starts the wait if the publisher has used up its turn. Returns whether a wait is pending, in
-    /// which case the connection must not be read until [`QuotaWait::poll`] is ready.
+    /// Starts the wait if the publisher has used up its quota. Returns whether a wait is pending.
+    /// If so, the connection must not be read until [`QuotaWait::poll`] is ready.
     #[inline]
     pub(super) fn start_if_needed(
         &mut self,

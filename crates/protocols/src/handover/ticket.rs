@@ -5,8 +5,10 @@
 //! ticket   version | client | connection time | is MQTT | handover | address | voucher | parameters
 //! moved    version | ticket | protocol state | input | is closed | the operator's reason
 //! ```
-//! Bytes after the known fields are ignored, for later versions. Invariant: a ticket has no password
-//! or token, because the entry node keeps it for as long as the connection lasts.
+//! Bytes after the known fields are ignored, for later versions.
+//!
+//! Invariant: a ticket has no password or token, because the entry node keeps it for as long as the
+//! connection lasts.
 //!
 //! The *entry node* is the node that holds the client's socket. A *move* is a planned change of
 //! leader.

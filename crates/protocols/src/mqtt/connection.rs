@@ -26,6 +26,7 @@ use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::uses_reserved_slots;
 use menzil_node::driver::connection::ShardClosure;
 
+use self::admission::ReviewCause;
 use super::Authorization;
 use super::Service;
 use super::executor::Executor;
@@ -35,7 +36,8 @@ use crate::connection::{
     Negotiation, ServerClose, SuspendedConnection, isolation,
 };
 
-/// A WebSocket close frame with status 1001. Unlike DISCONNECT, it may interrupt a packet.
+/// A WebSocket close frame with a 2-byte payload, the status 1001 ("going away"). Unlike
+/// DISCONNECT, it may be sent in the middle of an MQTT packet.
 const GOING_AWAY_FRAME: [u8; 4] = [0x88, 2, 0x03, 0xE9];
 
 /// One MQTT connection.
@@ -48,9 +50,9 @@ pub(super) struct Connection {
     inbound: CompactInbound,
     access: Authorization,
     /// How many reloads of the settings had happened when the permissions were last checked.
-    reloads: u32,
+    seen_reload_count: u32,
     /// Whether the connection has detached from its session in the shard.
-    has_left: bool,
+    has_left_shard: bool,
     denials_logged: admission::LoggedDenials,
 }
 
@@ -115,7 +117,7 @@ impl Handler for Connection {
         match self.websocket.take() {
             None => self.decode(bytes),
             Some(mut websocket) => {
-                self.decode_frames(&mut websocket, bytes);
+                self.decode_websocket_frames(&mut websocket, bytes);
                 if !self.state.is_resumable() {
                     self.websocket = Some(websocket);
                 } else if let Some(reason) = websocket.non_local_reason() {
@@ -125,14 +127,14 @@ impl Handler for Connection {
                 }
             }
         }
-        self.count_assembling();
+        self.report_incomplete_bytes();
     }
 
     fn resume(&mut self) -> bool {
         if self.inbound.wants_bytes()
             && let Some((reason, reply)) = self.take_websocket_end()
         {
-            self.send_control([reply]);
+            self.send_websocket_replies([reply]);
             self.state.end_reason = Some(ConnectionEnd::Transport(reason));
             return true;
         }
@@ -157,8 +159,7 @@ impl Handler for Connection {
     }
 
     fn review_permissions(&mut self) {
-        // With `false`, the permissions are checked only if something has changed.
-        self.review_access(false);
+        self.review_access(ReviewCause::PossibleChange);
     }
 
     fn expires_at_ms(&self) -> Option<u64> {
@@ -177,11 +178,14 @@ impl Handler for Connection {
         let awaits_backend = self
             .permission_cache()
             .is_some_and(|cache| cache.needs_lookup());
-        !awaits_backend && !self.inbound.is_scanning_for_disconnect() && self.update_blocked()
+        if awaits_backend || self.inbound.is_scanning_for_disconnect() {
+            return false;
+        }
+        self.update_blocked()
     }
 
-    fn on_refusal(&mut self, refused: ShardClosure) {
-        if let ShardClosure::Session(reason) = refused {
+    fn on_refusal(&mut self, closure: ShardClosure) {
+        if let ShardClosure::Session(reason) = closure {
             self.in_batch(|inbound, executor| inbound.session_ended(reason, executor));
         }
     }
@@ -214,15 +218,7 @@ impl Handler for Connection {
     fn on_timer(&mut self, now_ms: u64) {
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
         if self.inbound.throttled_until_ms().is_some() {
-            // A rate-limited connection is not read, so it must check whether its entry node has
-            // begun to close the client (`Closing`) or has sent the last input (`Interrupt`).
-            let message = connection::take_control_message(&self.state);
-            if message == Some(TunnelMessage::Closing) {
-                self.inbound.expand().remove_rate_limits();
-            } else if message == Some(TunnelMessage::Interrupt) {
-                self.state.interrupt();
-                self.state.connection.close_for_transfer();
-            }
+            self.check_entry_node_close();
             self.decode_buffered();
         }
         self.state.connection.on_idle(now_ms);
@@ -247,7 +243,7 @@ impl Handler for Connection {
             ServerClose::Operator(_) => {
                 // Apply pending permission changes first, because a revoked login has a more
                 // specific reason code.
-                self.review_access(false);
+                self.review_access(ReviewCause::PossibleChange);
                 let reloadable = self.service.reloadable_settings();
                 match reloadable.redirect {
                     Some(reason) => self.redirect(reason, &reloadable),
@@ -258,10 +254,10 @@ impl Handler for Connection {
     }
 
     fn leave_shard(&mut self) {
-        if self.has_left {
+        if self.has_left_shard {
             return;
         }
-        self.has_left = true;
+        self.has_left_shard = true;
         self.state.release_limits();
         let last_request = self.inbound.expand().disconnected();
         let last_command = last_request.map(|request| Command::Session {
@@ -280,15 +276,15 @@ impl Handler for Connection {
 
     fn before_linger(&mut self) {
         if self.websocket.as_deref().is_some_and(WebSocket::is_open) {
-            self.send_control([WebSocketReply::Close(NORMAL_CLOSURE)]);
+            self.send_websocket_replies([WebSocketReply::Close(NORMAL_CLOSURE)]);
         }
     }
 
-    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
+    fn read_frame_head(&self, tracker: &mut FrameTracker) -> Option<usize> {
         if self.websocket.is_some() {
-            boundary.read_websocket_head()
+            tracker.read_websocket_head()
         } else {
-            super::framing::read_head(boundary)
+            super::framing::read_head(tracker)
         }
     }
 
@@ -296,8 +292,7 @@ impl Handler for Connection {
         if self.websocket.is_some() {
             return GOING_AWAY_FRAME.to_vec();
         }
-        // `busy` returns `None` only for the compact form. A tunnelled client has no session on
-        // this node, so its state is never compacted.
+        // A tunnelled client has no session on this node, so its state is never compacted.
         let Some(inbound) = self.inbound.as_expanded() else {
             return Vec::new();
         };
@@ -358,8 +353,8 @@ impl Connection {
             pending: None,
             inbound: CompactInbound::new(inbound),
             access: Authorization::before_login(),
-            reloads: service.reload_count(),
-            has_left: false,
+            seen_reload_count: service.reload_count(),
+            has_left_shard: false,
             denials_logged: admission::LoggedDenials::default(),
             state,
             service,
@@ -368,6 +363,18 @@ impl Connection {
 
     fn pending(&mut self) -> &mut Pending {
         self.pending.get_or_insert_default()
+    }
+
+    /// Checks whether the entry node has begun to close the client (`Closing`) or has sent its last
+    /// input (`Interrupt`). A rate-limited connection would not notice, because it is not read.
+    fn check_entry_node_close(&mut self) {
+        let message = connection::take_control_message(&self.state);
+        if message == Some(TunnelMessage::Closing) {
+            self.inbound.expand().remove_rate_limits();
+        } else if message == Some(TunnelMessage::Interrupt) {
+            self.state.interrupt();
+            self.state.connection.close_for_transfer();
+        }
     }
 
     fn take_websocket_end(&mut self) -> Option<(String, WebSocketReply)> {
@@ -382,7 +389,7 @@ impl Connection {
     }
 
     /// Reports the bytes of incomplete packets, which count against the node's memory limit.
-    fn count_assembling(&mut self) {
+    fn report_incomplete_bytes(&mut self) {
         self.state
             .track_incomplete_bytes(self.inbound.assembling_bytes());
     }
@@ -393,7 +400,7 @@ impl Connection {
     }
 
     /// Like [`Connection::decode`] for WebSocket frames, with one batch for all of them.
-    fn decode_frames(&mut self, websocket: &mut WebSocket, mut bytes: &mut [u8]) {
+    fn decode_websocket_frames(&mut self, websocket: &mut WebSocket, mut bytes: &mut [u8]) {
         let now_ms = self.state.now_ms();
         // A tunnel's first input repeats the WebSocket upgrade. The entry node has already answered
         // that input, so the replies are not sent again.
@@ -418,11 +425,11 @@ impl Connection {
         if end.is_some() {
             self.pending().websocket_end = end;
         }
-        self.send_control(replies);
+        self.send_websocket_replies(replies);
     }
 
     /// Sends WebSocket handshake replies and control frames.
-    fn send_control(&mut self, replies: impl IntoIterator<Item = WebSocketReply>) {
+    fn send_websocket_replies(&mut self, replies: impl IntoIterator<Item = WebSocketReply>) {
         let mut has_output = false;
         for reply in replies {
             self.state.connection.queue_websocket_control(reply);
@@ -441,15 +448,15 @@ impl Connection {
             let open = service.open_connections.load(Ordering::Relaxed);
             uses_reserved_slots(open as u64, service.connections_max as u64)
         });
-        let is_broken = state.connection.has_write_failed.load(Ordering::Acquire);
-        if is_broken && let Some(socket) = state.connection.socket() {
+        let has_write_failed = state.connection.has_write_failed.load(Ordering::Acquire);
+        if has_write_failed && let Some(socket) = state.connection.socket() {
             // Input that has already arrived is still read, and then the stream ends.
             let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Read);
         }
         match cause {
             Some(CloseCause::NearConnectionLimit) => self.disconnect(ReasonCode::ServerBusy),
             Some(CloseCause::PeerGone) => self.scan_for_disconnect(),
-            None if is_broken && state.is_outbox_full() => self.scan_for_disconnect(),
+            None if has_write_failed && state.is_outbox_full() => self.scan_for_disconnect(),
             None if self.inbound.is_blocked() && state.can_process_input() => {
                 self.inbound.expand().unblock();
                 self.decode_buffered();
@@ -471,7 +478,7 @@ impl Connection {
     fn decode_buffered(&mut self) {
         connection::apply_pending_changes(self);
         self.decode(&[]);
-        self.count_assembling();
+        self.report_incomplete_bytes();
     }
 
     fn disconnect(&mut self, reason: ReasonCode) {

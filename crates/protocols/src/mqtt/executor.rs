@@ -14,6 +14,9 @@ use menzil_node::driver::connection::Resumption;
 use super::Authorization;
 use crate::connection::LazyBatch;
 
+/// The journal index for output that waits for no commit.
+const ALREADY_COMMITTED: u64 = 0;
+
 /// Receives the session's actions and passes them to the shard.
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
@@ -181,10 +184,10 @@ impl Sink for Executor<'_> {
     }
 
     /// Handles a publish that the session has dropped. It still counts as progress of a resumable
-    /// client, so its answer waits until that count is committed. Index 0 means no wait.
+    /// client, so its answer waits until that count is committed.
     fn discard(&mut self, reason: ReasonCode, answer: Option<Outgoing>) {
         let connection_id = self.batch.connection.id;
-        let mut commit_index = 0;
+        let mut commit_index = ALREADY_COMMITTED;
         if self.is_resumable()
             && let Some((batch, _)) = self.batch.lock()
         {

@@ -9,14 +9,14 @@ const CONTINUATION_BIT: u8 = 0x80;
 
 /// Returns the packet's remaining length, or `None` if its fixed header (MQTT 5.0 §2.1.1) is
 /// incomplete.
-pub(super) fn read_head(boundary: &mut FrameTracker) -> Option<usize> {
-    let (packet_type, length_bytes) = boundary.head.split_first()?;
+pub(super) fn read_head(tracker: &mut FrameTracker) -> Option<usize> {
+    let (packet_type, length_bytes) = tracker.head.split_first()?;
     if length_bytes.last()? & CONTINUATION_BIT != 0 {
         return None;
     }
     match *packet_type {
-        CONNACK => boundary.is_open = true,
-        DISCONNECT => boundary.is_closed = true,
+        CONNACK => tracker.is_open = true,
+        DISCONNECT => tracker.is_closed = true,
         _ => {}
     }
 

@@ -1,8 +1,7 @@
 //! MQTT authentication: passwords, certificates, SCRAM and anonymous clients.
 //!
-//! A listener may have password and rule files of its own. Its *scope* is then its name, and a user
-//! is *foreign* to it if only the files of other listeners define that user. A *stamp* is a
-//! fingerprint of a user's password, which shows whether the password has changed.
+//! A listener may have password and rule files of its own. Its *scope* is then its name, and is
+//! otherwise empty. A user that only the files of other listeners define is unknown to it.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -38,7 +37,7 @@ pub(crate) enum LoginStep {
 /// The state of a SCRAM exchange, against which the client's next AUTH packet is checked.
 pub(crate) struct Challenge {
     exchange: ScramExchange,
-    stamp: Option<PasswordFingerprint>,
+    password_fingerprint: Option<PasswordFingerprint>,
 }
 
 /// A refused login: the reason code for the client and the explanation for the log.
@@ -56,28 +55,28 @@ pub(crate) async fn authenticate(
     login: &Login,
     challenge: Option<Box<Challenge>>,
     from: IpAddr,
-    session: Option<MqttLoginContext<'_>>,
+    context: Option<MqttLoginContext<'_>>,
 ) -> Option<Result<LoginStep, LoginRefusal>> {
     let state = handler.state();
     let node = Arc::clone(&state.node);
     let connection = Arc::clone(&state.connection);
-    let admitted = pin!(admit(
+    let checked = pin!(check_credentials(
         &node,
         service,
         login,
         challenge,
         from,
         connection.certificate(),
-        session
+        context
     ));
-    let mut progress = await_login(handler, login.is_renewal, admitted).await?;
-    if let Ok(LoginStep::Authenticated(identity, _)) = &mut progress {
+    let mut step = await_login(handler, login.is_renewal, checked).await?;
+    if let Ok(LoginStep::Authenticated(identity, _)) = &mut step {
         identity.listener_scope = service.scope.clone();
         if let Err(refused) = check_scope(&node, service, &login.client_id, identity) {
             return Some(Err(refused));
         }
     }
-    Some(progress)
+    Some(step)
 }
 
 /// Applies the listener's rules to a client of an earlier leader, whose login is verified.
@@ -92,22 +91,36 @@ pub(super) fn check_resumed(
     if identity.is_anonymous {
         check_anonymous(service, from)?;
     }
-    let takes_any_name = service.certificate_login && service.certificate_any_user;
-    let is_confined =
-        service.is_vhost_fixed || identity.is_anonymous || identity.is_certificate_only;
-    if identity.listener_scope != service.scope
-        || (is_confined && *vhost != service.vhost)
-        || (identity.is_anonymous && identity.name != service.anonymous_user)
-        || (identity.is_certificate_only && !takes_any_name)
-        || (identity.unverified_name.is_some()
-            && service.unknown_user != UnknownUserPolicy::Unverified)
-    {
+    if !matches_login_settings(service, identity, vhost) {
         return Err(LoginRefusal {
             reason: ReasonCode::NotAuthorized,
             explanation: "the new leader's listener has other login settings",
         });
     }
     check_scope(node, service, client_id, identity)
+}
+
+/// Whether a login on this listener could have resulted in this identity and virtual host.
+fn matches_login_settings(service: &Service, identity: &Identity, vhost: &Name) -> bool {
+    let must_use_listener_vhost =
+        service.is_vhost_fixed || identity.is_anonymous || identity.is_certificate_only;
+    if must_use_listener_vhost && *vhost != service.vhost {
+        return false;
+    }
+    if identity.is_anonymous && identity.name != service.anonymous_user {
+        return false;
+    }
+    if identity.is_certificate_only && !accepts_any_certificate_name(service) {
+        return false;
+    }
+    if identity.unverified_name.is_some() && service.unknown_user != UnknownUserPolicy::Unverified {
+        return false;
+    }
+    identity.listener_scope == service.scope
+}
+
+fn accepts_any_certificate_name(service: &Service) -> bool {
+    service.certificate_login && service.certificate_any_user
 }
 
 /// Checks that the listener's own user files admit the client, however it was authenticated.
@@ -120,12 +133,12 @@ fn check_scope(
     let user = identity.name.as_bytes();
     let scope = service.scope.as_bytes();
     let table = node.users.table();
-    // Only users that this broker defines have a stamp.
-    let is_user = identity.password_fingerprint.is_some();
-    let takes_any_name = service.certificate_login && service.certificate_any_user;
+    let is_internal_user = identity.password_fingerprint.is_some();
+    let is_admitted_by_certificate =
+        || accepts_any_certificate_name(service) && table.is_other_listener_user(user, scope);
     let refusal = if anonymous::encode_owner(node, identity).is_none() {
         Some("the user name and the listener's name may have 250 bytes together: shorten one")
-    } else if is_user && !(takes_any_name && table.is_other_listener_user(user, scope)) {
+    } else if is_internal_user && !is_admitted_by_certificate() {
         table.refusal_reason(user, scope, client_id)
     } else {
         None
@@ -137,14 +150,14 @@ fn check_scope(
 }
 
 /// Authenticates the client by its certificate, by SCRAM or by its password, in that order.
-async fn admit(
+async fn check_credentials(
     node: &Node,
     service: &Service,
     login: &Login,
     challenge: Option<Box<Challenge>>,
     from: IpAddr,
     certificate: Option<&Certificate>,
-    session: Option<MqttLoginContext<'_>>,
+    context: Option<MqttLoginContext<'_>>,
 ) -> Result<LoginStep, LoginRefusal> {
     // Redis clients do not choose an identifier.
     if let Some(certificate) = certificate
@@ -171,7 +184,7 @@ async fn admit(
         let protocol = service.login_protocol();
         let any_user = service.certificate_any_user;
         let identity =
-            login_with_certificate(node, certificate, from, protocol, session, any_user).await?;
+            login_with_certificate(node, certificate, from, protocol, context, any_user).await?;
         return Ok(LoginStep::Authenticated(identity, None));
     }
 
@@ -181,7 +194,7 @@ async fn admit(
             Some(challenge) => finish_scram(node, *challenge, step, from),
         };
     }
-    admit_by_password(node, service, login, from, session).await
+    check_password(node, service, login, from, context).await
 }
 
 /// Whether the certificate names this client identifier, or names none.
@@ -202,12 +215,12 @@ fn may_be_token(node: &Node, password: &[u8]) -> bool {
 
 /// Checks the client's password, or admits the client as anonymous. Password checks queue when
 /// many clients connect at once.
-async fn admit_by_password(
+async fn check_password(
     node: &Node,
     service: &Service,
     login: &Login,
     from: IpAddr,
-    session: Option<MqttLoginContext<'_>>,
+    context: Option<MqttLoginContext<'_>>,
 ) -> Result<LoginStep, LoginRefusal> {
     let password = match &login.password {
         Some(password) => password.as_bytes(),
@@ -219,7 +232,7 @@ async fn admit_by_password(
         // A password without a user name (MQTT 5.0) identifies nobody.
         Some(_) | None => {
             return Ok(LoginStep::Authenticated(
-                anonymous(node, service, from)?,
+                admit_anonymous(node, service, from)?,
                 None,
             ));
         }
@@ -227,12 +240,14 @@ async fn admit_by_password(
 
     let table = node.users.table();
     let scope = service.scope.as_bytes();
+    let is_unknown_user = || {
+        node.users.password_fingerprint(user).is_none() || table.is_other_listener_user(user, scope)
+    };
     // Depending on the settings, a user name that this listener does not know is admitted as an
     // anonymous client.
     if service.unknown_user != UnknownUserPolicy::Checked
-        && (node.users.password_fingerprint(user).is_none()
-            || table.is_other_listener_user(user, scope))
-        && let Ok(mut identity) = anonymous(node, service, from)
+        && is_unknown_user()
+        && let Ok(mut identity) = admit_anonymous(node, service, from)
     {
         if service.unknown_user == UnknownUserPolicy::Unverified && !user.is_empty() {
             identity = anonymous::with_unverified_name(node, identity, user).ok_or(LoginRefusal {
@@ -253,7 +268,7 @@ async fn admit_by_password(
     let identity = if !scope.is_empty() && table.is_file_user(user) {
         Box::pin(login_by_listener_files(node, attempt, scope)).await?
     } else {
-        login_to(node, attempt, session).await?
+        login_to(node, attempt, context).await?
     };
     Ok(LoginStep::Authenticated(identity, None))
 }
@@ -271,8 +286,8 @@ async fn login_by_listener_files(
         protocol,
         ..
     } = attempt;
-    // The stamp is compared afterwards, because the password may change during the check.
-    let stamp = node.users.password_fingerprint(user);
+    // The fingerprint is compared afterwards, because the password may change during the check.
+    let password_fingerprint = node.users.password_fingerprint(user);
     let verified = tokio::select! {
         biased;
         verified = node.users.verify_in(attempt, scope) => verified,
@@ -280,7 +295,7 @@ async fn login_by_listener_files(
     };
     pending_login.finish(verified.and_then(|()| {
         let identity = access::authenticated_identity(&node.users, user, from, protocol)?;
-        if identity.password_fingerprint != stamp {
+        if identity.password_fingerprint != password_fingerprint {
             return Err(LoginRefused::Credentials);
         }
         Ok(identity)
@@ -315,11 +330,14 @@ fn begin_scram(users: &Users, step: &AuthStep) -> Result<LoginStep, LoginRefusal
         reason: ReasonCode::BadCredentials,
         explanation: "malformed authentication data: expected n,,n=USER,r=NONCE",
     })?;
-    let stamp = users.password_fingerprint(first.user());
+    let password_fingerprint = users.password_fingerprint(first.user());
     let credentials = users.scram(first.user()).ok_or(LoginRefused::Credentials)?;
     let (exchange, data) = first.answer(credentials, entropy());
     Ok(LoginStep::Challenged(
-        Box::new(Challenge { exchange, stamp }),
+        Box::new(Challenge {
+            exchange,
+            password_fingerprint,
+        }),
         data,
     ))
 }
@@ -327,10 +345,14 @@ fn begin_scram(users: &Users, step: &AuthStep) -> Result<LoginStep, LoginRefusal
 /// Verifies the client's proof in its final SCRAM message.
 fn finish_scram(
     node: &Node,
-    Challenge { exchange, stamp }: Challenge,
+    challenge: Challenge,
     step: &AuthStep,
     from: IpAddr,
 ) -> Result<LoginStep, LoginRefusal> {
+    let Challenge {
+        exchange,
+        password_fingerprint,
+    } = challenge;
     let user = exchange.user().to_vec();
     let attempt = Attempt {
         user: &user,
@@ -343,7 +365,7 @@ fn finish_scram(
     let verdict = data.ok_or(LoginRefused::Credentials).and_then(|data| {
         let identity = access::authenticated_identity(&node.users, &user, from, Protocol::Mqtt)?;
         // The user may have changed since the challenge.
-        if identity.password_fingerprint != stamp {
+        if identity.password_fingerprint != password_fingerprint {
             return Err(LoginRefused::Credentials);
         }
         Ok(LoginStep::Authenticated(identity, Some(data)))
@@ -352,7 +374,7 @@ fn finish_scram(
 }
 
 /// Admits an anonymous client if the listener allows it, and counts a successful login.
-fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Identity, LoginRefusal> {
+fn admit_anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Identity, LoginRefusal> {
     check_anonymous(service, from)?;
     node.logins.record_attempt(service.login_protocol(), true);
     Ok(anonymous::identity(node, service.anonymous_user.clone()))
@@ -382,10 +404,10 @@ impl From<LoginRefused> for LoginRefusal {
             LoginRefused::Guessing => ReasonCode::ConnectionRateExceeded,
             LoginRefused::Busy => ReasonCode::ServerBusy,
         };
-        let advice = refused.advice();
+
         Self {
             reason,
-            explanation: advice,
+            explanation: refused.advice(),
         }
     }
 }

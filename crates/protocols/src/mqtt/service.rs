@@ -87,18 +87,19 @@ pub(super) struct ReloadableSettings {
 }
 
 impl service::Service for Service {
-    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
-        let max = self.connections_max;
-        let limit_reached = (self.open_connections.load(Ordering::Relaxed) >= max).then_some(max);
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first_input: &mut [u8]) {
+        let connections_max = self.connections_max;
+        let reached_limit = (self.open_connections.load(Ordering::Relaxed) >= connections_max)
+            .then_some(connections_max);
         let mqtt_outbound = menzil_mqtt::Outbound::new(incoming.node.clock.now_ms());
         let outbound = Outbound::Mqtt(CompactOutbound::new(mqtt_outbound));
-        if let Some(state) = incoming.admit(self.protocol, outbound, limit_reached) {
-            connection::spawn(Connection::new(state, self), first);
+        if let Some(state) = incoming.admit(self.protocol, outbound, reached_limit) {
+            connection::spawn(Connection::new(state, self), first_input);
         }
     }
 
-    fn restore(self: Arc<Self>, arrival: ResumingClient) -> Result<(), String> {
-        Connection::restore(self, arrival)
+    fn restore(self: Arc<Self>, client: ResumingClient) -> Result<(), String> {
+        Connection::restore(self, client)
     }
 
     /// Stores the reloaded settings. Each connection applies them when it next wakes or reads.
@@ -117,15 +118,15 @@ impl Service {
         rules: Option<Arc<TopicRules>>,
     ) -> Option<Self> {
         let settings = &listener.settings;
-        let is_confined = !settings.mqtt_virtual_host.is_empty();
-        let virtual_host = if is_confined {
+        let is_vhost_fixed = !settings.mqtt_virtual_host.is_empty();
+        let virtual_host = if is_vhost_fixed {
             &settings.mqtt_virtual_host
         } else {
             settings.virtual_hosts.first()?
         };
         let vhost = Name::truncated_from(virtual_host.as_bytes());
-        if node.cluster.is_none() {
-            node.shards.get(vhost.as_bytes())?;
+        if node.cluster.is_none() && node.shards.get(vhost.as_bytes()).is_none() {
+            return None;
         }
         Some(Self {
             // MQTT clients reach an HTTP listener over WebSocket.
@@ -135,27 +136,21 @@ impl Service {
                 listener.protocol
             },
             listener: listener.name.clone(),
-            config: Arc::new(config(
+            config: Arc::new(session_config(
                 listener,
                 exchange_override(&node.settings, listener),
             )),
             websocket: websocket_options(listener).map(Arc::new),
             scope: Name::truncated_from(listener.scope.as_bytes()),
             vhost,
-            is_vhost_fixed: is_confined,
+            is_vhost_fixed,
             exchange: Name::truncated_from(settings.mqtt_exchange.as_bytes()),
             anonymous: settings.mqtt_anonymous,
             anonymous_user: match settings.mqtt_anonymous_user.as_bytes() {
                 [] => Name::from(menzil_base::config::ANONYMOUS),
                 user => Name::truncated_from(user),
             },
-            unknown_user: if settings.mqtt_unverified_users {
-                UnknownUserPolicy::Unverified
-            } else if settings.mqtt_unknown_as_anonymous {
-                UnknownUserPolicy::Anonymous
-            } else {
-                UnknownUserPolicy::Checked
-            },
+            unknown_user: UnknownUserPolicy::from_settings(settings),
             certificate_login: settings.mqtt_certificate_login,
             certificate_any_user: settings.mqtt_certificate_any_user,
             open_connections: AtomicUsize::new(0),
@@ -254,6 +249,18 @@ impl Service {
     }
 }
 
+impl UnknownUserPolicy {
+    fn from_settings(settings: &Settings) -> Self {
+        if settings.mqtt_unverified_users {
+            Self::Unverified
+        } else if settings.mqtt_unknown_as_anonymous {
+            Self::Anonymous
+        } else {
+            Self::Checked
+        }
+    }
+}
+
 impl ReloadableSettings {
     fn new(settings: &Settings, rules: Option<Arc<TopicRules>>) -> Self {
         Self {
@@ -287,7 +294,7 @@ fn websocket_options(listener: &Listener) -> Option<websocket::Options> {
 }
 
 /// Converts a listener's settings into the configuration of its protocol sessions.
-fn config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
+fn session_config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
     let settings = &listener.settings;
     let enabled_versions = MQTT_VERSIONS
         .into_iter()

@@ -34,13 +34,13 @@ impl Connection {
     ) -> Option<Result<(), String>> {
         let node = &self.state.node;
         let vhost = &self.client.service.vhost;
-        let unavailable = if is_led_elsewhere(node, vhost) {
+        let unavailable_reason = if is_led_elsewhere(node, vhost) {
             Some(lost_leader_text(vhost))
         } else {
             await_catalog(node, &self.state.connection).await.err()
         };
-        if let Some(reason) = unavailable {
-            self.close_for_now(&reason);
+        if let Some(reason) = unavailable_reason {
+            self.close_for_reconnect(&reason);
             return None;
         }
 
@@ -64,16 +64,18 @@ impl Connection {
     async fn check_credentials(&mut self, login: &Login) -> Option<Result<Identity, LoginRefusal>> {
         let service = Arc::clone(&self.client.service);
         if self.state.node.refuses_client(&self.state.connection) && !self.client.has_session {
-            return Some(Err(unavailable("the node is in maintenance mode")));
+            return Some(Err(temporary_refusal("the node is in maintenance mode")));
         }
         if !service.try_count_connect(self.state.now_ms()) {
-            return Some(Err(unavailable("mqtt_connects_per_second is exceeded")));
+            return Some(Err(temporary_refusal(
+                "mqtt_connects_per_second is exceeded",
+            )));
         }
         let from = self.state.connection.peer.ip();
         // A Redis login has neither a SCRAM challenge nor an MQTT session to name.
         match login::authenticate(self, &service, login, None, from, None).await? {
             Ok(LoginStep::Authenticated(identity, _)) => Some(Ok(identity)),
-            Ok(LoginStep::Challenged(..)) => Some(Err(unavailable("SCRAM is not supported"))),
+            Ok(LoginStep::Challenged(..)) => Some(Err(temporary_refusal("SCRAM is not supported"))),
             Err(refused) => Some(Err(refused)),
         }
     }
@@ -100,7 +102,7 @@ impl Connection {
         self.state.connection.set_identity(Arc::clone(&identity));
         self.client.access.identity = identity;
         self.client.is_logged_in = true;
-        self.review();
+        self.review_access();
         self.update_listing();
         Ok(())
     }
@@ -111,11 +113,11 @@ impl Connection {
         let connection = &self.state.connection;
         let shard = connection
             .shard()
-            .ok_or_else(|| unavailable("the virtual host is not open"))?;
+            .ok_or_else(|| temporary_refusal("the virtual host is not open"))?;
         let mut batch = shard.batch(node);
         let sessions_max = node.settings.mqtt_sessions_max;
         if sessions_max > 0 && batch.shard().session_count() >= sessions_max {
-            return Err(unavailable("mqtt_sessions_max is reached"));
+            return Err(temporary_refusal("mqtt_sessions_max is reached"));
         }
         let open = SessionOpen {
             repeats_refused: false,
@@ -141,14 +143,11 @@ impl Connection {
     }
 
     /// Logs a refused login, and returns the reply.
-    fn refuse(
-        &mut self,
-        login: &Login,
-        LoginRefusal {
+    fn refuse(&mut self, login: &Login, refusal: LoginRefusal) -> String {
+        let LoginRefusal {
             reason,
-            explanation: advice,
-        }: LoginRefusal,
-    ) -> String {
+            explanation,
+        } = refusal;
         let node = &self.state.node;
         let connection = &self.state.connection;
         let service = &self.client.service;
@@ -157,8 +156,11 @@ impl Connection {
             login,
             connection.certificate(),
         ));
-        let fields =
-            connection.log_fields(&[("protocol", &"resp"), ("user", &user), ("why", &advice)]);
+        let fields = connection.log_fields(&[
+            ("protocol", &"resp"),
+            ("user", &user),
+            ("why", &explanation),
+        ]);
         node.logins.log_refusal(node.clock.uptime_ms(), &fields);
 
         let is_permanent = matches!(
@@ -166,15 +168,16 @@ impl Connection {
             ReasonCode::BadCredentials | ReasonCode::NotAuthorized
         );
         let reply = if !is_permanent {
-            format!("ERR login refused, try again later: {advice}")
+            format!("ERR login refused, try again later: {explanation}")
         } else if login.user.is_some() {
             "WRONGPASS invalid username-password pair or user is disabled.".to_owned()
         } else {
             self.client.must_authenticate = true;
             NOAUTH.to_owned()
         };
-        // A repeated login has given up the previous slot without getting a new one.
-        if self.client.has_session && self.state.slot.is_none() {
+        // A repeated login releases the previous user's slot before it asks for a new one.
+        let has_lost_slot = self.client.has_session && self.state.slot.is_none();
+        if has_lost_slot {
             if let Some(outbound) = connection.outbound().resp() {
                 outbound.reply(menzil_resp::Reply::Error(&reply));
             }
@@ -201,7 +204,7 @@ impl Connection {
     }
 
     /// After a login, a reload or a change to its user, applies the current rules and permissions.
-    pub(super) fn review(&mut self) {
+    pub(super) fn review_access(&mut self) {
         let node = &self.state.node;
         let connection = &self.state.connection;
         let client = &mut self.client;
@@ -209,7 +212,7 @@ impl Connection {
             return;
         }
         if let Some(reason) = failover_reason(node, connection) {
-            return self.close_for_now(&reason);
+            return self.close_for_reconnect(&reason);
         }
 
         let identity = Arc::clone(&client.access.identity);
@@ -246,8 +249,8 @@ impl Connection {
         if let Some(id) = batch.shard().session_of_connection(connection.id) {
             batch.set_session_owner(id, &owner, flush_list);
             batch.review_rules(id, access.topic_rights.clone(), flush_list);
-            // The argument `false` allows suspended subscriptions to be resumed.
-            access.review_session(id, false, &mut batch, flush_list);
+            let only_suspends = false;
+            access.review_session(id, only_suspends, &mut batch, flush_list);
         }
         drop(batch);
         end_review(access.permission_cache(), &mut self.state);
@@ -255,9 +258,9 @@ impl Connection {
 }
 
 /// Returns a temporary refusal, after which the client should try again.
-fn unavailable(advice: &'static str) -> LoginRefusal {
+fn temporary_refusal(explanation: &'static str) -> LoginRefusal {
     LoginRefusal {
         reason: ReasonCode::ServerUnavailable,
-        explanation: advice,
+        explanation,
     }
 }

@@ -117,28 +117,16 @@ impl Handler for Connection {
     }
 
     async fn authenticate(&mut self) {
-        if self.state.needs_route() && !self.is_served_here().await {
+        if self.state.needs_route() && !self.route_here().await {
             return;
         }
-        let wait = self.wait.take();
-        if matches!(wait, Some(WaitReason::Auth(AuthRequest::FindLeader))) {
-            self.execute_buffered();
-        } else if let Some(WaitReason::Auth(AuthRequest::Login(credentials))) = wait {
-            let has_credentials = credentials.is_some();
-            let verdict = self.log_in(credentials).await;
-            // An anonymous login may have been tried only to raise the size limit for a large
-            // request. That request could be an `AUTH`, so the success must not count as its
-            // result.
-            self.client.login_result = match verdict {
-                Some(Ok(())) if !has_credentials => None,
-                other => other,
-            };
-            self.execute_buffered();
-            // Let other tasks run, because one read may hold thousands of logins.
-            tokio::task::yield_now().await;
-        } else if let Some(Err(_)) = self.log_in(None).await {
-            // The login deadline has passed (`LoginTimeout`), and an anonymous login was refused.
-            self.end(log::info, "timed out waiting for AUTH");
+        match self.wait.take() {
+            Some(WaitReason::Auth(AuthRequest::FindLeader)) => self.execute_buffered(),
+            Some(WaitReason::Auth(AuthRequest::Login(credentials))) => {
+                self.log_in_and_continue(credentials).await;
+            }
+            // The only other request is `LoginTimeout`.
+            _ => self.log_in_anonymously_or_close().await,
         }
     }
 
@@ -147,7 +135,7 @@ impl Handler for Connection {
     }
 
     fn review_permissions(&mut self) {
-        self.review();
+        self.review_access();
     }
 
     fn expires_at_ms(&self) -> Option<u64> {
@@ -159,8 +147,8 @@ impl Handler for Connection {
     }
 
     fn handle_alarms(&mut self) -> bool {
-        // The closure returns false because Redis has no connection limit of its own to check.
-        match self.state.check_alarms(|| false) {
+        let is_near_protocol_limit = || false;
+        match self.state.check_alarms(is_near_protocol_limit) {
             Some(CloseCause::NearConnectionLimit) => {
                 self.end(log::info, "blocked by an alarm near a connection limit");
             }
@@ -170,8 +158,8 @@ impl Handler for Connection {
         true
     }
 
-    fn on_refusal(&mut self, refused: ShardClosure) {
-        if let ShardClosure::Session(reason) = refused {
+    fn on_refusal(&mut self, closure: ShardClosure) {
+        if let ShardClosure::Session(reason) = closure {
             self.end(log::info, &format!("session ended: {reason:?}"));
         }
     }
@@ -224,8 +212,8 @@ impl Handler for Connection {
         }
     }
 
-    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
-        super::framing::read_head(boundary)
+    fn read_frame_head(&self, tracker: &mut FrameTracker) -> Option<usize> {
+        super::framing::read_head(tracker)
     }
 
     fn closing_bytes(&self, _is_open: bool, text: &str) -> Vec<u8> {
@@ -262,7 +250,7 @@ impl Connection {
     }
 
     /// Ends the connection with an error that makes the client connect again.
-    pub(super) fn close_for_now(&mut self, text: &str) {
+    pub(super) fn close_for_reconnect(&mut self, text: &str) {
         connection::discard_uncommitted(&self.state.node, &self.state.connection);
         self.end_with_temporary_error(text);
     }
@@ -277,7 +265,7 @@ impl Connection {
 
     /// Returns whether this node serves the client. Otherwise the client has been forwarded to the
     /// leader of the virtual host, or closed.
-    async fn is_served_here(&mut self) -> bool {
+    async fn route_here(&mut self) -> bool {
         let route = match await_catalog(&self.state.node, &self.state.connection).await {
             Ok(()) => self.state.route(&self.client.service.vhost).await,
             Err(reason) => Route::Refused(reason),
@@ -285,9 +273,31 @@ impl Connection {
         match route {
             Route::Local => return true,
             Route::Tunnel => self.input = Vec::new(),
-            Route::Refused(reason) => self.close_for_now(&reason),
+            Route::Refused(reason) => self.close_for_reconnect(&reason),
         }
         false
+    }
+
+    /// Logs in, and then executes the request that was waiting for the login.
+    async fn log_in_and_continue(&mut self, credentials: Option<(Bytes, Secret)>) {
+        let has_credentials = credentials.is_some();
+        let result = self.log_in(credentials).await;
+        // An anonymous login may have been tried only to raise the size limit for a large
+        // request. That request could be an `AUTH`, so the success must not count as its
+        // result.
+        self.client.login_result = match result {
+            Some(Ok(())) if !has_credentials => None,
+            other => other,
+        };
+        self.execute_buffered();
+        // Let other tasks run, because one read may hold thousands of logins.
+        tokio::task::yield_now().await;
+    }
+
+    async fn log_in_anonymously_or_close(&mut self) {
+        if let Some(Err(_)) = self.log_in(None).await {
+            self.end(log::info, "timed out waiting for AUTH");
+        }
     }
 
     /// Continues after a wait, under the current permissions.
@@ -305,24 +315,24 @@ impl Connection {
         let previous_name = self.client.name.clone();
         let batch = LazyBatch::new(node, connection, &mut self.state.flush_list);
         let mut executor = Executor::new(batch, &mut self.client);
-        let mut used = 0;
-        let work = || used = executor.run(&mut self.framer, &self.input);
+        let mut consumed_bytes = 0;
+        let work = || consumed_bytes = executor.run(&mut self.framer, &self.input);
         // A panic in the protocol code ends only this connection.
-        let has_survived = isolation::run_catching_panic(connection, work);
+        let has_panicked = !isolation::run_catching_panic(connection, work);
         let (wait, end) = executor.finish();
         node.flush(&mut self.state.flush_list);
 
         self.wait = wait;
         self.state.end_reason = end.map(ConnectionEnd::Closed);
-        if !has_survived {
+        if has_panicked {
             self.state.abort("internal error");
         }
-        if used > 0 {
-            self.input = self.input.split_off(used);
+        if consumed_bytes > 0 {
+            self.input = self.input.split_off(consumed_bytes);
         }
         let transaction = self.client.transaction.as_ref();
-        let held_bytes = self.input.len() + transaction.map_or(0, Transaction::bytes);
-        self.state.track_incomplete_bytes(held_bytes as u64);
+        let buffered_bytes = self.input.len() + transaction.map_or(0, Transaction::bytes);
+        self.state.track_incomplete_bytes(buffered_bytes as u64);
         if self.client.name != previous_name {
             self.update_listing();
         }

@@ -1,8 +1,7 @@
 //! Executes the Redis commands of one read.
 //!
 //! Commands are translated into requests of an MQTT session on the shard, which is the state of the
-//! virtual host. Those requests need a packet identifier, which is always 1 here. The [`Outbound`]
-//! encodes the connection's replies and tracks its subscriptions.
+//! virtual host. The [`Outbound`] encodes the connection's replies and tracks its subscriptions.
 
 mod transaction;
 
@@ -22,6 +21,9 @@ use menzil_resp::{
 use super::connection::{AuthRequest, Client, CloseReason, NOAUTH};
 use super::names;
 use crate::connection::{LazyBatch, WaitReason};
+
+/// MQTT requests need a packet identifier. Redis has none, so every request uses this one.
+const PACKET_ID: u16 = 1;
 
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
@@ -58,13 +60,13 @@ impl<'a> Executor<'a> {
 
     /// Executes the complete requests of `input`. Returns the number of bytes that were consumed.
     pub(super) fn run(&mut self, framer: &mut Framer, input: &[u8]) -> usize {
-        let mut used = 0;
+        let mut consumed_bytes = 0;
         while self.wait.is_none() && self.end.is_none() {
-            let rest = input.get(used..).unwrap_or_default();
+            let rest = input.get(consumed_bytes..).unwrap_or_default();
             let (outcome, bytes) = match framer.read(rest, self.request_bytes_max()) {
                 Ok(None) => break,
                 Ok(Some(request)) => (self.execute(&request.arguments), request.bytes),
-                Err(error) => (self.reject(error), 0),
+                Err(error) => (self.handle_frame_error(error), 0),
             };
             match outcome {
                 Ok(()) => {}
@@ -78,7 +80,7 @@ impl<'a> Executor<'a> {
                 Err(Stop::Close(reason)) => self.end = Some(reason),
             }
             if self.wait.is_none() {
-                used += bytes;
+                consumed_bytes += bytes;
                 // The batch has used up its budget of work, so other connections get the shard
                 // first.
                 if self.batch.is_over_budget() {
@@ -88,7 +90,7 @@ impl<'a> Executor<'a> {
             }
         }
         self.client.login_result = None;
-        used
+        consumed_bytes
     }
 
     /// Unlocks the shard. Returns why the connection must wait, and why it must end.
@@ -109,7 +111,7 @@ impl<'a> Executor<'a> {
     /// Handles input that is malformed or too large, which normally ends the connection. A client
     /// that has not logged in is first tried as an anonymous client, because a login raises the
     /// size limit.
-    fn reject(&mut self, error: FrameError) -> Result<(), Stop> {
+    fn handle_frame_error(&mut self, error: FrameError) -> Result<(), Stop> {
         let reason = match error {
             FrameError::Malformed(reason) => reason,
             FrameError::TooLarge if self.client.is_logged_in => {
@@ -128,20 +130,20 @@ impl<'a> Executor<'a> {
     }
 
     fn execute(&mut self, arguments: &[Argument<'_>]) -> Result<(), Stop> {
-        let verdict = self.client.login_result.take();
+        let login_result = self.client.login_result.take();
         let Some((name, arguments)) = arguments.split_first() else {
             return Ok(());
         };
         let command = Command::parse(name, arguments)?;
         // A RESP2 connection that has subscriptions may use only a few commands.
-        let is_restricted = self.outbound(|outbound| outbound.is_restricted());
+        let is_restricted = self.with_outbound(|outbound| outbound.is_restricted());
         if is_restricted && let Some(refusal) = command.refusal_while_subscribed(name) {
             return Err(refusal.into());
         }
         if self.client.transaction.is_some() && !command.is_immediate() {
             return self.queue(name, command);
         }
-        self.check_login(&command, verdict)?;
+        self.check_login(&command, login_result)?;
 
         match command {
             Command::Publish(channel, payload) => {
@@ -176,13 +178,7 @@ impl<'a> Executor<'a> {
             Command::GetName => self.reply(Reply::Bulk(&self.client.name.clone())),
             Command::Id => self.reply(Reply::Integer(self.batch.connection.id.0)),
             Command::Constant(reply) => self.reply(reply),
-            Command::Reset => {
-                self.unsubscribe(Outbound::reset);
-                self.client.transaction = None;
-                self.client.is_logged_in = false;
-                self.client.name = Bytes::new();
-                self.reply(Reply::Status("RESET"));
-            }
+            Command::Reset => self.reset(),
             Command::Quit => {
                 self.reply(Reply::OK);
                 return Err(Stop::Close((log::debug, "closed by the client".to_owned())));
@@ -195,13 +191,13 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
-    /// Stops a command that needs a login first. `verdict` is the outcome of that login, once the
-    /// command is executed again.
+    /// Stops a command that needs a login first. `login_result` is the outcome of that login, once
+    /// the command is executed again.
     #[inline]
     fn check_login(
         &self,
         command: &Command<'_>,
-        verdict: Option<Result<(), String>>,
+        login_result: Option<Result<(), String>>,
     ) -> Result<(), Stop> {
         let credentials = command.credentials();
         if credentials.is_none() {
@@ -212,13 +208,23 @@ impl<'a> Executor<'a> {
                 return Err(Stop::Error(NOAUTH.to_owned()));
             }
         }
-        if let Some(verdict) = verdict {
-            return verdict.map_err(Stop::Error);
+        if let Some(login_result) = login_result {
+            return login_result.map_err(Stop::Error);
         }
-        let owned = credentials.map(|Credentials { user, password }| {
+        let credentials = credentials.map(|Credentials { user, password }| {
             (Bytes::copy_from_slice(user), Secret::new(password))
         });
-        Err(Stop::Wait(WaitReason::Auth(AuthRequest::Login(owned))))
+        Err(Stop::Wait(WaitReason::Auth(AuthRequest::Login(
+            credentials,
+        ))))
+    }
+
+    fn reset(&mut self) {
+        self.unsubscribe(Outbound::reset);
+        self.client.transaction = None;
+        self.client.is_logged_in = false;
+        self.client.name = Bytes::new();
+        self.reply(Reply::Status("RESET"));
     }
 
     fn hello(&mut self, version: Option<Version>, name: Option<&[u8]>) {
@@ -226,7 +232,7 @@ impl<'a> Executor<'a> {
         if let Some(name) = name {
             self.client.name = Bytes::copy_from_slice(name);
         }
-        let protocol_version = self.outbound(|outbound| {
+        let protocol_version = self.with_outbound(|outbound| {
             outbound.version = version.unwrap_or(outbound.version);
             if outbound.version == Version::Resp3 {
                 3
@@ -280,9 +286,8 @@ impl<'a> Executor<'a> {
         let node = self.batch.node;
         let connection = self.batch.connection;
         node.alarms.on_publish(&connection.flow);
-        if connection.flow.is_blocked.load(Ordering::Relaxed)
-            && node.alarms.blocked_reason(&connection.flow).is_some()
-        {
+        let is_marked_blocked = connection.flow.is_blocked.load(Ordering::Relaxed);
+        if is_marked_blocked && node.alarms.blocked_reason(&connection.flow).is_some() {
             return Err(Stop::Wait(WaitReason::FlowControl));
         }
         Ok(())
@@ -292,7 +297,7 @@ impl<'a> Executor<'a> {
     fn publish(&mut self, topic: &[u8], payload: &[u8]) {
         let connection = self.batch.connection;
         let publish = TopicPublish {
-            packet_id: 1,
+            packet_id: PACKET_ID,
             qos: 1,
             retain: false,
             topic,
@@ -370,7 +375,7 @@ impl<'a> Executor<'a> {
                 outbound.subscribe(subscription);
             }
             SessionRequest::Subscribe {
-                packet_id: 1,
+                packet_id: PACKET_ID,
                 id: 0,
                 filters: subscriptions.iter().map(filter).collect(),
             }
@@ -385,11 +390,11 @@ impl<'a> Executor<'a> {
         kind: Kind,
         names: &[Argument<'_>],
     ) -> Result<(), String> {
-        let (total, patterns) = self.outbound(|outbound| {
+        let (total, patterns) = self.with_outbound(|outbound| {
             let current = outbound.subscriptions();
             let is_new = |name: &&Argument<'_>| !current.contains(kind, name);
-            let new = names.iter().filter(is_new).count();
-            (current.count() + new, current.patterns().len() + new)
+            let added = names.iter().filter(is_new).count();
+            (current.count() + added, current.patterns().len() + added)
         });
         let total_max = self.batch.node.settings.mqtt_subscriptions_max;
         let patterns_max = Subscriptions::PATTERNS_MAX;
@@ -408,7 +413,7 @@ impl<'a> Executor<'a> {
 
     fn unsubscribe(&mut self, remove: impl FnOnce(&mut Outbound) -> Vec<Bytes>) {
         self.change_subscriptions(|outbound| SessionRequest::Unsubscribe {
-            packet_id: 1,
+            packet_id: PACKET_ID,
             filters: remove(outbound),
         });
     }
@@ -417,7 +422,7 @@ impl<'a> Executor<'a> {
     fn change_subscriptions(&mut self, change: impl FnOnce(&mut Outbound) -> SessionRequest) {
         let connection_id = self.batch.connection.id;
         self.batch.lock();
-        let changed = self.outbound(|outbound| {
+        let changed = self.with_outbound(|outbound| {
             let before = Arc::clone(outbound.subscriptions().patterns());
             let request = change(outbound);
             let after = outbound.subscriptions().patterns();
@@ -470,7 +475,7 @@ impl<'a> Executor<'a> {
             .send(|outbound| outbound.resp().map(|resp| resp.reply(reply)));
     }
 
-    fn outbound<T: Default>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> T {
+    fn with_outbound<T: Default>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> T {
         self.batch
             .with_outbound(|outbound| outbound.resp().map(work))
             .unwrap_or_default()

@@ -11,18 +11,18 @@ const CRLF_BYTES: usize = 2;
 /// Returns how many bytes follow the current line, or `None` if the line is incomplete.
 ///
 /// Each line is one element of a reply. Only the start of a long line is kept, which is enough.
-pub(super) fn read_head(boundary: &mut FrameTracker) -> Option<usize> {
-    let line = boundary.head.strip_suffix(b"\n")?;
+pub(super) fn read_head(tracker: &mut FrameTracker) -> Option<usize> {
+    let line = tracker.head.strip_suffix(b"\n")?;
     // The leader sends this error just before it closes the connection.
     if line.starts_with(b"-LOADING") {
-        boundary.is_closed = true;
+        tracker.is_closed = true;
     }
     // `elements` counts the elements that remain in the current reply, including nested ones.
-    boundary.elements = boundary.elements.saturating_sub(1);
+    tracker.elements = tracker.elements.saturating_sub(1);
     match (line.first().copied(), parse_count(line)) {
         (Some(BULK_STRING), Some(count)) => return Some(count + CRLF_BYTES),
-        (Some(ARRAY | PUSH), Some(count)) => boundary.elements += count,
-        (Some(MAP), Some(count)) => boundary.elements += 2 * count,
+        (Some(ARRAY | PUSH), Some(count)) => tracker.elements += count,
+        (Some(MAP), Some(count)) => tracker.elements += 2 * count,
         _ => {}
     }
     Some(0)

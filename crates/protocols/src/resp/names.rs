@@ -18,7 +18,7 @@ pub(super) fn channel_topic<'a>(
 ) -> Result<Cow<'a, [u8]>, String> {
     if channel.len() <= TOPIC_BYTES_MAX {
         let topic = channel_to_topic(channel);
-        if is_topic(config, &topic) {
+        if is_valid_topic(config, &topic) {
             return Ok(topic);
         }
     }
@@ -39,11 +39,11 @@ pub(super) fn parse_subscription(
         Kind::Channel => {
             Subscription::Channel(Bytes::copy_from_slice(&channel_topic(config, name)?))
         }
-        Kind::Pattern => Subscription::Pattern(Arc::new(pattern(config, name)?)),
+        Kind::Pattern => Subscription::Pattern(Arc::new(parse_pattern(config, name)?)),
     })
 }
 
-fn pattern(config: &MqttConfig, text: &[u8]) -> Result<Glob, String> {
+fn parse_pattern(config: &MqttConfig, text: &[u8]) -> Result<Glob, String> {
     let invalid = |reason: &str| {
         format!(
             "ERR invalid pattern '{}': {reason}",
@@ -65,13 +65,13 @@ fn pattern(config: &MqttConfig, text: &[u8]) -> Result<Glob, String> {
     if glob.has_wildcard() && !config.wildcard_available {
         return Err(invalid("wildcards are disabled by mqtt_wildcards"));
     }
-    if !is_topic(config, &channel_to_topic(glob.prefix())) {
+    if !is_valid_topic(config, &channel_to_topic(glob.prefix())) {
         return Err(invalid("it has more levels than mqtt_topic_levels_max"));
     }
     Ok(glob)
 }
 
-fn is_topic(config: &MqttConfig, name: &[u8]) -> bool {
+fn is_valid_topic(config: &MqttConfig, name: &[u8]) -> bool {
     TopicName::parse(name, config.text, config.topic_levels_max).is_ok()
 }
 

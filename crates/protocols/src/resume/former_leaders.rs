@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 /// The map is cleared when it has this many groups without a current leader. Most of those belong
 /// to deleted virtual hosts.
-const UNCLAIMED_MAX: usize = 100_000;
+const LEADERLESS_GROUPS_MAX: usize = 100_000;
 
 /// The ID of the other node that last led each group.
 #[derive(Clone, Default)]
@@ -22,16 +22,16 @@ impl FormerLeaders {
     /// Starts a task that records the leaders of each new view.
     pub(super) fn watch(cluster: &Cluster) -> Self {
         let leaders = Self::default();
-        let me = cluster.local_id();
+        let local_id = cluster.local_id();
         let shared = leaders.clone();
         let mut changes = cluster.view.subscribe();
         cluster.runtime.spawn(async move {
-            let mut seen = Arc::default();
+            let mut recorded_view = Arc::default();
             loop {
                 let view = Arc::clone(&changes.borrow_and_update());
-                if !Arc::ptr_eq(&seen, &view) {
-                    shared.record(&view, me);
-                    seen = view;
+                if !Arc::ptr_eq(&recorded_view, &view) {
+                    shared.record(&view, local_id);
+                    recorded_view = view;
                 }
                 if changes.changed().await.is_err() {
                     return;
@@ -52,13 +52,13 @@ impl FormerLeaders {
         Some(leader)
     }
 
-    fn record(&self, view: &View, me: u64) {
+    fn record(&self, view: &View, local_id: u64) {
         let mut leaders = self.by_group.lock();
-        if leaders.len() > view.claims.len() + UNCLAIMED_MAX {
+        if leaders.len() > view.claims.len() + LEADERLESS_GROUPS_MAX {
             leaders.clear();
         }
         for (group, claim) in &view.claims {
-            if claim.leader != me {
+            if claim.leader != local_id {
                 leaders.insert(group.0, claim.leader);
             }
         }

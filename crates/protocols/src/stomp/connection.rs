@@ -24,7 +24,8 @@ use crate::connection::{
     Handler as _, LazyBatch, Logger, Revocation, ServerClose, WaitReason, end_review, isolation,
 };
 
-/// One connection. It ends with [`ConnectionEnd::ClosedWithReason`], and so has no close reasons of its own.
+/// One STOMP connection. Its close reason is `()`, because it describes every close with the text
+/// in [`ConnectionEnd::ClosedWithReason`].
 pub(super) struct Connection {
     pub(super) state: ConnectionState<()>,
     pub(super) stage: Stage,
@@ -77,15 +78,15 @@ impl FrameHandler for Connection {
 
     fn execute_input(&mut self) {
         let mut input = std::mem::take(&mut self.framed.input);
-        let used = self.execute(&input);
-        input.drain(..used);
+        let consumed_bytes = self.execute(&input);
+        input.drain(..consumed_bytes);
         self.framed.input = input;
         if self.framed.wait.is_none()
             && let Some(end) = &self.websocket_end
         {
             let reason = end.reason.clone();
             // The WebSocket has ended, so no last STOMP frame is written.
-            self.finish(|_| {}, log::debug, &reason);
+            self.end_with_frame(|_| {}, log::debug, &reason);
         }
     }
 
@@ -95,10 +96,10 @@ impl FrameHandler for Connection {
             self.read_websocket(bytes);
             self.execute_input();
         } else if self.framed.input.is_empty() {
-            let used = self.execute(bytes);
+            let consumed_bytes = self.execute(bytes);
             self.framed
                 .input
-                .extend_from_slice(bytes.get(used..).unwrap_or_default());
+                .extend_from_slice(bytes.get(consumed_bytes..).unwrap_or_default());
         } else {
             self.on_input(bytes);
         }
@@ -110,8 +111,8 @@ impl FrameHandler for Connection {
 
     fn apply_permissions(&mut self) {
         self.framed.permissions.begin_review(&mut self.state);
-        // A user without a permission cache may do everything.
-        if self.framed.permissions.cache.is_some() {
+        let has_full_access = self.framed.permissions.cache.is_none();
+        if !has_full_access {
             self.in_batch(|_, executor| Session::review_subscriptions(executor));
         }
         end_review(
@@ -152,8 +153,8 @@ impl FrameHandler for Connection {
     }
 
     fn handle_alarms(&mut self) -> bool {
-        // The closure returns false because STOMP has no connection limit of its own to check.
-        match self.state.check_alarms(|| false) {
+        let is_near_protocol_limit = || false;
+        match self.state.check_alarms(is_near_protocol_limit) {
             Some(CloseCause::NearConnectionLimit) => self.force_close(NEAR_LIMIT_TEXT),
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
             None => return false,
@@ -171,11 +172,11 @@ impl FrameHandler for Connection {
         self.force_close(cause.text());
     }
 
-    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
+    fn read_frame_head(&self, tracker: &mut FrameTracker) -> Option<usize> {
         if self.websocket.is_some() {
-            boundary.read_websocket_head()
+            tracker.read_websocket_head()
         } else {
-            super::framing::read_head(boundary)
+            super::framing::read_head(tracker)
         }
     }
 
@@ -231,26 +232,26 @@ impl Connection {
         // If another node forwards this client, the first input repeats the WebSocket upgrade. That
         // node has already answered it, so the replies are not sent again.
         let is_replayed = self.state.connection.tunnel_origin.is_some() && !websocket.is_open();
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         while self.websocket_end.is_none()
             && let Some(event) = websocket.next(&mut bytes)
         {
             match event {
                 WebSocketEvent::Bytes(bytes) => self.framed.input.extend_from_slice(bytes),
                 WebSocketEvent::Reply(_) if is_replayed => {}
-                WebSocketEvent::Reply(reply) => answers.extend(reply.encode()),
+                WebSocketEvent::Reply(reply) => replies.extend(reply.encode()),
                 WebSocketEvent::Close(reason, reply) => {
                     self.websocket_end = Some(Box::new(WebSocketEnd { reason, reply }));
                 }
             }
         }
-        if !answers.is_empty() {
-            self.with_outbound(|outbound| outbound.send_raw(&answers));
+        if !replies.is_empty() {
+            self.with_outbound(|outbound| outbound.send_raw(&replies));
             self.state.flush();
         }
     }
 
-    /// Executes the complete frames. Returns the bytes used.
+    /// Executes the complete frames. Returns the number of bytes consumed.
     fn execute(&mut self, input: &[u8]) -> usize {
         let mut rest = input;
         if self.stage == Stage::Opening {
@@ -281,12 +282,12 @@ impl Connection {
         let batch = LazyBatch::new(&state.node, &state.connection, &mut state.flush_list);
         let mut executor = Executor::new(batch, self.framed.permissions.cache.as_deref_mut());
         let mut result = Ok(());
-        let has_survived = isolation::run_catching_panic(&state.connection, || {
+        let has_panicked = !isolation::run_catching_panic(&state.connection, || {
             result = work(&mut self.session, &mut executor);
         });
         executor.finish();
         state.node.flush(&mut state.flush_list);
-        if !has_survived {
+        if has_panicked {
             return self.state.abort("internal error");
         }
 
@@ -296,12 +297,12 @@ impl Connection {
             Err(StopReason::Blocked) => self.framed.wait = Some(WaitReason::FlowControl),
             Err(StopReason::Fault(fault)) => self.fail(&fault, log::info),
             Err(StopReason::Disconnect(receipt)) => {
-                let write = |outbound: &mut Outbound| {
+                let write_last_frame = |outbound: &mut Outbound| {
                     if let Some(id) = &receipt {
                         outbound.send_receipt(id);
                     }
                 };
-                self.finish(write, log::debug, "closed by the client");
+                self.end_with_frame(write_last_frame, log::debug, "closed by the client");
             }
         }
     }
@@ -319,11 +320,16 @@ impl Connection {
             self.state.hold_queues();
         }
         let reason = format!("closed by the server: {fault}");
-        self.finish(|outbound| outbound.send_error(fault), level, &reason);
+        self.end_with_frame(|outbound| outbound.send_error(fault), level, &reason);
     }
 
-    /// Ends the connection. `write` sends its last frame, which follows the commit of the close.
-    fn finish(&mut self, write: impl FnOnce(&mut Outbound), level: Logger, reason: &str) {
+    /// Ends the connection. The last frame is sent once the close is committed.
+    fn end_with_frame(
+        &mut self,
+        write_last_frame: impl FnOnce(&mut Outbound),
+        level: Logger,
+        reason: &str,
+    ) {
         let previous_stage = std::mem::replace(&mut self.stage, Stage::Ended);
         match previous_stage {
             Stage::Ended => return,
@@ -340,7 +346,7 @@ impl Connection {
         };
         self.with_outbound(|outbound| {
             if can_send_frames {
-                write(outbound);
+                write_last_frame(outbound);
             }
             if let Some(close) = websocket_close {
                 outbound.send_raw(&close.encode());

@@ -1,8 +1,8 @@
 //! Executes the requests of a STOMP session on its channel, in one batch.
 //!
 //! The shard, which is the state of the virtual host, treats a STOMP connection as one AMQP
-//! channel. It is locked during a *batch*. A connection is *parked* while one of its requests waits
-//! for the journal, and executes no further frames meanwhile.
+//! channel. It is locked during a *batch*. While a request waits for the journal, reading is paused
+//! and no further frames are executed.
 
 use std::num::NonZeroU16;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ pub(super) struct Executor<'a> {
     /// The cached permission checks, or `None` if the user may do everything.
     permission_cache: Option<&'a mut PermissionCache>,
     /// The refusals to log after the shard is unlocked.
-    denied: Vec<Refusal>,
+    refusals_to_log: Vec<Refusal>,
 }
 
 impl<'a> Executor<'a> {
@@ -39,7 +39,7 @@ impl<'a> Executor<'a> {
             },
             batch,
             permission_cache,
-            denied: Vec::new(),
+            refusals_to_log: Vec::new(),
         }
     }
 
@@ -47,7 +47,7 @@ impl<'a> Executor<'a> {
     pub(super) fn finish(self) {
         let connection = self.batch.connection;
         self.batch.finish();
-        for refusal in &self.denied {
+        for refusal in &self.refusals_to_log {
             log_denial(connection, refusal);
         }
     }
@@ -74,10 +74,14 @@ impl<'a> Executor<'a> {
         let Some(cache) = &mut self.permission_cache else {
             return Ok(());
         };
-        let verdict = self
-            .batch
-            .authorize(cache, self.channel, request, check, &mut self.denied);
-        match verdict {
+        let result = self.batch.authorize(
+            cache,
+            self.channel,
+            request,
+            check,
+            &mut self.refusals_to_log,
+        );
+        match result {
             PermissionResult::Permitted => Ok(()),
             PermissionResult::Pending => Err(StopReason::Permissions),
             PermissionResult::Denied => {
@@ -107,8 +111,8 @@ impl Broker for Executor<'_> {
 
     fn authorize(&mut self, request: &Request) -> Result<(), StopReason> {
         let channel = self.channel;
-        self.check_permissions(Some(request), |shard, may| {
-            shard.permit(channel, request, may)
+        self.check_permissions(Some(request), |shard, is_permitted| {
+            shard.permit(channel, request, is_permitted)
         })
     }
 
@@ -120,18 +124,16 @@ impl Broker for Executor<'_> {
         if alarms.has_capacity_alarm() && alarms.blocked_reason(flow).is_some() {
             return Err(StopReason::Blocked);
         }
-        // No check is needed for an exchange that is "open", which means that the user is known to
-        // be allowed to publish to it with any routing key.
-        if self
+        let is_known_to_be_permitted = self
             .permission_cache
             .as_mut()
-            .is_none_or(|cache| cache.allows_any_routing_key(publish.exchange))
-        {
+            .is_none_or(|cache| cache.allows_any_routing_key(publish.exchange));
+        if is_known_to_be_permitted {
             return Ok(());
         }
         let channel = self.channel;
-        self.check_permissions(None, |shard, may| {
-            shard.permit_publish(channel, publish, may)
+        self.check_permissions(None, |shard, is_permitted| {
+            shard.permit_publish(channel, publish, is_permitted)
         })
     }
 
@@ -143,10 +145,10 @@ impl Broker for Executor<'_> {
             return false;
         };
         // A permission that the backend has not decided yet does not count as forbidden.
-        let mut may = |subject: Subject<'_>| cache.check(subject) != Some(false);
+        let mut is_permitted = |subject: Subject<'_>| cache.check(subject) != Some(false);
         batch
             .shard()
-            .permit(self.channel, request, &mut may)
+            .permit(self.channel, request, &mut is_permitted)
             .is_err()
     }
 
@@ -161,7 +163,7 @@ impl Broker for Executor<'_> {
         let channel = self.channel;
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.execute(Command::Request { channel, request }, flush_list);
-            // This parks the connection only if the request must wait for the journal.
+            // This pauses reading only if the request must wait for the journal.
             batch.pause_reading(connection);
         }
         self.check_refusal()

@@ -10,13 +10,13 @@ const FRAME_END_BYTES: usize = 2;
 /// Only the empty line after the headers is followed by such bytes: the body and the frame's end.
 /// `elements` holds their number until then. If there is a body, the server writes `content-length`
 /// as the last header.
-pub(super) fn read_head(boundary: &mut FrameTracker) -> Option<usize> {
-    let line = boundary.head.strip_suffix(b"\n")?;
+pub(super) fn read_head(tracker: &mut FrameTracker) -> Option<usize> {
+    let line = tracker.head.strip_suffix(b"\n")?;
     if line.is_empty() {
-        return Some(std::mem::take(&mut boundary.elements));
+        return Some(std::mem::take(&mut tracker.elements));
     }
     let body_bytes = content_length(line).unwrap_or(0);
-    boundary.elements = body_bytes.saturating_add(FRAME_END_BYTES);
+    tracker.elements = body_bytes.saturating_add(FRAME_END_BYTES);
     Some(0)
 }
 
@@ -32,9 +32,9 @@ mod tests {
     #[test]
     fn the_next_boundary_is_found_wherever_the_stream_is_cut() {
         // No frame of STOMP closes a connection by itself, so this test marks one.
-        let read = |boundary: &mut FrameTracker| {
-            boundary.is_closed |= boundary.head == b"ERROR\n";
-            read_head(boundary)
+        let read = |tracker: &mut FrameTracker| {
+            tracker.is_closed |= tracker.head == b"ERROR\n";
+            read_head(tracker)
         };
         let long = format!(
             "MESSAGE\na:{}\ncontent-length:3\n\n\n\0\n\0\n",

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use menzil_amqp::OpenError;
-use menzil_base::config::{Anonymous, Protocol};
+use menzil_base::config::{Anonymous, Protocol, Settings};
 use menzil_base::entropy::entropy;
 use menzil_base::host::{self, is_loopback};
 use menzil_base::login::{Attempt, LoginRefused};
@@ -13,7 +13,7 @@ use menzil_base::tls::Certificate;
 use menzil_base::websocket::{Credentials, WebSocket};
 use menzil_base::{Secret, log};
 use menzil_core::{ChannelKey, Command};
-use menzil_model::{Name, TableBuilder, Value};
+use menzil_model::{Name, Table, TableBuilder, Value};
 use menzil_node::auth::access::Identity;
 use menzil_node::auth::login::{login, login_preauthenticated, login_with_certificate};
 use menzil_node::connections::slot::lost_leader_text;
@@ -72,17 +72,7 @@ impl Connection {
             return;
         };
 
-        let settings = &self.state.node.settings;
-        let requested = if let Some(host) = connect.host.as_deref() {
-            Some(host)
-        } else if settings.stomp_virtual_host.is_empty() {
-            settings.virtual_hosts.first().map(String::as_bytes)
-        } else {
-            Some(settings.stomp_virtual_host.as_bytes())
-        };
-        // A missing or overlong name becomes the empty name, which no virtual host has, so it is
-        // refused below.
-        let vhost = requested.and_then(Name::new).unwrap_or_else(Name::empty);
+        let vhost = requested_virtual_host(&self.state.node.settings, &connect);
         match self.state.open_virtual_host(&vhost).await {
             Ok(()) => self.enter_shard(&connect, mechanism),
             // Another node leads the virtual host, and answers the client.
@@ -136,21 +126,22 @@ impl Connection {
         let user = method.user(&node);
 
         let non_local_reason = self.non_local_reason().map(str::to_owned);
-        // The unspecified address keeps such a client from passing as a loopback client.
+        // The unspecified address denies the client the privileges of a loopback address.
         let from = match non_local_reason {
             Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             None => connection.peer.ip(),
         };
         let is_default = matches!(method, LoginMethod::DefaultUser);
-        // The argument `false` says that this is a first login, and not a renewal.
-        let refused = match await_login(self, false, pin!(check(&node, method, from))).await? {
-            Ok(identity) => {
-                self.user = identity.name.clone();
-                connection.set_identity(identity);
-                return Some(mechanism);
-            }
-            Err(refused) => refused,
-        };
+        let is_renewal = false;
+        let refused =
+            match await_login(self, is_renewal, pin!(verify_login(&node, method, from))).await? {
+                Ok(identity) => {
+                    self.user = identity.name.clone();
+                    connection.set_identity(identity);
+                    return Some(mechanism);
+                }
+                Err(refused) => refused,
+            };
 
         let advice = refused.advice();
         let mut fields = connection.log_fields(&[("user", &user), ("why", &advice)]);
@@ -183,56 +174,12 @@ impl Connection {
         if let Some(slot) = &mut self.state.slot
             && let Err(limit) = slot.open_channel(CHANNEL)
         {
-            // Restart the expiry period of the user's queues, so that they do not expire while the
-            // channel limit keeps the user out.
-            if let Some(shard) = self.state.connection.shard()
-                && let Some(identity) = self.state.connection.identity()
-            {
-                shard
-                    .batch(&self.state.node)
-                    .renew_queue_expiry_for_user(identity.name);
-            }
+            self.renew_queue_expiry();
             return self.fail(&Fault::fatal("Bad CONNECT", limit.to_string()), log::info);
         }
 
-        let node = Arc::clone(&self.state.node);
-        let connection = Arc::clone(&self.state.connection);
-        let settings = &node.settings;
-        let version = match settings.product.as_str() {
-            "RabbitMQ" => host::RABBITMQ_VERSION,
-            _ => env!("CARGO_PKG_VERSION"),
-        };
-        let server = if settings.stomp_hide_server {
-            None
-        } else {
-            Some(format!("{}/{version}", settings.product))
-        };
-        let properties = self.with_outbound(|outbound| {
-            let session = outbound.open(connect, server.as_deref(), entropy(), node.clock.now_ms());
-            TableBuilder::new()
-                .field("product", Value::LongString(b"STOMP client"))
-                .field("session_id", Value::LongString(session.as_bytes()))
-                .build()
-        });
-
-        if let Some(shard) = connection.shard() {
-            let mut batch = shard.batch(&node);
-            let opened = Command::ConnectionOpened {
-                connection: connection.id,
-                user: self.user.clone(),
-                cancel_notify: true,
-            };
-            batch.add_connection(&connection);
-            batch.execute(opened, &mut self.state.flush_list);
-            if let Some(entry) = &connection.tunnel_origin {
-                batch.set_connection_node(connection.id, entry.node);
-            }
-            let channel = ChannelKey {
-                connection: connection.id,
-                channel: CHANNEL,
-            };
-            batch.execute(Command::ChannelOpened(channel), &mut self.state.flush_list);
-        }
+        let properties = self.send_connected(connect);
+        self.open_in_shard();
 
         self.stage = Stage::Open;
         // The timeout is based on the interval that the client has offered, because the client
@@ -245,16 +192,87 @@ impl Connection {
             channels: Some(Box::new(ChannelHandshake {
                 auth_mechanism,
                 channel_max: 1,
-                frame_max: settings.stomp_frame_max.as_u32(),
+                frame_max: self.state.node.settings.stomp_frame_max.as_u32(),
             })),
         };
         self.state.set_open(self.user.clone(), handshake);
         self.state.flush();
     }
+
+    /// Restarts the expiry period of the user's queues, so that they do not expire while a limit
+    /// keeps the user out.
+    fn renew_queue_expiry(&self) {
+        if let Some(shard) = self.state.connection.shard()
+            && let Some(identity) = self.state.connection.identity()
+        {
+            shard
+                .batch(&self.state.node)
+                .renew_queue_expiry_for_user(identity.name);
+        }
+    }
+
+    /// Queues CONNECTED, and returns the client properties that listings show.
+    fn send_connected(&self, connect: &Connect) -> Option<Table> {
+        let node = &self.state.node;
+        let settings = &node.settings;
+        let version = match settings.product.as_str() {
+            "RabbitMQ" => host::RABBITMQ_VERSION,
+            _ => env!("CARGO_PKG_VERSION"),
+        };
+        let server = if settings.stomp_hide_server {
+            None
+        } else {
+            Some(format!("{}/{version}", settings.product))
+        };
+        self.with_outbound(|outbound| {
+            let session = outbound.open(connect, server.as_deref(), entropy(), node.clock.now_ms());
+            TableBuilder::new()
+                .field("product", Value::LongString(b"STOMP client"))
+                .field("session_id", Value::LongString(session.as_bytes()))
+                .build()
+        })
+    }
+
+    /// Opens the connection and its only channel in the shard, the state of the virtual host.
+    fn open_in_shard(&mut self) {
+        let connection = &self.state.connection;
+        let Some(shard) = connection.shard() else {
+            return;
+        };
+        let mut batch = shard.batch(&self.state.node);
+        let opened = Command::ConnectionOpened {
+            connection: connection.id,
+            user: self.user.clone(),
+            cancel_notify: true,
+        };
+        batch.add_connection(connection);
+        batch.execute(opened, &mut self.state.flush_list);
+        if let Some(entry_node) = &connection.tunnel_origin {
+            batch.set_connection_node(connection.id, entry_node.node);
+        }
+        let channel = ChannelKey {
+            connection: connection.id,
+            channel: CHANNEL,
+        };
+        batch.execute(Command::ChannelOpened(channel), &mut self.state.flush_list);
+    }
+}
+
+/// Returns the virtual host that CONNECT names, or else the default one. A missing or overlong name
+/// becomes the empty name, which no virtual host has.
+fn requested_virtual_host(settings: &Settings, connect: &Connect) -> Name {
+    let requested = if let Some(host) = connect.host.as_deref() {
+        Some(host)
+    } else if settings.stomp_virtual_host.is_empty() {
+        settings.virtual_hosts.first().map(String::as_bytes)
+    } else {
+        Some(settings.stomp_virtual_host.as_bytes())
+    };
+    requested.and_then(Name::new).unwrap_or_else(Name::empty)
 }
 
 /// Verifies a login from the address `from`, and returns the identity that it proves.
-async fn check(
+async fn verify_login(
     node: &Node,
     method: LoginMethod<'_>,
     from: IpAddr,
@@ -264,8 +282,17 @@ async fn check(
     let Credentials { user, password } = match method {
         LoginMethod::Password(credentials) => credentials,
         LoginMethod::Certificate(certificate) => {
-            // There is no MQTT session, and the certificate must name a known user.
-            return login_with_certificate(node, certificate, from, protocol, None, false).await;
+            let mqtt_context = None;
+            let accepts_unknown_user = false;
+            return login_with_certificate(
+                node,
+                certificate,
+                from,
+                protocol,
+                mqtt_context,
+                accepts_unknown_user,
+            )
+            .await;
         }
         LoginMethod::DefaultUser => match (settings.stomp_anonymous, &*settings.stomp_default_user)
         {

@@ -67,26 +67,26 @@ impl FrameHandler for Connection {
         let cache = self.framed.permissions.cache.as_deref_mut();
         let mut executor =
             Executor::new(batch, &mut self.handshake, cache, &mut self.published_bytes);
-        let mut used = 0;
+        let mut consumed_bytes = 0;
         let mut stop = None;
         // A panic in the protocol code ends only this connection.
-        let has_survived = isolation::run_catching_panic(connection, || {
-            (used, stop) = executor.run(&self.framed.input);
+        let has_panicked = !isolation::run_catching_panic(connection, || {
+            (consumed_bytes, stop) = executor.run(&self.framed.input);
         });
         executor.finish();
         node.flush(flush_list);
 
-        self.framed.input.drain(..used);
+        self.framed.input.drain(..consumed_bytes);
         // Free the memory that a very large frame needed.
-        if used > 2 * PART_BYTES as usize {
+        if consumed_bytes > 2 * PART_BYTES as usize {
             self.framed.input.shrink_to_fit();
         }
         self.state
             .track_incomplete_bytes(self.framed.input.len() as u64);
-        if has_survived {
-            self.handle_stop(stop);
-        } else {
+        if has_panicked {
             self.state.abort("internal error");
+        } else {
+            self.handle_stop(stop);
         }
     }
 
@@ -101,16 +101,19 @@ impl FrameHandler for Connection {
     /// streams have no impersonation.
     fn apply_permissions(&mut self) {
         let permissions = &mut self.framed.permissions;
-        if permissions.cache.is_some() {
-            permissions.is_impersonator = false;
-            permissions.begin_review(&mut self.state);
-            // If the authorization backend's answers are overdue, deliveries are paused. That does
-            // not stop a publisher, which is checked only when it is declared, so input is made to
-            // wait for the answers too.
-            let is_paused = end_review(permissions.cache.as_deref_mut(), &mut self.state);
-            if is_paused && let Some(cache) = &mut permissions.cache {
-                cache.require_review_lookups();
-            }
+        let has_full_access = permissions.cache.is_none();
+        if has_full_access {
+            return;
+        }
+
+        permissions.is_impersonator = false;
+        permissions.begin_review(&mut self.state);
+        // If the authorization backend's answers are overdue, deliveries are paused. That does
+        // not stop a publisher, which is checked only when it is declared, so input is made to
+        // wait for the answers too.
+        let is_paused = end_review(permissions.cache.as_deref_mut(), &mut self.state);
+        if is_paused && let Some(cache) = &mut permissions.cache {
+            cache.require_review_lookups();
         }
     }
 
@@ -141,8 +144,8 @@ impl FrameHandler for Connection {
     }
 
     fn handle_alarms(&mut self) -> bool {
-        // The closure returns false because streams have no connection limit of their own to check.
-        match self.state.check_alarms(|| false) {
+        let is_near_protocol_limit = || false;
+        match self.state.check_alarms(is_near_protocol_limit) {
             Some(CloseCause::NearConnectionLimit) => {
                 self.force_close(
                     CloseNotice::None,
@@ -170,8 +173,8 @@ impl FrameHandler for Connection {
         self.force_close(notice, cause.text());
     }
 
-    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
-        super::framing::read_head(boundary)
+    fn read_frame_head(&self, tracker: &mut FrameTracker) -> Option<usize> {
+        super::framing::read_head(tracker)
     }
 
     fn on_forwarded(&mut self, bytes: &[u8]) {
@@ -262,13 +265,16 @@ impl Connection {
                 );
             }
             Some(StopReason::Frame(error)) => {
-                self.force_close(CloseNotice::Error(error.code()), &self.describe(error));
+                self.force_close(
+                    CloseNotice::Error(error.code()),
+                    &self.describe_frame_error(error),
+                );
             }
         }
     }
 
     /// Closes the connection. It leaves the shard first, so that `Close` is the last frame. As in
-    /// RabbitMQ, only a protocol error gets that frame: the Node client throws an uncaught
+    /// RabbitMQ, only a protocol error gets that frame: the Node.js client throws an uncaught
     /// exception when it reads one.
     fn force_close(&mut self, notice: CloseNotice, reason: &str) {
         self.leave_shard();
@@ -315,7 +321,7 @@ impl Connection {
         }
     }
 
-    fn describe(&self, error: FrameError) -> String {
+    fn describe_frame_error(&self, error: FrameError) -> String {
         match error {
             FrameError::TooLarge(bytes) => {
                 let limit = self.handshake.frame_bytes_max();

@@ -58,7 +58,7 @@ impl From<FrameError> for StopReason {
     }
 }
 
-/// A run of messages from consecutive frames of one publisher, which are stored together.
+/// Messages from consecutive frames of one publisher, which are stored together.
 #[derive(Default)]
 struct PendingPublishes<'i> {
     publisher: u8,
@@ -85,14 +85,14 @@ impl<'a> Executor<'a> {
     /// execution stopped early.
     pub(super) fn run(&mut self, input: &[u8]) -> (usize, Option<StopReason>) {
         let mut rest = input;
-        let mut run = PendingPublishes::default();
+        let mut pending = PendingPublishes::default();
         let stop = loop {
             let (frame, after_frame) = match split_frame(rest, self.handshake.frame_bytes_max()) {
                 Ok(Some(parts)) => parts,
                 Ok(None) => break None,
                 Err(error) => break Some(StopReason::Frame(error)),
             };
-            match self.execute(frame, &mut run) {
+            match self.execute(frame, &mut pending) {
                 Ok(()) => rest = after_frame,
                 // The frame stays in the input, and is executed again after the wait.
                 Err(
@@ -108,7 +108,7 @@ impl<'a> Executor<'a> {
                 }
             }
         };
-        self.publish(&mut run);
+        self.store_pending(&mut pending);
         (input.len() - rest.len(), stop)
     }
 
@@ -151,7 +151,7 @@ impl<'a> Executor<'a> {
     fn execute<'i>(
         &mut self,
         frame: &'i [u8],
-        run: &mut PendingPublishes<'i>,
+        pending: &mut PendingPublishes<'i>,
     ) -> Result<(), StopReason> {
         if frame.len() > PART_BYTES as usize && !frame.starts_with(&PUBLISH_KEY) {
             return Err(StopReason::LargeRequest);
@@ -160,39 +160,53 @@ impl<'a> Executor<'a> {
         if let Command::Publish(publishes) = &command
             && self.handshake.is_open()
         {
-            return self.add_publishes(publishes, run);
+            return self.add_publishes(publishes, pending);
         }
 
         // Earlier messages are stored first, so that this command does not overtake them.
-        self.publish(run);
-        let pending_bytes = self
-            .batch
-            .with_outbound(|outbound| Some(outbound.pending_bytes()));
-        if pending_bytes.is_some_and(|bytes| bytes as u64 > self.batch.node.outbox_bytes_max()) {
+        self.store_pending(pending);
+        if self.is_outbox_full() {
             return Err(StopReason::Wait(WaitReason::FlowControl));
         }
-        match (command, self.handshake.is_open()) {
-            (Command::Heartbeat, _) => {}
-            (Command::Close(tag), _) => return Err(StopReason::Closed(tag)),
-            (Command::Request(tag, action), true) => self.request(tag, &action)?,
-            (Command::Versions(tag, deliver_version), true) => self.batch.send(|outbound| {
+        let is_open = self.handshake.is_open();
+        match command {
+            Command::Heartbeat => {}
+            Command::Close(tag) => return Err(StopReason::Closed(tag)),
+            Command::Request(tag, action) if is_open => self.execute_request(tag, &action)?,
+            Command::Versions(tag, deliver_version) if is_open => self.batch.send(|outbound| {
                 let outbound = outbound.stream()?;
                 // Version 2 of `Deliver` also carries the ID of the last committed chunk.
                 outbound.delivers_committed = deliver_version >= 2;
                 outbound.send(Outgoing::Versions(tag));
                 Some(())
             }),
-            (command, _) => self.handshake.receive(command, &mut self.batch)?,
+            // The handshake also refuses the commands that need an open connection.
+            Command::PeerProperties(..)
+            | Command::SaslHandshake(_)
+            | Command::Authenticate { .. }
+            | Command::Tune { .. }
+            | Command::Open { .. }
+            | Command::Versions(..)
+            | Command::Publish(_)
+            | Command::Request(..) => self.handshake.receive(command, &mut self.batch)?,
         }
         Ok(())
     }
 
-    /// Adds the messages of a `Publish` frame to the run, unless a resource alarm blocks
+    /// Whether the client must read some output before more of its requests are answered.
+    fn is_outbox_full(&mut self) -> bool {
+        let unsent_bytes = self
+            .batch
+            .with_outbound(|outbound| Some(outbound.pending_bytes()));
+        unsent_bytes.is_some_and(|bytes| bytes as u64 > self.batch.node.outbox_bytes_max())
+    }
+
+    /// Adds the messages of a `Publish` frame to `pending`, unless a resource alarm blocks
     /// publishers.
     fn add_publishes<'i>(
         &mut self,
         publishes: &Publishes<'i>,
-        run: &mut PendingPublishes<'i>,
+        pending: &mut PendingPublishes<'i>,
     ) -> Result<(), StopReason> {
         let alarms = &self.batch.node.alarms;
         let flow = &self.batch.connection.flow;
@@ -200,47 +214,50 @@ impl<'a> Executor<'a> {
         if flow.is_blocked.load(Ordering::Relaxed) && alarms.blocked_reason(flow).is_some() {
             return Err(StopReason::Wait(WaitReason::FlowControl));
         }
-        if run.publisher != publishes.publisher {
-            self.publish(run);
-            run.publisher = publishes.publisher;
+        if pending.publisher != publishes.publisher {
+            self.store_pending(pending);
+            pending.publisher = publishes.publisher;
         }
         let offset = std::mem::take(self.published_bytes);
         if let Some(next_offset) =
-            publishes.read_part_into(offset, PART_BYTES as usize, &mut run.publishes)?
+            publishes.read_part_into(offset, PART_BYTES as usize, &mut pending.publishes)?
         {
             // The frame has further parts. Store this one, and let other connections use the shard.
             *self.published_bytes = next_offset;
-            self.publish(run);
+            self.store_pending(pending);
             self.batch.yield_lock();
             return Err(StopReason::Wait(WaitReason::Yield));
         }
         Ok(())
     }
 
-    /// Stores the messages of the run, and empties it.
-    fn publish(&mut self, run: &mut PendingPublishes<'_>) {
+    fn store_pending(&mut self, pending: &mut PendingPublishes<'_>) {
         let connection = self.batch.connection.id;
-        if !run.publishes.is_empty()
+        if !pending.publishes.is_empty()
             && let Some((batch, flush_list)) = lock_if_leading(&mut self.batch)
-            && let Some(error) =
-                batch.publish_to_stream(connection, run.publisher, &run.publishes, flush_list)
+            && let Some(error) = batch.publish_to_stream(
+                connection,
+                pending.publisher,
+                &pending.publishes,
+                flush_list,
+            )
         {
             self.failure = Some(("publish".to_owned(), error));
         }
-        run.publishes.clear();
+        pending.publishes.clear();
     }
 
-    fn request(&mut self, tag: Tag, action: &StreamAction<'_>) -> Result<(), StopReason> {
+    fn execute_request(&mut self, tag: Tag, action: &StreamAction<'_>) -> Result<(), StopReason> {
         let connection = self.batch.connection.id;
         let cache = &mut self.permission_cache;
         let Some((batch, flush_list)) = lock_if_leading(&mut self.batch) else {
             return Ok(());
         };
-        let mut may = |subject: menzil_core::Subject<'_>| match cache.as_mut() {
+        let mut is_permitted = |subject: menzil_core::Subject<'_>| match cache.as_mut() {
             Some(cache) => cache.check(subject),
             None => Some(true),
         };
-        match batch.stream_request(connection, tag.0, action, &mut may, flush_list) {
+        match batch.stream_request(connection, tag.0, action, &mut is_permitted, flush_list) {
             StreamOutcome::Done => {
                 // Track the client's streams, so that it can be notified of a change of leader.
                 if let Some(streams) = &mut self.handshake.streams {
@@ -250,7 +267,7 @@ impl<'a> Executor<'a> {
             // Credit often arrives just after its subscription was deactivated, so it is not
             // logged.
             StreamOutcome::Failed(_) if matches!(action, StreamAction::Credit { .. }) => {}
-            StreamOutcome::Failed(error) => self.failure = Some((describe(action), error)),
+            StreamOutcome::Failed(error) => self.failure = Some((describe_request(action), error)),
             StreamOutcome::Deferred => return Err(StopReason::Wait(WaitReason::Permissions)),
         }
         Ok(())
@@ -272,7 +289,7 @@ fn lock_if_leading<'b, 'a>(
 }
 
 /// Describes a request for the log, as a verb and the name of its stream.
-fn describe(action: &StreamAction<'_>) -> String {
+fn describe_request(action: &StreamAction<'_>) -> String {
     let (verb, name): (_, &[u8]) = match *action {
         StreamAction::DeclarePublisher { stream, .. } => ("publish to", stream),
         StreamAction::Subscribe { stream, .. } => ("subscribe to", stream),

@@ -8,11 +8,11 @@ const KEY_BYTES: usize = 2;
 const CLOSE: u8 = 0x16;
 
 /// Returns how many bytes of the frame follow its size and key, or `None` if those are incomplete.
-pub(super) fn read_head(boundary: &mut FrameTracker) -> Option<usize> {
-    let head = boundary.head.get(..SIZE_BYTES + KEY_BYTES)?;
+pub(super) fn read_head(tracker: &mut FrameTracker) -> Option<usize> {
+    let head = tracker.head.get(..SIZE_BYTES + KEY_BYTES)?;
     let (size, key) = head.split_at(SIZE_BYTES);
     if key.ends_with(&[CLOSE]) {
-        boundary.is_closed = true;
+        tracker.is_closed = true;
     }
     Some(read_big_endian(size).saturating_sub(KEY_BYTES))
 }

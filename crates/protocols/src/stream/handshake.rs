@@ -49,9 +49,10 @@ pub(super) struct Handshake {
     pub(super) virtual_host: Name,
     /// The negotiated frame size, which limits the frames that are sent to the client.
     frame_max: u32,
-    /// The limits of the client's frames after and before its login. They do not depend on the
+    /// The size limit of the client's frames after its login. It does not depend on the
     /// negotiation, because some clients exceed the size that they asked for.
     input_frame_max: u32,
+    /// The size limit of the client's frames before its login.
     initial_frame_max: u32,
     pub(super) heartbeat_seconds: u64,
 }
@@ -129,8 +130,8 @@ impl Handshake {
         }
     }
 
-    /// Handles a command of the handshake. A login or an `Open` is returned as [`StopReason::Wait`], for
-    /// the connection to answer.
+    /// Handles a command of the handshake. A login or an `Open` is returned as
+    /// [`StopReason::Wait`], for the connection to answer.
     pub(super) fn receive(
         &mut self,
         command: Command<'_>,
@@ -141,16 +142,7 @@ impl Handshake {
         match (command, self.stage) {
             (Command::PeerProperties(tag, properties), Stage::Login) => {
                 self.properties = menzil_core::table_of(&properties);
-                self.is_java_client = properties.contains(&(b"platform", b"Java"));
-                // The JavaScript client is not notified of a change of leader. It would discard its
-                // publishers and consumers, and then throw an uncaught exception, because it
-                // expects its connections to stay open.
-                let is_javascript = properties.contains(&(b"platform", b"javascript"));
-                self.streams = if node.cluster.is_some() && !is_javascript {
-                    Some(StreamsInUse::default())
-                } else {
-                    None
-                };
+                self.detect_client_library(node, &properties);
                 let cluster_name = node.catalog.read().cluster_name().to_owned();
                 self.reply(
                     batch,
@@ -175,7 +167,7 @@ impl Handshake {
                 let chosen = sasl::offered_mechanisms(&node.settings, has_certificate)
                     .into_iter()
                     .find(|offered| offered.name().as_bytes() == mechanism);
-                return Err(self.ask_for_login(tag, chosen, response));
+                return Err(self.parse_login(tag, chosen, response));
             }
             (
                 Command::Tune {
@@ -184,6 +176,7 @@ impl Handshake {
                 },
                 Stage::Tune,
             ) => {
+                // A size of 0 means that the client has no limit.
                 if frame_max != 0 {
                     self.frame_max = self.frame_max.min(frame_max.max(FRAME_BYTES_MIN));
                 }
@@ -203,8 +196,21 @@ impl Handshake {
         Ok(())
     }
 
+    fn detect_client_library(&mut self, node: &Node, properties: &[(&[u8], &[u8])]) {
+        self.is_java_client = properties.contains(&(b"platform", b"Java"));
+        // The JavaScript client is not notified of a change of leader. It would discard its
+        // publishers and consumers, and then throw an uncaught exception, because it
+        // expects its connections to stay open.
+        let is_javascript = properties.contains(&(b"platform", b"javascript"));
+        self.streams = if node.cluster.is_some() && !is_javascript {
+            Some(StreamsInUse::default())
+        } else {
+            None
+        };
+    }
+
     /// Parses a SASL response. Returns the wait for its login, or the refusal.
-    fn ask_for_login(
+    fn parse_login(
         &mut self,
         tag: Tag,
         mechanism: Option<Mechanism>,
@@ -259,7 +265,7 @@ impl Connection {
             Some(Err(refused)) if refused.is_temporary() => {
                 self.refuse_temporarily(tag, refused.retry_text());
             }
-            Some(Err(refused)) => self.refuse(tag, code_of(refused), "login refused"),
+            Some(Err(refused)) => self.refuse(tag, refusal_code(refused), "login refused"),
         }
     }
 
@@ -307,7 +313,7 @@ impl Connection {
 
     fn accept_open(&mut self, tag: Tag) {
         self.enter_shard();
-        let (host, port) = endpoint(&self.state.node, &self.state.connection);
+        let (host, port) = advertised_endpoint(&self.state.node, &self.state.connection);
         let properties = [
             ("advertised_host", host.as_str()),
             ("advertised_port", &port.to_string()),
@@ -369,7 +375,7 @@ pub(crate) fn server_properties<'a>(
 
 /// Returns the host and port for the client's further connections. Unless this node advertises a
 /// host, that is the address that the client has reached, because every node serves every stream.
-fn endpoint(node: &Node, connection: &ConnectionHandle) -> (String, u16) {
+fn advertised_endpoint(node: &Node, connection: &ConnectionHandle) -> (String, u16) {
     let settings = &node.settings;
     let is_tls = connection.tls().is_some();
     let local_address = connection.local_address().ok();
@@ -381,24 +387,24 @@ fn endpoint(node: &Node, connection: &ConnectionHandle) -> (String, u16) {
             .unwrap_or_default();
     } else if connection.tunnel_origin.is_some() {
         // The local port is the entry node's, so use this node's own port with its host.
-        let listening = node.endpoints.lock();
-        let listener = listening
+        let endpoints = node.endpoints.lock();
+        let listener = endpoints
             .iter()
             .find(|listener| listener.protocol == Protocol::Stream && listener.is_tls == is_tls);
         port = listener.map_or(port, |listener| listener.address.port());
     }
-    let advertised = if is_tls {
+    let advertised_port = if is_tls {
         settings.stream_advertised_tls_port
     } else {
         settings.stream_advertised_port
     };
-    if advertised != 0 {
-        port = advertised;
+    if advertised_port != 0 {
+        port = advertised_port;
     }
     (host, port)
 }
 
-fn code_of(refused: LoginRefused) -> Code {
+fn refusal_code(refused: LoginRefused) -> Code {
     if refused == LoginRefused::NotLoopback {
         Code::NotLoopback
     } else if refused == USER_MISMATCH {

@@ -37,11 +37,11 @@ pub(super) struct Downstream {
     reply_bytes: usize,
     /// Whether writing has failed or was given up. Output is then dropped, so that the client's
     /// input can still reach the leader.
-    is_broken: bool,
+    discards_output: bool,
     /// Why the client's input has ended, if it has.
     disconnect_reason: Option<String>,
-    /// The answer to the client's last WebSocket frame.
-    last_frame: Option<WebSocketReply>,
+    /// The reply to the client's frame that ended the WebSocket connection.
+    close_reply: Option<WebSocketReply>,
 }
 
 impl Downstream {
@@ -51,9 +51,9 @@ impl Downstream {
             output: WriteQueue::default(),
             has_earlier_output: true,
             reply_bytes: 0,
-            is_broken: false,
+            discards_output: false,
             disconnect_reason: None,
-            last_frame: None,
+            close_reply: None,
         }
     }
 
@@ -61,12 +61,15 @@ impl Downstream {
         self.disconnect_reason.as_deref()
     }
 
+    pub(super) fn is_disconnected(&self) -> bool {
+        self.disconnect_reason.is_some()
+    }
+
     pub(super) fn buffered_bytes(&self) -> usize {
         self.output.len()
     }
 
-    /// Whether there is room for more replies. If not, the client must read some before it is read
-    /// again.
+    /// Whether more replies can be queued. If not, the socket is not read until they are written.
     pub(super) fn has_reply_capacity(&self) -> bool {
         self.reply_bytes <= REPLY_BYTES_MAX
     }
@@ -110,32 +113,32 @@ impl Downstream {
         let Some(websocket) = &mut self.websocket else {
             return on_input(bytes);
         };
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         while let Some(event) = websocket.next(&mut bytes) {
             match event {
                 WebSocketEvent::Bytes(bytes) => on_input(bytes),
-                WebSocketEvent::Reply(reply) => answers.extend(reply.encode()),
+                WebSocketEvent::Reply(reply) => replies.extend(reply.encode()),
                 WebSocketEvent::Close(reason, reply) => {
                     self.disconnect_reason = Some(reason);
-                    self.last_frame = Some(reply);
+                    self.close_reply = Some(reply);
                     break;
                 }
             }
         }
-        self.reply_bytes += answers.len();
-        self.output.push(answers);
+        self.reply_bytes += replies.len();
+        self.output.push(replies);
     }
 
     /// Queues bytes of the protocol.
     pub(super) fn push(&mut self, bytes: Vec<u8>) {
         if self.websocket.is_some() && !bytes.is_empty() {
-            self.output.push(frame(&bytes));
+            self.output.push(encode_binary_frames(&bytes));
         } else {
             self.output.push(bytes);
         }
     }
 
-    /// As [`Downstream::push`], for what the relay answers by itself.
+    /// Queues a reply, and counts it towards [`REPLY_BYTES_MAX`].
     pub(super) fn push_reply(&mut self, bytes: Vec<u8>) {
         self.reply_bytes += bytes.len();
         self.push(bytes);
@@ -144,11 +147,11 @@ impl Downstream {
     /// Queues the WebSocket close frame.
     pub(super) fn close(&mut self, status: u16) {
         if self.websocket.is_some() {
-            let last = self
-                .last_frame
+            let reply = self
+                .close_reply
                 .take()
                 .unwrap_or(WebSocketReply::Close(status));
-            self.output.push(last.encode());
+            self.output.push(reply.encode());
         }
     }
 
@@ -156,8 +159,8 @@ impl Downstream {
     pub(super) fn abandon(&mut self, connection: &ConnectionHandle, reason: &str) {
         self.disconnect_reason
             .get_or_insert_with(|| reason.to_owned());
-        if !self.is_broken {
-            self.is_broken = true;
+        if !self.discards_output {
+            self.discards_output = true;
             connection.has_write_failed.store(true, Ordering::Release);
             close_write(connection.writer());
         }
@@ -172,11 +175,11 @@ impl Downstream {
         if self.has_earlier_output {
             ready!(poll_flush_earlier_output(cx, state));
             self.has_earlier_output = false;
-            self.is_broken |= state.connection.has_write_failed.load(Ordering::Acquire);
+            self.discards_output |= state.connection.has_write_failed.load(Ordering::Acquire);
         }
         let connection = &state.connection;
         let writer = state.connection.writer();
-        if !self.is_broken && !self.output.is_empty() {
+        if !self.discards_output && !self.output.is_empty() {
             let flushed = self.output.poll_flush(
                 cx,
                 |slices| {
@@ -188,7 +191,7 @@ impl Downstream {
                 },
                 |cx| writer.poll_write_ready(cx),
             );
-            self.is_broken = ready!(flushed).is_err();
+            self.discards_output = ready!(flushed).is_err();
         }
         self.output = WriteQueue::default();
         self.reply_bytes = 0;
@@ -220,7 +223,7 @@ fn poll_flush_earlier_output<R>(cx: &mut Context<'_>, state: &ConnectionState<R>
 }
 
 /// Wraps bytes in binary frames (RFC 6455 §5.2) of under 64 KiB, because clients limit their size.
-fn frame(bytes: &[u8]) -> Vec<u8> {
+fn encode_binary_frames(bytes: &[u8]) -> Vec<u8> {
     let chunks = bytes.chunks(u16::MAX.into());
     let mut frames = Vec::with_capacity(bytes.len() + FRAME_HEADER_BYTES_MAX * chunks.len());
     for chunk in chunks {
@@ -241,9 +244,9 @@ mod tests {
 
     #[test]
     fn output_is_split_into_frames_with_the_shortest_length() {
-        assert_eq!(frame(&[7; 125])[..3], [0x82, 125, 7]);
-        assert_eq!(frame(&[7; 126])[..5], [0x82, 126, 0, 126, 7]);
-        let frames = frame(&vec![7; 65_537]);
+        assert_eq!(encode_binary_frames(&[7; 125])[..3], [0x82, 125, 7]);
+        assert_eq!(encode_binary_frames(&[7; 126])[..5], [0x82, 126, 0, 126, 7]);
+        let frames = encode_binary_frames(&vec![7; 65_537]);
         assert_eq!(frames[..5], [0x82, 126, 255, 255, 7]);
         assert_eq!(frames[4 + 65_535..], [0x82, 2, 7, 7]);
     }

@@ -14,8 +14,8 @@ use menzil_node::resources::alarms::Alarm;
 
 use super::End;
 
-/// Memory is counted in these steps, so that most reads leave the node's counter alone.
-const STEP_BYTES: u64 = 16 << 10;
+/// Memory is rounded down to a multiple of this, so that most reads do not change the node's total.
+const GRANULARITY_BYTES: u64 = 16 << 10;
 /// Only a tunnel that holds more than this is throttled.
 const THROTTLE_BYTES: u64 = 64 << 10;
 /// Only a tunnel that holds more than this is closed.
@@ -41,10 +41,16 @@ impl MemoryUsage {
         registration: &mut Registration,
         bytes: usize,
     ) -> Result<(), End> {
-        let bytes = bytes as u64 / STEP_BYTES * STEP_BYTES;
-        let total = registration.set_bytes(bytes);
+        let bytes = bytes as u64 / GRANULARITY_BYTES * GRANULARITY_BYTES;
+        let node_bytes = registration.set_bytes(bytes);
         let limit = node.settings.assembling_bytes_per_node.0;
-        if self.update(bytes, total, limit, node.alarms.is_raised(Alarm::Memory)) {
+        let is_within_limit = self.update(
+            bytes,
+            node_bytes,
+            limit,
+            node.alarms.is_raised(Alarm::Memory),
+        );
+        if is_within_limit {
             return Ok(());
         }
         if node.alarms.log_limiter.try_acquire(node.clock.uptime_ms()) {
@@ -58,17 +64,17 @@ impl MemoryUsage {
     }
 
     /// Stores the tunnel's size and decides on throttling. Returns false if the tunnel must close.
-    /// `bytes` is the size of this tunnel, and `total` that of all tunnels of the node.
-    fn update(&mut self, bytes: u64, total: u64, limit: u64, has_alarm: bool) -> bool {
+    /// `bytes` is the size of this tunnel, and `node_bytes` that of all tunnels of the node.
+    fn update(&mut self, bytes: u64, node_bytes: u64, limit: u64, has_alarm: bool) -> bool {
         let has_grown = bytes > self.bytes;
         self.bytes = bytes;
-        self.is_throttled = bytes > THROTTLE_BYTES && (has_alarm || total > limit / 2);
-        !(has_grown && bytes > CLOSE_BYTES && total > limit)
+        self.is_throttled = bytes > THROTTLE_BYTES && (has_alarm || node_bytes > limit / 2);
+        let is_too_large = bytes > CLOSE_BYTES && node_bytes > limit;
+        !(has_grown && is_too_large)
     }
 
     /// Whether the client may be read now. This starts a new interval if the last has ended.
-    /// `is_waiting` says whether the tunnel is waiting for a leader.
-    pub(super) fn allows_read(&mut self, now_ms: u64, is_waiting: bool) -> bool {
+    pub(super) fn allows_read(&mut self, now_ms: u64, awaits_leader: bool) -> bool {
         if !self.is_throttled {
             return true;
         }
@@ -76,7 +82,7 @@ impl MemoryUsage {
             self.read_bytes = 0;
             self.interval_end_ms = now_ms + THROTTLE_INTERVAL_MS;
         }
-        !is_waiting && self.read_bytes < THROTTLE_BYTES
+        !awaits_leader && self.read_bytes < THROTTLE_BYTES
     }
 
     pub(super) fn record_read(&mut self, bytes: usize) {

@@ -31,14 +31,14 @@ use crate::connection::{ConnectionEnd, ConnectionState, Handler};
 /// refuse the client if a move has begun.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A tunnel that waits for its connection's loop to end.
+/// A tunnel that has not started yet. It starts when the connection's ordinary loop has ended.
 pub(crate) struct PendingTunnel {
     registration: Registration,
     origin: Origin,
 }
 
 enum Origin {
-    Opened(AcceptedClient),
+    Accepted(AcceptedClient),
     Moved(MovedClient),
 }
 
@@ -49,10 +49,10 @@ pub(crate) struct AcceptedClient {
     /// A control message that was read while waiting for a refusal.
     first_message: Option<Vec<u8>>,
     /// The input that the leader has received with `Open`. It contains the client's password.
-    recorded: Vec<u8>,
+    recorded_handshake: Vec<u8>,
 }
 
-/// A client of this node whose shard was exported for a move.
+/// A client of this node whose virtual host is moving to another leader.
 pub(crate) struct MovedClient {
     pub(crate) client: ClientId,
     /// The term of the leadership that ends.
@@ -67,7 +67,7 @@ pub(crate) struct MovedClient {
 
 /// Adds a new client to this node's registry of relays, under a random 64-bit number.
 pub(crate) fn register(cluster: &Cluster, vhost: &Name) -> Registration {
-    let number = u64::try_from(entropy() >> 64).unwrap_or_default();
+    let number = u64::try_from(entropy() >> u64::BITS).unwrap_or_default();
     cluster.relays.register(number, vhost)
 }
 
@@ -88,7 +88,7 @@ impl AcceptedClient {
     pub(crate) async fn await_first_reply(
         leader: u64,
         substream: Substream,
-        recorded: &[u8],
+        recorded_handshake: &[u8],
     ) -> Result<Self, String> {
         let answer = poll_fn(|cx| {
             // One byte of output is enough to show that the leader serves the client.
@@ -108,14 +108,14 @@ impl AcceptedClient {
             leader,
             substream,
             first_message,
-            recorded: recorded.to_vec(),
+            recorded_handshake: recorded_handshake.to_vec(),
         })
     }
 
     pub(crate) fn into_pending_tunnel(self, registration: Registration) -> Box<PendingTunnel> {
         Box::new(PendingTunnel {
             registration,
-            origin: Origin::Opened(self),
+            origin: Origin::Accepted(self),
         })
     }
 }
@@ -166,16 +166,17 @@ impl PendingTunnel {
         let cluster = node.cluster.as_ref()?;
         let now_ms = node.clock.now_ms();
         let (downstream, upstream) = match origin {
-            Origin::Opened(mut opened) => {
+            Origin::Accepted(mut accepted) => {
                 let relay = handler.new_relay()?;
                 // A new decoder replays the upgrade. The listener has already accepted that
                 // request, so the default options accept it too.
                 let websocket = handler.take_websocket().map(|_| Box::new(WebSocket::new()));
                 let mut downstream = Downstream::new(websocket);
-                let mut upstream = Upstream::for_new_client(relay, opened.leader, opened.substream);
+                let mut upstream =
+                    Upstream::for_new_client(relay, accepted.leader, accepted.substream);
                 let on_input = |bytes: &[u8]| upstream.on_handshake(now_ms, bytes);
-                downstream.replay_handshake(&mut opened.recorded, on_input);
-                if let Some(message) = opened.first_message {
+                downstream.replay_handshake(&mut accepted.recorded_handshake, on_input);
+                if let Some(message) = accepted.first_message {
                     upstream.on_message(now_ms, &message).ok()?;
                 }
                 (downstream, upstream)
@@ -196,7 +197,7 @@ impl PendingTunnel {
                 .group_of(registration.vhost().as_bytes())
                 .map_or(0, |group| group.0),
             registration,
-            reviewed_stage: upstream.stage(),
+            last_seen_stage: upstream.stage(),
             downstream,
             upstream,
             memory: MemoryUsage::default(),

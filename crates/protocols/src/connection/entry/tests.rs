@@ -115,8 +115,12 @@ impl Fixture {
         self.trunk.flush().await;
         self.upstream.drain_control(0)?;
         self.upstream.set_leader_replaced(0, false)?;
-        self.upstream
-            .poll_send(&mut Context::from_waker(Waker::noop()), self.has_left);
+        let cx = &mut Context::from_waker(Waker::noop());
+        if self.has_left {
+            self.upstream.poll_send_and_close(cx);
+        } else {
+            self.upstream.poll_send(cx);
+        }
         self.trunk.flush().await;
         Ok(())
     }

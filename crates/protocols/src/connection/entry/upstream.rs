@@ -30,7 +30,10 @@ use crate::connection::closing::RemainingInput;
 
 /// While the tunnel waits for a leader, its unsent input may exceed the relay's buffer by this many
 /// bytes. This leaves room for acknowledgements, which the relay does not keep.
-const UNKEPT_BYTES_MAX: usize = 256 << 10;
+const ACKNOWLEDGEMENT_BYTES_MAX: usize = 256 << 10;
+
+/// The term of a tunnel that has received neither a ticket nor an offer.
+const UNKNOWN_TERM: u64 = 0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
@@ -57,7 +60,8 @@ enum Ticket {
     Denied,
 }
 
-/// The leader's unanswered [`TunnelMessage::Flush`].
+/// An unanswered [`TunnelMessage::Flush`], with which a leader that closes the connection asks for
+/// the input that has already reached this node.
 #[derive(Default)]
 struct Flush {
     /// The input to send before the answer, or `None` until it has been measured.
@@ -68,17 +72,17 @@ pub(super) struct Upstream {
     relay: Box<dyn Relay>,
     /// The relay's output in both directions. After each call of the relay, `queue_input` empties
     /// `to_leader`.
-    out: RelayOutput,
+    relay_output: RelayOutput,
     unsent: WriteQueue,
     stage: Stage,
     substream: Option<Substream>,
     leader: u64,
-    /// The highest term of a ticket or an accepted offer; 0 before the first.
+    /// The highest term of a ticket or an accepted offer, or [`UNKNOWN_TERM`].
     term: u64,
     ticket: Ticket,
     /// The next leader's offer, if it has arrived before the old leader's `Moved`.
     early_offer: Option<Box<Offer>>,
-    /// The control message to send just before the input ends, on the substream of that time.
+    /// The control message to send just before the substream is closed.
     last_message: Option<Box<TunnelMessage>>,
     /// Whether the relay was told that the tunnel waits for a leader.
     is_relay_waiting: bool,
@@ -95,7 +99,7 @@ impl Upstream {
             stage: Stage::Serving,
             substream: Some(substream),
             ticket: Ticket::Awaited,
-            ..Self::for_moved_client(relay, leader, 0, Vec::new())
+            ..Self::for_moved_client(relay, leader, UNKNOWN_TERM, Vec::new())
         }
     }
 
@@ -108,7 +112,7 @@ impl Upstream {
     ) -> Self {
         Self {
             relay,
-            out: RelayOutput::default(),
+            relay_output: RelayOutput::default(),
             unsent: WriteQueue::default(),
             stage: Stage::Moved,
             substream: None,
@@ -142,7 +146,7 @@ impl Upstream {
 
     /// The bytes for the client.
     pub(super) fn take_output(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.out.to_client)
+        std::mem::take(&mut self.relay_output.to_client)
     }
 
     /// The input that waits for room in the substream, or for the next leader.
@@ -179,7 +183,7 @@ impl Upstream {
     ) -> (bool, Expectation) {
         let later_term = match claim {
             // Before the first ticket the term is unknown, so only another node counts as later.
-            Some((leader, _)) if self.term == 0 && leader == self.leader => None,
+            Some((leader, _)) if self.term == UNKNOWN_TERM && leader == self.leader => None,
             Some((_, term)) if term > self.term => Some(term),
             Some(_) | None => None,
         };
@@ -207,7 +211,7 @@ impl Upstream {
         now_ms: u64,
         is_replaced: bool,
     ) -> Result<(), End> {
-        let is_waiting = is_replaced || !self.takes_input();
+        let is_waiting = is_replaced || !self.leader_accepts_input();
         let is_moving = matches!(self.stage, Stage::Paused | Stage::Moved);
         if is_waiting && !is_moving {
             // Without a usable ticket, waiting is pointless, so the tunnel ends here.
@@ -215,7 +219,8 @@ impl Upstream {
         }
         if self.is_relay_waiting != is_waiting {
             self.is_relay_waiting = is_waiting;
-            self.relay.set_waiting(now_ms, is_waiting, &mut self.out);
+            self.relay
+                .set_waiting(now_ms, is_waiting, &mut self.relay_output);
             self.queue_input();
         }
         Ok(())
@@ -223,7 +228,7 @@ impl Upstream {
 
     pub(super) fn wants_input(&self) -> bool {
         let unsent_max = if self.is_relay_waiting {
-            self.relay.buffered_bytes() + UNKEPT_BYTES_MAX
+            self.relay.buffered_bytes() + ACKNOWLEDGEMENT_BYTES_MAX
         } else {
             0
         };
@@ -231,8 +236,9 @@ impl Upstream {
     }
 
     pub(super) fn on_client_input(&mut self, now_ms: u64, bytes: &[u8]) {
-        self.out.to_leader.reserve(bytes.len());
-        self.relay.on_client_input(now_ms, bytes, &mut self.out);
+        self.relay_output.to_leader.reserve(bytes.len());
+        self.relay
+            .on_client_input(now_ms, bytes, &mut self.relay_output);
         self.queue_input();
     }
 
@@ -244,41 +250,51 @@ impl Upstream {
     }
 
     pub(super) fn on_timer(&mut self, now_ms: u64) {
-        self.relay.on_timer(now_ms, &mut self.out);
+        self.relay.on_timer(now_ms, &mut self.relay_output);
         self.queue_input();
     }
 
-    /// Writes unsent input. With `is_last`, it then closes this direction of the substream.
-    pub(super) fn poll_send(&mut self, cx: &mut Context<'_>, is_last: bool) {
-        if !self.takes_input() {
-            return;
+    /// Writes as much unsent input as the leader accepts. Returns whether all of it is written.
+    pub(super) fn poll_send(&mut self, cx: &mut Context<'_>) -> bool {
+        if !self.leader_accepts_input() {
+            return false;
         }
         let Some(substream) = &self.substream else {
-            return;
+            return false;
         };
         let write = |slices: &[std::io::IoSlice<'_>]| substream.try_write(slices);
         let sent = self
             .unsent
             .poll_flush(cx, write, |cx| substream.poll_write_ready(cx));
-        // A failure is a reset, which `poll_control` reports. A waiting relay may hold input back.
-        if is_last && !self.is_relay_waiting && matches!(sent, Poll::Ready(Ok(()))) {
-            if let Some(message) = &self.last_message {
-                substream.send_control(&message.encode());
-            }
+        // A write fails only after a reset, which `poll_control` reports.
+        matches!(sent, Poll::Ready(Ok(())))
+    }
+
+    /// Writes unsent input, and closes this direction of the substream once none is left.
+    pub(super) fn poll_send_and_close(&mut self, cx: &mut Context<'_>) {
+        let is_sent = self.poll_send(cx);
+        // A relay that waits for a leader may still hold input back.
+        if !is_sent || self.is_relay_waiting {
+            return;
+        }
+        if let Some(message) = &self.last_message {
+            self.send_control(message);
+        }
+        if let Some(substream) = &self.substream {
             substream.close();
         }
     }
 
-    /// As [`Upstream::poll_send`], for the last input of a client that this node closes.
+    /// As [`Upstream::poll_send_and_close`], for the last input of a client that this node closes.
     pub(super) fn poll_interrupt(&mut self, cx: &mut Context<'_>) {
         self.last_message
             .get_or_insert_with(|| Box::new(TunnelMessage::Interrupt));
-        self.poll_send(cx, true);
+        self.poll_send_and_close(cx);
     }
 
     /// Tells the leader that this node has begun to close the client.
     pub(super) fn announce_close(&self) {
-        if self.takes_input()
+        if self.leader_accepts_input()
             && let Some(substream) = &self.substream
         {
             substream.send_control(&TunnelMessage::Closing.encode());
@@ -298,9 +314,9 @@ impl Upstream {
             .input
             .get_or_insert_with(|| RemainingInput::for_flush(state));
         let is_sent = input.is_fully_read(state) && self.unsent_bytes() == 0;
-        if is_sent || !self.takes_input() {
+        if is_sent || !self.leader_accepts_input() {
             self.flush = None;
-            self.send(&TunnelMessage::Flushed);
+            self.send_control(&TunnelMessage::Flushed);
         }
     }
 
@@ -334,7 +350,7 @@ impl Upstream {
         {
             match next {
                 Some(message) => self.on_message(now_ms, &message)?,
-                None => self.on_ending(now_ms)?,
+                None => self.on_substream_end(now_ms)?,
             }
         }
         // A ticket precedes the reply that opens the connection.
@@ -354,31 +370,21 @@ impl Upstream {
     pub(super) fn on_message(&mut self, now_ms: u64, message: &[u8]) -> Result<(), End> {
         match TunnelMessage::decode(message).ok_or(End::Lost)? {
             TunnelMessage::Progress(progress) => self.relay.on_progress(&progress),
-            TunnelMessage::Ticket { term, ticket } => {
-                self.term = self.term.max(term);
-                if !matches!(self.ticket, Ticket::Denied) {
-                    self.ticket = Ticket::Granted(ticket);
-                    self.has_new_ticket = true;
-                }
-                if self.stage == Stage::Resuming {
-                    self.stage = Stage::Serving;
-                    self.has_resumed = true;
-                }
-            }
+            TunnelMessage::Ticket { term, ticket } => self.on_ticket(term, ticket),
             TunnelMessage::Flush => self.flush = Some(Box::default()),
             TunnelMessage::Pause => {
                 self.stage = Stage::Paused;
-                self.send(&TunnelMessage::Paused);
+                self.send_control(&TunnelMessage::Paused);
             }
             TunnelMessage::Moved => {
-                self.leave_substream(now_ms);
+                self.drain_and_drop_substream(now_ms);
                 self.stage = Stage::Moved;
                 if let Some(offer) = self.early_offer.take() {
                     self.on_offer(now_ms, *offer)?;
                 }
             }
             TunnelMessage::Refused(reason) => {
-                self.leave_substream(now_ms);
+                self.drain_and_drop_substream(now_ms);
                 return Err(End::NotResumed(reason));
             }
             TunnelMessage::Open { .. }
@@ -393,14 +399,28 @@ impl Upstream {
         Ok(())
     }
 
+    /// Stores a ticket. A new leader also sends one to confirm that the client has resumed.
+    fn on_ticket(&mut self, term: u64, ticket: Vec<u8>) {
+        self.term = self.term.max(term);
+        if !matches!(self.ticket, Ticket::Denied) {
+            self.ticket = Ticket::Granted(ticket);
+            self.has_new_ticket = true;
+        }
+        if self.stage == Stage::Resuming {
+            self.stage = Stage::Serving;
+            self.has_resumed = true;
+        }
+    }
+
     /// Handles the end of the substream. After a reset, a tunnel with a ticket waits for an offer.
-    fn on_ending(&mut self, now_ms: u64) -> Result<(), End> {
-        if self.leave_substream(now_ms) == Some(InputEnd::Closed) {
+    fn on_substream_end(&mut self, now_ms: u64) -> Result<(), End> {
+        if self.drain_and_drop_substream(now_ms) == Some(InputEnd::Closed) {
             return Err(End::Closed);
         }
         self.ticket_for_resume()?;
         if self.early_offer.is_some() {
-            // The next leader continues after output that will never arrive.
+            // The offer assumes that the client gets all of the old leader's output, but the reset
+            // may have discarded some.
             return Err(End::Lost);
         }
         let was_paused = self.stage == Stage::Paused;
@@ -423,7 +443,7 @@ impl Upstream {
         match offer.progress.take() {
             Some(progress) => return self.resume(now_ms, offer, &progress),
             None if self.stage == Stage::Moved => {
-                self.switch(offer, Stage::Serving);
+                self.switch_leader(offer, Stage::Serving);
                 self.has_resumed = true;
             }
             None if self.substream.is_some() => self.early_offer = Some(Box::new(offer)),
@@ -443,17 +463,17 @@ impl Upstream {
         let ticket = self.ticket_for_resume()?.to_vec();
         let state = self
             .relay
-            .resume(now_ms, progress, &mut self.out)
+            .resume(now_ms, progress, &mut self.relay_output)
             .map_err(End::NotResumed)?;
         self.unsent = WriteQueue::default();
         self.is_relay_waiting = false;
-        self.switch(offer, Stage::Resuming);
+        self.switch_leader(offer, Stage::Resuming);
         self.queue_input();
-        self.send(&TunnelMessage::Resume { ticket, state });
+        self.send_control(&TunnelMessage::Resume { ticket, state });
         Ok(())
     }
 
-    fn switch(&mut self, offer: Offer, stage: Stage) {
+    fn switch_leader(&mut self, offer: Offer, stage: Stage) {
         self.leader = offer.leader;
         self.term = offer.term;
         self.stage = stage;
@@ -474,33 +494,34 @@ impl Upstream {
 
     /// Drops the substream and returns how it ended. The relay first gets all output that has
     /// arrived, whether or not the client reads.
-    fn leave_substream(&mut self, now_ms: u64) -> Option<InputEnd> {
+    fn drain_and_drop_substream(&mut self, now_ms: u64) -> Option<InputEnd> {
         let substream = self.substream.take()?;
-        let ending = substream.input_end();
+        let input_end = substream.input_end();
         self.on_output(now_ms, &substream.take_buffered());
-        ending
+        input_end
     }
 
     fn on_output(&mut self, now_ms: u64, bytes: &[u8]) {
-        self.out.to_client.reserve(bytes.len());
-        self.relay.on_leader_output(now_ms, bytes, &mut self.out);
+        self.relay_output.to_client.reserve(bytes.len());
+        self.relay
+            .on_leader_output(now_ms, bytes, &mut self.relay_output);
         self.queue_input();
     }
 
     /// Moves the relay's bytes for the leader to `unsent`.
     fn queue_input(&mut self) {
-        let bytes = std::mem::take(&mut self.out.to_leader);
+        let bytes = std::mem::take(&mut self.relay_output.to_leader);
         // After a reset only a resume can follow, for which the relay has kept what is needed.
         if !matches!(self.stage, Stage::Lost { .. }) {
             self.unsent.push(bytes);
         }
     }
 
-    fn takes_input(&self) -> bool {
+    fn leader_accepts_input(&self) -> bool {
         matches!(self.stage, Stage::Serving | Stage::Resuming)
     }
 
-    fn send(&self, message: &TunnelMessage) {
+    fn send_control(&self, message: &TunnelMessage) {
         if let Some(substream) = &self.substream {
             substream.send_control(&message.encode());
         }

@@ -8,12 +8,12 @@
 const CHECK_INTERVAL_MS: u64 = 200;
 /// How long to wait after a tunnel's reset while its leader still seems to lead. If the leader has
 /// failed or was replaced, this node learns of it within this time.
-const SAME_LEADER_MS: u64 = 3000;
+const SAME_LEADER_TIMEOUT_MS: u64 = 3000;
 /// How long to wait for the offer of a known new leader. It makes its offers only once the virtual
 /// host has started, which may be after it has announced itself.
-const LATER_LEADER_MS: u64 = 5000;
+const LATER_LEADER_TIMEOUT_MS: u64 = 5000;
 /// A planned move may take this long, even if `cluster_leader_wait_seconds` is lower.
-const MOVE_MS: u64 = 30_000;
+const MOVE_TIMEOUT_MS: u64 = 30_000;
 
 /// What a waiting client can expect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(super) enum Expectation {
 /// One client's wait for a leader.
 pub(super) struct LeaderWait {
     started_at_ms: u64,
-    checked_ms: u64,
+    checked_at_ms: u64,
     expectation: Expectation,
     expectation_since_ms: u64,
 }
@@ -40,7 +40,7 @@ impl LeaderWait {
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
             started_at_ms: now_ms,
-            checked_ms: now_ms,
+            checked_at_ms: now_ms,
             expectation: Expectation::Unknown,
             expectation_since_ms: now_ms,
         }
@@ -50,24 +50,24 @@ impl LeaderWait {
         self.started_at_ms
     }
 
-    /// When [`LeaderWait::can_resume`] is to be called next.
+    /// When [`LeaderWait::is_over`] is to be called next.
     pub(super) fn deadline_ms(&self) -> u64 {
-        self.checked_ms + CHECK_INTERVAL_MS
+        self.checked_at_ms + CHECK_INTERVAL_MS
     }
 
     /// Records the current expectation. Returns whether the whole wait has reached `limit_ms`, or
     /// the expected event is overdue.
     pub(super) fn is_over(&mut self, now_ms: u64, expectation: Expectation, limit_ms: u64) -> bool {
-        self.checked_ms = now_ms;
+        self.checked_at_ms = now_ms;
         if self.expectation != expectation {
             self.expectation = expectation;
             self.expectation_since_ms = now_ms;
         }
         let (total_ms_max, expectation_ms_max) = match expectation {
             Expectation::Unknown => (limit_ms, u64::MAX),
-            Expectation::Move => (limit_ms.max(MOVE_MS), u64::MAX),
-            Expectation::SameLeader => (limit_ms, SAME_LEADER_MS),
-            Expectation::LaterLeader(_) => (limit_ms, LATER_LEADER_MS),
+            Expectation::Move => (limit_ms.max(MOVE_TIMEOUT_MS), u64::MAX),
+            Expectation::SameLeader => (limit_ms, SAME_LEADER_TIMEOUT_MS),
+            Expectation::LaterLeader(_) => (limit_ms, LATER_LEADER_TIMEOUT_MS),
         };
         now_ms.saturating_sub(self.started_at_ms) >= total_ms_max
             || now_ms.saturating_sub(self.expectation_since_ms) >= expectation_ms_max

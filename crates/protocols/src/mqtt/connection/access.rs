@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use menzil_amqp::OpenError;
 use menzil_core::{SessionClient, SessionOwner, Shard, plain_filter};
-use menzil_model::Name;
+use menzil_model::{ConnectionId, Name};
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Inbound, Login};
 use menzil_node::auth::access::{Identity, PermissionCache, PermissionCheck, Right};
@@ -17,10 +17,20 @@ use menzil_node::auth::sessions::anonymous;
 use menzil_node::auth::sessions::permissions::Permissions;
 use menzil_node::auth::users::Account;
 use menzil_node::connections::slot::{ConnectionSlot, is_led_elsewhere};
+use menzil_node::driver::shard_driver::{Batch, FlushList};
 
+use super::super::Authorization;
 use super::super::login::LoginRefusal;
 use super::Connection;
 use crate::connection::{begin_review, end_review};
+
+/// When a session's permissions are reviewed.
+#[derive(Clone, Copy)]
+enum ReviewTime {
+    /// The client is about to resume the session, and may still be refused.
+    BeforeResume,
+    AfterConnect,
+}
 
 impl Connection {
     /// Returns the listener's virtual host or, as in RabbitMQ, the one in a user name `VHOST:USER`.
@@ -46,11 +56,11 @@ impl Connection {
         let vhost = Name::new(full_name.get(..colon)?)?;
         let user = full_name.slice(colon + 1..);
         let exists = node.shards.get(vhost.as_bytes()).is_some() || is_led_elsewhere(node, &vhost);
-        let may_choose = node.users.with_directory(|users| {
+        let may_choose_vhost = node.users.with_directory(|users| {
             users.account(full_name).is_none()
                 && !users.account(&user).is_some_and(Account::is_mqtt_only)
         });
-        if exists && may_choose {
+        if exists && may_choose_vhost {
             Some((vhost, user))
         } else {
             None
@@ -72,7 +82,7 @@ impl Connection {
             ConnectionSlot::acquire(&self.state.node, &self.state.connection, &identity, check)
                 .await?,
         );
-        if self.has_id_of_bridge() {
+        if self.uses_bridge_client_id() {
             return Err(LoginRefusal {
                 reason: ReasonCode::ClientIdNotValid,
                 explanation: "the client identifier is that of a bridge's local session: use another, or \
@@ -128,7 +138,7 @@ impl Connection {
     }
 
     /// Whether the client's CONNECT would replace the session in which messages wait for a bridge.
-    fn has_id_of_bridge(&self) -> bool {
+    fn uses_bridge_client_id(&self) -> bool {
         let Some(driver) = self.state.connection.shard() else {
             return false;
         };
@@ -184,14 +194,10 @@ impl Connection {
         // Each review of the resumed session may raise new questions for the backend. Repeat it
         // until all of them are answered.
         loop {
-            self.review_session(true);
-            match self
-                .access
-                .permission_cache()
-                .filter(|cache| cache.needs_lookup())
-            {
-                Some(cache) => cache.look_up().await?,
-                None => return Ok(()),
+            self.review_session(ReviewTime::BeforeResume);
+            match self.access.permission_cache() {
+                Some(cache) if cache.needs_lookup() => cache.look_up().await?,
+                Some(_) | None => return Ok(()),
             }
         }
     }
@@ -215,7 +221,7 @@ impl Connection {
     /// that await the backend's answer are unchanged.
     pub(super) fn review_subscriptions(&mut self) {
         begin_review(self.access.permission_cache());
-        self.review_session(false);
+        self.review_session(ReviewTime::AfterConnect);
         end_review(self.access.permission_cache(), &mut self.state);
     }
 
@@ -223,10 +229,11 @@ impl Connection {
     /// review of offline sessions may have skipped this session, because it was still connected.
     pub(super) fn review_after_disconnect(&mut self) {
         let is_due = self.state.connection.take_permission_check()
-            || self.service.reload_count() != self.reloads;
-        if is_due && self.state.connection.info.lock().is_some() {
+            || self.service.reload_count() != self.seen_reload_count;
+        let was_open = || self.state.connection.info.lock().is_some();
+        if is_due && was_open() {
             self.authorize(Arc::clone(&self.access.identity));
-            self.review_session(false);
+            self.review_session(ReviewTime::AfterConnect);
         }
     }
 
@@ -234,7 +241,8 @@ impl Connection {
     ///
     /// If the client is about to resume the session, an older connection may still be attached.
     /// That connection stays if this client is refused later, so it must gain no rights here.
-    fn review_session(&mut self, is_resuming: bool) {
+    fn review_session(&mut self, time: ReviewTime) {
+        let is_resuming = matches!(time, ReviewTime::BeforeResume);
         let node = &self.state.node;
         let connection = &self.state.connection;
         let Some(shard) = connection.shard() else {
@@ -252,11 +260,10 @@ impl Connection {
         {
             let id = client.session;
             let flush_list = &mut self.state.flush_list;
-            let changes_listener =
-                client.connection.is_none() && client.listener != self.service.scope;
+            let is_online = client.connection.is_some();
+            let changes_listener = !is_online && client.listener != self.service.scope;
             // If this is set, denials take effect, but no suspended subscription is resumed.
-            let only_suspends =
-                is_resuming && client.connection.is_some() && node.topic_rules.lock().is_some();
+            let only_suspends = is_resuming && is_online && node.topic_rules.lock().is_some();
             if is_resuming {
                 batch.set_session_user(id, owner, flush_list);
             }
@@ -265,19 +272,7 @@ impl Connection {
             }
 
             let access = &mut self.access;
-            if let Some(permissions) = &mut access.permissions
-                && permissions.forbids_resuming(batch.shard(), &client.client_id)
-            {
-                batch.hold_queue_by_id(id, flush_list);
-            } else if !batch.shard().is_session_on_hold(&client.client_id)
-                || access
-                    .permissions
-                    .as_deref_mut()
-                    .is_none_or(Permissions::allows_resuming)
-            {
-                batch.end_session_hold(connection.id, flush_list);
-            }
-
+            update_session_hold(access, &client, connection.id, &mut batch, flush_list);
             access.review_session(id, only_suspends, &mut batch, flush_list);
             if only_suspends {
                 // The full review follows once this connection has taken the session over.
@@ -286,6 +281,27 @@ impl Connection {
         }
         drop(batch);
         node.flush(&mut self.state.flush_list);
+    }
+}
+
+/// Puts the session on hold if its client may not resume it, and ends the hold once it may.
+fn update_session_hold(
+    access: &mut Authorization,
+    client: &SessionClient,
+    connection_id: ConnectionId,
+    batch: &mut Batch<'_>,
+    flush_list: &mut FlushList,
+) {
+    if let Some(permissions) = &mut access.permissions
+        && permissions.forbids_resuming(batch.shard(), &client.client_id)
+    {
+        batch.hold_queue_by_id(client.session, flush_list);
+        return;
+    }
+    let is_on_hold = batch.shard().is_session_on_hold(&client.client_id);
+    let permissions = access.permissions.as_deref_mut();
+    if !is_on_hold || permissions.is_none_or(Permissions::allows_resuming) {
+        batch.end_session_hold(connection_id, flush_list);
     }
 }
 

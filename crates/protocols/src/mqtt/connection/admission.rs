@@ -25,6 +25,15 @@ use super::super::service::ReloadableSettings;
 use super::Connection;
 use crate::connection::{self, ConnectionState, Route, await_catalog};
 
+/// Why a client's access is reviewed.
+#[derive(Clone, Copy)]
+pub(super) enum ReviewCause {
+    /// The session has just opened, so the review is never skipped.
+    SessionOpened,
+    /// The review is skipped unless the settings or the permissions have changed.
+    PossibleChange,
+}
+
 impl Connection {
     /// Decides on a login. The session then continues with the input that it buffered.
     pub(super) async fn handle_login(&mut self, login: &mut Login) {
@@ -59,16 +68,16 @@ impl Connection {
             }
             Some(Err(LoginRefusal {
                 reason,
-                explanation: advice,
+                explanation,
             })) => {
-                self.log_refused_login(login, reason, advice);
+                self.log_refused_login(login, reason, explanation);
                 Admission::Refused { reason }
             }
         };
         self.apply_admission(login, admission);
     }
 
-    fn log_refused_login(&self, login: &Login, code: ReasonCode, advice: &'static str) {
+    fn log_refused_login(&self, login: &Login, code: ReasonCode, explanation: &'static str) {
         let ConnectionState {
             node, connection, ..
         } = &self.state;
@@ -78,8 +87,11 @@ impl Connection {
             connection.certificate(),
         ));
         let client_id = escape_for_log(self.inbound.client_id());
-        let mut fields =
-            connection.log_fields(&[("client_id", &client_id), ("user", &user), ("why", &advice)]);
+        let mut fields = connection.log_fields(&[
+            ("client_id", &client_id),
+            ("user", &user),
+            ("why", &explanation),
+        ]);
         let non_local_reason = self.non_local_reason();
         if code == ReasonCode::NotAuthorized
             && let Some(reason) = &non_local_reason
@@ -98,17 +110,18 @@ impl Connection {
             self.send_ticket();
         }
 
-        let mut is_full = false;
+        let mut exceeds_session_limit = false;
         self.in_batch(|inbound, executor| {
-            is_full = opens_session && !executor.can_open_session(inbound.client_id());
-            if !is_full {
+            exceeds_session_limit =
+                opens_session && !executor.can_open_session(inbound.client_id());
+            if !exceeds_session_limit {
                 inbound.authenticated(now_ms, admission, executor);
             }
         });
         if opens_session && let Some(shard) = self.state.connection.shard().cloned() {
             self.restart_expiry_if_refused(&shard, &Arc::clone(&self.access.identity));
         }
-        if is_full {
+        if exceeds_session_limit {
             self.refuse_by_limit(login, ReasonCode::QuotaExceeded, "mqtt_sessions_max");
             return;
         }
@@ -122,7 +135,11 @@ impl Connection {
             };
             self.state.set_open(self.access.user().clone(), handshake);
         }
-        self.review_access(opens_session);
+        self.review_access(if opens_session {
+            ReviewCause::SessionOpened
+        } else {
+            ReviewCause::PossibleChange
+        });
         // Continue with the packets that the client sent after its login.
         self.decode(&[]);
     }
@@ -137,23 +154,23 @@ impl Connection {
             return None;
         }
         let mut vhost = self.resolve_virtual_host(login);
-        // A virtual host from the user name applies only to some identities, so such a client is
-        // routed after its authentication.
+        // A client that names a virtual host in its user name is routed only after authentication,
+        // because anonymous and certificate-only clients cannot choose their virtual host.
         if vhost == self.service.vhost && !self.route_here(&vhost).await {
             return None;
         }
 
         let service = Arc::clone(&self.service);
-        let from = self.address();
-        let session = Some(MqttLoginContext {
+        let address = self.address();
+        let context = Some(MqttLoginContext {
             client_id: &login.client_id,
             vhost: vhost.as_bytes(),
         });
         let challenge = self.pending().challenge.take();
-        let progress = login::authenticate(self, &service, login, challenge, from, session).await?;
+        let step = login::authenticate(self, &service, login, challenge, address, context).await?;
 
         // Re-authentication keeps the permissions; a different user is disconnected.
-        if let Ok(LoginStep::Authenticated(identity, _)) = &progress
+        if let Ok(LoginStep::Authenticated(identity, _)) = &step
             && !login.is_renewal
         {
             if identity.is_anonymous || identity.is_certificate_only {
@@ -173,7 +190,7 @@ impl Connection {
                 return None;
             }
         }
-        Some(progress)
+        Some(step)
     }
 
     /// Restarts the expiry interval of an authenticated client's session if the session is still
@@ -217,19 +234,18 @@ impl Connection {
         self.in_batch(|inbound, executor| inbound.authenticated(now_ms, refused, executor));
     }
 
-    /// After a reload or a change to its user, treats the client as a new login would be treated.
-    /// A connection that has just opened is reviewed even without a change.
-    pub(super) fn review_access(&mut self, has_opened: bool) {
+    /// Checks the client as a new login would be checked, and applies its current permissions.
+    pub(super) fn review_access(&mut self, cause: ReviewCause) {
         let node = &self.state.node;
         let connection = &self.state.connection;
-        let reloads = self.service.reload_count();
-        let is_reloaded = reloads != self.reloads;
+        let reload_count = self.service.reload_count();
+        let is_reloaded = reload_count != self.seen_reload_count;
         let is_outdated =
             connection.shard().is_some() && (connection.take_permission_check() || is_reloaded);
-        if !is_outdated && !has_opened {
+        if !is_outdated && matches!(cause, ReviewCause::PossibleChange) {
             return;
         }
-        self.reloads = reloads;
+        self.seen_reload_count = reload_count;
         if let Some(reason) = failover_reason(node, connection) {
             // This node no longer leads, so output that waits for a commit can never be sent.
             connection::discard_uncommitted(node, connection);
@@ -238,26 +254,10 @@ impl Connection {
 
         let reloadable = self.service.reloadable_settings();
         let identity = Arc::clone(&self.access.identity);
-        let user = identity.name.as_bytes();
-        let close_reason = if let Some(reason) =
-            self.access
-                .revocation_reason(node, connection, self.address())
-        {
-            self.warn("login is no longer valid", user, &[("why", &reason)]);
-            let has_expired = identity.has_expired(&node.clock);
-            self.state.revoke(has_expired);
-            if has_expired {
-                // This code tells the client to reconnect with a new token.
-                Some(ReasonCode::MaximumConnectTime)
-            } else {
-                Some(ReasonCode::NotAuthorized)
-            }
-        } else {
-            if reloadable.redirect.is_some() {
-                connection.close("mqtt_redirect is set");
-            }
-            None
-        };
+        let close_reason = self.revoke_if_invalid(&identity);
+        if close_reason.is_none() && reloadable.redirect.is_some() {
+            connection.close("mqtt_redirect is set");
+        }
 
         // The permissions are applied even if the connection closes, because its session remains.
         if is_outdated {
@@ -269,6 +269,26 @@ impl Connection {
         self.review_subscriptions();
         if let Some(reason) = close_reason {
             self.redirect(reason, &reloadable);
+        }
+    }
+
+    /// Revokes a login that is no longer valid, and returns the reason code for the client.
+    fn revoke_if_invalid(&self, identity: &Identity) -> Option<ReasonCode> {
+        let node = &self.state.node;
+        let connection = &self.state.connection;
+        let reason = self
+            .access
+            .revocation_reason(node, connection, self.address())?;
+        let user = identity.name.as_bytes();
+        self.warn("login is no longer valid", user, &[("why", &reason)]);
+
+        let has_expired = identity.has_expired(&node.clock);
+        self.state.revoke(has_expired);
+        if has_expired {
+            // This code tells the client to reconnect with a new token.
+            Some(ReasonCode::MaximumConnectTime)
+        } else {
+            Some(ReasonCode::NotAuthorized)
         }
     }
 
@@ -288,7 +308,7 @@ impl Connection {
     }
 
     /// Redirects the client if another server is known, and otherwise disconnects it.
-    pub(super) fn redirect_or_disconnect(&mut self, otherwise: ReasonCode) {
+    pub(super) fn redirect_or_disconnect(&mut self, fallback_reason: ReasonCode) {
         if let Some(server) = self.alternate_server() {
             let now_ms = self.state.now_ms();
             let reason = ReasonCode::UseAnotherServer;
@@ -300,7 +320,7 @@ impl Connection {
         let reloadable = self.service.reloadable_settings();
         let reason = match reloadable.server_reference {
             Some(_) => ReasonCode::UseAnotherServer,
-            None => otherwise,
+            None => fallback_reason,
         };
         self.redirect(reason, &reloadable);
     }
@@ -355,8 +375,8 @@ impl Connection {
         let now_ms = self.state.node.clock.uptime_ms();
         if !self.denials_logged.subscription && self.service.should_log_denial(now_ms) {
             self.denials_logged.subscription = true;
-            let lacking = self.access.missing_permission(Right::Read, filter);
-            let message = format!("subscription denied: the client needs {lacking}");
+            let permission = self.access.missing_permission(Right::Read, filter);
+            let message = format!("subscription denied: the client needs {permission}");
             let user = self.access.user().as_bytes();
             self.warn(&message, user, &[("filter", &escape_for_log(filter))]);
         }

@@ -11,6 +11,7 @@ use menzil_core::resume::Relay;
 use menzil_mqtt::{
     CompactInbound, CompactOutbound, Inbound, MqttRelay, Outgoing, Parameters, SuspendedState,
 };
+use menzil_node::auth::access::Identity;
 use menzil_node::auth::sessions::anonymous;
 use menzil_node::cluster::moves::ExportedConnection;
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
@@ -23,48 +24,49 @@ use crate::connection::{
     Negotiation, RestoredConnection, ResumeSource, ResumingClient, SuspendedConnection,
 };
 
-const UNREADABLE: &str = "the new leader cannot read the state of the connection; reconnect";
+const UNREADABLE_STATE: &str = "the new leader cannot read the state of the connection; reconnect";
 
 impl Connection {
     /// Rebuilds the connection of a client of the previous leader, and starts its task. An error is
     /// the reason that the client is given.
     pub(in crate::mqtt) fn restore(
         service: Arc<Service>,
-        arrival: ResumingClient,
+        client: ResumingClient,
     ) -> Result<(), String> {
-        let (ResumeSource::Move(state) | ResumeSource::Crash(state)) = &arrival.origin;
-        let suspended = SuspendedState::decode(state).ok_or(UNREADABLE)?;
-        let parameters = Parameters::decode(&arrival.parameters).ok_or(UNREADABLE)?;
+        let (ResumeSource::Move(state) | ResumeSource::Crash(state)) = &client.origin;
+        let suspended = SuspendedState::decode(state).ok_or(UNREADABLE_STATE)?;
+        let parameters = Parameters::decode(&client.parameters).ok_or(UNREADABLE_STATE)?;
         let config = parameters.resumed_config(&service.config)?;
 
-        let node = &arrival.node;
-        let address = arrival.address;
+        let node = &client.node;
+        let address = client.address;
         login::check_resumed(
             node,
             &service,
             &parameters.client_id,
-            &arrival.identity,
+            &client.identity,
             address,
-            arrival.vhost(),
+            client.vhost(),
         )
         .map_err(|refused| refused.explanation)?;
-        let stored_owner = anonymous::encode_owner(node, &arrival.identity).ok_or(UNREADABLE)?;
+        let stored_owner =
+            anonymous::encode_owner(node, &client.identity).ok_or(UNREADABLE_STATE)?;
         let owner = service.intern_owner(stored_owner);
-        let identity = service.intern_identity(arrival.identity.clone(), arrival.vhost());
+        let identity = service.intern_identity(client.identity.clone(), client.vhost());
 
         let now_ms = node.clock.now_ms();
         let mqtt_outbound =
             menzil_mqtt::Outbound::restore(&config, &parameters, &suspended, now_ms);
-        let inbound = Inbound::restore(config, arrival.id, owner, &parameters, &suspended, now_ms);
+        let inbound = Inbound::restore(config, client.id, owner, &parameters, &suspended, now_ms);
         let handshake = Handshake {
             protocol: protocol_name(parameters.version, service.websocket.is_some()),
             timeout_seconds: parameters.keep_alive_s.into(),
             client: ClientInfo::Id(parameters.client_id),
             channels: None,
         };
-        let is_crash = matches!(arrival.origin, ResumeSource::Crash(_));
+        let is_crash = matches!(client.origin, ResumeSource::Crash(_));
         let outbound = Outbound::Mqtt(CompactOutbound::new(mqtt_outbound));
-        let (state, start) = arrival.into_state(service.protocol, outbound, handshake);
+        let (state, start) = client.into_state(service.protocol, outbound, handshake);
 
         let connection = Arc::clone(&state.connection);
         let mut handler = Self::new(state, service);
@@ -83,13 +85,18 @@ impl Connection {
             handler.pending().non_local_reason = Some("its WebSocket request was not local".into());
         }
 
-        connection.set_identity(Arc::clone(&identity));
-        handler.authorize(identity);
-        if let Some(outbound) = connection.outbound().mqtt() {
-            outbound.send(Outgoing::Rights(handler.access.topic_rights.clone()));
-        }
+        handler.restore_authorization(identity);
         start.spawn(handler);
         Ok(())
+    }
+
+    /// Sets the client's identity, and applies its topic rights to its output.
+    fn restore_authorization(&mut self, identity: Arc<Identity>) {
+        self.state.connection.set_identity(Arc::clone(&identity));
+        self.authorize(identity);
+        if let Some(outbound) = self.state.connection.outbound().mqtt() {
+            outbound.send(Outgoing::Rights(self.access.topic_rights.clone()));
+        }
     }
 
     /// Returns the results of the handshake that the client's ticket contains. They are known even
@@ -119,7 +126,7 @@ impl Connection {
 
     /// Whether the client is connected, and is not re-authenticating or closing.
     pub(super) fn is_ready_to_move(&self) -> bool {
-        // `busy` is `None` for an idle connection, which can always move.
+        // A connection in its compact form is idle, and can always move.
         self.inbound.as_expanded().is_none_or(Inbound::can_suspend)
             && self
                 .pending
@@ -137,7 +144,7 @@ impl Connection {
         let mut outbound = self.state.connection.outbound();
         let (state, input) = self.inbound.expand().suspend(now_ms, outbound.mqtt()?)?;
         drop(outbound);
-        self.count_assembling();
+        self.report_incomplete_bytes();
         let relay = exported.session.clone().map(|in_flight| {
             let config = Arc::clone(&self.service.config);
             let relay = MqttRelay::after_move(config, &parameters, &state, in_flight);
@@ -152,7 +159,7 @@ impl Connection {
 
     /// Attaches the connection to its session in the shard after a crash of the previous leader.
     fn rejoin_shard(&mut self) -> Result<(), &'static str> {
-        let mut in_flight = self.pending().in_flight.take().ok_or(UNREADABLE)?;
+        let mut in_flight = self.pending().in_flight.take().ok_or(UNREADABLE_STATE)?;
         in_flight.receive_max = in_flight.receive_max.min(self.service.config.in_flight_max);
         let limits = self.inbound.expand().receive_limits();
         let resumed = ResumedSessionClient {
@@ -165,7 +172,7 @@ impl Connection {
         let mut batch = state
             .connection
             .shard()
-            .ok_or(UNREADABLE)?
+            .ok_or(UNREADABLE_STATE)?
             .batch(&state.node);
         let result = batch.resume_session_client(&state.connection, resumed, &mut state.flush_list);
         batch.set_receive_limits(state.connection.id, limits);

@@ -61,7 +61,7 @@ impl Executor<'_> {
         };
         // There are no commands if an earlier error has aborted the transaction.
         let commands = transaction.commands().ok_or_else(|| EXECABORT.to_owned())?;
-        match self.check_again(commands) {
+        match self.recheck_publishes(commands) {
             Ok(()) => self.execute_queued(commands),
             Err(Stop::Error(reason)) => {
                 return Err(format!("EXECABORT Transaction discarded because of: {reason}").into());
@@ -76,7 +76,7 @@ impl Executor<'_> {
     }
 
     /// Checks the queued publishes again, because permissions may have changed meanwhile.
-    fn check_again(&mut self, commands: &[Queued]) -> Result<(), Stop> {
+    fn recheck_publishes(&mut self, commands: &[Queued]) -> Result<(), Stop> {
         let publishes = commands.iter().filter_map(|command| match command {
             Queued::Publish(topic, payload) => Some((topic, payload)),
             Queued::Echo(_) | Queued::Ping => None,
