@@ -24,12 +24,11 @@ impl PoliciesView {
     /// Replaces or removes an ordinary policy in this snapshot only.
     #[doc(hidden)]
     pub fn replace(&mut self, name: &Name, policy: Option<PolicyDefinition>) {
-        match policy {
-            Some(policy) => self.0.set(policy),
-            None => {
-                let is_operator = false;
-                self.0.remove(name, is_operator);
-            }
+        if let Some(policy) = policy {
+            self.0.set(policy);
+        } else {
+            let is_operator = false;
+            self.0.remove(name, is_operator);
         }
     }
 
