@@ -5,7 +5,7 @@
 //! reveals. Unread outputs are bounded, deliveries by the connection's credit and confirms by
 //! [`UNCONFIRMED_MAX`]. A dropped client holds no message.
 //!
-//! A *batch* is one period for which the shard is locked. Its `touched` list collects the
+//! A *batch* is one period for which the shard is locked. Its `flush_list` collects the
 //! connections whose output must be flushed afterwards. *Credit* is the number of bytes that the
 //! shard may deliver before the client has read them.
 
@@ -58,11 +58,11 @@ pub struct Client {
     /// Each output, with the index that must be committed first.
     outputs: mpsc::UnboundedReceiver<(u64, Output)>,
     /// The output that waits for its commit.
-    waiting: Option<(u64, Output)>,
+    pending_output: Option<(u64, Output)>,
     publish_count: u64,
     confirmed: u64,
     /// This publisher's state in the commit log's fair scheduling of publishers.
-    turn: CommitQuota,
+    commit_quota: CommitQuota,
     /// The unacknowledged deliveries from [`Client::get`].
     unsettled: Vec<DeliveryTag>,
     /// The memory budget against which transfers and replays count the messages they read.
@@ -109,14 +109,14 @@ impl Client {
         shard: Arc<ShardDriver>,
         identity: &Identity,
     ) -> Result<Self, ClientError> {
-        let connection = next_connection();
+        let connection = next_connection_id();
         let key = ChannelKey {
             connection,
             channel: ChannelId(NonZeroU16::MIN),
         };
 
-        let (mailbox, outputs) = mpsc::unbounded_channel();
-        shard.clients.lock().insert(connection, mailbox);
+        let (sender, outputs) = mpsc::unbounded_channel();
+        shard.clients.lock().insert(connection, sender);
         let mut client = Self {
             permissions: PermissionCache::for_user(
                 &node.users,
@@ -129,29 +129,36 @@ impl Client {
             shard,
             key,
             outputs,
-            waiting: None,
+            pending_output: None,
             publish_count: 0,
             confirmed: 0,
-            turn: CommitQuota::default(),
+            commit_quota: CommitQuota::default(),
             unsettled: Vec::new(),
             reader: None,
         };
-        client.execute(Command::ConnectionOpened {
+        client.open_channel(identity).await?;
+        Ok(client)
+    }
+
+    /// Registers the connection with the shard, and opens its channel in confirm mode.
+    async fn open_channel(&mut self, identity: &Identity) -> Result<(), ClientError> {
+        let connection = self.key.connection;
+        self.execute(Command::ConnectionOpened {
             connection,
             user: identity.name.clone(),
             cancel_notify: true,
         });
         let is_impersonator = identity.tags.has(Tag::Impersonator);
-        client.in_batch(|batch, touched| {
+        self.in_batch(|batch, flush_list| {
             // This only sets `is_impersonator`. A new connection has no consumers to review, so the
             // permission check accepts everything.
-            batch.review_connection(connection, is_impersonator, &mut |_| true, touched);
+            batch.review_connection(connection, is_impersonator, &mut |_| true, flush_list);
         });
-        client.execute(Command::ChannelOpened(key));
+        self.execute(Command::ChannelOpened(self.key));
         // Discard the reply to the opening of the channel.
-        client.next_output().await?;
-        client.request(Request::ConfirmSelect { nowait: true });
-        Ok(client)
+        self.next_output().await?;
+        self.request(Request::ConfirmSelect { nowait: true });
+        Ok(())
     }
 
     /// Sends a request if the user is permitted to. Its reply comes from [`Client::next_output`].
@@ -160,8 +167,8 @@ impl Client {
             return Err(STOPPING);
         }
         let channel = self.key;
-        self.if_permitted(request, |request, batch, touched| {
-            batch.execute(Command::Request { channel, request }, touched);
+        self.if_permitted(request, |request, batch, flush_list| {
+            batch.execute(Command::Request { channel, request }, flush_list);
         })
         .await
     }
@@ -183,12 +190,12 @@ impl Client {
             return Err(STOPPING);
         }
         let channel = self.key;
-        let sending = self.if_permitted(request, |request, batch, touched| {
-            let holds = condition(batch.shard());
-            if holds {
-                batch.execute(Command::Request { channel, request }, touched);
+        let sending = self.if_permitted(request, |request, batch, flush_list| {
+            let is_met = condition(batch.shard());
+            if is_met {
+                batch.execute(Command::Request { channel, request }, flush_list);
             }
-            holds
+            is_met
         });
         if !sending.await? {
             return Ok(None);
@@ -196,17 +203,17 @@ impl Client {
         self.next_output().await.map(Some)
     }
 
-    /// As [`Client::call`], for requests that no other client's command may come between. None is
-    /// sent unless all are permitted.
+    /// Sends several requests with no other client's command between them, and waits for their
+    /// replies. Nothing is sent unless all requests are permitted.
     pub async fn call_atomically(&mut self, requests: Vec<Request>) -> Result<(), ClientError> {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
         }
         let channel = self.key;
         let count = requests.len();
-        self.if_all_permitted(requests, |requests, batch, touched| {
+        self.if_all_permitted(requests, |requests, batch, flush_list| {
             for request in requests {
-                batch.execute(Command::Request { channel, request }, touched);
+                batch.execute(Command::Request { channel, request }, flush_list);
             }
         })
         .await?;
@@ -218,12 +225,12 @@ impl Client {
 
     /// The next reply, delivery, return or confirm. Cancelling the future loses nothing.
     pub async fn next_output(&mut self) -> Result<Output, ClientError> {
-        let after = self.peek().await?;
+        let commit_index = self.wait_for_output().await?;
         self.node
             .log
-            .wait_for_commit(&self.shard.commit_progress, after)
+            .wait_for_commit(&self.shard.commit_progress, commit_index)
             .await?;
-        self.take().await
+        self.take_output().await
     }
 
     /// Whether [`Client::publish`] may be called before more confirms are read.
@@ -231,7 +238,7 @@ impl Client {
         self.publish_count - self.confirmed < UNCONFIRMED_MAX
     }
 
-    /// Publishes, once the journal can take more, and returns the number that the confirm will have.
+    /// Waits until the journal can take more, publishes, and returns the number of the confirm.
     pub async fn publish(&mut self, publish: Publish) -> Result<u64, ClientError> {
         if !self.has_credit() {
             return Err(ClientError::Unavailable(
@@ -243,21 +250,28 @@ impl Client {
         }
         self.node
             .log
-            .wait_for_quota(&self.shard.commit_progress, &self.turn)
+            .wait_for_quota(&self.shard.commit_progress, &self.commit_quota)
             .await;
-        // Wait while the journal is behind. `sleep` returns false if the node is stopping, which
-        // `send` then reports.
+        self.wait_for_journal().await?;
+        self.send(Request::Publish(publish)).await?;
+        self.publish_count += 1;
+        Ok(self.publish_count)
+    }
+
+    /// Waits until the journal has caught up or the node stops. Fails if publishers are blocked.
+    async fn wait_for_journal(&self) -> Result<(), ClientError> {
         loop {
             if let Some(reason) = self.node.blocked_reason() {
                 return Err(ClientError::Unavailable(reason));
             }
-            if !self.node.is_journal_behind() || !self.node.sleep(RETRY_AFTER).await {
-                break;
+            if !self.node.is_journal_behind() {
+                return Ok(());
+            }
+            let is_running = self.node.sleep(RETRY_AFTER).await;
+            if !is_running {
+                return Ok(());
             }
         }
-        self.send(Request::Publish(publish)).await?;
-        self.publish_count += 1;
-        Ok(self.publish_count)
     }
 
     /// Fetches the first message of a queue, which stays unacknowledged until [`Client::settle`].
@@ -275,7 +289,7 @@ impl Client {
             message_count,
             properties,
             message,
-        } = self.take().await?
+        } = self.take_output().await?
         else {
             return Ok(None);
         };
@@ -289,11 +303,11 @@ impl Client {
     }
 
     /// Settles all messages of [`Client::get`].
-    pub fn settle(&mut self, outcome: SettleAction) {
+    pub fn settle(&mut self, action: SettleAction) {
         let tags = std::mem::take(&mut self.unsettled);
         // With `multiple`, the last tag settles its whole chunk. Chunks keep each batch short.
-        for &delivery_tag in tags.chunks(SETTLED_AT_ONCE).filter_map(<[_]>::last) {
-            self.request(match outcome {
+        for &delivery_tag in tags.chunks(SETTLE_CHUNK_SIZE).filter_map(<[_]>::last) {
+            self.request(match action {
                 SettleAction::Acknowledge => Request::Ack {
                     delivery_tag,
                     multiple: true,
@@ -301,11 +315,16 @@ impl Client {
                 SettleAction::Reject | SettleAction::Requeue => Request::Reject {
                     delivery_tag,
                     multiple: true,
-                    requeue: outcome == SettleAction::Requeue,
+                    requeue: action == SettleAction::Requeue,
                     method: Rejection::Nack,
                 },
             });
         }
+    }
+
+    /// Checks that the user may make the request, without executing it.
+    async fn check_permission(&mut self, request: Request) -> Result<(), ClientError> {
+        self.if_permitted(request, |_, _, _| ()).await
     }
 
     /// Checks that the user may make the request, and runs `work` in the same batch.
@@ -314,8 +333,8 @@ impl Client {
         request: Request,
         work: impl FnOnce(Request, &mut Batch<'_>, &mut FlushList) -> T,
     ) -> Result<T, ClientError> {
-        self.if_all_permitted([request], |[request], batch, touched| {
-            work(request, batch, touched)
+        self.if_all_permitted([request], |[request], batch, flush_list| {
+            work(request, batch, flush_list)
         })
         .await
     }
@@ -327,7 +346,7 @@ impl Client {
         requests: R,
         work: impl FnOnce(R, &mut Batch<'_>, &mut FlushList) -> T,
     ) -> Result<T, ClientError> {
-        let mut touched = FlushList::new();
+        let mut flush_list = FlushList::new();
         if let Some(permissions) = &mut self.permissions {
             permissions.trim(self.node.clock.now_ms());
         }
@@ -343,8 +362,8 @@ impl Client {
                 };
                 match verdict {
                     Ok(()) => {
-                        let result = work(requests, &mut batch, &mut touched);
-                        batch.charge_flow_control(&self.turn, self.key.connection);
+                        let result = work(requests, &mut batch, &mut flush_list);
+                        batch.charge_flow_control(&self.commit_quota, self.key.connection);
                         break result;
                     }
                     Err(refusal) => refusal,
@@ -358,7 +377,7 @@ impl Client {
                 _ => return Err(self.refused(&refusal)),
             }
         };
-        self.node.flush(&mut touched);
+        self.node.flush(&mut flush_list);
         Ok(result)
     }
 
@@ -370,31 +389,31 @@ impl Client {
     }
 
     /// Waits for an output, and returns the index that it depends on.
-    async fn peek(&mut self) -> Result<u64, ClientError> {
-        if self.waiting.is_none() && !self.shard.is_deleted() {
-            self.waiting = tokio::select! {
+    async fn wait_for_output(&mut self) -> Result<u64, ClientError> {
+        if self.pending_output.is_none() && !self.shard.is_deleted() {
+            self.pending_output = tokio::select! {
                 biased;
                 output = self.outputs.recv() => output,
                 () = self.node.stopped() => return Err(STOPPING),
             };
         }
-        self.waiting
+        self.pending_output
             .as_ref()
-            .map(|(after, _)| *after)
+            .map(|(commit_index, _)| *commit_index)
             .ok_or(DELETED)
     }
 
     /// Takes the next output, committed or not, and returns its credit to the shard.
-    async fn take(&mut self) -> Result<Output, ClientError> {
-        self.peek().await?;
-        let (_, output) = self.waiting.take().ok_or(DELETED)?;
-        let bytes = self.count(&output)?;
+    async fn take_output(&mut self) -> Result<Output, ClientError> {
+        self.wait_for_output().await?;
+        let (_, output) = self.pending_output.take().ok_or(DELETED)?;
+        let bytes = self.record_output(&output)?;
         self.give_credit(bytes);
         Ok(output)
     }
 
     /// Accounts for an output that is taken, and returns the credit that it used.
-    fn count(&mut self, output: &Output) -> Result<u64, ClientError> {
+    fn record_output(&mut self, output: &Output) -> Result<u64, ClientError> {
         match output {
             Output::Refused { refusal, .. } => return Err(self.refused(refusal)),
             Output::Confirm { .. } => self.confirmed += 1,
@@ -422,7 +441,7 @@ impl Client {
     }
 
     fn execute(&self, command: Command) {
-        self.in_batch(|batch, touched| batch.execute(command, touched));
+        self.in_batch(|batch, flush_list| batch.execute(command, flush_list));
     }
 
     fn in_batch<T>(&self, work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T) -> T {
@@ -451,14 +470,14 @@ fn permit_all(
     requests: &[Request],
     cache: &mut PermissionCache,
 ) -> Result<(), Refusal> {
-    let mut may = |subject: Subject<'_>| cache.check(subject).unwrap_or(false);
+    let mut is_permitted = |subject: Subject<'_>| cache.check(subject).unwrap_or(false);
     for request in requests {
-        shard.permit(channel, request, &mut may)?;
+        shard.permit(channel, request, &mut is_permitted)?;
     }
     Ok(())
 }
 
-fn next_connection() -> ConnectionId {
+fn next_connection_id() -> ConnectionId {
     // The IDs of socket connections count up from 1, so these count down.
     static NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
     ConnectionId(NEXT.fetch_sub(1, Ordering::Relaxed))
@@ -467,5 +486,5 @@ fn next_connection() -> ConnectionId {
 const STOPPING: ClientError = ClientError::Unavailable("the server is shutting down");
 const DELETED: ClientError = ClientError::Unavailable("the virtual host was deleted");
 const MAINTENANCE: &str = "the node is in maintenance mode: end it with `menzil ctl revive`";
-const SETTLED_AT_ONCE: usize = 256;
+const SETTLE_CHUNK_SIZE: usize = 256;
 const RETRY_AFTER: Duration = Duration::from_millis(2);

@@ -2,6 +2,8 @@
 //!
 //! A bounded number of checks run at once, in fair order and off the connection tasks. A keyed
 //! in-memory cache of successful logins keeps reconnect storms cheap.
+//! Users are defined in the settings, in password files, or in the *catalog*, which stores the
+//! definitions that are made at run time.
 //!
 //! Invariant: a wrong password and an unknown user cost the same work and get the same answer.
 
@@ -77,10 +79,10 @@ type LoginDigest = [u8; 64];
 const SCOPE_SEPARATOR: u8 = b'/';
 
 /// The minimum size of the login cache, however low `connections_max` is.
-const VERIFIED_MIN: usize = 10_000;
+const LOGIN_CACHE_SIZE_MIN: usize = 10_000;
 
 /// A login waits for its check this many times `handshake_timeout_seconds`.
-const WAIT_HANDSHAKES: u64 = 6;
+const CHECK_TIMEOUT_FACTOR: u64 = 6;
 
 impl Users {
     /// Loads the users that the settings define.
@@ -90,20 +92,21 @@ impl Users {
             .map_err(|error| format!("cannot generate random bytes: {error}"))?;
         let table = Arc::new(Mutex::new(Arc::new(UserTable::load(settings)?)));
         let catalog = Arc::<CatalogStore>::default();
-        let current = Arc::clone(&table);
-        let store = Arc::clone(&catalog);
-        let work = move |scoped: &[u8], password: &Secret, memory: &mut HashMemory| {
-            let mut parts = scoped.splitn(2, |byte| *byte == SCOPE_SEPARATOR);
-            let scope = parts.next().unwrap_or_default();
-            let user = parts.next().unwrap_or_default();
-            let table = Arc::clone(&current.lock());
-            let catalog = store.read();
-            let directory = UserDirectory {
-                table: &table,
-                catalog: &catalog,
+        let shared_table = Arc::clone(&table);
+        let shared_catalog = Arc::clone(&catalog);
+        let verify_password =
+            move |scoped_user: &[u8], password: &Secret, memory: &mut HashMemory| {
+                let mut parts = scoped_user.splitn(2, |byte| *byte == SCOPE_SEPARATOR);
+                let scope = parts.next().unwrap_or_default();
+                let user = parts.next().unwrap_or_default();
+                let table = Arc::clone(&shared_table.lock());
+                let catalog = shared_catalog.read();
+                let directory = UserDirectory {
+                    table: &table,
+                    catalog: &catalog,
+                };
+                directory.is_password_correct(user, scope, password, memory)
             };
-            directory.is_password_correct(user, scope, password, memory)
-        };
         Ok(Self {
             table,
             catalog,
@@ -112,13 +115,13 @@ impl Users {
             cache_key,
             checks: Arc::new(PasswordCheckQueue::new(
                 settings.password_checks_max,
-                Box::new(work),
+                Box::new(verify_password),
             )),
-            verified_max: VERIFIED_MIN.max(settings.connections_max.saturating_mul(2)),
+            verified_max: LOGIN_CACHE_SIZE_MIN.max(settings.connections_max.saturating_mul(2)),
             wait_max: Duration::from_secs(
                 settings
                     .handshake_timeout_seconds
-                    .saturating_mul(WAIT_HANDSHAKES),
+                    .saturating_mul(CHECK_TIMEOUT_FACTOR),
             ),
         })
     }
@@ -177,8 +180,8 @@ impl Users {
             // The default password is public, so it needs no slow hash.
             self.login_digest(user, scope, &Secret::new("guest")) == digest
         } else {
-            let cached = self.verified.lock().contains(&digest);
-            cached || self.check(digest, attempt, scope).await?
+            let is_cached = self.verified.lock().contains(&digest);
+            is_cached || self.check_password_hash(digest, attempt, scope).await?
         };
         if !is_correct {
             return Err(LoginRefused::Credentials);
@@ -196,18 +199,18 @@ impl Users {
         digest.first_chunk().copied().map(PasswordFingerprint)
     }
 
-    /// Checks that a client that logged in with the password fingerprint `stamp` may stay
-    /// connected. As in RabbitMQ, changing a password through the API disconnects nobody.
+    /// Checks that a client may stay connected after its user has changed. As in RabbitMQ,
+    /// changing the password of a catalog user through the API disconnects nobody.
     pub fn still_holds(
         &self,
         user: &[u8],
-        stamp: PasswordFingerprint,
+        fingerprint_at_login: PasswordFingerprint,
         from: IpAddr,
     ) -> Result<(), LoginRefused> {
-        let is_of_catalog = self.with_directory(|directory| {
+        let is_catalog_user = self.with_directory(|directory| {
             matches!(directory.account(user), Some(Account::Catalog(_)))
         });
-        if !is_of_catalog && self.password_fingerprint(user) != Some(stamp) {
+        if !is_catalog_user && self.password_fingerprint(user) != Some(fingerprint_at_login) {
             return Err(LoginRefused::Credentials);
         }
         self.check_source_address(user, from)
@@ -252,15 +255,15 @@ impl Users {
     }
 
     /// Queues the slow check of the password hash, and returns whether the password is correct.
-    async fn check(
+    async fn check_password_hash(
         &self,
         digest: LoginDigest,
         attempt: Attempt<'_>,
         scope: &[u8],
     ) -> Result<bool, LoginRefused> {
-        let scoped = [scope, &[SCOPE_SEPARATOR], attempt.user].concat();
+        let scoped_user = [scope, &[SCOPE_SEPARATOR], attempt.user].concat();
         let attempt = Attempt {
-            user: &scoped,
+            user: &scoped_user,
             ..attempt
         };
 
@@ -300,8 +303,8 @@ impl Users {
 }
 
 impl Account<'_> {
-    /// As [`Users::password_fingerprint`], but the same on all nodes that store the same hash. It does not help to
-    /// guess a password, because that needs the salt.
+    /// Returns a digest of the stored password hash. Unlike [`Users::password_fingerprint`], it is
+    /// the same on all nodes. It does not help to guess the password, because that needs the salt.
     pub(crate) fn password_digest(self) -> u64 {
         let digest =
             ring::digest::digest(&ring::digest::SHA256, &self.fingerprint_input().concat());

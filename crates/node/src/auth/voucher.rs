@@ -1,15 +1,16 @@
-//! A description of an identity from which another node of the cluster rebuilds it (ADR 0037).
+//! Vouchers, which let a connection continue on a new leader without another login (ADR 0037).
+//!
+//! A *voucher* is an encoded identity, from which another node of the cluster rebuilds it. The
+//! identity's *authority* is the source of its permissions. An *internal* user is one whose account
+//! is in the broker itself. Only internal users have a password fingerprint.
 //!
 //! ```text
 //! version | name | flags | expiry | unverified name | scope | tags | deletion | password digest |
 //! kind of authority | authority
 //! ```
+//!
 //! Invariant: a voucher has no password or token, and grants nothing that the connection would have
 //! lost on its first node. It proves nothing by itself, so it is accepted only from a member.
-//!
-//! Such a description is a *voucher*. It lets a connection continue on a new leader without another
-//! login. An identity's `stamp` is the fingerprint of its password at login, which only internal
-//! users have.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -69,10 +70,10 @@ pub fn issue(node: &Node, identity: &Identity) -> Option<Vec<u8>> {
 pub fn redeem(
     node: &Node,
     voucher: &[u8],
-    from: IpAddr,
+    client_address: IpAddr,
     protocol: Protocol,
 ) -> Result<Identity, VoucherError> {
-    Verifier::of(node).redeem(voucher, from, protocol)
+    Verifier::of(node).redeem(voucher, client_address, protocol)
 }
 
 /// The name of a voucher's user, without any check.
@@ -109,15 +110,7 @@ impl<'a> Verifier<'a> {
     fn issue(&self, identity: &Identity) -> Option<Vec<u8>> {
         let mut authority = Vec::new();
         let kind = identity.authority.encode(&mut authority)?;
-        let mut user = Incarnation::default();
-        if identity.password_fingerprint.is_some() {
-            user = self.incarnation(&identity.name)?;
-            if identity.password_fingerprint
-                != self.users.password_fingerprint(identity.name.as_bytes())
-            {
-                user.password = 0;
-            }
-        }
+        let incarnation = self.incarnation_at_login(identity)?;
 
         let flags = [
             identity.password_fingerprint.is_some(),
@@ -143,7 +136,7 @@ impl<'a> Verifier<'a> {
         out.put_short_string(identity.listener_scope.as_bytes());
         let put_tag = |tag: &String, out: &mut Vec<u8>| out.put_long_string(tag.as_bytes());
         put_list(identity.tags.names(), put_tag, &mut out);
-        put_numbers([user.deletion, user.password], &mut out);
+        put_numbers([incarnation.deletion, incarnation.password], &mut out);
         out.put_u8(kind as u8);
         out.put_long_string(&authority);
         Some(out)
@@ -152,18 +145,18 @@ impl<'a> Verifier<'a> {
     fn redeem(
         &self,
         voucher: &[u8],
-        from: IpAddr,
+        client_address: IpAddr,
         protocol: Protocol,
     ) -> Result<Identity, VoucherError> {
-        let (mut identity, user) = self.decode(voucher).ok_or(VoucherError::Unreadable)?;
+        let (mut identity, incarnation) = self.decode(voucher).ok_or(VoucherError::Unreadable)?;
         let name = identity.name.as_bytes();
-        if let Some(user) = user {
-            identity.password_fingerprint = self.stamp(name, user);
-            self.check_user(&identity.name, user, protocol)?;
+        if let Some(incarnation) = incarnation {
+            identity.password_fingerprint = self.restore_fingerprint(name, incarnation);
+            self.check_user(&identity.name, incarnation, protocol)?;
         }
         if !identity.is_anonymous {
             self.users
-                .check_source_address(name, from)
+                .check_source_address(name, client_address)
                 .map_err(|_| VoucherError::LoopbackOnly(identity.name.clone()))?;
         }
         if identity.has_expired(self.clock) {
@@ -175,7 +168,11 @@ impl<'a> Verifier<'a> {
     /// Returns the password fingerprint for a rebuilt identity. If the password was cleared after
     /// the login, the result is `OUTDATED`. The user's queues then stay on hold, which keeps them
     /// from expiring.
-    fn stamp(&self, name: &[u8], at_login: Incarnation) -> Option<PasswordFingerprint> {
+    fn restore_fingerprint(
+        &self,
+        name: &[u8],
+        at_login: Incarnation,
+    ) -> Option<PasswordFingerprint> {
         let is_cleared = self
             .users
             .with_directory(|directory| match directory.account(name) {
@@ -230,8 +227,8 @@ impl<'a> Verifier<'a> {
             has_user_limits,
             ..Identity::new(name, tags.into_iter().collect(), authority)
         };
-        let user = is_internal.then_some(Incarnation { deletion, password });
-        Some((identity, user))
+        let incarnation = is_internal.then_some(Incarnation { deletion, password });
+        Some((identity, incarnation))
     }
 
     /// Checks that an internal user may stay connected. As on a single node, a new password closes
@@ -255,13 +252,25 @@ impl<'a> Verifier<'a> {
             return Ok(());
         }
 
-        let is_of_catalog = self.users.with_directory(|directory| {
+        let is_catalog_user = self.users.with_directory(|directory| {
             matches!(directory.account(user), Some(Account::Catalog(_)))
         });
-        if !is_of_catalog && current.password != at_login.password {
+        if !is_catalog_user && current.password != at_login.password {
             return Err(VoucherError::PasswordChanged(name.clone()));
         }
         Ok(())
+    }
+
+    /// Returns the incarnation to put into a voucher, or `None` if the internal user is deleted.
+    fn incarnation_at_login(&self, identity: &Identity) -> Option<Incarnation> {
+        let Some(fingerprint) = identity.password_fingerprint else {
+            return Some(Incarnation::default());
+        };
+        let mut incarnation = self.incarnation(&identity.name)?;
+        if self.users.password_fingerprint(identity.name.as_bytes()) != Some(fingerprint) {
+            incarnation.password = 0;
+        }
+        Some(incarnation)
     }
 
     /// Returns the current incarnation of a user, or `None` for an unknown user.

@@ -9,7 +9,7 @@ const OUTPUTS_AT_ONCE: usize = 1024;
 impl Client {
     /// Records the client's user as a reader of the queue, which [`Client::get`] does not do.
     pub fn record_reader(&self, queue: &menzil_model::Name) {
-        self.in_batch(|batch, touched| batch.record_reader(self.key, queue, touched));
+        self.in_batch(|batch, flush_list| batch.record_reader(self.key, queue, flush_list));
     }
 
     /// How many messages [`Client::publish_all`] may take now, or why publishers are blocked.
@@ -33,22 +33,22 @@ impl Client {
         let channel = self.key;
         let count = messages.len() as u64;
         let requests: Vec<_> = messages.into_iter().map(Request::Publish).collect();
-        self.if_all_permitted(requests, |requests, batch, touched| {
+        self.if_all_permitted(requests, |requests, batch, flush_list| {
             for request in requests {
-                batch.execute(Command::Request { channel, request }, touched);
+                batch.execute(Command::Request { channel, request }, flush_list);
             }
         })
         .await?;
         self.publish_count += count;
         self.node
             .log
-            .wait_for_quota(&self.shard.commit_progress, &self.turn)
+            .wait_for_quota(&self.shard.commit_progress, &self.commit_quota)
             .await;
         Ok(())
     }
 
-    /// Waits for the next output like [`Client::next_output`], and passes it and the committed outputs
-    /// that follow it to `on_output`. A refusal ends the batch with an error.
+    /// Waits for the next output like [`Client::next_output`], and passes it and the committed
+    /// outputs that follow it to `on_output`. A refusal ends the batch with an error.
     pub async fn next_batch(
         &mut self,
         mut on_output: impl FnMut(Output),
@@ -57,12 +57,15 @@ impl Client {
         let committed = self.shard.commit_progress.committed();
         let mut bytes = 0;
         for _ in 0..OUTPUTS_AT_ONCE {
-            self.waiting = self.outputs.try_recv().ok();
-            let Some((_, output)) = self.waiting.take_if(|(after, _)| *after <= committed) else {
+            self.pending_output = self.outputs.try_recv().ok();
+            let Some((_, output)) = self
+                .pending_output
+                .take_if(|(commit_index, _)| *commit_index <= committed)
+            else {
                 break;
             };
             // Deliveries use flow-control credit, which is returned once for the whole batch.
-            bytes += self.count(&output)?;
+            bytes += self.record_output(&output)?;
             on_output(output);
         }
         self.give_credit(bytes);

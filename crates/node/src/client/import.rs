@@ -28,20 +28,20 @@ impl Client {
     /// the destination's consumers are busy. The caller must sync the log before it reports the
     /// result.
     ///
-    /// All messages of one request share the random `target.step` and the counter `waits`, which
-    /// limits their retries.
+    /// All messages of one request share the random `target.step` and the counter `wait_count`,
+    /// which limits their retries.
     pub async fn import(
         &mut self,
         publish: Publish,
         target: ImportTarget,
-        waits: &mut u32,
+        wait_count: &mut u32,
     ) -> Result<ImportedLine, ImportError> {
         loop {
             let outcome = self.try_import(&publish, target).await;
             let Err(ImportError::Destination(error)) = outcome else {
                 return outcome;
             };
-            let should_retry = self.wait_for_consumers(error, waits).await;
+            let should_retry = self.wait_for_consumers(error, wait_count).await;
             if !should_retry {
                 return outcome;
             }
@@ -56,8 +56,8 @@ impl Client {
         self.wait_until_publishable().await?;
         let key = self.key;
         let request = Request::Publish(publish.clone());
-        let imported = self.if_permitted(request, |_, batch, touched| {
-            batch.execute_import(key, &publish.borrowed(), target, touched)
+        let imported = self.if_permitted(request, |_, batch, flush_list| {
+            batch.execute_import(key, &publish.borrowed(), target, flush_list)
         });
         match imported.await? {
             Ok(line) => Ok(line),

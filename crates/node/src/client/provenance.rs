@@ -21,8 +21,7 @@ impl Client {
         if self.may_use_any_key(message.exchange()) {
             return Ok(());
         }
-        // The closure is empty, because only the permission check is needed.
-        self.if_permitted(as_publish(message), |_, _, _| ()).await
+        self.check_permission(as_publish(message)).await
     }
 
     /// As [`Client::check_provenance`], and also checks each origin in a dead letter's history. A

@@ -7,6 +7,7 @@
 //! replayed message. It is *busy* if it is full but its consumers may soon free space.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,7 +31,7 @@ const UNMOVED_MAX: u64 = 100_000;
 const REFUSALS_MAX: usize = 10;
 
 /// The most missed targets that one request names.
-const LEFT_OUT_MAX: usize = 100;
+const MISSED_TARGETS_MAX: usize = 100;
 
 /// How long a replay uses permissions that it has checked.
 const RUN_TIME_MAX: Duration = Duration::from_millis(500);
@@ -45,7 +46,8 @@ pub struct ReplayTask {
     pub count_max: u64,
     /// The targets that the previous call found to be full.
     pub full_targets: FullTargets,
-    /// Whether the user has the `administrator` tag, whose removal ends `current_identity`.
+    /// Whether the user has the `administrator` tag. If the tag is removed, `current_identity`
+    /// returns `None`.
     pub is_administrator: bool,
     /// Returns the user for as long as the login is valid.
     pub current_identity: Box<dyn Fn() -> Option<Identity> + Send + Sync>,
@@ -67,7 +69,7 @@ pub struct ReplayReport {
     pub missed: MissedTargets,
     /// Whether a wait for busy consumers has timed out. After that, `allows_discard` and
     /// `allows_full` apply without another wait.
-    has_waited: bool,
+    has_wait_timed_out: bool,
     pub unroutable: u64,
     pub refused: u64,
     /// The first different reasons for `refused`.
@@ -104,7 +106,7 @@ impl MissedTargets {
             self.messages += 1;
         }
         for target in targets {
-            if self.targets.len() < LEFT_OUT_MAX || self.targets.contains_key(target) {
+            if self.targets.len() < MISSED_TARGETS_MAX || self.targets.contains_key(target) {
                 *self.targets.entry(target.clone()).or_default() += 1;
             }
         }
@@ -122,11 +124,14 @@ impl ReplayReport {
 
     /// Counts one attempt. The outer error is a failed permission check, and the inner one is a
     /// refusal by the shard. A success lists the targets that the message missed.
-    fn count(&mut self, outcome: &Result<Result<Vec<TargetName>, ReplayError>, ClientError>) {
+    fn record_attempt(
+        &mut self,
+        outcome: &Result<Result<Vec<TargetName>, ReplayError>, ClientError>,
+    ) {
         match outcome {
-            Ok(Ok(left_out)) => {
+            Ok(Ok(missed_targets)) => {
                 self.replayed += 1;
-                self.missed.record(left_out);
+                self.missed.record(missed_targets);
             }
             Ok(Err(ReplayError::Unroutable)) => self.unroutable += 1,
             Ok(Err(ReplayError::Refused(refusal))) => {
@@ -143,66 +148,79 @@ impl ReplayReport {
 impl Client {
     /// Replays the selected messages, each in one journal record. The caller must sync the log
     /// before it reports the result.
-    pub async fn replay(&mut self, mut work: ReplayTask) -> Result<ReplayReport, ClientError> {
-        let mut progress = ReplayReport {
-            next_position: Some(work.selection.cursor.after),
-            full_targets: std::mem::take(&mut work.full_targets),
+    pub async fn replay(&mut self, mut task: ReplayTask) -> Result<ReplayReport, ClientError> {
+        let mut report = ReplayReport {
+            next_position: Some(task.selection.cursor.after),
+            full_targets: std::mem::take(&mut task.full_targets),
             ..ReplayReport::default()
         };
-        'runs: while let Some(after) = progress.next_position {
-            work.selection.cursor.after = after;
-            if !self.reload_login(&work) {
-                progress.is_revoked = true;
+        while let Some(after) = report.next_position {
+            task.selection.cursor.after = after;
+            if !self.reload_login(&task) {
+                report.is_revoked = true;
                 break;
             }
             // After some progress, a failure is reported with the counts instead of as an error.
-            let run = match self.read_for_replay(work.selection.clone()).await {
-                Err(ClientError::Refused(_)) if progress.scanned() > 0 => {
-                    progress.is_revoked = true;
+            let run = match self.read_for_replay(task.selection.clone()).await {
+                Err(ClientError::Refused(_)) if report.scanned() > 0 => {
+                    report.is_revoked = true;
                     break;
                 }
-                Err(ClientError::Unavailable(reason)) if progress.replayed > 0 => {
-                    progress.interruption = Some(reason);
+                Err(ClientError::Unavailable(reason)) if report.replayed > 0 => {
+                    report.interruption = Some(reason);
                     break;
                 }
                 run => run?,
             };
-            let read_at = Instant::now();
-            // `selected.skipped` is a running total within the run. This is the part already
-            // counted.
-            let mut skipped = 0;
-            for selected in &run.selected {
-                let unmoved = progress.scanned() - progress.replayed;
-                if progress.attempted() >= work.count_max || unmoved >= UNMOVED_MAX {
-                    break 'runs;
-                }
-                // A memory alarm does not stop a replay, because one to consumers frees memory.
-                if self.node.alarms.is_low_on_disk() {
-                    progress.interruption = Some("low on disk");
-                    break 'runs;
-                }
-                progress.skipped += selected.skipped - skipped;
-                skipped = selected.skipped;
-                progress.next_position = Some(selected.position);
-                self.replay_one(&work, selected, &mut progress).await;
-                if read_at.elapsed() >= RUN_TIME_MAX {
-                    // Begin a new run, so that the permissions are checked again.
-                    continue 'runs;
-                }
-            }
-            if run.skipped > skipped && progress.attempted() >= work.count_max {
+            if self.replay_run(&task, &run, &mut report).await.is_break() {
                 break;
             }
-            progress.skipped += run.skipped - skipped;
-            progress.next_position = run.next_position;
         }
-        self.finish_replay(&work.selection.name, &mut progress);
-        Ok(progress)
+        self.finish_replay(&task.selection.name, &mut report);
+        Ok(report)
+    }
+
+    /// Replays the messages of one run. Returns `Break` if the whole replay must stop.
+    async fn replay_run(
+        &mut self,
+        task: &ReplayTask,
+        run: &ScanBatch,
+        report: &mut ReplayReport,
+    ) -> ControlFlow<()> {
+        let read_at = Instant::now();
+        // `selected.skipped` is a running total within the run. This is the part already
+        // counted.
+        let mut skipped_counted = 0;
+        for selected in &run.selected {
+            let unmoved = report.scanned() - report.replayed;
+            if report.attempted() >= task.count_max || unmoved >= UNMOVED_MAX {
+                return ControlFlow::Break(());
+            }
+            // A memory alarm does not stop a replay, because consumed messages free memory.
+            if self.node.alarms.is_low_on_disk() {
+                report.interruption = Some("low on disk");
+                return ControlFlow::Break(());
+            }
+            report.skipped += selected.skipped - skipped_counted;
+            skipped_counted = selected.skipped;
+            report.next_position = Some(selected.position);
+            self.replay_message(task, selected, report).await;
+            if read_at.elapsed() >= RUN_TIME_MAX {
+                // Begin a new run, so that the permissions are checked again.
+                return ControlFlow::Continue(());
+            }
+        }
+        if run.skipped > skipped_counted && report.attempted() >= task.count_max {
+            return ControlFlow::Break(());
+        }
+        report.skipped += run.skipped - skipped_counted;
+        report.next_position = run.next_position;
+        ControlFlow::Continue(())
     }
 
     /// Reloads the user's permissions. Returns false if the login has ended.
-    fn reload_login(&mut self, work: &ReplayTask) -> bool {
-        let Some(identity) = (work.current_identity)() else {
+    fn reload_login(&mut self, task: &ReplayTask) -> bool {
+        let Some(identity) = (task.current_identity)() else {
             return false;
         };
         self.reload_permissions(&identity);
@@ -216,12 +234,11 @@ impl Client {
             return Err(STOPPING);
         }
         self.acquire_read_permit().await?;
-        // This request is not executed. It only serves to check the read permission.
         let get = Request::Get {
             queue: selection.name.clone(),
             no_ack: false,
         };
-        self.if_permitted(get, |_, _, _| ()).await?;
+        self.check_permission(get).await?;
         let run = spawn_blocking(self.reader.clone(), move || selection.read_batch())
             .await
             .map_err(|_| STOPPING)?
@@ -230,21 +247,21 @@ impl Client {
         Ok(run)
     }
 
-    async fn replay_one(
+    async fn replay_message(
         &mut self,
-        work: &ReplayTask,
+        task: &ReplayTask,
         selected: &SelectedMessage,
-        progress: &mut ReplayReport,
+        report: &mut ReplayReport,
     ) {
         // `origin` is the queue that dead-lettered the message. `is_verified` says whether the
         // broker, rather than a client, recorded that.
-        let (message, origin, is_verified) = match &work.kind {
+        let (message, origin, is_verified) = match &task.kind {
             // Any queue can be replayed, so nothing proves that the message had no route.
             ReplayKind::Captured => (Arc::clone(&selected.message), Name::empty(), false),
             ReplayKind::DeadLetters(is_wanted) => {
                 let Some(death) = LastDeath::of(&selected.message).filter(is_wanted) else {
-                    progress.filtered_out += 1;
-                    progress.skipped += 1;
+                    report.filtered_out += 1;
+                    report.skipped += 1;
                     return;
                 };
                 let message = Arc::new(death.restore(&selected.message));
@@ -255,81 +272,73 @@ impl Client {
                 )
             }
         };
-        if !self.may_replay(work, &message, is_verified).await {
-            progress.denied += 1;
+        if !self.may_replay(task, &message, is_verified).await {
+            report.denied += 1;
             return;
         }
-        self.move_to_origin(work, selected.position, message, origin, progress)
+        self.move_to_origin(task, selected.position, message, origin, report)
             .await;
     }
 
     /// Moves one message and counts the outcome. It retries while the target's consumers are busy.
     async fn move_to_origin(
         &mut self,
-        work: &ReplayTask,
+        task: &ReplayTask,
         position: Sequence,
         message: Arc<Message>,
         origin: Name,
-        progress: &mut ReplayReport,
+        report: &mut ReplayReport,
     ) {
         // This request is only for the permission check. A replay to one queue needs the permission
         // to publish to the default exchange, whose name is empty.
-        let publish = match work.target {
+        let publish = match task.target {
             ReplayTarget::Queue => as_publish(&Message::copied(b"", origin.as_bytes(), b"", b"")),
             ReplayTarget::Exchange => as_publish(&message),
         };
 
         let entry = ReplayedEntry {
-            queue: work.selection.cursor.queue,
+            queue: task.selection.cursor.queue,
             sequence: position,
-            target: work.target,
+            target: task.target,
             origin_queue: &origin,
         };
-        let mut waits = 0;
+        let mut wait_count = 0;
         let outcome = loop {
             let replayed = ReplayedMessage {
                 message: &message,
-                options: work.options,
+                options: task.options,
                 // After a restart, any message of a stream may be from this replay.
                 step: Some(
-                    work.selection
+                    task.selection
                         .start_version
                         .action_step(&self.shard, u64::MAX),
                 ),
-                full_targets: &progress.full_targets,
-                has_waited_for_consumers: progress.has_waited,
-                is_captured: matches!(work.kind, ReplayKind::Captured),
+                full_targets: &report.full_targets,
+                has_waited_for_consumers: report.has_wait_timed_out,
+                is_captured: matches!(task.kind, ReplayKind::Captured),
             };
-            let moved = self
-                .if_permitted(publish.clone(), |_, batch, touched| {
-                    batch.replay_ready_entry(entry, replayed, touched)
+            let outcome = self
+                .if_permitted(publish.clone(), |_, batch, flush_list| {
+                    batch.replay_ready_entry(entry, replayed, flush_list)
                 })
                 .await;
-            let Ok(Some(Err(ReplayError::Refused(refusal)))) = &moved else {
-                break moved;
+            let Ok(Some(Err(ReplayError::Refused(refusal)))) = &outcome else {
+                break outcome;
             };
-            // Do not wait again for a queue that was already found to be full.
-            let has_refused = refusal
-                .queue
-                .is_some_and(|id| progress.full_targets.queues.contains_key(&id));
-            if !has_refused && refusal.error.is_busy() {
-                if self.wait_for_consumers(refusal.error, &mut waits).await {
-                    continue;
-                }
-                let has_override = work.options.allows_discard || work.options.allows_full;
-                if has_override && waits >= WAITS_MAX && !progress.has_waited {
-                    progress.has_waited = true;
-                    continue;
-                }
+            if self
+                .wait_before_retry(task, refusal, &mut wait_count, report)
+                .await
+            {
+                continue;
             }
-            progress.full_targets.record_refusal(refusal);
-            break moved;
+            report.full_targets.record_refusal(refusal);
+            break outcome;
         };
 
         match outcome.transpose() {
-            Some(outcome) => progress.count(&outcome),
+            Some(outcome) => report.record_attempt(&outcome),
             // The message is no longer ready in the source queue.
-            None => progress.skipped += 1,
+            None => report.skipped += 1,
         }
         if self.node.is_journal_behind() {
             // This only paces the work; its next reply reports a lost leadership.
@@ -337,21 +346,49 @@ impl Client {
         }
     }
 
+    /// Waits if the target that refused a message is busy. Returns whether to try again.
+    async fn wait_before_retry(
+        &self,
+        task: &ReplayTask,
+        refusal: &ReplayRefusal,
+        wait_count: &mut u32,
+        report: &mut ReplayReport,
+    ) -> bool {
+        let is_known_full = refusal
+            .queue
+            .is_some_and(|id| report.full_targets.queues.contains_key(&id));
+        if is_known_full || !refusal.error.is_busy() {
+            return false;
+        }
+        if self.wait_for_consumers(refusal.error, wait_count).await {
+            return true;
+        }
+
+        // The options that override a full target apply only after the first timeout.
+        let has_override = task.options.allows_discard || task.options.allows_full;
+        let is_first_timeout = *wait_count >= WAITS_MAX && !report.has_wait_timed_out;
+        if has_override && is_first_timeout {
+            report.has_wait_timed_out = true;
+            return true;
+        }
+        false
+    }
+
     /// Whether the user may replay the message. `is_verified` says whether the message is a dead
     /// letter whose history the broker wrote.
     async fn may_replay(
         &mut self,
-        work: &ReplayTask,
+        task: &ReplayTask,
         message: &Message,
         is_verified: bool,
     ) -> bool {
-        if work.target == ReplayTarget::Exchange && !self.may_replay_to_exchange(message) {
+        if task.target == ReplayTarget::Exchange && !self.may_replay_to_exchange(message) {
             return false;
         }
         // Returning a verified dead letter to its queue needs no check of its publisher's rights.
         // An exchange also routes to other queues, so there only an administrator is exempt.
         let is_exempt =
-            is_verified && (work.target == ReplayTarget::Queue || work.is_administrator);
+            is_verified && (task.target == ReplayTarget::Queue || task.is_administrator);
         is_exempt || self.check_provenance_of_copy(message).await.is_ok()
     }
 
@@ -362,18 +399,18 @@ impl Client {
     }
 
     /// Fills in `remaining` and logs the result.
-    fn finish_replay(&self, queue: &Name, progress: &mut ReplayReport) {
-        progress.remaining = self
+    fn finish_replay(&self, queue: &Name, report: &mut ReplayReport) {
+        report.remaining = self
             .shard
             .queue_stats(queue.as_bytes())
-            .map_or(0, |left| left.ready);
+            .map_or(0, |stats| stats.ready);
         log::info(
             "messages replayed",
             &[
                 ("virtual_host", &self.shard.name),
                 ("queue", queue),
-                ("replayed", &progress.replayed),
-                ("remaining", &progress.remaining),
+                ("replayed", &report.replayed),
+                ("remaining", &report.remaining),
             ],
         );
     }

@@ -13,11 +13,15 @@ use menzil_core::{
 use menzil_model::{ConnectionId, Name};
 use tokio::sync::mpsc;
 
-use super::{ClientError, DELETED, MAINTENANCE, RETRY_AFTER, STOPPING, next_connection};
+use super::{ClientError, DELETED, MAINTENANCE, RETRY_AFTER, STOPPING, next_connection_id};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::storage::commit_log::CommitQuota;
 
+/// The session expiry interval with which MQTT keeps a session forever.
+const NEVER_EXPIRES: u32 = u32::MAX;
+
+/// An in-process connection to an MQTT session. Dropping it disconnects without a will.
 pub struct Session {
     node: Arc<Node>,
     shard: Arc<ShardDriver>,
@@ -25,16 +29,17 @@ pub struct Session {
     /// Each output, with the index that must be committed first.
     outputs: mpsc::UnboundedReceiver<(u64, SessionOutput)>,
     /// The output that waits for its commit.
-    waiting: Option<(u64, SessionOutput)>,
+    pending_output: Option<(u64, SessionOutput)>,
     /// This publisher's state in the commit log's fair scheduling of publishers.
-    turn: CommitQuota,
+    commit_quota: CommitQuota,
 }
 
 impl Session {
     /// Opens or resumes the session of a bridge. Unless it is clean, it never expires.
     ///
-    /// A stored session is resumed whatever its owner, because an import cannot recognise every
-    /// bridge's session. That is safe, because a bridge forwards only its configured topics.
+    /// A stored session is resumed whatever its owner, because an import from mosquitto cannot
+    /// recognise every session of a bridge. A bridge forwards only its configured topics, so this
+    /// is safe.
     pub fn open(
         node: Arc<Node>,
         shard: Arc<ShardDriver>,
@@ -42,7 +47,7 @@ impl Session {
         is_clean: bool,
         receive_max: u16,
     ) -> Self {
-        shard.with_batch(&node, |batch, touched| {
+        shard.with_batch(&node, |batch, flush_list| {
             let stored = batch
                 .shard()
                 .session_id(&client_id)
@@ -51,7 +56,7 @@ impl Session {
                 && !is_clean
                 && client.connection.is_none()
             {
-                batch.set_session_owner(client.session, &SessionOwner::bridge(), touched);
+                batch.set_session_owner(client.session, &SessionOwner::bridge(), flush_list);
             }
         });
         let open = SessionOpen {
@@ -59,7 +64,7 @@ impl Session {
             client_id,
             user: SessionOwner::bridge().encode(),
             clean_start: is_clean,
-            expiry: if is_clean { 0 } else { u32::MAX },
+            expiry: if is_clean { 0 } else { NEVER_EXPIRES },
             receive_max,
             will: None,
             exchange: None,
@@ -91,16 +96,16 @@ impl Session {
     }
 
     fn connect(node: Arc<Node>, shard: Arc<ShardDriver>, open: SessionOpen) -> Self {
-        let connection = next_connection();
-        let (mailbox, outputs) = mpsc::unbounded_channel();
-        shard.bridges.lock().insert(connection, mailbox);
+        let connection = next_connection_id();
+        let (sender, outputs) = mpsc::unbounded_channel();
+        shard.bridges.lock().insert(connection, sender);
         let session = Self {
             node,
             shard,
             connection,
             outputs,
-            waiting: None,
-            turn: CommitQuota::default(),
+            pending_output: None,
+            commit_quota: CommitQuota::default(),
         };
         session.send([SessionRequest::Open(Box::new(open))]);
         session
@@ -142,36 +147,36 @@ impl Session {
 
     pub fn send(&self, requests: impl IntoIterator<Item = SessionRequest>) {
         let connection = self.connection;
-        self.shard.with_batch(&self.node, |batch, touched| {
+        self.shard.with_batch(&self.node, |batch, flush_list| {
             for request in requests {
                 batch.execute(
                     Command::Session {
                         connection,
                         request,
                     },
-                    touched,
+                    flush_list,
                 );
             }
         });
     }
 
     pub fn publish(&self, publish: &TopicPublish<'_>) {
-        self.shard.with_batch(&self.node, |batch, touched| {
-            batch.publish_topic(self.connection, publish, touched);
-            batch.charge_flow_control(&self.turn, self.connection);
+        self.shard.with_batch(&self.node, |batch, flush_list| {
+            batch.publish_topic(self.connection, publish, flush_list);
+            batch.charge_flow_control(&self.commit_quota, self.connection);
         });
     }
 
     /// Whether [`Session::wait_until_publish_allowed`] must precede the next publish.
     pub fn must_wait_for_turn(&self) -> bool {
-        self.turn.must_wait()
+        self.commit_quota.must_wait()
     }
 
     /// Completes when the session may publish again. It is cancel safe.
     pub async fn wait_until_publish_allowed(&self) {
         self.node
             .log
-            .wait_for_quota(&self.shard.commit_progress, &self.turn)
+            .wait_for_quota(&self.shard.commit_progress, &self.commit_quota)
             .await;
     }
 
@@ -195,36 +200,38 @@ impl Session {
 
     /// The next output. Cancelling the future loses nothing.
     pub async fn next_output(&mut self) -> Result<SessionOutput, ClientError> {
-        if self.waiting.is_none() {
-            self.waiting = self
+        if self.pending_output.is_none() {
+            self.pending_output = self
                 .node
                 .until_stopped(self.outputs.recv())
                 .await
                 .ok_or(STOPPING)?;
         }
-        let Some((after, _)) = self.waiting else {
+        let Some((commit_index, _)) = self.pending_output else {
             return Err(DELETED);
         };
         self.node
             .log
-            .wait_for_commit(&self.shard.commit_progress, after)
+            .wait_for_commit(&self.shard.commit_progress, commit_index)
             .await?;
         self.try_next_output().ok_or(DELETED)
     }
 
     /// The next output, if it is committed.
     pub fn try_next_output(&mut self) -> Option<SessionOutput> {
-        if self.waiting.is_none() {
-            self.waiting = self.outputs.try_recv().ok();
+        if self.pending_output.is_none() {
+            self.pending_output = self.outputs.try_recv().ok();
         }
         let committed = self.shard.commit_progress.committed();
-        let (after, output) = self.waiting.take_if(|(after, _)| *after <= committed)?;
+        let (commit_index, output) = self
+            .pending_output
+            .take_if(|(commit_index, _)| *commit_index <= committed)?;
         // A `Copy` is a delivered message. Return the flow-control credit that it used.
         if let SessionOutput::Copy(copy) = &output {
             let connection = self.connection;
-            let bytes = copy.borrowed(connection, after).credit_bytes();
-            self.shard.with_batch(&self.node, |batch, touched| {
-                batch.execute(Command::Drained { connection, bytes }, touched);
+            let bytes = copy.borrowed(connection, commit_index).credit_bytes();
+            self.shard.with_batch(&self.node, |batch, flush_list| {
+                batch.execute(Command::Drained { connection, bytes }, flush_list);
             });
         }
         Some(output)

@@ -22,7 +22,7 @@ use crate::inspection::selection::{ScanBatch, SelectedMessage, Selection};
 const WORK_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// How long the shard is locked before a waiting thread gets it.
-const HOLD_TIME_MAX: Duration = Duration::from_micros(250);
+const LOCK_TIME_MAX: Duration = Duration::from_micros(250);
 
 /// Bytes that are written before the next wait for a commit.
 const UNCOMMITTED_BYTES_MAX: u64 = 256 << 10;
@@ -100,125 +100,140 @@ pub enum TransferStop {
 impl Client {
     /// Moves, copies or deletes the selected messages for a limited time. It fails only if it
     /// changed nothing. The caller must sync the log before it reports the result.
-    pub async fn transfer(&mut self, mut work: Transfer) -> Result<TransferReport, ClientError> {
+    pub async fn transfer(
+        &mut self,
+        mut transfer: Transfer,
+    ) -> Result<TransferReport, ClientError> {
         // The closure is empty, because only the permission check is needed here.
-        self.if_all_permitted(work.requests(), |_, _, _| ()).await?;
+        self.if_all_permitted(transfer.equivalent_requests(), |_, _, _| ())
+            .await?;
         let mut deadline = None;
-        let mut progress = TransferReport {
-            next_position: Some(work.selection.cursor.after),
-            totals: work.totals,
+        let mut report = TransferReport {
+            next_position: Some(transfer.selection.cursor.after),
+            totals: transfer.totals,
             ..TransferReport::default()
         };
 
-        while let Some(after) = progress.next_position
-            && progress.affected < work.count_max
+        while let Some(after) = report.next_position
+            && report.affected < transfer.count_max
             && deadline.is_none_or(|deadline| Instant::now() < deadline)
         {
-            work.selection.cursor.after = after;
-            if let Err(stop) = self.transfer_run(&work, &mut deadline, &mut progress).await {
-                progress.next_position = None;
-                progress.stop_reason = Some(stop);
+            transfer.selection.cursor.after = after;
+            if let Err(stop) = self
+                .transfer_run(&transfer, &mut deadline, &mut report)
+                .await
+            {
+                report.next_position = None;
+                report.stop_reason = Some(stop);
             }
         }
-        Ok(progress)
+        Ok(report)
     }
 
     /// Reads the next run of selected messages, and acts on them until the deadline.
     async fn transfer_run(
         &mut self,
-        work: &Transfer,
+        transfer: &Transfer,
         deadline: &mut Option<Instant>,
-        progress: &mut TransferReport,
+        report: &mut TransferReport,
     ) -> Result<(), TransferStop> {
-        // Wait for the readers' memory budget. `keep` then reserves what the run occupies.
         self.acquire_read_permit()
             .await
             .map_err(TransferStop::Failed)?;
-        let mut run = read_run(work.selection.clone(), self.reader.clone()).await?;
+        let mut run = read_run(transfer.selection.clone(), self.reader.clone()).await?;
         self.finish_read(run.memory_bytes());
-        progress.first_unreadable = progress.first_unreadable.or(run.first_unreadable);
-        progress.has_unverified |= run.has_unverified;
-        if progress.removed_offsets.is_none() {
-            progress.removed_offsets = run.removed_offsets.take();
-        }
+        report.record_read_problems(&mut run);
 
-        let denial = self.keep_permitted(work, &mut run.selected).await;
-        // The first read does not count, because the next call may have to repeat it.
+        let denial = self.truncate_at_denial(transfer, &mut run.selected).await;
+        // The time limit starts after the first read, which the next call may have to repeat.
         let deadline = deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);
-        // The counts in `SelectedMessage` are running totals within the run. `scanned` is the total before
-        // the run, and `skipped` is the part of the run's total that is already counted.
-        let scanned = progress.scanned;
-        let mut skipped = 0;
-        let mut rest = run.selected.as_slice();
-        let mut has_begun = false;
-        let mut waits = 0;
-        while !rest.is_empty() {
-            let is_late = has_begun && Instant::now() >= *deadline;
-            if is_late
-                || progress.affected >= work.count_max
-                || !self.wait_until_unblocked(work, *deadline).await?
-            {
+        // The counts in `SelectedMessage` are running totals within the run.
+        let scanned_before_run = report.scanned;
+        let mut skipped_counted = 0;
+        let mut unhandled = run.selected.as_slice();
+        let mut has_handled_any = false;
+        let mut wait_count = 0;
+        while !unhandled.is_empty() {
+            let is_late = has_handled_any && Instant::now() >= *deadline;
+            let is_done = is_late || report.affected >= transfer.count_max;
+            if is_done || !self.wait_until_unblocked(transfer, *deadline).await? {
                 return Ok(());
             }
-            let (count, stop) = self
-                .if_all_permitted(work.requests(), |_, batch, touched| {
-                    work.apply(batch, touched, rest, progress)
+            let (handled_count, stop) = self
+                .if_all_permitted(transfer.equivalent_requests(), |_, batch, flush_list| {
+                    transfer.apply(batch, flush_list, unhandled, report)
                 })
                 .await
                 .map_err(TransferStop::Failed)?;
-            let (handled, later) = rest.split_at(count);
+            let (handled, later) = unhandled.split_at(handled_count);
             if let Some(last) = handled.last() {
-                progress.next_position = Some(last.position);
-                progress.scanned = scanned + last.scanned;
-                progress.skipped += last.skipped - skipped;
-                skipped = last.skipped;
+                report.next_position = Some(last.position);
+                report.scanned = scanned_before_run + last.scanned;
+                report.skipped += last.skipped - skipped_counted;
+                skipped_counted = last.skipped;
             }
-            if count > 0 {
-                has_begun = true;
-                waits = 0;
+            if handled_count > 0 {
+                has_handled_any = true;
+                wait_count = 0;
             }
             match stop {
                 Some(TransferStop::Refused(error)) => {
-                    let should_retry = self.wait_for_consumers(error, &mut waits).await;
-                    if !should_retry {
-                        let may_discard = waits >= WAITS_MAX
-                            && work.allows_discard()
-                            && !progress.has_wait_timed_out;
-                        if !may_discard {
-                            return Err(TransferStop::Refused(error));
-                        }
-                        progress.has_wait_timed_out = true;
-                        // The next call waits again, so this one must make progress.
-                        *deadline = Instant::now() + WORK_TIME_MAX;
-                    }
+                    self.prepare_retry(transfer, error, &mut wait_count, deadline, report)
+                        .await?;
                 }
                 Some(stop) => return Err(stop),
                 None => {}
             }
-            rest = later;
-            self.pace(progress).await?;
+            unhandled = later;
+            self.pace(report).await?;
         }
 
         // A denied message matters only if the requested count was not reached before it.
         match denial {
-            Some(_) if progress.affected >= work.count_max => return Ok(()),
+            Some(_) if report.affected >= transfer.count_max => return Ok(()),
             Some(failure) => return Err(TransferStop::Failed(failure)),
             None => {}
         }
-        progress.next_position = run.next_position;
-        progress.scanned = scanned + run.scanned;
-        progress.skipped += run.skipped - skipped;
+        report.next_position = run.next_position;
+        report.scanned = scanned_before_run + run.scanned;
+        report.skipped += run.skipped - skipped_counted;
         Ok(())
     }
 
-    /// Removes the first message that the user may not send, and all later ones. Returns the reason.
-    async fn keep_permitted(
+    /// Waits after the destination has refused a message. Fails if there is to be no further
+    /// attempt.
+    async fn prepare_retry(
+        &self,
+        transfer: &Transfer,
+        error: TransferError,
+        wait_count: &mut u32,
+        deadline: &mut Instant,
+        report: &mut TransferReport,
+    ) -> Result<(), TransferStop> {
+        if self.wait_for_consumers(error, wait_count).await {
+            return Ok(());
+        }
+
+        let is_first_timeout = *wait_count >= WAITS_MAX && !report.has_wait_timed_out;
+        if !is_first_timeout || !transfer.allows_discard() {
+            return Err(TransferStop::Refused(error));
+        }
+
+        // The destination may now discard messages. The next call of `transfer` would wait again,
+        // so this call gets more time to make progress.
+        report.has_wait_timed_out = true;
+        *deadline = Instant::now() + WORK_TIME_MAX;
+        Ok(())
+    }
+
+    /// Truncates the list at the first message that the user may not send, and returns the reason.
+    async fn truncate_at_denial(
         &mut self,
-        work: &Transfer,
+        transfer: &Transfer,
         selected: &mut Vec<SelectedMessage>,
     ) -> Option<ClientError> {
         for (index, candidate) in selected.iter().enumerate() {
-            let checked = match work.action {
+            let checked = match transfer.action {
                 Action::Move(_) => self.check_provenance(&candidate.message).await,
                 Action::Copy(_) => self.check_provenance_of_copy(&candidate.message).await,
                 Action::Delete => return None,
@@ -234,10 +249,10 @@ impl Client {
     /// Waits until a publisher could publish. Returns false at the deadline.
     async fn wait_until_unblocked(
         &self,
-        work: &Transfer,
+        transfer: &Transfer,
         deadline: Instant,
     ) -> Result<bool, TransferStop> {
-        if work.is_dry_run || work.action.destination().is_none() {
+        if transfer.is_dry_run || transfer.action.destination().is_none() {
             return Ok(true);
         }
         let blocked = |reason| TransferStop::Failed(ClientError::Unavailable(reason));
@@ -250,29 +265,30 @@ impl Client {
     }
 
     /// Gives the consumers of a busy destination time to acknowledge. Returns whether to try again.
-    pub(super) async fn wait_for_consumers(&self, error: TransferError, waits: &mut u32) -> bool {
-        if !error.is_busy() || *waits >= WAITS_MAX {
+    pub(super) async fn wait_for_consumers(
+        &self,
+        error: TransferError,
+        wait_count: &mut u32,
+    ) -> bool {
+        if !error.is_busy() || *wait_count >= WAITS_MAX {
             return false;
         }
-        *waits += 1;
+        *wait_count += 1;
         // Consumers receive a moved message only after its commit.
-        if *waits == 1
-            && self
-                .node
-                .log
-                .sync(&self.shard.commit_progress)
-                .await
-                .is_err()
-        {
-            return false;
+        let is_first_wait = *wait_count == 1;
+        if is_first_wait {
+            let synced = self.node.log.sync(&self.shard.commit_progress).await;
+            if synced.is_err() {
+                return false;
+            }
         }
         self.node.sleep(RETRY_AFTER).await
     }
 
     /// Lets other tasks run, and waits for a commit if enough has been written.
-    async fn pace(&self, progress: &mut TransferReport) -> Result<(), TransferStop> {
-        if progress.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX {
-            progress.uncommitted_bytes = 0;
+    async fn pace(&self, report: &mut TransferReport) -> Result<(), TransferStop> {
+        if report.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX {
+            report.uncommitted_bytes = 0;
             let synced = self.node.log.sync(&self.shard.commit_progress).await;
             synced.map_err(|lost| TransferStop::Failed(lost.into()))?;
         }
@@ -295,7 +311,15 @@ async fn read_run(
 }
 
 impl TransferReport {
-    fn count(&mut self, entry: Sequence) {
+    fn record_read_problems(&mut self, run: &mut ScanBatch) {
+        self.first_unreadable = self.first_unreadable.or(run.first_unreadable);
+        self.has_unverified |= run.has_unverified;
+        if self.removed_offsets.is_none() {
+            self.removed_offsets = run.removed_offsets.take();
+        }
+    }
+
+    fn record_dry_run_entry(&mut self, entry: Sequence) {
         self.affected += 1;
         match self.dry_run_entries.last_mut() {
             Some(range) if range.last.0 + 1 == entry.0 => range.last = entry,
@@ -325,7 +349,7 @@ impl Transfer {
     }
 
     /// Returns the AMQP requests that need the same permissions as this transfer.
-    fn requests(&self) -> Vec<Request> {
+    fn equivalent_requests(&self) -> Vec<Request> {
         let mut requests = vec![Request::Get {
             queue: self.selection.name.clone(),
             no_ack: false,
@@ -343,45 +367,47 @@ impl Transfer {
     fn apply(
         &self,
         batch: &mut Batch<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
         messages: &[SelectedMessage],
-        progress: &mut TransferReport,
+        report: &mut TransferReport,
     ) -> (usize, Option<TransferStop>) {
         let source = self.selection.cursor.queue;
-        let left = usize::try_from(self.count_max - progress.affected).unwrap_or(usize::MAX);
-        let messages = messages.get(..left).unwrap_or(messages);
+        let remaining_count =
+            usize::try_from(self.count_max - report.affected).unwrap_or(usize::MAX);
+        let messages = messages.get(..remaining_count).unwrap_or(messages);
         if self.is_dry_run && self.action.destination().is_none() {
             for selected in messages {
-                progress.count(selected.position);
+                report.record_dry_run_entry(selected.position);
             }
             return (messages.len(), None);
         }
 
         let Some(destination) = self.action.destination() else {
             let sequences = messages.iter().map(|selected| selected.position).collect();
-            let deleted = batch.delete_messages(source, sequences, touched);
-            progress.affected += deleted as u64;
-            progress.skipped += (messages.len() - deleted) as u64;
+            let deleted = batch.delete_messages(source, sequences, flush_list);
+            report.affected += deleted as u64;
+            report.skipped += (messages.len() - deleted) as u64;
             return (messages.len(), None);
         };
 
         let locked_at = Instant::now();
         for (index, selected) in messages.iter().enumerate() {
-            let is_long = locked_at.elapsed() >= HOLD_TIME_MAX;
-            if index > 0 && (is_long || progress.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX) {
+            let should_unlock = locked_at.elapsed() >= LOCK_TIME_MAX
+                || report.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX;
+            if index > 0 && should_unlock {
                 return (index, None);
             }
-            match self.send(batch, touched, selected, destination, progress) {
-                Ok(()) if self.is_dry_run => progress.affected += 1,
+            match self.move_or_copy(batch, flush_list, selected, destination, report) {
+                Ok(()) if self.is_dry_run => report.affected += 1,
                 Ok(()) => {
-                    progress.affected += 1;
-                    progress.uncommitted_bytes +=
+                    report.affected += 1;
+                    report.uncommitted_bytes +=
                         selected.message.total_bytes() + RECORD_OVERHEAD_BYTES;
                 }
-                Err(TransferError::NotReady) => progress.skipped += 1,
+                Err(TransferError::NotReady) => report.skipped += 1,
                 Err(TransferError::TooLarge) => {
-                    progress.skipped += 1;
-                    progress.has_oversized = true;
+                    report.skipped += 1;
+                    report.has_oversized = true;
                 }
                 Err(error) => return (index, Some(TransferStop::Refused(error))),
             }
@@ -390,13 +416,13 @@ impl Transfer {
     }
 
     /// Moves or copies one message. A dry run only checks that the destination would accept it.
-    fn send(
+    fn move_or_copy(
         &self,
         batch: &mut Batch<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
         selected: &SelectedMessage,
         destination: &Destination,
-        progress: &mut TransferReport,
+        report: &mut TransferReport,
     ) -> Result<(), TransferError> {
         let source = TransferSource {
             queue: self.selection.cursor.queue,
@@ -405,22 +431,22 @@ impl Transfer {
             is_durable: selected.is_durable,
         };
         let target = TransferTarget {
-            has_waited_for_consumers: progress.has_wait_timed_out,
+            has_waited_for_consumers: report.has_wait_timed_out,
             ..destination.target
         };
         if self.is_dry_run {
-            let missed = batch.check_transfer(source, target, &mut progress.totals, touched)?;
-            progress.missed.record(&missed);
+            let missed = batch.check_transfer(source, target, &mut report.totals, flush_list)?;
+            report.missed.record(&missed);
             return Ok(());
         }
 
         let outcome = if matches!(self.action, Action::Move(_)) {
-            batch.move_message(source, target, touched)?
+            batch.move_message(source, target, flush_list)?
         } else {
-            batch.copy_message(source, target, touched)?
+            batch.copy_message(source, target, flush_list)?
         };
-        progress.totals.bytes += outcome.bytes;
-        progress.missed.record(&outcome.lossy_targets);
+        report.totals.bytes += outcome.bytes;
+        report.missed.record(&outcome.lossy_targets);
         Ok(())
     }
 }

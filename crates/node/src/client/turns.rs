@@ -1,6 +1,6 @@
 //! Counts the messages that a client reads for an operator towards the readers' budget.
 //!
-//! The budget limits the memory of all such reads. A *turn* is the permission for one read.
+//! The budget limits the memory of all such reads. Each read needs a permit.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::{Client, ClientError, STOPPING};
 use crate::inspection::reader::Reader;
 
 impl Client {
-    /// Makes transfers and replays take a turn of this reader for each read.
+    /// Makes transfers and replays acquire a permit from this reader for each read.
     pub fn set_reader(&mut self, reader: Option<Arc<Reader>>) {
         self.reader = reader;
     }

@@ -6,7 +6,8 @@
 //! pattern [ACCESS] FILTER   for everybody, with %c and %u for client identifier and user name
 //! ```
 //!
-//! Invariant: a line that does not mean what it appears to mean is refused or logged.
+//! Invariant: a line that is probably a mistake, such as one with quotes or a trailing comment,
+//! causes an error or a warning.
 
 use menzil_base::config::{ANONYMOUS, Access, Settings};
 use menzil_base::lines::{LineLocation, find_invisible_character, read_lines};
@@ -20,48 +21,49 @@ use super::{Pattern, Rule, RuleSet};
 pub(super) fn read(settings: &Settings, rules: &mut RuleSet) -> Result<(), String> {
     let mut user = None::<String>;
     let mut denying_patterns = Vec::new();
-    read_lines("mqtt_acl_file", &settings.mqtt_acl_file, |line, place| {
+    let path = &settings.mqtt_acl_file;
+    read_lines("mqtt_acl_file", path, |line, location| {
         if let Some(character) = find_invisible_character(line) {
             return Err(format!(
                 "the line has the invisible character {character}: delete it, or type a plain \
                  space in its place"
             ));
         }
-        match first_word(line) {
+        match split_first_word(line) {
             Some(("user", name)) => {
-                check_user(name, settings, place);
+                warn_about_user_line(name, settings, location);
                 user = Some(name.to_owned());
             }
             Some(("pattern", rest)) => {
-                if let Some(rule) = rule(rest, Pattern::from_acl, place)? {
+                if let Some(rule) = parse_rule(rest, Pattern::from_acl, location)? {
                     if matches!(rule.access, Access::Deny) {
-                        denying_patterns.push((rule.pattern.clone(), place));
+                        denying_patterns.push((rule.pattern.clone(), location));
                     }
                     rules.of_everybody.push(rule);
                 }
             }
             Some(("topic", rest)) => {
                 if rest.contains("%c") || rest.contains("%u") {
-                    place.warn("%c and %u are replaced only in `pattern` lines", &[]);
+                    location.warn("%c and %u are replaced only in `pattern` lines", &[]);
                 }
                 let list = match &user {
                     Some(user) => rules.of_user(user),
                     None => &mut rules.of_anonymous,
                 };
-                list.extend(rule(rest, Pattern::without_placeholders, place)?);
+                list.extend(parse_rule(rest, Pattern::without_placeholders, location)?);
             }
-            _ => return Err(SYNTAX.to_owned()),
+            _ => return Err(SYNTAX_ERROR.to_owned()),
         }
         Ok(())
     })?;
-    for (pattern, place) in denying_patterns {
-        check_overlap(&pattern, rules, place);
+    for (pattern, location) in denying_patterns {
+        warn_about_overlap(&pattern, rules, location);
     }
     Ok(())
 }
 
 /// Warns about a `user` line that may not mean what its author intended.
-fn check_user(name: &str, settings: &Settings, place: LineLocation<'_>) {
+fn warn_about_user_line(name: &str, settings: &Settings, location: LineLocation<'_>) {
     let message = if name == ANONYMOUS || settings.is_mqtt_anonymous_user(name.as_bytes()) {
         "this user's rules also apply to anonymous clients that are listed under this name, \
          unlike in mosquitto: see mqtt_anonymous_user"
@@ -70,62 +72,64 @@ fn check_user(name: &str, settings: &Settings, place: LineLocation<'_>) {
     } else {
         return;
     };
-    place.warn(message, &[("user", &name)]);
+    location.warn(message, &[("user", &name)]);
 }
 
 /// Parses `[ACCESS] FILTER`. Returns `None` for a line without effect.
-fn rule(
+fn parse_rule(
     text: &str,
-    pattern_of: fn(&str) -> Result<Pattern, String>,
-    place: LineLocation<'_>,
+    parse_pattern: fn(&str) -> Result<Pattern, String>,
+    location: LineLocation<'_>,
 ) -> Result<Option<Rule>, String> {
-    let (word, filter) = first_word(text).unwrap_or(("readwrite", text));
+    let (access_word, filter) = split_first_word(text).unwrap_or(("readwrite", text));
     if has_comment(filter) || filter.starts_with("# ") {
         return Err("a comment needs a line of its own: move it above this line".to_owned());
     }
 
-    let access = access_of(word).ok_or_else(|| {
-        format!("{word:?} is not an access type: use read, write, readwrite or deny")
+    let access = parse_access(access_word).ok_or_else(|| {
+        format!("{access_word:?} is not an access type: use read, write, readwrite or deny")
     })?;
-    let warn = |message: &str| place.warn(message, &[("filter", &filter)]);
+    let warn = |message: &str| location.warn(message, &[("filter", &filter)]);
     if filter.starts_with("$share/") {
         warn("the rule has no effect, because rules apply to topics: omit $share/NAME/");
         return Ok(None);
     }
-    if access_of(text).is_some() {
+
+    let lacks_topic = parse_access(text).is_some();
+    let has_tab_separator = text
+        .strip_prefix(access_word)
+        .is_some_and(|rest| rest.starts_with('\t'));
+    if lacks_topic {
         warn("the rule has no topic, so it allows the topic with this name: add the topic");
     } else if is_quoted(filter) {
         warn("the quotes are part of the topic: remove them");
-    } else if text
-        .strip_prefix(word)
-        .is_some_and(|rest| rest.starts_with('\t'))
-    {
+    } else if has_tab_separator {
         warn("the rule applies, but mosquitto takes the tab as part of the topic: use a space");
     }
     Ok(Some(Rule {
-        pattern: pattern_of(filter)?,
+        pattern: parse_pattern(filter)?,
         access,
         code: None,
     }))
 }
 
 /// Warns if a `pattern deny` overrides a user's own rule, which wins in mosquitto.
-fn check_overlap(denying: &Pattern, rules: &RuleSet, place: LineLocation<'_>) {
-    let named = rules
+fn warn_about_overlap(denying: &Pattern, rules: &RuleSet, location: LineLocation<'_>) {
+    let named_users = rules
         .by_user
         .iter()
         .map(|(user, user_rules)| (Some(user.as_slice()), user_rules));
-    for (user, user_rules) in named.chain([(None, &rules.of_anonymous)]) {
-        let Some(denied) = for_any_client(denying, user) else {
+    for (user, user_rules) in named_users.chain([(None, &rules.of_anonymous)]) {
+        let Some(denied) = filter_for_any_client(denying, user) else {
             continue;
         };
         let mut allowed = user_rules
             .iter()
             .filter(|rule| !matches!(rule.access, Access::Deny))
-            .filter_map(|rule| for_any_client(&rule.pattern, user));
+            .filter_map(|rule| filter_for_any_client(&rule.pattern, user));
         if let Some(filter) = allowed.find(|filter| overlaps(filter, &denied)) {
             let user = Escaped(user.unwrap_or(ANONYMOUS.as_bytes()));
-            return place.warn(
+            return location.warn(
                 "this `pattern deny` overrides a user's own rule, unlike in mosquitto: to keep \
                  that access, write `topic deny` for the other users instead",
                 &[("user", &user), ("allowed", &Escaped(&filter))],
@@ -135,7 +139,7 @@ fn check_overlap(denying: &Pattern, rules: &RuleSet, place: LineLocation<'_>) {
 }
 
 /// The filter with `+` for each level that depends on the client identifier.
-fn for_any_client(pattern: &Pattern, user: Option<&[u8]>) -> Option<Vec<u8>> {
+fn filter_for_any_client(pattern: &Pattern, user: Option<&[u8]>) -> Option<Vec<u8>> {
     // NUL stands in for the client identifier, because no filter contains it.
     let (Substitution::Exact(filter) | Substitution::Widened(filter)) =
         pattern.substitute(b"\0", user)
@@ -152,8 +156,8 @@ fn for_any_client(pattern: &Pattern, user: Option<&[u8]>) -> Option<Vec<u8>> {
     Some(levels.collect::<Vec<_>>().join(&b'/'))
 }
 
-fn access_of(word: &str) -> Option<Access> {
-    match word {
+fn parse_access(access_word: &str) -> Option<Access> {
+    match access_word {
         "read" => Some(Access::Read),
         "write" => Some(Access::Write),
         "readwrite" => Some(Access::ReadWrite),
@@ -172,9 +176,10 @@ fn is_quoted(text: &str) -> bool {
 }
 
 /// The first word and the rest, which may have spaces.
-fn first_word(text: &str) -> Option<(&str, &str)> {
+fn split_first_word(text: &str) -> Option<(&str, &str)> {
     let (word, rest) = text.split_once([' ', '\t'])?;
     Some((word, rest.trim_ascii_start()))
 }
 
-const SYNTAX: &str = "write `user NAME`, `topic [ACCESS] FILTER` or `pattern [ACCESS] FILTER`";
+const SYNTAX_ERROR: &str =
+    "write `user NAME`, `topic [ACCESS] FILTER` or `pattern [ACCESS] FILTER`";

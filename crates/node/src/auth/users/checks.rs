@@ -29,6 +29,9 @@ use super::fair_queue::FairQueue;
 /// A shorter queue is not searched for abandoned checks.
 const SWEEP_LENGTH_MIN: usize = 128;
 
+/// Selects the /64 network of an IPv6 address.
+const IPV6_NETWORK_MASK: u128 = u128::MAX << 64;
+
 /// The function that verifies a password, given the user, the password and working memory.
 type Verify = dyn Fn(&[u8], &Secret, &mut HashMemory) -> bool + Send + Sync;
 
@@ -46,7 +49,7 @@ struct State {
     memories: Vec<HashMemory>,
     running: HashMap<LoginDigest, Waiters>,
     waiting: HashMap<LoginDigest, Check>,
-    order: FairQueue<Step>,
+    order: FairQueue<QueueKey>,
     /// The number of waiting checks after the last sweep.
     waiting_after_sweep: usize,
 }
@@ -56,7 +59,7 @@ type Waiters = Vec<oneshot::Sender<bool>>;
 
 /// One level of a check's path in [`FairQueue`].
 #[derive(Clone, PartialEq, Eq, Hash)]
-enum Step {
+enum QueueKey {
     Protocol(Protocol),
     Peer(IpAddr),
     User(Name),
@@ -104,7 +107,7 @@ impl PasswordCheckQueue {
         if needs_worker {
             let checks = Arc::clone(self);
             // The worker is detached: other logins may need its results if this one is abandoned.
-            drop(tokio::task::spawn_blocking(move || checks.run()));
+            drop(tokio::task::spawn_blocking(move || checks.run_worker()));
         }
         answer.await.ok()
     }
@@ -125,12 +128,13 @@ impl PasswordCheckQueue {
             waiters.push(waiter);
             return false;
         }
+
         state.sweep();
         state.order.push(&[
-            Step::Protocol(attempt.protocol),
-            Step::Peer(address_group(attempt.from)),
-            Step::User(Name::truncated_from(attempt.user)),
-            Step::Login(digest),
+            QueueKey::Protocol(attempt.protocol),
+            QueueKey::Peer(address_group(attempt.from)),
+            QueueKey::User(Name::truncated_from(attempt.user)),
+            QueueKey::Login(digest),
         ]);
         let check = Check {
             user: attempt.user.to_vec(),
@@ -146,9 +150,9 @@ impl PasswordCheckQueue {
     }
 
     /// Runs checks until the queue is empty.
-    fn run(&self) {
+    fn run_worker(&self) {
         let mut memory = self.state.lock().memories.pop().unwrap_or_default();
-        while let Some(check) = self.next(&mut memory) {
+        while let Some(check) = self.take_next_check(&mut memory) {
             let is_correct = (self.verify)(&check.user, &check.password, &mut memory);
             let waiters = self.state.lock().running.remove(&check.digest);
             for waiter in waiters.into_iter().flatten() {
@@ -158,10 +162,10 @@ impl PasswordCheckQueue {
         }
     }
 
-    /// Takes the next check. If there is none, returns the worker's memory to the pool.
-    fn next(&self, memory: &mut HashMemory) -> Option<RunningCheck> {
+    /// Takes the next check. If there is none, unregisters the worker and pools its memory.
+    fn take_next_check(&self, memory: &mut HashMemory) -> Option<RunningCheck> {
         let mut state = self.state.lock();
-        while let Some(Step::Login(digest)) = state.order.pop() {
+        while let Some(QueueKey::Login(digest)) = state.order.pop() {
             if let Some(check) = state.waiting.remove(&digest).filter(Check::is_wanted) {
                 state.running.insert(digest, check.waiters);
                 return Some(RunningCheck {
@@ -171,6 +175,7 @@ impl PasswordCheckQueue {
                 });
             }
         }
+
         state.waiting.shrink_to(SWEEP_LENGTH_MIN);
         state.waiting_after_sweep = 0;
         state.workers -= 1;
@@ -193,7 +198,7 @@ impl State {
         }
         self.waiting.retain(|_, check| check.is_wanted());
         self.order.retain(
-            &|step| matches!(step, Step::Login(digest) if self.waiting.contains_key(digest)),
+            &|key| matches!(key, QueueKey::Login(digest) if self.waiting.contains_key(digest)),
         );
         self.waiting_after_sweep = self.waiting.len();
     }
@@ -204,7 +209,7 @@ impl State {
 pub fn address_group(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
-            let network = u128::from(address) >> 64 << 64;
+            let network = u128::from(address) & IPV6_NETWORK_MASK;
             IpAddr::V6(Ipv6Addr::from(network))
         }
         address @ IpAddr::V4(_) => address,

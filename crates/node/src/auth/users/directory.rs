@@ -1,8 +1,9 @@
 //! A combined view of the users in the settings and those in the catalog.
 //!
 //! Invariant: the settings take precedence for the users that they define. `guest` exists until the
-//! catalog replaces or deletes it. Both have full permissions in the virtual hosts from the
-//! settings, unless the catalog has an entry for that user and virtual host.
+//! catalog replaces or deletes it. The users from the settings and `guest` have *implicit*
+//! permissions: full access to the virtual hosts from the settings, unless the catalog has an entry
+//! for that user and virtual host.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -81,12 +82,11 @@ impl<'a> UserDirectory<'a> {
     /// Returns full permissions for a virtual host from the settings, and `None` for one that was
     /// added at run time.
     fn implicit_permission(self, vhost: &[u8]) -> Option<&'a Permission> {
-        static EVERYTHING: LazyLock<Permission> = LazyLock::new(Permission::full_access);
-        (!self.catalog.vhost(vhost).is_added).then_some(&EVERYTHING)
+        static FULL_ACCESS: LazyLock<Permission> = LazyLock::new(Permission::full_access);
+        (!self.catalog.vhost(vhost).is_added).then_some(&FULL_ACCESS)
     }
 
-    /// Whether this is the built-in `guest`. The catalog lists it as `retired` once it has been
-    /// replaced or deleted.
+    /// Whether this is the built-in `guest`, and the catalog has not replaced or deleted it.
     fn is_default_guest(self, user: &[u8]) -> bool {
         user == GUEST.as_bytes() && self.catalog.deleted_default_users.get([user]).is_none()
     }
@@ -99,28 +99,23 @@ impl<'a> UserDirectory<'a> {
         password: &Secret,
         memory: &mut HashMemory,
     ) -> bool {
-        // `was_slow` says whether the check is known to have computed an Argon2id hash.
-        let (is_correct, was_slow) = match self.account(user) {
-            None => (false, false),
+        let mut has_computed_slow_hash = false;
+        let is_correct = match self.account(user) {
+            None => false,
             Some(Account::PasswordFile(_)) => {
                 let login = self.table.login(user, scope);
                 let hash = login.and_then(|login| login.password.as_ref());
-                (
-                    hash.is_some_and(|hash| hash.matches(password, memory)),
-                    false,
-                )
+                hash.is_some_and(|hash| hash.matches(password, memory))
             }
             Some(account) => {
                 let stored = account.password();
-                (
-                    stored.matches(password, memory),
-                    stored.hashing() == Hashing::Argon2id,
-                )
+                has_computed_slow_hash = stored.hashing() == Hashing::Argon2id;
+                stored.matches(password, memory)
             }
         };
 
         // A fast refusal would reveal whether the user exists.
-        if !is_correct && !was_slow {
+        if !is_correct && !has_computed_slow_hash {
             std::hint::black_box(self.table.unknown_user_hash.matches(password, memory));
         }
         is_correct

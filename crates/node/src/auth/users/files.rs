@@ -57,20 +57,24 @@ impl FileLogin {
 /// Reads the files that `listener` names. As in mosquitto, a password in the dynamic security file
 /// takes precedence. An error names the file and the line or entry.
 pub(super) fn read(
-    common: &Settings,
+    node_settings: &Settings,
     listener: &Settings,
 ) -> Result<BTreeMap<Vec<u8>, FileLogin>, String> {
     let mut logins = BTreeMap::new();
     read_lines(
         "mqtt_password_file",
         &listener.mqtt_password_file,
-        |line, place| add_line(line, place, common, &mut logins),
+        |line, location| add_line(line, location, node_settings, &mut logins),
     )?;
     let path = &listener.mqtt_dynamic_security_file;
     for (name, client) in DynamicSecurity::read(path)?.unwrap_or_default().clients {
-        let text = String::from_utf8_lossy(&name);
-        if common.users.contains_key(&*text) {
-            return Err(format!("{}: {}", path.display(), already_defined(&text)));
+        let display_name = String::from_utf8_lossy(&name);
+        if node_settings.users.contains_key(&*display_name) {
+            return Err(format!(
+                "{}: {}",
+                path.display(),
+                already_defined(&display_name)
+            ));
         }
         let login: &mut FileLogin = logins.entry(name).or_default();
         *login = FileLogin {
@@ -92,13 +96,13 @@ fn already_defined(name: &str) -> String {
 /// Adds a line of mosquitto's password file, which ignores anything after a second colon.
 fn add_line(
     line: &str,
-    place: LineLocation<'_>,
-    common: &Settings,
+    location: LineLocation<'_>,
+    node_settings: &Settings,
     logins: &mut BTreeMap<Vec<u8>, FileLogin>,
 ) -> Result<(), String> {
     let mut fields = line.split(':').map(str::trim_ascii);
     let (Some(name), Some(hash)) = (fields.next(), fields.next()) else {
-        place.warn(
+        location.warn(
             "the line is ignored, because it has no colon: write USER:HASH",
             &[],
         );
@@ -119,11 +123,11 @@ fn add_line(
     }
     if let Some(character) = find_invisible_character(name) {
         let message = "the user name has an invisible character, which clients must send too";
-        place.warn(message, &[("character", &character)]);
+        location.warn(message, &[("character", &character)]);
     }
 
     match logins.entry(name.into()) {
-        Entry::Vacant(entry) if !common.users.contains_key(name) => {
+        Entry::Vacant(entry) if !node_settings.users.contains_key(name) => {
             entry.insert(FileLogin {
                 password: Some(hash),
                 ..FileLogin::default()

@@ -1,7 +1,7 @@
 //! The users from one reading of the settings and the files that they name.
 //!
-//! A user of a file can log in only on the listeners that name this file. A `scope` is the name of a
-//! listener with files of its own, or empty for the others.
+//! A user from a password file can log in only on the listeners that name this file. A *scope* is
+//! the name of a listener with files of its own. All other listeners have the empty scope.
 //!
 //! Invariant: a table is immutable; a reload replaces it.
 
@@ -21,7 +21,7 @@ pub struct UserTable {
     entries: BTreeMap<Vec<u8>, Entry>,
     /// For each scope, the number of its set of files: a password file and a dynamic security file.
     /// The set of the top-level settings has the number 0.
-    files: BTreeMap<Vec<u8>, usize>,
+    file_set_by_scope: BTreeMap<Vec<u8>, usize>,
     has_guest: bool,
     configured_names: Arc<BTreeSet<Name>>,
     pub(super) loopback_only: HashSet<Vec<u8>>,
@@ -29,13 +29,13 @@ pub struct UserTable {
     pub(super) unknown_user_hash: PasswordHash,
     /// The SCRAM keys of an arbitrary user. Fake credentials for unknown users are derived from
     /// them, so that the fakes stay the same after a restart.
-    any_scram: Option<ScramKeys>,
+    scram_template: Option<ScramKeys>,
 }
 
 enum Entry {
     Configured(User),
     /// A user from mosquitto's files.
-    Imported(FileUser),
+    File(FileUser),
 }
 
 impl UserTable {
@@ -43,40 +43,22 @@ impl UserTable {
     pub(super) fn load(settings: &Settings) -> Result<Self, String> {
         let listeners = settings.scoped_listeners()?;
         // Listeners that name the same files share one set.
-        let mut sets = vec![settings];
-        let mut numbers = BTreeMap::new();
+        let mut file_sets = vec![settings];
+        let mut file_set_by_scope = BTreeMap::new();
         for listener in &listeners {
             let scoped = &listener.settings;
-            let known = sets.iter().position(|other| {
+            let existing_number = file_sets.iter().position(|other| {
                 other.mqtt_password_file == scoped.mqtt_password_file
                     && other.mqtt_dynamic_security_file == scoped.mqtt_dynamic_security_file
             });
-            let number = known.unwrap_or(sets.len());
-            if known.is_none() {
-                sets.push(scoped);
+            let number = existing_number.unwrap_or(file_sets.len());
+            if existing_number.is_none() {
+                file_sets.push(scoped);
             }
-            numbers.insert(listener.scope.clone().into_bytes(), number);
+            file_set_by_scope.insert(listener.scope.clone().into_bytes(), number);
         }
 
-        let mut imported = BTreeMap::<_, FileUser>::new();
-        for (number, set) in sets.into_iter().enumerate() {
-            for (name, login) in files::read(settings, set)? {
-                imported.entry(name).or_default().add(number, login);
-            }
-        }
-
-        let mut entries = BTreeMap::new();
-        for (name, user) in &settings.users {
-            entries.insert(name.clone().into_bytes(), Entry::Configured(user.clone()));
-        }
-
-        for (name, user) in imported {
-            entries.insert(name, Entry::Imported(user));
-        }
-        // Sessions are owned by user name, so two names must not be truncated to the same one.
-        if entries.keys().any(|name| name.len() > Name::BYTES_MAX) {
-            return Err(NAME_TOO_LONG.to_owned());
-        }
+        let entries = load_entries(settings, file_sets)?;
 
         let names = settings
             .users
@@ -86,14 +68,14 @@ impl UserTable {
             configured_names: Arc::new(names.collect()),
             has_guest: settings.guest,
             entries,
-            files: numbers,
+            file_set_by_scope,
             loopback_only: settings
                 .loopback_users
                 .iter()
                 .map(|name| name.clone().into_bytes())
                 .collect(),
             unknown_user_hash: PasswordHash::try_from(UNKNOWN_USER_HASH.to_owned())?,
-            any_scram: settings
+            scram_template: settings
                 .users
                 .values()
                 .find_map(|user| user.scram_sha_256.clone()),
@@ -120,13 +102,13 @@ impl UserTable {
     pub(super) fn account(&self, user: &[u8]) -> Option<Account<'_>> {
         Some(match self.entries.get(user)? {
             Entry::Configured(user) => Account::Settings(user),
-            Entry::Imported(user) => Account::PasswordFile(user),
+            Entry::File(user) => Account::PasswordFile(user),
         })
     }
 
     /// Whether the files of any listener define this user.
     pub fn is_file_user(&self, user: &[u8]) -> bool {
-        matches!(self.entries.get(user), Some(Entry::Imported(_)))
+        matches!(self.entries.get(user), Some(Entry::File(_)))
     }
 
     /// Whether only the files of other listeners define this user.
@@ -169,7 +151,9 @@ impl UserTable {
     pub(super) fn login(&self, user: &[u8], scope: &[u8]) -> Option<&FileLogin> {
         match self.entries.get(user)? {
             Entry::Configured(_) => None,
-            Entry::Imported(user) => user.login(self.files.get(scope).copied().unwrap_or(0)),
+            Entry::File(user) => {
+                user.login(self.file_set_by_scope.get(scope).copied().unwrap_or(0))
+            }
         }
     }
 
@@ -178,15 +162,16 @@ impl UserTable {
     }
 
     pub(super) fn has_scram(&self) -> bool {
-        self.any_scram.is_some()
+        self.scram_template.is_some()
     }
 
     /// The user's SCRAM credentials, or fake ones that no password matches. `None` if no user has
     /// any.
     pub(super) fn scram_credentials(&self, user: &[u8]) -> Option<ScramCredentials> {
-        let ScramKeys(any) = self.any_scram.as_ref()?;
+        let ScramKeys(template) = self.scram_template.as_ref()?;
         // Compute them for every user, so that known and unknown users take the same time.
-        let fake = ScramCredentials::for_unknown_user(&any.server_key, user, any.iterations);
+        let fake =
+            ScramCredentials::for_unknown_user(&template.server_key, user, template.iterations);
         Some(match self.entries.get(user) {
             Some(Entry::Configured(User {
                 scram_sha_256: Some(keys),
@@ -200,6 +185,33 @@ impl UserTable {
             _ => fake,
         })
     }
+}
+
+/// Collects the users of the settings and of each set of files, by name.
+fn load_entries(
+    settings: &Settings,
+    file_sets: Vec<&Settings>,
+) -> Result<BTreeMap<Vec<u8>, Entry>, String> {
+    let mut file_users = BTreeMap::<_, FileUser>::new();
+    for (number, file_set) in file_sets.into_iter().enumerate() {
+        for (name, login) in files::read(settings, file_set)? {
+            file_users.entry(name).or_default().add(number, login);
+        }
+    }
+
+    let mut entries = BTreeMap::new();
+    for (name, user) in &settings.users {
+        entries.insert(name.clone().into_bytes(), Entry::Configured(user.clone()));
+    }
+
+    for (name, user) in file_users {
+        entries.insert(name, Entry::File(user));
+    }
+    // Sessions are owned by user name, so two names must not be truncated to the same one.
+    if entries.keys().any(|name| name.len() > Name::BYTES_MAX) {
+        return Err(NAME_TOO_LONG.to_owned());
+    }
+    Ok(entries)
 }
 
 /// The hash that unknown users are checked against; its password was discarded. It costs as much as

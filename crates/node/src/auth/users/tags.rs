@@ -20,14 +20,16 @@ pub struct Tags(Arc<[String]>);
 impl Tags {
     /// Whether the user has this tag, or one that implies it.
     pub fn has(&self, tag: Tag) -> bool {
-        let enough: &[&str] = match tag {
+        let granting_tags: &[&str] = match tag {
             Tag::Administrator => &["administrator"],
             Tag::Monitoring => &["administrator", "monitoring"],
             Tag::Policymaker => &["administrator", "policymaker"],
             Tag::Management => &["administrator", "monitoring", "policymaker", "management"],
             Tag::Impersonator => &["impersonator"],
         };
-        self.0.iter().any(|name| enough.contains(&name.as_str()))
+        self.0
+            .iter()
+            .any(|name| granting_tags.contains(&name.as_str()))
     }
 
     pub fn names(&self) -> &[String] {
