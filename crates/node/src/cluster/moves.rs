@@ -65,7 +65,7 @@ pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
         .spawn(hand_over::complete_drains(Arc::clone(node)));
 }
 
-/// Makes the shards keep connections, if the feature level now allows that.
+/// Lets connections survive a change of leader, if all nodes now support that.
 pub(crate) fn apply_feature_level(node: &Node) {
     if node.keeps_connections() {
         node.shards

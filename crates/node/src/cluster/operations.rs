@@ -1,8 +1,11 @@
 //! What operators do to a running cluster: remove nodes, rebalance, upgrade, back up, and recover a
 //! virtual host.
 //!
-//! Invariant: an operation changes the catalog's intent or asks a leader, and can be repeated from
-//! any node after an interruption.
+//! Invariant: an operation records the intended state in the catalog, or sends a request to a
+//! leader. It can be repeated from any node after an interruption.
+//!
+//! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
+//! members, users and permissions.
 
 pub mod catch_up;
 mod feature_level;
@@ -25,7 +28,7 @@ use crate::metadata::changes::change_catalog;
 
 const UPKEEP_EVERY: Duration = Duration::from_millis(250);
 /// The most virtual hosts that one error or status text lists.
-const NAMED_MAX: usize = 10;
+const LISTED_GROUPS_MAX: usize = 10;
 
 /// Registers the services that other nodes call, and starts the periodic task in which the
 /// catalog's leader completes removals and raises the feature level.
@@ -38,23 +41,27 @@ pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
         while let Some(_round) = node.wait_for_next_run(UPKEEP_EVERY).await {
             if is_upkeep_due(&node) {
                 let node = Arc::clone(&node);
-                let _ = tokio::task::spawn_blocking(move || upkeep(&node)).await;
+                let _ = tokio::task::spawn_blocking(move || run_upkeep(&node)).await;
             }
         }
     });
 }
 
 fn is_upkeep_due(node: &Node) -> bool {
-    node.cluster.as_ref().is_some_and(|cluster| {
-        let catalog = node.catalog.read();
-        cluster.leadership(GroupId::CATALOG).is_some()
-            && (!removal::removable_members(&catalog, &cluster.view()).is_empty()
-                || feature_level::next_supported(&catalog, cluster).is_some())
-    })
+    let Some(cluster) = &node.cluster else {
+        return false;
+    };
+    let catalog = node.catalog.read();
+    let leads_catalog = cluster.leadership(GroupId::CATALOG).is_some();
+    if !leads_catalog {
+        return false;
+    }
+    let has_removable_members = !removal::removable_members(&catalog, &cluster.view()).is_empty();
+    has_removable_members || feature_level::next_supported(&catalog, cluster).is_some()
 }
 
 /// Completes removals and raises the feature level. After a failure, the next round tries again.
-fn upkeep(node: &Node) {
+fn run_upkeep(node: &Node) {
     let Some(cluster) = &node.cluster else { return };
     let changed = change_catalog(node, &Name::from("menzil"), |draft| {
         let removed = removal::complete(&mut draft.catalog, &cluster.view());
@@ -92,8 +99,8 @@ pub(crate) fn describe_groups(
         return None;
     }
 
-    let omitted = names.len().saturating_sub(NAMED_MAX);
-    names.truncate(NAMED_MAX);
+    let omitted = names.len().saturating_sub(LISTED_GROUPS_MAX);
+    names.truncate(LISTED_GROUPS_MAX);
     let text = names.join(", ");
     if omitted == 0 {
         Some(text)

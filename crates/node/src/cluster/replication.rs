@@ -4,7 +4,8 @@
 //! the thread that has the work, or on the replication thread (`state/inbox.rs`).
 //!
 //! Invariant: a step never waits for a shard's mutex, a socket or a commit. Outside the replication
-//! thread it does not wait for disk space either, and for a batch only when a leadership ends.
+//! thread, it does not wait for disk space either. There, it waits for a running batch of shard
+//! commands only when a leadership ends.
 
 mod availability;
 mod engine_loop;
@@ -30,35 +31,25 @@ pub use joining::new_token;
 use crate::cluster::state::Cluster;
 use crate::driver::{Node, fetcher};
 
-type Work = Box<dyn FnOnce(Arc<Node>) + Send>;
-type MemberWork = Box<dyn FnOnce(&Arc<Node>, &Cluster) + Send>;
+type ThreadBody = Box<dyn FnOnce(Arc<Node>) + Send>;
+type ClusterThreadBody = Box<dyn FnOnce(&Arc<Node>, &Cluster) + Send>;
 
 /// Starts the threads, which end after [`stop`], and connects to the other nodes.
 pub(crate) fn start(
     node: &Arc<Node>,
-    spawn: &dyn Fn(&str, Work) -> io::Result<JoinHandle<()>>,
+    spawn: &dyn Fn(&str, ThreadBody) -> io::Result<JoinHandle<()>>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let Some(cluster) = &node.cluster else {
         return Ok(Vec::new());
     };
-    // Register the services that other nodes call, before any connection is accepted.
-    crate::metadata::changes::serve_turns(node, cluster);
-    fetcher::serve_records(node, cluster);
-    snapshots::serve(node, cluster);
-    joining::serve(node, cluster);
-    crate::cluster::moves::start(node, cluster);
-    crate::cluster::operations::start(node, cluster);
-
-    let runtime = &cluster.runtime;
-    runtime.spawn(availability::watch(Arc::clone(node)));
-    runtime.spawn(stale_catalog::watch(Arc::clone(node)));
-    runtime.spawn(crate::connections::slot::cluster::watch(Arc::clone(node)));
+    // The services must be registered before any connection is accepted.
+    start_services(node, cluster);
     // Collections are copied outside the log, so `menzil-ingest` approves new voters.
     cluster.engine().require_voter_approval();
 
-    let (commits, committed) = mpsc::channel();
-    let (changes, changed) = mpsc::channel();
-    let (reloads, demoted) = mpsc::channel();
+    let (commits, commit_receiver) = mpsc::channel();
+    let (changes, change_receiver) = mpsc::channel();
+    let (reloads, reload_receiver) = mpsc::channel();
     let workers = Arc::new(engine_loop::Workers {
         commits,
         changes,
@@ -72,29 +63,47 @@ pub(crate) fn start(
         inbox.step_or_wake(0);
     });
 
-    let spawn_thread = |name: &str, work: MemberWork| {
-        let work = move |node: Arc<Node>| {
+    let spawn_thread = |name: &str, body: ClusterThreadBody| {
+        let body = move |node: Arc<Node>| {
             if let Some(cluster) = &node.cluster {
-                work(&node, cluster);
+                body(&node, cluster);
             }
         };
-        spawn(name, Box::new(work))
+        spawn(name, Box::new(body))
     };
     Ok(vec![
         spawn_thread(
             "replication",
             Box::new(|node, cluster| engine_loop::run(node, cluster, workers)),
         )?,
-        spawn_thread("release", Box::new(|node, _| release::run(node, committed)))?,
+        spawn_thread(
+            "release",
+            Box::new(|node, _| release::run(node, commit_receiver)),
+        )?,
         spawn_thread(
             "leadership",
-            Box::new(|node, cluster| leadership::run(node, cluster, changed)),
+            Box::new(|node, cluster| leadership::run(node, cluster, change_receiver)),
         )?,
         spawn_thread(
             "reload",
-            Box::new(|node, cluster| reload_loop(node, cluster, demoted)),
+            Box::new(|node, cluster| reload_loop(node, cluster, reload_receiver)),
         )?,
     ])
+}
+
+/// Registers the services that other nodes call, and spawns the periodic tasks.
+fn start_services(node: &Arc<Node>, cluster: &Cluster) {
+    crate::metadata::changes::serve_turns(node, cluster);
+    fetcher::serve_records(node, cluster);
+    snapshots::serve(node, cluster);
+    joining::serve(node, cluster);
+    crate::cluster::moves::start(node, cluster);
+    crate::cluster::operations::start(node, cluster);
+
+    let runtime = &cluster.runtime;
+    runtime.spawn(availability::watch(Arc::clone(node)));
+    runtime.spawn(stale_catalog::watch(Arc::clone(node)));
+    runtime.spawn(crate::connections::slot::cluster::watch(Arc::clone(node)));
 }
 
 pub(crate) fn stop(cluster: &Cluster) {
@@ -103,8 +112,8 @@ pub(crate) fn stop(cluster: &Cluster) {
 }
 
 /// Reloads the state of each group that this node has stopped leading.
-fn reload_loop(node: &Node, cluster: &Cluster, demoted: Receiver<GroupId>) {
-    for group in demoted {
+fn reload_loop(node: &Node, cluster: &Cluster, reload_receiver: Receiver<GroupId>) {
+    for group in reload_receiver {
         if *node.stopping.borrow() {
             continue;
         }

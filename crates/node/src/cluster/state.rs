@@ -1,8 +1,12 @@
 //! The state of a node that is a member of a cluster (ADR 0030). [`crate::cluster::replication`]
 //! acts on it.
 //!
-//! Lock order: `storage_lock`, a shard, the engine, a group's proposal. The engine is never held across
-//! a wait.
+//! Locks are taken in this order: `storage_lock`, a shard, the replication engine, and a group's
+//! next Raft entry (its proposal). The engine is never locked across a wait.
+//!
+//! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
+//! members, users and permissions. A *claim* is a leader's announcement of itself and its group's
+//! members.
 
 mod deferred_step;
 mod drain;
@@ -44,6 +48,10 @@ const CATALOG_TIMEOUT_MS: u64 = 10_000;
 /// ping marks it as alive.
 const FIRST_PING_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The value of a timestamp whose event has not happened yet.
+const NEVER: u64 = u64::MAX;
+
+/// The cluster state that all threads of this node share.
 pub struct Cluster {
     pub peers: Arc<Peers>,
     /// The shared connections that carry clients' traffic between nodes.
@@ -74,7 +82,7 @@ pub struct Cluster {
     pub(crate) catalog_lock: Arc<tokio::sync::Mutex<()>>,
     /// The fact index up to which this node has applied the catalog.
     pub catalog_applied: watch::Sender<u64>,
-    /// The uptime at which the catalog was last known to be current; `u64::MAX` for never.
+    /// The uptime at which the catalog was last known to be current, or [`NEVER`].
     pub(crate) catalog_current_ms: AtomicU64,
     /// The uptime at which to confirm next that the catalog is current.
     pub(crate) next_catalog_check_ms: AtomicU64,
@@ -105,7 +113,7 @@ impl Cluster {
             storage_lock: Mutex::default(),
             catalog_lock: Arc::default(),
             catalog_applied: watch::Sender::default(),
-            catalog_current_ms: AtomicU64::new(u64::MAX),
+            catalog_current_ms: AtomicU64::new(NEVER),
             next_catalog_check_ms: AtomicU64::new(0),
         }
     }
@@ -231,21 +239,25 @@ impl Cluster {
         &self,
         nodes: &[NodeId],
         service: &'static str,
-        question: &(impl Serialize + Sync),
+        request: &(impl Serialize + Sync),
         time_limit: Duration,
     ) -> BTreeMap<NodeId, A> {
-        let question = Arc::new(serde_json::to_value(question).unwrap_or_default());
+        let request = Arc::new(serde_json::to_value(request).unwrap_or_default());
         let mut calls = JoinSet::new();
         for &id in nodes.iter().filter(|id| **id != self.local_id()) {
             let peers = Arc::clone(&self.peers);
-            let question = Arc::clone(&question);
+            let request = Arc::clone(&request);
             let mut view = self.view.subscribe();
             calls.spawn(async move {
-                let lost = async { view.wait_for(|view| !view.live_nodes.contains(&id)).await.is_ok() };
+                let lost = async {
+                    view.wait_for(|view| !view.live_nodes.contains(&id))
+                        .await
+                        .is_ok()
+                };
                 tokio::select! {
                     biased;
                     _ = tokio::time::timeout(time_limit, lost) => None,
-                    answer = peers.call::<_, A>(id, service, &*question) => Some((id, answer.ok()?)),
+                    answer = peers.call::<_, A>(id, service, &*request) => Some((id, answer.ok()?)),
                 }
             });
         }
@@ -261,7 +273,7 @@ impl Cluster {
     /// Whether users and permissions are recent enough to serve clients.
     pub fn check_catalog_current(&self, uptime_ms: u64) -> Result<(), UnavailableReason> {
         let current_ms = self.catalog_current_ms.load(Ordering::Acquire);
-        if current_ms != u64::MAX && uptime_ms <= current_ms + CATALOG_TIMEOUT_MS {
+        if current_ms != NEVER && uptime_ms <= current_ms + CATALOG_TIMEOUT_MS {
             return Ok(());
         }
         // A missing leader is the more useful error, so it is reported first.
@@ -269,7 +281,8 @@ impl Cluster {
         Err(UnavailableReason::CatchingUp)
     }
 
-    /// Runs a future on the runtime, from a thread outside of it. `None` once the server has stopped.
+    /// Runs a future on the runtime, from a thread outside of it. `None` once the server has
+    /// stopped.
     pub fn block_on<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,

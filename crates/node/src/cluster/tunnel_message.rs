@@ -74,8 +74,8 @@ pub enum TunnelMessage {
         ticket: Vec<u8>,
         state: Vec<u8>,
     },
-    /// The input ends because the entry node closes the client, and not because the client has left.
-    /// It needs feature level 3.
+    /// The input ends because the entry node closes the client, and not because the client has
+    /// left. It needs feature level 3.
     Interrupt,
     /// The entry node has begun to close the client, so rate limits end. It needs feature level 3.
     Closing,
@@ -143,20 +143,20 @@ impl TunnelMessage {
     /// ignored, so that later versions can add fields.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(bytes);
-        let string = |reader: &mut Reader<'_>| Some(reader.long_string().ok()?.to_vec());
+        let read_bytes = |reader: &mut Reader<'_>| Some(reader.long_string().ok()?.to_vec());
         Some(match reader.u8().ok()? {
             tag::OPEN => {
                 let [has_number, number] = read_numbers(reader)?;
                 Self::Open {
                     number: (has_number != 0).then_some(number),
-                    handover: string(reader)?,
+                    handover: read_bytes(reader)?,
                 }
             }
             tag::ACCEPTED => Self::Accepted,
-            tag::REFUSED => Self::Refused(String::from_utf8(string(reader)?).ok()?),
+            tag::REFUSED => Self::Refused(String::from_utf8(read_bytes(reader)?).ok()?),
             tag::TICKET => Self::Ticket {
                 term: reader.varint().ok()?,
-                ticket: string(reader)?,
+                ticket: read_bytes(reader)?,
             },
             tag::PROGRESS => Self::Progress(Progress::decode(reader)?),
             tag::PAUSE => Self::Pause,
@@ -174,8 +174,8 @@ impl TunnelMessage {
                 }
             }
             tag::RESUME => Self::Resume {
-                ticket: string(reader)?,
-                state: string(reader)?,
+                ticket: read_bytes(reader)?,
+                state: read_bytes(reader)?,
             },
             tag::INTERRUPT => Self::Interrupt,
             tag::CLOSING => Self::Closing,

@@ -61,10 +61,10 @@ impl Maintenance {
         self.is_redirecting.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_stage(&self, stage: Stage, defers: bool) {
-        let flag = if defers { DEFERRED } else { 0 };
+    pub(crate) fn set_stage(&self, stage: Stage, is_deferred: bool) {
+        let flag = if is_deferred { DEFERRED } else { 0 };
         self.state.store(stage as u8 | flag, Ordering::Release);
-        if defers {
+        if is_deferred {
             self.close_deferred.notify_one();
         }
     }

@@ -72,13 +72,15 @@ impl ConnectionSlot {
         }
         let user = limited_user(identity);
         let user_max = user_limit(node, &user, Limits::CONNECTIONS);
-        let (slot, local_count) = Self::count(node, user, shard, user_max)?;
+        let (slot, local_count) = Self::acquire_locally(node, user, shard, user_max)?;
         // A user's limits apply to the whole cluster. The connection is counted here before the
         // other nodes are asked, so that two logins cannot both take the last slot.
-        if node.cluster.is_some() && node.catalog.read().user_limits.get([&slot.user]).is_some() {
-            let elsewhere = Box::pin(cluster::refresh(node, &slot.user)).await;
+        let has_cluster_limits =
+            node.cluster.is_some() && node.catalog.read().user_limits.get([&slot.user]).is_some();
+        if has_cluster_limits {
+            let remote_usage = Box::pin(cluster::refresh(node, &slot.user)).await;
             if let Some(limit) = user_max
-                && local_count + elsewhere.connections > limit
+                && local_count + remote_usage.connections > limit
             {
                 return Err(OpenError::UserLimit(limit));
             }
@@ -115,7 +117,7 @@ impl ConnectionSlot {
     }
 
     /// Counts the connection on this node. Also returns how many its user then has here.
-    fn count(
+    fn acquire_locally(
         node: &Arc<Node>,
         user: Name,
         shard: &Arc<ShardDriver>,
@@ -284,8 +286,9 @@ pub fn close_reason(
         }
         return Some(AccessLoss::VirtualHostDeleted(vhost));
     }
-    // Only internal users have a `stamp`, so this does not affect users of other backends.
-    if identity.password_fingerprint.is_some()
+    // Users of external backends have no fingerprint, and are not in the directory.
+    let is_internal_user = identity.password_fingerprint.is_some();
+    if is_internal_user
         && node
             .users
             .with_directory(|directory| directory.account(identity.name.as_bytes()).is_none())

@@ -1,4 +1,4 @@
-//! Collects the answers of the connections in the two steps of a move: quiesce and suspend.
+//! Collects the replies of the connections in the two steps of a move: quiesce and suspend.
 //!
 //! In a move, a virtual host changes its leader and keeps its connections. A connection *quiesces*
 //! by no longer executing input, and *suspends* by encoding its protocol state. The connections
@@ -23,19 +23,19 @@ pub(super) async fn suspend(
     time_limit: Duration,
 ) -> Vec<MovedClient> {
     let mut pending = Vec::new();
-    for (connection, paused) in quiesced {
-        let Some(seed) = exported.remove(&connection) else {
+    for (connection, quiesced_connection) in quiesced {
+        let Some(relay_state) = exported.remove(&connection) else {
             continue;
         };
-        let (suspended, state) = oneshot::channel();
-        let step = ExportedConnection {
+        let (state_sender, state) = oneshot::channel();
+        let export = ExportedConnection {
             term,
-            channels: seed.channels,
-            session: seed.session,
-            state_sender: suspended,
+            channels: relay_state.channels,
+            session: relay_state.session,
+            state_sender,
         };
-        if paused.export_sender.send(step).is_ok() {
-            pending.push(((connection, paused.client), state));
+        if quiesced_connection.export_sender.send(export).is_ok() {
+            pending.push(((connection, quiesced_connection.client), state));
         }
     }
 
@@ -50,27 +50,27 @@ pub(super) async fn suspend(
         .collect()
 }
 
-/// Waits for the answers, and returns those that arrive within the time limit.
+/// Waits for the replies, and returns those that arrive within the time limit.
 pub(super) async fn collect_replies<K, T>(
     pending: Vec<(K, oneshot::Receiver<T>)>,
     time_limit: Duration,
 ) -> Vec<(K, T)> {
     let deadline = Instant::now() + time_limit;
-    let mut answers = Vec::with_capacity(pending.len());
+    let mut replies = Vec::with_capacity(pending.len());
     for (key, mut receiver) in pending {
-        let answer = match receiver.try_recv() {
-            Ok(answer) => Some(answer),
+        let reply = match receiver.try_recv() {
+            Ok(reply) => Some(reply),
             Err(TryRecvError::Closed) => None,
             Err(TryRecvError::Empty) => timeout_at(deadline, receiver)
                 .await
                 .ok()
                 .and_then(Result::ok),
         };
-        if let Some(answer) = answer {
-            answers.push((key, answer));
+        if let Some(reply) = reply {
+            replies.push((key, reply));
         }
     }
-    answers
+    replies
 }
 
 #[cfg(test)]
@@ -100,14 +100,14 @@ mod tests {
     async fn only_connections_that_take_both_steps_are_moved() {
         let mut pending = Vec::new();
         let mut tasks = Vec::new();
-        let (mut silent, answer) = MoveRequest::new();
-        pending.push((ConnectionId(0), answer));
+        let (mut silent, reply) = MoveRequest::new();
+        pending.push((ConnectionId(0), reply));
         for number in 1..=3 {
-            let (request, answer) = MoveRequest::new();
-            pending.push((ConnectionId(number.into()), answer));
+            let (request, reply) = MoveRequest::new();
+            pending.push((ConnectionId(number.into()), reply));
             tasks.push(tokio::spawn(connection(request, number, number != 2)));
         }
-        while pending.iter().skip(1).any(|(_, answer)| answer.is_empty()) {
+        while pending.iter().skip(1).any(|(_, reply)| reply.is_empty()) {
             tokio::task::yield_now().await;
         }
         let quiesced = collect_replies(pending, Duration::ZERO).await;

@@ -1,4 +1,7 @@
 //! Waits for the leaderships to move, before a drain or a stop closes the node's own clients.
+//!
+//! A *move* is the planned transfer of one virtual host to another leader. A *drain* takes the node
+//! out of service for maintenance.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +23,7 @@ const TUNNELS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which progress is checked. It does not add to the pause of any client.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Gives this node's groups to others, as far as they can take them in a bounded time.
+/// Transfers this node's leaderships to other nodes, and waits a limited time for that.
 pub async fn transfer_leaderships(node: &Node) {
     if let Some(cluster) = &node.cluster {
         cluster.engine().set_draining(true);
@@ -53,43 +56,43 @@ pub(super) async fn complete_drains(node: Arc<Node>) {
     node.until_stopped(drains).await;
 }
 
-/// Waits until the leaderships have moved, a timeout expires, or `is_wanted` returns false.
-async fn wait_for_moves(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> bool) {
-    let mut moved_at = Instant::now();
-    let mut progressed_at = moved_at;
-    let mut led_min = usize::MAX;
+/// Waits until the leaderships have moved, a timeout expires, or `should_wait` returns false.
+async fn wait_for_moves(node: &Node, cluster: &Cluster, should_wait: impl Fn() -> bool) {
+    let mut move_seen_at = Instant::now();
+    let mut progressed_at = move_seen_at;
+    let mut led_count_min = usize::MAX;
     // A node that holds a leader's exported state may be about to lead that virtual host.
     let may_lead_next = || !node.moves.handoffs.lock().is_empty();
-    while is_wanted() {
+    while should_wait() {
         if node.moves.running.load(Ordering::Acquire) > 0 {
-            moved_at = Instant::now();
+            move_seen_at = Instant::now();
         } else if !may_lead_next() && !cluster.engine().has_transferable_leadership() {
             break;
         }
 
-        let led = node
+        let led_count = node
             .shards
             .all()
             .filter(|shard| !shard.is_deleted())
             .count();
-        if led < led_min {
-            led_min = led;
+        if led_count < led_count_min {
+            led_count_min = led_count;
             progressed_at = Instant::now();
         }
-        if progressed_at.elapsed() > MOVES_TIMEOUT || moved_at.elapsed() > SUCCESSOR_TIMEOUT {
+        if progressed_at.elapsed() > MOVES_TIMEOUT || move_seen_at.elapsed() > SUCCESSOR_TIMEOUT {
             return log::warn("other nodes did not take over in time", &[]);
         }
         sleep(POLL_INTERVAL).await;
     }
 
-    if node.keeps_connections() && is_wanted() {
-        let _ = timeout(TUNNELS_TIMEOUT, tunnels_ended(node)).await;
+    if node.keeps_connections() && should_wait() {
+        let _ = timeout(TUNNELS_TIMEOUT, wait_for_tunnels(node)).await;
     }
 }
 
 /// Completes when the tunnels of the shards that have moved have passed on their last output. A
 /// tunnel carries a client of another node, and a shard that has moved is marked as deleted.
-async fn tunnels_ended(node: &Node) {
+async fn wait_for_tunnels(node: &Node) {
     let is_ending = |connection: &Arc<ConnectionHandle>| {
         connection.tunnel_origin.is_some()
             && connection.shard().is_some_and(|shard| shard.is_deleted())

@@ -28,7 +28,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     cluster.peers.answer(SERVICE, move |_, groups: Vec<u64>| {
         let node = Arc::clone(&node);
-        let found = tokio::task::spawn_blocking(move || find(&node, &groups));
+        let found = tokio::task::spawn_blocking(move || find_local_obstacles(&node, &groups));
         async move { found.await.unwrap_or_default() }
     });
 }
@@ -57,23 +57,23 @@ pub(crate) fn query_obstacles(
     leaders.dedup();
 
     let groups: Vec<u64> = groups.iter().map(|group| group.0).collect();
-    let local = find(node, &groups);
-    let ask = async move {
+    let local_obstacles = find_local_obstacles(node, &groups);
+    let query = async move {
         let cluster = shared_node.cluster.as_ref()?;
         let answers = cluster.query_nodes::<Obstacles>(&leaders, SERVICE, &groups, ANSWER_TIMEOUT);
         Some(answers.await)
     };
-    let answers = cluster.block_on(ask).flatten().unwrap_or_default();
+    let answers = cluster.block_on(query).flatten().unwrap_or_default();
     answers
         .into_values()
         .flatten()
-        .chain(local)
+        .chain(local_obstacles)
         .map(|(group, reason)| (GroupId(group), reason))
         .collect()
 }
 
 /// Returns the obstacles of those groups that this node leads.
-fn find(node: &Node, groups: &[u64]) -> Obstacles {
+fn find_local_obstacles(node: &Node, groups: &[u64]) -> Obstacles {
     if !node.keeps_connections() {
         return Obstacles::new();
     }
@@ -96,7 +96,7 @@ pub(super) fn estimate_handoff_bytes(node: &Node, shard: &ShardDriver) -> Result
         // objects if the disk has space.
         shard.with_batch(node, |_, _| ());
     }
-    // A shard that was exported is empty, and its move is already under way.
+    // A shard also counts as deleted once its move is under way, which is no obstacle.
     if !shard.inspect(Shard::is_resumable) && !shard.is_deleted() {
         return Err("its transient queues are not replicated while disk space is low".to_owned());
     }

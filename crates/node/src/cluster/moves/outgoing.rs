@@ -2,8 +2,8 @@
 //! connections open. The *handoff* is the state that the log lacks: transient messages and the
 //! protocol state of connections. The parent module describes the steps.
 //!
-//! Invariant: every step has a time limit, and however the move ends, the engine's plan is completed
-//! or cancelled. The old leader keeps a copy of the handoff, in case it is elected again.
+//! Invariant: every step has a time limit, and however the move ends, the engine's plan is
+//! completed or cancelled. The old leader keeps a copy of the handoff, in case it is elected again.
 
 use std::io;
 use std::sync::Arc;
@@ -45,12 +45,20 @@ pub(crate) struct Plan {
     pub(crate) is_optional: bool,
 }
 
+/// What happens to the leadership at the end of a move.
+#[derive(Clone, Copy)]
+enum Decision {
+    Transfer,
+    Stay,
+}
+
+/// A move in progress. Dropping it cancels the plan, unless a [`Decision`] was applied.
 struct Move {
     node: Arc<Node>,
     shard: Arc<ShardDriver>,
     plan: Plan,
     /// The engine's plan is completed or cancelled.
-    is_settled: bool,
+    is_decided: bool,
 }
 
 /// Starts the move. Call it on the thread that starts shards.
@@ -65,7 +73,7 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
         node: Arc::clone(&node),
         shard,
         plan,
-        is_settled: false,
+        is_decided: false,
     };
     cluster.runtime.spawn(async move {
         if let Some(cluster) = &node.cluster {
@@ -82,14 +90,18 @@ impl Move {
 
         // Everything that may refuse the move comes first, while no client is affected.
         let _permit = node.moves.permits.acquire().await;
-        let (bytes, _reserved) = match self.blocking(obstacles::estimate_handoff_bytes).await {
+        let (bytes, _reserved) = match self.run_blocking(obstacles::estimate_handoff_bytes).await {
             Some(Ok(bytes)) => (bytes, node.moves.send_budget.reserve(bytes).await),
-            Some(Err(reason)) => return self.give_up(cluster, &Refusal::Refused(reason)).await,
+            Some(Err(reason)) => {
+                return self
+                    .handle_refused_offer(cluster, &Refusal::Refused(reason))
+                    .await;
+            }
             None => return,
         };
         let successor = match self.offer(cluster, bytes).await {
             Some(Ok(successor)) => successor,
-            Some(Err(refusal)) => return self.give_up(cluster, &refusal).await,
+            Some(Err(refusal)) => return self.handle_refused_offer(cluster, &refusal).await,
             None => return,
         };
 
@@ -111,7 +123,7 @@ impl Move {
         let is_confirmed = || cluster.engine().confirm_transfer(leadership);
         while is_confirmed() {
             let connect = Box::pin(Successor::connect(cluster, *to, leadership, bytes));
-            let connect = async { Some(within(deadline, connect).await) };
+            let connect = async { Some(with_deadline(deadline, connect).await) };
             match cluster.while_alive(*to, connect).await? {
                 Err(Refusal::Failed(_)) if Instant::now() < deadline => {
                     sleep(OFFER_RETRY_AFTER).await;
@@ -124,32 +136,34 @@ impl Move {
 
     /// Cancels the move, or transfers without a handoff, after a refusal. No connection has paused
     /// yet.
-    async fn give_up(&mut self, cluster: &Cluster, refusal: &Refusal) {
+    async fn handle_refused_offer(&mut self, cluster: &Cluster, refusal: &Refusal) {
         if !cluster.engine().confirm_transfer(&self.plan.leadership) {
             return;
         }
-        // `false` requests no second attempt, so the plan decides whether the leader stays.
-        if self.report_failure(cluster, refusal, false) {
-            self.transfer_without_handoff(cluster).await;
-        } else {
-            self.settle(cluster, false);
+        let decision = self.decide_after_refusal(refusal);
+        self.report_refusal(cluster, refusal, decision);
+        match decision {
+            Decision::Transfer => self.transfer_without_handoff(cluster).await,
+            Decision::Stay => {
+                self.apply_decision(cluster, decision);
+            }
         }
     }
 
     /// Transfers the leadership with only the log. Transient messages are lost.
     async fn transfer_without_handoff(&mut self, cluster: &Cluster) {
         self.finish_input(ConnectionHandle::can_resume).await;
-        let record = |node: &Node, shard: &ShardDriver| {
+        let prepare = |node: &Node, shard: &ShardDriver| {
             shard.with_batch(node, |batch, _| batch.prepare_transfer());
         };
-        self.blocking(record).await;
+        self.run_blocking(prepare).await;
         // The closed connections get no confirm once the leadership has ended.
         let _ = timeout(
             COMMIT_TIMEOUT,
             self.node.log.sync(&self.shard.commit_progress),
         )
         .await;
-        self.settle(cluster, true);
+        self.apply_decision(cluster, Decision::Transfer);
     }
 
     /// Stops admitting clients, which also suspends expiry in the shard. Then waits for HTTP
@@ -167,7 +181,7 @@ impl Move {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         let close = move |_: &Node, shard: &ShardDriver| shard.close_for_transfer(survives);
         // `close_for_transfer` returns true while such connections remain.
-        while self.blocking(close).await == Some(true) && Instant::now() < deadline {
+        while self.run_blocking(close).await == Some(true) && Instant::now() < deadline {
             sleep(CLOSE_CHECK_INTERVAL).await;
         }
     }
@@ -184,11 +198,11 @@ impl Move {
             !self.plan.leadership.admits_clients(),
             "new clients are admitted during the pause"
         );
-        let began = Instant::now();
+        let started_at = Instant::now();
 
         // Quiesce: the connections stop executing input, so that their state matches the export.
-        let requests = self.blocking(|_, shard| shard.request_move()).await?;
-        let requested = requests.len();
+        let requests = self.run_blocking(|_, shard| shard.request_move()).await?;
+        let requested_count = requests.len();
         let time_limit = step_timeout(node, requests.len());
         let quiesced = connections::collect_replies(requests, time_limit).await;
         let clients: Vec<_> = quiesced
@@ -201,14 +215,14 @@ impl Move {
             move |node: &Node, shard: &ShardDriver| node.shards.export(node, shard, &clients);
         let ShardExport {
             export,
-            log: closed,
-            connections: exported,
+            log: closed_log,
+            connections: exported_connections,
             shard: old_shard,
-        } = self.blocking(export).await??;
+        } = self.run_blocking(export).await??;
 
         // Commit: the last output of the connections waits for the closed log.
-        if !self.await_commit(closed.last_fact).await {
-            self.count_failure(
+        if !self.await_commit(closed_log.last_fact).await {
+            self.report_failure(
                 cluster,
                 "the move was interrupted",
                 "the log was not committed",
@@ -218,24 +232,25 @@ impl Move {
         }
 
         // Suspend: the shard's state is sent while the connections encode theirs.
-        let position = closed.position;
+        let position = closed_log.position;
         let send_shard = async {
             let bytes = self
-                .blocking(move |node, shard| encode(node, shard, export))
+                .run_blocking(move |node, shard| encode_export(node, shard, export))
                 .await
                 .unwrap_or_else(|| Err("the server is stopping".to_owned()))?;
             let sent = self
-                .transmit(cluster, bytes.len(), successor.send(&bytes))
+                .send_with_limits(cluster, bytes.len(), successor.send(&bytes))
                 .await;
             Ok::<_, String>((bytes, sent))
         };
-        let suspend = connections::suspend(quiesced, exported, position.term, time_limit);
+        let suspend =
+            connections::suspend(quiesced, exported_connections, position.term, time_limit);
         let (clients, encoded) = tokio::join!(suspend, send_shard);
         let (bytes, mut sent) = match encoded {
             Ok(encoded) => encoded,
             Err(reason) => {
-                self.count_failure(cluster, LOSSY_TRANSFER, &reason);
-                self.settle(cluster, true);
+                self.report_failure(cluster, LOSSY_TRANSFER, &reason);
+                self.apply_decision(cluster, Decision::Transfer);
                 spawn_blocking(move || old_shard.discard());
                 return None;
             }
@@ -243,11 +258,11 @@ impl Move {
 
         // Handoff: the successor acknowledges once it has decoded both parts.
         let encoded_clients = transport::encode_clients(position, &clients);
-        let moved = clients.len();
+        let moved_count = clients.len();
         let size = bytes.len() + encoded_clients.len();
         if sent.is_ok() {
             sent = self
-                .transmit(cluster, size, successor.finish(&encoded_clients))
+                .send_with_limits(cluster, size, successor.finish(&encoded_clients))
                 .await;
         }
 
@@ -258,17 +273,12 @@ impl Move {
             clients,
         };
         let local_copy = promotion::store_handoff(node, self.plan.leadership.group, handoff);
-        let transfers = match &sent {
-            Ok(()) => true,
-            Err(refusal) => {
-                // With its own copy this node loses nothing, so it tries once more.
-                let retries = matches!(refusal, Refusal::Failed(_))
-                    && obstacles::recent_failure(node, self.plan.leadership.group).is_none();
-                self.report_failure(cluster, refusal, retries)
-            }
+        let decision = match &sent {
+            Ok(()) => Decision::Transfer,
+            Err(refusal) => self.handle_send_failure(cluster, refusal),
         };
-        if self.settle(cluster, transfers) && sent.is_ok() {
-            self.report_success(cluster, moved, requested, size, began);
+        if self.apply_decision(cluster, decision) && sent.is_ok() {
+            self.report_success(cluster, moved_count, requested_count, size, started_at);
         }
         spawn_blocking(move || old_shard.discard());
         Some(local_copy)
@@ -289,7 +299,7 @@ impl Move {
 
     /// Runs `send` with limits on size and time. `bytes` is the size of the handoff including this
     /// part.
-    async fn transmit(
+    async fn send_with_limits(
         &self,
         cluster: &Cluster,
         bytes: usize,
@@ -301,42 +311,57 @@ impl Move {
         }
         let time_limit =
             2 * step_timeout(&self.node, 0) + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
-        let send = async { Some(within(Instant::now() + time_limit, send).await) };
+        let send = async { Some(with_deadline(Instant::now() + time_limit, send).await) };
         let sent = cluster.while_alive(self.plan.to, send).await;
         sent.unwrap_or_else(|| Err(io::Error::from(io::ErrorKind::HostUnreachable).into()))
     }
 
-    /// Completes the engine's plan if `transfers` is true, and cancels it otherwise. Returns
-    /// whether the successor was asked to take over.
-    fn settle(&mut self, cluster: &Cluster, transfers: bool) -> bool {
-        debug_assert!(!self.is_settled, "a move is settled twice");
-        self.is_settled = true;
-        if !transfers {
+    /// Completes or cancels the engine's plan. Returns whether the successor was asked to lead.
+    fn apply_decision(&mut self, cluster: &Cluster, decision: Decision) -> bool {
+        debug_assert!(!self.is_decided, "a move is settled twice");
+        self.is_decided = true;
+        if matches!(decision, Decision::Stay) {
             cluster.engine().cancel_transfer(&self.plan.leadership);
             return false;
         }
         cluster.engine().complete_transfer(&self.plan.leadership)
     }
 
-    /// Logs and counts a refusal. Returns whether the leadership is to be transferred regardless.
-    /// If `retries` is true, this node stays the leader so that the move can be tried again.
-    fn report_failure(&self, cluster: &Cluster, refusal: &Refusal, retries: bool) -> bool {
-        let stays = retries || self.plan.is_optional && !matches!(refusal, Refusal::Disabled);
-        let group = self.plan.leadership.group;
-        let reason = refusal.to_string();
-        if stays {
-            obstacles::record_failure(&self.node, group, &reason);
-        }
-        let message = if stays {
-            "a virtual host stays with its leader, because a move would lose messages"
+    /// Reports that the handoff was not delivered, and decides whether to transfer regardless.
+    fn handle_send_failure(&self, cluster: &Cluster, refusal: &Refusal) -> Decision {
+        // With its own copy this node loses nothing, so it stays the leader for one more attempt.
+        let is_first_io_failure = matches!(refusal, Refusal::Failed(_))
+            && obstacles::recent_failure(&self.node, self.plan.leadership.group).is_none();
+        let decision = if is_first_io_failure {
+            Decision::Stay
         } else {
-            LOSSY_TRANSFER
+            self.decide_after_refusal(refusal)
         };
-        self.count_failure(cluster, message, &reason);
-        !stays
+        self.report_refusal(cluster, refusal, decision);
+        decision
     }
 
-    fn count_failure(&self, cluster: &Cluster, message: &str, reason: &str) {
+    fn decide_after_refusal(&self, refusal: &Refusal) -> Decision {
+        if self.plan.is_optional && !matches!(refusal, Refusal::Disabled) {
+            Decision::Stay
+        } else {
+            Decision::Transfer
+        }
+    }
+
+    fn report_refusal(&self, cluster: &Cluster, refusal: &Refusal, decision: Decision) {
+        let reason = refusal.to_string();
+        let message = match decision {
+            Decision::Transfer => LOSSY_TRANSFER,
+            Decision::Stay => {
+                obstacles::record_failure(&self.node, self.plan.leadership.group, &reason);
+                "a virtual host stays with its leader, because a move would lose messages"
+            }
+        };
+        self.report_failure(cluster, message, &reason);
+    }
+
+    fn report_failure(&self, cluster: &Cluster, message: &str, reason: &str) {
         self.node.moves.counters.lock().failures += 1;
         let name = &self.shard.name;
         let to = self.successor_name(cluster);
@@ -349,28 +374,28 @@ impl Move {
     fn report_success(
         &self,
         cluster: &Cluster,
-        moved: usize,
-        requested: usize,
+        moved_count: usize,
+        requested_count: usize,
         bytes: usize,
-        began: Instant,
+        started_at: Instant,
     ) {
         debug_assert!(
-            moved <= requested,
+            moved_count <= requested_count,
             "a connection has moved without a request"
         );
         let mut counters = self.node.moves.counters.lock();
         counters.moves += 1;
-        counters.connections += moved as u64;
+        counters.connections += moved_count as u64;
         counters.bytes += bytes as u64;
         drop(counters);
-        let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let took_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         log::info(
             "handed a virtual host over",
             &[
                 ("virtual_host", &self.shard.name),
                 ("to", &self.successor_name(cluster)),
-                ("connections", &moved),
-                ("left_out", &(requested - moved)),
+                ("connections", &moved_count),
+                ("left_out", &(requested_count - moved_count)),
                 ("bytes", &bytes),
                 ("took_ms", &took_ms),
             ],
@@ -387,7 +412,7 @@ impl Move {
     }
 
     /// Runs work that locks the shard or reads the disk. `None` if the runtime shuts down.
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Node, &ShardDriver) -> T + Send + 'static,
     ) -> Option<T> {
@@ -400,7 +425,7 @@ impl Move {
 impl Drop for Move {
     fn drop(&mut self) {
         if let Some(cluster) = &self.node.cluster {
-            if !self.is_settled {
+            if !self.is_decided {
                 cluster.engine().cancel_transfer(&self.plan.leadership);
             }
             if self.plan.leadership.admits_clients() {
@@ -417,15 +442,19 @@ const LOSSY_TRANSFER: &str = "transferring a virtual host without its transient 
                               unacknowledged messages will be delivered again";
 
 /// Reads the export's paged messages, and encodes it.
-fn encode(node: &Node, shard: &ShardDriver, export: HandoffExport) -> Result<Vec<u8>, String> {
-    let read = match export.pending_disk_reads() {
+fn encode_export(
+    node: &Node,
+    shard: &ShardDriver,
+    export: HandoffExport,
+) -> Result<Vec<u8>, String> {
+    let messages = match export.pending_disk_reads() {
         [] => Vec::new(),
         unread => fetcher::read_direct(node, shard, unread.to_vec()).messages,
     };
-    export.encode(read)
+    export.encode(messages)
 }
 
-async fn within<T>(
+async fn with_deadline<T>(
     deadline: Instant,
     work: impl Future<Output = Result<T, Refusal>>,
 ) -> Result<T, Refusal> {

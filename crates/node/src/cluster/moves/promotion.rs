@@ -22,7 +22,7 @@ use crate::driver::move_state::{Handoff, MovedClient, Promotion, PromotionHook, 
 use crate::driver::shard_driver::ShardDriver;
 
 /// How long a handoff waits for the next leader's promotion.
-const KEEP_MAX: Duration = Duration::from_mins(1);
+const PROMOTION_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A guard for a handoff that waits for this node's promotion. Dropping it discards the handoff.
 pub(super) struct StoredHandoff<'a> {
@@ -48,21 +48,21 @@ impl StoredHandoff<'_> {
     /// Completes when this node has used the handoff, another node leads, or the time is up.
     pub(super) async fn wait_until_obsolete(self, cluster: &Cluster) {
         let mut changes = cluster.view.subscribe();
-        let me = cluster.local_id();
+        let local_id = cluster.local_id();
         let is_replaced = || {
             let view = cluster.view();
             let claim = view.claims.get(&self.group);
-            claim.is_some_and(|claim| claim.term > self.term && claim.leader != me)
+            claim.is_some_and(|claim| claim.term > self.term && claim.leader != local_id)
         };
-        let is_kept = || self.is_in(&self.node.moves.handoffs.lock());
-        let needed = async {
-            while is_kept() && !is_replaced() {
+        let is_stored = || self.is_in(&self.node.moves.handoffs.lock());
+        let obsolete = async {
+            while is_stored() && !is_replaced() {
                 if changes.changed().await.is_err() {
                     break;
                 }
             }
         };
-        let _ = tokio::time::timeout(KEEP_MAX, self.node.until_stopped(needed)).await;
+        let _ = tokio::time::timeout(PROMOTION_TIMEOUT, self.node.until_stopped(obsolete)).await;
     }
 
     fn is_in(&self, handoffs: &BTreeMap<GroupId, Handoff>) -> bool {
@@ -101,14 +101,8 @@ pub(crate) fn start_shard(
         return None;
     };
 
-    // Connection identifiers are local to a node, so the moved connections get new ones.
     let mut clients = handoff.clients;
-    let mut ids = BTreeMap::new();
-    for client in &mut clients {
-        let id = ConnectionId(node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1);
-        ids.insert(client.connection, id);
-        client.connection = id;
-    }
+    let ids = assign_connection_ids(node, &mut clients);
 
     let state = match handoff.shard {
         ShardState::Decoded(state) => Ok(*state),
@@ -132,9 +126,25 @@ pub(crate) fn start_shard(
     imported.ok().map(|()| clients)
 }
 
-/// Sets the function that creates the connections of a new leader's clients. It runs before the
-/// shard serves anything else and holds up other promotions, so it must put the moved connections
-/// into the shard and leave all else to tasks. Shards that have already started are passed to it too.
+/// Gives the moved connections new IDs, because IDs are local to a node. Maps old IDs to new ones.
+fn assign_connection_ids(
+    node: &Node,
+    clients: &mut [MovedClient],
+) -> BTreeMap<ConnectionId, ConnectionId> {
+    let mut ids = BTreeMap::new();
+    for client in clients {
+        let id = ConnectionId(node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1);
+        ids.insert(client.connection, id);
+        client.connection = id;
+    }
+    ids
+}
+
+/// Sets the function that creates the connections of a new leader's clients. The hook is also
+/// called for the shards that have already started.
+///
+/// The hook runs before the shard serves anything else, and other promotions wait for it. It must
+/// therefore only add the moved connections to the shard, and leave all other work to tasks.
 pub fn set_promotion_hook(node: &Arc<Node>, hook: impl Fn(&Arc<Node>, Promotion) + Send + 'static) {
     let Some(cluster) = &node.cluster else { return };
     let node = Arc::clone(node);

@@ -121,14 +121,14 @@ pub(super) fn handoff_bytes_max(node: &Node) -> u64 {
 pub(super) fn encode_clients(position: LogPosition, clients: &[MovedClient]) -> Vec<u8> {
     let mut out = Vec::new();
     out.put_varint(position.facts);
-    let put = |moved: &MovedClient, out: &mut Vec<u8>| {
+    let put_client = |moved: &MovedClient, out: &mut Vec<u8>| {
         put_numbers(
             [moved.client.node, moved.client.number, moved.connection.0],
             out,
         );
         out.put_long_string(&moved.state);
     };
-    put_list(clients, put, &mut out);
+    put_list(clients, put_client, &mut out);
     out
 }
 
@@ -153,21 +153,20 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
         let node = Arc::clone(&node);
         async move {
             if let Some(cluster) = &node.cluster {
-                // The result is ignored, because the sender logs any failure.
-                let _ = Box::pin(answer(&node, cluster, from, Box::new(stream))).await;
+                // Failures are not logged here, because the sender logs them.
+                Box::pin(handle_connection(&node, cluster, from, Box::new(stream))).await;
             }
         }
     });
 }
 
-/// Receives a handoff, and keeps it until it is used or no longer needed. Returns `None` if none
-/// was received.
-async fn answer(
+/// Receives a handoff, and keeps it until it is used or no longer needed.
+async fn handle_connection(
     node: &Node,
     cluster: &Cluster,
     from: NodeId,
     mut stream: Box<PeerStream>,
-) -> Option<()> {
+) {
     let received = async {
         match timeout(RECEIVE_TIMEOUT, receive(node, &mut stream))
             .await
@@ -180,13 +179,14 @@ async fn answer(
             }
         }
     };
-    let (group, handoff, _reserved) = cluster.while_alive(from, received).await?;
-    let kept = promotion::store_handoff(node, group, handoff);
+    let Some((group, handoff, _reserved)) = cluster.while_alive(from, received).await else {
+        return;
+    };
+    let stored = promotion::store_handoff(node, group, handoff);
     // The handoff is kept even if the acknowledgement is lost, because the sender may transfer the
     // leadership anyway.
     let _ = timeout(RECEIVE_TIMEOUT, write_frame(&mut stream, &[ACCEPTED])).await;
-    kept.wait_until_obsolete(cluster).await;
-    Some(())
+    stored.wait_until_obsolete(cluster).await;
 }
 
 async fn send_refusal(stream: &mut PeerStream, refusal: Refusal) {
@@ -213,25 +213,16 @@ async fn receive(
     let Some([VERSION, group, term, bytes]) = read_numbers(&mut Reader::new(&offer)) else {
         return Err(unreadable("this version of the handoff"));
     };
-    if !node.settings.cluster_keep_connections {
-        return Err(Refusal::Disabled);
-    }
-    if bytes > node.settings.cluster_move_bytes_max.0 {
-        return Err(Refusal::Refused(obstacles::too_large_reason(node)));
-    }
-    if !node.keeps_connections() || !node.moves.has_hook.load(Ordering::Acquire) {
-        // An I/O error closes the connection without a refusal, so the sender tries again.
-        return Err(io::Error::other("this node is starting").into());
-    }
+    check_offer(node, bytes)?;
 
     let reserved = node.moves.receive_budget.reserve(bytes).await;
     write_frame(stream, &[ACCEPTED]).await?;
 
     // The shard's state is decoded while the clients' state arrives.
     let shard = read_part(node, stream, handoff_bytes_max(node)).await?;
-    let left = handoff_bytes_max(node).saturating_sub(shard.len() as u64);
+    let remaining_bytes = handoff_bytes_max(node).saturating_sub(shard.len() as u64);
     let decoded = spawn_blocking(move || menzil_core::Handoff::decode(&shard));
-    let clients = read_part(node, stream, left).await?;
+    let clients = read_part(node, stream, remaining_bytes).await?;
     let (position, clients) =
         decode_clients(term, &clients).ok_or_else(|| unreadable("the clients' state"))?;
     let shard = decoded
@@ -244,6 +235,21 @@ async fn receive(
         clients,
     };
     Ok((GroupId(group), handoff, reserved))
+}
+
+/// Checks that this node can accept a handoff of about `bytes`.
+fn check_offer(node: &Node, bytes: u64) -> Result<(), Refusal> {
+    if !node.settings.cluster_keep_connections {
+        return Err(Refusal::Disabled);
+    }
+    if bytes > node.settings.cluster_move_bytes_max.0 {
+        return Err(Refusal::Refused(obstacles::too_large_reason(node)));
+    }
+    if !node.keeps_connections() || !node.moves.has_hook.load(Ordering::Acquire) {
+        // An I/O error closes the connection without a refusal, so the sender tries again.
+        return Err(io::Error::other("this node is starting").into());
+    }
+    Ok(())
 }
 
 async fn read_part(

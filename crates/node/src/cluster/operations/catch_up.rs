@@ -2,6 +2,9 @@
 //!
 //! For a backup, each leader commits an entry and reports its fact index, which becomes the group's
 //! *target*. This node waits until its replicas have applied their targets.
+//!
+//! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
+//! members, users and permissions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +18,7 @@ use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::storage::commit_log::ShardCommitProgress;
 
-const COMMIT: &str = "commit-groups";
+const SERVICE: &str = "commit-groups";
 const TIMEOUT: Duration = Duration::from_secs(20);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_EVERY: Duration = Duration::from_millis(20);
@@ -26,9 +29,9 @@ type Indexes = Vec<(u64, u64)>;
 /// Registers the service with which other nodes ask this leader for targets.
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
-    cluster.peers.answer(COMMIT, move |_, groups: Vec<u64>| {
+    cluster.peers.answer(SERVICE, move |_, groups: Vec<u64>| {
         let node = Arc::clone(&node);
-        async move { commit(&node, &groups).await }
+        async move { commit_in_led_groups(&node, &groups).await }
     });
 }
 
@@ -49,8 +52,8 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
     let deadline = Instant::now() + TIMEOUT;
     let mut targets = BTreeMap::new();
     loop {
-        let behind = behind(node, cluster, &targets);
-        let Some(groups) = describe_groups(&node.catalog.read(), |group| behind.contains(&group))
+        let lagging = lagging_groups(node, cluster, &targets);
+        let Some(groups) = describe_groups(&node.catalog.read(), |group| lagging.contains(&group))
         else {
             return Ok(());
         };
@@ -61,35 +64,44 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
             ));
         }
 
-        // Ask the leader of each group that has no target yet for a committed index.
-        let view = cluster.view();
-        let mut by_leader: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
-        let unasked = behind
-            .iter()
-            .filter(|group| !targets.contains_key(&group.0));
-        for claim in unasked.filter_map(|group| view.claims.get(group)) {
-            by_leader
-                .entry(claim.leader)
-                .or_default()
-                .push(claim.group.0);
-        }
-        for (leader, groups) in by_leader {
-            let indexes = if leader == cluster.local_id() {
-                commit(node, &groups).await
-            } else {
-                cluster
-                    .peers
-                    .call::<_, Indexes>(leader, COMMIT, &groups)
-                    .await
-                    .unwrap_or_default()
-            };
-            targets.extend(indexes);
-        }
+        request_targets(node, cluster, &lagging, &mut targets).await;
+    }
+}
+
+/// Asks the leader of each lagging group that has no target yet for a committed index.
+async fn request_targets(
+    node: &Node,
+    cluster: &Cluster,
+    lagging: &[GroupId],
+    targets: &mut BTreeMap<u64, u64>,
+) {
+    let view = cluster.view();
+    let mut by_leader: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
+    let without_target = lagging
+        .iter()
+        .filter(|group| !targets.contains_key(&group.0));
+    for claim in without_target.filter_map(|group| view.claims.get(group)) {
+        by_leader
+            .entry(claim.leader)
+            .or_default()
+            .push(claim.group.0);
+    }
+    for (leader, groups) in by_leader {
+        let indexes = if leader == cluster.local_id() {
+            commit_in_led_groups(node, &groups).await
+        } else {
+            cluster
+                .peers
+                .call::<_, Indexes>(leader, SERVICE, &groups)
+                .await
+                .unwrap_or_default()
+        };
+        targets.extend(indexes);
     }
 }
 
 /// The groups that this node has or is meant to have, and that have not reached their target.
-fn behind(node: &Node, cluster: &Cluster, targets: &BTreeMap<u64, u64>) -> Vec<GroupId> {
+fn lagging_groups(node: &Node, cluster: &Cluster, targets: &BTreeMap<u64, u64>) -> Vec<GroupId> {
     // The catalog must catch up first, because it lists the other groups.
     let applied = *cluster.catalog_applied.borrow();
     if targets
@@ -99,22 +111,23 @@ fn behind(node: &Node, cluster: &Cluster, targets: &BTreeMap<u64, u64>) -> Vec<G
         return vec![GroupId::CATALOG];
     }
     let placements = node.catalog.read().placements();
-    let me = cluster.local_id();
+    let local_id = cluster.local_id();
     let engine = cluster.engine();
-    let behind = placements.into_iter().filter(|(group, placement)| {
+    let lagging = placements.into_iter().filter(|(group, placement)| {
         let target = targets.get(&group.0);
-        // `locate` succeeds once a fact is applied, so fact 0 tests whether a replica exists.
-        (placement.members.contains(me) || engine.locate_fact(*group, 0).is_some())
-            && target.is_none_or(|fact| engine.locate_fact(*group, *fact).is_none())
+        // `locate_fact` succeeds once a fact is applied, so fact 0 tests whether a replica exists.
+        let is_local =
+            placement.members.contains(local_id) || engine.locate_fact(*group, 0).is_some();
+        is_local && target.is_none_or(|fact| engine.locate_fact(*group, *fact).is_none())
     });
-    behind.map(|(group, _)| group).collect()
+    lagging.map(|(group, _)| group).collect()
 }
 
 /// Commits an entry in those of the groups that this node leads. Returns the fact indexes that were
 /// committed within [`COMMIT_TIMEOUT`].
-async fn commit(node: &Node, groups: &[u64]) -> Indexes {
+async fn commit_in_led_groups(node: &Node, groups: &[u64]) -> Indexes {
     let cluster = node.cluster.as_ref();
-    let begun: Vec<_> = groups
+    let requested: Vec<_> = groups
         .iter()
         .filter_map(|group| cluster?.leadership(GroupId(*group)))
         .map(|leadership| (leadership.request_entry(), leadership))
@@ -122,10 +135,15 @@ async fn commit(node: &Node, groups: &[u64]) -> Indexes {
 
     let mut committed = Vec::new();
     let wait = async {
-        for (index, leadership) in begun {
+        for (index, leadership) in requested {
             let group = leadership.group;
-            let marks = ShardCommitProgress::Leader(leadership);
-            if node.log.wait_for_commit(&marks, index).await.is_ok() {
+            let commit_progress = ShardCommitProgress::Leader(leadership);
+            if node
+                .log
+                .wait_for_commit(&commit_progress, index)
+                .await
+                .is_ok()
+            {
                 committed.push((group.0, index));
             }
         }

@@ -1,4 +1,7 @@
 //! Refuses to take a node out of service if a quorum depends on it.
+//!
+//! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
+//! members, users and permissions.
 
 use menzil_cluster::{GroupId, NodeId};
 
@@ -7,7 +10,7 @@ use crate::driver::Node;
 
 /// Fails, with the reason, if a group would lose its quorum without this node.
 pub fn check_can_stop(node: &Node) -> Result<(), String> {
-    check(node, "stopping", &[])
+    check_quorums(node, "stopping", &[])
 }
 
 /// As [`check_can_stop`], but counts other drained nodes as stopped, which they are about to be.
@@ -19,12 +22,12 @@ pub fn check_can_drain(node: &Node) -> Result<(), String> {
     let engine = cluster.engine();
     drained.retain(|id| engine.is_draining(*id));
     drop(engine);
-    check(node, "draining", &drained)
+    check_quorums(node, "draining", &drained)
 }
 
 /// Fails if a group that has a quorum now would lose it without this node and the `absent` nodes.
 /// `action` is the verb for the error message.
-fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
+fn check_quorums(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
     let catalog = node.catalog.read();
     let Some(cluster) = &node.cluster else {
         return Ok(());
@@ -35,7 +38,7 @@ fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
 
     let view = cluster.view();
     let placements = catalog.placements();
-    let me = cluster.local_id();
+    let local_id = cluster.local_id();
     let is_critical = |group: GroupId| {
         // Prefer the members that the leader has announced to those that the catalog specifies.
         let claim = view.claims.get(&group);
@@ -45,11 +48,13 @@ fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
             (None, None) => return false,
         };
         let is_alive = |id: NodeId| view.live_nodes.contains(&id);
-        let stays = |id: NodeId| {
+        let remains_available = |id: NodeId| {
             let is_behind = claim.is_some_and(|claim| claim.lagging_members.contains(&id));
-            id != me && is_alive(id) && !is_behind && !absent.contains(&id)
+            id != local_id && is_alive(id) && !is_behind && !absent.contains(&id)
         };
-        members.voters.contains(&me) && members.has_quorum(is_alive) && !members.has_quorum(stays)
+        members.voters.contains(&local_id)
+            && members.has_quorum(is_alive)
+            && !members.has_quorum(remains_available)
     };
 
     let Some(groups) = describe_groups(&catalog, is_critical) else {

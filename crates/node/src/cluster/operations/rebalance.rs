@@ -21,7 +21,7 @@ use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
 use crate::metadata::changes::{ChangeError, change_catalog};
 
-const TRANSFER: &str = "transfer-leaders";
+const TRANSFER_SERVICE: &str = "transfer-leaders";
 
 /// The outcome of one step of a rebalance.
 pub enum StepOutcome {
@@ -46,9 +46,9 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     cluster
         .peers
-        .answer(TRANSFER, move |_, transfers: Vec<(u64, NodeId)>| {
+        .answer(TRANSFER_SERVICE, move |_, transfers: Vec<(u64, NodeId)>| {
             if let Some(cluster) = &node.cluster {
-                transfer_here(cluster, &transfers);
+                transfer_local_leaderships(cluster, &transfers);
             }
             std::future::ready(())
         });
@@ -59,7 +59,7 @@ pub fn step(node: &Node, cluster: &Cluster, user: &Name) -> Result<StepOutcome, 
     cluster
         .catalog_leader()
         .map_err(|reason| ChangeError::Unavailable(reason.to_string()))?;
-    let nodes = in_service(&node.catalog.read(), cluster);
+    let nodes = nodes_in_service(&node.catalog.read(), cluster);
     let obstacles = query_obstacles(node, cluster, all_groups(&node.catalog.read()));
     let view = cluster.view();
     // A leader that cannot move must also keep its replica.
@@ -69,12 +69,7 @@ pub fn step(node: &Node, cluster: &Cluster, user: &Name) -> Result<StepOutcome, 
         .map(|claim| (claim.group.0, claim.leader))
         .collect();
 
-    // A trial on a copy shows whether the catalog has to be changed.
-    if move_replicas(
-        &mut Catalog::clone(&node.catalog.read()),
-        &nodes,
-        &pinned_replicas,
-    ) {
+    if would_move_replicas(&node.catalog.read(), &nodes, &pinned_replicas) {
         change_catalog(node, user, |draft| {
             Ok(move_replicas(&mut draft.catalog, &nodes, &pinned_replicas))
         })?;
@@ -82,19 +77,19 @@ pub fn step(node: &Node, cluster: &Cluster, user: &Name) -> Result<StepOutcome, 
 
     let catalog = node.catalog.read();
     let view = cluster.view();
-    if let Some(groups) = unsettled(&catalog, &view) {
+    if let Some(groups) = describe_unsettled_groups(&catalog, &view) {
         return Ok(StepOutcome::Waiting(groups));
     }
-    let mut step = spread_leaders(cluster, &catalog, &all_groups(&catalog), &obstacles);
+    let mut outcome = spread_leaders(cluster, &catalog, &all_groups(&catalog), &obstacles);
     // Report the obstacles if a plan without pinned replicas would move more replicas.
-    if let StepOutcome::Balanced(balance) = &mut step
+    if let StepOutcome::Balanced(report) = &mut outcome
         && !pinned_replicas.is_empty()
-        && move_replicas(&mut Catalog::clone(&catalog), &nodes, &[])
+        && would_move_replicas(&catalog, &nodes, &[])
     {
-        balance.not_moved = name_obstacles(&catalog, &obstacles);
+        report.not_moved = obstacles_by_vhost(&catalog, &obstacles);
     }
-    log_not_moved(&step);
-    Ok(step)
+    log_not_moved(&outcome);
+    Ok(outcome)
 }
 
 fn all_groups(catalog: &Catalog) -> BTreeSet<GroupId> {
@@ -122,14 +117,14 @@ pub fn step_for_vhosts(
         .map(|group| GroupId(group.id))
         .collect();
     let obstacles = query_obstacles(node, cluster, groups.iter().copied());
-    let step = spread_leaders(cluster, &catalog, &groups, &obstacles);
-    log_not_moved(&step);
-    Ok(step)
+    let outcome = spread_leaders(cluster, &catalog, &groups, &obstacles);
+    log_not_moved(&outcome);
+    Ok(outcome)
 }
 
-fn log_not_moved(step: &StepOutcome) {
-    if let StepOutcome::Balanced(balance) = step {
-        for (name, reason) in &balance.not_moved {
+fn log_not_moved(outcome: &StepOutcome) {
+    if let StepOutcome::Balanced(report) = outcome {
+        for (name, reason) in &report.not_moved {
             log::warn(
                 "the rebalance leaves a virtual host with its leader",
                 &[("virtual_host", name), ("why", reason)],
@@ -146,7 +141,7 @@ fn spread_leaders(
     groups: &BTreeSet<GroupId>,
     obstacles: &Obstacles,
 ) -> StepOutcome {
-    let nodes = in_service(catalog, cluster);
+    let nodes = nodes_in_service(catalog, cluster);
     let view = cluster.view();
     let lacks_leader = |group| groups.contains(&group) && !view.claims.contains_key(&group);
     if let Some(groups) = describe_groups(catalog, lacks_leader) {
@@ -162,7 +157,7 @@ fn spread_leaders(
     let movable = claims.iter().filter(|claim| !is_pinned(claim.group));
     moves.extend(movable.filter_map(|claim| replace_alarmed_leader(claim, &view, &nodes)));
     if let Some(groups) = describe_groups(catalog, |group| moves.contains_key(&group)) {
-        transfer(cluster, &view, &moves);
+        request_transfers(cluster, &view, &moves);
         return StepOutcome::Waiting(groups);
     }
 
@@ -175,14 +170,14 @@ fn spread_leaders(
     StepOutcome::Balanced(RebalanceReport {
         leader_counts: counts.collect(),
         not_moved: if is_uneven {
-            name_obstacles(catalog, obstacles)
+            obstacles_by_vhost(catalog, obstacles)
         } else {
             BTreeMap::new()
         },
     })
 }
 
-fn name_obstacles(catalog: &Catalog, obstacles: &Obstacles) -> BTreeMap<String, String> {
+fn obstacles_by_vhost(catalog: &Catalog, obstacles: &Obstacles) -> BTreeMap<String, String> {
     catalog
         .groups
         .iter()
@@ -201,18 +196,18 @@ pub fn move_leader(
     group: GroupId,
     to: NodeId,
 ) -> Result<bool, String> {
-    if !in_service(&node.catalog.read(), cluster).contains(&to) {
+    if !nodes_in_service(&node.catalog.read(), cluster).contains(&to) {
         return Ok(false);
     }
     if let Some(reason) = query_obstacles(node, cluster, [group]).remove(&group) {
         return Err(reason);
     }
-    transfer(cluster, &cluster.view(), &[(group, to)].into());
+    request_transfers(cluster, &cluster.view(), &[(group, to)].into());
     Ok(true)
 }
 
 /// The nodes that are running without an alarm, and neither drained nor leaving.
-fn in_service(catalog: &Catalog, cluster: &Cluster) -> Vec<NodeId> {
+fn nodes_in_service(catalog: &Catalog, cluster: &Cluster) -> Vec<NodeId> {
     let mut nodes = catalog.eligible_nodes();
     let engine = cluster.engine();
     nodes.retain(|id| engine.is_alive(*id) && !engine.is_draining(*id) && !engine.has_alarm(*id));
@@ -225,11 +220,19 @@ fn replace_alarmed_leader(
     view: &View,
     nodes: &[NodeId],
 ) -> Option<(GroupId, NodeId)> {
-    let is_fit = |id: &&NodeId| nodes.contains(id) && !claim.lagging_members.contains(id);
-    let to = claim.members.voters.iter().find(is_fit)?;
+    let is_eligible = |id: &&NodeId| nodes.contains(id) && !claim.lagging_members.contains(id);
+    let to = claim.members.voters.iter().find(is_eligible)?;
     view.nodes_with_alarm
         .contains(&claim.leader)
         .then_some((claim.group, *to))
+}
+
+fn would_move_replicas(
+    catalog: &Catalog,
+    nodes: &[NodeId],
+    pinned_replicas: &[(u64, NodeId)],
+) -> bool {
+    move_replicas(&mut catalog.clone(), nodes, pinned_replicas)
 }
 
 /// Plans a rebalance of voters in the catalog. Returns whether any replica moves.
@@ -250,8 +253,9 @@ fn move_replicas(
     has_moved
 }
 
-/// The virtual hosts that have no leader, or still lack a running voter that they are meant to have.
-fn unsettled(catalog: &Catalog, view: &View) -> Option<String> {
+/// The virtual hosts that have no leader, or still lack a running voter that they are meant to
+/// have.
+fn describe_unsettled_groups(catalog: &Catalog, view: &View) -> Option<String> {
     let placements = catalog.placements();
     describe_groups(catalog, |group| {
         if group == GroupId::CATALOG {
@@ -271,7 +275,7 @@ fn unsettled(catalog: &Catalog, view: &View) -> Option<String> {
 
 /// Asks the current leaders to make these moves. A transfer that fails is planned again by the next
 /// step.
-fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
+fn request_transfers(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
     let mut by_leader: BTreeMap<NodeId, Vec<(u64, NodeId)>> = BTreeMap::new();
     for (group, to) in moves {
         if let Some(claim) = view.claims.get(group) {
@@ -283,16 +287,19 @@ fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
     }
     for (leader, transfers) in by_leader {
         if leader == cluster.local_id() {
-            transfer_here(cluster, &transfers);
+            transfer_local_leaderships(cluster, &transfers);
         } else {
             let peers = Arc::clone(&cluster.peers);
-            cluster
-                .block_on(async move { peers.call::<_, ()>(leader, TRANSFER, &transfers).await });
+            cluster.block_on(async move {
+                peers
+                    .call::<_, ()>(leader, TRANSFER_SERVICE, &transfers)
+                    .await
+            });
         }
     }
 }
 
-fn transfer_here(cluster: &Cluster, transfers: &[(u64, NodeId)]) {
+fn transfer_local_leaderships(cluster: &Cluster, transfers: &[(u64, NodeId)]) {
     for (group, to) in transfers {
         cluster.engine().transfer_leadership(GroupId(*group), *to);
     }

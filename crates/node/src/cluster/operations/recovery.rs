@@ -2,6 +2,10 @@
 //!
 //! Invariant: every node that is not running is removed from the cluster first. Old replicas could
 //! otherwise return, and elect a second leader.
+//!
+//! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
+//! members, users and permissions. A *claim* is a leader's announcement of itself and its group's
+//! members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +23,8 @@ use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::cluster::Member;
 use crate::metadata::changes::{ChangeError, change_catalog};
 
-const INSPECT: &str = "inspect-replica";
-const FORCE: &str = "force-replica";
+const INSPECT_SERVICE: &str = "inspect-replica";
+const FORCE_SERVICE: &str = "force-replica";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a recovery would do.
@@ -52,15 +56,15 @@ struct Replica {
 /// Registers the services with which other nodes inspect a replica and make it the only voter.
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let shared_node = Arc::clone(node);
-    cluster.peers.answer(INSPECT, move |_, group: u64| {
+    cluster.peers.answer(INSPECT_SERVICE, move |_, group: u64| {
         let cluster = shared_node.cluster.as_ref();
-        std::future::ready(cluster.and_then(|cluster| inspect(cluster, GroupId(group))))
+        std::future::ready(cluster.and_then(|cluster| inspect_replica(cluster, GroupId(group))))
     });
     let shared_node = Arc::clone(node);
     let answer = move |_, (group, replica): (u64, Replica)| {
-        std::future::ready(force(&shared_node, GroupId(group), &replica))
+        std::future::ready(force_single_voter(&shared_node, GroupId(group), &replica))
     };
-    cluster.peers.answer(FORCE, answer);
+    cluster.peers.answer(FORCE_SERVICE, answer);
 }
 
 /// Finds the most recent replica, and plans the recovery from it. Fails, with the reason, if a
@@ -82,7 +86,7 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
     })?;
 
     let lost = lost_members(&catalog, &view)?;
-    let replicas = survey(cluster, &catalog, &view, group).await?;
+    let replicas = query_replicas(cluster, &catalog, &view, group).await?;
     let (source, replica) = replicas
         .iter()
         .max_by_key(|(_, replica)| (replica.term, replica.index))
@@ -91,7 +95,9 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
                 "no running node has a replica of vhost '{vhost}': delete it, and create it again"
             )
         })?;
-    if Members::from_voters(replica.voters.clone()).has_quorum(|id| replicas.contains_key(&id)) {
+    let has_quorum =
+        Members::from_voters(replica.voters.clone()).has_quorum(|id| replicas.contains_key(&id));
+    if has_quorum {
         return Err(format!(
             "most replicas of vhost '{vhost}' are running, so it needs no recovery: wait for its \
              election, and check the network between the nodes"
@@ -124,26 +130,16 @@ pub async fn execute(
     requested_by: &Name,
     plan: &Plan,
 ) -> Result<(), ChangeError> {
-    let shared_node = Arc::clone(node);
-    let user = requested_by.clone();
-    let view = cluster.view.subscribe();
-    let remove = move || {
-        change_catalog(&shared_node, &user, |draft| {
-            let view = Arc::clone(&view.borrow());
-            let lost = lost_members(&draft.catalog, &view)?;
-            Ok(removal::mark_removed(&mut draft.catalog, lost))
-        })
-    };
-    let removed = tokio::task::spawn_blocking(remove).await;
-    for name in removed.map_err(|_| ChangeError::Stopping)?? {
-        log::info("removed a node from the cluster", &[("node", &name)]);
-    }
+    remove_lost_members(node, cluster, requested_by).await?;
 
     let is_forced = if plan.source == cluster.local_id() {
-        force(node, plan.group, &plan.replica)
+        force_single_voter(node, plan.group, &plan.replica)
     } else {
-        let question = (plan.group.0, &plan.replica);
-        let answer = cluster.peers.call(plan.source, FORCE, &question).await;
+        let request = (plan.group.0, &plan.replica);
+        let answer = cluster
+            .peers
+            .call(plan.source, FORCE_SERVICE, &request)
+            .await;
         answer.unwrap_or(false)
     };
     if !is_forced {
@@ -162,6 +158,28 @@ pub async fn execute(
             ("user", requested_by),
         ],
     );
+    Ok(())
+}
+
+async fn remove_lost_members(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    requested_by: &Name,
+) -> Result<(), ChangeError> {
+    let shared_node = Arc::clone(node);
+    let user = requested_by.clone();
+    let view = cluster.view.subscribe();
+    let remove = move || {
+        change_catalog(&shared_node, &user, |draft| {
+            let view = Arc::clone(&view.borrow());
+            let lost = lost_members(&draft.catalog, &view)?;
+            Ok(removal::mark_removed(&mut draft.catalog, lost))
+        })
+    };
+    let removed = tokio::task::spawn_blocking(remove).await;
+    for name in removed.map_err(|_| ChangeError::Stopping)?? {
+        log::info("removed a node from the cluster", &[("node", &name)]);
+    }
     Ok(())
 }
 
@@ -184,21 +202,21 @@ fn lost_members(catalog: &Catalog, view: &View) -> Result<Vec<Member>, String> {
 }
 
 /// Asks the running nodes for their replicas of the group. Fails unless all of them answer.
-async fn survey(
+async fn query_replicas(
     cluster: &Cluster,
     catalog: &Catalog,
     view: &View,
     group: GroupId,
 ) -> Result<BTreeMap<NodeId, Replica>, ChangeError> {
     let mut answers = cluster
-        .query_nodes::<Option<Replica>>(&view.live_nodes, INSPECT, &group.0, ANSWER_TIMEOUT)
+        .query_nodes::<Option<Replica>>(&view.live_nodes, INSPECT_SERVICE, &group.0, ANSWER_TIMEOUT)
         .await;
-    answers.insert(cluster.local_id(), inspect(cluster, group));
-    let mut silent = view
+    answers.insert(cluster.local_id(), inspect_replica(cluster, group));
+    let mut unanswered = view
         .live_nodes
         .iter()
         .filter(|id| !answers.contains_key(id));
-    if let Some(member) = silent.find_map(|id| catalog.member(*id)) {
+    if let Some(member) = unanswered.find_map(|id| catalog.member(*id)) {
         return Err(ChangeError::Unavailable(format!(
             "{} does not report its replica: upgrade it if it runs release 0.2, and try again",
             member.peer.name
@@ -210,7 +228,7 @@ async fn survey(
         .collect())
 }
 
-fn inspect(cluster: &Cluster, group: GroupId) -> Option<Replica> {
+fn inspect_replica(cluster: &Cluster, group: GroupId) -> Option<Replica> {
     let engine = cluster.engine();
     let end = engine.log_end(group)?;
     Some(Replica {
@@ -223,7 +241,7 @@ fn inspect(cluster: &Cluster, group: GroupId) -> Option<Replica> {
 
 /// Makes this node's replica the only voter. Returns false if a lost node is still a member, or the
 /// replica has changed since its inspection.
-fn force(node: &Node, group: GroupId, replica: &Replica) -> bool {
+fn force_single_voter(node: &Node, group: GroupId, replica: &Replica) -> bool {
     let end = LogEnd {
         term: replica.term,
         index: replica.index,
@@ -232,9 +250,9 @@ fn force(node: &Node, group: GroupId, replica: &Replica) -> bool {
     node.cluster.as_ref().is_some_and(|cluster| {
         let members = cluster.peers.members();
         let view = cluster.view();
-        members
+        let are_all_live = members
             .iter()
-            .all(|peer| view.live_nodes.contains(&peer.id))
-            && cluster.engine().force_single_voter(group, end)
+            .all(|peer| view.live_nodes.contains(&peer.id));
+        are_all_live && cluster.engine().force_single_voter(group, end)
     })
 }

@@ -1,8 +1,12 @@
-//! Removes a node in two steps: it is marked as leaving, which moves its replicas, and the catalog's
-//! leader retires its ID once no group has it.
+//! Removes a node from the cluster in two steps. The node is first marked as leaving, which moves
+//! its replicas to other nodes. Once no group includes it, it is marked as removed.
 //!
-//! Invariant: a node is refused by the others only after no quorum counts on it, unless
-//! [`super::recovery`] gives that quorum up.
+//! Invariant: the other nodes refuse a node only after no quorum depends on it. The exception is a
+//! forced recovery ([`super::recovery`]).
+//!
+//! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
+//! members, users and permissions. A *claim* is a leader's announcement of itself and its group's
+//! members.
 
 use menzil_base::log;
 use menzil_cluster::{GroupId, NodeId};
@@ -38,8 +42,8 @@ pub fn begin(
     name: &str,
     is_forced: bool,
 ) -> Result<StartedRemoval, ChangeError> {
-    let begun = change_catalog(node, user, |draft| {
-        let mut member = find(&draft.catalog, name)?.clone();
+    let removal = change_catalog(node, user, |draft| {
+        let mut member = find_member(&draft.catalog, name)?.clone();
         let id = member.peer.id;
         let view = cluster.view();
         let before = draft.catalog.placements();
@@ -53,7 +57,7 @@ pub fn begin(
         draft.place_groups(&view);
 
         let after = draft.catalog.placements();
-        let lost = describe_groups(&draft.catalog, |group| {
+        let groups_losing_quorum = describe_groups(&draft.catalog, |group| {
             let (Some(before), Some(after)) = (before.get(&group), after.get(&group)) else {
                 return false;
             };
@@ -62,8 +66,8 @@ pub fn begin(
         });
         // The intended members can all be running, while the actual ones have no majority.
         let lacks_leader = after.keys().any(|group| !view.claims.contains_key(group));
-        let lacks_quorum = lost.is_some() || lacks_leader;
-        if !is_forced && let Some(groups) = lost {
+        let lacks_quorum = groups_losing_quorum.is_some() || lacks_leader;
+        if !is_forced && let Some(groups) = groups_losing_quorum {
             return Err(format!(
                 "removing {name} would lose the quorum of {groups}: first start or remove the \
                  nodes that are not running, or use --force"
@@ -76,12 +80,12 @@ pub fn begin(
         "removing a node from the cluster",
         &[("node", &name), ("user", user)],
     );
-    Ok(begun)
+    Ok(removal)
 }
 
 /// Finds a member by name. If a replaced node and its successor share the name, returns the
 /// replaced one.
-fn find<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Member, String> {
+fn find_member<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Member, String> {
     let members = catalog.members_in_join_order();
     let found = members
         .iter()

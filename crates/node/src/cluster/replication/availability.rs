@@ -1,6 +1,10 @@
 //! Tracks which virtual hosts cannot be served through this node, for logins and for readiness.
 //!
 //! Time is counted in samples, so a pause of the whole process is not taken for an outage.
+//!
+//! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
+//! members, users and permissions. A *claim* is a leader's announcement of itself and its group's
+//! members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,22 +35,24 @@ pub(super) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
 
     // Each group's symptom, and the number of consecutive samples that have shown it.
-    let mut seen: BTreeMap<GroupId, (Symptom, u32)> = BTreeMap::new();
+    let mut symptoms: BTreeMap<GroupId, (Symptom, u32)> = BTreeMap::new();
     while let Some(_round) = node.wait_for_next_run(SAMPLE_EVERY).await {
         let catalog = node.catalog.read();
         let view = cluster.view();
         let groups = catalog.groups.iter().map(|(_, group)| GroupId(group.id));
-        let previous = std::mem::take(&mut seen);
+        let previous = std::mem::take(&mut symptoms);
         let mut outages = BTreeMap::new();
         for group in groups.chain([GroupId::CATALOG]) {
-            let Some(symptom) = symptom(cluster, &view, group) else {
+            let Some(symptom) = current_symptom(cluster, &view, group) else {
                 continue;
             };
             let samples = match previous.get(&group) {
-                Some((before, samples)) if *before == symptom => samples.saturating_add(1),
+                Some((previous_symptom, samples)) if *previous_symptom == symptom => {
+                    samples.saturating_add(1)
+                }
                 _ => 1,
             };
-            seen.insert(group, (symptom, samples));
+            symptoms.insert(group, (symptom, samples));
             if samples >= OUTAGE_SAMPLES {
                 let outage = match symptom {
                     Symptom::NoLeader => Outage::NoLeader,
@@ -60,7 +66,7 @@ pub(super) async fn watch(node: Arc<Node>) {
 }
 
 /// Returns what is wrong with a group now. A group that another live node leads counts as healthy.
-fn symptom(cluster: &Cluster, view: &View, group: GroupId) -> Option<Symptom> {
+fn current_symptom(cluster: &Cluster, view: &View, group: GroupId) -> Option<Symptom> {
     let claim = view.claims.get(&group);
     if claim.is_some_and(|claim| claim.leader != cluster.local_id()) {
         return None;
@@ -72,10 +78,12 @@ fn symptom(cluster: &Cluster, view: &View, group: GroupId) -> Option<Symptom> {
         return Some(Symptom::NoLeader);
     };
     let committed = leadership.committed();
-    let is_waiting = leadership.appended() > committed
-        || !claim
+    let is_quorum_current = || {
+        claim
             .members
-            .has_quorum(|id| !claim.lagging_members.contains(&id));
+            .has_quorum(|id| !claim.lagging_members.contains(&id))
+    };
+    let is_waiting = leadership.appended() > committed || !is_quorum_current();
     is_waiting.then_some(Symptom::Waiting(committed))
 }
 

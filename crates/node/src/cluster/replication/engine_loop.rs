@@ -1,4 +1,4 @@
-//! Steps the engine, which has all groups of a node, and carries out its events.
+//! Drives the replication engine, which runs all Raft groups of a node.
 //!
 //! A *step* passes the queued input to the engine, lets it do its pending work, and dispatches the
 //! resulting events. An *inline* step runs on the thread that has the work instead of the
@@ -33,7 +33,7 @@ const TICK: Duration = Duration::from_millis(TICK_MS);
 const FRAME_BYTES: usize = 1 << 20;
 /// The prepared disk space that a step outside the replication thread needs, so that it never has
 /// to prepare a segment. It covers the records of the largest input of such a step.
-const INLINE_ROOM_BYTES: u64 = 2 << 20;
+const INLINE_RESERVE_BYTES: u64 = 2 << 20;
 /// The interval at which the node records that its catalog is current.
 const CATALOG_CHECK_INTERVAL_MS: u64 = 1000;
 
@@ -72,7 +72,7 @@ pub(super) fn enable_inline_steps(node: &Arc<Node>, cluster: &Cluster, workers: 
             && let Some(workers) = workers.upgrade()
             && let Some(cluster) = &node.cluster
         {
-            if !node.journal.has_reserve(INLINE_ROOM_BYTES) {
+            if !node.journal.has_reserve(INLINE_RESERVE_BYTES) {
                 return cluster.inbox.wake();
             }
             // Any step may have to propose or commit all uncommitted bytes.
@@ -81,8 +81,10 @@ pub(super) fn enable_inline_steps(node: &Arc<Node>, cluster: &Cluster, workers: 
                 return;
             };
             match cluster.try_engine() {
-                // An inline step never ticks.
-                Some(engine) => run_step(&node, cluster, &workers, step, engine, false),
+                Some(engine) => {
+                    let is_tick_due = false;
+                    run_step(&node, cluster, &workers, step, engine, is_tick_due);
+                }
                 None => cluster.inbox.wake(),
             }
         }
@@ -108,25 +110,22 @@ fn run_step(
         engine.set_resources(resources(node));
         engine.tick(now_ms);
     }
-    let has_more = received
-        .and_then(|()| {
-            if step.is_inline {
-                engine.process_pending_nonblocking(now_ms)
-            } else {
-                engine.process_pending(now_ms)
-            }
-        })
-        .unwrap_or_else(|error| stop_node(&error.to_string()));
+    let processed = match received {
+        Ok(()) if step.is_inline => engine.process_pending_nonblocking(now_ms),
+        Ok(()) => engine.process_pending(now_ms),
+        Err(error) => Err(error),
+    };
+    let has_more = processed.unwrap_or_else(|error| stop_node(&error.to_string()));
 
     let events = engine.take_events();
-    let is_current = engine.is_up_to_date(GroupId::CATALOG);
-    let lacks_room = engine.lacks_quorum_disk_space();
+    let is_catalog_current = engine.is_up_to_date(GroupId::CATALOG);
+    let is_majority_disk_low = engine.lacks_quorum_disk_space();
     MutexGuard::unlock_fair(engine);
 
-    crate::resources::monitor::set_majority_disk_low(node, lacks_room);
+    crate::resources::monitor::set_majority_disk_low(node, is_majority_disk_low);
     let committed = dispatch(node, cluster, events, workers);
-    if is_current {
-        note_current_catalog(node, cluster, workers);
+    if is_catalog_current {
+        record_current_catalog(node, cluster, workers);
     }
     if has_more {
         cluster.inbox.wake();
@@ -137,19 +136,19 @@ fn run_step(
 }
 
 fn resources(node: &Node) -> Resources {
-    let reading = node.alarms.usage();
-    let segment = node.settings.segment_bytes.0;
+    let usage = node.alarms.usage();
+    let segment_bytes = node.settings.segment_bytes.0;
     // Keeping log for other members must not throttle publishers, which starts when the free space
     // is below twice the limit plus two segments. Two further segments may be written before a
     // checkpoint frees space.
-    let reserved = reading
+    let reserved = usage
         .disk_free_limit
         .saturating_mul(2)
-        .saturating_add(4 * segment);
+        .saturating_add(4 * segment_bytes);
     Resources {
         has_disk_space: node.alarms.has_disk_space(),
         has_memory_alarm: node.alarms.is_raised(Alarm::Memory),
-        spare_bytes: match reading.disk_free {
+        spare_bytes: match usage.disk_free {
             // The system does not report free space.
             0 => u64::MAX,
             free => free.saturating_sub(reserved),
@@ -159,7 +158,7 @@ fn resources(node: &Node) -> Resources {
 
 /// Records that the catalog is current. This goes through the leadership thread, after the changes
 /// that it has yet to apply.
-fn note_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
+fn record_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
     let next_check_ms = &cluster.next_catalog_check_ms;
     let now_ms = node.clock.uptime_ms();
     if now_ms >= next_check_ms.load(Ordering::Relaxed) {
@@ -193,13 +192,14 @@ fn dispatch(
     events: Vec<Event>,
     workers: &Workers,
 ) -> Vec<Arc<ShardDriver>> {
-    // The messages for one node and lane share a frame. The control lane is sent first.
+    // The messages for one node and lane share a frame. The key starts with `is_bulk`, so the
+    // control lane is sent first.
     let mut frames: BTreeMap<(bool, NodeId), Vec<u8>> = BTreeMap::new();
-    let change = |change| {
-        let _ = workers.changes.send(change);
+    let notify_leadership = |event| {
+        let _ = workers.changes.send(event);
     };
     let mut committed = Vec::new();
-    let mut has_waiters = false;
+    let mut should_wake_waiters = false;
     for event in events {
         match event {
             Event::Send { to, message } => {
@@ -211,30 +211,30 @@ fn dispatch(
                 }
             }
             Event::Committed(leadership) => {
-                has_waiters = true;
+                should_wake_waiters = true;
                 committed.extend(node.shards.get_by_group(leadership.group));
             }
             Event::Promoted { leadership, shard } => {
-                change(LeadershipEvent::Promoted(leadership, shard))
+                notify_leadership(LeadershipEvent::Promoted(leadership, shard));
             }
             Event::TransferPlanned {
                 leadership,
                 to,
                 is_optional,
-            } => change(LeadershipEvent::TransferPlanned(Plan {
+            } => notify_leadership(LeadershipEvent::TransferPlanned(Plan {
                 leadership,
                 to,
                 is_optional,
             })),
             Event::Demoted(leadership) => {
-                has_waiters = true;
-                change(LeadershipEvent::Demoted(leadership));
+                should_wake_waiters = true;
+                notify_leadership(LeadershipEvent::Demoted(leadership));
             }
             Event::CatalogCommitted {
                 facts,
                 is_whole,
                 through,
-            } => change(LeadershipEvent::CatalogCommitted {
+            } => notify_leadership(LeadershipEvent::CatalogCommitted {
                 facts,
                 is_whole,
                 through,
@@ -247,10 +247,10 @@ fn dispatch(
                 group,
                 node: id,
                 what,
-            } => warn(node, group, id, &what),
+            } => log_warning(node, group, id, &what),
             Event::SnapshotRequested { group, to } => snapshots::start(node, cluster, group, to),
             Event::FollowerDiskFull { group, node: id } => {
-                space::spawn_check(node, cluster, group, id)
+                space::spawn_check(node, cluster, group, id);
             }
             Event::ViewChanged => update_view(cluster),
         }
@@ -261,7 +261,7 @@ fn dispatch(
             cluster.peers.send(to, lane(is_bulk), frame);
         }
     }
-    if has_waiters {
+    if should_wake_waiters {
         node.log.notify();
     }
     committed
@@ -285,7 +285,7 @@ fn read_log(node: &Arc<Node>, cluster: &Cluster, read: LogRead) {
     });
 }
 
-fn warn(node: &Node, group: GroupId, follower: NodeId, warning: &Warning) {
+fn log_warning(node: &Node, group: GroupId, follower: NodeId, warning: &Warning) {
     let (group_name, node_name) = space::group_and_node_names(node, group, follower);
     match warning {
         Warning::Diverged => log::error(
@@ -304,10 +304,10 @@ fn warn(node: &Node, group: GroupId, follower: NodeId, warning: &Warning) {
 pub(super) fn update_view(cluster: &Cluster) {
     let members = cluster.peers.members();
     let nodes = members.iter().map(|peer| peer.id);
-    let known = nodes
+    let known_versions = nodes
         .clone()
         .filter_map(|id| Some((id, cluster.peers.version_of(id)?)));
-    let outdated = versions::outdated_nodes(&known.collect::<Vec<_>>());
+    let outdated = versions::outdated_nodes(&known_versions.collect::<Vec<_>>());
 
     // The engine stays locked, so that an older view never replaces a newer one.
     let mut engine = cluster.engine();
@@ -317,15 +317,14 @@ pub(super) fn update_view(cluster: &Cluster) {
         live_nodes: nodes.filter(|id| engine.is_alive(*id)).collect(),
         claims: engine.claims(),
     };
-    let before = cluster.view.send_replace(Arc::new(view));
+    let previous_view = cluster.view.send_replace(Arc::new(view));
     drop(engine);
 
     let view = cluster.view();
     for peer in members.iter().filter(|peer| peer.id != cluster.local_id()) {
-        match (
-            before.live_nodes.contains(&peer.id),
-            view.live_nodes.contains(&peer.id),
-        ) {
+        let was_live = previous_view.live_nodes.contains(&peer.id);
+        let is_live = view.live_nodes.contains(&peer.id);
+        match (was_live, is_live) {
             (false, true) => log::info("cluster node is reachable", &[("node", &peer.name)]),
             (true, false) => log::warn("cluster node is unreachable", &[("node", &peer.name)]),
             _ => {}

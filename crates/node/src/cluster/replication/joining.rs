@@ -18,7 +18,7 @@ use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::cluster::{JoinToken, Member, node_key};
 use crate::metadata::changes::{ChangeError, change_catalog};
 
-const TOKEN_LIFE_MS: u64 = 24 * 3_600_000;
+const TOKEN_LIFETIME_MS: u64 = 24 * 3_600_000;
 const TOKENS_MAX: usize = 1000;
 const MEMBERS_MAX: usize = 64;
 /// How long a join waits for the previous node at its address to count as unreachable.
@@ -40,7 +40,7 @@ pub fn new_token(node: &Node, cluster: &Cluster, requester: &Name) -> Result<Tok
             return Err(format!("at most {TOKENS_MAX} join tokens can be created in a day").into());
         }
         let entry = JoinToken {
-            expires_at_ms: now_ms + TOKEN_LIFE_MS,
+            expires_at_ms: now_ms + TOKEN_LIFETIME_MS,
             used_by: None,
         };
         tokens.set([Name::truncated_from(token.digest().as_bytes())], entry);
@@ -77,8 +77,8 @@ async fn handle_join(node: Arc<Node>, request: JoinRequest) -> Result<Vec<Peer>,
             if let Proof::Token { digest } = proof {
                 use_token(&mut draft.catalog, &digest, peer.id)?;
             }
-            let alive = view.borrow().live_nodes.clone();
-            admit(&mut draft.catalog, peer, &alive)?;
+            let live_nodes = view.borrow().live_nodes.clone();
+            admit(&mut draft.catalog, peer, &live_nodes)?;
             let members = draft.catalog.members_in_join_order().into_iter();
             Ok(members.map(|member| member.peer.clone()).collect())
         })
@@ -92,28 +92,28 @@ async fn handle_join(node: Arc<Node>, request: JoinRequest) -> Result<Vec<Peer>,
 /// Waits briefly until the other members at `peer`'s address count as unreachable. A replacement
 /// can start before the failure of the old node has been noticed.
 async fn wait_for_predecessors(cluster: &Cluster, peer: &Peer) {
-    let mut before = cluster.peers.members();
-    before.retain(|other| other.address == peer.address && other.id != peer.id);
+    let mut predecessors = cluster.peers.members();
+    predecessors.retain(|other| other.address == peer.address && other.id != peer.id);
     let mut view = cluster.view.subscribe();
-    let gone = view.wait_for(|view| {
-        before
+    let unreachable = view.wait_for(|view| {
+        predecessors
             .iter()
             .all(|other| !view.live_nodes.contains(&other.id))
     });
-    drop(tokio::time::timeout(PREDECESSOR_TIMEOUT, gone).await);
+    drop(tokio::time::timeout(PREDECESSOR_TIMEOUT, unreachable).await);
 }
 
 /// Marks a token as used by the joining node. Fails if another node has used it.
-fn use_token(catalog: &mut Catalog, digest: &str, requester: NodeId) -> Result<(), JoinRefusal> {
+fn use_token(catalog: &mut Catalog, digest: &str, joining_node: NodeId) -> Result<(), JoinRefusal> {
     let mut token = catalog
         .tokens
         .get([digest])
         .cloned()
         .ok_or(JoinRefusal::InvalidToken)?;
-    if token.used_by.is_some_and(|other| other != requester) {
+    if token.used_by.is_some_and(|other| other != joining_node) {
         return Err(JoinRefusal::UsedToken);
     }
-    token.used_by = Some(requester);
+    token.used_by = Some(joining_node);
     catalog
         .tokens
         .set([Name::truncated_from(digest.as_bytes())], token);
@@ -122,18 +122,18 @@ fn use_token(catalog: &mut Catalog, digest: &str, requester: NodeId) -> Result<(
 
 /// Adds a node to the catalog. A node that is already a member is repeating a join whose reply was
 /// lost.
-fn admit(catalog: &mut Catalog, peer: Peer, alive: &[NodeId]) -> Result<(), JoinRefusal> {
-    let known = catalog.member(peer.id);
-    if known.is_some_and(|known| known.peer == peer && !known.is_leaving) {
+fn admit(catalog: &mut Catalog, peer: Peer, live_nodes: &[NodeId]) -> Result<(), JoinRefusal> {
+    let existing = catalog.member(peer.id);
+    if existing.is_some_and(|existing| existing.peer == peer && !existing.is_leaving) {
         return Ok(());
     }
-    if let Some(Member { peer: known, .. }) = known {
-        return Err(JoinRefusal::AlreadyAdmitted(known.clone()));
+    if let Some(Member { peer: existing, .. }) = existing {
+        return Err(JoinRefusal::AlreadyAdmitted(existing.clone()));
     }
     if catalog.members.iter().len() >= MEMBERS_MAX {
         return Err(JoinRefusal::ClusterFull);
     }
-    for mut member in predecessors(catalog, &peer, alive)? {
+    for mut member in find_predecessors(catalog, &peer, live_nodes)? {
         log::warn(
             "replacing an unreachable cluster node with a new one at its address",
             &[("node", &member.peer.name), ("address", &peer.address)],
@@ -148,10 +148,10 @@ fn admit(catalog: &mut Catalog, peer: Peer, alive: &[NodeId]) -> Result<(), Join
 
 /// The members that `peer` replaces. Fails if a member that it cannot replace has its name or
 /// address.
-fn predecessors(
+fn find_predecessors(
     catalog: &Catalog,
     peer: &Peer,
-    alive: &[NodeId],
+    live_nodes: &[NodeId],
 ) -> Result<Vec<Member>, JoinRefusal> {
     let mut replaced = Vec::new();
     for member in catalog.members_in_join_order() {
@@ -159,7 +159,7 @@ fn predecessors(
         if *address != peer.address && *name == peer.name {
             return Err(JoinRefusal::NameTaken(member.peer.clone()));
         }
-        if *address == peer.address && alive.contains(id) {
+        if *address == peer.address && live_nodes.contains(id) {
             return Err(JoinRefusal::AddressTaken(member.peer.clone()));
         }
         if *address == peer.address && !member.is_leaving {

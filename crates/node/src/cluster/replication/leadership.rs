@@ -2,6 +2,10 @@
 //!
 //! Invariant: one thread does both, so a shard gets every change of the catalog, either when it
 //! starts or afterwards. A shard starts only while the catalog is current.
+//!
+//! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
+//! members, users and permissions. The catalog is *current* if this node has recently confirmed
+//! that it has all changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,14 +46,14 @@ pub(super) enum LeadershipEvent {
     CatalogIsCurrent(u64),
 }
 
-pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<LeadershipEvent>) {
+pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, events: Receiver<LeadershipEvent>) {
     // The shards that wait to be started until the catalog is current and lists their virtual
     // hosts.
-    let mut waiting: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
-    for change in changes {
-        match change {
+    let mut pending_shards: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
+    for event in events {
+        match event {
             LeadershipEvent::Promoted(leadership, Some(shard)) => {
-                waiting.insert(leadership.group, (leadership, shard));
+                pending_shards.insert(leadership.group, (leadership, shard));
             }
             LeadershipEvent::Promoted(leadership, None) => {
                 log::info("leading the catalog", &[("term", &leadership.term)]);
@@ -60,7 +64,7 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Leaders
             }
             LeadershipEvent::TransferPlanned(plan) => moves::begin(node, cluster, plan),
             LeadershipEvent::Demoted(leadership) => {
-                waiting.remove(&leadership.group);
+                pending_shards.remove(&leadership.group);
                 demote(node, cluster, leadership.group);
             }
             LeadershipEvent::CatalogCommitted {
@@ -77,14 +81,14 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Leaders
             }
         }
 
-        if !waiting.is_empty()
+        if !pending_shards.is_empty()
             && cluster
                 .check_catalog_current(node.clock.uptime_ms())
                 .is_ok()
         {
             let catalog = node.catalog.read();
             for ([name], group) in catalog.groups.iter() {
-                if let Some((leadership, shard)) = waiting.remove(&GroupId(group.id)) {
+                if let Some((leadership, shard)) = pending_shards.remove(&GroupId(group.id)) {
                     promote(node, cluster, name, &catalog, leadership, *shard);
                 }
             }
@@ -104,10 +108,64 @@ fn promote(
     leadership: Arc<Leadership>,
     mut shard: Shard,
 ) {
-    let marks = ShardCommitProgress::Leader(Arc::clone(&leadership));
+    let commit_progress = ShardCommitProgress::Leader(Arc::clone(&leadership));
     let now_ms = leadership.time_ms(node.clock.now_ms());
     let rules = owners::rule_checker(node).effective_rules(name);
     shard.set_arrival_time(now_ms);
+    configure_shard(node, name, catalog, &leadership, &mut shard);
+
+    let mut log = node.log.shard_log(leadership.shard, &commit_progress);
+    rules.apply(now_ms, &mut shard, &mut log);
+    // `moved_clients` lists the clients from a planned move, and is `None` after any other change
+    // of leader.
+    let moved_clients = moves::start_shard(node, name, &leadership, &mut shard, now_ms, &mut log);
+    drop(log);
+    // A loss of transient messages is reported only if connections survive leader changes, because
+    // otherwise the disconnection tells the clients. Even after a planned move, a client that was
+    // left out may have lost the deliveries that were on their way to it.
+    let should_report_loss = node.keeps_connections()
+        && shard.may_have_lost_transient_messages()
+        && (moved_clients.is_none() || !shard.pending_clients().is_empty());
+
+    let driver = Arc::new(ShardDriver::new(
+        leadership.shard,
+        name.clone(),
+        shard,
+        commit_progress,
+    ));
+    driver.apply_catalog_entry(catalog.vhost(name.as_bytes()));
+    // The hook creates the connections of the previous leader's clients. It may publish MQTT wills,
+    // so the sessions' permissions are reviewed first.
+    sessions::review::after_promotion(node, &driver);
+    let hook = node.moves.hook.lock();
+    if let Some(hook) = &*hook {
+        moves::run_promotion_hook(node, hook, &driver, moved_clients.unwrap_or_default());
+    }
+    node.shards.insert(driver);
+    drop(hook);
+
+    node.ingest_changed.notify_one();
+    log::info(
+        "leading a virtual host",
+        &[("virtual_host", name), ("term", &leadership.term)],
+    );
+    if should_report_loss {
+        moves::report_transient_loss(node, name, leadership.term);
+    }
+    cluster
+        .leaderships
+        .lock()
+        .insert(leadership.group, leadership);
+}
+
+/// Prepares a shard for leading, with the features that all members of the cluster support.
+fn configure_shard(
+    node: &Node,
+    name: &Name,
+    catalog: &Catalog,
+    leadership: &Leadership,
+    shard: &mut Shard,
+) {
     shard.set_replicated();
     shard.set_resumable(node.keeps_connections());
     shard
@@ -123,49 +181,6 @@ fn promote(
         .unwrap_or_default();
     shard.set_link_sources(sources.names);
     shard.set_clock_lead(leadership.clock_ahead_ms);
-
-    let mut log = node.log.shard_log(leadership.shard, &marks);
-    rules.apply(now_ms, &mut shard, &mut log);
-    // `moved` lists the clients from a planned move, and is `None` after any other change of
-    // leader.
-    let moved = moves::start_shard(node, name, &leadership, &mut shard, now_ms, &mut log);
-    drop(log);
-    // A loss of transient messages is reported only if connections survive leader changes, because
-    // otherwise the disconnection tells the clients. Even after a planned move, a client that was
-    // left out may have lost the deliveries that were on their way to it.
-    let has_loss = node.keeps_connections()
-        && shard.may_have_lost_transient_messages()
-        && (moved.is_none() || !shard.pending_clients().is_empty());
-
-    let driver = Arc::new(ShardDriver::new(
-        leadership.shard,
-        name.clone(),
-        shard,
-        marks,
-    ));
-    driver.apply_catalog_entry(catalog.vhost(name.as_bytes()));
-    // The hook creates the connections of the previous leader's clients. It may publish MQTT wills,
-    // so the sessions' permissions are reviewed first.
-    sessions::review::after_promotion(node, &driver);
-    let hook = node.moves.hook.lock();
-    if let Some(hook) = &*hook {
-        moves::run_promotion_hook(node, hook, &driver, moved.unwrap_or_default());
-    }
-    node.shards.insert(driver);
-    drop(hook);
-
-    node.ingest_changed.notify_one();
-    log::info(
-        "leading a virtual host",
-        &[("virtual_host", name), ("term", &leadership.term)],
-    );
-    if has_loss {
-        moves::report_transient_loss(node, name, leadership.term);
-    }
-    cluster
-        .leaderships
-        .lock()
-        .insert(leadership.group, leadership);
 }
 
 fn demote(node: &Node, cluster: &Cluster, group: GroupId) {
@@ -188,43 +203,58 @@ fn apply_catalog(
     if facts.is_empty() && !is_whole {
         return Ok(());
     }
-    let mut changed = Catalog::clone(&node.catalog.read());
-    let facts = if is_whole { changed.diff(facts) } else { facts };
+    let mut new_catalog = Catalog::clone(&node.catalog.read());
+    let facts = if is_whole {
+        new_catalog.diff(facts)
+    } else {
+        facts
+    };
     for fact in &facts {
-        changed.apply_as_change(fact)?;
+        new_catalog.apply_as_change(fact)?;
     }
-    changed.enforce_feature_level(&cluster.peers)?;
+    new_catalog.enforce_feature_level(&cluster.peers)?;
 
-    let kept_connections = node.keeps_connections();
-    sessions::review::before_change(node, &changed);
-    node.catalog.replace(&changed, &facts);
-    if !kept_connections {
+    let was_keeping_connections = node.keeps_connections();
+    sessions::review::before_change(node, &new_catalog);
+    node.catalog.replace(&new_catalog, &facts);
+    if !was_keeping_connections {
         moves::apply_feature_level(node);
     }
 
-    let have_members_changed = is_whole || changed.members.changes().next().is_some();
-    if have_members_changed && changed.members.iter().next().is_some() {
-        let peers = changed
-            .members_in_join_order()
-            .into_iter()
-            .map(|member| member.peer.clone())
-            .collect();
-        cluster.peers.set_members(peers, changed.removed_nodes());
-        let nodes: Vec<_> = cluster.peers.members().iter().map(|peer| peer.id).collect();
-        cluster.engine().set_nodes(&nodes);
-        update_view(cluster);
+    let have_members_changed = is_whole || new_catalog.members.changes().next().is_some();
+    if have_members_changed && new_catalog.members.iter().next().is_some() {
+        apply_members(cluster, &new_catalog);
     }
-    if have_members_changed || changed.groups.changes().next().is_some() {
-        let placements = changed.placements();
-        let next = changed.cluster_entry().next_group;
+    if have_members_changed || new_catalog.groups.changes().next().is_some() {
+        let placements = new_catalog.placements();
+        let next_group = new_catalog.cluster_entry().next_group;
         cluster
             .engine()
-            .set_groups(placements, GroupId(next))
+            .set_groups(placements, GroupId(next_group))
             .map_err(|error| error.to_string())?;
         node.ingest_changed.notify_one();
     }
 
     // A deleted virtual host must be gone before a new one takes its name.
+    demote_closed_shards(node, cluster);
+    changes::apply_committed_change(node, &new_catalog);
+    Ok(())
+}
+
+/// Passes the catalog's members to the peer connections and the replication engine.
+fn apply_members(cluster: &Cluster, catalog: &Catalog) {
+    let peers = catalog
+        .members_in_join_order()
+        .into_iter()
+        .map(|member| member.peer.clone())
+        .collect();
+    cluster.peers.set_members(peers, catalog.removed_nodes());
+    let nodes: Vec<_> = cluster.peers.members().iter().map(|peer| peer.id).collect();
+    cluster.engine().set_nodes(&nodes);
+    update_view(cluster);
+}
+
+fn demote_closed_shards(node: &Node, cluster: &Cluster) {
     for driver in node.shards.all() {
         if let Some(leadership) = driver.commit_progress.leadership()
             && leadership.is_log_closed()
@@ -232,6 +262,4 @@ fn apply_catalog(
             demote(node, cluster, leadership.group);
         }
     }
-    changes::apply_committed_change(node, &changed);
-    Ok(())
 }

@@ -12,7 +12,7 @@ use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
 use crate::driver::shard_driver::{FlushList, ShardDriver};
 
-/// The most connections that are written after one step, and the most output that each may have.
+/// The most connections that the calling thread writes, and the most output that each may have.
 const INLINE_CONNECTIONS_MAX: usize = 4;
 const INLINE_BYTES_MAX: u64 = 16 << 10;
 
@@ -20,7 +20,7 @@ const INLINE_BYTES_MAX: u64 = 16 << 10;
 pub(super) fn release_committed(
     node: &Node,
     shards: &[Arc<ShardDriver>],
-    thread: &Sender<FlushList>,
+    release_thread: &Sender<FlushList>,
 ) {
     if shards.is_empty() {
         return;
@@ -31,26 +31,25 @@ pub(super) fn release_committed(
         shard.take_commit_waiters(now, &mut released);
     }
     if released.len() <= INLINE_CONNECTIONS_MAX {
-        released.retain(|connection| !write_replies(node, connection));
+        released.retain(|connection| !try_write_replies(node, connection));
     }
     if released.is_empty() {
         node.resume_publishers();
     } else {
-        let _ = thread.send(released);
+        let _ = release_thread.send(released);
     }
 }
 
 /// Writes a connection's output if it consists of a few replies. Returns false if the release
 /// thread has to flush the connection.
-fn write_replies(node: &Node, connection: &Arc<ConnectionHandle>) -> bool {
+fn try_write_replies(node: &Node, connection: &Arc<ConnectionHandle>) -> bool {
     // A connection that has sent any deliveries is left to the release thread, because a consumer's
     // flush lasts as long as new output keeps coming.
     let has_deliveries = || connection.has_credit_to_return(1);
     // The flush of an MQTT connection locks the shard to report an oversized message.
-    if connection.protocol.accepts_mqtt()
-        || has_deliveries()
-        || connection.pending_bytes.load(Ordering::Acquire) > INLINE_BYTES_MAX
-    {
+    let may_lock_shard = connection.protocol.accepts_mqtt();
+    let is_large = || connection.pending_bytes.load(Ordering::Acquire) > INLINE_BYTES_MAX;
+    if may_lock_shard || has_deliveries() || is_large() {
         return false;
     }
     connection.clear_awaits_commit();

@@ -26,7 +26,7 @@ const PIECE_BYTES_MAX: usize = 600 << 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits how many snapshots of virtual hosts are sent at once. The catalog needs no permit.
-static SENDING: Semaphore = Semaphore::const_new(2);
+static SEND_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Spawns the task that sends a snapshot of `group` to the node `to`.
 pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: NodeId) {
@@ -35,7 +35,7 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
         let Some(cluster) = &node.cluster else { return };
         let _permit = match group {
             GroupId::CATALOG => None,
-            _ => Some(SENDING.acquire().await),
+            _ => Some(SEND_PERMITS.acquire().await),
         };
         if !space::check(&node, cluster, group, to).await {
             // The receiver lacks disk space, so report the snapshot as not sent.
@@ -72,21 +72,21 @@ async fn send(
         return Err(TransferError::Unreachable);
     }
     let shared_node = Arc::clone(node);
-    let mut outgoing = spawn_blocking(move || open(&shared_node, group)).await??;
+    let mut sender = spawn_blocking(move || open_snapshot(&shared_node, group)).await??;
     let mut stream = cluster.peers.open(to, SERVICE).await?;
     let mut bytes = 0;
     loop {
-        cluster.engine().check_snapshot_source(group, &outgoing)?;
+        cluster.engine().check_snapshot_source(group, &sender)?;
         let shared_node = Arc::clone(node);
-        // Reading blocks, so `outgoing` moves to a blocking task and is returned with the piece.
+        // Reading blocks, so `sender` moves to a blocking task and is returned with the piece.
         let (returned, piece) = spawn_blocking(move || {
             let mut fetch_copy = |fact| fetcher::read_from_replicas(&shared_node, group, fact);
-            let piece = outgoing.next_piece(&shared_node.journal, &mut fetch_copy);
-            piece.map(|piece| (outgoing, piece))
+            let piece = sender.next_piece(&shared_node.journal, &mut fetch_copy);
+            piece.map(|piece| (sender, piece))
         })
         .await??;
         let Some(piece) = piece else { break };
-        outgoing = returned;
+        sender = returned;
         bytes += piece.len();
         let written = timeout(TIMEOUT, write_frame(&mut stream, &piece));
         written.await??;
@@ -98,7 +98,7 @@ async fn send(
 }
 
 /// Brings the replica's checkpoint up to date, and opens it as a snapshot.
-fn open(node: &Node, group: GroupId) -> Result<SnapshotSender, TransferError> {
+fn open_snapshot(node: &Node, group: GroupId) -> Result<SnapshotSender, TransferError> {
     let cluster = node.cluster.as_ref().ok_or(TransferError::NotLeader)?;
     let _storage = cluster.storage_lock.lock();
     let source = cluster
@@ -127,7 +127,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 }
 
 /// Frees the disk space of a snapshot that does not complete, however its task ends.
-struct Receiving {
+struct ReceiveGuard {
     node: Arc<Node>,
     incoming: Option<SnapshotReceiver>,
 }
@@ -137,17 +137,17 @@ async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), Transfer
         .cluster
         .as_ref()
         .map(|cluster| cluster.engine().begin_snapshot());
-    let mut receiving = Receiving { node, incoming };
-    while receiving.incoming.is_some() {
+    let mut guard = ReceiveGuard { node, incoming };
+    while guard.incoming.is_some() {
         let piece = timeout(TIMEOUT, read_frame(&mut stream, PIECE_BYTES_MAX)).await??;
-        let taken = spawn_blocking(move || receiving.add_piece(&piece).map(|()| receiving));
-        receiving = taken.await??;
+        let added = spawn_blocking(move || guard.add_piece(&piece).map(|()| guard));
+        guard = added.await??;
     }
     write_frame(&mut stream, &[]).await?;
     Ok(())
 }
 
-impl Receiving {
+impl ReceiveGuard {
     /// Stores one piece. After the last piece, installs the snapshot and clears `incoming`.
     fn add_piece(&mut self, piece: &[u8]) -> Result<(), TransferError> {
         if let Some(incoming) = &mut self.incoming
@@ -162,7 +162,7 @@ impl Receiving {
     }
 }
 
-impl Drop for Receiving {
+impl Drop for ReceiveGuard {
     fn drop(&mut self) {
         if let Some(incoming) = &self.incoming
             && let Some(cluster) = &self.node.cluster

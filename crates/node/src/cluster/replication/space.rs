@@ -3,12 +3,16 @@
 //!
 //! In a *rebuild*, the follower deletes its replica and then receives a snapshot, so it never
 //! stores the old and the new replica together.
+//!
+//! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
+//! members, users and permissions.
 
 use std::sync::Arc;
 
 use menzil_base::log;
-use menzil_cluster::{GroupId, NodeId};
-use menzil_journal::Space;
+use menzil_cluster::{Engine, GroupId, NodeId};
+use menzil_journal::{OsDisk, Space};
+use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
@@ -38,12 +42,12 @@ impl DiskSpace {
             .saturating_sub(self.free.saturating_add(freed))
     }
 
-    /// Whether a new replica would fit in place of the old one, or is clearly smaller. The second
-    /// matters if several replicas have to go before any fits.
+    /// Whether a new replica would fit in place of the old one, or is clearly smaller. A smaller
+    /// replica helps if several replicas must be rebuilt before any of them fits.
     fn gains_by_rebuild(&self, needed: u64) -> bool {
-        self.held > 0
-            && (self.shortage(needed, self.held) == 0
-                || self.held >= needed.saturating_mul(2).saturating_add(self.segment))
+        let fits_instead = self.shortage(needed, self.held) == 0;
+        let is_much_smaller = self.held >= needed.saturating_mul(2).saturating_add(self.segment);
+        self.held > 0 && (fits_instead || is_much_smaller)
     }
 }
 
@@ -68,39 +72,57 @@ pub(super) fn spawn_check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, f
 
 /// Returns whether the follower can take a snapshot now. Otherwise its replica is rebuilt, or the
 /// engine notes how much space it needs.
-pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: NodeId) -> bool {
+pub(super) async fn check(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    group: GroupId,
+    follower_id: NodeId,
+) -> bool {
     let is_catalog = group == GroupId::CATALOG;
-    if is_catalog && cluster.engine().has_disk_space(to) {
-        cluster.engine().set_space_needed(group, to, None);
+    if is_catalog && cluster.engine().has_disk_space(follower_id) {
+        cluster.engine().set_space_needed(group, follower_id, None);
         return true;
     }
 
-    let measured = measure(node, cluster, group, to).await;
+    let measured = measure(node, cluster, group, follower_id).await;
     let mut engine = cluster.engine();
     let Some((disk, needed)) = measured else {
-        return engine.has_disk_space(to);
+        return engine.has_disk_space(follower_id);
     };
-    // The catalog is small, and a node serves no client without it, so an alarm does not hold it back.
+    // The catalog is sent despite a disk alarm: it is small, and no client is served without it.
     let fits = if is_catalog {
         needed.saturating_add(disk.segment.saturating_mul(2)) <= disk.free
     } else {
-        engine.has_disk_space(to) && needed <= disk.free
+        engine.has_disk_space(follower_id) && needed <= disk.free
     };
     if fits {
-        engine.set_space_needed(group, to, None);
+        engine.set_space_needed(group, follower_id, None);
         return true;
     }
 
+    handle_shortage(node, engine, group, follower_id, &disk, needed);
+    false
+}
+
+/// Has the follower's replica rebuilt if that helps, and otherwise records the space that it lacks.
+fn handle_shortage(
+    node: &Node,
+    mut engine: MutexGuard<'_, Engine<OsDisk>>,
+    group: GroupId,
+    follower_id: NodeId,
+    disk: &DiskSpace,
+    needed: u64,
+) {
     // The follower may have caught up or left the group during the measurement.
     let mut followers = engine
         .status(group)
         .into_iter()
         .flat_map(|status| status.followers);
-    if !followers.any(|follower| follower.node == to && !follower.has_caught_up) {
-        return false;
+    if !followers.any(|follower| follower.node == follower_id && !follower.has_caught_up) {
+        return;
     }
-    let rebuild_helps = !is_catalog && disk.gains_by_rebuild(needed);
-    let is_rebuilt = rebuild_helps && engine.rebuild_follower(group, to);
+    let rebuild_helps = group != GroupId::CATALOG && disk.gains_by_rebuild(needed);
+    let is_rebuilt = rebuild_helps && engine.rebuild_follower(group, follower_id);
     // If a rebuild would help but could not start, the old replica still occupies its space.
     let shortage = disk.shortage(needed, if rebuild_helps { 0 } else { disk.held });
     let space_needed = if is_rebuilt {
@@ -108,10 +130,10 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
     } else {
         Some(shortage.max(1))
     };
-    let is_new = engine.set_space_needed(group, to, space_needed);
+    let is_new_shortage = engine.set_space_needed(group, follower_id, space_needed);
     drop(engine);
 
-    let (group_name, node_name) = group_and_node_names(node, group, to);
+    let (group_name, node_name) = group_and_node_names(node, group, follower_id);
     if is_rebuilt {
         log::warn(
             "a node lacks the disk space to catch up; it drops its replica and gets a new one",
@@ -121,7 +143,7 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
                 ("bytes", &disk.held),
             ],
         );
-    } else if is_new {
+    } else if is_new_shortage {
         log::warn(
             "a node lacks the disk space to catch up; add space or reduce the backlog",
             &[
@@ -131,7 +153,6 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
             ],
         );
     }
-    false
 }
 
 /// The names of a group and a member, for the log.
@@ -154,11 +175,11 @@ async fn measure(
     node: &Arc<Node>,
     cluster: &Cluster,
     group: GroupId,
-    to: NodeId,
+    follower_id: NodeId,
 ) -> Option<(DiskSpace, u64)> {
     let disk = cluster
         .peers
-        .call::<_, Option<DiskSpace>>(to, SERVICE, &group.0)
+        .call::<_, Option<DiskSpace>>(follower_id, SERVICE, &group.0)
         .await
         .ok()??;
     let node = Arc::clone(node);
@@ -182,7 +203,7 @@ fn local_disk_space(node: &Node, group: GroupId) -> Option<DiskSpace> {
     let replica = node.cluster.as_ref()?.engine().locate_fact(group, 0);
     let segment = node.settings.segment_bytes.0;
     // A full journal first prepares a segment for messages and one as its reserve.
-    let segments = if node.journal.space() == Space::Full {
+    let unprepared_bytes = if node.journal.space() == Space::Full {
         2 * segment
     } else {
         0
@@ -191,7 +212,9 @@ fn local_disk_space(node: &Node, group: GroupId) -> Option<DiskSpace> {
     Some(DiskSpace {
         free: node.journal.free_bytes()?,
         // The free space must exceed the limit by a margin of 2%.
-        reserved: limit.saturating_add(limit / 50).saturating_add(segments),
+        reserved: limit
+            .saturating_add(limit / 50)
+            .saturating_add(unprepared_bytes),
         held: replica.map_or(0, |position| {
             node.journal.shard_bytes(position.shard).stored
         }),

@@ -3,6 +3,9 @@
 //! A virtual host can keep its majority while its leader cannot reach the catalog's leader. Ending
 //! the leadership stops everything that acts on its shard: connections, links and ingest rules.
 //! [`super::leadership`] starts no shard until the catalog is current again.
+//!
+//! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
+//! members, users and permissions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,11 +41,11 @@ pub(super) async fn watch(node: Arc<Node>) {
         if cluster.engine().is_up_to_date(GroupId::CATALOG) {
             continue;
         }
-        if node
+        let is_serving = node
             .shards
             .all()
-            .any(|shard| !shard.commit_progress.has_ended())
-        {
+            .any(|shard| !shard.commit_progress.has_ended());
+        if is_serving {
             log::warn(
                 "closing all virtual hosts on this node until it has the current users and \
                  permissions; check its connection to the other nodes",
@@ -52,13 +55,13 @@ pub(super) async fn watch(node: Arc<Node>) {
         }
         // `resign` stops the shards, but this node remains Raft's leader until it transfers.
         if node.has_feature_level(feature_level::RELEASE_0_3) {
-            hand_over(cluster).await;
+            transfer_leaderships(cluster).await;
         }
     }
 }
 
 /// Gives each group that this node leads to a voter that has the current catalog.
-async fn hand_over(cluster: &Cluster) {
+async fn transfer_leaderships(cluster: &Cluster) {
     let view = cluster.view();
     let claims: Vec<_> = view
         .claims

@@ -26,16 +26,17 @@ pub(crate) struct Listener {
 
 impl Drain {
     /// Returns, as `HOST:PORT`, a listener of another node that corresponds to the one that a
-    /// client has reached at `local`. Different values of `rotation` spread clients over the nodes.
+    /// client has reached at `local_address`. Different values of `rotation` spread clients over
+    /// the nodes.
     pub(crate) fn redirect_address(
         &self,
         local_listeners: &[Listener],
-        local: SocketAddr,
+        local_address: SocketAddr,
         rotation: u64,
     ) -> Option<String> {
         let reached = local_listeners
             .iter()
-            .find(|listener| listener.address.port() == local.port())?;
+            .find(|listener| listener.address.port() == local_address.port())?;
         let has_same_protocol = |listener: &&Listener| listener.protocol == reached.protocol;
         let position = local_listeners
             .iter()
@@ -45,22 +46,22 @@ impl Drain {
         // On each node, prefer the same port, and then the same position among the protocol's
         // listeners.
         let nodes = self.other_nodes.lock();
-        let references: Vec<_> = nodes
+        let addresses: Vec<_> = nodes
             .iter()
             .filter_map(|listeners| {
                 let mut candidates = listeners.iter().filter(has_same_protocol);
                 let same_port = candidates
                     .clone()
-                    .find(|listener| listener.address.port() == local.port());
+                    .find(|listener| listener.address.port() == local_address.port());
                 same_port
                     .or_else(|| candidates.nth(position))?
-                    .address_for_client(local.ip())
+                    .address_for_client(local_address.ip())
             })
             .collect();
         let index = usize::try_from(rotation)
             .ok()?
-            .checked_rem(references.len())?;
-        references.into_iter().nth(index)
+            .checked_rem(addresses.len())?;
+        addresses.into_iter().nth(index)
     }
 }
 
@@ -114,10 +115,10 @@ mod tests {
                 ],
             ),
         ];
-        let sent_to = |local: &str| {
+        let sent_to = |local_address: &str| {
             [0, 1].map(|rotation| {
                 drain
-                    .redirect_address(&local_listeners, local.parse().unwrap(), rotation)
+                    .redirect_address(&local_listeners, local_address.parse().unwrap(), rotation)
                     .unwrap_or_default()
             })
         };

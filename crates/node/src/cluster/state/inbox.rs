@@ -3,7 +3,7 @@
 //! the replication thread.
 //!
 //! A thread that has a little work for an idle engine steps it itself, which saves a thread switch.
-//! All other work goes to the replication thread, which also ticks.
+//! All other work goes to the replication thread, which also runs the engine's timers (a *tick*).
 //!
 //! Invariant: one thread steps at a time, so messages and events keep their order. Only the
 //! replication thread waits for its turn. Work that is announced during a step gets another step.
@@ -18,7 +18,7 @@ use parking_lot::{Condvar, Mutex};
 /// The queue size in bytes above which large frames are dropped. Raft sends their content again.
 const BYTES_MAX: usize = 256 << 20;
 /// Frames up to this size, such as heartbeats, are queued even above [`BYTES_MAX`].
-const SMALL_BYTES: usize = 1024;
+const SMALL_FRAME_BYTES_MAX: usize = 1024;
 const INPUTS_MAX: usize = 1 << 20;
 /// The most bytes that a step outside the replication thread handles. Above that, a thread switch
 /// costs less than it gains by running the step in parallel.
@@ -30,7 +30,7 @@ type InlineStep = Box<dyn Fn(u64) + Send + Sync>;
 #[derive(Default)]
 pub(crate) struct Inbox {
     state: Mutex<State>,
-    arrived: Condvar,
+    state_changed: Condvar,
     inline_step: OnceLock<InlineStep>,
 }
 
@@ -39,7 +39,7 @@ struct State {
     inputs: Vec<Input>,
     bytes: usize,
     /// Whether the replication thread has been asked to step. No inline step starts meanwhile.
-    is_woken: bool,
+    is_step_requested: bool,
     is_stepping: bool,
     is_closed: bool,
 }
@@ -57,9 +57,9 @@ impl Inbox {
         let mut state = self.state.lock();
         for input in inputs {
             if let Input::Frame { bytes, .. } = &input {
-                if state.bytes > BYTES_MAX && bytes.len() > SMALL_BYTES
-                    || state.inputs.len() > INPUTS_MAX
-                {
+                let exceeds_byte_limit =
+                    state.bytes > BYTES_MAX && bytes.len() > SMALL_FRAME_BYTES_MAX;
+                if exceeds_byte_limit || state.inputs.len() > INPUTS_MAX {
                     continue;
                 }
                 state.bytes += bytes.len();
@@ -86,11 +86,11 @@ impl Inbox {
     /// Wakes the replication thread for a step.
     pub(crate) fn wake(&self) {
         let mut state = self.state.lock();
-        let is_asleep = !state.is_woken && !state.is_stepping;
-        state.is_woken = true;
+        let is_asleep = !state.is_step_requested && !state.is_stepping;
+        state.is_step_requested = true;
         drop(state);
         if is_asleep {
-            self.arrived.notify_one();
+            self.state_changed.notify_one();
         }
     }
 
@@ -102,7 +102,7 @@ impl Inbox {
     /// Begins a step outside the replication thread, or else wakes that thread.
     pub(crate) fn try_begin_step(&self, bytes: u64) -> Option<StepGuard<'_>> {
         let mut state = self.state.lock();
-        let is_idle = !(state.is_stepping || state.is_woken || state.is_closed);
+        let is_idle = !(state.is_stepping || state.is_step_requested || state.is_closed);
         if is_idle && bytes.saturating_add(state.bytes as u64) <= INLINE_BYTES_MAX {
             state.is_stepping = true;
             return Some(StepGuard {
@@ -115,17 +115,18 @@ impl Inbox {
         None
     }
 
-    /// Waits for a wake-up or until `until`, and begins a step of the replication thread. Returns
-    /// `None` once the inbox is closed, and then leaves `is_stepping` set so that no thread steps.
-    pub(crate) fn begin_step(&self, until: Instant) -> Option<StepGuard<'_>> {
+    /// Waits for a wake-up or until `deadline`, and begins a step of the replication thread.
+    /// Returns `None` once the inbox is closed, and then leaves `is_stepping` set so that no thread
+    /// steps.
+    pub(crate) fn begin_step(&self, deadline: Instant) -> Option<StepGuard<'_>> {
         let mut state = self.state.lock();
-        self.arrived
-            .wait_while_until(&mut state, |state| !state.is_woken, until);
+        self.state_changed
+            .wait_while_until(&mut state, |state| !state.is_step_requested, deadline);
         // This keeps other threads from delaying a tick with further steps.
-        state.is_woken = true;
-        self.arrived
+        state.is_step_requested = true;
+        self.state_changed
             .wait_while(&mut state, |state| state.is_stepping);
-        state.is_woken = false;
+        state.is_step_requested = false;
         state.is_stepping = true;
         if state.is_closed {
             return None;
@@ -159,10 +160,10 @@ impl Drop for StepGuard<'_> {
         let mut state = self.inbox.state.lock();
         debug_assert!(state.is_stepping, "two steps have overlapped");
         state.is_stepping = false;
-        let is_woken = state.is_woken;
+        let is_step_requested = state.is_step_requested;
         drop(state);
-        if is_woken {
-            self.inbox.arrived.notify_one();
+        if is_step_requested {
+            self.inbox.state_changed.notify_one();
         }
     }
 }
@@ -188,8 +189,8 @@ mod tests {
         let inbox = Inbox::default();
         let inline = |bytes| inbox.try_begin_step(bytes).map(|step| step.take_inputs());
         let woken = || {
-            let is_woken = inbox.state.lock().is_woken;
-            is_woken.then(|| inbox.begin_step(never()).unwrap().take_inputs())
+            let is_step_requested = inbox.state.lock().is_step_requested;
+            is_step_requested.then(|| inbox.begin_step(never()).unwrap().take_inputs())
         };
         inbox.push(vec![frame(INLINE_BYTES_MAX)]);
         assert_eq!(inline(0), Some(vec![frame(INLINE_BYTES_MAX)]));

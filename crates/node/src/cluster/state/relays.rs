@@ -27,7 +27,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Relays {
     clients: Mutex<HashMap<u64, Client>>,
     /// The leader changes that are not logged yet, by virtual host.
-    changes: Mutex<HashMap<Name, LeaderChange>>,
+    leader_changes: Mutex<HashMap<Name, LeaderChange>>,
     /// The memory of all relays and their tunnels.
     pub bytes: AtomicU64,
     /// Clients that wait for a leader.
@@ -59,12 +59,12 @@ pub struct Registration {
 }
 
 struct Client {
-    offered: Arc<Notify>,
+    notifier: Arc<Notify>,
     offer: Option<Box<Offer>>,
     /// The client's user, which is known once the leader has reported the login.
     user: Option<Name>,
     /// The reason, if an operator has closed the user's connections.
-    closing: Option<Box<str>>,
+    close_reason: Option<Box<str>>,
 }
 
 /// The numbers of clients that one leader change has affected, for a single log line.
@@ -80,19 +80,19 @@ struct LeaderChange {
 impl Relays {
     /// Registers a client under `number`, which the caller has chosen at random.
     pub fn register(self: &Arc<Self>, number: u64, vhost: &Name) -> Registration {
-        let offered = Arc::new(Notify::new());
+        let notifier = Arc::new(Notify::new());
         let client = Client {
-            offered: Arc::clone(&offered),
+            notifier: Arc::clone(&notifier),
             offer: None,
             user: None,
-            closing: None,
+            close_reason: None,
         };
         self.clients.lock().insert(number, client);
         Registration {
             relays: Arc::clone(self),
             number,
             vhost: vhost.clone(),
-            notifier: offered,
+            notifier,
             bytes: 0,
             is_waiting: false,
         }
@@ -101,14 +101,14 @@ impl Relays {
     /// Passes an offer to a client's task. Of the offers that it has not taken, the one with the
     /// highest term is kept.
     pub fn deliver_offer(&self, number: u64, offer: Offer) {
-        // The offer that is left in `spare` is dropped after the lock is released.
-        let mut spare = Some(Box::new(offer));
+        // The offer that is left in `discarded` is dropped after the lock is released.
+        let mut discarded = Some(Box::new(offer));
         let term = |offer: &Option<Box<Offer>>| offer.as_ref().map(|offer| offer.term);
         if let Some(client) = self.clients.lock().get_mut(&number)
-            && term(&spare) > term(&client.offer)
+            && term(&discarded) > term(&client.offer)
         {
-            std::mem::swap(&mut client.offer, &mut spare);
-            client.offered.notify_one();
+            std::mem::swap(&mut client.offer, &mut discarded);
+            client.notifier.notify_one();
         }
     }
 
@@ -121,28 +121,32 @@ impl Relays {
                 .as_ref()
                 .is_some_and(|name| name.as_bytes() == user)
             {
-                client.closing = Some(reason.into());
-                client.offered.notify_one();
+                client.close_reason = Some(reason.into());
+                client.notifier.notify_one();
             }
         }
     }
 
     /// Updates the counts of a virtual host's leader change. The first update starts the task that
     /// logs them.
-    fn update(self: &Arc<Self>, vhost: &Name, work: impl FnOnce(&mut LeaderChange)) {
-        match self.changes.lock().entry(vhost.clone()) {
-            Entry::Occupied(change) => work(change.into_mut()),
+    fn update_leader_change(
+        self: &Arc<Self>,
+        vhost: &Name,
+        update: impl FnOnce(&mut LeaderChange),
+    ) {
+        match self.leader_changes.lock().entry(vhost.clone()) {
+            Entry::Occupied(change) => update(change.into_mut()),
             Entry::Vacant(entry) => {
-                work(entry.insert(LeaderChange::default()));
-                tokio::spawn(Arc::clone(self).report(vhost.clone()));
+                update(entry.insert(LeaderChange::default()));
+                tokio::spawn(Arc::clone(self).log_when_finished(vhost.clone()));
             }
         }
     }
 
-    async fn report(self: Arc<Self>, vhost: Name) {
+    async fn log_when_finished(self: Arc<Self>, vhost: Name) {
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
-            let finished = match self.changes.lock().entry(vhost.clone()) {
+            let finished = match self.leader_changes.lock().entry(vhost.clone()) {
                 Entry::Occupied(change) if change.get().waiting == 0 => Some(change.remove()),
                 Entry::Occupied(_) | Entry::Vacant(_) => None,
             };
@@ -209,7 +213,7 @@ impl Registration {
             .clients
             .lock()
             .get(&self.number)?
-            .closing
+            .close_reason
             .clone()
     }
 
@@ -217,10 +221,10 @@ impl Registration {
     pub fn set_bytes(&mut self, bytes: u64) -> u64 {
         let total = &self.relays.bytes;
         // With wrapping arithmetic, the addition also applies a decrease.
-        let change = bytes.wrapping_sub(self.bytes);
+        let delta = bytes.wrapping_sub(self.bytes);
         self.bytes = bytes;
-        if change != 0 {
-            total.fetch_add(change, Ordering::Relaxed);
+        if delta != 0 {
+            total.fetch_add(delta, Ordering::Relaxed);
         }
         total.load(Ordering::Relaxed)
     }
@@ -234,22 +238,22 @@ impl Registration {
         let vhost = &self.vhost;
         if is_waiting {
             relays.waiting.fetch_add(1, Ordering::Relaxed);
-            relays.update(vhost, |change| change.waiting += 1);
+            relays.update_leader_change(vhost, |change| change.waiting += 1);
         } else {
             relays.waiting.fetch_sub(1, Ordering::Relaxed);
-            relays.update(vhost, |change| change.waiting -= 1);
+            relays.update_leader_change(vhost, |change| change.waiting -= 1);
         }
     }
 
     pub fn count_resumed(&self) {
         self.relays.resumed.fetch_add(1, Ordering::Relaxed);
         self.relays
-            .update(&self.vhost, |change| change.resumed += 1);
+            .update_leader_change(&self.vhost, |change| change.resumed += 1);
     }
 
     pub fn count_not_resumed(&self, reason: &str) {
         self.relays.not_resumed.fetch_add(1, Ordering::Relaxed);
-        self.relays.update(&self.vhost, |change| {
+        self.relays.update_leader_change(&self.vhost, |change| {
             change.not_resumed += 1;
             change.reason.get_or_insert_with(|| reason.to_owned());
         });

@@ -32,7 +32,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const UNACKNOWLEDGED_MS_MAX: u32 = 30_000;
 
 /// A substream that another node has opened, and that node.
-type Opened = (NodeId, Substream);
+type IncomingSubstream = (NodeId, Substream);
 type Views = watch::Receiver<Arc<View>>;
 
 /// This node's trunks. They last until the runtime ends.
@@ -41,17 +41,17 @@ pub struct Trunks {
     runtime: Handle,
     /// The trunk from this node to itself, which has no socket.
     in_process: Trunk,
-    connected: watch::Sender<Vec<Connected>>,
+    connected: watch::Sender<Vec<ConnectedTrunk>>,
     /// Counts substreams, to spread them over the trunks.
-    opened: AtomicUsize,
+    substream_count: AtomicUsize,
     /// Queues the substreams that nodes open to this one. The channel needs no bound, because each
     /// trunk limits its substreams.
-    arrivals: mpsc::UnboundedSender<Opened>,
+    arrivals: mpsc::UnboundedSender<IncomingSubstream>,
     /// The receiver of `arrivals`, until [`Trunks::serve`] takes it.
-    unserved: Mutex<Option<mpsc::UnboundedReceiver<Opened>>>,
+    arrival_receiver: Mutex<Option<mpsc::UnboundedReceiver<IncomingSubstream>>>,
 }
 
-struct Connected {
+struct ConnectedTrunk {
     node: NodeId,
     is_outgoing: bool,
     trunk: Trunk,
@@ -59,7 +59,7 @@ struct Connected {
 
 impl Trunks {
     pub(super) fn new(peers: &Arc<Peers>, runtime: &Handle) -> Arc<Self> {
-        let (arrivals, unserved) = mpsc::unbounded_channel();
+        let (arrivals, arrival_receiver) = mpsc::unbounded_channel();
         let (in_process, task) = Trunk::in_process(acceptor(peers.me().id, arrivals.clone()));
         runtime.spawn(task);
         Arc::new(Self {
@@ -67,16 +67,16 @@ impl Trunks {
             runtime: runtime.clone(),
             in_process,
             connected: watch::Sender::default(),
-            opened: AtomicUsize::new(0),
+            substream_count: AtomicUsize::new(0),
             arrivals,
-            unserved: Mutex::new(Some(unserved)),
+            arrival_receiver: Mutex::new(Some(arrival_receiver)),
         })
     }
 
     /// Opens a substream to a node, which may be this one. Waits up to 5 seconds for a trunk.
     pub async fn open(&self, node: NodeId) -> io::Result<Substream> {
         let mut changes = self.connected.subscribe();
-        let opened = async {
+        let opening = async {
             loop {
                 if let Some(substream) = self.try_open(node) {
                     return Some(substream);
@@ -84,7 +84,7 @@ impl Trunks {
                 changes.changed().await.ok()?;
             }
         };
-        timeout(OPEN_TIMEOUT, opened)
+        timeout(OPEN_TIMEOUT, opening)
             .await
             .ok()
             .flatten()
@@ -101,8 +101,8 @@ impl Trunks {
             .iter()
             .filter(|entry| entry.node == node && entry.is_outgoing && !entry.trunk.has_failed());
         // Use the trunks in rotation, or the last usable one if some are not connected.
-        let turn = self.opened.fetch_add(1, Ordering::Relaxed) % TRUNKS_PER_NODE;
-        let trunk = usable.take(turn + 1).last()?.trunk.clone();
+        let index = self.substream_count.fetch_add(1, Ordering::Relaxed) % TRUNKS_PER_NODE;
+        let trunk = usable.take(index + 1).last()?.trunk.clone();
         drop(connected);
         Some(trunk.open())
     }
@@ -113,7 +113,7 @@ impl Trunks {
         &self,
         handler: impl Fn(NodeId, Substream) -> F + Send + 'static,
     ) {
-        let Some(mut arrivals) = self.unserved.lock().take() else {
+        let Some(mut arrivals) = self.arrival_receiver.lock().take() else {
             return;
         };
         self.runtime.spawn(async move {
@@ -137,23 +137,24 @@ impl Trunks {
     /// outgoing trunks connected.
     pub(crate) async fn run(self: Arc<Self>, mut views: Views, is_enabled: impl Fn() -> bool) {
         let trunks = Arc::clone(&self);
-        let watched = views.clone();
+        let shared_views = views.clone();
         self.peers.serve(SERVICE, move |from, stream| {
-            Arc::clone(&trunks).accept(from, stream, watched.clone())
+            Arc::clone(&trunks).accept(from, stream, shared_views.clone())
         });
-        let mut connecting: BTreeMap<NodeId, JoinSet<()>> = BTreeMap::new();
+        let mut tasks_by_node: BTreeMap<NodeId, JoinSet<()>> = BTreeMap::new();
         loop {
             let view = Arc::clone(&views.borrow_and_update());
             // Dropping a lost node's `JoinSet` aborts the tasks of its trunks.
-            connecting.retain(|node, _| view.live_nodes.contains(node));
+            tasks_by_node.retain(|node, _| view.live_nodes.contains(node));
             let others = view
                 .live_nodes
                 .iter()
                 .filter(|node| **node != self.peers.me().id);
             for &node in others {
-                if !connecting.contains_key(&node) && is_enabled() {
-                    let tasks = (0..TRUNKS_PER_NODE).map(|_| Arc::clone(&self).connect(node));
-                    connecting.insert(node, tasks.collect());
+                if !tasks_by_node.contains_key(&node) && is_enabled() {
+                    let tasks =
+                        (0..TRUNKS_PER_NODE).map(|_| Arc::clone(&self).keep_connected(node));
+                    tasks_by_node.insert(node, tasks.collect());
                 }
             }
             if views.changed().await.is_err() {
@@ -163,7 +164,7 @@ impl Trunks {
     }
 
     /// Keeps one trunk connected, until it is dropped.
-    async fn connect(self: Arc<Self>, node: NodeId) {
+    async fn keep_connected(self: Arc<Self>, node: NodeId) {
         loop {
             // A failure is not logged here, because the replication connections report it.
             if let Ok(stream) = self.peers.open(node, SERVICE).await {
@@ -177,8 +178,8 @@ impl Trunks {
     async fn accept(self: Arc<Self>, from: NodeId, stream: PeerStream, mut views: Views) {
         let lost = async {
             // The trunk can arrive before the first ping has marked its node as alive.
-            let heard = views.wait_for(|view| view.live_nodes.contains(&from));
-            drop(timeout(FIRST_PING_TIMEOUT, heard).await);
+            let alive = views.wait_for(|view| view.live_nodes.contains(&from));
+            drop(timeout(FIRST_PING_TIMEOUT, alive).await);
             drop(
                 views
                     .wait_for(|view| !view.live_nodes.contains(&from))
@@ -200,7 +201,7 @@ impl Trunks {
         let (trunk, task) = Trunk::over_tls(stream, acceptor(node, self.arrivals.clone()));
         self.connected.send_modify(|connected| {
             connected.retain(|entry| !entry.trunk.has_failed());
-            connected.push(Connected {
+            connected.push(ConnectedTrunk {
                 node,
                 is_outgoing,
                 trunk,
@@ -211,6 +212,9 @@ impl Trunks {
     }
 }
 
-fn acceptor(from: NodeId, arrivals: mpsc::UnboundedSender<Opened>) -> impl Fn(Substream) {
+fn acceptor(
+    from: NodeId,
+    arrivals: mpsc::UnboundedSender<IncomingSubstream>,
+) -> impl Fn(Substream) {
     move |substream| drop(arrivals.send((from, substream)))
 }

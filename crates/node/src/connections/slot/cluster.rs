@@ -32,7 +32,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
     };
     cluster.peers.answer(SERVICE, answer);
     while let Some(_round) = node.wait_for_next_run(REFRESH_EVERY).await {
-        let usages = ask(&node, &connected_users_with_limits(&node)).await;
+        let usages = query_remote_usage(&node, &connected_users_with_limits(&node)).await;
         let counts = &mut *node.connection_counts.lock();
         counts.remote_usage.extend(usages);
         counts
@@ -43,7 +43,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
 
 /// Asks the other nodes now, and returns what the user has on them.
 pub(super) async fn refresh(node: &Node, user: &Name) -> Usage {
-    let usages = ask(node, std::slice::from_ref(user)).await;
+    let usages = query_remote_usage(node, std::slice::from_ref(user)).await;
     let mut counts = node.connection_counts.lock();
     counts.remote_usage.extend(usages);
     counts.remote_usage(user)
@@ -61,7 +61,7 @@ fn connected_users_with_limits(node: &Node) -> Vec<Name> {
 
 /// Returns the usage of these users, summed over the other nodes. Only the leaders of virtual hosts
 /// have connections that count.
-async fn ask(node: &Node, users: &[Name]) -> HashMap<Name, Usage> {
+async fn query_remote_usage(node: &Node, users: &[Name]) -> HashMap<Name, Usage> {
     if users.is_empty() || !node.has_feature_level(feature_level::RELEASE_0_3) {
         return HashMap::new();
     }

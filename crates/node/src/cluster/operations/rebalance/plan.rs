@@ -16,31 +16,31 @@ pub(super) fn balance_replicas(
     nodes: &[NodeId],
     pinned: &[(u64, NodeId)],
 ) -> bool {
-    let mut counts = count(nodes, groups.iter().flat_map(|group| &group.voters));
+    let mut counts = count_per_node(nodes, groups.iter().flat_map(|group| &group.voters));
     let mut has_moved = false;
-    let mut next = 0;
-    while let Some((&from, &most)) = counts.iter().max_by_key(|(_, count)| **count)
-        && let Some((&to, &least)) = counts.iter().min_by_key(|(_, count)| **count)
-        && most > least + 1
+    let mut search_start = 0;
+    while let Some((&from, &count_max)) = counts.iter().max_by_key(|(_, count)| **count)
+        && let Some((&to, &count_min)) = counts.iter().min_by_key(|(_, count)| **count)
+        && count_max > count_min + 1
     {
         // Resume after the last group used, which spreads the moves over the groups.
-        let fits = |group: &Group| {
+        let can_move = |group: &Group| {
             group.voters.contains(&from)
                 && !group.voters.contains(&to)
                 && !pinned.contains(&(group.id, from))
         };
-        let index = (next..groups.len())
-            .chain(0..next)
-            .find(|index| groups.get(*index).is_some_and(fits));
+        let index = (search_start..groups.len())
+            .chain(0..search_start)
+            .find(|index| groups.get(*index).is_some_and(can_move));
         let Some(index) = index else { break };
         let Some(group) = groups.get_mut(index) else {
             break;
         };
         group.voters.retain(|voter| *voter != from);
         group.voters.push(to);
-        counts.extend([(from, most - 1), (to, least + 1)]);
+        counts.extend([(from, count_max - 1), (to, count_min + 1)]);
         has_moved = true;
-        next = index + 1;
+        search_start = index + 1;
     }
     has_moved
 }
@@ -52,13 +52,13 @@ pub(super) fn balance_leaders(
     nodes: &[NodeId],
     is_pinned: impl Fn(GroupId) -> bool,
 ) -> BTreeMap<GroupId, NodeId> {
-    let counts = count(nodes, claims.iter().map(|claim| &claim.leader));
+    let counts = count_per_node(nodes, claims.iter().map(|claim| &claim.leader));
     let claims: Vec<&Claim> = claims
         .iter()
         .copied()
         .filter(|claim| !is_pinned(claim.group))
         .collect();
-    let mut plan = Leaders {
+    let mut plan = LeaderPlan {
         counts,
         leaders: claims.iter().map(|claim| claim.leader).collect(),
         claims: &claims,
@@ -72,7 +72,7 @@ pub(super) fn balance_leaders(
         .collect()
 }
 
-fn count<'a>(nodes: &[NodeId], occurrences: impl Iterator<Item = &'a NodeId>) -> Counts {
+fn count_per_node<'a>(nodes: &[NodeId], occurrences: impl Iterator<Item = &'a NodeId>) -> Counts {
     let mut counts: Counts = nodes.iter().map(|node| (*node, 0)).collect();
     for node in occurrences {
         counts.entry(*node).and_modify(|count| *count += 1);
@@ -81,14 +81,14 @@ fn count<'a>(nodes: &[NodeId], occurrences: impl Iterator<Item = &'a NodeId>) ->
 }
 
 /// A plan of leaders, which is improved by one leadership at a time.
-struct Leaders<'a> {
+struct LeaderPlan<'a> {
     claims: &'a [&'a Claim],
     /// The planned leader for each claim.
     leaders: Vec<NodeId>,
     counts: Counts,
 }
 
-impl Leaders<'_> {
+impl LeaderPlan<'_> {
     /// Returns pairs of a leadership count and its node, in ascending order.
     fn nodes_by_load(&self) -> Vec<(usize, NodeId)> {
         let mut nodes: Vec<_> = self
@@ -117,7 +117,7 @@ impl Leaders<'_> {
             if visited.contains(&to) {
                 continue;
             }
-            let Some(index) = self.movable(from, to) else {
+            let Some(index) = self.find_movable_group(from, to) else {
                 continue;
             };
             visited.push(to);
@@ -134,7 +134,7 @@ impl Leaders<'_> {
     }
 
     /// Returns the index of a group that `from` leads and in which `to` is a voter.
-    fn movable(&self, from: NodeId, to: NodeId) -> Option<usize> {
+    fn find_movable_group(&self, from: NodeId, to: NodeId) -> Option<usize> {
         self.claims
             .iter()
             .zip(&self.leaders)
@@ -198,7 +198,7 @@ mod tests {
         let mut groups = (0..10).map(group).collect::<Vec<_>>();
         let nodes = [1, 2, 3, 4, 5];
         assert!(balance_replicas(&mut groups, &nodes, &[]));
-        let counts = count(&nodes, groups.iter().flat_map(|group| &group.voters));
+        let counts = count_per_node(&nodes, groups.iter().flat_map(|group| &group.voters));
         assert!(counts.values().all(|count| *count == 6), "{counts:?}");
         assert!(!balance_replicas(&mut groups, &nodes, &[]));
     }
