@@ -1,5 +1,5 @@
-//! The [`Node`], which runs the crates that do no I/O. It holds the shards behind their mutexes,
-//! the handles of client connections, and the journal.
+//! The [`Node`] is the shared state of a running server. It holds the journal, the handles of
+//! client connections, and the *shards*, each of which is the state of one virtual host.
 //!
 //! *Delivery credit* is the number of bytes that a shard may deliver to a connection before they
 //! are written to its socket. A *link* is a shovel, a federation link or an MQTT bridge. A *tunnel*
@@ -109,7 +109,8 @@ pub struct Node {
     pub(crate) fetch_queue: FetchQueue,
     pub pager: Arc<crate::storage::pager::Pager>,
     pub connections: Mutex<HashMap<ConnectionId, Arc<ConnectionHandle>>>,
-    /// Has a receiver for each HTTP connection that may still send a response. A stop waits for them.
+    /// Has a receiver for each HTTP connection that may still send a response. A stop waits for
+    /// them.
     pub http_connections: watch::Sender<()>,
     pub connections_accepted: AtomicU64,
     pub connections_refused: AtomicU64,
@@ -168,10 +169,10 @@ impl Node {
     /// The number of connections that count against `connections_max`.
     pub fn connection_count(&self) -> usize {
         let connections = self.connections.lock();
-        let own_tunnels = self.cluster.as_ref().map_or(0, |cluster| {
+        let loopback_tunnels = self.cluster.as_ref().map_or(0, |cluster| {
             cluster.loopback_tunnels.load(Ordering::Relaxed)
         });
-        connections.len().saturating_sub(own_tunnels)
+        connections.len().saturating_sub(loopback_tunnels)
     }
 
     /// Forgets a closed connection, and keeps its byte counts in the node's totals.
@@ -267,10 +268,10 @@ impl Node {
     /// Returns how many bytes of deliveries must be sent before credit is returned. That is half of
     /// the credit, or less for MQTT once the credit of subscribers has been reduced.
     fn credit_return_threshold(&self, connection: &ConnectionHandle) -> u64 {
-        let usual = self.settings.delivery_credit_bytes.0 / 2;
+        let half_credit = self.settings.delivery_credit_bytes.0 / 2;
         match self.subscriber_memory.credit_batch_bytes() {
-            Some(step) if connection.protocol.is_mqtt() => step.min(usual),
-            _ => usual,
+            Some(reduced_bytes) if connection.protocol.is_mqtt() => reduced_bytes.min(half_credit),
+            _ => half_credit,
         }
     }
 
@@ -341,8 +342,8 @@ impl Node {
         pending_bytes: usize,
         connection: &ConnectionHandle,
     ) -> bool {
-        let sending = connection.pending_bytes.load(Ordering::Acquire);
-        pending_bytes as u64 + sending > self.outbox_bytes_max()
+        let unsent_bytes = connection.pending_bytes.load(Ordering::Acquire);
+        pending_bytes as u64 + unsent_bytes > self.outbox_bytes_max()
     }
 
     /// Whether publishers must pause: too much data waits for the disk, the prepared segments are
@@ -353,13 +354,18 @@ impl Node {
             .cluster
             .as_ref()
             .map_or(0, |cluster| cluster.uncommitted.bytes());
-        self.journal.pending_bytes().max(uncommitted) >= settings.journal_pending_bytes_max.0
-            || !self
+        let has_write_backlog =
+            self.journal.pending_bytes().max(uncommitted) >= settings.journal_pending_bytes_max.0;
+        let is_nearly_full = || {
+            !self
                 .journal
                 .has_room(FREE_SEGMENT_BYTES_MIN.min(settings.segment_bytes.0 / 4))
-            || self.journal.reclamation_debt_bytes()
+        };
+        let is_reclamation_behind = || {
+            self.journal.reclamation_debt_bytes()
                 > UNRECLAIMED_SEGMENTS_MAX * settings.segment_bytes.0
-            || self.pager.is_behind()
+        };
+        has_write_backlog || is_nearly_full() || is_reclamation_behind() || self.pager.is_behind()
     }
 
     /// Writes paged messages until the server stops.
@@ -397,8 +403,11 @@ impl Node {
     pub fn client_count(&self) -> usize {
         let connections = self.connections.lock();
         let is_client = |connection: &&Arc<ConnectionHandle>| {
-            (connection.shard().is_some() || connection.is_forwarded.load(Ordering::Relaxed))
-                && !(self.maintenance.is_draining() && self.ignores_maintenance(connection))
+            let has_vhost =
+                connection.shard().is_some() || connection.is_forwarded.load(Ordering::Relaxed);
+            let ignores_drain =
+                || self.maintenance.is_draining() && self.ignores_maintenance(connection);
+            has_vhost && !ignores_drain()
         };
         connections.values().filter(is_client).count()
     }
@@ -406,8 +415,8 @@ impl Node {
     /// Whether an AMQP 1.0 client has asked for `ignore-maintenance`. In a cluster that has no
     /// effect, because a drain moves its virtual host to another node.
     pub fn ignores_maintenance(&self, connection: &ConnectionHandle) -> bool {
-        let opened = connection.info.lock();
-        let client = opened.as_ref().map(|opened| &opened.handshake.client);
+        let info = connection.info.lock();
+        let client = info.as_ref().map(|info| &info.handshake.client);
         let Some(connection_view::ClientInfo::Container(_, properties)) = client else {
             return false;
         };
@@ -418,8 +427,10 @@ impl Node {
     /// Enters a maintenance stage, and wakes each connection's task to act on it. If connections
     /// survive a change of leader, none is closed until the leaderships have moved.
     pub fn enter_maintenance(&self, stage: crate::connections::maintenance::Stage) {
-        let closes = stage.closes_connections();
-        let defers = closes && self.keeps_connections() && !self.maintenance.closes_connections();
+        let closes_connections = stage.closes_connections();
+        let is_deferred = closes_connections
+            && self.keeps_connections()
+            && !self.maintenance.closes_connections();
         if matches!(stage, crate::connections::maintenance::Stage::Closing)
             && !self.keeps_connections()
         {
@@ -427,9 +438,9 @@ impl Node {
         }
         if let Some(cluster) = &self.cluster {
             // A transfer closes some connections, so it waits for the last stage.
-            cluster.engine().set_draining(closes);
+            cluster.engine().set_draining(closes_connections);
         }
-        self.maintenance.set_stage(stage, defers);
+        self.maintenance.set_stage(stage, is_deferred);
         for shard in self.shards.all() {
             // An empty batch suffices, because each batch tells its shard whether clients are
             // refused.
@@ -453,9 +464,11 @@ impl Node {
             .refuses_connection(connection.tunnel_origin.is_some())
     }
 
-    /// As [`Node::refuses_client`] for in-process clients. In a cluster their requests come from any node.
+    /// Whether maintenance mode refuses in-process clients. In a cluster they count as clients of
+    /// other nodes, because their requests may come from any node.
     pub(crate) fn refuses_in_process_clients(&self) -> bool {
-        self.maintenance.refuses_connection(self.cluster.is_some())
+        let is_forwarded = self.cluster.is_some();
+        self.maintenance.refuses_connection(is_forwarded)
     }
 
     /// Makes every task and connection begin to stop.
@@ -482,14 +495,14 @@ impl Node {
         }
     }
 
-    /// Waits on the node's clock for the next round of a periodic task. Returns `None` if the server
-    /// begins to stop first.
-    pub async fn wait_for_next_run(&self, pause: Duration) -> Option<TimerWorkGuard> {
-        self.until_stopped(self.clock.sleep(pause)).await
+    /// Waits on the node's clock for the next round of a periodic task. Returns `None` if the
+    /// server begins to stop first.
+    pub async fn wait_for_next_run(&self, interval: Duration) -> Option<TimerWorkGuard> {
+        self.until_stopped(self.clock.sleep(interval)).await
     }
 
-    /// Begins a round of a periodic task; see [`Clock::begin_due_work`]. This waits only while a test
-    /// has suspended the timers, and returns `None` if the server stops meanwhile.
+    /// Begins a round of a periodic task; see [`Clock::begin_due_work`]. This waits only while a
+    /// test has suspended the timers, and returns `None` if the server stops meanwhile.
     pub async fn begin_due_work(&self) -> Option<TimerWorkGuard> {
         tokio::select! {
             biased;

@@ -57,9 +57,9 @@ impl EffectDispatcher<'_> {
         };
         // A client may send requests together with the end of its handshake. The connection is then
         // not marked as open yet, so its login identity is used.
-        let opened = handle.info.lock().as_ref().map(|info| info.user.clone());
+        let user = handle.info.lock().as_ref().map(|info| info.user.clone());
         Some(Actor {
-            user: opened.or_else(|| handle.identity().map(|identity| identity.name.clone()))?,
+            user: user.or_else(|| handle.identity().map(|identity| identity.name.clone()))?,
             protocol: Some(handle.client_protocol().names().label),
             address: Some(handle.peer),
             system_user: None,

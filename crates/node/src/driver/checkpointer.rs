@@ -39,7 +39,7 @@ pub(crate) enum CheckpointRequest {
 /// The time and size of the last checkpoint of all shards.
 struct LastCheckpoint {
     /// Total bytes that the journal had written at that time.
-    bytes: u64,
+    journal_bytes: u64,
     /// The size of those checkpoints in bytes.
     size: u64,
     at_ms: u64,
@@ -51,28 +51,21 @@ struct LastCheckpoint {
 /// Writes checkpoints whenever they are due, until the server stops.
 pub(crate) fn checkpoint_loop(node: &Arc<Node>, requests: &Receiver<CheckpointRequest>) {
     let mut last = LastCheckpoint {
-        bytes: node.journal.counters().bytes,
+        journal_bytes: node.journal.counters().bytes,
         size: 0,
         at_ms: node.clock.now_ms(),
         took_ms: 0,
         trimmed_ms: node.clock.now_ms(),
     };
     loop {
-        let follower_bytes = node.cluster.as_ref().map_or(0, replicas::checkpoint_bytes);
-        let expected: u64 = node
-            .shards
-            .all()
-            .map(|shard| shard.checkpoint_bytes())
-            .sum();
-        node.journal
-            .expect_checkpoint_bytes(expected + follower_bytes + node.catalog.checkpoint_bytes());
+        let state_bytes = update_size_estimate(node);
 
-        let until = Instant::now() + CHECK_INTERVAL;
+        let deadline = Instant::now() + CHECK_INTERVAL;
         // Wait for the next periodic check. A report of growth ends the wait only if a checkpoint
         // is due.
         let request = loop {
-            match requests.recv_timeout(until.saturating_duration_since(Instant::now())) {
-                Ok(CheckpointRequest::JournalGrew { .. }) if !last.is_due(node, expected) => {}
+            match requests.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                Ok(CheckpointRequest::JournalGrew { .. }) if !last.is_due(node, state_bytes) => {}
                 request => break request,
             }
         };
@@ -90,17 +83,25 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, requests: &Receiver<CheckpointRe
             renew_reserve(node);
         }
 
-        if last.is_due(node, expected) {
-            let before = node.journal.counters();
-            let began_ms = node.clock.now_ms();
-            checkpoint_all(node);
-            last.bytes = before.bytes;
-            last.size = node.journal.counters().checkpoint_bytes - before.checkpoint_bytes;
-            last.at_ms = node.clock.now_ms();
-            last.took_ms = last.at_ms.saturating_sub(began_ms);
+        if last.is_due(node, state_bytes) {
+            checkpoint_and_measure(node, &mut last);
         }
-        last.trim(node);
+        last.trim_spare_segments(node);
     }
+}
+
+/// Tells the journal how large the next checkpoints will be. Returns the part of that size that
+/// belongs to the shards that this node serves.
+fn update_size_estimate(node: &Node) -> u64 {
+    let follower_bytes = node.cluster.as_ref().map_or(0, replicas::checkpoint_bytes);
+    let state_bytes: u64 = node
+        .shards
+        .all()
+        .map(|shard| shard.checkpoint_bytes())
+        .sum();
+    node.journal
+        .expect_checkpoint_bytes(state_bytes + follower_bytes + node.catalog.checkpoint_bytes());
+    state_bytes
 }
 
 /// The threshold for early checkpoints, which shorten recovery: a state below this size is
@@ -114,11 +115,15 @@ pub(crate) fn early_checkpoint_bytes(node: &Node) -> Option<u64> {
 
 impl LastCheckpoint {
     fn is_due(&self, node: &Node, state_bytes: u64) -> bool {
-        let bytes = node.journal.counters().bytes.saturating_sub(self.bytes);
+        let growth_bytes = node
+            .journal
+            .counters()
+            .bytes
+            .saturating_sub(self.journal_bytes);
         let age_ms = node.clock.now_ms().saturating_sub(self.at_ms);
         // On a full disk each checkpoint may free segments that consumers have drained.
         let age_ms_max = if node.alarms.has_disk_alarm() {
-            FULL_AGE_MS_MAX
+            DISK_ALARM_AGE_MS_MAX
         } else {
             node.settings.checkpoint_seconds.saturating_mul(1000)
         };
@@ -131,7 +136,7 @@ impl LastCheckpoint {
             .as_ref()
             .is_some_and(|cluster| cluster.engine().has_unreleased_shards());
 
-        let has_grown = bytes
+        let has_grown = growth_bytes
             >= node
                 .settings
                 .checkpoint_bytes
@@ -139,25 +144,35 @@ impl LastCheckpoint {
                 .saturating_add(checkpoint_cost_bytes);
         let is_due_early = early_checkpoint_bytes(node).is_some_and(|threshold| {
             state_bytes <= threshold
-                && bytes >= threshold.saturating_add(checkpoint_cost_bytes)
+                && growth_bytes >= threshold.saturating_add(checkpoint_cost_bytes)
                 && age_ms >= self.took_ms * EARLY_PAUSE_FACTOR
         });
-        let is_old = bytes > 0 && age_ms >= age_ms_max;
+        let is_old = growth_bytes > 0 && age_ms >= age_ms_max;
         let frees_space =
             (unneeded > checkpoint_cost_bytes || has_dropped_replica) && age_ms >= RECLAIM_AGE_MS;
         has_grown || is_due_early || is_old || frees_space
     }
 
     /// Releases the disk space of spare segments that recent traffic did not need.
-    fn trim(&mut self, node: &Node) {
+    fn trim_spare_segments(&mut self, node: &Node) {
         let now_ms = node.clock.now_ms();
-        let is_wanted = node.alarms.is_raised(Alarm::DiskLow);
-        if now_ms.saturating_sub(self.trimmed_ms) >= TRIM_EVERY_MS || is_wanted {
+        let is_disk_low = node.alarms.is_raised(Alarm::DiskLow);
+        if now_ms.saturating_sub(self.trimmed_ms) >= TRIM_EVERY_MS || is_disk_low {
             self.trimmed_ms = now_ms;
             // A failure of the journal stops the node elsewhere.
             drop(node.journal.trim_spares());
         }
     }
+}
+
+fn checkpoint_and_measure(node: &Node, last: &mut LastCheckpoint) {
+    let before = node.journal.counters();
+    let began_ms = node.clock.now_ms();
+    checkpoint_all(node);
+    last.journal_bytes = before.bytes;
+    last.size = node.journal.counters().checkpoint_bytes - before.checkpoint_bytes;
+    last.at_ms = node.clock.now_ms();
+    last.took_ms = last.at_ms.saturating_sub(began_ms);
 }
 
 /// Renews the journal's reserve. Returns false if the reserve is still exhausted.
@@ -176,11 +191,11 @@ fn renew_reserve(node: &Node) -> bool {
 pub(crate) fn checkpoint_all(node: &Node) {
     // The resume point shortens the next recovery. It is taken first, so that the checkpoints cover
     // everything before it.
-    let point = node.journal.resume_point();
+    let resume_point = node.journal.resume_point();
     checkpoint_shards(node);
-    if let Some(point) = point {
+    if let Some(resume_point) = resume_point {
         // A failure of the journal stops the node elsewhere.
-        drop(node.journal.save_resume_point(&point));
+        drop(node.journal.save_resume_point(&resume_point));
     }
 }
 
@@ -192,7 +207,7 @@ fn checkpoint_shards(node: &Node) {
         log::warn(CHECKPOINT_FAILED, &[("why", &error.to_string())]);
     }
     for shard in node.shards.all() {
-        if let Err(error) = checkpoint(node, &shard) {
+        if let Err(error) = checkpoint_shard(node, &shard) {
             log::warn(
                 CHECKPOINT_FAILED,
                 &[("virtual_host", &shard.name), ("why", &error)],
@@ -216,22 +231,21 @@ fn checkpoint_vacant_and_catalog(node: &Node) -> Result<(), CheckpointError> {
 }
 
 /// Checkpoints one shard. The state is copied under the shard's lock, and written without it.
-fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
+fn checkpoint_shard(node: &Node, shard: &ShardDriver) -> Result<(), String> {
     let before_ms = node.clock.uptime_ms();
     let Some((frozen, freeze)) = shard.freeze(node) else {
         return Ok(());
     };
     let index = freeze.index();
-    let held_ms = node.clock.uptime_ms().saturating_sub(before_ms);
+    let locked_ms = node.clock.uptime_ms().saturating_sub(before_ms);
 
     let mut payload = Vec::new();
-    // The ranges of the payload that hold delivery counts.
-    let mut omittable_ranges = Vec::new();
+    let mut delivery_count_ranges = Vec::new();
     frozen.write(&mut |fact| {
         let start = payload.len();
         write_checkpoint_fact(fact, &mut payload);
         if matches!(fact, Fact::Returned { .. }) {
-            omittable_ranges.push(start..payload.len());
+            delivery_count_ranges.push(start..payload.len());
         }
     });
     log::debug(
@@ -240,7 +254,7 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
             ("virtual_host", &shard.name),
             ("index", &index),
             ("bytes", &payload.len()),
-            ("held_ms", &held_ms),
+            ("held_ms", &locked_ms),
         ],
     );
 
@@ -250,13 +264,13 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
         .map_err(|error| error.to_string())?;
     // Delivery counts are dropped if space is short: only they grow without reserving space, and no
     // message depends on them.
-    if omittable_ranges.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {
-        omittable_ranges.clear();
+    if delivery_count_ranges.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {
+        delivery_count_ranges.clear();
     } else {
-        log::warn(WITHOUT_COUNTS, &[("virtual_host", &shard.name)]);
+        log::warn(DELIVERY_COUNTS_OMITTED, &[("virtual_host", &shard.name)]);
     }
     node.journal
-        .install_checkpoint(freeze, &excluding_ranges(&payload, &omittable_ranges))
+        .install_checkpoint(freeze, &excluding_ranges(&payload, &delivery_count_ranges))
         .map_err(|error| error.to_string())
 }
 
@@ -271,7 +285,7 @@ fn excluding_ranges<'a>(bytes: &'a [u8], ranges: &[Range<usize>]) -> Vec<&'a [u8
         .collect()
 }
 
-const WITHOUT_COUNTS: &str =
+const DELIVERY_COUNTS_OMITTED: &str =
     "no space for delivery counts and retry delays in a checkpoint: a restart now would reset them";
 const CHECKPOINT_FAILED: &str = "checkpoint failed; it will be retried";
 /// A renewal takes two rounds of checkpoints. Two more may start before the journal's writer has
@@ -280,7 +294,7 @@ const RENEWAL_ROUNDS: usize = 4;
 /// Early checkpoints take at most about a tenth of the checkpointer's time.
 const EARLY_PAUSE_FACTOR: u64 = 10;
 /// The longest interval between checkpoints during a disk alarm.
-const FULL_AGE_MS_MAX: u64 = 1000;
+const DISK_ALARM_AGE_MS_MAX: u64 = 1000;
 /// The longest time that reclaimable space waits for the checkpoint that frees it.
 const RECLAIM_AGE_MS: u64 = 3000;
 const TRIM_EVERY_MS: u64 = 10_000;

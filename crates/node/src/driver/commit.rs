@@ -13,6 +13,9 @@ use menzil_journal::StorageError;
 use super::Node;
 use super::shard_driver::FlushList;
 
+/// How often the checkpointer is woken while the journal grows by [`early_checkpoint_bytes`].
+const REPORTS_PER_THRESHOLD: u64 = 4;
+
 /// Runs the journal until it is closed. A failed write or sync ends the process: the records may or
 /// may not be on disk, so they must not be confirmed.
 pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequest>) {
@@ -23,9 +26,10 @@ pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequ
     let token = Arc::new(());
     let result = node.log.run(|commit| {
         grown_bytes += commit.bytes;
-        if early_checkpoint_bytes(node).is_some_and(|early| grown_bytes >= early / 4)
-            && Arc::strong_count(&token) == 1
-        {
+        let has_grown = early_checkpoint_bytes(node)
+            .is_some_and(|threshold| grown_bytes >= threshold / REPORTS_PER_THRESHOLD);
+        let is_request_pending = || Arc::strong_count(&token) > 1;
+        if has_grown && !is_request_pending() {
             grown_bytes = 0;
             // The checkpointer is gone only during shutdown.
             drop(checkpointer.send(CheckpointRequest::JournalGrew {

@@ -9,9 +9,9 @@
 //! list of waiting connections. No lock is held across an await.
 
 mod closing;
+mod flush;
 mod resumption;
 
-use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -31,7 +31,6 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 pub use self::resumption::Resumption;
-use super::Node;
 use super::move_request::MoveRequest;
 use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
@@ -75,7 +74,7 @@ pub struct ConnectionHandle {
     /// Bytes that wait for the socket or a commit, as of the last flush.
     pub pending_bytes: AtomicU64,
     /// Bytes of deliveries sent since credit was last returned to the shard.
-    drained: AtomicU64,
+    credit_to_return: AtomicU64,
     /// The outbound has requests for the shard.
     has_requests: AtomicBool,
     /// Wakes the connection's task.
@@ -85,7 +84,7 @@ pub struct ConnectionHandle {
     /// The connection's state for publisher flow control.
     pub flow: FlowControl,
     notices: Mutex<Option<Box<Notices>>>,
-    has_refusals: AtomicBool,
+    has_closures: AtomicBool,
     identity: Mutex<Option<Arc<Identity>>>,
     /// The user or the virtual host has changed, so permissions must be checked again.
     needs_permission_check: AtomicBool,
@@ -113,10 +112,10 @@ pub struct TunnelOrigin {
 }
 
 impl TunnelOrigin {
-    pub fn new(node: NodeId, local: SocketAddr, tls: Option<TlsDetails>) -> Self {
+    pub fn new(node: NodeId, local_address: SocketAddr, tls: Option<TlsDetails>) -> Self {
         Self {
             node,
-            local_address: local,
+            local_address,
             tls,
             resumption: None,
         }
@@ -127,10 +126,10 @@ impl TunnelOrigin {
 /// connections ever get any.
 #[derive(Default)]
 struct Notices {
-    /// The shard's refusals, which the receiving side applies before its next input.
-    refusals: Vec<ShardClosure>,
+    /// What the shard has closed. The task applies these before it reads more input.
+    closures: Vec<ShardClosure>,
     /// The reason, if an operator has asked to close the connection.
-    closing: Option<Box<str>>,
+    close_reason: Option<Box<str>>,
     /// The leader is about to change, and the connection cannot follow.
     closes_for_transfer: bool,
     move_request: Option<MoveRequest>,
@@ -161,16 +160,6 @@ impl SocketOutput {
                 frames.shrink();
             }
         }
-    }
-}
-
-/// Locks the mutex. If `may_wait` is false, returns `None` instead of blocking.
-#[inline]
-fn lock<T>(mutex: &Mutex<T>, may_wait: bool) -> Option<MutexGuard<'_, T>> {
-    if may_wait {
-        Some(mutex.lock())
-    } else {
-        mutex.try_lock()
     }
 }
 
@@ -218,13 +207,13 @@ impl ConnectionHandle {
             is_write_blocked: AtomicBool::new(false),
             has_write_failed: AtomicBool::new(false),
             pending_bytes: AtomicU64::new(0),
-            drained: AtomicU64::new(0),
+            credit_to_return: AtomicU64::new(0),
             has_requests: AtomicBool::new(false),
             wake: Notify::new(),
             is_read_paused: AtomicBool::new(false),
             flow: FlowControl::default(),
             notices: Mutex::default(),
-            has_refusals: AtomicBool::new(false),
+            has_closures: AtomicBool::new(false),
             identity: Mutex::default(),
             needs_permission_check: AtomicBool::new(false),
             shard: OnceLock::new(),
@@ -295,7 +284,8 @@ impl ConnectionHandle {
         self.writer.substream()
     }
 
-    /// The writing half. Only a forwarded connection, whose bytes bypass the outbound, writes to it.
+    /// The writing half. Only a forwarded connection, whose bytes bypass the outbound, writes to
+    /// it.
     #[inline]
     pub fn writer(&self) -> &Writer {
         &self.writer
@@ -304,7 +294,7 @@ impl ConnectionHandle {
     /// The address that the client connected to.
     pub fn local_address(&self) -> std::io::Result<SocketAddr> {
         match &self.tunnel_origin {
-            Some(entry) => Ok(entry.local_address),
+            Some(origin) => Ok(origin.local_address),
             None => self
                 .socket()
                 .ok_or(std::io::ErrorKind::NotConnected)?
@@ -315,7 +305,7 @@ impl ConnectionHandle {
     /// The result of the client's TLS handshake.
     pub fn tls(&self) -> Option<&TlsDetails> {
         match &self.tunnel_origin {
-            Some(entry) => entry.tls.as_ref(),
+            Some(origin) => origin.tls.as_ref(),
             None => Some(&self.writer.record_layer()?.details),
         }
     }
@@ -363,12 +353,12 @@ impl ConnectionHandle {
 
     /// Asks the connection's task to close it on behalf of an operator.
     pub fn close(&self, reason: &str) {
-        self.notices.lock().get_or_insert_default().closing = Some(reason.into());
+        self.notices.lock().get_or_insert_default().close_reason = Some(reason.into());
         self.wake.notify_one();
     }
 
     pub fn take_close_request(&self) -> Option<Box<str>> {
-        self.notices.lock().as_mut()?.closing.take()
+        self.notices.lock().as_mut()?.close_reason.take()
     }
 
     /// Asks the connection's task to take part in a planned change of leader.
@@ -386,31 +376,6 @@ impl ConnectionHandle {
         !self.needs_flush.swap(true, Ordering::AcqRel)
     }
 
-    /// Writes pending output. On return it is written, another thread is writing it, or the
-    /// connection's task has been told to wait for room in the socket.
-    pub fn flush(self: &Arc<Self>, node: &Node) {
-        self.needs_flush.store(false, Ordering::Release);
-        // The first closure writes, and may wait for locks. The second passes any remaining work to
-        // the connection's task.
-        self.combiner.run_or_delegate(
-            || {
-                self.write_pending(node, true);
-            },
-            || self.defer_to_connection_task(),
-        );
-    }
-
-    /// As [`ConnectionHandle::flush`], but returns false instead of waiting for a batch that holds
-    /// the outbound. The caller must then have the connection flushed.
-    pub(crate) fn try_flush(self: &Arc<Self>, node: &Node) -> bool {
-        let mut is_flushed = true;
-        self.combiner.run_or_delegate(
-            || is_flushed &= self.write_pending(node, false),
-            || self.defer_to_connection_task(),
-        );
-        is_flushed
-    }
-
     /// Whether any output is unsent. Unlike `pending_bytes`, this includes output that another
     /// thread is writing. Do not call it within a batch.
     pub fn has_unsent_output(&self) -> bool {
@@ -420,15 +385,16 @@ impl ConnectionHandle {
 
     /// Whether at least `bytes_min` bytes of deliveries were sent since credit was last returned.
     pub(crate) fn has_credit_to_return(&self, bytes_min: u64) -> bool {
-        self.drained.load(Ordering::Relaxed) >= bytes_min.max(1)
+        self.credit_to_return.load(Ordering::Relaxed) >= bytes_min.max(1)
     }
 
-    /// Takes the bytes of sent deliveries if there are at least `bytes_min`, for the shard's credit.
+    /// Takes the bytes of sent deliveries if there are at least `bytes_min`, for the shard's
+    /// credit.
     pub(crate) fn take_delivery_credit(&self, bytes_min: u64) -> u64 {
-        if self.drained.load(Ordering::Relaxed) < bytes_min.max(1) {
+        if self.credit_to_return.load(Ordering::Relaxed) < bytes_min.max(1) {
             return 0;
         }
-        self.drained.swap(0, Ordering::AcqRel)
+        self.credit_to_return.swap(0, Ordering::AcqRel)
     }
 
     /// Returns and clears the flag that [`Outbound::take_requests`] has requests. The caller must
@@ -437,206 +403,27 @@ impl ConnectionHandle {
         self.has_requests.load(Ordering::Relaxed) && self.has_requests.swap(false, Ordering::AcqRel)
     }
 
-    /// Tells the connection's task that the shard refused a request.
-    pub(crate) fn push_closure(&self, refused: ShardClosure) {
+    /// Tells the connection's task that the shard has closed a channel or the connection.
+    pub(crate) fn push_closure(&self, closure: ShardClosure) {
         self.notices
             .lock()
             .get_or_insert_default()
-            .refusals
-            .push(refused);
-        self.has_refusals.store(true, Ordering::Release);
+            .closures
+            .push(closure);
+        self.has_closures.store(true, Ordering::Release);
         self.wake.notify_one();
     }
 
     pub fn take_closures(&self) -> Vec<ShardClosure> {
-        if !self.has_refusals.swap(false, Ordering::AcqRel) {
+        if !self.has_closures.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
-        std::mem::take(&mut self.notices.lock().get_or_insert_default().refusals)
+        std::mem::take(&mut self.notices.lock().get_or_insert_default().closures)
     }
 
     /// Records that the connection was removed from the list of those that wait for a commit.
     pub(crate) fn clear_awaits_commit(&self) {
         self.awaits_commit.store(false, Ordering::Release);
-    }
-
-    /// Writes until nothing is left or the socket is full. The outbound is locked only to take its
-    /// bytes, so a thread with output for the connection never waits for a write.
-    /// Returns false if it stopped at a lock because it may not wait.
-    fn write_pending(self: &Arc<Self>, node: &Node, may_wait: bool) -> bool {
-        let Some(mut sending) = lock(&self.sending, may_wait) else {
-            return false;
-        };
-        let mut has_sent = false;
-        let mut oversized = 0;
-        // The outcome is the number of unsent bytes and whether the connection's task must act, or
-        // `None` if the outbound could not be locked.
-        let outcome = loop {
-            let Some(mut outbound) = lock(&self.outbound, may_wait) else {
-                break None;
-            };
-            // The guard holds back a tunnel's control messages, so that they are sent with the
-            // output below.
-            let _corked = match (self.shard(), self.resumption()) {
-                (Some(shard), Some(resumption)) => {
-                    self.release_resumable(node, shard, resumption, &mut outbound)
-                }
-                (Some(shard), None) => {
-                    self.release(shard, &mut outbound);
-                    None
-                }
-                (None, _) => {
-                    outbound.flush();
-                    None
-                }
-            };
-
-            if has_sent {
-                outbound.record_write(node.clock.now_ms());
-            }
-            self.drained
-                .fetch_add(outbound.take_credit(), Ordering::AcqRel);
-            if outbound.pending_bytes() > 0 {
-                outbound.move_output_to(sending.bytes.get_or_insert_default());
-            }
-
-            if let Some(outbound) = outbound.mqtt_if_expanded()
-                && let Some(shard) = self.shard()
-            {
-                let traffic = outbound.take_traffic();
-                oversized += traffic.oversized;
-                *shard.mqtt_sent.lock() += traffic;
-            }
-            if let Some(outbound) = outbound.mqtt_if_expanded() {
-                node.metrics.count_mqtt_reasons(outbound.reasons());
-            }
-
-            let unsent_bytes = outbound.pending_bytes() + sending.pending_bytes();
-            let needs_task = outbound.should_wake_task();
-            if outbound.has_requests() {
-                self.has_requests.store(true, Ordering::Release);
-            }
-            let is_idle = unsent_bytes == 0 && outbound.compact_if_low_traffic();
-            drop(outbound);
-
-            if is_idle {
-                sending.shrink();
-                break Some((0, needs_task));
-            }
-            has_sent = !self.has_write_failed.load(Ordering::Acquire) && self.write(&mut sending);
-            if !has_sent {
-                break Some((unsent_bytes as u64, needs_task));
-            }
-        };
-        drop(sending);
-
-        // This report locks the shard, so it must wait until `sending` is unlocked.
-        if oversized > 0
-            && let Some(shard) = self.shard()
-        {
-            shard.report_oversized(node, self.id, oversized);
-        }
-        let Some((pending, needs_task)) = outcome else {
-            return false;
-        };
-        let before = self.pending_bytes.swap(pending, Ordering::AcqRel);
-        let bytes_max = node.outbox_bytes_max();
-        // The task does not read while its output exceeds the limit, so wake it when that ends.
-        if needs_task || before > bytes_max && pending <= bytes_max {
-            self.wake.notify_one();
-        }
-        true
-    }
-
-    /// Releases committed output. The connection joins the waiting list before the commit index is
-    /// read again, so a commit in between is either seen here or finds the entry. The flush
-    /// precedes `awaited_index`, which considers only the oldest confirm.
-    fn release(self: &Arc<Self>, shard: &ShardDriver, outbound: &mut Outbound) {
-        outbound.release_committed(shard.commit_progress.committed());
-        outbound.flush();
-        if outbound.awaited_index().is_some() && !self.awaits_commit.swap(true, Ordering::AcqRel) {
-            shard.commit_waiters.lock().push(Arc::clone(self));
-            outbound.release_committed(shard.commit_progress.committed());
-            outbound.flush();
-        }
-    }
-
-    /// Leaves the remaining output to the connection's task, which waits until the socket is
-    /// writable.
-    fn defer_to_connection_task(&self) {
-        if !self.is_write_blocked.swap(true, Ordering::AcqRel) {
-            self.wake.notify_one();
-        }
-    }
-
-    /// Writes as much as the socket accepts. Returns false if nothing was written.
-    fn write(&self, sending: &mut SocketOutput) -> bool {
-        match (&mut sending.bytes, &mut sending.frames) {
-            (None, None) => false,
-            (Some(bytes), None) => self.write_plain(bytes),
-            (bytes, Some(frames)) => self.write_framed(bytes.get_or_insert_default(), frames),
-        }
-    }
-
-    fn write_plain(&self, sending: &mut SendBuffer) -> bool {
-        let mut has_sent = false;
-        while sending.pending_bytes() > 0 {
-            let written = if let Some(bytes) = sending.contiguous() {
-                self.writer.try_write(&[IoSlice::new(bytes)])
-            } else {
-                let mut slices = Vec::new();
-                sending.transmit(&mut slices);
-                self.writer.try_write(&slices)
-            };
-            let Some(count) = self.handle_write_result(written) else {
-                break;
-            };
-            has_sent |= count > 0;
-            let drained = sending.advance(count);
-            self.drained.fetch_add(drained, Ordering::AcqRel);
-        }
-        has_sent
-    }
-
-    fn write_framed(&self, sending: &mut SendBuffer, frames: &mut FrameBuffer) -> bool {
-        let mut has_sent = false;
-        loop {
-            let drained = frames.fill(sending);
-            self.drained.fetch_add(drained, Ordering::AcqRel);
-            let next = frames.unsent();
-            if next.is_empty() {
-                return has_sent;
-            }
-            let Some(count) =
-                self.handle_write_result(self.writer.try_write(&[IoSlice::new(next)]))
-            else {
-                return has_sent;
-            };
-            has_sent |= count > 0;
-            frames.advance(count);
-        }
-    }
-
-    /// Handles the result of a write. Returns the byte count, or `None` if the socket is full or
-    /// broken.
-    fn handle_write_result(&self, written: std::io::Result<usize>) -> Option<usize> {
-        match written {
-            Ok(count) => {
-                self.bytes_out.fetch_add(count as u64, Ordering::Relaxed);
-                self.writes.fetch_add(1, Ordering::Relaxed);
-                Some(count)
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                self.defer_to_connection_task();
-                None
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => Some(0),
-            Err(_) => {
-                self.has_write_failed.store(true, Ordering::Release);
-                self.wake.notify_one();
-                None
-            }
-        }
     }
 
     /// Queues a WebSocket handshake reply or control frame for the next flush. Do not call it

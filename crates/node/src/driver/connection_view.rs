@@ -76,10 +76,10 @@ pub fn connection(node: &Node, id: ConnectionId) -> Option<ConnectionView> {
 impl ConnectionView {
     /// Creates the view of a connection, or returns `None` if its handshake is not complete.
     pub(crate) fn from_handle(handle: Arc<ConnectionHandle>) -> Option<Self> {
-        let opened = handle.info.lock().clone()?;
+        let info = handle.info.lock().clone()?;
         Some(Self {
             shard: Arc::clone(handle.shard()?),
-            info: opened,
+            info,
             handle,
         })
     }
@@ -93,9 +93,9 @@ impl ConnectionView {
     pub fn client_name(&self) -> Option<String> {
         let name = match &self.info.handshake.client {
             ClientInfo::Id(client_id) => client_id,
-            ClientInfo::Properties(properties) => name_in(properties)?,
+            ClientInfo::Properties(properties) => connection_name_property(properties)?,
             ClientInfo::Container(container, properties) => {
-                name_in(properties).unwrap_or(container.as_bytes())
+                connection_name_property(properties).unwrap_or(container.as_bytes())
             }
         };
         if name.is_empty() {
@@ -128,7 +128,7 @@ impl ConnectionView {
     }
 }
 
-fn name_in(properties: &Table) -> Option<&[u8]> {
+fn connection_name_property(properties: &Table) -> Option<&[u8]> {
     if let Value::LongString(name) = properties.find(b"connection_name")? {
         Some(name)
     } else {

@@ -14,8 +14,8 @@ use std::sync::atomic::Ordering;
 use menzil_base::clock::system_ms;
 use menzil_base::fatal::stop_node;
 use menzil_core::{
-    ChannelKey, DeliveryContent, DeliveryRef, DeliveryRun, Effect, Effects, Output, Reply,
-    SessionOutput, ShardRules, TopicDelivery,
+    ChannelKey, DeliveryContent, DeliveryRef, DeliveryRun, Effect, Effects, EndReason, Output,
+    Reply, SessionOutput, ShardRules, TopicDelivery,
 };
 use menzil_model::{ChannelId, ConnectionId, Map};
 
@@ -47,14 +47,14 @@ impl EffectDispatcher<'_> {
     }
 
     #[inline]
-    fn stamps_deliveries(&self) -> bool {
+    fn adds_sent_time(&self) -> bool {
         self.node.shards.settings.rules.adds_sent_time
     }
 
     /// Delivers a message with the time of sending in its properties. An in-process client gets the
     /// message unchanged.
     #[cold]
-    fn deliver_stamped(&mut self, delivery: &DeliveryRef<'_>) {
+    fn deliver_with_sent_time(&mut self, delivery: &DeliveryRef<'_>) {
         let Some(outbound) = self.outbound(delivery.to.connection) else {
             return self.send_to_client(delivery.to.connection, delivery.after, delivery.output());
         };
@@ -73,15 +73,29 @@ impl EffectDispatcher<'_> {
     /// Sends output to an in-process client, which has no socket and waits for the commit itself.
     #[cold]
     fn send_to_client(&self, to: ConnectionId, after: u64, output: Output) {
-        if let Some(mailbox) = self.driver.clients.lock().get(&to) {
-            let _ = mailbox.send((after, output));
+        if let Some(sender) = self.driver.clients.lock().get(&to) {
+            let _ = sender.send((after, output));
         }
     }
 
     #[cold]
     fn send_to_bridge(&self, to: ConnectionId, after: u64, output: SessionOutput) {
-        if let Some(mailbox) = self.driver.bridges.lock().get(&to) {
-            let _ = mailbox.send((after, output));
+        if let Some(sender) = self.driver.bridges.lock().get(&to) {
+            let _ = sender.send((after, output));
+        }
+    }
+
+    /// Dispatches the effect that ends an MQTT session, and tells the connection's task to close.
+    fn end_session(&mut self, to: ConnectionId, reason: EndReason, effect: Effect) {
+        // Queue the DISCONNECT first: the woken task sends only what is queued, and closes.
+        if let Some(outbound) = self.outbound(to) {
+            outbound.handle(effect);
+        } else {
+            // The index 0 means that the output waits for no commit.
+            self.send_to_bridge(to, 0, SessionOutput::Ended(reason));
+        }
+        if let Some(connection) = self.connections.get(&to) {
+            connection.push_closure(ShardClosure::Session(reason));
         }
     }
 
@@ -113,13 +127,13 @@ pub(super) fn stop_if_panicking() {
 impl Effects for EffectDispatcher<'_> {
     fn audit_record(
         &mut self,
-        by: ConnectionId,
+        connection: ConnectionId,
         action: &str,
         object: &[u8],
         messages: Option<u64>,
         details: &[(&str, &[u8])],
     ) -> Option<bytes::Bytes> {
-        self.encode_audit_record(by, action, object, messages, details)
+        self.encode_audit_record(connection, action, object, messages, details)
     }
 
     fn defer_audit_record(&mut self, record: &[u8]) {
@@ -135,14 +149,14 @@ impl Effects for EffectDispatcher<'_> {
         | Effect::Stream { after, .. }
         | Effect::Session { after, .. } = effect
         {
-            self.outbounds.wait_for(after);
+            self.outbounds.record_awaited_index(after);
         }
         let to = match &effect {
             Effect::Channel { to, output, .. } => {
-                if let Some(ended) = close_notice(to.channel, output)
+                if let Some(closure) = closure_of(to.channel, output)
                     && let Some(connection) = self.connections.get(&to.connection)
                 {
-                    connection.push_closure(ended);
+                    connection.push_closure(closure);
                 }
                 to.connection
             }
@@ -153,16 +167,7 @@ impl Effects for EffectDispatcher<'_> {
             } => {
                 let to = *to;
                 let reason = *reason;
-                // Queue the DISCONNECT first: the woken task sends only what is queued, and closes.
-                if let Some(outbound) = self.outbound(to) {
-                    outbound.handle(effect);
-                } else {
-                    // The index 0 means that the output waits for no commit.
-                    self.send_to_bridge(to, 0, SessionOutput::Ended(reason));
-                }
-                if let Some(connection) = self.connections.get(&to) {
-                    connection.push_closure(ShardClosure::Session(reason));
-                }
+                self.end_session(to, reason, effect);
                 return;
             }
             Effect::Session { to, .. }
@@ -175,10 +180,10 @@ impl Effects for EffectDispatcher<'_> {
                 return;
             }
         };
-        let is_stamped = self.stamps_deliveries();
+        let adds_sent_time = self.adds_sent_time();
         if let Some(outbound) = self.outbound(to) {
-            if is_stamped {
-                stamp_get_ok(&mut effect);
+            if adds_sent_time {
+                add_sent_time_to_get_ok(&mut effect);
             }
             outbound.handle(effect);
         } else if let Effect::Channel { after, output, .. } = effect {
@@ -189,9 +194,9 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn deliver(&mut self, delivery: &DeliveryRef<'_>) {
-        self.outbounds.wait_for(delivery.after);
-        if self.stamps_deliveries() {
-            self.deliver_stamped(delivery);
+        self.outbounds.record_awaited_index(delivery.after);
+        if self.adds_sent_time() {
+            self.deliver_with_sent_time(delivery);
         } else if let Some(outbound) = self.outbound(delivery.to.connection) {
             outbound.deliver(delivery);
         } else {
@@ -210,14 +215,14 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn deliver_run(&mut self, run: &DeliveryRun<'_>) {
-        if !self.stamps_deliveries()
+        if !self.adds_sent_time()
             && let Some(outbound) = self
                 .outbound(run.to.connection)
                 .and_then(|outbound| outbound.amqp())
         {
             outbound.deliver_run(run);
             for (after, _) in run.messages {
-                self.outbounds.wait_for(*after);
+                self.outbounds.record_awaited_index(*after);
             }
         } else {
             for delivery in run.deliveries() {
@@ -227,7 +232,7 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
-        self.outbounds.wait_for(copy.after);
+        self.outbounds.record_awaited_index(copy.after);
         if let Some(outbound) = self.outbound(copy.to) {
             outbound.deliver_copy(copy);
         } else {
@@ -237,7 +242,7 @@ impl Effects for EffectDispatcher<'_> {
 
     fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
         let after = self.barrier.reply_index(after);
-        self.outbounds.wait_for(after);
+        self.outbounds.record_awaited_index(after);
         if let Some(outbound) = self.outbound(to.connection) {
             outbound.confirm(to, after, sequence, accepted);
         } else {
@@ -248,7 +253,7 @@ impl Effects for EffectDispatcher<'_> {
 
 /// Adds the time of sending, if the effect answers a `basic.get`.
 #[cold]
-fn stamp_get_ok(effect: &mut Effect) {
+fn add_sent_time_to_get_ok(effect: &mut Effect) {
     if let Effect::Channel { output, .. } = effect
         && let Output::GetOk {
             properties,
@@ -266,38 +271,42 @@ fn stamp_get_ok(effect: &mut Effect) {
 /// The outbounds that stay locked until the batch ends.
 #[derive(Default)]
 pub(super) struct LockedOutbounds {
-    held: Vec<(ConnectionId, OutboundGuard)>,
-    /// The index in `held` of the most recently used outbound.
-    recent: usize,
+    guards: Vec<(ConnectionId, OutboundGuard)>,
+    /// The index in `guards` of the most recently used outbound.
+    recent_index: usize,
     /// The highest journal index that output of this batch waits for.
     pub(super) awaited_index: u64,
 }
 
 impl LockedOutbounds {
     #[inline]
-    fn wait_for(&mut self, index: u64) {
+    fn record_awaited_index(&mut self, index: u64) {
         self.awaited_index = self.awaited_index.max(index);
     }
 
-    /// Finds the connection's index in `held` by checking only the likely positions: the most
+    /// Finds the connection's index in `guards` by checking only the likely positions: the most
     /// recent one, the next one (as in a fan-out), and the first few.
     #[inline]
     fn find(&mut self, id: ConnectionId) -> Option<usize> {
-        let is_match = |index: usize| self.held.get(index).is_some_and(|(held, _)| *held == id);
-        let index = if is_match(self.recent) {
-            self.recent
-        } else if is_match(self.recent + 1) {
-            self.recent + 1
+        let is_match = |index: usize| {
+            self.guards
+                .get(index)
+                .is_some_and(|(locked_id, _)| *locked_id == id)
+        };
+        let index = if is_match(self.recent_index) {
+            self.recent_index
+        } else if is_match(self.recent_index + 1) {
+            self.recent_index + 1
         } else {
             (0..LINEAR_SEARCH_MAX).find(|index| is_match(*index))?
         };
-        self.recent = index;
+        self.recent_index = index;
         Some(index)
     }
 
     #[inline]
     fn get(&mut self, index: usize) -> Option<&mut OutboundGuard> {
-        self.held.get_mut(index).map(|(_, outbound)| outbound)
+        self.guards.get_mut(index).map(|(_, outbound)| outbound)
     }
 
     /// Locks the connection's outbound for the rest of the batch, and marks it for flushing.
@@ -308,20 +317,20 @@ impl LockedOutbounds {
     ) -> Option<&mut OutboundGuard> {
         // The stored index may be from an earlier batch, so check that it still names this
         // connection.
-        self.recent = connection.locked_index.load(Ordering::Relaxed);
+        self.recent_index = connection.locked_index.load(Ordering::Relaxed);
         if self
-            .held
-            .get(self.recent)
-            .is_none_or(|(held, _)| *held != connection.id)
+            .guards
+            .get(self.recent_index)
+            .is_none_or(|(locked_id, _)| *locked_id != connection.id)
         {
-            if self.held.len() >= HELD_MAX {
-                self.held.clear();
+            if self.guards.len() >= LOCKED_OUTBOUNDS_MAX {
+                self.guards.clear();
             }
-            self.recent = self.held.len();
+            self.recent_index = self.guards.len();
             connection
                 .locked_index
-                .store(self.recent, Ordering::Relaxed);
-            self.held
+                .store(self.recent_index, Ordering::Relaxed);
+            self.guards
                 .push((connection.id, connection.lock_outbound_owned()));
             // Mark it only after locking: a thread that already has to flush it then waits for the
             // lock, and sends this output too.
@@ -329,18 +338,18 @@ impl LockedOutbounds {
                 flush_list.push(Arc::clone(connection));
             }
         }
-        self.get(self.recent)
+        self.get(self.recent_index)
     }
 
     /// Unlocks all outbounds.
     pub(crate) fn unlock_all(&mut self) {
-        self.held.clear();
+        self.guards.clear();
     }
 }
 
 /// Returns the notice for the connection's task if `output` closes a channel or the connection. The
 /// task must apply it before its next input.
-fn close_notice(channel: ChannelId, output: &Output) -> Option<ShardClosure> {
+fn closure_of(channel: ChannelId, output: &Output) -> Option<ShardClosure> {
     if let Output::Reply(Reply::ChannelClosed) = output {
         return Some(ShardClosure::ClosedByClient(channel));
     }
@@ -355,5 +364,5 @@ fn close_notice(channel: ChannelId, output: &Output) -> Option<ShardClosure> {
 }
 
 /// The most outbounds that stay locked. At this limit, all of them are unlocked.
-const HELD_MAX: usize = 256;
+const LOCKED_OUTBOUNDS_MAX: usize = 256;
 const LINEAR_SEARCH_MAX: usize = 4;

@@ -4,7 +4,7 @@
 //!
 //! Large bodies in memory share a budget of half the memory watermark. A read that would exceed it
 //! waits while others are served. So that stuck consumers cannot starve the rest, one waiting read
-//! is admitted anyway after each [`ADMISSION_TIMEOUT`] without room.
+//! is admitted anyway after each [`ADMISSION_TIMEOUT`] in which the budget stayed exhausted.
 
 mod replicas;
 
@@ -38,14 +38,14 @@ pub(crate) struct FetchQueue {
 struct Backlog {
     fetches: VecDeque<Fetch>,
     /// Reads of large bodies that wait for room in the budget.
-    waiting: VecDeque<Fetch>,
+    awaiting_budget: VecDeque<Fetch>,
     /// Since when the oldest waiting read has not been admitted.
     stalled_since: Option<Instant>,
     /// Bytes of the admitted large reads that are not finished.
     reserved_bytes: u64,
     /// The queues for which a thread is reading the journal ahead.
     reading_ahead: Vec<(ShardId, QueueId)>,
-    closed: bool,
+    is_closed: bool,
 }
 
 /// One queue's request to read a batch of messages.
@@ -91,7 +91,7 @@ impl FetchQueue {
 
     /// Stops the reader threads.
     pub(crate) fn close(&self) {
-        self.backlog.lock().closed = true;
+        self.backlog.lock().is_closed = true;
         self.arrived.notify_all();
     }
 
@@ -99,16 +99,18 @@ impl FetchQueue {
     fn next(&self, node: &Node) -> Option<Fetch> {
         let mut backlog = self.backlog.lock();
         loop {
-            if backlog.closed {
+            if backlog.is_closed {
                 return None;
             }
             if let Some(fetch) = self.admit(node, &mut backlog) {
                 return Some(fetch);
             }
             match backlog.fetches.pop_front() {
-                Some(fetch) if self.is_large(node, &fetch) => backlog.waiting.push_back(fetch),
+                Some(fetch) if self.is_large(node, &fetch) => {
+                    backlog.awaiting_budget.push_back(fetch);
+                }
                 Some(fetch) => return Some(fetch),
-                None if backlog.waiting.is_empty() => self.arrived.wait(&mut backlog),
+                None if backlog.awaiting_budget.is_empty() => self.arrived.wait(&mut backlog),
                 None => {
                     // Freeing a chunk sends no notification, so the budget is polled.
                     self.arrived.wait_for(&mut backlog, POLL_INTERVAL);
@@ -119,19 +121,20 @@ impl FetchQueue {
 
     /// Takes the first waiting read that fits the budget, or the oldest one after a timeout.
     fn admit(&self, node: &Node, backlog: &mut Backlog) -> Option<Fetch> {
-        if backlog.waiting.is_empty() {
+        if backlog.awaiting_budget.is_empty() {
             return None;
         }
-        let used = self.chunks.bytes() + backlog.reserved_bytes;
-        let available_bytes = budget_bytes(node).saturating_sub(used);
-        let fits = |fetch: &Fetch| used == 0 || self.missing_bytes(node, fetch) <= available_bytes;
+        let used_bytes = self.chunks.bytes() + backlog.reserved_bytes;
+        let available_bytes = budget_bytes(node).saturating_sub(used_bytes);
+        let fits =
+            |fetch: &Fetch| used_bytes == 0 || self.missing_bytes(node, fetch) <= available_bytes;
         let since = *backlog.stalled_since.get_or_insert_with(Instant::now);
         let position = if since.elapsed() >= ADMISSION_TIMEOUT {
             0
         } else {
-            backlog.waiting.iter().position(fits)?
+            backlog.awaiting_budget.iter().position(fits)?
         };
-        let mut fetch = backlog.waiting.remove(position)?;
+        let mut fetch = backlog.awaiting_budget.remove(position)?;
         if position == 0 {
             backlog.stalled_since = None;
         }
@@ -142,7 +145,7 @@ impl FetchQueue {
 
     fn is_large(&self, node: &Node, fetch: &Fetch) -> bool {
         let bytes = self.missing_bytes(node, fetch);
-        bytes > 0 && bytes > budget_bytes(node) / LARGE_SHARE
+        bytes > 0 && bytes > budget_bytes(node) / LARGE_READ_DIVISOR
     }
 
     /// An upper bound on the bytes of chunks that the read adds to memory.
@@ -150,13 +153,13 @@ impl FetchQueue {
         let is_missing = |index| !self.chunks.contains((fetch.instance, index));
         let mut chunk_count = 0;
         let mut paged_bytes = 0;
-        for wanted in &fetch.wanted {
-            if wanted.chunks.count > 0 && is_missing(wanted.chunks.first) {
-                chunk_count += u64::from(wanted.chunks.count);
+        for request in &fetch.wanted {
+            if request.chunks.count > 0 && is_missing(request.chunks.first) {
+                chunk_count += u64::from(request.chunks.count);
             }
-            if wanted.is_paged()
-                && let Some(bytes) = shared_bytes(wanted.origin)
-                && is_missing(wanted.origin.index)
+            if request.is_paged()
+                && let Some(bytes) = shared_bytes(request.origin)
+                && is_missing(request.origin.index)
             {
                 paged_bytes += bytes;
             }
@@ -164,8 +167,8 @@ impl FetchQueue {
         chunk_count * node.shards.settings.chunk_bytes as u64 + paged_bytes
     }
 
-    /// Calls `read` unless another thread is reading ahead for the queue. Both would wait for the
-    /// same block, and so would the queue's next read.
+    /// Calls `read_from_journal` unless another thread is reading ahead for the queue. Both would
+    /// wait for the same block, and so would the queue's next read.
     fn read_ahead_once(&self, shard: ShardId, queue: QueueId, read: impl FnOnce()) {
         let key = (shard, queue);
         let mut backlog = self.backlog.lock();
@@ -191,15 +194,15 @@ fn budget_bytes(node: &Node) -> u64 {
 /// The smallest budget. Operators block publishers with a watermark of 0, which must not slow down
 /// consumers.
 const BUDGET_BYTES_MIN: u64 = 128 << 20;
-/// Reads below this fraction of the budget never wait.
-const LARGE_SHARE: u64 = 16;
+/// A read is large, and may have to wait, if it exceeds the budget divided by this.
+const LARGE_READ_DIVISOR: u64 = 16;
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Serves queued reads until the server stops.
 pub(crate) fn fetch_loop(node: &Arc<Node>) {
     let mut flush_list = FlushList::new();
-    while let Some(mut fetch) = node.fetch_queue.next(node) {
+    while let Some(fetch) = node.fetch_queue.next(node) {
         let Some(shard) = node
             .shards
             .all()
@@ -209,48 +212,59 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
             continue;
         };
 
-        let spare = std::mem::take(&mut fetch.spare);
-        let last = read_ahead_from(&fetch.wanted);
-        let (ReadResult { messages, unread }, postponed) = read_batch(node, &shard, &fetch, spare);
-        node.fetch_queue.release(&fetch);
-        let queue = fetch.queue;
-        if !postponed.is_empty() {
-            replicas::retry_later(
-                node,
-                Fetch {
-                    wanted: postponed,
-                    spare: Vec::new(),
-                    reserved_bytes: 0,
-                    ..fetch
-                },
-            );
-        }
+        serve_fetch(node, &shard, fetch, &mut flush_list);
+    }
+}
 
-        let fetched = Command::Fetched { queue, messages };
-        let mut batch = shard.batch(node);
-        let damaged_before = batch.damaged_count();
-        let is_stream = batch.is_stream(queue);
-        batch.execute(fetched, &mut flush_list);
-        // The record of a message that was settled meanwhile may be gone, which is not a loss.
-        let is_lost = batch.damaged_count() > damaged_before;
-        drop(batch);
-        if is_lost {
-            log_unreadable(&shard, &unread);
-        }
-        node.flush(&mut flush_list);
+/// Reads the messages that a queue has requested, and passes them to its shard.
+fn serve_fetch(
+    node: &Arc<Node>,
+    shard: &ShardDriver,
+    mut fetch: Fetch,
+    flush_list: &mut FlushList,
+) {
+    let spare = std::mem::take(&mut fetch.spare);
+    let last = read_ahead_from(&fetch.wanted);
+    let (result, postponed) = read_batch(node, shard, &fetch, spare);
+    node.fetch_queue.release(&fetch);
+    let queue = fetch.queue;
+    if !postponed.is_empty() {
+        replicas::retry_later(
+            node,
+            Fetch {
+                wanted: postponed,
+                spare: Vec::new(),
+                reserved_bytes: 0,
+                ..fetch
+            },
+        );
+    }
 
-        // Read ahead last, so that no delivery waits for it.
-        if let Some(last) = last
-            && let Ok(facts) = node.log.fact_reader(shard.id, &shard.commit_progress, None)
-        {
-            node.fetch_queue.read_ahead_once(shard.id, queue, || {
-                if is_stream {
-                    facts.prefetch_for_replay(last);
-                } else {
-                    facts.prefetch_after(last);
-                }
-            });
-        }
+    let messages = result.messages;
+    let fetched = Command::Fetched { queue, messages };
+    let mut batch = shard.batch(node);
+    let damaged_before = batch.damaged_count();
+    let is_stream = batch.is_stream(queue);
+    batch.execute(fetched, flush_list);
+    // The record of a message that was settled meanwhile may be gone, which is not a loss.
+    let is_lost = batch.damaged_count() > damaged_before;
+    drop(batch);
+    if is_lost {
+        log_unreadable(shard, &result.unreadable);
+    }
+    node.flush(flush_list);
+
+    // Read ahead last, so that no delivery waits for it.
+    if let Some(last) = last
+        && let Ok(facts) = node.log.fact_reader(shard.id, &shard.commit_progress, None)
+    {
+        node.fetch_queue.read_ahead_once(shard.id, queue, || {
+            if is_stream {
+                facts.prefetch_for_replay(last);
+            } else {
+                facts.prefetch_after(last);
+            }
+        });
     }
 }
 
@@ -302,7 +316,7 @@ fn read_batch(
     fetch: &Fetch,
     spare: Vec<Arc<Message>>,
 ) -> (ReadResult, Vec<FetchRequest>) {
-    let marks = &shard.commit_progress;
+    let commit_progress = &shard.commit_progress;
     let last = fetch
         .wanted
         .iter()
@@ -310,16 +324,16 @@ fn read_batch(
         .map(|request| request.origin.fact())
         .max();
     // The records can be read only after their commit. If that fails, all reads are postponed.
-    let Ok(facts) = node.log.fact_reader(shard.id, marks, last) else {
+    let Ok(facts) = node.log.fact_reader(shard.id, commit_progress, last) else {
         return (ReadResult::default(), fetch.wanted.clone());
     };
     let mut result = if fetch.wanted.iter().any(FetchRequest::is_paged) {
         read_with_paged(node, facts, fetch, spare)
     } else {
-        read(node, facts, fetch, spare)
+        read_from_journal(node, facts, fetch, spare)
     };
-    let postponed = match marks.leadership() {
-        Some(leadership) if !result.unread.is_empty() => {
+    let postponed = match commit_progress.leadership() {
+        Some(leadership) if !result.unreadable.is_empty() => {
             replicas::repair(node, facts, leadership.group, fetch, &mut result)
         }
         _ => Vec::new(),
@@ -337,11 +351,12 @@ fn read_ahead_from(wanted: &[FetchRequest]) -> Option<FactIndex> {
         .iter()
         .map(|request| 1 + u64::from(request.chunks.count))
         .sum();
-    (!last.is_paged() && span < 2 * records).then_some(last.origin.fact())
+    let is_dense = span < 2 * records;
+    (!last.is_paged() && is_dense).then_some(last.origin.fact())
 }
 
-fn log_unreadable(shard: &ShardDriver, unread: &[(u64, String)]) {
-    for (index, error) in unread {
+fn log_unreadable(shard: &ShardDriver, unreadable: &[(u64, String)]) {
+    for (index, error) in unreadable {
         let record = Position {
             shard: shard.id,
             index: *index,
@@ -362,7 +377,7 @@ struct ReadResult {
     /// The message of each entry, or `None` if it cannot be read.
     messages: Messages,
     /// The index and the error of each unreadable record. A paged message has index 0.
-    unread: Vec<(u64, String)>,
+    unreadable: Vec<(u64, String)>,
 }
 
 type Messages = Vec<(Sequence, Option<Arc<Message>>)>;
@@ -375,13 +390,16 @@ fn read_with_paged(
     mut spare: Vec<Arc<Message>>,
 ) -> ReadResult {
     let (paged, wanted): (Vec<FetchRequest>, _) =
-        fetch.wanted.iter().partition(|wanted| wanted.is_paged());
-    let origins: Vec<_> = paged.iter().map(|wanted| wanted.origin).collect();
-    let share = |index, read: &ReadRecord<'_>| {
+        fetch.wanted.iter().partition(|request| request.is_paged());
+    let origins: Vec<_> = paged.iter().map(|request| request.origin).collect();
+    let read_shared = |index, read: &ReadRecord<'_>| {
         let key = (fetch.instance, index);
         node.fetch_queue.chunks.get_or_read(key, read)
     };
-    let mut paged = node.pager.read(&origins, &mut spare, share).into_iter();
+    let mut paged = node
+        .pager
+        .read(&origins, &mut spare, read_shared)
+        .into_iter();
     let journal_fetch = Fetch {
         wanted,
         spare: Vec::new(),
@@ -389,38 +407,46 @@ fn read_with_paged(
     };
     let ReadResult {
         messages: journaled,
-        mut unread,
-    } = read(node, facts, &journal_fetch, spare);
+        mut unreadable,
+    } = read_from_journal(node, facts, &journal_fetch, spare);
 
     // Merge both results in the order of the requests.
     let mut journaled = journaled.into_iter();
     let mut messages = Vec::new();
-    for wanted in &fetch.wanted {
-        if !wanted.is_paged() {
+    for request in &fetch.wanted {
+        if !request.is_paged() {
             messages.extend(journaled.next());
             continue;
         }
         match paged.next() {
-            Some(Ok(message)) => messages.push((wanted.sequence, Some(message))),
+            Some(Ok(message)) => messages.push((request.sequence, Some(message))),
             Some(Err(error)) => {
-                unread.push((0, error));
-                messages.push((wanted.sequence, None));
+                unreadable.push((0, error));
+                messages.push((request.sequence, None));
             }
             None => {}
         }
     }
-    ReadResult { messages, unread }
+    ReadResult {
+        messages,
+        unreadable,
+    }
 }
 
 /// Reads messages from the journal in one pass, because most of their records are adjacent.
-fn read(node: &Node, facts: FactReader<'_>, fetch: &Fetch, spare: Vec<Arc<Message>>) -> ReadResult {
+fn read_from_journal(
+    node: &Node,
+    facts: FactReader<'_>,
+    fetch: &Fetch,
+    spare: Vec<Arc<Message>>,
+) -> ReadResult {
     let is_ascending = fetch
         .wanted
         .is_sorted_by(|request, next| request.origin.index < next.origin.index);
-    if is_ascending && fetch.wanted.iter().all(|wanted| wanted.chunks.count == 0) {
+    if is_ascending && fetch.wanted.iter().all(|request| request.chunks.count == 0) {
         read_in_order(facts, fetch, spare)
     } else {
-        read_any(node, facts, fetch)
+        read_general(node, facts, fetch)
     }
 }
 
@@ -428,30 +454,33 @@ fn read(node: &Node, facts: FactReader<'_>, fetch: &Fetch, spare: Vec<Arc<Messag
 fn read_in_order(facts: FactReader<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> ReadResult {
     let wanted = &fetch.wanted;
     let origins = wanted.iter().map(|request| request.origin.fact());
-    let absent = |wanted: &FetchRequest| (wanted.sequence, None);
+    let absent = |request: &FetchRequest| (request.sequence, None);
     let mut messages: Vec<_> = wanted.iter().map(absent).collect();
-    let mut unread = Vec::new();
+    let mut unreadable = Vec::new();
     facts.read_each(origins, &mut |position, record| {
-        let (Some(wanted), Some((_, slot))) = (wanted.get(position), messages.get_mut(position))
+        let (Some(request), Some((_, slot))) = (wanted.get(position), messages.get_mut(position))
         else {
             return;
         };
         let message = record
             .map_err(|error| error.to_string())
             .and_then(|record| {
-                read_short_message(record, wanted.origin.part, spare.pop())
+                read_short_message(record, request.origin.part, spare.pop())
                     .map_err(|error| error.to_string())
             });
         match message {
             Ok(message) => *slot = Some(message),
-            Err(error) => unread.push((wanted.origin.index, error)),
+            Err(error) => unreadable.push((request.origin.index, error)),
         }
     });
-    ReadResult { messages, unread }
+    ReadResult {
+        messages,
+        unreadable,
+    }
 }
 
 /// The general path: handles chunked bodies, and records that hold several messages.
-fn read_any(node: &Node, facts: FactReader<'_>, fetch: &Fetch) -> ReadResult {
+fn read_general(node: &Node, facts: FactReader<'_>, fetch: &Fetch) -> ReadResult {
     let mut indexes: Vec<_> = fetch
         .wanted
         .iter()
@@ -473,34 +502,37 @@ fn read_any(node: &Node, facts: FactReader<'_>, fetch: &Fetch) -> ReadResult {
     };
 
     let mut messages = Vec::with_capacity(fetch.wanted.len());
-    let mut unread = Vec::new();
+    let mut unreadable = Vec::new();
     // The record that was decoded last, and its messages.
-    let mut decoded = 0;
+    let mut decoded_index = 0;
     let mut parts = Vec::new();
-    for wanted in &fetch.wanted {
-        let Origin { index, part } = wanted.origin;
-        let is_inline = wanted.chunks.count == 0;
-        if is_inline && index != decoded {
+    for request in &fetch.wanted {
+        let Origin { index, part } = request.origin;
+        let is_inline = request.chunks.count == 0;
+        if is_inline && index != decoded_index {
             parts = record(index)
                 .ok()
                 .and_then(|record| read_parts(record).ok())
                 .unwrap_or_default();
-            decoded = index;
+            decoded_index = index;
         }
         let loaded = match parts.get(part as usize) {
             Some(Some(message)) if is_inline => Ok(Arc::clone(message)),
-            _ => load_message(node, facts, fetch, wanted, record),
+            _ => load_message(node, facts, fetch, request, record),
         };
         let message = match loaded {
             Ok(message) => Some(message),
             Err(error) => {
-                unread.push((wanted.origin.index, error));
+                unreadable.push((request.origin.index, error));
                 None
             }
         };
-        messages.push((wanted.sequence, message));
+        messages.push((request.sequence, message));
     }
-    ReadResult { messages, unread }
+    ReadResult {
+        messages,
+        unreadable,
+    }
 }
 
 fn load_chunk(
@@ -526,14 +558,14 @@ fn load_message<'a>(
     node: &Node,
     facts: FactReader<'_>,
     fetch: &Fetch,
-    wanted: &FetchRequest,
+    request: &FetchRequest,
     record: impl Fn(u64) -> Result<&'a Vec<u8>, String>,
 ) -> Result<Arc<Message>, String> {
-    let chunks = wanted
+    let chunks = request
         .chunks
         .indexes()
         .map(|index| load_chunk(node, facts, fetch, index))
         .collect::<Result<_, String>>()?;
-    let origin = wanted.origin;
+    let origin = request.origin;
     read_message(record(origin.index)?, origin.part, chunks).map_err(|error| error.to_string())
 }

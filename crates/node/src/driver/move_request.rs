@@ -3,8 +3,8 @@
 //! next leader. A *relay* then forwards a local client's bytes to that leader.
 //!
 //! ```text
-//! task:  stops executing input ─► MoveRequest::quiesced ─► releases its output ─► Exported::suspend
-//! node:                           exports the shard, and commits its log          sends the handoff
+//! task:  stops executing input ─► report_quiesced ─► releases its output ─► suspend
+//! node:                           exports the shard, commits its log        sends the handoff
 //! ```
 //! Invariant: a request is made only once this node's leadership is certain to end. A task may drop
 //! either value at any time. Its connection is then left out, and is treated as after a crash.
@@ -52,14 +52,15 @@ impl MoveRequest {
         self.0.closed().await;
     }
 
-    /// Reports that the connection executes nothing more, and waits for the export. A client that is
-    /// connected to this node gets a record under `client`. `None` if the connection is left out.
+    /// Reports that the connection executes nothing more, and waits for the export. A client that
+    /// is connected to this node gets a record under `client`. `None` if the connection is left
+    /// out.
     pub async fn report_quiesced(self, client: ClientId) -> Option<ExportedConnection> {
-        let (exported, receiver) = oneshot::channel();
+        let (export_sender, receiver) = oneshot::channel();
         self.0
             .send(QuiescedConnection {
                 client,
-                export_sender: exported,
+                export_sender,
             })
             .ok()?;
         receiver.await.ok()

@@ -72,7 +72,8 @@ pub struct MovedClient {
     pub client: ClientId,
     /// The connection's ID in the shard.
     pub connection: ConnectionId,
-    /// The state that the connection passed to [`super::move_request::Exported::suspend`].
+    /// The state that the connection passed to
+    /// [`super::move_request::ExportedConnection::suspend`].
     pub state: Vec<u8>,
 }
 

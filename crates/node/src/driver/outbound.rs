@@ -223,7 +223,7 @@ impl Outbound {
             Self::Amqp1(endpoint) => endpoint.has_actions(),
             Self::Mqtt(outbound) => outbound
                 .as_expanded()
-                .is_some_and(|busy| busy.failure().is_some()),
+                .is_some_and(|expanded| expanded.failure().is_some()),
             Self::Stomp(outbound) => outbound.has_refusal(),
             Self::Resp(_) | Self::Stream(_) => false,
         }

@@ -55,10 +55,12 @@ impl Recovery {
     pub(crate) fn is_empty(&self) -> bool {
         let Catalog {
             users,
-            deleted_default_users: retired,
+            deleted_default_users,
             ..
         } = &self.catalog;
-        self.shards.is_empty() && users.iter().next().is_none() && retired.iter().next().is_none()
+        self.shards.is_empty()
+            && users.iter().next().is_none()
+            && deleted_default_users.iter().next().is_none()
     }
 
     /// The number of damaged records.
@@ -82,7 +84,7 @@ impl Recovery {
     /// Returns the recovered shards, and an empty one for each virtual host in the settings or the
     /// catalog that has none. Stored virtual hosts that the settings do not list are kept.
     pub(crate) fn finish(&mut self, configured: &[Name]) -> Vec<RecoveredShard> {
-        let mut next = self.shards.keys().next_back().map_or(1, |last| last.0 + 1);
+        let mut next_id = self.shards.keys().next_back().map_or(1, |last| last.0 + 1);
         let mut shards: Vec<RecoveredShard> = std::mem::take(&mut self.shards)
             .into_iter()
             .filter(|(id, _)| !self.vacant_shards.contains(id))
@@ -94,19 +96,19 @@ impl Recovery {
             })
             .collect();
 
-        let catalogued = self.catalog.vhosts.iter().map(|([name], _)| name);
-        for name in configured.iter().chain(catalogued) {
+        let catalog_names = self.catalog.vhosts.iter().map(|([name], _)| name);
+        for name in configured.iter().chain(catalog_names) {
             if shards.iter().any(|recovered| recovered.name == *name) {
                 continue;
             }
-            let id = self.vacant_shards.pop_first().unwrap_or(ShardId(next));
+            let id = self.vacant_shards.pop_first().unwrap_or(ShardId(next_id));
             shards.push(RecoveredShard {
                 id,
                 name: name.clone(),
                 shard: Shard::new(self.settings.clone()),
                 is_new: true,
             });
-            next = next.max(id.0 + 1);
+            next_id = next_id.max(id.0 + 1);
         }
         shards
     }
@@ -142,8 +144,8 @@ impl Replay for Recovery {
                 .long_string()
                 .map_err(|_| "the checkpoint is truncated")?;
             let fact = decode(bytes)?;
-            // The flag says whether the fact comes from a checkpoint.
-            self.inferred.learn(shard, &fact, true);
+            let is_checkpoint = true;
+            self.inferred.learn(shard, &fact, is_checkpoint);
             self.apply(shard, index, fact)?;
         }
         Ok(())
@@ -151,7 +153,8 @@ impl Replay for Recovery {
 
     fn record(&mut self, position: Position, _class: Class, payload: &[u8]) -> Result<(), String> {
         let fact = decode(payload)?;
-        self.inferred.learn(position.shard, &fact, false);
+        let is_checkpoint = false;
+        self.inferred.learn(position.shard, &fact, is_checkpoint);
         self.apply(position.shard, position.index, fact)
     }
 
@@ -159,9 +162,9 @@ impl Replay for Recovery {
         self.written_ms = u64::from(seconds) * 1000;
     }
 
-    fn needed_records(&self, each: &mut dyn FnMut(ShardId, u64, u64)) {
+    fn needed_records(&self, visit: &mut dyn FnMut(ShardId, u64, u64)) {
         for (id, shard) in &self.shards {
-            shard.for_each_reference(&mut |first, count, _| each(*id, first, count));
+            shard.for_each_reference(&mut |first, count, _| visit(*id, first, count));
         }
     }
 

@@ -40,6 +40,7 @@ pub(crate) use self::moves::ShardExport;
 pub use self::viewer::Viewer;
 use super::Node;
 use super::connection::ConnectionHandle;
+use super::dispatch::LockedOutbounds;
 use crate::monitoring::meters::{Latencies, Meters};
 use crate::storage::commit_log::ShardCommitProgress;
 
@@ -51,8 +52,8 @@ pub struct ShardDriver {
     pub commit_progress: ShardCommitProgress,
     state: TimedMutex<State>,
     is_deleted: AtomicBool,
-    /// Each [`AdmissionGuard`] holds a read guard, so a change of leader can wait for the clients that
-    /// are entering the shard by taking the write lock.
+    /// Each [`AdmissionGuard`] holds a read guard, so a change of leader can wait for the clients
+    /// that are entering the shard by taking the write lock.
     admissions: Arc<tokio::sync::RwLock<()>>,
     /// The same mechanism as `admissions`, for HTTP requests that may change the shard.
     requests: Arc<tokio::sync::RwLock<()>>,
@@ -109,17 +110,17 @@ impl ShardDriver {
         id: ShardId,
         name: Name,
         mut shard: Shard,
-        marks: ShardCommitProgress,
+        commit_progress: ShardCommitProgress,
     ) -> Self {
-        // In a cluster, this feature depends on the feature level and is enabled separately.
-        if marks.leadership().is_none() {
+        // In a cluster, holds become durable only once the feature level allows it.
+        if commit_progress.leadership().is_none() {
             shard.enable_durable_holds();
         }
         Self {
             id,
             name,
             serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
-            commit_progress: marks,
+            commit_progress,
             state: TimedMutex::new(State {
                 shard,
                 connections: Map::default(),
@@ -162,9 +163,9 @@ impl ShardDriver {
         }
     }
 
-    /// Moves the connections that waited for a commit to `released`. Called after each commit.
-    pub(crate) fn take_commit_waiters(&self, now: std::time::Instant, released: &mut FlushList) {
-        released.append(&mut self.commit_waiters.lock());
+    /// Moves the connections that waited for a commit to `flush_list`. Called after each commit.
+    pub(crate) fn take_commit_waiters(&self, now: std::time::Instant, flush_list: &mut FlushList) {
+        flush_list.append(&mut self.commit_waiters.lock());
         self.latencies
             .lock()
             .on_commit(self.commit_progress.committed(), now);
@@ -217,6 +218,20 @@ impl ShardDriver {
         }
     }
 
+    /// Runs `work` in a batch, then yields the shard's lock and flushes the output.
+    pub(crate) fn with_batch<T>(
+        &self,
+        node: &Node,
+        work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T,
+    ) -> T {
+        let mut flush_list = FlushList::new();
+        let mut batch = self.batch(node);
+        let result = work(&mut batch, &mut flush_list);
+        batch.yield_lock();
+        node.flush(&mut flush_list);
+        result
+    }
+
     /// Locks the shard for a short read, then passes the lock to a waiting thread.
     pub fn inspect<T>(&self, read: impl FnOnce(&Shard) -> T) -> T {
         let state = self.state.lock();
@@ -233,17 +248,17 @@ impl ShardDriver {
             (shard.summary_of_objects(), shard.counters())
         };
         let mut queues = Vec::new();
-        let mut from = 0;
+        let mut start = 0;
         loop {
             let state = self.state.lock();
             let has_more = state
                 .shard
-                .summarize_queues(from, &mut summary, &mut queues);
+                .summarize_queues(start, &mut summary, &mut queues);
             state.unlock_fair();
             if !has_more {
                 break;
             }
-            from += QUEUES_COUNTED;
+            start += QUEUES_COUNTED;
         }
         queues.sort_by(|a, b| a.name.cmp(&b.name));
         // A queue appears twice if it was deleted and declared again meanwhile.
@@ -251,17 +266,18 @@ impl ShardDriver {
         (summary, counters, queues)
     }
 
-    /// As [`ShardDriver::stats`] for MQTT sessions. Also returns the number of retained topics.
+    /// Returns the statistics of the MQTT sessions, the counters and the number of retained topics.
     pub(crate) fn session_stats(&self) -> (SessionStats, Counters, u64) {
         let mut stats = SessionStats::default();
-        let mut from = 0;
+        let mut start = 0;
         loop {
             let state = self.state.lock();
-            if !state.shard.count_sessions(from, &mut stats) {
+            let has_more = state.shard.count_sessions(start, &mut stats);
+            if !has_more {
                 return (stats, state.shard.counters(), state.shard.retained_count());
             }
             state.unlock_fair();
-            from += QUEUES_COUNTED;
+            start += QUEUES_COUNTED;
         }
     }
 
@@ -309,17 +325,17 @@ impl ShardDriver {
         let leadership = self.commit_progress.leadership()?;
         let (frozen, ()) =
             self.freeze_with(node, || leadership.begin_proposal().request_checkpoint())?;
-        let cut = node.log.wait_blocking(|| {
-            let cut = leadership.take_checkpoint_position();
+        let position = node.log.wait_blocking(|| {
+            let position = leadership.take_checkpoint_position();
             // Returning `Some` ends the wait. It ends without a checkpoint position if the
             // leadership is over.
-            if cut.is_some() || leadership.is_log_closed() {
-                Some(cut)
+            if position.is_some() || leadership.is_log_closed() {
+                Some(position)
             } else {
                 None
             }
         });
-        Some((frozen, cut?))
+        Some((frozen, position?))
     }
 
     /// Copies the durable state, and calls `record_position` before the lock is released, so that
@@ -352,10 +368,11 @@ impl ShardDriver {
     /// Estimates the size of the shard's checkpoint in bytes.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
         let mut bytes = self.inspect(Shard::checkpoint_bytes_of_topology);
-        let mut from = 0;
-        while let Some(queue_bytes) = self.inspect(|shard| shard.checkpoint_bytes_of_queues(from)) {
+        let mut start = 0;
+        while let Some(queue_bytes) = self.inspect(|shard| shard.checkpoint_bytes_of_queues(start))
+        {
             bytes += queue_bytes;
-            from += QUEUES_PER_SCAN;
+            start += QUEUES_PER_SCAN;
         }
         bytes
     }

@@ -36,20 +36,20 @@ pub(super) fn checkpoint_bytes(cluster: &Cluster) -> u64 {
     let groups = cluster.engine().groups();
     let mut total = 0;
     for group in groups {
-        let Some(topology) =
+        let Some(topology_bytes) =
             with_follower(cluster, group, |shard| shard.checkpoint_bytes_of_topology())
         else {
             continue;
         };
-        total += topology;
-        let mut from = 0;
+        total += topology_bytes;
+        let mut start = 0;
         // The loop ends when the replica is gone (outer `None`) or no queues are left (inner
         // `None`).
         while let Some(Some(bytes)) = with_follower(cluster, group, |shard| {
-            shard.checkpoint_bytes_of_queues(from)
+            shard.checkpoint_bytes_of_queues(start)
         }) {
             total += bytes;
-            from += QUEUES_PER_SCAN;
+            start += QUEUES_PER_SCAN;
         }
     }
     total
@@ -66,8 +66,8 @@ pub(crate) fn checkpoint_replica(
         return Ok(());
     }
     let checkpoint = freeze_follower(cluster, group).or_else(|| {
-        let (frozen, cut) = node.shards.get_by_group(group)?.freeze_leader(node)?;
-        Some(Checkpoint::new(cut, frozen))
+        let (frozen, position) = node.shards.get_by_group(group)?.freeze_leader(node)?;
+        Some(Checkpoint::new(position, frozen))
     });
     if let Some(mut checkpoint) = checkpoint {
         checkpoint
@@ -100,10 +100,10 @@ fn freeze_follower(cluster: &Cluster, group: GroupId) -> Option<Checkpoint> {
 fn with_follower<T>(
     cluster: &Cluster,
     group: GroupId,
-    slice: impl FnOnce(&mut Shard) -> T,
+    work: impl FnOnce(&mut Shard) -> T,
 ) -> Option<T> {
     let mut engine = cluster.engine();
-    let result = engine.follower(group).map(slice);
+    let result = engine.follower(group).map(work);
     MutexGuard::unlock_fair(engine);
     result
 }

@@ -45,24 +45,24 @@ impl ConnectionHandle {
             return rustix::io::ioctl_fionread(socket).unwrap_or(0);
         }
         // Count the input that the previous leader passed on without executing it.
-        let moved = self.resumption().map_or(0, Resumption::moved_input_bytes);
-        (moved + self.substream().map_or(0, Substream::buffered_bytes)) as u64
+        let moved_input_bytes = self.resumption().map_or(0, Resumption::moved_input_bytes);
+        (moved_input_bytes + self.substream().map_or(0, Substream::buffered_bytes)) as u64
     }
 
     /// Completes when no output waits for a commit. Returns false if some can never be sent.
     pub async fn wait_for_output_commit(self: &Arc<Self>, node: &Node) -> bool {
-        let Some(marks) = self.shard().map(|shard| &shard.commit_progress) else {
+        let Some(commit_progress) = self.shard().map(|shard| &shard.commit_progress) else {
             return true;
         };
         let has_ended = || {
-            marks
+            commit_progress
                 .leadership()
                 .is_some_and(|leadership| leadership.has_ended())
         };
         loop {
             // This is read before the commit index, so that a last commit is not missed.
             let is_final = has_ended() || self.has_write_failed.load(Ordering::Acquire);
-            let committed = marks.committed();
+            let committed = commit_progress.committed();
             self.release_committed(node);
             let awaited = self.outbound().awaited_index();
             let Some(index) = awaited.filter(|index| *index > committed) else {
@@ -72,7 +72,7 @@ impl ConnectionHandle {
                 return false;
             }
             node.log
-                .wait_until(|| marks.committed() >= index || has_ended())
+                .wait_until(|| commit_progress.committed() >= index || has_ended())
                 .await;
         }
     }

@@ -173,10 +173,11 @@ impl Reports {
 /// outcomes of its own to report. One commit often covers many small batches.
 fn supersedes(later: &Progress, earlier: &Progress) -> bool {
     let key = |progress: &ChannelProgress| (progress.channel, progress.open_ordinal);
-    earlier
+    let has_no_outcomes = earlier
         .channels
         .iter()
-        .all(|progress| progress.outcomes.is_empty())
+        .all(|progress| progress.outcomes.is_empty());
+    has_no_outcomes
         && earlier
             .channels
             .iter()
@@ -276,23 +277,24 @@ impl ConnectionHandle {
         let substream = self.substream()?;
         let leadership = shard.commit_progress.leadership()?;
         let mut reports = resumption.reports.lock();
-        let mut corked = None;
+        let mut cork_guard = None;
 
-        // This sends what is committed, and returns whether anything still waits for a commit.
-        let mut release = || {
+        // The closure returns whether anything still waits for a commit.
+        let mut send_committed = || {
             let committed = leadership.committed();
             while let Some(message) = reports.take_due(leadership.term, committed) {
-                corked.get_or_insert_with(|| substream.cork());
+                cork_guard.get_or_insert_with(|| substream.cork());
                 substream.send_control(&message.encode());
             }
             outbound.release_committed(committed);
             outbound.flush();
             outbound.awaited_index().is_some() || !reports.progress.is_empty()
         };
-        if release() && !self.awaits_commit.swap(true, Ordering::AcqRel) {
+        let is_waiting = send_committed();
+        if is_waiting && !self.awaits_commit.swap(true, Ordering::AcqRel) {
             shard.commit_waiters.lock().push(Arc::clone(self));
             // A commit may have happened before the connection joined the list.
-            release();
+            send_committed();
         }
 
         // The end of a leadership closes the shard's connections, but a resumable client must not
@@ -305,7 +307,7 @@ impl ConnectionHandle {
         if is_deposed {
             self.leave_to_successor(node, shard, substream);
         }
-        corked
+        cork_guard
     }
 
     /// Resets the substream, unless the virtual host was deleted and so has no next leader.
@@ -315,12 +317,12 @@ impl ConnectionHandle {
             .cluster
             .as_ref()
             .and_then(|cluster| cluster.group_of(shard.name.as_bytes()));
-        if group
-            != shard
-                .commit_progress
-                .leadership()
-                .map(|leadership| leadership.group)
-        {
+        let led_group = shard
+            .commit_progress
+            .leadership()
+            .map(|leadership| leadership.group);
+        let is_vhost_deleted = group != led_group;
+        if is_vhost_deleted {
             return;
         }
         substream.reset();

@@ -29,31 +29,31 @@ const FOUND: u8 = 1;
 const DAMAGED: u8 = 2;
 
 /// Reads from other replicas the messages that failed locally. Those that only an unreachable
-/// replica may have are removed from `read` and returned.
+/// replica may have are removed from `result` and returned.
 pub(super) fn repair(
     node: &Node,
     facts: FactReader<'_>,
     group: GroupId,
     fetch: &Fetch,
-    read: &mut ReadResult,
+    result: &mut ReadResult,
 ) -> Vec<FetchRequest> {
     let mut postponed = Vec::new();
     let mut requests = fetch.wanted.iter();
-    read.messages.retain_mut(|(_, message)| {
-        let Some(wanted) = requests.next() else {
+    result.messages.retain_mut(|(_, message)| {
+        let Some(request) = requests.next() else {
             return true;
         };
-        if message.is_some() || wanted.is_paged() {
+        if message.is_some() || request.is_paged() {
             return true;
         }
-        match read_from_any(node, facts, group, wanted) {
+        match read_from_any(node, facts, group, request) {
             Ok(found) => *message = found,
-            Err(Postponed) => postponed.push(*wanted),
+            Err(Postponed) => postponed.push(*request),
         }
         // Keep the entry unless it was postponed just now.
         postponed
             .last()
-            .is_none_or(|last| last.sequence != wanted.sequence)
+            .is_none_or(|last| last.sequence != request.sequence)
     });
     postponed
 }
@@ -67,10 +67,10 @@ fn read_from_any(
     node: &Node,
     facts: FactReader<'_>,
     group: GroupId,
-    wanted: &FetchRequest,
+    request: &FetchRequest,
 ) -> Result<Option<Arc<Message>>, Postponed> {
     let mut records = Vec::new();
-    for fact in wanted.chunks.facts().chain([wanted.origin.fact()]) {
+    for fact in request.chunks.facts().chain([request.origin.fact()]) {
         let copy = match facts.read(fact) {
             Ok(record) => RecordCopy::Found(record),
             Err(_) => read_from_replicas(node, group, fact.0),
@@ -85,7 +85,7 @@ fn read_from_any(
     let record = records.pop().unwrap_or_default();
     let chunks: Result<_, _> = records.iter().map(|chunk| read_chunk(chunk)).collect();
     Ok(chunks
-        .and_then(|chunks| read_message(&record, wanted.origin.part, chunks))
+        .and_then(|chunks| read_message(&record, request.origin.part, chunks))
         .ok())
 }
 
@@ -110,11 +110,11 @@ pub(crate) fn read_from_replicas(node: &Node, group: GroupId, fact: u64) -> Reco
     };
     let view = cluster.view();
     let voters = status.members.voters.into_iter();
-    let answers = voters.filter(|id| *id != cluster.local_id()).map(|other| {
-        if !view.live_nodes.contains(&other) {
+    let answers = voters.filter(|id| *id != cluster.local_id()).map(|peer| {
+        if !view.live_nodes.contains(&peer) {
             return RecordCopy::Unknown;
         }
-        let request = request_record(Arc::clone(&cluster.peers), other, group, fact);
+        let request = request_record(Arc::clone(&cluster.peers), peer, group, fact);
         match cluster.block_on(async { tokio::time::timeout(REPLY_TIMEOUT, request).await }) {
             Some(Ok(Some(copy))) => copy,
             _ => RecordCopy::Unknown,
@@ -136,11 +136,11 @@ pub(crate) fn read_from_replicas(node: &Node, group: GroupId, fact: u64) -> Reco
 /// Asks one node for a record. Returns `None` if it gives no valid answer.
 async fn request_record(
     peers: Arc<Peers>,
-    other: NodeId,
+    peer: NodeId,
     group: GroupId,
     fact: u64,
 ) -> Option<RecordCopy> {
-    let mut stream = peers.open(other, SERVICE).await.ok()?;
+    let mut stream = peers.open(peer, SERVICE).await.ok()?;
     let request = [group.0.to_be_bytes(), fact.to_be_bytes()].concat();
     write_frame(&mut stream, &request).await.ok()?;
     match &*read_frame(&mut stream, RECORD_BYTES_MAX).await.ok()? {

@@ -182,13 +182,14 @@ impl Batch<'_> {
     /// Records that the channel's user reads a queue.
     pub(crate) fn record_reader(
         &mut self,
-        key: ChannelKey,
+        channel: ChannelKey,
         queue: &Name,
         flush_list: &mut FlushList,
     ) {
         let (shard, _, log) = self.parts(flush_list);
         if let Some(id) = shard.topology().queue(queue.as_bytes()) {
-            shard.record_queue_user(key, id, true, log);
+            let is_reader = true;
+            shard.record_queue_user(channel, id, is_reader, log);
         }
     }
 
@@ -237,11 +238,16 @@ impl Batch<'_> {
         );
     }
 
-    /// Sets what happens to a session's message that is no longer permitted. If `defers` is true,
-    /// delivery stops at that message. Otherwise the message is discarded.
-    pub(crate) fn defer_discards(&mut self, id: QueueId, defers: bool, flush_list: &mut FlushList) {
+    /// Sets what happens to a session's message that is no longer permitted. If `is_deferred` is
+    /// true, delivery stops at that message. Otherwise the message is discarded.
+    pub(crate) fn defer_discards(
+        &mut self,
+        id: QueueId,
+        is_deferred: bool,
+        flush_list: &mut FlushList,
+    ) {
         let (shard, mut effects, log) = self.parts(flush_list);
-        shard.set_discards_deferred(effects.now_ms, id, defers, log, &mut effects);
+        shard.set_discards_deferred(effects.now_ms, id, is_deferred, log, &mut effects);
     }
 
     /// Stops or resumes all deliveries to a connection.

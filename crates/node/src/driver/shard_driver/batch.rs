@@ -67,7 +67,8 @@ impl Batch<'_> {
 
     /// Returns credit to the shard for the deliveries that the connection has sent.
     pub fn return_credit(&mut self, connection: &ConnectionHandle, flush_list: &mut FlushList) {
-        let bytes = connection.take_delivery_credit(1);
+        let bytes_min = 1;
+        let bytes = connection.take_delivery_credit(bytes_min);
         if bytes > 0 {
             self.execute(
                 Command::Drained {
@@ -198,11 +199,11 @@ impl Batch<'_> {
     pub fn cancel_delayed_message(
         &mut self,
         exchange: &[u8],
-        number: Sequence,
+        sequence: Sequence,
         flush_list: &mut FlushList,
     ) -> bool {
         let (shard, mut effects, log) = self.parts(flush_list);
-        shard.cancel_delay(effects.now_ms, exchange, number, log, &mut effects)
+        shard.cancel_delay(effects.now_ms, exchange, sequence, log, &mut effects)
     }
 
     /// Whether a policy change is still being applied to existing objects.
@@ -307,41 +308,27 @@ impl Batch<'_> {
     /// Stops reading from a connection one of whose channels waits for the journal.
     #[inline]
     pub fn pause_reading(&mut self, connection: &Arc<ConnectionHandle>) {
-        if self.state.shard.parked_bytes(connection.id).is_some()
-            && !connection.is_read_paused.swap(true, Ordering::AcqRel)
-        {
+        let waits_for_journal = self.state.shard.parked_bytes(connection.id).is_some();
+        if waits_for_journal && !connection.is_read_paused.swap(true, Ordering::AcqRel) {
             self.state.parked.push(Arc::clone(connection));
         }
     }
 
     /// Resumes reading from the connections whose channels no longer wait for the journal.
-    fn unpark(&mut self) {
+    fn resume_reading(&mut self) {
         let State { shard, parked, .. } = &mut *self.state;
         parked.retain(|connection| {
-            let stays = shard.parked_bytes(connection.id).is_some();
-            if !stays {
+            let is_still_waiting = shard.parked_bytes(connection.id).is_some();
+            if !is_still_waiting {
                 connection.is_read_paused.store(false, Ordering::Release);
                 connection.wake.notify_one();
             }
-            stays
+            is_still_waiting
         });
     }
-}
 
-impl Drop for Batch<'_> {
-    fn drop(&mut self) {
-        stop_if_panicking();
-        self.outbounds.unlock_all();
-        if self.state.null_log.is_none() {
-            self.update_qos0_limit();
-            self.state.shard.finish(&mut self.log);
-            if self.driver.commit_progress.leadership().is_some() {
-                self.queue_progress();
-                self.track_removed_records();
-            }
-        }
-
-        // Make sure that the commits for which this batch's output waits will happen.
+    /// Requests the commits for which the output of this batch waits.
+    fn request_awaited_commits(&mut self) {
         if self.outbounds.awaited_index > self.driver.commit_progress.committed() {
             self.log.mark_awaited(self.outbounds.awaited_index);
         }
@@ -350,6 +337,24 @@ impl Drop for Batch<'_> {
         {
             proposal.request_commit_through(index);
         }
+    }
+}
+
+impl Drop for Batch<'_> {
+    fn drop(&mut self) {
+        stop_if_panicking();
+        self.outbounds.unlock_all();
+        let is_vhost_deleted = self.state.null_log.is_some();
+        if !is_vhost_deleted {
+            self.update_qos0_limit();
+            self.state.shard.finish(&mut self.log);
+            if self.driver.commit_progress.leadership().is_some() {
+                self.queue_progress();
+                self.track_removed_records();
+            }
+        }
+
+        self.request_awaited_commits();
 
         self.record_metrics();
         if self.state.shard.has_stories() {
@@ -357,7 +362,7 @@ impl Drop for Batch<'_> {
         }
         self.forward_events();
         if !self.state.parked.is_empty() {
-            self.unpark();
+            self.resume_reading();
         }
 
         let deadline = self.deadline();

@@ -14,39 +14,40 @@ const MICROSECONDS_MAX: u64 = (1 << MICROSECOND_BITS) - 1;
 
 pub(super) struct TimedMutex<T> {
     mutex: Mutex<T>,
-    records: Records,
+    longest_holds: LongestHolds,
 }
 
 /// The longest holds that ended in the last even and the last odd minute.
-struct Records {
+struct LongestHolds {
     created: Instant,
     by_minute: [AtomicU64; 2],
 }
 
 pub(super) struct TimedGuard<'a, T> {
     /// Dropped first, so that the hold time is recorded under the lock.
-    hold: Hold<'a>,
+    timer: HoldTimer<'a>,
     guard: MutexGuard<'a, T>,
 }
 
-/// A guard that, if `should_yield` is set, lets a waiting thread take the lock when it is dropped. An
-/// ordinary unlock only wakes that thread, so a holder that locks again at once would always win.
+/// A guard that, if `should_yield` is set, lets a waiting thread take the lock when it is dropped.
+/// An ordinary unlock only wakes that thread, so a holder that locks again at once would always
+/// win.
 pub(super) struct YieldingGuard<'a, T> {
     guard: TimedGuard<'a, T>,
     pub(super) should_yield: bool,
 }
 
 /// Measures one period of holding the lock, and records it when dropped.
-struct Hold<'a> {
-    records: &'a Records,
-    since: Instant,
+struct HoldTimer<'a> {
+    longest_holds: &'a LongestHolds,
+    locked_at: Instant,
 }
 
 impl<T> TimedMutex<T> {
     pub(super) fn new(value: T) -> Self {
         Self {
             mutex: Mutex::new(value),
-            records: Records {
+            longest_holds: LongestHolds {
                 created: Instant::now(),
                 by_minute: Default::default(),
             },
@@ -55,23 +56,23 @@ impl<T> TimedMutex<T> {
 
     pub(super) fn lock(&self) -> TimedGuard<'_, T> {
         let guard = self.mutex.lock();
-        let hold = Hold {
-            records: &self.records,
-            since: Instant::now(),
+        let timer = HoldTimer {
+            longest_holds: &self.longest_holds,
+            locked_at: Instant::now(),
         };
-        TimedGuard { hold, guard }
+        TimedGuard { timer, guard }
     }
 
     /// The longest hold that ended in this minute or the one before.
     pub(super) fn longest_lock_time(&self) -> Duration {
-        let minute = self.records.minute(Instant::now());
+        let minute = self.longest_holds.minute(Instant::now());
         let longest = self
-            .records
+            .longest_holds
             .by_minute
             .iter()
-            .map(|record| record.load(Relaxed))
-            .filter(|record| (record >> MICROSECOND_BITS) + 1 >= minute)
-            .map(|record| record & MICROSECONDS_MAX)
+            .map(|measurement| measurement.load(Relaxed))
+            .filter(|measurement| (measurement >> MICROSECOND_BITS) + 1 >= minute)
+            .map(|measurement| measurement & MICROSECONDS_MAX)
             .max();
         Duration::from_micros(longest.unwrap_or(0))
     }
@@ -87,42 +88,42 @@ impl<'a, T> TimedGuard<'a, T> {
 
     /// Unlocks, and gives the lock to a waiting thread.
     pub(super) fn unlock_fair(self) {
-        drop(self.hold);
+        drop(self.timer);
         MutexGuard::unlock_fair(self.guard);
     }
 
     /// Gives the lock to a waiting thread, and takes it again.
     pub(super) fn yield_and_relock(&mut self) {
-        self.hold.record();
+        self.timer.record();
         MutexGuard::bump(&mut self.guard);
-        self.hold.since = Instant::now();
+        self.timer.locked_at = Instant::now();
     }
 }
 
-impl Records {
+impl LongestHolds {
     fn minute(&self, at: Instant) -> u64 {
         at.duration_since(self.created).as_secs() / 60
     }
 }
 
-impl Hold<'_> {
+impl HoldTimer<'_> {
     fn record(&self) {
         let now = Instant::now();
-        let microseconds = u64::try_from(now.duration_since(self.since).as_micros())
+        let microseconds = u64::try_from(now.duration_since(self.locked_at).as_micros())
             .unwrap_or(u64::MAX)
             .min(MICROSECONDS_MAX);
-        let minute = self.records.minute(now);
-        let [even, odd] = &self.records.by_minute;
+        let minute = self.longest_holds.minute(now);
+        let [even, odd] = &self.longest_holds.by_minute;
         let slot = if minute.is_multiple_of(2) { even } else { odd };
-        let record = minute << MICROSECOND_BITS | microseconds;
+        let measurement = minute << MICROSECOND_BITS | microseconds;
         // The mutex is still held, so no other thread can store in between.
-        if record > slot.load(Relaxed) {
-            slot.store(record, Relaxed);
+        if measurement > slot.load(Relaxed) {
+            slot.store(measurement, Relaxed);
         }
     }
 }
 
-impl Drop for Hold<'_> {
+impl Drop for HoldTimer<'_> {
     fn drop(&mut self) {
         self.record();
     }

@@ -1,4 +1,6 @@
 //! Shard operations that keep the queues and sessions of refused clients from expiring.
+//!
+//! A login is *outdated* if its user's password was cleared after the connection logged in.
 
 use menzil_model::{ConnectionId, Name, QueueId};
 

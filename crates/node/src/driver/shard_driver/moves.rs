@@ -12,11 +12,12 @@ use menzil_core::{HandoffExport, Shard};
 use menzil_model::ConnectionId;
 use tokio::sync::{OwnedRwLockReadGuard, oneshot};
 
-use super::ShardDriver;
+use super::{ShardDriver, State};
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
 use crate::driver::move_request::{InitialRelayState, MoveRequest, QuiescedConnection};
 use crate::monitoring::meters::Totals;
+use crate::storage::commit_log::ShardLog;
 
 /// A guard that is held while a new client or a request enters a shard. A move waits briefly for
 /// these guards.
@@ -76,7 +77,8 @@ impl ShardDriver {
         drop(self.admissions.write().await);
     }
 
-    /// Asks the connections that would not survive a transfer to close. Returns whether there are any.
+    /// Asks the connections that would not survive a transfer to close. Returns whether there are
+    /// any.
     pub(crate) fn close_for_transfer(&self, survives: fn(&ConnectionHandle) -> bool) -> bool {
         let state = self.state.lock();
         let mut has_any = false;
@@ -129,31 +131,14 @@ impl ShardDriver {
             return None;
         }
 
-        // A client of this node will need a tunnel to the next leader. Register it in the log, and
-        // collect the state with which this node starts to relay it.
         let mut log = node.log.shard_log(self.id, &self.commit_progress);
-        let mut connections = BTreeMap::new();
-        for &(id, client) in clients {
-            let Some(connection) = state.connections.get(&id) else {
-                continue;
-            };
-            if state.shard.move_blocker(id).is_some() {
-                continue;
-            }
-            if connection.tunnel_origin.is_some() {
-                connections.insert(id, InitialRelayState::default());
-            } else if state.shard.register_client(id, client, &mut log).is_some() {
-                let channels = state.shard.describe_client(id);
-                let session = state.shard.describe_session_client(id);
-                connections.insert(id, InitialRelayState { channels, session });
-            }
-        }
+        let mut connections = prepare_relays(&mut state, clients, &mut log);
 
         // The shard stays locked until the log is closed, so no fact can follow the export.
         let ids: Vec<ConnectionId> = connections.keys().copied().collect();
         let export = state.shard.export_handoff(&ids, &mut log);
         drop(log);
-        let closed = cluster.engine().close_log(leadership)?;
+        let closed_log = cluster.engine().close_log(leadership)?;
         debug_assert!(
             leadership.is_log_closed(),
             "an exported shard can still append facts"
@@ -171,7 +156,7 @@ impl ShardDriver {
         let (shard, totals) = self.take_state_locked(node, &mut state);
         let export = ShardExport {
             export,
-            log: closed,
+            log: closed_log,
             connections,
             shard,
         };
@@ -192,4 +177,32 @@ impl ShardDriver {
             state.shard.interrupt(id);
         }
     }
+}
+
+/// Returns the connections that can move, each with the state needed to relay it.
+///
+/// A client of this node will need a tunnel to the next leader, so it is registered in the log. A
+/// client that already comes through a tunnel needs no state.
+fn prepare_relays(
+    state: &mut State,
+    clients: &[(ConnectionId, ClientId)],
+    log: &mut ShardLog<'_>,
+) -> BTreeMap<ConnectionId, InitialRelayState> {
+    let mut connections = BTreeMap::new();
+    for &(id, client) in clients {
+        let Some(connection) = state.connections.get(&id) else {
+            continue;
+        };
+        if state.shard.move_blocker(id).is_some() {
+            continue;
+        }
+        if connection.tunnel_origin.is_some() {
+            connections.insert(id, InitialRelayState::default());
+        } else if state.shard.register_client(id, client, log).is_some() {
+            let channels = state.shard.describe_client(id);
+            let session = state.shard.describe_session_client(id);
+            connections.insert(id, InitialRelayState { channels, session });
+        }
+    }
+    connections
 }

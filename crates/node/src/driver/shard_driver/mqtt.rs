@@ -26,16 +26,19 @@ impl ShardDriver {
     /// Deletes the sessions whose encoded owner satisfies `is_selected`. Returns whether there were
     /// any.
     pub(crate) fn revoke_sessions(&self, node: &Node, is_selected: impl Fn(&Name) -> bool) -> bool {
-        let ended = Cell::new(0_u64);
+        let revoked_count = Cell::new(0_u64);
         let has_any = self.update_sessions(node, is_selected, |client, batch, flush_list| {
             let (shard, mut effects, log) = batch.parts(flush_list);
             shard.revoke_session(effects.now_ms, client.session, log, &mut effects);
-            ended.set(ended.get() + 1);
+            revoked_count.set(revoked_count.get() + 1);
         });
         if has_any {
             log::info(
                 "the MQTT sessions of a deleted user were deleted with their messages",
-                &[("virtual_host", &self.name), ("sessions", &ended.get())],
+                &[
+                    ("virtual_host", &self.name),
+                    ("sessions", &revoked_count.get()),
+                ],
             );
         }
         has_any
@@ -142,41 +145,27 @@ impl ShardDriver {
         let mut count = 0;
         let mut cursor = None::<Vec<u8>>;
         while !*node.stopping.borrow() {
-            let slice = self.with_batch(node, |batch, flush_list| {
+            let step = self.with_batch(node, |batch, flush_list| {
                 let (shard, mut effects, log) = batch.parts(flush_list);
                 let after = cursor.as_deref();
-                let fits = count_max == usize::MAX
+                let is_within_limit = count_max == usize::MAX
                     || count + shard.view_retained(filter, after).found.len() <= count_max;
-                fits.then(|| {
+                is_within_limit.then(|| {
                     shard.delete_retained(effects.now_ms, (filter, after), log, &mut effects)
                 })
             });
-            let Some(slice) = slice else {
+            let Some(step) = step else {
                 return Ok(Some((count, false)));
             };
             // Sync after each step, or millions of deletions could queue up for the disk.
             node.log.sync_blocking(&self.commit_progress)?;
-            count += slice.found.len();
-            cursor = slice.behind;
+            count += step.found.len();
+            cursor = step.behind;
             if cursor.is_none() {
                 return Ok(Some((count, true)));
             }
         }
         Ok(None)
-    }
-
-    /// Runs `work` in a batch, then yields the shard's lock and flushes the output.
-    pub(crate) fn with_batch<T>(
-        &self,
-        node: &Node,
-        work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T,
-    ) -> T {
-        let mut flush_list = FlushList::new();
-        let mut batch = self.batch(node);
-        let result = work(&mut batch, &mut flush_list);
-        batch.yield_lock();
-        node.flush(&mut flush_list);
-        result
     }
 }
 
@@ -264,10 +253,9 @@ impl Batch<'_> {
         publish: &TopicPublish<'_>,
         flush_list: &mut FlushList,
     ) {
-        let waits = publish.qos > 0 || publish.retain;
-        // `after(0)` is the index whose commit shows that this node still leads. Plain 0 waits for
-        // nothing.
-        let after = if waits {
+        let needs_commit = publish.qos > 0 || publish.retain;
+        // The commit of the reply index shows that this node still leads. Index 0 needs no commit.
+        let after = if needs_commit {
             self.barrier.reply_index(0)
         } else {
             0

@@ -22,9 +22,9 @@ use crate::storage::commit_log::{AppendedBatch, CommitQuota};
 /// Measurements of a batch of commands from one connection.
 pub(super) struct BatchMetrics<'a> {
     pub(super) connection: &'a ConnectionHandle,
-    since: Instant,
+    started_at: Instant,
     /// The shard's publish counters at the start of the batch.
-    before: PublishCounters,
+    counters_before: PublishCounters,
     declares: u64,
     binds: u64,
 }
@@ -36,15 +36,15 @@ impl ShardDriver {
         node: &'a Node,
         connection: &'a ConnectionHandle,
     ) -> Batch<'a> {
-        let since = Instant::now();
+        let started_at = Instant::now();
         let mut batch = self.batch(node);
         let shard = &mut batch.state.shard;
         shard.set_near_watermark(node.alarms.is_near_limit());
-        let before = PublishCounters::from_counters(&shard.counters());
+        let counters_before = PublishCounters::from_counters(&shard.counters());
         batch.metrics = Some(BatchMetrics {
             connection,
-            since,
-            before,
+            started_at,
+            counters_before,
             declares: 0,
             binds: 0,
         });
@@ -116,24 +116,24 @@ impl Batch<'_> {
         }
     }
 
-    /// Counts what this batch has appended against the turn of an in-process client.
-    pub(crate) fn charge_flow_control(&self, turn: &CommitQuota, connection: ConnectionId) {
+    /// Counts what this batch has appended against the quota of an in-process client.
+    pub(crate) fn charge_flow_control(&self, quota: &CommitQuota, connection: ConnectionId) {
         if self.log.awaited_index > 0 {
-            self.count_turn_at(turn, connection, Instant::now());
+            self.charge_quota(quota, connection, Instant::now());
         }
     }
 
-    fn count_turn_at(&self, turn: &CommitQuota, connection: ConnectionId, at: Instant) {
+    fn charge_quota(&self, quota: &CommitQuota, connection: ConnectionId, appended_at: Instant) {
         let committed = self.driver.commit_progress.committed();
         let appended = AppendedBatch {
             connection,
-            appended_at: at,
+            appended_at,
             last_index: self.log.awaited_index,
             bytes: self.log.appended_bytes(),
             committed_index: committed,
             is_awaited: self.outbounds.awaited_index > committed,
         };
-        self.node.log.quota_policy.record_batch(turn, appended);
+        self.node.log.quota_policy.record_batch(quota, appended);
     }
 
     /// Charges the batch's memory and journal use to its connection, and starts to measure the
@@ -147,43 +147,26 @@ impl Batch<'_> {
             .alarms
             .charge_for_throttling(&metrics.connection.flow, growth_bytes);
         // A connection that only consumes is never delayed.
-        if self.log.awaited_index > 0
-            && (metrics.connection.flow.is_publisher.load(Ordering::Relaxed)
-                || metrics.declares + metrics.binds > 0)
-        {
-            self.count_turn_at(
+        let is_producer = || {
+            metrics.connection.flow.is_publisher.load(Ordering::Relaxed)
+                || metrics.declares + metrics.binds > 0
+        };
+        if self.log.awaited_index > 0 && is_producer() {
+            self.charge_quota(
                 &metrics.connection.flow.commit_quota,
                 metrics.connection.id,
-                metrics.since,
+                metrics.started_at,
             );
         }
 
-        let outcomes =
-            PublishCounters::from_counters(&self.state.shard.counters()).minus(metrics.before);
-        let confirm = if metrics.connection.protocol.is_mqtt() {
-            self.state.meters.mqtt += outcomes;
-            ReplyKind::MqttConfirm
-        } else if metrics.connection.protocol == Protocol::Stream {
-            self.state.meters.stream += outcomes;
-            ReplyKind::StreamConfirm
-        } else if matches!(
-            metrics.connection.protocol,
-            Protocol::Stomp | Protocol::StompWs
-        ) {
-            self.state.meters.stomp += outcomes;
-            ReplyKind::StompConfirm
-        } else if metrics.connection.client_protocol() == Protocol::Amqp1 {
-            self.state.meters.amqp1 += outcomes;
-            ReplyKind::Amqp1Confirm
-        } else {
-            // AMQP 0-9-1 has no publish counters of its own here.
-            ReplyKind::AmqpConfirm
-        };
+        let outcomes = PublishCounters::from_counters(&self.state.shard.counters())
+            .minus(metrics.counters_before);
+        let confirm_kind = self.count_publishes(metrics.connection, outcomes);
 
-        let since = metrics.since;
+        let started_at = metrics.started_at;
         let index = self.log.awaited_index;
-        for (answer, count) in [
-            (confirm, outcomes.confirmed_or_nacked()),
+        for (kind, count) in [
+            (confirm_kind, outcomes.confirmed_or_nacked()),
             (ReplyKind::Declare, metrics.declares),
             (ReplyKind::Bind, metrics.binds),
         ] {
@@ -193,17 +176,42 @@ impl Batch<'_> {
                 let mut latencies = self.driver.latencies.lock();
                 latencies.begin(
                     PendingLatency {
-                        kind: answer,
+                        kind,
                         count,
-                        started_at: since,
+                        started_at,
                         index,
                     },
                     self.driver.commit_progress.committed(),
                 );
-                if let Some(took) = latencies.fastest_commit {
-                    self.node.log.quota_policy.observe_commit(took);
+                if let Some(duration) = latencies.fastest_commit {
+                    self.node.log.quota_policy.observe_commit(duration);
                 }
             }
+        }
+    }
+
+    /// Adds publishes to the counters of the connection's protocol. Returns its kind of confirm.
+    #[inline]
+    fn count_publishes(
+        &mut self,
+        connection: &ConnectionHandle,
+        outcomes: PublishCounters,
+    ) -> ReplyKind {
+        if connection.protocol.is_mqtt() {
+            self.state.meters.mqtt += outcomes;
+            ReplyKind::MqttConfirm
+        } else if connection.protocol == Protocol::Stream {
+            self.state.meters.stream += outcomes;
+            ReplyKind::StreamConfirm
+        } else if matches!(connection.protocol, Protocol::Stomp | Protocol::StompWs) {
+            self.state.meters.stomp += outcomes;
+            ReplyKind::StompConfirm
+        } else if connection.client_protocol() == Protocol::Amqp1 {
+            self.state.meters.amqp1 += outcomes;
+            ReplyKind::Amqp1Confirm
+        } else {
+            // AMQP 0-9-1 has no publish counters of its own here.
+            ReplyKind::AmqpConfirm
         }
     }
 
@@ -229,12 +237,12 @@ impl Batch<'_> {
             }
             let ShardDriver {
                 name,
-                commit_progress: marks,
+                commit_progress,
                 ..
             } = self.driver;
             self.node
                 .events
-                .queue_from_shard(name, notice, marks, after);
+                .queue_from_shard(name, notice, commit_progress, after);
         }
         self.removed_connection = None;
     }
