@@ -41,11 +41,11 @@ pub(crate) enum Content {
 }
 
 impl Checkpoint {
-    /// Creates a leader's checkpoint from its frozen shard. `cut` is the position in the log that
-    /// was requested with [`crate::Proposal::request_checkpoint`].
-    pub fn new(cut: CheckpointPosition, frozen: Frozen) -> Self {
+    /// Creates a leader's checkpoint from its frozen shard. `position` is the position in the log
+    /// that was requested with [`crate::Proposal::request_checkpoint`].
+    pub fn new(position: CheckpointPosition, frozen: Frozen) -> Self {
         Self {
-            position: cut,
+            position,
             content: Some(Content::Shard(Box::new(frozen))),
         }
     }

@@ -30,26 +30,26 @@ impl ReferenceChanges {
 
     /// Adds `references` to each of `records` consecutive records, from the fact index `first` on.
     pub(crate) fn add(&mut self, first: u64, records: u64, references: u32) {
-        push(&mut self.added, first, records, references);
+        push_run(&mut self.added, first, records, references);
     }
 
     pub(crate) fn remove(&mut self, first: u64, records: u64, references: u32) {
-        push(&mut self.removed, first, records, references);
+        push_run(&mut self.removed, first, records, references);
     }
 
-    /// Applies the changes to the journal, additions first. Only facts above `new_after` may get
-    /// their first reference. Returns how many of those records are missing.
+    /// Applies the changes to the journal, additions first. Only facts above `new_facts_after` may
+    /// get their first reference. Returns how many of those records are missing.
     pub(crate) fn flush<D: Disk>(
         &mut self,
         journal: &Journal<D>,
         shard: ShardId,
         offsets: &Offsets,
-        new_after: u64,
+        new_facts_after: u64,
     ) -> u64 {
         let mut missing = 0;
         for run in self.added.drain(..) {
             let first = offsets.record_index(run.first);
-            if run.first > new_after {
+            if run.first > new_facts_after {
                 missing += run.records
                     - journal.restore_references(shard, first, run.records, run.references);
             } else {
@@ -65,7 +65,7 @@ impl ReferenceChanges {
 }
 
 /// Adds a run, and merges it into the last one if possible.
-fn push(runs: &mut Vec<Run>, first: u64, records: u64, references: u32) {
+fn push_run(runs: &mut Vec<Run>, first: u64, records: u64, references: u32) {
     if references == 0 || records == 0 {
         return;
     }

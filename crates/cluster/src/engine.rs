@@ -2,8 +2,8 @@
 //! them.
 //!
 //! A *group* is the Raft group of one virtual host or of the catalog. The *host* is the server or
-//! simulator that drives the engine. A *turn* is one call of [`Engine::process_pending`], which does the
-//! pending work. A *claim* is a node's announcement that it leads a group.
+//! simulator that drives the engine. A *turn* is one call of [`Engine::process_pending`], which
+//! does the pending work. A *claim* is a node's announcement that it leads a group.
 
 mod forced;
 mod groups;
@@ -69,12 +69,14 @@ pub enum Event {
         to: NodeId,
         message: Message,
     },
-    /// This node leads. For a virtual host, start its shard with [`Leadership::begin_proposal`] as the log.
+    /// This node leads. For a virtual host, start its shard with [`Leadership::begin_proposal`] as
+    /// the log.
     Promoted {
         leadership: Arc<Leadership>,
         shard: Option<Box<Shard>>,
     },
-    /// Release what waited for [`Leadership::committed`] or [`Leadership::take_checkpoint_position`].
+    /// Release what waited for [`Leadership::committed`] or
+    /// [`Leadership::take_checkpoint_position`].
     Committed(Arc<Leadership>),
     /// The host must prepare to transfer a virtual host's leadership; see
     /// [`Engine::set_prepares_transfers`]. A transfer is optional if it was requested with
@@ -90,7 +92,7 @@ pub enum Event {
     Reload(GroupId),
     /// Run the read on another thread, and pass the result to [`Engine::finish_read`].
     Read(LogRead),
-    /// Make a checkpoint, and send it with [`crate::Outgoing`].
+    /// Make a checkpoint, and send it with [`crate::SnapshotSender`].
     SnapshotRequested {
         group: GroupId,
         to: NodeId,
@@ -126,7 +128,7 @@ pub enum Warning {
 }
 
 pub struct Engine<D: Disk> {
-    shared: ReplicaContext<D>,
+    context: ReplicaContext<D>,
     replicas: BTreeMap<GroupId, Replica<D>>,
     /// The membership that the catalog specifies for each group.
     placements: BTreeMap<GroupId, Placement>,
@@ -152,7 +154,7 @@ pub struct Engine<D: Disk> {
 struct Vacant {
     /// This node's last vote in the shard's former group, if that must be remembered.
     tombstone: Option<Tombstone>,
-    /// The journal no longer counts its references.
+    /// Whether the shard's references to journal records have been dropped.
     is_released: bool,
 }
 
@@ -164,35 +166,26 @@ impl<D: Disk> Engine<D> {
         message: Message,
         now_ms: u64,
     ) -> Result<(), ReplicaError> {
-        if self.shared.nodes.record_message(from) {
-            // The sender counted as lost until now, so it needs this node's status and claims, and
-            // may lack entries.
-            self.shared.now_ms = now_ms;
+        let was_lost = self.context.nodes.record_message(from);
+        if was_lost {
+            // The sender needs this node's status and claims, and may lack entries.
+            self.context.now_ms = now_ms;
             self.ping(from);
             self.wake_leaders();
-            self.shared.has_new_claims = true;
+            self.context.has_new_claims = true;
             self.has_view_changed = true;
         }
 
         match message.0 {
             Body::Raft(envelope) => return self.receive_raft(from, *envelope),
             Body::Ping(ping) => {
-                if self.shared.nodes.record_ping(from, ping, now_ms) {
+                let has_status_changed = self.context.nodes.record_ping(from, ping, now_ms);
+                if has_status_changed {
                     self.wake_leaders();
                     self.has_view_changed = true;
                 }
             }
-            Body::Claims(claims) => {
-                self.retire_removed(&claims);
-                for (claim, index) in &claims {
-                    if let Some(replica) = self.replicas.get_mut(&claim.group)
-                        && replica.answer_claim(claim, *index)
-                    {
-                        self.dirty.insert(claim.group);
-                    }
-                }
-                self.has_view_changed |= self.shared.nodes.set_claims(from, claims);
-            }
+            Body::Claims(claims) => self.receive_claims(from, claims),
             Body::NoReplica(group) => {
                 if let Some(replica) = self.replicas.get_mut(&group) {
                     replica.handle_missing_replica(from);
@@ -203,13 +196,25 @@ impl<D: Disk> Engine<D> {
         Ok(())
     }
 
+    fn receive_claims(&mut self, from: NodeId, claims: Vec<(crate::Claim, u64)>) {
+        self.retire_removed(&claims);
+        for (claim, applied_index) in &claims {
+            if let Some(replica) = self.replicas.get_mut(&claim.group)
+                && replica.answer_claim(claim, *applied_index)
+            {
+                self.dirty.insert(claim.group);
+            }
+        }
+        self.has_view_changed |= self.context.nodes.set_claims(from, claims);
+    }
+
     fn receive_raft(&mut self, from: NodeId, mut envelope: Envelope) -> Result<(), ReplicaError> {
         let group = envelope.group;
         envelope.raft.from = from;
         if let Some(replica) = self.replicas.get_mut(&group) {
             self.dirty.insert(group);
             return replica
-                .receive(envelope, &mut self.shared)
+                .receive(envelope, &mut self.context)
                 .map_err(|error| error.in_group(group));
         }
         if envelope.raft.msg_type == MessageType::MsgHeartbeat {
@@ -218,15 +223,17 @@ impl<D: Disk> Engine<D> {
         Ok(())
     }
 
-    /// The connection from that node has closed, so elections need not wait for a timeout.
+    /// Marks a node as unreachable. The host calls this when the node's connection closes, so that
+    /// elections need not wait for a timeout.
     pub fn mark_lost(&mut self, node: NodeId) {
-        if !self.shared.nodes.mark_lost(node) {
+        let was_alive = self.context.nodes.mark_lost(node);
+        if !was_alive {
             return;
         }
         self.has_view_changed = true;
         for (group, replica) in &mut self.replicas {
             if replica.members.contains(node) || replica.node.raft.leader_id == node {
-                replica.mark_lost(node, &mut self.shared);
+                replica.mark_lost(node, &mut self.context);
                 self.dirty.insert(*group);
             }
         }
@@ -234,132 +241,143 @@ impl<D: Disk> Engine<D> {
 
     /// Advances the timers. Call it every [`TICK_MS`], and do not make up for missed ticks.
     pub fn tick(&mut self, now_ms: u64) {
-        let shared = &mut self.shared;
-        shared.now_ms = now_ms;
-        shared.ticks += 1;
-        shared.journal_bytes_written = shared.journal.counters().bytes;
-        for node in shared.nodes.tick(shared.options.election_ticks().start) {
+        let context = &mut self.context;
+        context.now_ms = now_ms;
+        context.ticks += 1;
+        context.journal_bytes_written = context.journal.counters().bytes;
+        let silent_nodes = context.nodes.tick(context.options.election_ticks().start);
+        for node in silent_nodes {
             self.mark_lost(node);
         }
 
-        self.take_signals();
+        self.wake_notified_groups();
+        self.tick_replicas();
+        if self.context.ticks.is_multiple_of(PING_EVERY_TICKS) {
+            self.ping_all();
+        }
+        self.schedule_claims_if_due();
+    }
+
+    fn tick_replicas(&mut self) {
         // Nodes that are leaving the cluster stay in the catalog's group until the other groups
         // have removed them. That interim membership overrides the placement.
-        let catalog = self.interim_catalog_members();
-        if catalog.is_some() {
+        let interim_members = self.interim_catalog_members();
+        if interim_members.is_some() {
             self.wake(GroupId::CATALOG);
         }
         for group in &self.awake {
             if let Some(replica) = self.replicas.get_mut(group) {
-                let intended = match &catalog {
+                let intended = match &interim_members {
                     Some(members) if *group == GroupId::CATALOG => Some(members),
                     _ => self
                         .placements
                         .get(group)
                         .map(|placement| &placement.members),
                 };
-                replica.tick(intended, &mut self.shared);
+                replica.tick(intended, &mut self.context);
                 self.dirty.insert(*group);
             }
         }
+    }
 
-        if self.shared.ticks.is_multiple_of(PING_EVERY_TICKS) {
-            self.ping_all();
-        }
-        if self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS) {
+    fn schedule_claims_if_due(&mut self) {
+        if self.context.ticks.is_multiple_of(CLAIMS_EVERY_TICKS) {
             // The result is not needed: the call also records whether this node has caught up.
             self.check_startup_catch_up();
-            self.shared.has_new_claims = true;
+            self.context.has_new_claims = true;
         } else if self
             .own_claims
             .iter()
-            .any(|claim| self.has_recovered(claim))
+            .any(|claim| self.has_lagging_member_caught_up(claim))
         {
-            self.shared.has_new_claims = true;
+            self.context.has_new_claims = true;
         }
     }
 
     /// Whether a member that the claim lists as behind has caught up since.
-    fn has_recovered(&self, claim: &crate::Claim) -> bool {
+    fn has_lagging_member_caught_up(&self, claim: &crate::Claim) -> bool {
+        if claim.lagging_members.is_empty() {
+            return false;
+        }
+        let Some(replica) = self.replicas.get(&claim.group) else {
+            return false;
+        };
         claim
             .lagging_members
             .iter()
-            .filter(|id| self.shared.nodes.is_alive(**id))
-            .any(|id| {
-                self.replicas
-                    .get(&claim.group)
-                    .is_some_and(|replica| replica.has_caught_up(*id, &self.shared))
-            })
+            .any(|id| replica.has_caught_up(*id, &self.context))
     }
 
     /// Does the pending work of all replicas. Call it after messages, ticks and commits of the
     /// journal, and whenever the engine asks for it. Returns whether work is left. After an error
     /// the node must stop.
     pub fn process_pending(&mut self, now_ms: u64) -> Result<bool, ReplicaError> {
-        self.shared.now_ms = now_ms;
-        self.take_signals();
-        let synced = |group: &&GroupId| self.replicas.get(group).is_some_and(Replica::has_synced);
-        self.dirty.extend(self.syncing.iter().filter(synced));
+        self.context.now_ms = now_ms;
+        self.wake_notified_groups();
+        let has_synced =
+            |group: &&GroupId| self.replicas.get(group).is_some_and(Replica::has_synced);
+        self.dirty.extend(self.syncing.iter().filter(has_synced));
         for group in std::mem::take(&mut self.dirty) {
             let Some(replica) = self.replicas.get_mut(&group) else {
                 continue;
             };
             let has_more = replica
-                .process_pending(&mut self.shared)
+                .process_pending(&mut self.context)
                 .map_err(|error| error.in_group(group))?;
             insert_or_remove(&mut self.dirty, group, has_more);
             insert_or_remove(&mut self.awake, group, !replica.timers.is_quiescent);
             insert_or_remove(&mut self.syncing, group, replica.is_syncing());
         }
-        if std::mem::take(&mut self.shared.has_new_claims) {
+        if std::mem::take(&mut self.context.has_new_claims) {
             self.send_claims();
         }
         if std::mem::take(&mut self.has_view_changed) {
-            self.shared.events.push(Event::ViewChanged);
+            self.context.events.push(Event::ViewChanged);
         }
         Ok(!self.dirty.is_empty())
     }
 
-    /// As [`Engine::process_pending`], but the facts of a shard that is in a batch of commands are left for the
-    /// next turn. Only the end of a leadership still waits for that batch.
+    /// As [`Engine::process_pending`], but the facts of a shard that is in a batch of commands are
+    /// left for the next turn. Only the end of a leadership still waits for that batch.
     pub fn process_pending_nonblocking(&mut self, now_ms: u64) -> Result<bool, ReplicaError> {
-        self.shared.can_block = false;
+        self.context.can_block = false;
         let has_more = self.process_pending(now_ms);
-        self.shared.can_block = true;
+        self.context.can_block = true;
         has_more
     }
 
     pub fn take_events(&mut self) -> Vec<Event> {
-        std::mem::take(&mut self.shared.events)
+        std::mem::take(&mut self.context.events)
     }
 
     /// Sets the nodes that get pings.
     pub fn set_nodes(&mut self, nodes: &[NodeId]) {
-        self.shared.nodes.set(nodes);
+        self.context.nodes.set(nodes);
     }
 
     /// A draining node hands its groups to others, and is given none.
     pub fn set_draining(&mut self, is_draining: bool) {
-        if self.shared.nodes.is_draining != is_draining {
-            self.shared.nodes.is_draining = is_draining;
+        if self.context.nodes.is_draining != is_draining {
+            self.context.nodes.is_draining = is_draining;
             self.wake_leaders();
             // The ping is sent at once, because another node may be drained right after this one is
             // revived.
             self.ping_all();
-            (self.shared.notifier.wake)();
+            (self.context.notifier.wake)();
         }
     }
 
-    /// Ends all leaderships. The host calls this before it stops calling [`Engine::process_pending`].
+    /// Ends all leaderships. The host calls this before it stops calling
+    /// [`Engine::process_pending`].
     pub fn resign(&mut self) {
         for replica in self.replicas.values_mut() {
-            replica.demote(&mut self.shared);
+            replica.demote(&mut self.context);
         }
     }
 
     /// Wakes the groups whose shards have appended facts.
-    fn take_signals(&mut self) {
-        let groups = std::mem::take(&mut *self.shared.notifier.groups.lock());
+    fn wake_notified_groups(&mut self) {
+        let groups = std::mem::take(&mut *self.context.notifier.groups.lock());
         for group in groups {
             self.wake(group);
         }
@@ -376,7 +394,7 @@ impl<D: Disk> Engine<D> {
     /// Wakes the group, and asks the host to call [`Engine::process_pending`].
     fn schedule_turn(&mut self, group: GroupId) {
         self.wake(group);
-        (self.shared.notifier.wake)();
+        (self.context.notifier.wake)();
     }
 
     fn wake_leaders(&mut self) {
@@ -389,17 +407,17 @@ impl<D: Disk> Engine<D> {
     }
 
     fn ping_all(&mut self) {
-        for node in self.shared.nodes.others().collect::<Vec<_>>() {
+        for node in self.context.nodes.others().collect::<Vec<_>>() {
             self.ping(node);
         }
     }
 
     fn ping(&mut self, to: NodeId) {
         let ping = Ping {
-            time_ms: self.shared.now_ms,
-            has_disk_space: self.shared.nodes.resources.has_disk_space,
-            has_memory_alarm: self.shared.nodes.resources.has_memory_alarm,
-            is_draining: self.shared.nodes.is_draining,
+            time_ms: self.context.now_ms,
+            has_disk_space: self.context.nodes.resources.has_disk_space,
+            has_memory_alarm: self.context.nodes.resources.has_memory_alarm,
+            is_draining: self.context.nodes.is_draining,
         };
         self.send(to, Body::Ping(ping));
     }
@@ -408,15 +426,15 @@ impl<D: Disk> Engine<D> {
         let claims: Vec<_> = self
             .replicas
             .values()
-            .filter(|replica| replica.leader_state.is_some())
-            .filter_map(|replica| replica.claim(&self.shared))
+            .filter(|replica| replica.is_promoted())
+            .filter_map(|replica| replica.claim(&self.context))
             .collect();
         let current = claims.iter().map(|(claim, _)| claim);
         if !self.own_claims.iter().eq(current.clone()) {
             self.own_claims = current.cloned().collect();
             self.has_view_changed = true;
         }
-        let nodes = &self.shared.nodes;
+        let nodes = &self.context.nodes;
         let others: Vec<NodeId> = nodes.others().filter(|id| nodes.is_alive(*id)).collect();
         for node in others {
             self.send(node, Body::Claims(claims.clone()));
@@ -425,12 +443,12 @@ impl<D: Disk> Engine<D> {
 
     fn send(&mut self, to: NodeId, body: Body) {
         let message = Message(body);
-        self.shared.events.push(Event::Send { to, message });
+        self.context.events.push(Event::Send { to, message });
     }
 }
 
-fn insert_or_remove(groups: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {
-    if is_member {
+fn insert_or_remove(groups: &mut BTreeSet<GroupId>, group: GroupId, should_contain: bool) {
+    if should_contain {
         groups.insert(group);
     } else {
         groups.remove(&group);

@@ -1,11 +1,11 @@
-//! A Raft entry: a summary, and the facts that it covers.
+//! A Raft entry, which consists of metadata and facts.
 //!
 //! ```text
-//! summary := first_fact count time_ms flags [members]     the entry's context; numbers are varints
-//! facts   := (length:u32be fact)*                         the entry's data
+//! metadata := first_fact count time_ms flags [members]    the entry's context; numbers are varints
+//! facts    := (length:u32be fact)*                        the entry's data
 //! ```
 //! An entry takes one fact index more than it has facts, for its trailer in the journal. The
-//! *trailer* is the journal record that follows the facts and stores the summary.
+//! *trailer* is the journal record that follows the facts and stores the metadata.
 
 use menzil_model::wire::{Reader, Truncated, Writer};
 
@@ -68,7 +68,7 @@ impl EntryMetadata {
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
         let first_fact = reader.varint()?;
-        let count = reader.varint()?;
+        let fact_count = reader.varint()?;
         let time_ms = reader.varint()?;
         let flags = reader.u8()?;
         let members = if flags & FLAG_HAS_MEMBERS == 0 {
@@ -78,7 +78,7 @@ impl EntryMetadata {
         };
         Ok(Self {
             first_fact,
-            fact_count: count,
+            fact_count,
             time_ms,
             ends_batch: flags & FLAG_ENDS_BATCH != 0,
             members,
@@ -99,12 +99,12 @@ impl LogPoint {
     }
 
     /// Advances the position by one entry.
-    pub(crate) fn advance(&mut self, term: u64, summary: &EntryMetadata) {
+    pub(crate) fn advance(&mut self, term: u64, metadata: &EntryMetadata) {
         self.index += 1;
         self.term = term;
-        self.fact = summary.last_fact();
-        self.time_ms = summary.time_ms;
-        if let Some(members) = &summary.members {
+        self.fact = metadata.last_fact();
+        self.time_ms = metadata.time_ms;
+        if let Some(members) = &metadata.members {
             self.members.clone_from(members);
         }
     }

@@ -1,4 +1,5 @@
-//! Reads the replicated logs of a directory that no engine runs on, for `menzil journal` and restores.
+//! Reads the replicated logs of a directory that no engine runs on, for `menzil journal` and
+//! restores.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +14,11 @@ use crate::record::{Record, ReplicaStart, Vote};
 /// Maps the journal records of each shard to the facts of its log. In a single node's directory,
 /// every record is a fact.
 #[derive(Debug, Default)]
-pub struct Logs(BTreeMap<ShardId, Extent>);
+pub struct Logs(BTreeMap<ShardId, ShardLog>);
 
 /// The part of one shard's log that has been read so far.
 #[derive(Debug, Default)]
-struct Extent {
+struct ShardLog {
     offsets: Offsets,
     last_fact: u64,
     is_vacant: bool,
@@ -27,15 +28,15 @@ impl Logs {
     /// Reads the whole directory, without taking its lock.
     pub fn read<D: Disk>(disk: &D) -> Result<Self, OpenError> {
         let mut logs = Self::default();
-        let mut ends = BTreeMap::new();
+        let mut last_indexes = BTreeMap::new();
         dump_unlocked(disk, &mut |dumped| {
             if let Some((Position { shard, index }, payload)) = first_item(dumped) {
                 // Records that a checkpoint covers, and copies in cold files, come out of order.
-                let is_next = ends.get(&shard).is_none_or(|end| index > *end);
-                if is_next {
-                    ends.insert(shard, index);
+                let is_in_order = last_indexes.get(&shard).is_none_or(|end| index > *end);
+                if is_in_order {
+                    last_indexes.insert(shard, index);
                     if let Ok(Some(record)) = Record::decode(payload) {
-                        logs.0.entry(shard).or_default().follow(index, record);
+                        logs.0.entry(shard).or_default().apply_record(index, record);
                     }
                 }
             }
@@ -71,19 +72,21 @@ impl Logs {
     }
 }
 
-impl Extent {
-    /// Updates the extent from the replication record at the journal index `index`.
-    fn follow(&mut self, index: u64, record: Record) {
+impl ShardLog {
+    /// Applies the replication record at the journal index `index`.
+    fn apply_record(&mut self, index: u64, record: Record) {
         match record {
             Record::Start(start) => {
                 self.offsets = start.offsets;
                 self.last_fact = start.point.fact;
                 self.is_vacant = false;
             }
-            Record::Trailer { summary, .. } => {
-                self.offsets
-                    .insert(summary.first_fact, index.saturating_sub(summary.fact_count));
-                self.last_fact = summary.last_fact();
+            Record::Trailer { metadata, .. } => {
+                self.offsets.insert(
+                    metadata.first_fact,
+                    index.saturating_sub(metadata.fact_count),
+                );
+                self.last_fact = metadata.last_fact();
             }
             Record::Staged(_) | Record::Retired(_) => self.is_vacant = true,
             Record::Vote(_) => {}
@@ -118,12 +121,16 @@ pub fn describe_record(payload: &[u8]) -> Option<String> {
             index,
             term,
             commit,
-            summary,
+            metadata,
         }) => format!(
             "Trailer entry={index} term={term} commit={commit} first-fact={} facts={}{}",
-            summary.first_fact,
-            summary.fact_count,
-            summary.members.as_deref().map(members).unwrap_or_default()
+            metadata.first_fact,
+            metadata.fact_count,
+            metadata
+                .members
+                .as_deref()
+                .map(describe_members)
+                .unwrap_or_default()
         ),
         Ok(Record::Vote(Vote { term, node })) => format!("Vote term={term} node={node}"),
         Ok(Record::Start(ReplicaStart { group, point, .. })) => format!(
@@ -132,7 +139,7 @@ pub fn describe_record(payload: &[u8]) -> Option<String> {
             point.index,
             point.term,
             point.fact,
-            members(&point.members)
+            describe_members(&point.members)
         ),
         Ok(Record::Staged(group)) => format!("Staged group={}", group.0),
         Ok(Record::Retired(Some(tombstone))) => format!("Retired group={}", tombstone.group.0),
@@ -141,6 +148,6 @@ pub fn describe_record(payload: &[u8]) -> Option<String> {
     })
 }
 
-fn members(Members { voters, learners }: &Members) -> String {
+fn describe_members(Members { voters, learners }: &Members) -> String {
     format!(" voters={voters:?} learners={learners:?}")
 }

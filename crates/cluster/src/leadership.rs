@@ -59,12 +59,12 @@ pub struct LogPosition {
 }
 
 impl LogPosition {
-    /// Returns the position after the entry with the Raft index `entry`, whose trailer has the fact
-    /// index `fact`.
-    pub(crate) fn new(term: u64, entry: u64, fact: u64) -> Self {
+    /// Returns the position after an entry. `trailer_fact` is the fact index of the entry's
+    /// trailer, which is the journal record that ends it.
+    pub(crate) fn new(term: u64, raft_index: u64, trailer_fact: u64) -> Self {
         // Each entry uses one fact index for its trailer, so subtracting the entries leaves the
         // facts.
-        let facts = fact.wrapping_sub(entry);
+        let facts = trailer_fact.wrapping_sub(raft_index);
         Self { term, facts }
     }
 }
@@ -160,7 +160,7 @@ impl Leadership {
     pub fn barrier(&self) -> Barrier {
         Barrier {
             index: self.appended() + 1,
-            is_used: false,
+            has_delayed_reply: false,
         }
     }
 
@@ -194,14 +194,14 @@ impl Leadership {
 #[derive(Clone, Copy, Debug)]
 pub struct Barrier {
     index: u64,
-    is_used: bool,
+    has_delayed_reply: bool,
 }
 
 impl Barrier {
     /// A barrier that delays nothing, for a node that is not in a cluster.
     pub const NONE: Self = Self {
         index: 0,
-        is_used: false,
+        has_delayed_reply: false,
     };
 
     /// Returns the fact index that a reply must wait for: the later of `after`, on which the reply
@@ -211,11 +211,12 @@ impl Barrier {
         if after >= self.index {
             return after;
         }
-        self.is_used = true;
+        self.has_delayed_reply = true;
         self.index
     }
 
-    /// Applies [`Barrier::reply_index`] to every effect but deliveries, which are of committed messages.
+    /// Applies [`Barrier::reply_index`] to an effect. A delivery is not delayed, because it carries
+    /// only a committed message.
     pub fn delay_effects(&mut self, effect: &mut Effect) {
         match effect {
             Effect::Fetch { .. }
@@ -238,9 +239,10 @@ impl Barrier {
         }
     }
 
-    /// The index to pass to [`Proposal::request_commit_through`] at the end of the batch, if a reply waits for it.
+    /// The index to pass to [`Proposal::request_commit_through`] at the end of the batch, if a
+    /// reply waits for it.
     #[inline]
     pub fn awaited_index(self) -> Option<u64> {
-        self.is_used.then_some(self.index)
+        self.has_delayed_reply.then_some(self.index)
     }
 }

@@ -1,9 +1,10 @@
 //! Replicates shards with Raft: one group for each virtual host, and one for the catalog
 //! (ADR 0030).
 //!
-//! The [`Engine`] holds a node's replicas. It has no threads, sockets or clock, and reaches the disk
-//! only through the journal, so the server and the simulator run the same code. Its host passes in
-//! [`Message`]s and ticks, calls [`Engine::process_pending`], and carries out the resulting [`Event`]s.
+//! The [`Engine`] holds a node's replicas. It has no threads, sockets or clock, and reaches the
+//! disk only through the journal, so the server and the simulator run the same code. Its host
+//! passes in [`Message`]s and ticks, calls [`Engine::process_pending`], and carries out the
+//! resulting [`Event`]s.
 //!
 //! ```text
 //! leader:    Shard → Proposal → entry ─┬─► journal ─────────────┬─► commit → Leadership::committed
@@ -11,8 +12,9 @@
 //! ```
 //!
 //! Work that reads or writes much ([`Checkpoint`], [`Reload`], [`LogRead`], [`SnapshotSender`],
-//! [`SnapshotReceiver`]) begins and ends in the engine and runs outside of it. The host runs checkpoints and
-//! reloads one at a time. A read must wait for neither, because a checkpoint may wait for it.
+//! [`SnapshotReceiver`]) begins and ends in the engine and runs outside of it. The host runs
+//! checkpoints and reloads one at a time. A read must wait for neither, because a checkpoint may
+//! wait for it.
 //!
 //! Invariants:
 //! - A fact index names the same fact on every replica once it is committed, and the journal counts

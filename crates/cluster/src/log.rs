@@ -1,7 +1,7 @@
 //! A replica's Raft log, which is stored in the journal: one record for each fact, then a trailer.
 //!
-//! Memory holds a slot for every entry that is kept, and the data of the newest ones. Three kinds
-//! of index appear here. The *Raft index* numbers entries, the *fact index* numbers facts and
+//! Memory holds the metadata of every entry that is kept, and the data of the newest ones. Three
+//! kinds of index appear here. The *Raft index* numbers entries, the *fact index* numbers facts and
 //! trailers identically on all replicas, and the *journal index* numbers this node's records.
 
 use std::cell::RefCell;
@@ -43,9 +43,8 @@ pub(crate) struct LogEntry {
 /// The entries that are kept.
 #[derive(Debug)]
 pub(crate) struct LogEntries {
-    /// The entry before the first.
-    before: EntryId,
-    slots: VecDeque<LogEntry>,
+    last_trimmed: EntryId,
+    entries: VecDeque<LogEntry>,
     pub(crate) offsets: Offsets,
     /// No entry below this index has its data.
     cached_from: u64,
@@ -85,13 +84,13 @@ impl LogEntries {
     /// Creates an empty log that continues after `point`.
     pub(crate) fn starting_after(point: &crate::entry::LogPoint, offsets: Offsets) -> Self {
         Self {
-            before: EntryId {
+            last_trimmed: EntryId {
                 index: point.index,
                 term: point.term,
                 fact: point.fact,
                 time_ms: point.time_ms,
             },
-            slots: VecDeque::new(),
+            entries: VecDeque::new(),
             offsets,
             cached_from: point.index + 1,
             cached_bytes: 0,
@@ -99,63 +98,63 @@ impl LogEntries {
     }
 
     pub(crate) fn first_index(&self) -> u64 {
-        self.before.index + 1
+        self.last_trimmed.index + 1
     }
 
     pub(crate) fn last_index(&self) -> u64 {
-        self.before.index + self.slots.len() as u64
+        self.last_trimmed.index + self.entries.len() as u64
     }
 
     pub(crate) fn get(&self, index: u64) -> Option<&LogEntry> {
-        self.slots.get(self.offset(index)?)
+        self.entries.get(self.position(index)?)
     }
 
     /// The entries from that index on.
     pub(crate) fn iter_from(&self, index: u64) -> impl Iterator<Item = &LogEntry> {
-        let offset = self.offset(index).unwrap_or(0).min(self.slots.len());
-        self.slots.range(offset..)
+        let position = self.position(index).unwrap_or(0).min(self.entries.len());
+        self.entries.range(position..)
     }
 
-    fn offset(&self, index: u64) -> Option<usize> {
+    fn position(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.first_index())?).ok()
     }
 
     /// Returns the ID of the entry at a Raft index, which may be the last trimmed entry.
     pub(crate) fn id_at(&self, index: u64) -> Option<EntryId> {
-        if index == self.before.index {
-            return Some(self.before);
+        if index == self.last_trimmed.index {
+            return Some(self.last_trimmed);
         }
-        self.get(index).map(|slot| EntryId {
+        self.get(index).map(|entry| EntryId {
             index,
-            term: slot.term,
-            fact: slot.metadata.last_fact(),
-            time_ms: slot.metadata.time_ms,
+            term: entry.term,
+            fact: entry.metadata.last_fact(),
+            time_ms: entry.metadata.time_ms,
         })
     }
 
     /// Adds an entry, in place of those from its index on.
-    pub(crate) fn push(&mut self, index: u64, slot: LogEntry) -> Result<(), LogGap> {
+    pub(crate) fn push(&mut self, index: u64, entry: LogEntry) -> Result<(), LogGap> {
         let previous = self.id_at(index.saturating_sub(1));
-        if previous.is_none_or(|previous| previous.fact + 1 != slot.metadata.first_fact) {
+        if previous.is_none_or(|previous| previous.fact + 1 != entry.metadata.first_fact) {
             return Err(LogGap {
                 index,
-                first_fact: slot.metadata.first_fact,
+                first_fact: entry.metadata.first_fact,
             });
         }
         while self.last_index() >= index {
-            if let Some(superseded) = self.slots.pop_back()
+            if let Some(superseded) = self.entries.pop_back()
                 && superseded.data.is_some()
             {
                 self.cached_bytes -= superseded.bytes;
             }
         }
         self.offsets
-            .insert(slot.metadata.first_fact, slot.first_record());
+            .insert(entry.metadata.first_fact, entry.first_record());
         self.cached_from = self.cached_from.min(index);
-        if slot.data.is_some() {
-            self.cached_bytes += slot.bytes;
+        if entry.data.is_some() {
+            self.cached_bytes += entry.bytes;
         }
-        self.slots.push_back(slot);
+        self.entries.push_back(entry);
         debug_assert_eq!(self.last_index(), index, "the log has a gap");
         Ok(())
     }
@@ -171,12 +170,12 @@ impl LogEntries {
 
     pub(crate) fn drop_data(&mut self, through: u64) {
         while self.cached_from <= through.min(self.last_index()) {
-            let offset = self.offset(self.cached_from);
-            if let Some(slot) = offset.and_then(|offset| self.slots.get_mut(offset))
-                && slot.data.is_some()
+            let position = self.position(self.cached_from);
+            if let Some(entry) = position.and_then(|position| self.entries.get_mut(position))
+                && entry.data.is_some()
             {
-                slot.data = None;
-                self.cached_bytes -= slot.bytes;
+                entry.data = None;
+                self.cached_bytes -= entry.bytes;
             }
             self.cached_from += 1;
         }
@@ -188,22 +187,23 @@ impl LogEntries {
 
     /// Forgets the entries up to that index.
     pub(crate) fn trim(&mut self, through: u64) {
-        if let Some(offset) = self.offset(through)
-            && let Some(before) = self.id_at(through)
+        if let Some(position) = self.position(through)
+            && let Some(last_trimmed) = self.id_at(through)
         {
             self.drop_data(through);
-            self.slots.drain(..=offset);
-            self.slots.shrink_to(2 * self.slots.len());
-            self.before = before;
+            self.entries.drain(..=position);
+            self.entries.shrink_to(2 * self.entries.len());
+            self.last_trimmed = last_trimmed;
         }
     }
 
     /// The last entry that was appended before the journal had written that many bytes.
-    pub(crate) fn last_written_before(&self, written: u64) -> u64 {
-        self.before.index
+    pub(crate) fn last_written_before(&self, journal_bytes_written: u64) -> u64 {
+        self.last_trimmed.index
             + self
-                .slots
-                .partition_point(|slot| slot.journal_bytes_before < written) as u64
+                .entries
+                .partition_point(|entry| entry.journal_bytes_before < journal_bytes_written)
+                as u64
     }
 }
 
@@ -213,27 +213,21 @@ impl<D: Disk> Log<D> {
         &mut self,
         entry: Entry,
         commit: u64,
-        written: u64,
+        journal_bytes_written: u64,
     ) -> Result<(), ReplicaError> {
         let index = entry.index;
         let term = entry.term;
-        let summary = self.summary_of(&entry)?;
-        if facts(&entry.data).count() as u64 != summary.fact_count {
+        let metadata = self.metadata_of(&entry)?;
+        if facts(&entry.data).count() as u64 != metadata.fact_count {
             return Err(ReplicaError::WrongFactCount { index });
         }
-        if self.journal.is_longer_than_segment(entry.data.len() as u64) {
-            for fact in facts(&entry.data) {
-                // If no room can be made now, the journal's writer waits for it.
-                self.journal
-                    .make_room_for_record(self.shard, fact.len() as u64);
-            }
-        }
+        self.reserve_space_if_large(&entry.data);
 
         let trailer = Record::Trailer {
             index,
             term,
             commit: commit.min(index),
-            summary: summary.clone(),
+            metadata: metadata.clone(),
         };
         // The facts request no sync of their own, because the trailer's sync covers them. No record
         // gets references before the entry is committed.
@@ -246,21 +240,31 @@ impl<D: Disk> Log<D> {
         let trailer = batch.append(self.shard, Class::Topology, 0, |out| trailer.encode(out));
         drop(batch);
 
-        let slot = LogEntry {
+        let log_entry = LogEntry {
             term,
-            metadata: summary,
+            metadata,
             record: trailer.index,
             bytes: entry.data.len() as u64,
-            journal_bytes_before: written,
+            journal_bytes_before: journal_bytes_written,
             data: Some(entry.data),
         };
         self.log_entries
-            .push(index, slot)
+            .push(index, log_entry)
             .map_err(ReplicaError::Gap)
     }
 
-    fn summary_of(&self, entry: &Entry) -> Result<EntryMetadata, ReplicaError> {
-        let summary = if entry.context.is_empty() {
+    fn reserve_space_if_large(&self, data: &[u8]) {
+        if self.journal.is_longer_than_segment(data.len() as u64) {
+            for fact in facts(data) {
+                // If the space cannot be allocated now, the journal's writer waits for it.
+                self.journal
+                    .make_room_for_record(self.shard, fact.len() as u64);
+            }
+        }
+    }
+
+    fn metadata_of(&self, entry: &Entry) -> Result<EntryMetadata, ReplicaError> {
+        let metadata = if entry.context.is_empty() {
             // This is the empty entry that Raft appends for a new leader.
             self.log_entries
                 .id_at(entry.index - 1)
@@ -274,23 +278,28 @@ impl<D: Disk> Log<D> {
         } else {
             EntryMetadata::decode(&mut Reader::new(&entry.context)).ok()
         };
-        summary.ok_or(ReplicaError::MalformedEntry { index: entry.index })
+        metadata.ok_or(ReplicaError::MalformedEntry { index: entry.index })
     }
 
-    /// Returns the data of `slots`, which begin at the index `first`, up to the first entry that is
-    /// not in memory. If the result is empty, a [`crate::LogRead`] is requested.
-    pub(crate) fn cached_data(&self, first: u64, slots: &[&LogEntry]) -> Vec<Bytes> {
+    /// Returns the data of `entries`, which begin at the index `first`, up to the first entry that
+    /// is not in memory. If the result is empty, a [`crate::LogRead`] is requested.
+    pub(crate) fn cached_data(&self, first: u64, entries: &[&LogEntry]) -> Vec<Bytes> {
         let mut reads = self.reads.borrow_mut();
-        let present = |slot: &&LogEntry| {
-            slot.data
+        let data_in_memory = |entry: &&LogEntry| {
+            entry
+                .data
                 .as_ref()
-                .or_else(|| reads.loaded.get(&slot.record))
+                .or_else(|| reads.loaded.get(&entry.record))
                 .cloned()
         };
-        let data: Vec<Bytes> = slots.iter().map_while(present).collect();
-        if data.is_empty() && !slots.is_empty() && !reads.is_running {
-            let absent = slots.iter().copied().take_while(|slot| slot.data.is_none());
-            reads.requested.insert(first, absent.cloned().collect());
+        let data: Vec<Bytes> = entries.iter().map_while(data_in_memory).collect();
+        let needs_read = data.is_empty() && !entries.is_empty();
+        if needs_read && !reads.is_running {
+            let uncached = entries
+                .iter()
+                .copied()
+                .take_while(|entry| entry.data.is_none());
+            reads.requested.insert(first, uncached.cloned().collect());
         }
         data
     }
@@ -299,15 +308,15 @@ impl<D: Disk> Log<D> {
     /// included whatever its size.
     pub(crate) fn limited_range(&self, first: u64, last: u64, bytes_max: u64) -> Vec<&LogEntry> {
         let mut bytes = 0;
-        let slots = (first..=last)
+        let entries = (first..=last)
             .zip(self.log_entries.iter_from(first))
             .take(ENTRIES_MAX);
-        slots
-            .take_while(|(index, slot)| {
-                bytes += slot.bytes;
+        entries
+            .take_while(|(index, entry)| {
+                bytes += entry.bytes;
                 *index == first || bytes <= bytes_max
             })
-            .map(|(_, slot)| slot)
+            .map(|(_, entry)| entry)
             .collect()
     }
 }
@@ -316,40 +325,40 @@ impl<D: Disk> Log<D> {
 pub(crate) fn read_entries<D: Disk>(
     journal: &Journal<D>,
     shard: ShardId,
-    slots: &[&LogEntry],
+    entries: &[&LogEntry],
 ) -> Result<Vec<Bytes>, ReadError> {
-    let records = slots
+    let records = entries
         .iter()
-        .flat_map(|slot| slot.first_record()..slot.record);
+        .flat_map(|entry| entry.first_record()..entry.record);
     let mut payloads = journal
         .payloads(shard, records.map(RecordIndex))
         .into_iter();
-    let mut entries = Vec::with_capacity(slots.len());
-    for slot in slots {
-        let mut data = Vec::with_capacity(usize::try_from(slot.bytes).unwrap_or_default());
-        for (_, fact) in (0..slot.metadata.fact_count).zip(&mut payloads) {
+    let mut entry_data = Vec::with_capacity(entries.len());
+    for entry in entries {
+        let mut data = Vec::with_capacity(usize::try_from(entry.bytes).unwrap_or_default());
+        for (_, fact) in (0..entry.metadata.fact_count).zip(&mut payloads) {
             let fact = fact?;
             push_fact(&mut data, |out| out.extend_from_slice(&fact));
         }
-        entries.push(Bytes::from(data));
+        entry_data.push(Bytes::from(data));
     }
-    Ok(entries)
+    Ok(entry_data)
 }
 
 /// An entry for Raft. Its protobuf fields stay empty, so that Raft parses nothing from the network.
-pub(crate) fn raft_entry(summary: &EntryMetadata, data: Bytes) -> Entry {
+pub(crate) fn raft_entry(metadata: &EntryMetadata, data: Bytes) -> Entry {
     let mut context = Vec::new();
-    summary.encode(&mut context);
+    metadata.encode(&mut context);
     Entry {
-        entry_type: entry_type(summary),
+        entry_type: entry_type(metadata),
         context: context.into(),
         data,
         ..Entry::default()
     }
 }
 
-fn entry_type(summary: &EntryMetadata) -> EntryType {
-    match summary.members {
+fn entry_type(metadata: &EntryMetadata) -> EntryType {
+    match metadata.members {
         Some(_) => EntryType::EntryConfChange,
         None => EntryType::EntryNormal,
     }
@@ -371,14 +380,14 @@ impl<D: Disk> raft::Storage for Log<D> {
             return Err(StorageError::Compacted.into());
         }
         if !context.can_async() {
-            // Only a request for entries to send may be answered later. In the other requests, Raft
-            // looks only at the entries' types, so their data need not be read.
+            // Raft allows an asynchronous answer only when it fetches entries to send them. In all
+            // other requests it looks only at the entries' types, so their data is omitted.
             let mut entries = (low..high)
                 .zip(self.log_entries.iter_from(low))
-                .map(|(index, slot)| Entry {
+                .map(|(index, entry)| Entry {
                     index,
-                    term: slot.term,
-                    entry_type: entry_type(&slot.metadata),
+                    term: entry.term,
+                    entry_type: entry_type(&entry.metadata),
                     ..Entry::default()
                 })
                 .collect();
@@ -386,18 +395,18 @@ impl<D: Disk> raft::Storage for Log<D> {
             return Ok(entries);
         }
 
-        let slots = self.limited_range(low, high - 1, max_size.into().unwrap_or(u64::MAX));
-        let data = self.cached_data(low, &slots);
+        let entries = self.limited_range(low, high - 1, max_size.into().unwrap_or(u64::MAX));
+        let data = self.cached_data(low, &entries);
         if data.is_empty() {
             return Err(StorageError::LogTemporarilyUnavailable.into());
         }
         let entries = (low..)
-            .zip(slots)
+            .zip(entries)
             .zip(data)
-            .map(|((index, slot), data)| Entry {
+            .map(|((index, entry), data)| Entry {
                 index,
-                term: slot.term,
-                ..raft_entry(&slot.metadata, data)
+                term: entry.term,
+                ..raft_entry(&entry.metadata, data)
             });
         Ok(entries.collect())
     }

@@ -13,7 +13,7 @@ use menzil_model::ShardId;
 use crate::group::GroupId;
 use crate::log::{LogEntry, read_entries};
 
-/// Runs of consecutive entries, by the Raft index of the first.
+/// Ranges of consecutive entries, by the Raft index of the first.
 pub(crate) type EntryRanges = BTreeMap<u64, Vec<LogEntry>>;
 
 /// The entries that a replica waits for.
@@ -32,9 +32,9 @@ pub struct LogData {
     pub(crate) failures: Vec<ReadFailure>,
 }
 
-/// A run that cannot be read.
+/// A range of entries that cannot be read.
 pub(crate) struct ReadFailure {
-    /// The Raft index of the run's first entry.
+    /// The Raft index of the range's first entry.
     pub(crate) index: u64,
     /// The journal index of that entry's trailer.
     pub(crate) record: u64,
@@ -56,9 +56,9 @@ impl LogRead {
     pub fn run<D: Disk>(self, journal: &Journal<D>) -> LogData {
         let mut entries = BTreeMap::new();
         let mut failures = Vec::new();
-        for (index, slots) in self.ranges {
-            let mut records = slots.iter().map(|slot| slot.record);
-            match read_entries(journal, self.shard, &Vec::from_iter(&slots)) {
+        for (index, range) in self.ranges {
+            let mut records = range.iter().map(|entry| entry.record);
+            match read_entries(journal, self.shard, &Vec::from_iter(&range)) {
                 Ok(data) => entries.extend(records.zip(data)),
                 Err(error) => {
                     if let Some(record) = records.next() {

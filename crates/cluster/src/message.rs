@@ -62,9 +62,16 @@ const RAFT_TYPES: [MessageType; 9] = [
 ];
 const PING: u8 = 32;
 const CLAIMS: u8 = 33;
-const MISSING: u8 = 34;
-/// The bit for a memory alarm in a ping's flags. The two lower bits come from [`flags`].
-const MEMORY_ALARM: u8 = 4;
+const NO_REPLICA: u8 = 34;
+
+// The flags of a ping.
+const HAS_DISK_SPACE: u8 = 1;
+const IS_DRAINING: u8 = 2;
+const HAS_MEMORY_ALARM: u8 = 4;
+
+// The flags of a Raft message.
+const IS_QUIESCING: u8 = 1;
+const IS_REJECTION: u8 = 2;
 
 impl Message {
     /// Whether the message belongs on the connection for large entries, where it delays no other
@@ -77,12 +84,10 @@ impl Message {
         match &self.0 {
             Body::Raft(envelope) => envelope.encode(out),
             Body::Ping(ping) => {
-                let alarm = if ping.has_memory_alarm {
-                    MEMORY_ALARM
-                } else {
-                    0
-                };
-                out.put(&[PING, flags(ping.has_disk_space, ping.is_draining) | alarm]);
+                let flags = flag_if(ping.has_disk_space, HAS_DISK_SPACE)
+                    | flag_if(ping.is_draining, IS_DRAINING)
+                    | flag_if(ping.has_memory_alarm, HAS_MEMORY_ALARM);
+                out.put(&[PING, flags]);
                 out.put_varint(ping.time_ms);
             }
             Body::Claims(claims) => {
@@ -97,7 +102,7 @@ impl Message {
                 }
             }
             Body::NoReplica(group) => {
-                out.put_u8(MISSING);
+                out.put_u8(NO_REPLICA);
                 out.put_varint(group.0);
             }
         }
@@ -118,19 +123,18 @@ fn decode(from: NodeId, frame: &Bytes, reader: &mut Reader<'_>) -> Result<Body, 
     Ok(match reader.u8()? {
         PING => {
             let flags = reader.u8()?;
-            let (has_room, is_draining) = split_flags(flags);
             Body::Ping(Ping {
                 time_ms: reader.varint()?,
-                has_disk_space: has_room,
-                is_draining,
-                has_memory_alarm: flags & MEMORY_ALARM != 0,
+                has_disk_space: flags & HAS_DISK_SPACE != 0,
+                is_draining: flags & IS_DRAINING != 0,
+                has_memory_alarm: flags & HAS_MEMORY_ALARM != 0,
             })
         }
         CLAIMS => {
             let claims = (0..reader.varint()?).map(|_| decode_claim(from, reader));
             Body::Claims(claims.collect::<Result<_, _>>()?)
         }
-        MISSING => Body::NoReplica(GroupId(reader.varint()?)),
+        NO_REPLICA => Body::NoReplica(GroupId(reader.varint()?)),
         code => {
             let msg_type = RAFT_TYPES.get(usize::from(code)).ok_or(Truncated)?;
             let mut envelope = Envelope::decode(frame, reader)?;
@@ -165,11 +169,11 @@ impl Envelope {
         let raft = &self.raft;
         // A type's code is its position in `RAFT_TYPES`. Other types get a code that receivers
         // reject.
-        let known = (0..)
+        let code_and_type = (0..)
             .zip(RAFT_TYPES)
             .find(|(_, msg_type)| *msg_type == raft.msg_type);
-        out.put_u8(known.map_or(u8::MAX, |(code, _)| code));
-        out.put_u8(flags(self.is_quiescing, raft.reject));
+        out.put_u8(code_and_type.map_or(u8::MAX, |(code, _)| code));
+        out.put_u8(flag_if(self.is_quiescing, IS_QUIESCING) | flag_if(raft.reject, IS_REJECTION));
         for number in [
             self.group.0,
             self.min_replicated_index,
@@ -193,11 +197,11 @@ impl Envelope {
     }
 
     fn decode(frame: &Bytes, reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        let (is_quiet, reject) = split_flags(reader.u8()?);
+        let flags = reader.u8()?;
         let group = GroupId(reader.varint()?);
-        let floor = reader.varint()?;
+        let min_replicated_index = reader.varint()?;
         let mut raft = eraftpb::Message {
-            reject,
+            reject: flags & IS_REJECTION != 0,
             term: reader.varint()?,
             log_term: reader.varint()?,
             index: reader.varint()?,
@@ -223,21 +227,16 @@ impl Envelope {
         }
         Ok(Self {
             group,
-            min_replicated_index: floor,
-            is_quiescing: is_quiet,
+            min_replicated_index,
+            is_quiescing: flags & IS_QUIESCING != 0,
             is_bulk: false,
             raft,
         })
     }
 }
 
-/// Packs two flags into the two lowest bits of a byte.
-fn flags(first: bool, second: bool) -> u8 {
-    u8::from(first) | u8::from(second) << 1
-}
-
-fn split_flags(flags: u8) -> (bool, bool) {
-    (flags & 1 != 0, flags & 2 != 0)
+fn flag_if(is_set: bool, flag: u8) -> u8 {
+    if is_set { flag } else { 0 }
 }
 
 #[cfg(test)]

@@ -22,17 +22,23 @@ pub(crate) struct Nodes {
 #[derive(Default)]
 struct Peer {
     /// Ticks since its last message; `None` while it is lost.
-    silence: Option<usize>,
+    silent_ticks: Option<usize>,
     /// Its last ping, and the time here when that arrived.
     ping: Option<(Ping, u64)>,
     /// The groups that the peer leads, each with the Raft index that it has applied.
     claims: BTreeMap<GroupId, (Claim, u64)>,
 }
 
+impl Peer {
+    fn is_alive(&self) -> bool {
+        self.silent_ticks.is_some()
+    }
+}
+
 impl Nodes {
-    pub(crate) fn new(me: NodeId) -> Self {
+    pub(crate) fn new(local_id: NodeId) -> Self {
         Self {
-            local_id: me,
+            local_id,
             resources: Resources {
                 has_disk_space: true,
                 has_memory_alarm: false,
@@ -47,7 +53,7 @@ impl Nodes {
     /// Sets the cluster's nodes. An unlisted node is kept if it is still alive.
     pub(crate) fn set(&mut self, nodes: &[NodeId]) {
         self.others
-            .retain(|id, peer| nodes.contains(id) || peer.silence.is_some());
+            .retain(|id, peer| nodes.contains(id) || peer.is_alive());
         for id in nodes.iter().filter(|id| **id != self.local_id) {
             self.others.entry(*id).or_default();
         }
@@ -58,11 +64,7 @@ impl Nodes {
     }
 
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
-        node == self.local_id
-            || self
-                .others
-                .get(&node)
-                .is_some_and(|peer| peer.silence.is_some())
+        node == self.local_id || self.others.get(&node).is_some_and(Peer::is_alive)
     }
 
     /// Whether the node's disk can take more messages.
@@ -98,41 +100,35 @@ impl Nodes {
     /// Notes a message. Returns whether the node was lost until now.
     pub(crate) fn record_message(&mut self, node: NodeId) -> bool {
         let peer = self.others.entry(node).or_default();
-        peer.silence.replace(0).is_none()
+        peer.silent_ticks.replace(0).is_none()
     }
 
     /// Records a ping. Returns whether it differs from the previous one in more than its time.
     pub(crate) fn record_ping(&mut self, node: NodeId, ping: Ping, now_ms: u64) -> bool {
-        let before = self
-            .others
-            .entry(node)
-            .or_default()
-            .ping
-            .replace((ping, now_ms));
-        before.is_none_or(|(before, _)| {
-            Ping {
-                time_ms: ping.time_ms,
-                ..before
-            } != ping
-        })
+        let peer = self.others.entry(node).or_default();
+        let Some((mut previous, _)) = peer.ping.replace((ping, now_ms)) else {
+            return true;
+        };
+        previous.time_ms = ping.time_ms;
+        previous != ping
     }
 
     /// Marks a node as lost. Returns whether it was alive until now.
     pub(crate) fn mark_lost(&mut self, node: NodeId) -> bool {
         self.others.get_mut(&node).is_some_and(|peer| {
             peer.claims.clear();
-            peer.silence.take().is_some()
+            peer.silent_ticks.take().is_some()
         })
     }
 
-    /// Counts a tick, and returns the nodes that have been silent for more than `silence_max`
+    /// Counts a tick, and returns the nodes that have been silent for more than `silent_ticks_max`
     /// ticks.
-    pub(crate) fn tick(&mut self, silence_max: usize) -> Vec<NodeId> {
+    pub(crate) fn tick(&mut self, silent_ticks_max: usize) -> Vec<NodeId> {
         let mut silent = Vec::new();
         for (id, peer) in &mut self.others {
-            if let Some(silence) = &mut peer.silence {
-                *silence += 1;
-                if *silence > silence_max {
+            if let Some(silent_ticks) = &mut peer.silent_ticks {
+                *silent_ticks += 1;
+                if *silent_ticks > silent_ticks_max {
                     silent.push(*id);
                 }
             }
@@ -145,8 +141,8 @@ impl Nodes {
         if node == self.local_id {
             return Some(0);
         }
-        let (ping, at_ms) = self.others.get(&node)?.ping?;
-        ping.time_ms.checked_signed_diff(at_ms)
+        let (ping, received_ms) = self.others.get(&node)?.ping?;
+        ping.time_ms.checked_signed_diff(received_ms)
     }
 
     /// The latest time that the clocks of a majority have reached, if enough of them are known.

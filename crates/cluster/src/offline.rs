@@ -30,20 +30,15 @@ pub struct OfflineReplicas {
 
 impl OfflineReplicas {
     pub fn new(recovered: RecoveredShards) -> Result<Self, ReplicaError> {
-        let mut found: Vec<StoredReplica> = recovered
+        let last_shard = recovered.last_shard();
+        let mut candidates: Vec<StoredReplica> = recovered
             .replicas
             .into_iter()
-            .map(|(stored, _)| stored)
+            .map(|replica| replica.stored)
             .collect();
-        let last_shard = found
-            .iter()
-            .map(|replica| replica.shard)
-            .chain(recovered.unreplicated.iter().map(|(shard, _)| *shard))
-            .chain(recovered.vacant.into_keys())
-            .max();
 
         // Of several replicas of one group, the one that has applied the most is kept.
-        found.sort_by_key(|replica| {
+        candidates.sort_by_key(|replica| {
             (
                 replica.group,
                 std::cmp::Reverse(replica.applied.point.index),
@@ -51,7 +46,7 @@ impl OfflineReplicas {
         });
         let mut replicas = Vec::<StoredReplica>::new();
         let mut replaced = Vec::new();
-        for mut stored in found {
+        for mut stored in candidates {
             if replicas
                 .last()
                 .is_some_and(|replica| replica.group == stored.group)
@@ -69,8 +64,8 @@ impl OfflineReplicas {
         })
     }
 
-    /// Writes another node's replica of a group into `journal`, in place of this node's. Returns the
-    /// name of its virtual host. Finish the journal afterwards, and open it again to use the
+    /// Writes another node's replica of a group into `journal`, in place of this node's. Returns
+    /// the name of its virtual host. Finish the journal afterwards, and open it again to use the
     /// replica. The name is `None` for the catalog, or if the other node has no such replica.
     pub fn import<D: Disk>(
         &mut self,
@@ -89,32 +84,31 @@ impl OfflineReplicas {
             point: stored.applied.point.clone(),
             offsets: stored.log_entries.offsets.clone(),
         };
-        let mut payload = start_payload(&Record::Start(start.clone()));
-        let mut push = |fact: &Fact| write_checkpoint_fact(fact, &mut payload);
+        let payload = encode_checkpoint(&start, &stored.state);
         let name = match &stored.state {
-            State::Shard(shard) => {
-                shard.freeze().write(&mut push);
-                Some(shard.name().clone())
-            }
-            State::Catalog(table) => {
-                table.facts().iter().for_each(push);
-                None
-            }
+            State::Shard(shard) => Some(shard.name().clone()),
+            State::Catalog(_) => None,
         };
 
         // The replica is copied as a snapshot, without a network in between. The sender's term is
         // unused and therefore 0, and there is no other replica to ask for a damaged record.
         let settings = ShardSettings::default();
-        let mut outgoing = SnapshotSender::from_checkpoint(&payload, stored.shard, 0, &settings)?;
+        let mut sender = SnapshotSender::from_checkpoint(&payload, stored.shard, 0, &settings)?;
         self.last_shard += 1;
-        let mut incoming = SnapshotReceiver::new(ShardId(self.last_shard), settings);
-        while let Some(piece) = outgoing.next_piece(other_journal, &mut |_| RecordCopy::Unknown)? {
-            incoming.add_piece(journal, &piece)?;
+        let mut receiver = SnapshotReceiver::new(ShardId(self.last_shard), settings);
+        while let Some(piece) = sender.next_piece(other_journal, &mut |_| RecordCopy::Unknown)? {
+            receiver.add_piece(journal, &piece)?;
         }
         // A snapshot stores each record at its fact index, so the copy has no offsets.
         start.offsets = Offsets::default();
-        write(journal, incoming.shard, &Record::Start(start));
+        append_record(journal, receiver.shard, &Record::Start(start));
 
+        self.retire_replaced(journal, group);
+        Ok(name)
+    }
+
+    /// Marks as unused the shard of the group's previous replica, and all other replaced shards.
+    fn retire_replaced<D: Disk>(&mut self, journal: &Journal<D>, group: GroupId) {
         let previous = self
             .replicas
             .extract_if(.., |replica| replica.group == group);
@@ -122,9 +116,8 @@ impl OfflineReplicas {
             .map(|replica| replica.shard)
             .chain(self.replaced.drain(..))
         {
-            write(journal, shard, &Record::Retired(None));
+            append_record(journal, shard, &Record::Retired(None));
         }
-        Ok(name)
     }
 
     /// Returns the groups in ascending order.
@@ -160,7 +153,7 @@ impl OfflineReplicas {
         change: &Fact,
     ) -> Result<(), StorageError> {
         for shard in self.replaced {
-            write(journal, shard, &Record::Retired(None));
+            append_record(journal, shard, &Record::Retired(None));
         }
         for stored in self.replicas {
             let mut start = ReplicaStart {
@@ -174,10 +167,20 @@ impl OfflineReplicas {
                 append_entry(journal, stored.shard, &mut start, change);
             }
             start.point.members = Members::from_voters(vec![node]);
-            write(journal, stored.shard, &Record::Start(start));
+            append_record(journal, stored.shard, &Record::Start(start));
         }
         journal.finish()
     }
+}
+
+fn encode_checkpoint(start: &ReplicaStart, state: &State) -> Vec<u8> {
+    let mut payload = start_payload(&Record::Start(start.clone()));
+    let mut push = |fact: &Fact| write_checkpoint_fact(fact, &mut payload);
+    match state {
+        State::Shard(shard) => shard.freeze().write(&mut push),
+        State::Catalog(table) => table.facts().iter().for_each(push),
+    }
+    payload
 }
 
 /// Appends an entry with one fact, and advances `start` to the end of that entry.
@@ -188,7 +191,7 @@ fn append_entry<D: Disk>(
     fact: &Fact,
 ) {
     let record = journal.append(shard, Class::Message, 0, |out| fact.encode(out));
-    let summary = EntryMetadata {
+    let metadata = EntryMetadata {
         first_fact: start.point.fact + 1,
         fact_count: 1,
         time_ms: start.point.time_ms,
@@ -196,18 +199,18 @@ fn append_entry<D: Disk>(
         members: None,
     };
     let commit = start.point.index;
-    start.offsets.insert(summary.first_fact, record.index);
-    start.point.advance(start.vote.term, &summary);
+    start.offsets.insert(metadata.first_fact, record.index);
+    start.point.advance(start.vote.term, &metadata);
     let trailer = Record::Trailer {
         index: start.point.index,
         term: start.point.term,
         commit,
-        summary,
+        metadata,
     };
-    write(journal, shard, &trailer);
+    append_record(journal, shard, &trailer);
 }
 
 /// Appends a replication record without references.
-fn write<D: Disk>(journal: &Journal<D>, shard: ShardId, record: &Record) {
+fn append_record<D: Disk>(journal: &Journal<D>, shard: ShardId, record: &Record) {
     journal.append(shard, Class::Topology, 0, |out| record.encode(out));
 }

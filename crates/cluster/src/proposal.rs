@@ -62,6 +62,20 @@ pub(crate) enum Urgency {
     Now,
 }
 
+/// Where an entry ends in relation to the batches of commands.
+#[derive(Clone, Copy)]
+pub(crate) enum EntryEnd {
+    BetweenBatches,
+    WithinBatch,
+}
+
+#[derive(Clone, Copy)]
+enum FactKind {
+    /// A part of a large message body.
+    Chunk,
+    Other,
+}
+
 impl ProposalBuffer {
     /// Continues the log after that fact.
     pub(crate) fn starting_after(fact: u64) -> Self {
@@ -83,17 +97,16 @@ impl ProposalBuffer {
         self.open.first_fact + self.open.fact_count - 1
     }
 
-    /// Ends the open entry, even if it is empty. `ends_batch` says whether the entry ends at the
-    /// end of a batch of commands.
-    pub(crate) fn seal(&mut self, ends_batch: bool) {
+    /// Ends the open entry, even if it is empty.
+    pub(crate) fn seal(&mut self, end: EntryEnd) {
         // The trailer of the sealed entry takes one fact index.
         let next = PendingEntry {
             first_fact: self.appended() + 2,
             ..PendingEntry::default()
         };
-        let mut draft = std::mem::replace(&mut self.open, next);
-        draft.ends_batch = ends_batch;
-        self.sealed.push(draft);
+        let mut entry = std::mem::replace(&mut self.open, next);
+        entry.ends_batch = matches!(end, EntryEnd::BetweenBatches);
+        self.sealed.push(entry);
         self.urgency = Urgency::Never;
     }
 }
@@ -106,7 +119,7 @@ pub struct Proposal<'a> {
     /// The buffer's urgency at the start of the batch. The engine is notified if it rises.
     urgency_before: Urgency,
     /// Whether the engine must be woken for a sealed entry or a checkpoint request.
-    must_signal: bool,
+    must_wake_engine: bool,
     /// Whether the batch was too large to be kept in one entry.
     is_split: bool,
     bytes: u64,
@@ -119,7 +132,7 @@ impl<'a> Proposal<'a> {
             leadership,
             urgency_before: buffer.urgency,
             buffer,
-            must_signal: false,
+            must_wake_engine: false,
             is_split: false,
             bytes: 0,
         }
@@ -134,7 +147,7 @@ impl<'a> Proposal<'a> {
     /// this batch, so that no reply overtakes the batch's progress.
     pub fn begin_batch(&mut self) {
         if self.buffer.open.data.len() >= self.leadership.notifier.entry_bytes {
-            self.seal(true);
+            self.seal(EntryEnd::BetweenBatches);
             self.leadership
                 .appended
                 .store(self.buffer.appended(), Ordering::Release);
@@ -143,7 +156,9 @@ impl<'a> Proposal<'a> {
 
     /// Appends a fact that is already encoded and has no references.
     pub fn append_encoded(&mut self, fact: &[u8]) -> u64 {
-        self.push(false, 0, Urgency::Now, |out| out.extend_from_slice(fact))
+        self.push(FactKind::Other, 0, Urgency::Now, |out| {
+            out.extend_from_slice(fact);
+        })
     }
 
     /// Makes sure that the log is soon committed up to that index, with an empty entry if needed.
@@ -157,48 +172,55 @@ impl<'a> Proposal<'a> {
     /// shard locked; see [`Leadership::take_checkpoint_position`].
     pub fn request_checkpoint(mut self) {
         if self.buffer.urgency != Urgency::Never {
-            self.buffer.seal(true);
+            self.buffer.seal(EntryEnd::BetweenBatches);
         }
         // Discard the result of any earlier request.
         self.leadership.take_checkpoint_position();
         self.buffer.checkpoint_after = Some(self.buffer.appended());
-        self.must_signal = true;
+        self.must_wake_engine = true;
     }
 
     /// Appends a fact, after sealing the open entry if that is full. Returns the fact's index.
     fn push(
         &mut self,
-        is_chunk: bool,
+        kind: FactKind,
         references: u32,
         urgency: Urgency,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
+        let is_chunk = matches!(kind, FactKind::Chunk);
         let is_after_chunk = std::mem::replace(&mut self.buffer.is_after_chunk, is_chunk);
-        let length = self.buffer.open.data.len();
-        if self.buffer.keeps_batches_whole && self.bytes > 0 {
-            // Split only before a new message, which is a fact with references that follows no
-            // chunk.
-            if length >= WHOLE_BATCH_BYTES_MAX && references > 0 && !is_after_chunk {
-                self.mark_split(true);
-                self.seal(false);
+        let open_bytes = self.buffer.open.data.len();
+        let is_within_batch = self.bytes > 0;
+        // The chunks of a body have consecutive indexes, so no trailer may come between them.
+        let is_between_chunks = is_after_chunk && is_chunk;
+
+        if self.buffer.keeps_batches_whole && is_within_batch {
+            let starts_message = references > 0 && !is_after_chunk;
+            if open_bytes >= WHOLE_BATCH_BYTES_MAX && starts_message {
+                self.is_split = true;
+                self.append_split_marker();
+                self.seal(EntryEnd::WithinBatch);
             }
-        } else if length >= self.leadership.notifier.entry_bytes && !(is_after_chunk && is_chunk) {
-            // The chunks of a body have consecutive indexes, so no trailer may come between them.
-            self.seal(self.bytes == 0);
+        } else if open_bytes >= self.leadership.notifier.entry_bytes && !is_between_chunks {
+            self.seal(if is_within_batch {
+                EntryEnd::WithinBatch
+            } else {
+                EntryEnd::BetweenBatches
+            });
         }
         self.write(references, urgency, encode)
     }
 
-    fn seal(&mut self, ends_batch: bool) {
-        self.buffer.seal(ends_batch);
-        self.must_signal = true;
+    fn seal(&mut self, end: EntryEnd) {
+        self.buffer.seal(end);
+        self.must_wake_engine = true;
     }
 
-    /// Appends the fact that marks the start (`true`) or the end (`false`) of a split batch.
+    /// Appends a fact that records whether the log is now inside a split batch.
     #[cold]
-    fn mark_split(&mut self, is_split: bool) {
-        self.is_split = is_split;
-        let marker = batch_split_fact(is_split);
+    fn append_split_marker(&mut self) {
+        let marker = batch_split_fact(self.is_split);
         self.write(0, Urgency::Now, |out| marker.encode(out));
     }
 
@@ -212,11 +234,11 @@ impl<'a> Proposal<'a> {
         let buffer = &mut *self.buffer;
         let open = &mut buffer.open;
         let index = open.first_fact + open.fact_count;
-        let before = open.data.len();
+        let length_before = open.data.len();
         push_fact(&mut open.data, encode);
         open.fact_count += 1;
         open.reference_changes.add(index, 1, references);
-        self.bytes += (open.data.len() - before) as u64;
+        self.bytes += (open.data.len() - length_before) as u64;
         buffer.urgency = buffer.urgency.max(urgency);
         index
     }
@@ -227,16 +249,24 @@ impl<'a> Proposal<'a> {
 impl Log for Proposal<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
         self.buffer.keeps_batches_whole |= is_resume_fact(fact);
-        let is_chunk = matches!(fact, Fact::Chunk(_));
-        self.push(is_chunk, references, Urgency::Now, |out| fact.encode(out))
+        let kind = if matches!(fact, Fact::Chunk(_)) {
+            FactKind::Chunk
+        } else {
+            FactKind::Other
+        };
+        self.push(kind, references, Urgency::Now, |out| fact.encode(out))
     }
 
     fn append_published(&mut self, published: &PublishedRef<'_>, references: u32) -> u64 {
-        self.push(false, references, Urgency::Now, |out| published.encode(out))
+        self.push(FactKind::Other, references, Urgency::Now, |out| {
+            published.encode(out);
+        })
     }
 
     fn append_lazy(&mut self, fact: &Fact) -> u64 {
-        self.push(false, 0, Urgency::NextTick, |out| fact.encode(out))
+        self.push(FactKind::Other, 0, Urgency::NextTick, |out| {
+            fact.encode(out);
+        })
     }
 
     fn has_room(&self, _: u64) -> bool {
@@ -267,7 +297,8 @@ impl Log for Proposal<'_> {
 impl Drop for Proposal<'_> {
     fn drop(&mut self) {
         if self.is_split {
-            self.mark_split(false);
+            self.is_split = false;
+            self.append_split_marker();
         }
         let leadership = self.leadership;
         let buffer = &mut *self.buffer;
@@ -282,14 +313,14 @@ impl Drop for Proposal<'_> {
         if !buffer.open.reference_changes.is_empty() {
             buffer.urgency = buffer.urgency.max(Urgency::NextTick);
         }
-        let signal = &leadership.notifier;
-        for total in [&signal.uncommitted_bytes, &signal.buffered_bytes] {
+        let notifier = &leadership.notifier;
+        for total in [&notifier.uncommitted_bytes, &notifier.buffered_bytes] {
             total.fetch_add(self.bytes, Ordering::Relaxed);
         }
-        if self.must_signal || buffer.urgency > self.urgency_before {
-            signal.groups.lock().push(leadership.group);
-            if self.must_signal || buffer.urgency == Urgency::Now {
-                (signal.wake)();
+        if self.must_wake_engine || buffer.urgency > self.urgency_before {
+            notifier.groups.lock().push(leadership.group);
+            if self.must_wake_engine || buffer.urgency == Urgency::Now {
+                (notifier.wake)();
             }
         }
     }

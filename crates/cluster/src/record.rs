@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! record  := 0xC1 tag fields              a fact begins with its version, which is lower
-//! Trailer := index term commit summary    follows the facts of an entry; without it they are void
+//! Trailer := index term commit metadata   follows the facts of an entry; without it they are void
 //! Vote    := term node
 //! Start   := group vote point offsets     the shard is that replica; its state so far is at `point`
 //! Staged  := group                        a snapshot that is being received; only in a checkpoint
@@ -25,7 +25,7 @@ pub(crate) enum Record {
         term: u64,
         /// An index that was known to be committed; at most `index`.
         commit: u64,
-        summary: EntryMetadata,
+        metadata: EntryMetadata,
     },
     Vote(Vote),
     Start(ReplicaStart),
@@ -89,13 +89,13 @@ impl Record {
                 index,
                 term,
                 commit,
-                summary,
+                metadata,
             } => {
                 out.put_u8(TRAILER);
                 for number in [index, term, commit] {
                     out.put_varint(*number);
                 }
-                summary.encode(out);
+                metadata.encode(out);
             }
             Self::Vote(vote) => {
                 out.put_u8(VOTE);
@@ -141,7 +141,7 @@ impl Record {
                 index: reader.varint()?,
                 term: reader.varint()?,
                 commit: reader.varint()?,
-                summary: EntryMetadata::decode(reader)?,
+                metadata: EntryMetadata::decode(reader)?,
             },
             VOTE => Self::Vote(Vote::decode(reader)?),
             START => Self::Start(ReplicaStart {

@@ -34,16 +34,16 @@ pub struct Recovery {
 /// The role of a shard, according to the records that were replayed so far.
 enum ShardRole {
     /// A shard that was written outside a cluster. It becomes a replica when this node founds one.
-    Single(State),
+    Unreplicated(State),
     /// A snapshot that has not become a replica yet.
     Staged(State),
-    Replica(Box<Replaying>),
+    Replica(Box<ReplayingReplica>),
     /// An unused shard, with the last vote of its former replica if that must be remembered.
     Vacant(Option<Tombstone>),
 }
 
 /// A replica whose records are being replayed.
-struct Replaying {
+struct ReplayingReplica {
     stored: StoredReplica,
     /// Facts without a trailer so far, by journal index.
     pending_facts: VecDeque<(u64, Vec<u8>)>,
@@ -53,12 +53,16 @@ struct Replaying {
 
 /// The shards of a data directory, for [`crate::Engine::new`].
 pub struct RecoveredShards {
-    /// Each replica, and whether it needs a new checkpoint.
-    pub(crate) replicas: Vec<(StoredReplica, bool)>,
+    pub(crate) replicas: Vec<RecoveredReplica>,
     pub(crate) unreplicated: Vec<(ShardId, State)>,
     pub(crate) vacant: BTreeMap<ShardId, Option<Tombstone>>,
     /// Damaged records that no log needs. Bodies among them are read from other replicas.
     pub quarantined: Vec<(Position, Damage)>,
+}
+
+pub(crate) struct RecoveredReplica {
+    pub(crate) stored: StoredReplica,
+    pub(crate) needs_checkpoint: bool,
 }
 
 impl Recovery {
@@ -80,14 +84,15 @@ impl Recovery {
         };
         for (shard, role) in self.shards {
             match role {
-                ShardRole::Replica(replica) => recovered
-                    .replicas
-                    .push((replica.stored, replica.needs_checkpoint)),
+                ShardRole::Replica(replica) => recovered.replicas.push(RecoveredReplica {
+                    stored: replica.stored,
+                    needs_checkpoint: replica.needs_checkpoint,
+                }),
                 // A shard without a name holds no virtual host.
-                ShardRole::Single(State::Shard(state)) if state.name().is_empty() => {
+                ShardRole::Unreplicated(State::Shard(state)) if state.name().is_empty() => {
                     recovered.vacant.insert(shard, None);
                 }
-                ShardRole::Single(state) => recovered.unreplicated.push((shard, state)),
+                ShardRole::Unreplicated(state) => recovered.unreplicated.push((shard, state)),
                 ShardRole::Staged(_) => {
                     recovered.vacant.insert(shard, None);
                 }
@@ -100,12 +105,12 @@ impl Recovery {
     }
 
     /// Returns an empty, unreplicated shard, whose group has the same number as the shard.
-    fn single(&self, shard: ShardId) -> ShardRole {
-        ShardRole::Single(State::new(GroupId(shard.0.into()), &self.settings))
+    fn new_unreplicated_shard(&self, shard: ShardId) -> ShardRole {
+        ShardRole::Unreplicated(State::new(GroupId(shard.0.into()), &self.settings))
     }
 
     /// Turns a shard into a replica, which keeps the shard's state.
-    fn start(
+    fn replay_start(
         &mut self,
         Position { shard, index }: Position,
         start: ReplicaStart,
@@ -113,13 +118,13 @@ impl Recovery {
         let (state, needs_checkpoint) = match self.shards.remove(&shard) {
             None | Some(ShardRole::Vacant(_)) => (State::new(start.group, &self.settings), false),
             Some(ShardRole::Staged(state)) => (state, false),
-            Some(ShardRole::Single(state)) => (state, true),
+            Some(ShardRole::Unreplicated(state)) => (state, true),
             Some(ShardRole::Replica(mut replica)) => {
                 replica.stored.apply_through(start.point.index)?;
                 (replica.stored.state, true)
             }
         };
-        let replica = Replaying {
+        let replica = ReplayingReplica {
             stored: StoredReplica::new(shard, index, start, state),
             pending_facts: VecDeque::new(),
             needs_checkpoint,
@@ -141,14 +146,15 @@ impl Recovery {
             state.load(fact, facts).map(|()| state)
         };
         let role = match record {
-            None => ShardRole::Single(load(GroupId(shard.0.into()), index)?),
+            None => ShardRole::Unreplicated(load(GroupId(shard.0.into()), index)?),
             Some(Record::Staged(group)) => ShardRole::Staged(load(group, index)?),
             Some(Record::Retired(tombstone)) => ShardRole::Vacant(tombstone),
             Some(Record::Start(start)) => {
                 let state = load(start.group, start.point.fact)?;
-                // `start` takes the state from the map, and a staged state needs no new checkpoint.
+                // `replay_start` takes the state from the map, and a staged state needs no new
+                // checkpoint.
                 self.shards.insert(shard, ShardRole::Staged(state));
-                return self.start(Position { shard, index }, start);
+                return self.replay_start(Position { shard, index }, start);
             }
             Some(Record::Trailer { .. } | Record::Vote(_)) => {
                 return Err(ReplicaError::LogRecordInCheckpoint);
@@ -164,17 +170,18 @@ impl Recovery {
             (None, Some(ShardRole::Replica(replica))) => {
                 replica.pending_facts.push_back((index, payload.to_vec()));
             }
-            (None, Some(ShardRole::Single(state))) => {
+            (None, Some(ShardRole::Unreplicated(state))) => {
                 state.set_time(self.written_ms);
                 state.apply(index, payload)?;
             }
             (None, None) => {
                 // This is the first fact of an unknown shard. Create the shard, and then apply the
                 // fact.
-                self.shards.insert(shard, self.single(shard));
+                self.shards
+                    .insert(shard, self.new_unreplicated_shard(shard));
                 return self.replay_record(position, payload);
             }
-            (Some(Record::Start(start)), _) => self.start(position, start)?,
+            (Some(Record::Start(start)), _) => self.replay_start(position, start)?,
             (Some(Record::Retired(tombstone)), _) => {
                 self.shards.insert(shard, ShardRole::Vacant(tombstone));
             }
@@ -183,18 +190,18 @@ impl Recovery {
             }
             (
                 Some(Record::Trailer {
-                    index: entry,
+                    index: raft_index,
                     term,
                     commit,
-                    summary,
+                    metadata,
                 }),
                 Some(ShardRole::Replica(replica)),
             ) => {
-                let slot = replica.take_entry(index, term, summary)?;
+                let entry = replica.take_entry(index, term, metadata)?;
                 replica
                     .stored
                     .log_entries
-                    .push(entry, slot)
+                    .push(raft_index, entry)
                     .map_err(ReplicaError::StoredGap)?;
                 replica.stored.apply_through(commit)?;
             }
@@ -224,18 +231,18 @@ impl Replay for Recovery {
     }
 }
 
-impl Replaying {
+impl ReplayingReplica {
     /// Builds the entry whose trailer has the journal index `record`. Earlier facts, which a crash
     /// has left without a trailer, are discarded.
     fn take_entry(
         &mut self,
         record: u64,
         term: u64,
-        summary: EntryMetadata,
+        metadata: EntryMetadata,
     ) -> Result<LogEntry, ReplicaError> {
-        let first = record.saturating_sub(summary.fact_count);
+        let first = record.saturating_sub(metadata.fact_count);
         self.pending_facts.retain(|(index, _)| *index >= first);
-        if self.pending_facts.len() as u64 != summary.fact_count {
+        if self.pending_facts.len() as u64 != metadata.fact_count {
             return Err(ReplicaError::DamagedRecord);
         }
         let mut data = Vec::new();
@@ -244,7 +251,7 @@ impl Replaying {
         }
         Ok(LogEntry {
             term,
-            metadata: summary,
+            metadata,
             record,
             bytes: data.len() as u64,
             journal_bytes_before: 0,
@@ -269,12 +276,13 @@ impl StoredReplica {
     /// Applies the entries up to the Raft index `last`, and drops their cached data.
     pub(crate) fn apply_through(&mut self, last: u64) -> Result<(), ReplicaError> {
         while self.applied.point.index < last {
-            let slot = self.log_entries.get(self.applied.point.index + 1);
-            let (slot, data) = slot
-                .and_then(|slot| Some((slot, slot.data.as_ref()?)))
+            let entry = self
+                .log_entries
+                .get(self.applied.point.index + 1)
                 .ok_or(ReplicaError::IncompleteLog)?;
-            self.state.apply_entry(&slot.metadata, data)?;
-            self.applied.advance(slot);
+            let data = entry.data.as_ref().ok_or(ReplicaError::IncompleteLog)?;
+            self.state.apply_entry(&entry.metadata, data)?;
+            self.applied.advance(entry);
         }
         self.log_entries.drop_data(self.applied.point.index);
         Ok(())
@@ -282,9 +290,17 @@ impl StoredReplica {
 }
 
 impl RecoveredShards {
+    /// Returns the highest shard ID in use.
+    pub(crate) fn last_shard(&self) -> Option<ShardId> {
+        let replicated = self.replicas.iter().map(|replica| replica.stored.shard);
+        let unreplicated = self.unreplicated.iter().map(|(shard, _)| *shard);
+        let vacant = self.vacant.keys().copied();
+        replicated.chain(unreplicated).chain(vacant).max()
+    }
+
     /// The catalog's entries, as far as they are known to be committed.
     pub fn catalog(&self) -> Vec<Fact> {
-        let replicas = self.replicas.iter().map(|(stored, _)| &stored.state);
+        let replicas = self.replicas.iter().map(|replica| &replica.stored.state);
         let mut tables = replicas
             .chain(self.unreplicated.iter().map(|(_, state)| state))
             .filter_map(|state| match state {

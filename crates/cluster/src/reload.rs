@@ -43,29 +43,29 @@ impl Reload {
         let stored = journal
             .read_checkpoint(shard)
             .map_err(ReplicaError::ReadCheckpoint)?;
-        // `covered` is the journal index of the last record that the checkpoint includes.
-        let (covered, payload) = stored.unwrap_or_default();
+        let (last_checkpointed_record, payload) = stored.unwrap_or_default();
         let (_, facts) = crate::checkpoint::split_payload(&payload)?;
         state.load(self.checkpoint_fact, facts)?;
         drop(payload);
 
-        let mut slots = self
+        let mut remaining = self
             .log_entries
             .iter()
-            .filter(|slot| slot.record > covered)
+            .filter(|entry| entry.record > last_checkpointed_record)
             .peekable();
-        while slots.peek().is_some() {
+        while remaining.peek().is_some() {
             let mut bytes = 0;
             let mut batch = Vec::new();
             while bytes < READ_BYTES
-                && let Some(slot) = slots.next()
+                && let Some(entry) = remaining.next()
             {
-                bytes += slot.bytes;
-                batch.push(slot);
+                bytes += entry.bytes;
+                batch.push(entry);
             }
-            let entries = read_entries(journal, shard, &batch).map_err(ReplicaError::ReadRecord)?;
-            for (slot, data) in batch.iter().zip(entries) {
-                state.apply_entry(&slot.metadata, &data)?;
+            let batch_data =
+                read_entries(journal, shard, &batch).map_err(ReplicaError::ReadRecord)?;
+            for (entry, data) in batch.iter().zip(batch_data) {
+                state.apply_entry(&entry.metadata, &data)?;
             }
         }
 

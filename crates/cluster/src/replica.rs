@@ -11,7 +11,7 @@
 //!     └──────── checkpoint and committed log are read ◄── Reloading
 //! ```
 //!
-//! | State | `state` | `lead` | Handling of committed entries |
+//! | State | `state` | `leader_state` | Handling of committed entries |
 //! |---|---|---|---|
 //! | Following | `Some` | `None` | The replica applies their facts. |
 //! | Leading | `None` | `Some` | The host has the shard, and releases the output that waited. |
@@ -67,6 +67,8 @@ use crate::nodes::Nodes;
 use crate::record::Vote;
 use crate::state::State;
 
+pub(crate) use transfer::TransferKind;
+
 const HEARTBEAT_TICKS: usize = 2;
 /// The maximum number of appends that a follower has not answered.
 const INFLIGHT_MAX: usize = 16;
@@ -79,7 +81,7 @@ pub(crate) struct Replica<D: Disk> {
     pub(crate) group: GroupId,
     pub(crate) node: RawNode<Log<D>>,
     /// The journal's appended and synced indexes for this replica's shard.
-    marks: Arc<ShardIndexes>,
+    journal_indexes: Arc<ShardIndexes>,
     /// The last vote that was appended to the journal.
     pub(crate) vote: Vote,
     /// The membership that Raft uses.
@@ -87,9 +89,9 @@ pub(crate) struct Replica<D: Disk> {
     /// The membership that Raft would use after a restart, according to the trailers on disk.
     saved_members: Members,
     /// The commit index at the last change of membership.
-    changed_at: u64,
+    members_changed_index: u64,
     /// The membership before a removal, until an entry is committed without the removed node.
-    before_removal: Option<Members>,
+    members_before_removal: Option<Members>,
     /// Recent commit indexes, from which the lag of followers is measured.
     commits: lag::RecentCommits,
     /// The followers whose appends use the connection for large entries.
@@ -112,7 +114,7 @@ pub(crate) struct Replica<D: Disk> {
     /// The Raft index of the current checkpoint.
     pub(crate) checkpoint_index: u64,
     /// Every member has the log up to this index, as the leader last said.
-    floor: u64,
+    reported_replicated_index: u64,
     /// The output of Raft that waits for a sync of the journal, oldest first.
     unsynced: VecDeque<ready::UnsyncedReady>,
     pub(crate) timers: election::Timers,
@@ -173,6 +175,23 @@ impl<D: Disk> ReplicaContext<D> {
     pub(crate) fn has_lasting_alarm(&self) -> bool {
         self.alarm_ticks >= ALARM_TICKS
     }
+
+    fn raft_config(&self, group: GroupId, applied_index: u64) -> raft::Config {
+        raft::Config {
+            id: self.nodes.local_id,
+            applied: applied_index,
+            heartbeat_tick: HEARTBEAT_TICKS,
+            election_tick: self.options.election_ticks().start,
+            max_election_tick: self.options.election_ticks().end,
+            max_size_per_msg: self.options.entry_bytes as u64,
+            max_inflight_msgs: INFLIGHT_MAX,
+            check_quorum: true,
+            pre_vote: true,
+            // The followers of a virtual host learn of a commit with the next message.
+            skip_bcast_commit: group != GroupId::CATALOG,
+            ..raft::Config::default()
+        }
+    }
 }
 
 impl AppliedPosition {
@@ -186,13 +205,13 @@ impl AppliedPosition {
         }
     }
 
-    pub(crate) fn advance(&mut self, slot: &crate::log::LogEntry) {
-        if slot.term != self.point.term {
+    pub(crate) fn advance(&mut self, entry: &crate::log::LogEntry) {
+        if entry.term != self.point.term {
             self.previous_term = self.point.term;
         }
-        self.point.advance(slot.term, &slot.metadata);
-        self.record = slot.record;
-        if slot.metadata.ends_batch {
+        self.point.advance(entry.term, &entry.metadata);
+        self.record = entry.record;
+        if entry.metadata.ends_batch {
             self.batch_end = self.point.fact;
         }
     }
@@ -207,7 +226,7 @@ impl AppliedPosition {
 impl<D: Disk> Replica<D> {
     pub(crate) fn new(
         stored: StoredReplica,
-        shared: &ReplicaContext<D>,
+        context: &ReplicaContext<D>,
     ) -> Result<Self, ReplicaError> {
         let StoredReplica {
             group,
@@ -215,23 +234,10 @@ impl<D: Disk> Replica<D> {
             vote,
             state,
             applied,
-            log_entries: slots,
+            log_entries,
         } = stored;
         let LogPoint { index, members, .. } = applied.point.clone();
-        let config = raft::Config {
-            id: shared.nodes.local_id,
-            applied: index,
-            heartbeat_tick: HEARTBEAT_TICKS,
-            election_tick: shared.options.election_ticks().start,
-            max_election_tick: shared.options.election_ticks().end,
-            max_size_per_msg: shared.options.entry_bytes as u64,
-            max_inflight_msgs: INFLIGHT_MAX,
-            check_quorum: true,
-            pre_vote: true,
-            // The followers of a virtual host learn of a commit with the next message.
-            skip_bcast_commit: group != GroupId::CATALOG,
-            ..raft::Config::default()
-        };
+        let config = context.raft_config(group, index);
 
         let hard_state = HardState {
             term: vote.term,
@@ -240,11 +246,11 @@ impl<D: Disk> Replica<D> {
             ..HardState::default()
         };
         let conf_state = ConfState::from((members.voters.clone(), members.learners.clone()));
-        let checkpointed = slots.first_index() - 1;
+        let checkpoint_index = log_entries.first_index() - 1;
         let log = Log {
-            journal: Arc::clone(&shared.journal),
+            journal: Arc::clone(&context.journal),
             shard,
-            log_entries: slots,
+            log_entries,
             initial_state: RaftState::new(hard_state, conf_state),
             snapshot_requests: RefCell::default(),
             reads: RefCell::default(),
@@ -255,12 +261,12 @@ impl<D: Disk> Replica<D> {
         Ok(Self {
             group,
             node,
-            marks: shared.journal.marks(shard),
+            journal_indexes: context.journal.marks(shard),
             vote,
             saved_members: members.clone(),
             members,
-            changed_at: index,
-            before_removal: None,
+            members_changed_index: index,
+            members_before_removal: None,
             commits: lag::RecentCommits::default(),
             bulk: bulk::BulkFollowers::default(),
             rebuilds: rebuild::Rebuilds::default(),
@@ -271,8 +277,8 @@ impl<D: Disk> Replica<D> {
             leader_state: None,
             has_had_leader: false,
             promoted_term: 0,
-            checkpoint_index: checkpointed,
-            floor: 0,
+            checkpoint_index,
+            reported_replicated_index: 0,
             unsynced: VecDeque::new(),
             timers: election::Timers::default(),
             snapshots: BTreeMap::new(),
@@ -292,6 +298,20 @@ impl<D: Disk> Replica<D> {
         self.node.raft.state == StateRole::Leader
     }
 
+    /// Whether the replica is in the Leading state, which begins later than Raft's leadership.
+    pub(crate) fn is_promoted(&self) -> bool {
+        self.leader_state.is_some()
+    }
+
+    pub(crate) fn is_reloading(&self) -> bool {
+        self.state.is_none() && !self.is_promoted()
+    }
+
+    /// Returns Raft's record of how much of the log a member has.
+    fn progress_of(&self, member: NodeId) -> Option<&raft::Progress> {
+        self.node.raft.prs().get(member)
+    }
+
     pub(crate) fn last_index(&self) -> u64 {
         self.node.raft.raft_log.last_index()
     }
@@ -307,34 +327,37 @@ impl<D: Disk> Replica<D> {
     /// Does the replica's pending work. Returns whether work is left for the next turn.
     pub(crate) fn process_pending(
         &mut self,
-        shared: &mut ReplicaContext<D>,
+        context: &mut ReplicaContext<D>,
     ) -> Result<bool, ReplicaError> {
         // Syncs and messages since the last turn may have committed entries, or deposed this
         // leader.
-        self.finish_synced(shared);
-        self.check_leadership(shared);
-        self.handle_ready(shared)?;
-        let has_more = self.apply(shared)?;
+        self.finish_synced(context);
+        self.check_leadership(context);
+        self.handle_ready(context)?;
+        let has_housekeeping = self.apply(context)?;
 
         // A promotion needs the whole log to be applied, so it comes next. A node that has already
         // led a virtual host in this term may first need a new election.
-        self.campaign_if_term_used(shared);
-        self.promote(shared);
+        self.campaign_if_term_used(context);
+        self.promote(context);
 
         // New entries are written and sent in the turn that proposes them.
-        let is_postponed = !self.propose(crate::proposal::Urgency::Now, shared);
-        self.handle_ready(shared)?;
-        self.check_leadership(shared);
+        let is_postponed = matches!(
+            self.propose(crate::proposal::Urgency::Now, context),
+            lead::ProposeOutcome::Postponed
+        );
+        self.handle_ready(context)?;
+        self.check_leadership(context);
 
         // While Raft prepared its appends, it may have asked for entries that are not in memory.
-        self.request_snapshots(shared);
-        self.request_reads(shared);
-        self.evict_cached_entries(shared);
+        self.request_snapshots(context);
+        self.request_reads(context);
+        self.evict_cached_entries(context);
 
         if cfg!(debug_assertions) {
             self.assert_invariants();
         }
-        Ok(has_more || is_postponed || self.can_apply())
+        Ok(has_housekeeping || is_postponed || self.can_apply())
     }
 
     /// Checks the invariants that hold at the end of every turn.
@@ -347,8 +370,8 @@ impl<D: Disk> Replica<D> {
             self.group != GroupId::CATALOG || self.state.is_some(),
             "the catalog has lost its state"
         );
-        if let Some(lead) = &self.leader_state {
-            let leadership = &lead.leadership;
+        if let Some(leader) = &self.leader_state {
+            let leadership = &leader.leadership;
             debug_assert!(
                 self.is_raft_leader() && self.node.raft.term == leadership.term,
                 "a leadership has outlasted its term"

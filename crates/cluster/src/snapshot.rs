@@ -26,7 +26,10 @@ use crate::state::State;
 
 /// The target size of a piece, which is the unit in which a snapshot is sent.
 const PIECE_BYTES: usize = 1 << 20;
-const RECORDS_AT_ONCE: usize = 4096;
+/// The size at which a piece takes no more records. A read can exceed the target size, because the
+/// sizes of its records are not known in advance.
+const READ_BYTES_MAX: usize = 4 * PIECE_BYTES;
+const RECORDS_PER_READ_MAX: usize = 4096;
 /// The bytes of received records that are collected before they are written as one journal file.
 const FILE_BYTES: usize = 32 << 20;
 
@@ -76,11 +79,11 @@ pub struct SnapshotSender {
     begin: Option<Vec<u8>>,
     state: VecDeque<Vec<u8>>,
     /// The fact indexes of the records that remain to be sent, as ascending, disjoint ranges.
-    runs: VecDeque<std::ops::Range<u64>>,
+    ranges: VecDeque<std::ops::Range<u64>>,
     /// How many records the next read takes. It adapts to the records' sizes.
-    records_at_once: usize,
+    records_per_read: usize,
     /// The number of records that no replica can read.
-    lost: u64,
+    lost_count: u64,
     has_ended: bool,
 }
 
@@ -119,9 +122,9 @@ impl SnapshotSender {
             offsets: start.offsets,
             begin: Some(begin),
             state: parts.map(|part| [&[STATE], part].concat()).collect(),
-            runs: needed_runs(&state),
-            records_at_once: 1,
-            lost: 0,
+            ranges: referenced_ranges(&state),
+            records_per_read: 1,
+            lost_count: 0,
             has_ended: false,
         })
     }
@@ -136,85 +139,101 @@ impl SnapshotSender {
         if let Some(piece) = self.begin.take().or_else(|| self.state.pop_front()) {
             return Ok(Some(piece));
         }
-        if !self.runs.is_empty() {
-            return self.read_records(journal, fetch_copy).map(Some);
+        if !self.ranges.is_empty() {
+            return self.build_records_piece(journal, fetch_copy).map(Some);
         }
         if self.has_ended {
             return Ok(None);
         }
         self.has_ended = true;
         let mut end = vec![END];
-        end.put_varint(self.lost);
+        end.put_varint(self.lost_count);
         Ok(Some(end))
     }
 
-    fn read_records<D: Disk>(
+    fn build_records_piece<D: Disk>(
         &mut self,
         journal: &Journal<D>,
         fetch_copy: &mut dyn FnMut(u64) -> RecordCopy,
     ) -> Result<Vec<u8>, SnapshotError> {
-        let facts = self.runs.iter().cloned().flatten();
-        let facts: Vec<u64> = facts.take(self.records_at_once).collect();
-        let records = facts
-            .iter()
-            .map(|fact| self.offsets.locate(FactIndex(*fact)));
-
-        // Sizes are unknown before the read, so records beyond four times the piece size are left
-        // for the next piece. In `read`, such a record is `None`, and an unreadable one is
-        // `Some(None)`.
-        let mut read = vec![None; facts.len()];
-        let mut bytes = 0;
-        journal.visit_payloads(self.shard, records, &mut |position, record| {
-            if (position == 0 || bytes < 4 * PIECE_BYTES)
-                && let Some(result) = read.get_mut(position)
-            {
-                bytes += record.as_ref().map_or(0, |record| record.len());
-                *result = Some(record.map(<[u8]>::to_vec).ok());
-            }
-        });
+        let facts = self.ranges.iter().cloned().flatten();
+        let facts: Vec<u64> = facts.take(self.records_per_read).collect();
+        let reads = self.read_from_journal(journal, &facts);
 
         let mut piece = vec![RECORDS];
         let mut count = 0;
-        for (fact, record) in facts.into_iter().zip(read) {
-            let Some(record) = record else { break };
-            match record.map_or_else(|| fetch_copy(fact), RecordCopy::Found) {
+        for (fact, read) in facts.into_iter().zip(reads) {
+            let copy = match read {
+                LocalRead::Found(record) => RecordCopy::Found(record),
+                LocalRead::Unreadable => fetch_copy(fact),
+                LocalRead::Postponed => break,
+            };
+            match copy {
                 RecordCopy::Found(record) => {
                     piece.put_varint(fact);
                     piece.put_long_string(&record);
                 }
-                RecordCopy::Damaged => self.lost += 1,
+                RecordCopy::Damaged => self.lost_count += 1,
                 RecordCopy::Unknown => {
                     return Err(SnapshotError::DamagedRecord { fact });
                 }
             }
             count += 1;
-            if let Some(run) = self.runs.front_mut() {
-                run.start += 1;
+            if let Some(range) = self.ranges.front_mut() {
+                range.start += 1;
             }
-            self.runs.pop_front_if(|run| run.is_empty());
+            self.ranges.pop_front_if(|range| range.is_empty());
         }
 
         // The next read takes as many records as would fill a piece, but at most twice as many as
         // this one.
         let fitting = count * PIECE_BYTES / piece.len();
-        self.records_at_once = fitting.clamp(1, (2 * count).clamp(1, RECORDS_AT_ONCE));
+        self.records_per_read = fitting.clamp(1, (2 * count).clamp(1, RECORDS_PER_READ_MAX));
         Ok(piece)
+    }
+
+    fn read_from_journal<D: Disk>(&self, journal: &Journal<D>, facts: &[u64]) -> Vec<LocalRead> {
+        let records = facts
+            .iter()
+            .map(|fact| self.offsets.locate(FactIndex(*fact)));
+        let mut reads = vec![LocalRead::Postponed; facts.len()];
+        let mut bytes = 0;
+        journal.visit_payloads(self.shard, records, &mut |position, record| {
+            let fits = position == 0 || bytes < READ_BYTES_MAX;
+            if fits && let Some(read) = reads.get_mut(position) {
+                bytes += record.as_ref().map_or(0, |record| record.len());
+                *read = match record {
+                    Ok(record) => LocalRead::Found(record.to_vec()),
+                    Err(_) => LocalRead::Unreadable,
+                };
+            }
+        });
+        reads
     }
 }
 
+/// The result of reading one record from this node's journal.
+#[derive(Clone)]
+enum LocalRead {
+    Found(Vec<u8>),
+    Unreadable,
+    /// The record is left for the next piece, because [`READ_BYTES_MAX`] was reached.
+    Postponed,
+}
+
 /// Returns the fact indexes of the records that the state refers to, as ascending, disjoint ranges.
-fn needed_runs(state: &State) -> VecDeque<std::ops::Range<u64>> {
-    let mut runs = Vec::new();
-    state.for_each_referenced_range(&mut |first, records, _| runs.push(first..first + records));
-    runs.sort_unstable_by_key(|run| run.start);
-    runs.dedup_by(|next, last| {
-        let joins = next.start <= last.end;
-        if joins {
+fn referenced_ranges(state: &State) -> VecDeque<std::ops::Range<u64>> {
+    let mut ranges = Vec::new();
+    state.for_each_referenced_range(&mut |first, records, _| ranges.push(first..first + records));
+    ranges.sort_unstable_by_key(|range| range.start);
+    ranges.dedup_by(|next, last| {
+        let can_merge = next.start <= last.end;
+        if can_merge {
             last.end = last.end.max(next.end);
         }
-        joins
+        can_merge
     });
-    runs.into()
+    ranges.into()
 }
 
 /// The receiving side. Unless it completes, pass it to [`crate::Engine::abandon_snapshot`].
@@ -228,14 +247,14 @@ pub struct SnapshotReceiver {
     /// The records that are not written yet, each with its fact index.
     records: Vec<(u64, Vec<u8>)>,
     records_bytes: usize,
-    received: u64,
+    received_count: u64,
 }
 
 struct Begin {
     group: GroupId,
     term: u64,
     point: LogPoint,
-    length: u64,
+    state_bytes: u64,
 }
 
 /// A complete snapshot, for [`crate::Engine::install_snapshot`].
@@ -258,7 +277,7 @@ impl SnapshotReceiver {
             state: None,
             records: Vec::new(),
             records_bytes: 0,
-            received: 0,
+            received_count: 0,
         }
     }
 
@@ -289,7 +308,7 @@ impl SnapshotReceiver {
             let fact = reader.varint()?;
             let record = reader.long_string()?;
             self.records_bytes += record.len();
-            self.received += 1;
+            self.received_count += 1;
             self.records.push((fact, record.to_vec()));
         }
         Ok(())
@@ -301,7 +320,7 @@ impl SnapshotReceiver {
         let Some(begin) = &self.begin else {
             return Ok(());
         };
-        if self.state.is_some() || (self.facts.len() as u64) < begin.length {
+        if self.state.is_some() || (self.facts.len() as u64) < begin.state_bytes {
             return Ok(());
         }
 
@@ -336,21 +355,22 @@ impl SnapshotReceiver {
     fn finish<D: Disk>(
         &mut self,
         journal: &Journal<D>,
-        lost: u64,
+        lost_count: u64,
     ) -> Result<Option<StagedSnapshot>, SnapshotError> {
         self.store_records(journal)?;
         let (Some(begin), Some(mut state)) = (self.begin.take(), self.state.take()) else {
             return Ok(None);
         };
-        let needed: u64 = needed_runs(&state)
+        let needed: u64 = referenced_ranges(&state)
             .iter()
-            .map(|run| run.end - run.start)
+            .map(|range| range.end - range.start)
             .sum();
         let missing = journal.recount(self.shard, || {
             state.start_following(journal, self.shard, &Offsets::default())
         });
         // Every needed record must have arrived, or have been reported as lost by the sender.
-        if self.received + lost != needed || missing > 0 && lost == 0 {
+        let has_unreported_loss = missing > 0 && lost_count == 0;
+        if self.received_count + lost_count != needed || has_unreported_loss {
             return Err(SnapshotError::MissingRecords);
         }
         Ok(Some(StagedSnapshot {
@@ -369,7 +389,7 @@ impl Begin {
             group: GroupId(reader.varint()?),
             term: reader.varint()?,
             point: LogPoint::decode(reader)?,
-            length: reader.varint()?,
+            state_bytes: reader.varint()?,
         })
     }
 }

@@ -53,11 +53,11 @@ impl State {
     /// Applies the facts of an entry without counting references.
     pub(crate) fn apply_entry(
         &mut self,
-        summary: &EntryMetadata,
+        metadata: &EntryMetadata,
         data: &[u8],
     ) -> Result<(), ReplicaError> {
-        self.set_time(summary.time_ms);
-        for (index, fact) in (summary.first_fact..).zip(facts(data)) {
+        self.set_time(metadata.time_ms);
+        for (index, fact) in (metadata.first_fact..).zip(facts(data)) {
             self.apply(index, fact)?;
         }
         Ok(())
@@ -68,11 +68,11 @@ impl State {
         facts(data).try_for_each(|fact| self.apply(index, fact))
     }
 
-    /// Calls `each` for every range of records that the state refers to, with its first fact index,
-    /// its length and the references to each record.
-    pub(crate) fn for_each_referenced_range(&self, each: &mut dyn FnMut(u64, u64, u32)) {
+    /// Calls `visit` for every range of records that the state refers to, with its first fact
+    /// index, its length and the references to each record.
+    pub(crate) fn for_each_referenced_range(&self, visit: &mut dyn FnMut(u64, u64, u32)) {
         if let Self::Shard(shard) = self {
-            shard.for_each_reference(each);
+            shard.for_each_reference(visit);
         }
     }
 
@@ -84,15 +84,15 @@ impl State {
         shard: ShardId,
         offsets: &Offsets,
     ) -> u64 {
-        let mut counts = ReferenceChanges::default();
+        let mut changes = ReferenceChanges::default();
         self.for_each_referenced_range(&mut |first, records, references| {
-            counts.add(first, records, references)
+            changes.add(first, records, references);
         });
         if let Self::Shard(shard) = self {
             shard.start_following();
         }
         // The bound 0 allows every record to get its first reference.
-        counts.flush(journal, shard, offsets, 0)
+        changes.flush(journal, shard, offsets, 0)
     }
 }
 

@@ -23,6 +23,13 @@ use crate::replica::{Replica, StoredReplica};
 use crate::snapshot::{SnapshotReceiver, StagedSnapshot};
 use crate::state::State;
 
+/// The role in which a replica starts.
+#[derive(Clone, Copy)]
+pub(super) enum InitialRole {
+    Candidate,
+    Follower,
+}
+
 impl<D: Disk> Engine<D> {
     /// Sets the groups that the catalog lists, and creates or retires replicas to match. An
     /// unlisted group with an ID below `next_group` has been deleted.
@@ -57,15 +64,15 @@ impl<D: Disk> Engine<D> {
     /// and create the group again.
     pub(super) fn needs_tombstone(&self, group: GroupId) -> bool {
         let catalog = self.replicas.get(&GroupId::CATALOG);
-        let is_saved =
+        let is_catalog_checkpointed =
             catalog.is_some_and(|catalog| catalog.checkpoint_index == catalog.applied.point.index);
-        !is_saved || !is_deleted(group, &self.placements, self.next_group)
+        !is_catalog_checkpointed || !is_deleted(group, &self.placements, self.next_group)
     }
 
     /// Makes the voters of a virtual host change only after [`crate::Leadership::approve_voters`],
     /// for a host that keeps data of the group outside the log. Learners are added without it.
     pub fn require_voter_approval(&mut self) {
-        self.shared.requires_voter_approval = true;
+        self.context.requires_voter_approval = true;
     }
 
     /// Creates an empty replica, if this node is a founder of the group and never had one.
@@ -74,8 +81,8 @@ impl<D: Disk> Engine<D> {
         group: GroupId,
         placement: &Placement,
     ) -> Result<(), ReplicaError> {
-        let me = self.shared.nodes.local_id;
-        if !placement.initial_voters.contains(&me) || self.last_vote(group).is_some() {
+        let local_id = self.context.nodes.local_id;
+        if !placement.initial_voters.contains(&local_id) || self.last_vote(group).is_some() {
             return Ok(());
         }
         // A new group starts in term 1, at fact index 0 and time 0.
@@ -85,14 +92,19 @@ impl<D: Disk> Engine<D> {
             point: LogPoint::initial(0, 0, Members::from_voters(placement.initial_voters.clone())),
             offsets: Offsets::default(),
         };
-        let shard = self.new_shard();
-        let state = State::new(group, &self.shared.options.shard);
+        let shard = self.allocate_shard();
+        let state = State::new(group, &self.context.options.shard);
         let mut stored = self.write_start_record(shard, start, state);
         stored
             .state
-            .start_following(&self.shared.journal, shard, &Offsets::default());
+            .start_following(&self.context.journal, shard, &Offsets::default());
         // Only the first founder stands for election at once, which avoids a split vote.
-        self.add_replica(stored, placement.initial_voters.first() == Some(&me))
+        let role = if placement.initial_voters.first() == Some(&local_id) {
+            InitialRole::Candidate
+        } else {
+            InitialRole::Follower
+        };
+        self.add_replica(stored, role)
     }
 
     /// Appends the record that makes `shard` a replica, and returns that replica.
@@ -102,14 +114,14 @@ impl<D: Disk> Engine<D> {
         start: ReplicaStart,
         state: State,
     ) -> StoredReplica {
-        let record = self.write(shard, &Record::Start(start.clone()));
+        let record = self.append_record(shard, &Record::Start(start.clone()));
         StoredReplica::new(shard, record, start, state)
     }
 
     /// Appends a replication record without references, and returns its journal index.
-    fn write(&self, shard: ShardId, record: &Record) -> u64 {
+    fn append_record(&self, shard: ShardId, record: &Record) -> u64 {
         let encode = |out: &mut Vec<u8>| record.encode(out);
-        self.shared
+        self.context
             .journal
             .append(shard, Class::Topology, 0, encode)
             .index
@@ -120,14 +132,15 @@ impl<D: Disk> Engine<D> {
     pub(super) fn add_replica(
         &mut self,
         stored: StoredReplica,
-        is_candidate: bool,
+        role: InitialRole,
     ) -> Result<(), ReplicaError> {
-        let mut replica = Replica::new(stored, &self.shared)?;
-        let nodes = &self.shared.nodes;
+        let mut replica = Replica::new(stored, &self.context)?;
+        let nodes = &self.context.nodes;
         // The node that placed the group may not have known of the alarm yet.
-        if (is_candidate && !nodes.has_alarm(nodes.local_id))
-            || replica.members.voters == [nodes.local_id]
-        {
+        let is_candidate =
+            matches!(role, InitialRole::Candidate) && !nodes.has_alarm(nodes.local_id);
+        let is_sole_voter = replica.members.voters == [nodes.local_id];
+        if is_candidate || is_sole_voter {
             replica.schedule_election(0);
         }
         let group = replica.group;
@@ -136,7 +149,7 @@ impl<D: Disk> Engine<D> {
         Ok(())
     }
 
-    fn new_shard(&mut self) -> ShardId {
+    fn allocate_shard(&mut self) -> ShardId {
         self.next_shard += 1;
         ShardId(self.next_shard - 1)
     }
@@ -164,20 +177,21 @@ impl<D: Disk> Engine<D> {
         let catalog = self.replicas.get(&GroupId::CATALOG)?;
         let intended = &self.placements.get(&GroupId::CATALOG)?.members;
         let is_leaving = |node: &NodeId| !intended.contains(*node);
-        if catalog.leader_state.is_none() || !catalog.members.all().any(|node| is_leaving(&node)) {
+        if !catalog.is_promoted() || !catalog.members.all().any(|node| is_leaving(&node)) {
             return None;
         }
         let claims = self.claims();
+        let may_be_member = |node: NodeId, group: &GroupId| {
+            claims
+                .get(group)
+                .is_none_or(|claim| claim.members.contains(node))
+        };
         let may_have_replica = |node: &NodeId| {
             self.placements
                 .keys()
-                .filter(|group| **group != GroupId::CATALOG)
-                .any(|group| {
-                    claims
-                        .get(group)
-                        .is_none_or(|claim| claim.members.contains(*node))
-                })
+                .any(|group| *group != GroupId::CATALOG && may_be_member(*node, group))
         };
+
         let mut members = intended.clone();
         members.learners.extend(
             catalog
@@ -192,16 +206,16 @@ impl<D: Disk> Engine<D> {
     /// Retires the replicas of groups that have removed this node. If it is meant to be a member,
     /// the leader is rebuilding its replica, and waits to hear that the old one is gone.
     pub(super) fn retire_removed(&mut self, claims: &[(Claim, u64)]) {
-        let me = self.shared.nodes.local_id;
-        for (claim, index) in claims
-            .iter()
-            .filter(|(claim, _)| !claim.members.contains(me))
-        {
+        let local_id = self.context.nodes.local_id;
+        for (claim, leader_applied_index) in claims {
+            if claim.members.contains(local_id) {
+                continue;
+            }
             let group = claim.group;
             let Some(placement) = self.placements.get(&group) else {
                 continue;
             };
-            let is_intended = placement.members.contains(me);
+            let is_intended = placement.members.contains(local_id);
             if is_intended && group == GroupId::CATALOG {
                 continue;
             }
@@ -210,7 +224,7 @@ impl<D: Disk> Engine<D> {
             let replica = self
                 .replicas
                 .get(&group)
-                .filter(|replica| replica.last_index() <= *index);
+                .filter(|replica| replica.last_index() <= *leader_applied_index);
             if let Some(vote) = replica.map(Replica::current_vote) {
                 self.retire(group, Some(Tombstone { group, vote }));
             }
@@ -222,21 +236,21 @@ impl<D: Disk> Engine<D> {
 
     fn retire(&mut self, group: GroupId, tombstone: Option<Tombstone>) {
         if let Some(mut replica) = self.replicas.remove(&group) {
-            replica.demote(&mut self.shared);
-            if let Some(dispose) = self.shared.options.shard.rules.disposer {
+            replica.demote(&mut self.context);
+            if let Some(dispose) = self.context.options.shard.rules.disposer {
                 // Freeing a large state takes time, so the host's disposer does it.
                 dispose(Box::new(replica.state.take()));
             }
             self.mark_shard_vacant(replica.shard(), tombstone);
             self.awake.remove(&group);
             self.syncing.remove(&group);
-            (self.shared.notifier.wake)();
+            (self.context.notifier.wake)();
         }
     }
 
     /// Marks a shard as unused, so that its files can be freed.
     pub(super) fn mark_shard_vacant(&mut self, shard: ShardId, tombstone: Option<Tombstone>) {
-        self.write(shard, &Record::Retired(tombstone));
+        self.append_record(shard, &Record::Retired(tombstone));
         let vacant = Vacant {
             tombstone,
             is_released: false,
@@ -246,18 +260,18 @@ impl<D: Disk> Engine<D> {
 
     /// Allocates a shard for a snapshot that another node begins to send.
     pub fn begin_snapshot(&mut self) -> SnapshotReceiver {
-        SnapshotReceiver::new(self.new_shard(), self.shared.options.shard.clone())
+        SnapshotReceiver::new(self.allocate_shard(), self.context.options.shard.clone())
     }
 
-    pub fn abandon_snapshot(&mut self, incoming: &SnapshotReceiver) {
+    pub fn abandon_snapshot(&mut self, receiver: &SnapshotReceiver) {
         // Without its checkpoint the shard has nothing on disk, and must get no record.
         if self
-            .shared
+            .context
             .journal
-            .checkpoint_index(incoming.shard)
+            .checkpoint_index(receiver.shard)
             .is_some()
         {
-            self.mark_shard_vacant(incoming.shard, None);
+            self.mark_shard_vacant(receiver.shard, None);
         }
     }
 
@@ -274,11 +288,11 @@ impl<D: Disk> Engine<D> {
         }
 
         // The leader learns how far the log reaches from its commit index, so that must advance.
-        let is_reached = self.replicas.get_mut(&group).is_some_and(|replica| {
+        let log_covers_snapshot = self.replicas.get_mut(&group).is_some_and(|replica| {
             let log = &mut replica.node.raft.raft_log;
             log.committed >= point.index || log.maybe_commit(point.index, point.term)
         });
-        if is_reached || is_deleted(group, &self.placements, self.next_group) {
+        if log_covers_snapshot || is_deleted(group, &self.placements, self.next_group) {
             self.mark_shard_vacant(shard, None);
             self.schedule_turn(group);
             return Ok(());
@@ -293,27 +307,40 @@ impl<D: Disk> Engine<D> {
             offsets: Offsets::default(),
         };
         let stored = self.write_start_record(shard, start, staged.state);
+        self.switch_to_snapshot(stored)
+    }
+
+    /// Retires the group's current replica, and starts the one that was received as a snapshot.
+    fn switch_to_snapshot(&mut self, stored: StoredReplica) -> Result<(), ReplicaError> {
         // The new replica carries the vote, so the group needs no tombstone.
-        self.retire(group, None);
+        self.retire(stored.group, None);
+        self.remove_tombstones(stored.group);
+
+        // Raft responses wait for the new shard's last record. Appending one here ensures that the
+        // old replica's retirement is on disk before the new replica responds.
+        self.append_record(stored.shard, &Record::Vote(stored.vote));
+        self.report_if_catalog(&stored);
+        self.context.counters.snapshots_installed += 1;
+        self.add_replica(stored, InitialRole::Follower)
+    }
+
+    pub(super) fn remove_tombstones(&mut self, group: GroupId) {
         for vacant in self.vacant.values_mut() {
             vacant
                 .tombstone
                 .take_if(|tombstone| tombstone.group == group);
         }
+    }
 
-        // Raft responses wait for the new shard's last record. Appending one here ensures that the
-        // old replica's retirement is on disk before the new replica responds.
-        self.write(shard, &Record::Vote(vote));
+    /// Passes the complete catalog to the host, if `stored` is the catalog's replica.
+    pub(super) fn report_if_catalog(&mut self, stored: &StoredReplica) {
         if let State::Catalog(table) = &stored.state {
-            self.shared.events.push(Event::CatalogCommitted {
+            self.context.events.push(Event::CatalogCommitted {
                 facts: table.facts(),
                 is_whole: true,
                 through: stored.applied.point.fact,
             });
         }
-        self.shared.counters.snapshots_installed += 1;
-        // The group has a leader, so the new replica is not a candidate.
-        self.add_replica(stored, false)
     }
 }
 

@@ -22,12 +22,16 @@ impl<D: Disk> Engine<D> {
     /// tick.
     pub fn set_resources(&mut self, resources: Resources) {
         self.set_alarms(resources.has_disk_space, resources.has_memory_alarm);
-        let shared = &mut self.shared;
-        shared.nodes.resources = resources;
-        let has_alarm = shared.nodes.has_alarm(shared.nodes.local_id);
-        let had_lasted = shared.has_lasting_alarm();
-        shared.alarm_ticks = if has_alarm { shared.alarm_ticks + 1 } else { 0 };
-        if had_lasted != shared.has_lasting_alarm() {
+        let context = &mut self.context;
+        context.nodes.resources = resources;
+        let has_alarm = context.nodes.has_alarm(context.nodes.local_id);
+        let had_lasting_alarm = context.has_lasting_alarm();
+        context.alarm_ticks = if has_alarm {
+            context.alarm_ticks + 1
+        } else {
+            0
+        };
+        if had_lasting_alarm != context.has_lasting_alarm() {
             self.wake_leaders();
             self.has_view_changed = true;
         }
@@ -35,10 +39,12 @@ impl<D: Disk> Engine<D> {
 
     /// Applies a change of the alarms between ticks. The other nodes learn of it before any later
     /// message of this node, so that they do not choose it as a leader.
-    pub fn set_alarms(&mut self, has_room: bool, has_memory_alarm: bool) {
-        let resources = &mut self.shared.nodes.resources;
-        if resources.has_disk_space != has_room || resources.has_memory_alarm != has_memory_alarm {
-            resources.has_disk_space = has_room;
+    pub fn set_alarms(&mut self, has_disk_space: bool, has_memory_alarm: bool) {
+        let resources = &mut self.context.nodes.resources;
+        if resources.has_disk_space != has_disk_space
+            || resources.has_memory_alarm != has_memory_alarm
+        {
+            resources.has_disk_space = has_disk_space;
             resources.has_memory_alarm = has_memory_alarm;
             self.wake_leaders();
             self.has_view_changed = true;
@@ -52,7 +58,7 @@ impl<D: Disk> Engine<D> {
     pub fn rebuild_follower(&mut self, group: GroupId, node: NodeId) -> bool {
         self.schedule_turn(group);
         let replica = self.replicas.get_mut(&group);
-        replica.is_some_and(|replica| replica.rebuild_follower(node, &mut self.shared))
+        replica.is_some_and(|replica| replica.rebuild_follower(node, &mut self.context))
     }
 
     /// Records how many bytes of disk space a follower needs, until it has caught up. Returns true
@@ -77,8 +83,8 @@ impl<D: Disk> Engine<D> {
             .values()
             .filter(|replica| replica.is_raft_leader());
         for (node, bytes) in leading.flat_map(|replica| &replica.rebuilds.space_needed) {
-            let known = needed.entry(*node).or_default();
-            *known = u64::max(*known, *bytes);
+            let bytes_max = needed.entry(*node).or_default();
+            *bytes_max = u64::max(*bytes_max, *bytes);
         }
         needed
     }

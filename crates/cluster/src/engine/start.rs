@@ -8,7 +8,8 @@ use menzil_journal::{Disk, Journal};
 use menzil_model::ShardId;
 use parking_lot::Mutex;
 
-use super::{Counters, Engine, Event, Options, Vacant};
+use super::groups::InitialRole;
+use super::{Counters, Engine, Options, Vacant};
 use crate::entry::LogPoint;
 use crate::error::ReplicaError;
 use crate::group::{GroupId, Members};
@@ -16,7 +17,7 @@ use crate::leadership::EngineNotifier;
 use crate::nodes::Nodes;
 use crate::offsets::Offsets;
 use crate::record::{ReplicaStart, Vote};
-use crate::recovery::RecoveredShards;
+use crate::recovery::{RecoveredReplica, RecoveredShards};
 use crate::replica::{ReplicaContext, StoredReplica};
 use crate::state::State;
 
@@ -33,18 +34,13 @@ impl<D: Disk> Engine<D> {
         now_ms: u64,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<Self, ReplicaError> {
+        let last_shard = recovered.last_shard();
         let RecoveredShards {
             mut replicas,
-            unreplicated: singles,
+            unreplicated,
             vacant,
             ..
         } = recovered;
-        let last_shard = replicas
-            .iter()
-            .map(|(stored, _)| stored.shard)
-            .chain(singles.iter().map(|(shard, _)| *shard))
-            .chain(vacant.keys().copied())
-            .max();
         let mut engine = Self::empty(journal, options, now_ms, Box::new(wake));
         engine.next_shard = last_shard.map_or(1, |last| last.0 + 1);
 
@@ -55,29 +51,35 @@ impl<D: Disk> Engine<D> {
             };
             engine.vacant.insert(shard, vacant);
         }
-        for (shard, state) in singles {
-            // `true` says that the adopted replica needs a checkpoint.
-            replicas.push((engine.adopt(shard, state), true));
+        for (shard, state) in unreplicated {
+            replicas.push(RecoveredReplica {
+                stored: engine.convert_to_replica(shard, state),
+                needs_checkpoint: true,
+            });
         }
 
         // A crash during the switch to a snapshot leaves two replicas, and either is valid.
-        replicas.sort_by_key(|(stored, _)| std::cmp::Reverse(stored.applied.point.index));
-        let mut unsaved = Vec::new();
-        for (stored, needs_checkpoint) in replicas {
+        replicas.sort_by_key(|replica| std::cmp::Reverse(replica.stored.applied.point.index));
+        let mut groups_to_checkpoint = Vec::new();
+        for RecoveredReplica {
+            stored,
+            needs_checkpoint,
+        } in replicas
+        {
             if engine.replicas.contains_key(&stored.group) {
                 engine.mark_shard_vacant(stored.shard, None);
                 continue;
             }
             if needs_checkpoint {
-                unsaved.push(stored.group);
+                groups_to_checkpoint.push(stored.group);
             }
-            engine.resume(stored)?;
+            engine.start_recovered_replica(stored)?;
         }
 
         // All replicas have registered their references, so the journal now knows which records are
         // unused.
-        engine.shared.journal.finish_restoring_references();
-        engine.save(unsaved)?;
+        engine.context.journal.finish_restoring_references();
+        engine.write_checkpoints(groups_to_checkpoint)?;
         Ok(engine)
     }
 
@@ -87,7 +89,7 @@ impl<D: Disk> Engine<D> {
         now_ms: u64,
         wake: Box<dyn Fn() + Send + Sync>,
     ) -> Self {
-        let signal = EngineNotifier {
+        let notifier = EngineNotifier {
             groups: Mutex::default(),
             uncommitted_bytes: AtomicU64::new(0),
             buffered_bytes: AtomicU64::new(0),
@@ -95,11 +97,11 @@ impl<D: Disk> Engine<D> {
             wake,
         };
         Self {
-            shared: ReplicaContext {
+            context: ReplicaContext {
                 journal,
                 nodes: Nodes::new(options.node),
                 options,
-                notifier: Arc::new(signal),
+                notifier: Arc::new(notifier),
                 events: Vec::new(),
                 counters: Counters::default(),
                 now_ms,
@@ -126,46 +128,35 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Turns the shard of a single node into a replica.
-    fn adopt(&self, shard: ShardId, state: State) -> StoredReplica {
-        let shared = &self.shared;
-        let members = Members::from_voters(vec![shared.nodes.local_id]);
+    fn convert_to_replica(&self, shard: ShardId, state: State) -> StoredReplica {
+        let context = &self.context;
+        let members = Members::from_voters(vec![context.nodes.local_id]);
         let start = ReplicaStart {
             group: GroupId(shard.0.into()),
             vote: Vote::default().with_min_term(1),
-            point: LogPoint::initial(shared.journal.appended(shard), shared.now_ms, members),
+            point: LogPoint::initial(context.journal.appended(shard), context.now_ms, members),
             offsets: Offsets::default(),
         };
         self.write_start_record(shard, start, state)
     }
 
     /// Starts a recovered replica as a follower.
-    fn resume(&mut self, mut stored: StoredReplica) -> Result<(), ReplicaError> {
+    fn start_recovered_replica(&mut self, mut stored: StoredReplica) -> Result<(), ReplicaError> {
         let missing = stored.state.start_following(
-            &self.shared.journal,
+            &self.context.journal,
             stored.shard,
             &stored.log_entries.offsets,
         );
-        self.shared.counters.records_missing += missing;
+        self.context.counters.records_missing += missing;
         // The replica carries this node's vote, so the tombstones that kept it are obsolete.
-        for vacant in self.vacant.values_mut() {
-            vacant
-                .tombstone
-                .take_if(|tombstone| tombstone.group == stored.group);
-        }
-        if let State::Catalog(table) = &stored.state {
-            self.shared.events.push(Event::CatalogCommitted {
-                facts: table.facts(),
-                is_whole: true,
-                through: stored.applied.point.fact,
-            });
-        }
-        // The group may have a leader, so a restarted replica is not a candidate.
-        self.add_replica(stored, false)
+        self.remove_tombstones(stored.group);
+        self.report_if_catalog(&stored);
+        self.add_replica(stored, InitialRole::Follower)
     }
 
     /// Writes the checkpoints from which these replicas can be reloaded.
-    fn save(&mut self, groups: Vec<GroupId>) -> Result<(), ReplicaError> {
-        let journal = Arc::clone(&self.shared.journal);
+    fn write_checkpoints(&mut self, groups: Vec<GroupId>) -> Result<(), ReplicaError> {
+        let journal = Arc::clone(&self.context.journal);
         // A replica can be frozen only when its records are on disk, so write them first.
         journal.step().map_err(ReplicaError::Storage)?;
         for group in groups {

@@ -65,82 +65,84 @@ pub struct FollowerStatus {
 
 impl<D: Disk> Engine<D> {
     pub fn counters(&self) -> Counters {
-        self.shared.counters
+        self.context.counters
     }
 
     /// Whether a message from the node has arrived within the node timeout. This node always counts
     /// as alive.
     pub fn is_alive(&self, node: NodeId) -> bool {
-        self.shared.nodes.is_alive(node)
+        self.context.nodes.is_alive(node)
     }
 
     /// Whether that node's disk could take more messages at its last ping.
     pub fn has_disk_space(&self, node: NodeId) -> bool {
-        self.shared.nodes.has_disk_space(node)
+        self.context.nodes.has_disk_space(node)
     }
 
     /// Whether that node had a memory alarm at its last ping.
     pub fn has_memory_alarm(&self, node: NodeId) -> bool {
-        self.shared.nodes.has_memory_alarm(node)
+        self.context.nodes.has_memory_alarm(node)
     }
 
     /// Whether that node had a disk or memory alarm at its last ping.
     pub fn has_alarm(&self, node: NodeId) -> bool {
-        self.shared.nodes.has_alarm(node)
+        self.context.nodes.has_alarm(node)
     }
 
     /// Returns the groups whose leaders do not count this node as caught up, and records the
     /// progress. Once the node has caught up in all groups, the result stays empty until a restart.
     pub fn check_startup_catch_up(&mut self) -> Vec<GroupId> {
-        let me = self.shared.nodes.local_id;
-        let now = self.shared.ticks;
+        let local_id = self.context.nodes.local_id;
+        let now = self.context.ticks;
         let has_catalog = self.is_up_to_date(GroupId::CATALOG) && !self.placements.is_empty();
-        let since = match self.start {
+        let since_tick = match self.start {
             StartupState::CaughtUp => return Vec::new(),
             StartupState::WithoutCatalog if !has_catalog => return vec![GroupId::CATALOG],
             StartupState::WithoutCatalog => now,
-            StartupState::CatchingUp(since) => since,
+            StartupState::CatchingUp(since_tick) => since_tick,
         };
 
         let claims = self.claims();
         let is_behind = |group: &GroupId| match claims.get(group) {
-            Some(claim) => !claim.members.contains(me) || claim.lagging_members.contains(&me),
-            None => now < since + CLAIMS_TIMEOUT_TICKS,
+            Some(claim) => {
+                !claim.members.contains(local_id) || claim.lagging_members.contains(&local_id)
+            }
+            None => now < since_tick + CLAIMS_TIMEOUT_TICKS,
         };
         let behind: Vec<_> = self
             .placements
             .iter()
-            .filter(|(_, placement)| placement.members.contains(me))
+            .filter(|(_, placement)| placement.members.contains(local_id))
             .map(|(group, _)| *group)
             .filter(is_behind)
             .collect();
         self.start = if behind.is_empty() && has_catalog {
             StartupState::CaughtUp
         } else {
-            StartupState::CatchingUp(since)
+            StartupState::CatchingUp(since_tick)
         };
         behind
     }
 
     /// Whether that node was draining at its last ping.
     pub fn is_draining(&self, node: NodeId) -> bool {
-        let nodes = &self.shared.nodes;
-        nodes.is_draining(node) || node == nodes.local_id && nodes.is_draining
+        let nodes = &self.context.nodes;
+        nodes.is_draining(node) || (node == nodes.local_id && nodes.is_draining)
     }
 
     /// That node's clock minus this one's, as of its last ping.
     pub fn clock_offset_ms(&self, node: NodeId) -> Option<i64> {
-        self.shared.nodes.clock_offset_ms(node)
+        self.context.nodes.clock_offset_ms(node)
     }
 
     /// Returns a handle that reads the number of uncommitted bytes without locking the engine.
     pub fn uncommitted_gauge(&self) -> UncommittedGauge {
-        UncommittedGauge(Arc::clone(&self.shared.notifier))
+        UncommittedGauge(Arc::clone(&self.context.notifier))
     }
 
     /// Whether this node is still Raft's leader of a group that another voter could take.
     pub fn has_transferable_leadership(&self) -> bool {
-        let nodes = &self.shared.nodes;
+        let nodes = &self.context.nodes;
         let can_take_over =
             |id: &NodeId| *id != nodes.local_id && nodes.is_alive(*id) && !nodes.is_draining(*id);
         self.replicas
@@ -151,18 +153,23 @@ impl<D: Disk> Engine<D> {
 
     /// Whether a group that this node leads lacks a majority with disk space.
     pub fn lacks_quorum_disk_space(&self) -> bool {
-        let mut leads = self
+        let mut leader_states = self
             .replicas
             .values()
             .filter_map(|replica| replica.leader_state.as_ref());
-        let nodes = &self.shared.nodes;
+        let nodes = &self.context.nodes;
         nodes.others().any(|id| !nodes.has_disk_space(id))
-            && leads.any(|lead| !lead.leadership.has_disk_space())
+            && leader_states.any(|leader| !leader.leadership.has_disk_space())
     }
 
     /// The newest claim for each group that this node or a live one leads.
     pub fn claims(&self) -> BTreeMap<GroupId, Claim> {
-        let mut claims: Vec<&Claim> = self.shared.nodes.claims().chain(&self.own_claims).collect();
+        let mut claims: Vec<&Claim> = self
+            .context
+            .nodes
+            .claims()
+            .chain(&self.own_claims)
+            .collect();
         // Later items replace earlier ones in the map, so the highest term wins.
         claims.sort_by_key(|claim| claim.term);
         claims
@@ -175,8 +182,8 @@ impl<D: Disk> Engine<D> {
     /// last reported.
     pub fn is_up_to_date(&self, group: GroupId) -> bool {
         self.replicas.get(&group).is_some_and(|replica| {
-            let claimed = self.shared.nodes.claimed_index(group);
-            replica.leader_state.is_some()
+            let claimed = self.context.nodes.claimed_index(group);
+            replica.is_promoted()
                 || claimed.is_some_and(|index| index <= replica.applied.point.index)
         })
     }
@@ -199,7 +206,7 @@ impl<D: Disk> Engine<D> {
                 followers.push(FollowerStatus {
                     node,
                     lag_entries: replica.committed.saturating_sub(progress.matched),
-                    has_caught_up: replica.has_caught_up(node, &self.shared),
+                    has_caught_up: replica.has_caught_up(node, &self.context),
                     is_receiving_snapshot: replica.is_sending_snapshot(node),
                 });
             }
@@ -211,7 +218,7 @@ impl<D: Disk> Engine<D> {
             last_index: replica.last_index(),
             committed_index: replica.committed,
             applied_index: replica.applied.point.index,
-            is_reloading: replica.state.is_none() && replica.leader_state.is_none(),
+            is_reloading: replica.is_reloading(),
             followers,
         })
     }

@@ -2,7 +2,7 @@
 //!
 //! The host does the disk I/O outside the engine, so a replica may have been replaced when a result
 //! comes back. The methods detect that by comparing journal shards. To *freeze* a state is to copy
-//! it for a checkpoint, and the *cut* is that checkpoint's position in the log.
+//! it for a checkpoint.
 
 use menzil_core::{Frozen, Shard};
 use menzil_journal::{CheckpointError, Disk, Journal};
@@ -35,15 +35,18 @@ impl<D: Disk> Engine<D> {
 
     /// Whether a checkpoint would cover new entries or set files free.
     pub fn needs_checkpoint(&mut self, group: GroupId) -> bool {
-        self.replicas.get_mut(&group).is_some_and(|replica| {
-            let is_loaded = replica.state.is_some() || replica.leader_state.is_some();
-            is_loaded
-                && (replica.applied.point.index > replica.checkpoint_index
-                    || replica
-                        .prepare_checkpoint(&self.shared)
-                        .freeze
-                        .frees_files())
-        })
+        let Some(replica) = self.replicas.get_mut(&group) else {
+            return false;
+        };
+        if replica.is_reloading() {
+            return false;
+        }
+        let has_new_entries = replica.applied.point.index > replica.checkpoint_index;
+        has_new_entries
+            || replica
+                .prepare_checkpoint(&self.context)
+                .freeze
+                .frees_files()
     }
 
     /// Freezes the state of a follower, or of the catalog. Returns `None` if the host has the
@@ -61,14 +64,14 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// As [`Engine::freeze`], but `freeze` takes the snapshot of a follower.
+    /// As [`Engine::freeze`], but calls `freeze` to copy the state of a virtual host.
     pub fn freeze_with(
         &mut self,
         group: GroupId,
         freeze: impl FnOnce(&mut Shard) -> Frozen,
     ) -> Option<Checkpoint> {
         let replica = self.replicas.get_mut(&group)?;
-        let is_synced = self.shared.journal.committed(replica.shard()) >= replica.applied.record;
+        let is_synced = self.context.journal.committed(replica.shard()) >= replica.applied.record;
         if !is_synced || !replica.applied.ends_batch() {
             return None;
         }
@@ -77,22 +80,22 @@ impl<D: Disk> Engine<D> {
             State::Catalog(table) => Content::Catalog(table.facts()),
         };
         Some(Checkpoint {
-            position: replica.prepare_checkpoint(&self.shared),
+            position: replica.prepare_checkpoint(&self.context),
             content: Some(content),
         })
     }
 
     /// Records that a checkpoint was installed, and forgets the entries that are no longer needed.
     pub fn record_checkpoint(&mut self, checkpoint: &Checkpoint) {
-        let cut = &checkpoint.position;
-        let replica = self.replicas.get_mut(&cut.start.group);
-        if let Some(replica) = replica.filter(|replica| replica.shard() == cut.shard) {
-            replica.checkpoint_index = cut.start.point.index;
+        let position = &checkpoint.position;
+        let replica = self.replicas.get_mut(&position.start.group);
+        if let Some(replica) = replica.filter(|replica| replica.shard() == position.shard) {
+            replica.checkpoint_index = position.start.point.index;
             replica
                 .node
                 .mut_store()
                 .log_entries
-                .trim(cut.last_discarded);
+                .trim(position.last_discarded);
         }
     }
 
@@ -138,21 +141,21 @@ impl<D: Disk> Engine<D> {
     /// Prepares the reload of a former leader's state. Returns `None` if no reload is needed.
     pub fn begin_reload(&self, group: GroupId) -> Option<Reload> {
         let replica = self.replicas.get(&group)?;
-        if replica.state.is_some() || replica.leader_state.is_some() {
+        if !replica.is_reloading() {
             return None;
         }
         let first = replica.checkpoint_index + 1;
-        let slots: Vec<_> = (first..=replica.applied.point.index)
+        let log_entries: Vec<_> = (first..=replica.applied.point.index)
             .zip(replica.log_entries().iter_from(first))
-            .map(|(_, slot)| slot.clone())
+            .map(|(_, entry)| entry.clone())
             .collect();
-        let next_fact = slots.first().map(|slot| slot.metadata.first_fact);
+        let next_fact = log_entries.first().map(|entry| entry.metadata.first_fact);
         Some(Reload {
             group,
             shard: replica.shard(),
-            settings: self.shared.options.shard.clone(),
+            settings: self.context.options.shard.clone(),
             checkpoint_fact: next_fact.map_or(replica.applied.point.fact, |next| next - 1),
-            log_entries: slots,
+            log_entries,
             offsets: replica.log_entries().offsets.clone(),
         })
     }
@@ -171,20 +174,20 @@ impl<D: Disk> Engine<D> {
         let replica = self.replicas.get_mut(&data.group);
         if let Some(replica) = replica.filter(|replica| replica.shard() == data.shard) {
             replica
-                .finish_read(data, &mut self.shared)
+                .finish_read(data, &mut self.context)
                 .map_err(|error| error.in_group(group))?;
             self.schedule_turn(group);
         }
         Ok(())
     }
 
-    /// Returns the shard and term for [`crate::SnapshotSender::open`], or `None` if this node does not
-    /// lead the group. Until [`Engine::end_snapshot`], the group's checkpoints free no records,
+    /// Returns the shard and term for [`crate::SnapshotSender::open`], or `None` if this node does
+    /// not lead the group. Until [`Engine::end_snapshot`], the group's checkpoints free no records,
     /// unless disk space is low.
     pub fn snapshot_source(&mut self, group: GroupId) -> Option<SnapshotSource> {
         let replica = self.replicas.get_mut(&group)?;
         // While a snapshot is being sent, this tells the journal to keep the log.
-        replica.trim_log(&self.shared);
+        replica.trim_log(&self.context);
         replica.is_raft_leader().then(|| SnapshotSource {
             shard: replica.shard(),
             term: replica.node.raft.term,
@@ -196,10 +199,10 @@ impl<D: Disk> Engine<D> {
     pub fn check_snapshot_source(
         &self,
         group: GroupId,
-        outgoing: &SnapshotSender,
+        sender: &SnapshotSender,
     ) -> Result<(), SnapshotError> {
         match self.replicas.get(&group) {
-            Some(replica) if replica.shard() == outgoing.shard => Ok(()),
+            Some(replica) if replica.shard() == sender.shard => Ok(()),
             _ => Err(SnapshotError::ReplicaGone),
         }
     }
@@ -207,7 +210,7 @@ impl<D: Disk> Engine<D> {
     /// Answers [`crate::Event::SnapshotRequested`], whether or not the snapshot was sent.
     pub fn end_snapshot(&mut self, group: GroupId, to: NodeId, is_sent: bool) {
         if is_sent {
-            self.shared.counters.snapshots_sent += 1;
+            self.context.counters.snapshots_sent += 1;
         }
         if let Some(replica) = self.replicas.get_mut(&group) {
             replica.end_snapshot(to);

@@ -13,63 +13,64 @@ use menzil_journal::Disk;
 use super::Engine;
 use crate::group::{GroupId, NodeId};
 use crate::leadership::{ClosedLog, Leadership};
-use crate::replica::{Replica, ReplicaContext};
+use crate::replica::{Replica, ReplicaContext, TransferKind};
 
 impl<D: Disk> Engine<D> {
-    /// Sets whether a virtual host's planned transfers begin with [`crate::Event::TransferPlanned`].
-    /// A leader whose disk has stalled gives way at once regardless.
+    /// Sets whether a virtual host's planned transfers begin with
+    /// [`crate::Event::TransferPlanned`]. A leader whose disk has stalled gives way at once
+    /// regardless.
     pub fn set_prepares_transfers(&mut self, prepares: bool) {
-        self.shared.prepares_transfers = prepares;
+        self.context.prepares_transfers = prepares;
     }
 
     /// Sets the nodes that have yet to be upgraded. They are chosen last as the next leader.
     pub fn set_outdated_nodes(&mut self, nodes: Vec<NodeId>) {
-        self.shared.nodes.outdated = nodes;
+        self.context.nodes.outdated = nodes;
     }
 
     /// Starts or plans a transfer of the group's leadership to `to`, which must be a voter that has
     /// caught up and has no alarm. Returns false if the transfer is not possible now.
     pub fn transfer_leadership(&mut self, group: GroupId, to: NodeId) -> bool {
         self.schedule_turn(group);
-        if self.shared.nodes.has_alarm(to) {
+        if self.context.nodes.has_alarm(to) {
             return false;
         }
-        // `true` marks the transfer as optional, so it is not planned again if it is cancelled.
-        self.replicas
-            .get_mut(&group)
-            .is_some_and(|replica| replica.plan_transfer(to, true, &mut self.shared))
+        self.replicas.get_mut(&group).is_some_and(|replica| {
+            replica.plan_transfer(to, TransferKind::Optional, &mut self.context)
+        })
     }
 
     /// Whether the planned successor can still take over, and is not draining.
     pub fn confirm_transfer(&mut self, leadership: &Leadership) -> bool {
-        let successor = self.with_plan(leadership, |replica, shared| replica.successor(shared));
+        let successor =
+            self.with_planned_transfer(leadership, |replica, context| replica.successor(context));
         successor
             .flatten()
-            .is_some_and(|to| !self.shared.nodes.is_draining(to))
+            .is_some_and(|to| !self.context.nodes.is_draining(to))
     }
 
     /// Proposes all that was appended, and discards whatever is appended later. The leadership is
     /// then over for its users, although its commit index still advances. Call it with the shard
     /// locked, and without a [`crate::Proposal`].
     pub fn close_log(&mut self, leadership: &Leadership) -> Option<ClosedLog> {
-        self.with_plan(leadership, Replica::close_log)?
+        self.with_planned_transfer(leadership, Replica::close_log)?
     }
 
     /// Ends the leadership and asks the successor to take over. If that node no longer can, this
     /// acts as [`Engine::cancel_transfer`] and returns false.
     pub fn complete_transfer(&mut self, leadership: &Leadership) -> bool {
-        self.with_plan(leadership, Replica::complete_transfer) == Some(true)
+        self.with_planned_transfer(leadership, Replica::complete_transfer) == Some(true)
     }
 
     /// Gives up the plan. If the log is closed, the leadership ends and this node stands for
     /// election in the next term.
     pub fn cancel_transfer(&mut self, leadership: &Leadership) {
-        self.with_plan(leadership, Replica::cancel_transfer);
+        self.with_planned_transfer(leadership, Replica::cancel_transfer);
     }
 
     /// Runs `work` on the replica. Returns `None` if no transfer is planned or the leadership has
     /// ended.
-    fn with_plan<T>(
+    fn with_planned_transfer<T>(
         &mut self,
         leadership: &Leadership,
         work: impl FnOnce(&mut Replica<D>, &mut ReplicaContext<D>) -> T,
@@ -78,7 +79,7 @@ impl<D: Disk> Engine<D> {
             .replicas
             .get_mut(&leadership.group)
             .filter(|replica| replica.is_transfer_planned() && !leadership.has_ended())?;
-        let result = work(replica, &mut self.shared);
+        let result = work(replica, &mut self.context);
         self.schedule_turn(leadership.group);
         Some(result)
     }

@@ -8,7 +8,7 @@ use menzil_model::fact::Content;
 use menzil_model::{Fact, ShardId};
 use parking_lot::Mutex;
 
-use super::{ProposalBuffer, WHOLE_BATCH_BYTES_MAX};
+use super::{EntryEnd, ProposalBuffer, WHOLE_BATCH_BYTES_MAX};
 use crate::entry::facts;
 use crate::group::GroupId;
 use crate::leadership::{EngineNotifier, Leadership, LogPosition};
@@ -64,7 +64,7 @@ fn append_batch(leadership: &Leadership, count: usize) {
 /// The number of facts in each entry, whether it ends a batch, and its last fact.
 fn entries_of(leadership: &Leadership) -> Vec<(u64, bool, Fact)> {
     let mut buffer = leadership.buffer.lock();
-    buffer.seal(true);
+    buffer.seal(EntryEnd::BetweenBatches);
     let entries = buffer.sealed.iter().map(|draft| {
         let last = Fact::decode(facts(&draft.data).last().unwrap(), Content::Skip);
         (draft.fact_count, draft.ends_batch, last.unwrap())

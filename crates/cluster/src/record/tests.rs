@@ -17,7 +17,7 @@ fn samples() -> Vec<Record> {
         index: 1 << 40,
         term: 5,
         commit: 77,
-        summary: EntryMetadata {
+        metadata: EntryMetadata {
             first_fact: 1000,
             fact_count: 3,
             time_ms: 1 << 41,

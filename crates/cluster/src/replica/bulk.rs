@@ -14,7 +14,7 @@ use crate::group::NodeId;
 const SMALL_BYTES_MAX: usize = 8 << 10;
 /// The minimum time for which small appends stay on the bulk connection after a large one. Each
 /// change of connection can reorder appends, so a group must not change often.
-const STAY_TICKS: u64 = 20;
+const BULK_TICKS_MIN: u64 = 20;
 
 /// The followers that get a group's appends as bulk traffic, with the tick of the last large one.
 #[derive(Default)]
@@ -32,14 +32,15 @@ impl BulkFollowers {
             self.0.insert(append.to, tick);
             return true;
         }
-        let Some(since) = self.0.get(&append.to) else {
+        let Some(last_large_tick) = self.0.get(&append.to) else {
             return false;
         };
-        let stays = append.index > matched || tick < since + STAY_TICKS;
-        if !stays {
+        let has_appends_in_flight = append.index > matched;
+        let is_bulk = has_appends_in_flight || tick < last_large_tick + BULK_TICKS_MIN;
+        if !is_bulk {
             self.0.remove(&append.to);
         }
-        stays
+        is_bulk
     }
 }
 
@@ -68,7 +69,7 @@ mod tests {
         assert!(!bulk.classify(&append(2, 0, SMALL_BYTES_MAX), 0, 0));
         assert!(bulk.classify(&append(2, 1, SMALL_BYTES_MAX + 1), 0, 0));
         assert!(!bulk.classify(&append(3, 2, 1), 0, 0), "another follower");
-        assert!(bulk.classify(&append(2, 2, 1), 2, STAY_TICKS - 1));
+        assert!(bulk.classify(&append(2, 2, 1), 2, BULK_TICKS_MIN - 1));
         assert!(
             bulk.classify(&append(2, 3, 1), 2, 1000),
             "entry 3 is in flight"

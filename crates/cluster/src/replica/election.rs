@@ -1,7 +1,7 @@
 //! A replica's timers, which start elections and detect that a group is idle.
 //!
-//! An idle group becomes *quiet*: it gets no ticks and sends no heartbeats. Its followers rely on
-//! the pings of the leader's node, and start an election when those stop.
+//! An idle group becomes *quiescent*: it gets no ticks and sends no heartbeats. Its followers rely
+//! on the pings of the leader's node, and start an election when those stop.
 
 use menzil_journal::Disk;
 use raft::StateRole;
@@ -10,7 +10,7 @@ use super::{HASH_MULTIPLIER, Replica, ReplicaContext};
 use crate::group::{Members, NodeId};
 use crate::proposal::Urgency;
 
-/// Ticks without work after which a group goes quiet.
+/// Ticks without work after which a group goes quiescent.
 const IDLE_TICKS: u32 = 6;
 /// How often an early election is tried.
 const EARLY_ELECTION_TRIES: u32 = 8;
@@ -32,8 +32,8 @@ pub(crate) struct Timers {
 #[derive(Clone, Copy, Debug)]
 struct EarlyElection {
     term: u64,
-    in_ticks: u32,
-    tries: u32,
+    delay_ticks: u32,
+    attempts_left: u32,
 }
 
 impl<D: Disk> Replica<D> {
@@ -43,12 +43,12 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Advances the timers by one tick. `intended` is the membership that the catalog specifies.
-    pub(crate) fn tick(&mut self, intended: Option<&Members>, shared: &mut ReplicaContext<D>) {
+    pub(crate) fn tick(&mut self, intended: Option<&Members>, context: &mut ReplicaContext<D>) {
         if self.is_raft_leader() {
-            return self.tick_leader(intended, shared);
+            return self.tick_leader(intended, context);
         }
         if self.node.raft.election_elapsed == 0 || self.timers.timeout_ticks == 0 {
-            self.timers.timeout_ticks = self.draw_timeout(shared);
+            self.timers.timeout_ticks = self.choose_election_timeout(context);
         }
         let timeout = self.timers.timeout_ticks;
         let raft = &mut self.node.raft;
@@ -63,12 +63,12 @@ impl<D: Disk> Replica<D> {
             self.node.tick();
         }
         if let Some(election) = &mut self.timers.early_election {
-            election.in_ticks = election.in_ticks.saturating_sub(1);
+            election.delay_ticks = election.delay_ticks.saturating_sub(1);
             self.campaign_if_due();
         }
     }
 
-    fn tick_leader(&mut self, intended: Option<&Members>, shared: &mut ReplicaContext<D>) {
+    fn tick_leader(&mut self, intended: Option<&Members>, context: &mut ReplicaContext<D>) {
         if !self.node.raft.promotable() {
             // This node has committed its own removal, which an earlier leader proposed. Raft would
             // keep it as the leader, although it cannot propose.
@@ -77,21 +77,21 @@ impl<D: Disk> Replica<D> {
         }
 
         self.node.tick();
-        self.propose(Urgency::NextTick, shared);
+        self.propose(Urgency::NextTick, context);
         self.tick_snapshot_pauses();
-        self.report_full_followers(shared);
-        let is_busy = self.hand_over_if_unfit(shared)
+        self.report_full_followers(context);
+        let is_busy = self.hand_over_if_unfit(context)
             || self.save_members()
-            || intended.is_some_and(|intended| self.change_membership(intended, shared));
-        self.update_quorum_disk_space(shared);
+            || intended.is_some_and(|intended| self.change_membership(intended, context));
+        self.update_quorum_disk_space(context);
 
-        if is_busy || !self.is_idle(shared) {
+        if is_busy || !self.is_idle(context) {
             return self.wake();
         }
         self.timers.idle_ticks += 1;
         if self.timers.idle_ticks >= IDLE_TICKS {
             self.timers.is_quiescent = true;
-            // This last heartbeat tells the followers to become quiet too.
+            // This last heartbeat tells the followers to become quiescent too.
             self.node.ping();
         }
     }
@@ -103,13 +103,14 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Whether everything is committed, and every live member knows that.
-    fn is_idle(&self, shared: &ReplicaContext<D>) -> bool {
+    fn is_idle(&self, context: &ReplicaContext<D>) -> bool {
         let last = self.last_index();
         let mut followers = self.followers();
-        self.leader_state.is_some()
+        self.is_promoted()
             && self.applied.point.index == last
             && followers.all(|(id, progress)| {
-                !shared.nodes.is_alive(id) || progress.matched.min(progress.committed_index) == last
+                !context.nodes.is_alive(id)
+                    || progress.matched.min(progress.committed_index) == last
             })
     }
 
@@ -122,29 +123,29 @@ impl<D: Disk> Replica<D> {
 
     /// Chooses an election timeout. A node with an alarm gets one of the two longest, so that
     /// another node wins if it can.
-    fn draw_timeout(&self, shared: &ReplicaContext<D>) -> usize {
-        let parts = [shared.nodes.local_id, self.group.0, shared.ticks];
-        let mixed = parts.into_iter().fold(shared.options.seed, |hash, part| {
-            (hash ^ part).wrapping_mul(HASH_MULTIPLIER).rotate_left(29)
-        });
-        let ticks = shared.options.election_ticks();
-        if shared.nodes.has_alarm(shared.nodes.local_id) {
+    fn choose_election_timeout(&self, context: &ReplicaContext<D>) -> usize {
+        let random = seeded_hash(
+            context.options.seed,
+            [context.nodes.local_id, self.group.0, context.ticks],
+        );
+        let ticks = context.options.election_ticks();
+        if context.nodes.has_alarm(context.nodes.local_id) {
             let longest = ticks.end - 1;
-            return if mixed.is_multiple_of(2) {
+            return if random.is_multiple_of(2) {
                 longest - 1
             } else {
                 longest
             };
         }
-        ticks.start + usize::try_from(mixed % ticks.len() as u64).unwrap_or_default()
+        ticks.start + usize::try_from(random % ticks.len() as u64).unwrap_or_default()
     }
 
-    /// Stands for election after `in_ticks` ticks, unless a leader appears.
-    pub(crate) fn schedule_election(&mut self, in_ticks: u32) {
+    /// Stands for election after `delay_ticks` ticks, unless a leader appears.
+    pub(crate) fn schedule_election(&mut self, delay_ticks: u32) {
         self.timers.early_election = Some(EarlyElection {
             term: self.node.raft.term,
-            in_ticks,
-            tries: EARLY_ELECTION_TRIES,
+            delay_ticks,
+            attempts_left: EARLY_ELECTION_TRIES,
         });
         self.campaign_if_due();
     }
@@ -154,12 +155,15 @@ impl<D: Disk> Replica<D> {
             return;
         };
         let raft = &self.node.raft;
-        if raft.term != election.term || raft.leader_id != raft::INVALID_ID || election.tries == 0 {
+        let is_obsolete = raft.term != election.term || raft.leader_id != raft::INVALID_ID;
+        if is_obsolete || election.attempts_left == 0 {
             return;
         }
-        if election.in_ticks == 0 && raft.state != StateRole::Candidate && self.may_campaign() {
-            election.in_ticks = ELECTION_RETRY_TICKS;
-            election.tries -= 1;
+
+        let is_due = election.delay_ticks == 0 && raft.state != StateRole::Candidate;
+        if is_due && self.may_campaign() {
+            election.delay_ticks = ELECTION_RETRY_TICKS;
+            election.attempts_left -= 1;
             // The result is ignored, because starting a campaign cannot fail.
             let _ = self.node.campaign();
         }
@@ -168,33 +172,46 @@ impl<D: Disk> Replica<D> {
 
     /// Handles the loss of another member. A leader without a live majority steps down, and a
     /// follower that has lost its leader schedules an election.
-    pub(crate) fn mark_lost(&mut self, node: NodeId, shared: &mut ReplicaContext<D>) {
+    pub(crate) fn mark_lost(&mut self, node: NodeId, context: &mut ReplicaContext<D>) {
         if self.is_raft_leader() {
             self.node.report_unreachable(node);
-            self.update_quorum_disk_space(shared);
-            shared.has_new_claims = true;
-            if !self.members.has_quorum(|id| shared.nodes.is_alive(id)) {
+            self.update_quorum_disk_space(context);
+            context.has_new_claims = true;
+            if !self.members.has_quorum(|id| context.nodes.is_alive(id)) {
                 self.step_down();
             }
         } else if self.node.raft.leader_id == node {
             self.node.raft.leader_id = raft::INVALID_ID;
             self.wake();
-            self.schedule_election(self.rank(shared) * ELECTION_STAGGER_TICKS);
+            self.schedule_election(self.election_rank(context) * ELECTION_STAGGER_TICKS);
         }
     }
 
     /// This node's place among the live voters, of which those with an alarm come last. It differs
     /// by group, which spreads the leaders.
-    fn rank(&self, shared: &ReplicaContext<D>) -> u32 {
+    fn election_rank(&self, context: &ReplicaContext<D>) -> u32 {
         let mut voters = self.members.voters.clone();
-        voters.retain(|id| shared.nodes.is_alive(*id));
+        voters.retain(|id| context.nodes.is_alive(*id));
         voters.sort_unstable();
         let shift = self.group.0.checked_rem(voters.len() as u64);
         voters.rotate_left(usize::try_from(shift.unwrap_or(0)).unwrap_or(0));
-        voters.sort_by_key(|id| shared.nodes.has_alarm(*id));
+        voters.sort_by_key(|id| context.nodes.has_alarm(*id));
         let place = (0..)
             .zip(voters)
-            .find(|(_, id)| *id == shared.nodes.local_id);
+            .find(|(_, id)| *id == context.nodes.local_id);
         place.map_or(0, |(place, _)| place)
     }
+}
+
+/// Derives a pseudorandom number from a seed and further inputs.
+fn seeded_hash(seed: u64, inputs: [u64; 3]) -> u64 {
+    // A multiplication mixes the high bits best, so the rotation moves them to the low end.
+    const ROTATION_BITS: u32 = 29;
+    let mut hash = seed;
+    for input in inputs {
+        hash = (hash ^ input)
+            .wrapping_mul(HASH_MULTIPLIER)
+            .rotate_left(ROTATION_BITS);
+    }
+    hash
 }

@@ -1,9 +1,14 @@
 //! Detects a history that was rolled back, as when a member starts from an older copy of its disk.
 //!
 //! Raft assumes that no node forgets, so a follower acknowledges its commit index without comparing
-//! any entry. Here both sides compare: an acknowledgement carries the term of its entry. After a
-//! rollback a term can have a second leader, so it also carries a fingerprint of the entry, as an
-//! append does of the entry that it follows. Release 0.2 ignores both fields and sends 0.
+//! any entry. Menzil adds two comparisons:
+//!
+//! - An acknowledgement carries the term of the acknowledged entry.
+//! - After a rollback, a term can have a second leader, so terms are not enough. An acknowledgement
+//!   also carries a *fingerprint*, which is a hash of the entry's last fact index and time. An
+//!   append carries the fingerprint of the entry that precedes it.
+//!
+//! Release 0.2 ignores both values and sends 0.
 //!
 //! The term travels in the Raft message's `log_term` field, and the fingerprint in `reject_hint`,
 //! which Raft itself uses only in rejections.
@@ -26,7 +31,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn check_history(
         &mut self,
         message: &eraftpb::Message,
-        shared: &mut ReplicaContext<D>,
+        context: &mut ReplicaContext<D>,
     ) -> Result<bool, ReplicaError> {
         let kind = message.msg_type;
         let term = self.node.raft.term;
@@ -44,14 +49,14 @@ impl<D: Disk> Replica<D> {
         let is_response =
             kind == MessageType::MsgAppendResponse || kind == MessageType::MsgHeartbeatResponse;
         if is_response && message.term == term && self.is_raft_leader() {
-            return Ok(self.check_response(message, shared));
+            return Ok(self.check_response(message, context));
         }
         Ok(true)
     }
 
     /// Fails if an entry that another node has committed differs from this node's.
     pub(crate) fn check_committed(&self, index: u64, term: u64) -> Result<(), ReplicaError> {
-        if self.contradicts(index, term) {
+        if self.conflicts_with_committed(index, term) {
             return Err(ReplicaError::RolledBack);
         }
         Ok(())
@@ -73,19 +78,19 @@ impl<D: Disk> Replica<D> {
         };
         self.has_had_leader |= is_vote(&message) && message.reject_hint != 0;
 
-        let queued = self.node.raft.msgs.len();
+        let earlier_message_count = self.node.raft.msgs.len();
         // The only errors are for a response from a node that is no member.
         let _ = self.node.step(message);
 
         let mut messages = std::mem::take(&mut self.node.raft.msgs);
-        for response in messages.iter_mut().skip(queued) {
+        for response in messages.iter_mut().skip(earlier_message_count) {
             if is_acknowledgement(response) {
                 response.log_term = self.term_at(response.index).unwrap_or(0);
             } else if is_vote(response) {
                 // If a leader is already known, this is a repeated vote. That leader resulted from
                 // this election, so it does not show that the group had a leader before.
-                let is_first = self.node.raft.leader_id == raft::INVALID_ID;
-                response.reject_hint = (self.has_had_leader && is_first).into();
+                let is_first_vote = self.node.raft.leader_id == raft::INVALID_ID;
+                response.reject_hint = (self.has_had_leader && is_first_vote).into();
             }
         }
         self.node.raft.msgs = messages;
@@ -105,11 +110,12 @@ impl<D: Disk> Replica<D> {
             .log_entries()
             .id_at(message.index)
             .filter(|entry| entry.term == message.log_term)?;
-        let mixed = (entry.fact.rotate_left(32) ^ entry.time_ms).wrapping_mul(HASH_MULTIPLIER);
-        Some(mixed >> 32 | 1)
+        let hash = (entry.fact.rotate_left(32) ^ entry.time_ms).wrapping_mul(HASH_MULTIPLIER);
+        let high_bits = hash >> u32::BITS;
+        Some(high_bits | 1)
     }
 
-    fn has_other_fingerprint(&self, message: &eraftpb::Message) -> bool {
+    fn has_conflicting_fingerprint(&self, message: &eraftpb::Message) -> bool {
         let remote = message.reject_hint;
         remote != 0
             && self
@@ -123,25 +129,25 @@ impl<D: Disk> Replica<D> {
         let committed = self.node.raft.raft_log.committed;
         // A leader of release 0.2 does not detect that it lacks an acknowledged entry. It sends the
         // following entries with 0 as the previous term.
-        let is_missing = append.log_term == 0 && (1..=committed).contains(&append.index);
-        if is_missing
-            || self.has_other_fingerprint(append)
+        let leader_lacks_entry = append.log_term == 0 && (1..=committed).contains(&append.index);
+        if leader_lacks_entry
+            || self.has_conflicting_fingerprint(append)
             || append
                 .entries
                 .iter()
-                .any(|entry| self.has_other_summary(entry))
+                .any(|entry| self.has_conflicting_metadata(entry))
         {
             return Err(ReplicaError::RolledBack);
         }
 
-        let conflict = if self.contradicts(append.index, append.log_term) {
+        let conflict = if self.conflicts_with_committed(append.index, append.log_term) {
             Some(append.index)
         } else {
             append
                 .entries
                 .iter()
                 .take_while(|entry| entry.index <= committed)
-                .find(|entry| self.contradicts(entry.index, entry.term))
+                .find(|entry| self.conflicts_with_committed(entry.index, entry.term))
                 .map(|entry| entry.index)
         };
         match conflict {
@@ -157,7 +163,7 @@ impl<D: Disk> Replica<D> {
     fn check_response(
         &mut self,
         response: &eraftpb::Message,
-        shared: &mut ReplicaContext<D>,
+        context: &mut ReplicaContext<D>,
     ) -> bool {
         let node = response.from;
         if is_acknowledgement(response)
@@ -165,7 +171,7 @@ impl<D: Disk> Replica<D> {
             && !self.has_diverged(node)
         {
             self.diverged.insert(node, self.node.raft.term);
-            shared.events.push(Event::Warning {
+            context.events.push(Event::Warning {
                 group: self.group,
                 node,
                 what: Warning::Diverged,
@@ -185,7 +191,7 @@ impl<D: Disk> Replica<D> {
         let is_other_term = |term: u64| response.log_term != 0 && response.log_term != term;
         response.index > self.last_index()
             || self.term_at(response.index).is_some_and(is_other_term)
-            || self.has_other_fingerprint(response)
+            || self.has_conflicting_fingerprint(response)
     }
 
     /// Sends an empty append that names the last entry that both nodes have committed. The follower
@@ -208,17 +214,17 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Whether this node has a different entry with the same index and term.
-    fn has_other_summary(&self, entry: &Entry) -> bool {
-        let slot = self.log_entries().get(entry.index);
-        slot.filter(|slot| slot.term == entry.term)
-            .is_some_and(|slot| {
-                EntryMetadata::decode(&mut Reader::new(&entry.context))
-                    .is_ok_and(|summary| summary != slot.metadata)
-            })
+    fn has_conflicting_metadata(&self, entry: &Entry) -> bool {
+        let Some(local) = self.log_entries().get(entry.index) else {
+            return false;
+        };
+        local.term == entry.term
+            && EntryMetadata::decode(&mut Reader::new(&entry.context))
+                .is_ok_and(|metadata| metadata != local.metadata)
     }
 
     /// Whether this node has committed an entry of another term at that index.
-    fn contradicts(&self, index: u64, term: u64) -> bool {
+    fn conflicts_with_committed(&self, index: u64, term: u64) -> bool {
         if index > self.node.raft.raft_log.committed {
             return false;
         }

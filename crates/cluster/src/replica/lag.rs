@@ -11,7 +11,7 @@ use crate::group::NodeId;
 /// A follower has caught up if it has what was committed a second ago.
 const CAUGHT_UP_TICKS: u64 = 20;
 /// The maximum lag of a follower that a leadership transfer still waits for.
-const NEAR_TICKS: u64 = 100;
+const LAG_TICKS_MAX: u64 = 100;
 
 /// For each recent tick with a commit, the commit index before it.
 #[derive(Default)]
@@ -23,13 +23,13 @@ struct Commit {
 }
 
 impl RecentCommits {
-    /// Records the first commit of a tick, and forgets those that are [`NEAR_TICKS`] old.
+    /// Records the first commit of a tick, and forgets those that are [`LAG_TICKS_MAX`] old.
     pub(super) fn record(&mut self, tick: u64, index_before: u64) {
         if self.0.back().is_some_and(|last| last.tick >= tick) {
             return;
         }
         while let Some(first) = self.0.front()
-            && first.tick + NEAR_TICKS <= tick
+            && first.tick + LAG_TICKS_MAX <= tick
         {
             self.0.pop_front();
         }
@@ -39,21 +39,21 @@ impl RecentCommits {
 
 impl<D: Disk> Replica<D> {
     /// Whether this node leads, and that member is alive and has nearly all of the log.
-    pub(crate) fn has_caught_up(&self, node: NodeId, shared: &ReplicaContext<D>) -> bool {
-        self.is_within(CAUGHT_UP_TICKS, node, shared)
+    pub(crate) fn has_caught_up(&self, node: NodeId, context: &ReplicaContext<D>) -> bool {
+        self.lags_at_most(CAUGHT_UP_TICKS, node, context)
     }
 
-    /// Whether a live follower lags by at most [`NEAR_TICKS`].
-    pub(super) fn is_within_lag_limit(&self, node: NodeId, shared: &ReplicaContext<D>) -> bool {
-        self.is_within(NEAR_TICKS, node, shared)
+    /// Whether a live follower lags by at most [`LAG_TICKS_MAX`].
+    pub(super) fn is_within_lag_limit(&self, node: NodeId, context: &ReplicaContext<D>) -> bool {
+        self.lags_at_most(LAG_TICKS_MAX, node, context)
     }
 
     /// Whether a live follower has every entry that was committed `ticks` ago.
-    fn is_within(&self, ticks: u64, node: NodeId, shared: &ReplicaContext<D>) -> bool {
-        let Some(progress) = self.node.raft.prs().get(node) else {
+    fn lags_at_most(&self, ticks: u64, node: NodeId, context: &ReplicaContext<D>) -> bool {
+        let Some(progress) = self.progress_of(node) else {
             return false;
         };
-        if !self.is_raft_leader() || !shared.nodes.is_alive(node) {
+        if !self.is_raft_leader() || !context.nodes.is_alive(node) {
             return false;
         }
         if progress.matched >= self.committed {
@@ -64,7 +64,7 @@ impl<D: Disk> Replica<D> {
         }
 
         let commits = &self.commits.0;
-        let first_recent = commits.partition_point(|commit| commit.tick + ticks <= shared.ticks);
+        let first_recent = commits.partition_point(|commit| commit.tick + ticks <= context.ticks);
         commits
             .get(first_recent)
             .is_some_and(|commit| progress.matched >= commit.index_before)

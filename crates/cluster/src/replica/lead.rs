@@ -2,7 +2,7 @@
 //!
 //! *Promotion* hands the state of an elected replica to the host, which is the server that drives
 //! the engine, and *demotion* ends that leadership. In between, the shard appends facts to an
-//! *open* entry in a buffer. *Sealing* turns the open entry into a draft that is ready to be
+//! *open* entry in a buffer. *Sealing* ends the open entry, which is then ready to be
 //! proposed to Raft.
 //!
 //! Invariant: facts are proposed only in the term in which they were decided, and without gaps. If
@@ -24,12 +24,12 @@ use crate::entry::EntryMetadata;
 use crate::group::{Claim, Members, NodeId};
 use crate::leadership::{Leadership, LogPosition};
 use crate::log::raft_entry;
-use crate::proposal::{PendingEntry, ProposalBuffer, Urgency};
+use crate::proposal::{EntryEnd, PendingEntry, ProposalBuffer, Urgency};
 use crate::state::State;
 
 /// While this many entries are uncommitted, the open entry collects more facts instead of being
 /// proposed.
-const UNCOMMITTED_ENTRIES: usize = 3;
+const UNCOMMITTED_ENTRIES_MAX: usize = 3;
 
 /// The state that a replica has only between its promotion and its demotion.
 pub(crate) struct LeaderState {
@@ -48,41 +48,47 @@ pub(super) struct ProposedEntry {
     pub(super) bytes: u64,
 }
 
+pub(super) enum ProposeOutcome {
+    Done,
+    /// A batch of commands has locked the buffer, and the engine may not block.
+    Postponed,
+}
+
 impl LeaderState {
-    /// Turns drafts into Raft entries, and records them as proposed. The last entry carries the
-    /// change of membership.
+    /// Turns sealed entries into Raft entries, and records them as proposed. The last entry carries
+    /// the change of membership.
     fn make_entries(
         &mut self,
-        drafts: Vec<PendingEntry>,
+        sealed: Vec<PendingEntry>,
         mut members: Option<Members>,
         now_ms: u64,
     ) -> Vec<eraftpb::Entry> {
         let time_ms = self.leadership.time_ms(now_ms);
-        let count = drafts.len();
+        let count = sealed.len();
         let mut entries = Vec::with_capacity(count);
-        for draft in drafts {
+        for pending in sealed {
             let is_last = entries.len() + 1 == count;
-            let summary = EntryMetadata {
-                first_fact: draft.first_fact,
-                fact_count: draft.fact_count,
+            let metadata = EntryMetadata {
+                first_fact: pending.first_fact,
+                fact_count: pending.fact_count,
                 time_ms,
-                ends_batch: draft.ends_batch,
+                ends_batch: pending.ends_batch,
                 members: if is_last {
                     members.take().map(Box::new)
                 } else {
                     None
                 },
             };
-            let bytes = draft.data.len() as u64;
+            let bytes = pending.data.len() as u64;
             self.leadership
                 .notifier
                 .buffered_bytes
                 .fetch_sub(bytes, Ordering::Relaxed);
             self.proposed.push_back(ProposedEntry {
-                reference_changes: draft.reference_changes,
+                reference_changes: pending.reference_changes,
                 bytes,
             });
-            entries.push(raft_entry(&summary, draft.data.into()));
+            entries.push(raft_entry(&metadata, pending.data.into()));
         }
         entries
     }
@@ -90,11 +96,11 @@ impl LeaderState {
 
 impl<D: Disk> Replica<D> {
     /// Hands the state to the host once all of the log, with an entry of this term, is applied.
-    pub(super) fn promote(&mut self, shared: &mut ReplicaContext<D>) {
+    pub(super) fn promote(&mut self, context: &mut ReplicaContext<D>) {
         let raft = &self.node.raft;
         let point = &self.applied.point;
         self.has_had_leader |= raft.leader_id != raft::INVALID_ID && raft.leader_id != raft.id;
-        let is_due = self.leader_state.is_none()
+        let is_due = !self.is_promoted()
             && self.state.is_some()
             && self.may_propose(point.term)
             && point.index == self.last_index();
@@ -102,22 +108,44 @@ impl<D: Disk> Replica<D> {
             return;
         }
         debug_assert!(
-            !self.prepares_transfers(shared) || raft.term != self.promoted_term,
+            !self.prepares_transfers(context) || raft.term != self.promoted_term,
             "a virtual host has two leaderships in one term"
         );
 
         // The group's time comes from a majority, so that one fast clock cannot expire a backlog.
-        let Some(majority_ms) = shared.nodes.majority_time_ms(&self.members, shared.now_ms) else {
+        let Some(majority_ms) = context
+            .nodes
+            .majority_time_ms(&self.members, context.now_ms)
+        else {
             return;
         };
+        let leadership = Arc::new(self.new_leadership(majority_ms, context));
+        self.leader_state = Some(LeaderState {
+            leadership: Arc::clone(&leadership),
+            proposed: VecDeque::new(),
+            checkpoint_after: None,
+            successor: None,
+        });
+        self.promoted_term = leadership.term;
+        self.update_quorum_disk_space(context);
+
+        let shard = self.take_shard_for_host();
+        self.has_had_leader = true;
+        context.events.push(Event::Promoted { leadership, shard });
+        context.counters.promotions += 1;
+        context.has_new_claims = true;
+    }
+
+    fn new_leadership(&self, majority_ms: u64, context: &ReplicaContext<D>) -> Leadership {
+        let point = &self.applied.point;
         let start_ms = majority_ms.max(point.time_ms);
-        let leadership = Arc::new(Leadership {
+        Leadership {
             group: self.group,
-            term: raft.term,
+            term: self.node.raft.term,
             previous_log_end: LogPosition::new(self.applied.previous_term, point.index, point.fact),
             shard: self.shard(),
             offsets: self.log_entries().offsets.clone(),
-            clock_offset_ms: start_ms.checked_signed_diff(shared.now_ms).unwrap_or(0),
+            clock_offset_ms: start_ms.checked_signed_diff(context.now_ms).unwrap_or(0),
             clock_ahead_ms: start_ms - majority_ms,
             buffer: Mutex::new(ProposalBuffer::starting_after(point.fact)),
             appended: AtomicU64::new(point.fact),
@@ -128,32 +156,21 @@ impl<D: Disk> Replica<D> {
             has_disk_space: AtomicBool::new(true),
             checkpoint_position: Mutex::new(None),
             approved_voters: Mutex::new(None),
-            notifier: Arc::clone(&shared.notifier),
-        });
-        self.leader_state = Some(LeaderState {
-            leadership: Arc::clone(&leadership),
-            proposed: VecDeque::new(),
-            checkpoint_after: None,
-            successor: None,
-        });
-        self.promoted_term = leadership.term;
-        self.update_quorum_disk_space(shared);
+            notifier: Arc::clone(&context.notifier),
+        }
+    }
 
-        // The host takes the shard of a virtual host. The catalog stays in the replica.
-        let mut shard = match self.state.take_if(|state| matches!(state, State::Shard(_))) {
-            Some(State::Shard(shard)) => Some(shard),
-            Some(State::Catalog(_)) | None => None,
+    /// Takes the shard of a virtual host out of the replica. The catalog stays in the replica.
+    fn take_shard_for_host(&mut self) -> Option<Box<menzil_core::Shard>> {
+        let state = self.state.take_if(|state| matches!(state, State::Shard(_)));
+        let Some(State::Shard(mut shard)) = state else {
+            return None;
         };
         // Transient state survives a change of leader, but not a restart of the whole group.
-        if self.has_had_leader
-            && let Some(shard) = &mut shard
-        {
+        if self.has_had_leader {
             shard.keep_transient_state();
         }
-        self.has_had_leader = true;
-        shared.events.push(Event::Promoted { leadership, shard });
-        shared.counters.promotions += 1;
-        shared.has_new_claims = true;
+        Some(shard)
     }
 
     fn may_propose(&self, term: u64) -> bool {
@@ -165,133 +182,156 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Ends the leadership if Raft would no longer accept its proposals.
-    pub(super) fn check_leadership(&mut self, shared: &mut ReplicaContext<D>) {
+    pub(super) fn check_leadership(&mut self, context: &mut ReplicaContext<D>) {
         if self
             .leader_state
             .as_ref()
-            .is_some_and(|lead| !self.may_propose(lead.leadership.term))
+            .is_some_and(|leader| !self.may_propose(leader.leadership.term))
         {
-            self.demote(shared);
+            self.demote(context);
         }
     }
 
     /// Ends the leadership, and discards the facts that were not proposed.
-    pub(crate) fn demote(&mut self, shared: &mut ReplicaContext<D>) {
-        let Some(lead) = self.leader_state.take() else {
+    pub(crate) fn demote(&mut self, context: &mut ReplicaContext<D>) {
+        let Some(leader) = self.leader_state.take() else {
             return;
         };
-        let leadership = lead.leadership;
+        let leadership = leader.leadership;
 
         // The flags change under the buffer's lock, so every later batch discards its own facts.
         let mut buffer = leadership.buffer.lock();
         leadership.is_log_closed.store(true, Ordering::Release);
         leadership.has_ended.store(true, Ordering::Release);
         // Sealing the open entry includes its bytes in the sum that is subtracted below.
-        buffer.seal(true);
-        let buffered: usize = buffer.sealed.drain(..).map(|draft| draft.data.len()).sum();
+        buffer.seal(EntryEnd::BetweenBatches);
+        let buffered: usize = buffer
+            .sealed
+            .drain(..)
+            .map(|pending| pending.data.len())
+            .sum();
         drop(buffer);
 
-        let proposed: u64 = lead.proposed.iter().map(|entry| entry.bytes).sum();
-        let signal = &shared.notifier;
-        signal
+        let proposed: u64 = leader.proposed.iter().map(|entry| entry.bytes).sum();
+        let notifier = &context.notifier;
+        notifier
             .buffered_bytes
             .fetch_sub(buffered as u64, Ordering::Relaxed);
-        signal
+        notifier
             .uncommitted_bytes
             .fetch_sub(buffered as u64 + proposed, Ordering::Relaxed);
 
-        shared.events.push(Event::Demoted(leadership));
+        context.events.push(Event::Demoted(leadership));
         if self.state.is_none() {
-            shared.events.push(Event::Reload(self.group));
+            context.events.push(Event::Reload(self.group));
         }
-        shared.has_new_claims = true;
+        context.has_new_claims = true;
         self.wake();
     }
 
-    /// Proposes the buffered facts, if their urgency is at least `urgency_min`. Returns false if
-    /// the proposal is postponed.
-    pub(super) fn propose(&mut self, urgency_min: Urgency, shared: &mut ReplicaContext<D>) -> bool {
-        let Some(lead) = &self.leader_state else {
-            return true;
+    /// Proposes the buffered facts, if their urgency is at least `urgency_min`.
+    pub(super) fn propose(
+        &mut self,
+        urgency_min: Urgency,
+        context: &mut ReplicaContext<D>,
+    ) -> ProposeOutcome {
+        let Some(leader) = &self.leader_state else {
+            return ProposeOutcome::Done;
         };
         // The limit on uncommitted entries does not apply to the call from a tick.
-        let has_window = urgency_min < Urgency::Now || lead.proposed.len() < UNCOMMITTED_ENTRIES;
-        self.propose_with(None, shared, |buffer| {
-            has_window && buffer.urgency >= urgency_min
+        let is_within_limit =
+            urgency_min < Urgency::Now || leader.proposed.len() < UNCOMMITTED_ENTRIES_MAX;
+        self.propose_with(None, context, |buffer| {
+            is_within_limit && buffer.urgency >= urgency_min
         })
     }
 
-    /// Proposes the sealed entries, the open one if `should_seal` says so, and a change of membership.
-    /// Returns false, and does nothing, if the turn may not wait and a batch holds the buffer.
-    pub(super) fn propose_with(
+    pub(super) fn propose_all_buffered(&mut self, context: &mut ReplicaContext<D>) {
+        self.propose_with(None, context, |_| true);
+    }
+
+    /// Proposes all buffered facts, followed by a change of membership.
+    pub(super) fn propose_members(&mut self, members: Members, context: &mut ReplicaContext<D>) {
+        self.propose_with(Some(members), context, |_| true);
+    }
+
+    /// Proposes the sealed entries, then the open entry if `should_seal` returns true, and then the
+    /// change to `members`, if any.
+    fn propose_with(
         &mut self,
         members: Option<Members>,
-        shared: &mut ReplicaContext<D>,
+        context: &mut ReplicaContext<D>,
         should_seal: impl FnOnce(&ProposalBuffer) -> bool,
-    ) -> bool {
-        self.check_leadership(shared);
-        let Some(lead) = self
+    ) -> ProposeOutcome {
+        self.check_leadership(context);
+        let Some(leader) = self
             .leader_state
             .as_mut()
-            .filter(|lead| !lead.leadership.is_log_closed())
+            .filter(|leader| !leader.leadership.is_log_closed())
         else {
-            return true;
+            return ProposeOutcome::Done;
         };
-        let buffer = &lead.leadership.buffer;
+        let buffer = &leader.leadership.buffer;
         let mut buffer = match buffer.try_lock() {
             Some(guard) => guard,
-            None if shared.can_block => buffer.lock(),
-            None => return false,
+            None if context.can_block => buffer.lock(),
+            None => return ProposeOutcome::Postponed,
         };
 
         if buffer.urgency != Urgency::Never && should_seal(&buffer) {
-            buffer.seal(true);
+            buffer.seal(EntryEnd::BetweenBatches);
         }
         if members.is_some() {
             // A change of membership gets an empty entry of its own.
-            buffer.seal(true);
+            buffer.seal(EntryEnd::BetweenBatches);
         }
-        lead.leadership
+        leader
+            .leadership
             .appended
             .store(buffer.appended(), Ordering::Release);
-        lead.checkpoint_after = buffer.checkpoint_after.take().or(lead.checkpoint_after);
-        let drafts = std::mem::take(&mut buffer.sealed);
+        leader.checkpoint_after = buffer.checkpoint_after.take().or(leader.checkpoint_after);
+        let sealed = std::mem::take(&mut buffer.sealed);
         drop(buffer);
 
-        let entries = lead.make_entries(drafts, members, shared.now_ms);
+        let entries = leader.make_entries(sealed, members, context.now_ms);
+        self.submit_to_raft(entries, context);
+        ProposeOutcome::Done
+    }
+
+    fn submit_to_raft(&mut self, entries: Vec<eraftpb::Entry>, context: &mut ReplicaContext<D>) {
         let has_entries = !entries.is_empty();
         let proposal = eraftpb::Message {
             msg_type: MessageType::MsgPropose,
-            from: shared.nodes.local_id,
+            from: context.nodes.local_id,
             entries: entries.into(),
             ..eraftpb::Message::default()
         };
         // A requested checkpoint position may be committed already.
-        self.prepare_checkpoint_if_due(shared);
+        self.prepare_checkpoint_if_due(context);
         if has_entries {
             self.wake();
             if self.node.raft.step(proposal).is_err() {
-                self.demote(shared);
+                self.demote(context);
             }
         }
-        true
     }
 
     /// Records whether a live majority has disk space. If no voter is known to lack space, the
     /// result is true even without a live majority, so that lost nodes do not look like full disks.
-    pub(super) fn update_quorum_disk_space(&self, shared: &ReplicaContext<D>) {
-        if let Some(lead) = &self.leader_state {
-            let has_room = self
+    pub(super) fn update_quorum_disk_space(&self, context: &ReplicaContext<D>) {
+        if let Some(leader) = &self.leader_state {
+            let has_disk_space = self
                 .members
-                .has_quorum(|id| shared.nodes.has_disk_space(id) && shared.nodes.is_alive(id))
+                .has_quorum(|id| context.nodes.has_disk_space(id) && context.nodes.is_alive(id))
                 || self
                     .members
                     .voters
                     .iter()
-                    .all(|id| shared.nodes.has_disk_space(*id));
-            lead.leadership
+                    .all(|id| context.nodes.has_disk_space(*id));
+            leader
+                .leadership
                 .has_disk_space
-                .store(has_room, Ordering::Relaxed);
+                .store(has_disk_space, Ordering::Relaxed);
         }
     }
 
@@ -306,15 +346,15 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the claim by which this node announces its leadership to other nodes, with the Raft
     /// index that it has applied. Returns `None` if the replica is not promoted.
-    pub(crate) fn claim(&self, shared: &ReplicaContext<D>) -> Option<(Claim, u64)> {
+    pub(crate) fn claim(&self, context: &ReplicaContext<D>) -> Option<(Claim, u64)> {
         let followers = self.followers().map(|(id, _)| id);
         let claim = Claim {
             group: self.group,
-            leader: shared.nodes.local_id,
+            leader: context.nodes.local_id,
             term: self.leader_state.as_ref()?.leadership.term,
             members: self.claimed_members().clone(),
             lagging_members: followers
-                .filter(|id| !self.has_caught_up(*id, shared))
+                .filter(|id| !self.has_caught_up(*id, context))
                 .collect(),
         };
         Some((claim, self.applied.point.index))

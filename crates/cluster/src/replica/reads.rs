@@ -14,18 +14,18 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Drops the data of the previous read, and asks the host to read the entries that are wanted.
-    pub(super) fn request_reads(&mut self, shared: &mut ReplicaContext<D>) {
+    pub(super) fn request_reads(&mut self, context: &mut ReplicaContext<D>) {
         let group = self.group;
         let shard = self.shard();
         let reads = self.node.mut_store().reads.get_mut();
         reads.loaded.clear();
         if !reads.requested.is_empty() {
             reads.is_running = true;
-            let runs = std::mem::take(&mut reads.requested);
-            shared.events.push(Event::Read(LogRead {
+            let ranges = std::mem::take(&mut reads.requested);
+            context.events.push(Event::Read(LogRead {
                 group,
                 shard,
-                ranges: runs,
+                ranges,
             }));
         }
     }
@@ -35,18 +35,18 @@ impl<D: Disk> Replica<D> {
     pub(crate) fn finish_read(
         &mut self,
         mut data: LogData,
-        shared: &mut ReplicaContext<D>,
+        context: &mut ReplicaContext<D>,
     ) -> Result<(), ReplicaError> {
         let reads = self.node.mut_store().reads.get_mut();
         reads.is_running = false;
         reads.loaded = data.entries;
 
         // A failure does not matter if its entry was trimmed or superseded during the read.
-        let slots = self.log_entries();
+        let entries = self.log_entries();
         data.failures.retain(|failure| {
-            slots
+            entries
                 .get(failure.index)
-                .is_some_and(|slot| slot.record == failure.record)
+                .is_some_and(|entry| entry.record == failure.record)
         });
         let failure_at = |index: u64| data.failures.iter().find(|failure| failure.index == index);
         if let Some(failure) = failure_at(self.applied.point.index + 1)
@@ -62,13 +62,13 @@ impl<D: Disk> Replica<D> {
             .followers()
             .map(|(id, progress)| (id, progress.next_idx))
             .collect();
-        for (node, next) in followers {
-            let Some(failure) = failure_at(next) else {
+        for (node, next_index) in followers {
+            let Some(failure) = failure_at(next_index) else {
                 self.send_entries(node);
                 continue;
             };
             if self.is_snapshot_due(node) {
-                shared.events.push(Event::Warning {
+                context.events.push(Event::Warning {
                     group: self.group,
                     node,
                     what: Warning::Unreadable(failure.error.clone()),
@@ -83,17 +83,12 @@ impl<D: Disk> Replica<D> {
     fn send_entries(&mut self, to: NodeId) {
         // Raft does not report whether it sent anything, so stop when the next index stays the
         // same.
-        let mut tried = None;
-        while let Some(next) = self
-            .node
-            .raft
-            .prs()
-            .get(to)
-            .map(|progress| progress.next_idx)
-            && next <= self.last_index()
-            && tried != Some(next)
+        let mut previous_index = None;
+        while let Some(next_index) = self.progress_of(to).map(|progress| progress.next_idx)
+            && next_index <= self.last_index()
+            && previous_index != Some(next_index)
         {
-            tried = Some(next);
+            previous_index = Some(next_index);
             self.node.raft.send_append(to);
         }
     }

@@ -1,7 +1,7 @@
 //! Passes messages to Raft, and carries out what it asks for.
 //!
-//! Raft returns its output in numbered batches of the type `Ready`. A group is *quiet* while it is
-//! idle and sends no heartbeats.
+//! Raft returns its output in numbered batches of the type `Ready`. A group is *quiescent* while it
+//! is idle and sends no heartbeats.
 //!
 //! Invariant: a vote or a response leaves only after everything that the replica had appended by
 //! then is on disk. A leader's entries leave at once, unless its term is not on disk.
@@ -47,21 +47,21 @@ impl<D: Disk> Replica<D> {
     pub(crate) fn has_synced(&self) -> bool {
         self.unsynced
             .front()
-            .is_some_and(|first| first.record <= self.marks.committed())
+            .is_some_and(|first| first.record <= self.journal_indexes.committed())
     }
 
     pub(crate) fn receive(
         &mut self,
         envelope: Envelope,
-        shared: &mut ReplicaContext<D>,
+        context: &mut ReplicaContext<D>,
     ) -> Result<(), ReplicaError> {
         let mut message = envelope.raft;
-        message.to = shared.nodes.local_id;
+        message.to = context.nodes.local_id;
         let from = message.from;
         let term = message.term;
         let kind = message.msg_type;
         let is_heartbeat = kind == MessageType::MsgHeartbeat && term >= self.node.raft.term;
-        if !self.check_history(&message, shared)? || !self.has_room_for(&message, shared) {
+        if !self.check_history(&message, context)? || !self.has_space_for(&message, context) {
             return Ok(());
         }
 
@@ -78,9 +78,9 @@ impl<D: Disk> Replica<D> {
 
         let is_from_leader = from == self.node.raft.leader_id && term == self.node.raft.term;
         if is_from_leader {
-            self.floor = envelope.min_replicated_index;
+            self.reported_replicated_index = envelope.min_replicated_index;
         }
-        // The responses to a leader's last heartbeat must not wake the quiet group again.
+        // The responses to a leader's last heartbeat must not wake the quiescent group again.
         if kind != MessageType::MsgHeartbeatResponse || !self.is_raft_leader() {
             self.wake();
         }
@@ -91,18 +91,19 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Answers a leader's announcement that it has applied `index`, if this node is a learner that
-    /// is behind and knows no leader, as after a quick restart. The answer wakes a quiet leader,
-    /// which a voter would do by standing for election. Returns whether an answer was queued.
+    /// is behind and knows no leader, as after a quick restart. The answer wakes a quiescent
+    /// leader, which a voter would do by standing for election. Returns whether an answer was
+    /// queued.
     pub(crate) fn answer_claim(&mut self, claim: &Claim, index: u64) -> bool {
         let raft = &self.node.raft;
-        let is_due = raft.leader_id == raft::INVALID_ID
+        let should_answer = raft.leader_id == raft::INVALID_ID
             && !raft.promotable()
             && raft.raft_log.committed < index
             && claim.members.contains(raft.id);
-        if is_due {
+        if should_answer {
             self.report_commit(claim.leader, claim.term);
         }
-        is_due
+        should_answer
     }
 
     /// Reports this node's commit index to the leader, by making Raft answer an append at index 0.
@@ -116,10 +117,10 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Whether the journal can take the message's entries. A follower drops entries rather than
-    /// block its writer. It may use the reserve, because the leader refuses publishes unless a
-    /// majority has room.
-    fn has_room_for(&self, message: &eraftpb::Message, shared: &ReplicaContext<D>) -> bool {
-        let journal = &shared.journal;
+    /// block its writer. It may use the journal's reserved disk space, because the leader refuses
+    /// publishes unless a majority has free space.
+    fn has_space_for(&self, message: &eraftpb::Message, context: &ReplicaContext<D>) -> bool {
+        let journal = &context.journal;
         let sizes = message.entries.iter().map(|entry| {
             let facts = crate::entry::facts(&entry.data).count() as u64;
             entry.data.len() as u64 + facts * FACT_OVERHEAD_BYTES + ENTRY_OVERHEAD_BYTES
@@ -132,55 +133,24 @@ impl<D: Disk> Replica<D> {
         let log = &self.node.raft.raft_log;
         let accepted = log.unstable_entries().iter().map(|entry| entry.data.len());
         let bytes = bytes + accepted.sum::<usize>() as u64;
+        if journal.is_reserve_exhausted() || journal.pending_bytes() >= PENDING_BYTES_MAX {
+            return false;
+        }
+
         // The entries must fit in the journal's reserved space with a margin of 25%, unless the
         // disk has enough space to allocate more.
-        !journal.is_reserve_exhausted()
-            && journal.pending_bytes() < PENDING_BYTES_MAX
-            && (journal.has_reserve(bytes + bytes / 4)
-                || journal.space() == Space::Ample && journal.make_room(bytes))
+        journal.has_reserve(bytes + bytes / 4)
+            || (journal.space() == Space::Ample && journal.make_room(bytes))
     }
 
     /// Stores and sends what Raft has produced, and records its commits.
     pub(super) fn handle_ready(
         &mut self,
-        shared: &mut ReplicaContext<D>,
+        context: &mut ReplicaContext<D>,
     ) -> Result<(), ReplicaError> {
         while self.node.has_ready() {
             let mut ready = self.node.ready();
-
-            // While a vote is not on disk, all messages are held back, even a leader's appends.
-            let has_vote = self.vote != self.current_vote();
-            let mut held = ready.take_persisted_messages();
-            if has_vote || self.unsynced.iter().any(|earlier| earlier.has_vote) {
-                held.append(&mut ready.take_messages());
-            }
-            self.send(ready.take_messages(), shared);
-            if has_vote {
-                self.append_vote(shared);
-            }
-
-            let commit = self.node.raft.raft_log.committed;
-            let saves_members = !ready.entries().is_empty() && self.members != self.saved_members;
-            for entry in ready.take_entries() {
-                self.node
-                    .mut_store()
-                    .append(entry, commit, shared.journal_bytes_written)?;
-            }
-
-            // `finish_synced` sends the held messages once the journal has synced these records.
-            if ready.must_sync() || !held.is_empty() {
-                self.unsynced.push_back(UnsyncedReady {
-                    number: ready.number(),
-                    record: self.marks.appended(),
-                    has_vote,
-                    members: saves_members.then(|| self.members.clone()),
-                    since_tick: shared.ticks,
-                    messages: held,
-                });
-            } else if let Some(last) = self.unsynced.back_mut() {
-                // This `Ready` needs no sync, but must not be reported before the earlier ones.
-                last.number = ready.number();
-            }
+            self.store_and_send(&mut ready, context)?;
 
             let number = ready.number();
             let committed = ready.committed_entries().last().map(|entry| entry.index);
@@ -189,38 +159,82 @@ impl<D: Disk> Replica<D> {
                 self.node.on_persist_ready(number);
             }
             if let Some(committed) = committed {
-                self.commit(committed, shared)?;
+                self.commit(committed, context)?;
             }
-            self.finish_synced(shared);
+            self.finish_synced(context);
         }
         Ok(())
     }
 
-    fn append_vote(&mut self, shared: &mut ReplicaContext<D>) {
+    /// Appends the vote and the entries of `ready` to the journal. Its messages are sent at once,
+    /// or deferred until the sync.
+    fn store_and_send(
+        &mut self,
+        ready: &mut raft::Ready,
+        context: &mut ReplicaContext<D>,
+    ) -> Result<(), ReplicaError> {
+        // While a vote is not on disk, all messages are deferred, even a leader's appends.
+        let has_vote = self.vote != self.current_vote();
+        let mut deferred_messages = ready.take_persisted_messages();
+        if has_vote || self.unsynced.iter().any(|earlier| earlier.has_vote) {
+            deferred_messages.append(&mut ready.take_messages());
+        }
+        self.send(ready.take_messages(), context);
+        if has_vote {
+            self.append_vote(context);
+        }
+
+        let commit = self.node.raft.raft_log.committed;
+        let saves_members = !ready.entries().is_empty() && self.members != self.saved_members;
+        for entry in ready.take_entries() {
+            self.node
+                .mut_store()
+                .append(entry, commit, context.journal_bytes_written)?;
+        }
+
+        // `finish_synced` sends the deferred messages once the journal has synced these records.
+        if ready.must_sync() || !deferred_messages.is_empty() {
+            self.unsynced.push_back(UnsyncedReady {
+                number: ready.number(),
+                record: self.journal_indexes.appended(),
+                has_vote,
+                members: saves_members.then(|| self.members.clone()),
+                since_tick: context.ticks,
+                messages: deferred_messages,
+            });
+        } else if let Some(last) = self.unsynced.back_mut() {
+            // This `Ready` needs no sync, but must not be reported before the earlier ones.
+            last.number = ready.number();
+        }
+
+        Ok(())
+    }
+
+    fn append_vote(&mut self, context: &mut ReplicaContext<D>) {
         self.vote = self.current_vote();
-        if self.vote.node == shared.nodes.local_id {
-            shared.counters.elections += 1;
+        if self.vote.node == context.nodes.local_id {
+            context.counters.elections += 1;
         }
         let record = Record::Vote(self.vote);
-        shared
+        context
             .journal
             .append(self.shard(), Class::Topology, 0, |out| record.encode(out));
     }
 
     /// Tells Raft what the journal has synced, and sends the messages that waited for it.
-    pub(super) fn finish_synced(&mut self, shared: &mut ReplicaContext<D>) {
-        let synced = self.marks.committed();
-        while let Some(done) = self.unsynced.pop_front_if(|first| first.record <= synced) {
-            self.node.on_persist_ready(done.number);
-            if let Some(members) = done.members {
+    pub(super) fn finish_synced(&mut self, context: &mut ReplicaContext<D>) {
+        let synced = self.journal_indexes.committed();
+        while let Some(ready) = self.unsynced.pop_front_if(|first| first.record <= synced) {
+            self.node.on_persist_ready(ready.number);
+            if let Some(members) = ready.members {
                 self.saved_members = members;
-                shared.has_new_claims |= self.leader_state.is_some();
+                context.has_new_claims |= self.is_promoted();
             }
-            self.send(done.messages, shared);
+            self.send(ready.messages, context);
         }
     }
 
-    fn send(&mut self, messages: Vec<eraftpb::Message>, shared: &mut ReplicaContext<D>) {
+    fn send(&mut self, messages: Vec<eraftpb::Message>, context: &mut ReplicaContext<D>) {
         for mut raft in messages {
             if !Envelope::is_allowed_type(raft.msg_type) {
                 continue;
@@ -228,13 +242,8 @@ impl<D: Disk> Replica<D> {
             self.add_fingerprint(&mut raft);
             let to = raft.to;
             let is_bulk = if raft.msg_type == MessageType::MsgAppend {
-                let matched = self
-                    .node
-                    .raft
-                    .prs()
-                    .get(to)
-                    .map_or(0, |progress| progress.matched);
-                self.bulk.classify(&raft, matched, shared.ticks)
+                let matched = self.progress_of(to).map_or(0, |progress| progress.matched);
+                self.bulk.classify(&raft, matched, context.ticks)
             } else {
                 false
             };
@@ -247,7 +256,7 @@ impl<D: Disk> Replica<D> {
                 raft,
             };
             let message = Message(Body::Raft(Box::new(envelope)));
-            shared.events.push(Event::Send { to, message });
+            context.events.push(Event::Send { to, message });
         }
     }
 }

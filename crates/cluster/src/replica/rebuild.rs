@@ -19,14 +19,14 @@ use crate::engine::Event;
 use crate::group::{GroupId, NodeId};
 
 /// The interval at which the host is told that a follower stays behind for lack of space.
-const FULL_TICKS: u64 = 100;
+const DISK_FULL_REPORT_TICKS: u64 = 100;
 /// Ticks that a removed follower has for dropping its replica, before it is added again anyway.
-const DROP_TICKS: u64 = 200;
+const DROP_TIMEOUT_TICKS: u64 = 200;
 
 #[derive(Default)]
 pub(crate) struct Rebuilds {
     /// For how many ticks a follower has been behind with a disk alarm.
-    full_ticks: BTreeMap<NodeId, u64>,
+    disk_full_ticks: BTreeMap<NodeId, u64>,
     /// The follower that is being removed, and the tick until which it is waited for.
     pub(super) pending_removal: Option<(NodeId, u64)>,
     /// See [`crate::Engine::set_space_needed`].
@@ -39,47 +39,49 @@ impl<D: Disk> Replica<D> {
     pub(crate) fn rebuild_follower(
         &mut self,
         node: NodeId,
-        shared: &mut ReplicaContext<D>,
+        context: &mut ReplicaContext<D>,
     ) -> bool {
-        let me = shared.nodes.local_id;
-        let keeps_log = |id| id == me || id != node && self.has_caught_up(id, shared);
-        let is_safe = self.group != GroupId::CATALOG
-            && self.leader_state.is_some()
-            && !self.is_transfer_planned()
-            && self.followers().any(|(id, _)| id == node)
-            && self.members.has_quorum(keeps_log)
-            && self.members == self.saved_members
+        let local_id = context.nodes.local_id;
+        let keeps_log = |id| id == local_id || (id != node && self.has_caught_up(id, context));
+        let leads_vhost = self.group != GroupId::CATALOG && self.is_promoted();
+        let is_follower = self.followers().any(|(id, _)| id == node);
+        let is_membership_stable = self.members == self.saved_members
             && self.rebuilds.pending_removal.is_none()
             && !self.node.raft.has_pending_conf();
+        let is_safe = leads_vhost
+            && is_follower
+            && is_membership_stable
+            && !self.is_transfer_planned()
+            && self.members.has_quorum(keeps_log);
         if is_safe {
-            self.rebuilds.pending_removal = Some((node, shared.ticks + DROP_TICKS));
-            self.propose_with(Some(self.members.without(node)), shared, |_| true);
+            self.rebuilds.pending_removal = Some((node, context.ticks + DROP_TIMEOUT_TICKS));
+            self.propose_members(self.members.without(node), context);
         }
         is_safe
     }
 
     /// Reports the followers that stay behind for lack of space, and forgets those that do not.
-    pub(super) fn report_full_followers(&mut self, shared: &mut ReplicaContext<D>) {
+    pub(super) fn report_full_followers(&mut self, context: &mut ReplicaContext<D>) {
         let mut behind: Vec<_> = self
             .followers()
             .map(|(id, _)| id)
-            .filter(|id| shared.nodes.is_alive(*id) && !self.has_caught_up(*id, shared))
+            .filter(|id| context.nodes.is_alive(*id) && !self.has_caught_up(*id, context))
             .collect();
 
         let group = self.group;
         let rebuilds = &mut self.rebuilds;
         rebuilds
             .pending_removal
-            .take_if(|(_, until)| *until <= shared.ticks);
+            .take_if(|(_, deadline_tick)| *deadline_tick <= context.ticks);
         rebuilds.space_needed.retain(|id, _| behind.contains(id));
 
-        behind.retain(|id| !shared.nodes.has_disk_space(*id) && group != GroupId::CATALOG);
-        rebuilds.full_ticks.retain(|id, _| behind.contains(id));
+        behind.retain(|id| !context.nodes.has_disk_space(*id) && group != GroupId::CATALOG);
+        rebuilds.disk_full_ticks.retain(|id, _| behind.contains(id));
         for node in behind {
-            let ticks = rebuilds.full_ticks.entry(node).or_default();
+            let ticks = rebuilds.disk_full_ticks.entry(node).or_default();
             *ticks += 1;
-            if ticks.is_multiple_of(FULL_TICKS) {
-                shared.events.push(Event::FollowerDiskFull { group, node });
+            if ticks.is_multiple_of(DISK_FULL_REPORT_TICKS) {
+                context.events.push(Event::FollowerDiskFull { group, node });
             }
         }
     }

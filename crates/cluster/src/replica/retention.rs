@@ -1,8 +1,8 @@
-//! How much of the log a replica keeps: checkpoints, the entries that slow followers still need, and
-//! snapshots for those that are too far behind.
+//! How much of the log a replica keeps: checkpoints, the entries that slow followers still need,
+//! and snapshots for those that are too far behind.
 //!
 //! Log sizes are measured in the bytes that the node's whole journal has written since an entry was
-//! appended. A *cut* is the position in the log at which a checkpoint is taken.
+//! appended.
 
 use menzil_journal::{Disk, Space};
 
@@ -42,18 +42,18 @@ impl<D: Disk> Replica<D> {
     /// The index up to which every member has the log.
     pub(super) fn min_replicated_index(&self) -> u64 {
         if !self.is_raft_leader() {
-            return self.floor;
+            return self.reported_replicated_index;
         }
         let matched = self.followers().map(|(_, progress)| progress.matched);
         matched.min().unwrap_or(u64::MAX).min(self.committed)
     }
 
     /// Drops the data of entries that neither the state nor a live follower needs.
-    pub(super) fn evict_cached_entries(&mut self, shared: &ReplicaContext<D>) {
+    pub(super) fn evict_cached_entries(&mut self, context: &ReplicaContext<D>) {
         let mut through = self.applied.point.index;
         if self.is_raft_leader() {
             for (id, progress) in self.followers() {
-                if shared.nodes.is_alive(id) {
+                if context.nodes.is_alive(id) {
                     through = through.min(progress.matched);
                 }
             }
@@ -62,87 +62,95 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Returns the last entry that is more than `bytes` from the end of the journal.
-    fn last_older_than(&self, bytes: u64, shared: &ReplicaContext<D>) -> u64 {
+    fn last_older_than(&self, bytes: u64, context: &ReplicaContext<D>) -> u64 {
         self.log_entries()
-            .last_written_before(shared.journal_bytes_written.saturating_sub(bytes))
+            .last_written_before(context.journal_bytes_written.saturating_sub(bytes))
     }
 
     /// Returns the last entry that need not be kept for any follower.
-    fn last_unneeded(&self, shared: &ReplicaContext<D>) -> u64 {
-        let limit = shared.options.log_retention_bytes;
-        if shared.journal.space() == Space::Full || !shared.nodes.resources.has_disk_space {
+    fn last_unneeded_index(&self, context: &ReplicaContext<D>) -> u64 {
+        let retention_bytes = context.options.log_retention_bytes;
+        if context.journal.space() == Space::Full || !context.nodes.resources.has_disk_space {
             // The disk is short of space, so give up all entries that are checkpointed and were
             // written before the last tick. Newer ones stay, so that a slight lag causes no
             // snapshot.
             return self
                 .min_replicated_index()
-                .max(self.last_older_than(0, shared).min(self.checkpoint_index));
+                .max(self.last_older_than(0, context).min(self.checkpoint_index));
         }
 
-        // The log for a member that is absent or out of space is given up before it causes a disk
-        // alarm here.
-        let nodes = &shared.nodes;
-        let last_beyond_spare_space = self.last_older_than(nodes.resources.spare_bytes, shared);
-        let last_dropped_for = |id: NodeId| match (nodes.is_alive(id), nodes.has_disk_space(id)) {
-            (true, true) => 0,
-            (true, false) => last_beyond_spare_space.min(self.checkpoint_index),
-            (false, _) => last_beyond_spare_space,
-        };
+        let nodes = &context.nodes;
         if !self.is_raft_leader() {
             // A follower also keeps entries for the other followers, because it may become the
             // leader.
             let leader = self.node.raft.leader_id;
-            let last_dropped_for_all = self
+            let last_expendable = self
                 .members
                 .all()
                 .filter(|id| *id != nodes.local_id && *id != leader)
-                .map(last_dropped_for)
+                .map(|id| self.last_expendable_index(id, context))
                 .min()
                 .unwrap_or(0);
             return self
-                .floor
-                .max(self.last_older_than(limit, shared))
-                .max(last_dropped_for_all);
+                .reported_replicated_index
+                .max(self.last_older_than(retention_bytes, context))
+                .max(last_expendable);
         }
 
         let unneeded_by_follower = self.followers().map(|(id, progress)| {
-            let kept_bytes = if nodes.is_alive(id) {
-                limit.max(LIVE_LOG_BYTES_MIN)
+            let retained_bytes = if nodes.is_alive(id) {
+                retention_bytes.max(LIVE_LOG_BYTES_MIN)
             } else {
-                limit
+                retention_bytes
             };
             progress
                 .matched
-                .max(self.last_older_than(kept_bytes, shared))
-                .max(last_dropped_for(id))
+                .max(self.last_older_than(retained_bytes, context))
+                .max(self.last_expendable_index(id, context))
         });
         unneeded_by_follower.min().unwrap_or(u64::MAX)
     }
 
+    /// Returns the last entry that may be discarded even if `member` lacks it, or 0 if none may.
+    /// Entries for a member that is absent or out of space must not cause a disk alarm here.
+    fn last_expendable_index(&self, member: NodeId, context: &ReplicaContext<D>) -> u64 {
+        let nodes = &context.nodes;
+        let last_beyond_spare_space = self.last_older_than(nodes.resources.spare_bytes, context);
+        if !nodes.is_alive(member) {
+            last_beyond_spare_space
+        } else if nodes.has_disk_space(member) {
+            0
+        } else {
+            last_beyond_spare_space.min(self.checkpoint_index)
+        }
+    }
+
     /// Forgets the entries that are not needed, and tells the journal what the next checkpoint must
     /// keep. Returns the last entry that it need not keep.
-    pub(crate) fn trim_log(&mut self, shared: &ReplicaContext<D>) -> u64 {
+    pub(crate) fn trim_log(&mut self, context: &ReplicaContext<D>) -> u64 {
         let is_sending = self.snapshots.values().any(SnapshotState::is_sending);
-        if is_sending && shared.journal.space() == Space::Ample {
+        if is_sending && context.journal.space() == Space::Ample {
             // Keep the whole log, because the snapshot may refer to any of its records.
-            shared.journal.keep_log(self.shard(), 0);
+            context.journal.keep_log(self.shard(), 0);
             return 0;
         }
-        let unneeded = self.last_unneeded(shared).min(self.applied.point.index);
-        let covered = unneeded.min(self.checkpoint_index);
-        self.node.mut_store().log_entries.trim(covered);
-        let kept = self.log_entries().iter_from(unneeded + 1).next();
-        let first = kept.map_or(u64::MAX, crate::log::LogEntry::first_record);
-        shared.journal.keep_log(self.shard(), first);
-        unneeded
+        let last_unneeded = self
+            .last_unneeded_index(context)
+            .min(self.applied.point.index);
+        let trim_through = last_unneeded.min(self.checkpoint_index);
+        self.node.mut_store().log_entries.trim(trim_through);
+        let first_retained = self.log_entries().iter_from(last_unneeded + 1).next();
+        let first = first_retained.map_or(u64::MAX, crate::log::LogEntry::first_record);
+        context.journal.keep_log(self.shard(), first);
+        last_unneeded
     }
 
     /// Trims the log, and returns the position for a checkpoint of the applied state.
-    pub(crate) fn prepare_checkpoint(&mut self, shared: &ReplicaContext<D>) -> CheckpointPosition {
+    pub(crate) fn prepare_checkpoint(&mut self, context: &ReplicaContext<D>) -> CheckpointPosition {
         CheckpointPosition {
-            last_discarded: self.trim_log(shared),
+            last_discarded: self.trim_log(context),
             shard: self.shard(),
-            freeze: shared
+            freeze: context
                 .journal
                 .freeze_after(self.shard(), self.applied.record),
             start: ReplicaStart {
@@ -154,15 +162,16 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Answers [`crate::Proposal::request_checkpoint`], if the log is committed exactly up to there.
-    pub(super) fn prepare_checkpoint_if_due(&mut self, shared: &mut ReplicaContext<D>) {
-        if let Some(lead) = &mut self.leader_state
-            && lead.checkpoint_after == Some(self.applied.point.fact)
+    /// Answers [`crate::Proposal::request_checkpoint`], if the log is committed exactly up to
+    /// there.
+    pub(super) fn prepare_checkpoint_if_due(&mut self, context: &mut ReplicaContext<D>) {
+        if let Some(leader) = &mut self.leader_state
+            && leader.checkpoint_after == Some(self.applied.point.fact)
         {
-            lead.checkpoint_after = None;
-            let leadership = std::sync::Arc::clone(&lead.leadership);
-            *leadership.checkpoint_position.lock() = Some(self.prepare_checkpoint(shared));
-            shared.events.push(Event::Committed(leadership));
+            leader.checkpoint_after = None;
+            let leadership = std::sync::Arc::clone(&leader.leadership);
+            *leadership.checkpoint_position.lock() = Some(self.prepare_checkpoint(context));
+            context.events.push(Event::Committed(leadership));
         }
     }
 
@@ -194,38 +203,40 @@ impl<D: Disk> Replica<D> {
             && !self.has_diverged(to)
     }
 
-    pub(super) fn request_snapshots(&mut self, shared: &mut ReplicaContext<D>) {
+    pub(super) fn request_snapshots(&mut self, context: &mut ReplicaContext<D>) {
         for to in self.node.store().snapshot_requests.take() {
             let is_due = self.is_snapshot_due(to);
-            if self.is_commit_blocked_by(to, shared) {
-                self.demote(shared);
+            if self.is_commit_blocked_by(to, context) {
+                self.demote(context);
             }
             // A snapshot is also sent before the promotion, which may need that follower for its
             // majority.
-            if is_due && self.is_raft_leader() && shared.nodes.is_alive(to) {
+            if is_due && self.is_raft_leader() && context.nodes.is_alive(to) {
                 self.snapshots.insert(to, SnapshotState::Sending);
                 let group = self.group;
-                shared.events.push(Event::SnapshotRequested { group, to });
+                context.events.push(Event::SnapshotRequested { group, to });
             }
         }
     }
 
-    /// Whether proposals wait for a follower that needs a snapshot. The checkpoint of a leader waits
-    /// for those proposals, so only a replica that has given up its leadership can send one.
-    fn is_commit_blocked_by(&self, follower: NodeId, shared: &ReplicaContext<D>) -> bool {
-        let follows_log = |id: NodeId| {
-            let progress = self.node.raft.prs().get(id);
+    /// Whether proposals wait for a follower that needs a snapshot. The checkpoint of a leader
+    /// waits for those proposals, so only a replica that has given up its leadership can send one.
+    fn is_commit_blocked_by(&self, follower: NodeId, context: &ReplicaContext<D>) -> bool {
+        let can_catch_up_from_log = |id: NodeId| {
+            let progress = self.progress_of(id);
             id != follower
-                && shared.nodes.is_alive(id)
+                && context.nodes.is_alive(id)
                 && progress.is_some_and(|progress| {
                     progress.matched + 1 >= self.log_entries().first_index()
                 })
         };
-        self.leader_state
+        let has_uncommitted = self
+            .leader_state
             .as_ref()
-            .is_some_and(|lead| !lead.proposed.is_empty())
+            .is_some_and(|leader| !leader.proposed.is_empty());
+        has_uncommitted
             && self.members.voters.contains(&follower)
-            && !self.members.has_quorum(follows_log)
+            && !self.members.has_quorum(can_catch_up_from_log)
     }
 
     pub(crate) fn end_snapshot(&mut self, to: NodeId) {

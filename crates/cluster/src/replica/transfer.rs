@@ -16,31 +16,40 @@ use crate::leadership::{ClosedLog, LogPosition};
 /// Ticks that a write may take before the leader gives way to a follower with a faster disk.
 const STALL_TICKS: u64 = 60;
 
+/// Whether a transfer is planned again if the host cancels it. Only a required one is.
+#[derive(Clone, Copy)]
+pub(crate) enum TransferKind {
+    Optional,
+    Required,
+}
+
 impl<D: Disk> Replica<D> {
     /// Transfers the leadership if this node is draining, its disk has stalled, or it has an alarm
     /// that blocks publishers whom another leader could serve. Returns whether a transfer has begun
     /// or is planned.
-    pub(super) fn hand_over_if_unfit(&mut self, shared: &mut ReplicaContext<D>) -> bool {
+    pub(super) fn hand_over_if_unfit(&mut self, context: &mut ReplicaContext<D>) -> bool {
         let oldest = self.unsynced.front();
-        let is_stalled = oldest.is_some_and(|write| write.since_tick + STALL_TICKS < shared.ticks);
+        let is_stalled = oldest.is_some_and(|write| write.since_tick + STALL_TICKS < context.ticks);
         let persisted = self.node.raft.raft_log.persisted;
-        let is_draining = shared.nodes.is_draining;
+        let is_draining = context.nodes.is_draining;
         if is_stalled {
             // A planned transfer would wait for the stalled disk, so this one starts at once.
-            let best =
-                self.best_successor(|_, other| is_draining || other.matched > persisted, shared);
-            return best.is_some_and(|to| self.transfer(to, shared)) || self.is_transfer_planned();
+            let best = self.best_successor(
+                |_, progress| is_draining || progress.matched > persisted,
+                context,
+            );
+            return best.is_some_and(|to| self.transfer(to, context)) || self.is_transfer_planned();
         }
         if self.is_transfer_planned() {
             return true;
         }
         if is_draining {
-            return self.transfer_to_best(|_| true, shared);
+            return self.transfer_to_best(|_| true, context);
         }
 
-        let nodes = &shared.nodes;
-        let has_room = |id| nodes.is_alive(id) && nodes.has_disk_space(id);
-        if !shared.has_lasting_alarm() || !self.members.has_quorum(has_room) {
+        let nodes = &context.nodes;
+        let is_alive_with_space = |id| nodes.is_alive(id) && nodes.has_disk_space(id);
+        if !context.has_lasting_alarm() || !self.members.has_quorum(is_alive_with_space) {
             return false;
         }
         let without_alarm: Vec<_> = self
@@ -48,18 +57,18 @@ impl<D: Disk> Replica<D> {
             .all()
             .filter(|id| !nodes.has_alarm(*id))
             .collect();
-        self.transfer_to_best(|id| without_alarm.contains(&id), shared)
+        self.transfer_to_best(|id| without_alarm.contains(&id), context)
     }
 
-    /// Starts or plans a transfer, which is not optional, to the best voter that satisfies
+    /// Starts or plans a required transfer to the best voter that satisfies
     /// `is_candidate`. Returns whether it did.
     pub(super) fn transfer_to_best(
         &mut self,
         is_candidate: impl Fn(NodeId) -> bool,
-        shared: &mut ReplicaContext<D>,
+        context: &mut ReplicaContext<D>,
     ) -> bool {
-        let best = self.best_successor(|id, _| is_candidate(id), shared);
-        best.is_some_and(|to| self.plan_transfer(to, false, shared))
+        let best = self.best_successor(|id, _| is_candidate(id), context);
+        best.is_some_and(|to| self.plan_transfer(to, TransferKind::Required, context))
     }
 
     /// Chooses the voter that has the most of the log, among those that have caught up. Upgraded
@@ -67,30 +76,30 @@ impl<D: Disk> Replica<D> {
     fn best_successor(
         &self,
         is_candidate: impl Fn(NodeId, &Progress) -> bool,
-        shared: &ReplicaContext<D>,
+        context: &ReplicaContext<D>,
     ) -> Option<NodeId> {
-        let possible = self.followers().filter(|(id, progress)| {
+        let eligible = self.followers().filter(|(id, progress)| {
             self.members.voters.contains(id)
-                && !shared.nodes.is_draining(*id)
+                && !context.nodes.is_draining(*id)
                 && is_candidate(*id, progress)
         });
         let (alarmed, mut candidates): (Vec<_>, Vec<_>) =
-            possible.partition(|(id, _)| shared.nodes.has_alarm(*id));
+            eligible.partition(|(id, _)| context.nodes.has_alarm(*id));
         if !candidates
             .iter()
-            .any(|(id, _)| self.is_within_lag_limit(*id, shared))
+            .any(|(id, _)| self.is_within_lag_limit(*id, context))
         {
             candidates = alarmed;
         }
         let candidates = candidates
             .into_iter()
-            .filter(|(id, _)| self.has_caught_up(*id, shared));
+            .filter(|(id, _)| self.has_caught_up(*id, context));
 
         // Ties are broken differently in each group, which spreads the leaders over the nodes.
-        let spread = |id: NodeId| (id ^ self.group.0).wrapping_mul(HASH_MULTIPLIER);
+        let tie_breaker = |id: NodeId| (id ^ self.group.0).wrapping_mul(HASH_MULTIPLIER);
         let best = candidates.max_by_key(|(id, progress)| {
-            let is_upgraded = !shared.nodes.outdated.contains(id);
-            (is_upgraded, progress.matched, spread(*id))
+            let is_upgraded = !context.nodes.outdated.contains(id);
+            (is_upgraded, progress.matched, tie_breaker(*id))
         });
         best.map(|(id, _)| id)
     }
@@ -100,51 +109,51 @@ impl<D: Disk> Replica<D> {
     pub(crate) fn plan_transfer(
         &mut self,
         to: NodeId,
-        is_optional: bool,
-        shared: &mut ReplicaContext<D>,
+        kind: TransferKind,
+        context: &mut ReplicaContext<D>,
     ) -> bool {
-        if !self.prepares_transfers(shared) {
-            return self.transfer(to, shared);
+        if !self.prepares_transfers(context) {
+            return self.transfer(to, context);
         }
-        if !self.can_take_over(to, shared) {
+        if !self.can_take_over(to, context) {
             return false;
         }
         // An elected leader must be promoted first, because its host may hold client state from the
         // previous leader that it has to import.
-        let Some(lead) = &mut self.leader_state else {
+        let Some(leader) = &mut self.leader_state else {
             return false;
         };
-        if lead.successor.is_none() {
-            lead.successor = Some(to);
-            shared.events.push(Event::TransferPlanned {
-                leadership: Arc::clone(&lead.leadership),
+        if leader.successor.is_none() {
+            leader.successor = Some(to);
+            context.events.push(Event::TransferPlanned {
+                leadership: Arc::clone(&leader.leadership),
                 to,
-                is_optional,
+                is_optional: matches!(kind, TransferKind::Optional),
             });
         }
-        lead.successor == Some(to)
+        leader.successor == Some(to)
     }
 
-    pub(super) fn prepares_transfers(&self, shared: &ReplicaContext<D>) -> bool {
-        shared.prepares_transfers && self.group != GroupId::CATALOG
+    pub(super) fn prepares_transfers(&self, context: &ReplicaContext<D>) -> bool {
+        context.prepares_transfers && self.group != GroupId::CATALOG
     }
 
     pub(crate) fn is_transfer_planned(&self) -> bool {
         self.leader_state
             .as_ref()
-            .is_some_and(|lead| lead.successor.is_some())
+            .is_some_and(|leader| leader.successor.is_some())
     }
 
     /// The planned successor, unless it is lost or has fallen far behind.
-    pub(crate) fn successor(&self, shared: &ReplicaContext<D>) -> Option<NodeId> {
+    pub(crate) fn successor(&self, context: &ReplicaContext<D>) -> Option<NodeId> {
         let to = self.leader_state.as_ref()?.successor?;
-        (self.members.voters.contains(&to) && self.is_within_lag_limit(to, shared)).then_some(to)
+        (self.members.voters.contains(&to) && self.is_within_lag_limit(to, context)).then_some(to)
     }
 
     /// Proposes all buffered facts, and makes the leadership discard later ones. Returns the end of
     /// the log, or `None` if the leadership has ended.
-    pub(crate) fn close_log(&mut self, shared: &mut ReplicaContext<D>) -> Option<ClosedLog> {
-        self.propose_with(None, shared, |_| true);
+    pub(crate) fn close_log(&mut self, context: &mut ReplicaContext<D>) -> Option<ClosedLog> {
+        self.propose_all_buffered(context);
         let leadership = &self.leader_state.as_ref()?.leadership;
         let buffer = leadership.buffer.lock();
         leadership.is_log_closed.store(true, Ordering::Release);
@@ -158,64 +167,63 @@ impl<D: Disk> Replica<D> {
 
     /// Transfers to the planned successor. If that node can no longer take over, cancels the plan
     /// and returns false.
-    pub(crate) fn complete_transfer(&mut self, shared: &mut ReplicaContext<D>) -> bool {
-        let successor = self.successor(shared);
+    pub(crate) fn complete_transfer(&mut self, context: &mut ReplicaContext<D>) -> bool {
+        let successor = self.successor(context);
         match successor {
-            Some(to) => self.start_raft_transfer(to, shared),
-            None => self.cancel_transfer(shared),
+            Some(to) => self.start_raft_transfer(to, context),
+            None => self.cancel_transfer(context),
         }
         successor.is_some()
     }
 
     /// Drops the plan. If the log is already closed, the leadership ends.
-    pub(crate) fn cancel_transfer(&mut self, shared: &mut ReplicaContext<D>) {
+    pub(crate) fn cancel_transfer(&mut self, context: &mut ReplicaContext<D>) {
         match &mut self.leader_state {
-            Some(lead) if !lead.leadership.is_log_closed() => {
-                lead.successor = None;
-                lead.leadership
+            Some(leader) if !leader.leadership.is_log_closed() => {
+                leader.successor = None;
+                leader
+                    .leadership
                     .is_admission_paused
                     .store(false, Ordering::Release);
             }
-            Some(_) | None => self.demote(shared),
+            Some(_) | None => self.demote(context),
         }
     }
 
     /// Stands for election if this node would otherwise be promoted twice in one term, as after a
     /// transfer that failed. Other nodes tell leaderships apart by their terms.
-    pub(super) fn campaign_if_term_used(&mut self, shared: &ReplicaContext<D>) {
+    pub(super) fn campaign_if_term_used(&mut self, context: &ReplicaContext<D>) {
         let raft = &self.node.raft;
-        if self.leader_state.is_none()
-            && self.is_raft_leader()
-            && raft.term == self.promoted_term
-            && raft.lead_transferee.is_none()
-            && self.prepares_transfers(shared)
-        {
+        let awaits_promotion =
+            !self.is_promoted() && self.is_raft_leader() && raft.lead_transferee.is_none();
+        let is_term_used = raft.term == self.promoted_term;
+        if awaits_promotion && is_term_used && self.prepares_transfers(context) {
             self.step_down();
             self.schedule_election(0);
         }
     }
 
     /// Ends the leadership and asks `to` to take over. Returns false if that node cannot.
-    fn transfer(&mut self, to: NodeId, shared: &mut ReplicaContext<D>) -> bool {
-        let can_take_over = self.can_take_over(to, shared);
+    fn transfer(&mut self, to: NodeId, context: &mut ReplicaContext<D>) -> bool {
+        let can_take_over = self.can_take_over(to, context);
         if can_take_over {
-            self.start_raft_transfer(to, shared);
+            self.start_raft_transfer(to, context);
         }
         can_take_over
     }
 
-    fn can_take_over(&self, to: NodeId, shared: &ReplicaContext<D>) -> bool {
-        to != shared.nodes.local_id
+    fn can_take_over(&self, to: NodeId, context: &ReplicaContext<D>) -> bool {
+        to != context.nodes.local_id
             && self.members.voters.contains(&to)
-            && self.has_caught_up(to, shared)
+            && self.has_caught_up(to, context)
             && self.node.raft.lead_transferee.is_none()
     }
 
     /// Proposes all buffered facts, starts Raft's transfer, and ends the leadership.
-    fn start_raft_transfer(&mut self, to: NodeId, shared: &mut ReplicaContext<D>) {
-        self.propose_with(None, shared, |_| true);
+    fn start_raft_transfer(&mut self, to: NodeId, context: &mut ReplicaContext<D>) {
+        self.propose_all_buffered(context);
         self.node.transfer_leader(to);
-        self.demote(shared);
+        self.demote(context);
         self.wake();
     }
 }
